@@ -36,7 +36,7 @@ import shlex
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Final
@@ -89,6 +89,9 @@ class ClusterDirectory:
     """The directory with a cluster's files. ``root`` is the path as the user typed it."""
 
     root: Path
+    _current_nodes: list[NodeSettings] = field(
+        default_factory=list, init=False, repr=False, compare=False
+    )
 
     def rewrite_command(self, words: str) -> str:
         """Return a command line, such as ``stele start a2``, for use in a message to the user.
@@ -111,8 +114,13 @@ class ClusterDirectory:
         nodes: Sequence[NodeSettings] = ()
         # Without a valid file, the advice has a placeholder instead of each host.
         with suppress(ConfigError):
-            nodes = read_cluster_file(self.cluster_file).node
+            nodes = self._current_nodes or read_cluster_file(self.cluster_file).node
         return RemoteCommandRewriter(stele_executable_command(), shlex.quote(str(self.root)), nodes)
+
+    def use_hosts_in_advice(self, nodes: Sequence[NodeSettings]) -> None:
+        """Make suggested ssh and kubectl commands name these nodes' hosts, and not the file's."""
+        self._current_nodes[:] = nodes
+        self.__dict__.pop("_remote_command_rewriter", None)
 
     def add_cluster_option_to_commands(self, sentence: str) -> str:
         return rewrite_commands_for_cluster(sentence, self)
@@ -417,12 +425,19 @@ def _remove_path(path: Path) -> None:
 
 
 def nodes_by_name(var: ClusterDirectory, names: Sequence[str]) -> list[NodeSettings]:
-    """Return the settings of the named nodes. Raises UsageError for an unknown name.
+    """Return the named nodes as the cluster file lists them, to act on local files or processes."""
+    return select_by_name(var.settings().node, names, str(var.cluster_file))
+
+
+def select_by_name(
+    known: Sequence[NodeSettings], names: Sequence[str], owner: str
+) -> list[NodeSettings]:
+    """Return the named nodes among those of ``owner``. Raises UsageError for an unknown name.
 
     A name may also be that of a host with several nodes: ``a1`` selects ``a1-1``, ``a1-2`` and so
     on.
     """
-    nodes = {node.id: node for node in var.settings().node}
+    nodes = {node.id: node for node in known}
     selected: dict[str, NodeSettings] = {}
     for name in names:
         matches = (
@@ -436,33 +451,6 @@ def nodes_by_name(var: ClusterDirectory, names: Sequence[str]) -> list[NodeSetti
                 f"{', '.join(nodes)}."
             )
         if not matches:
-            raise UsageError(
-                f"{var.cluster_file} has no node {name}; its nodes are {', '.join(nodes)}."
-            )
+            raise UsageError(f"{owner} has no node {name}; its nodes are {', '.join(nodes)}.")
         selected |= {node_id: nodes[node_id] for node_id in matches}
     return list(selected.values())
-
-
-def single_node_by_name(var: ClusterDirectory, name: str) -> NodeSettings:
-    """Return the settings of one named node. Raises UsageError for a host with several nodes."""
-    nodes = nodes_by_name(var, [name])
-    if len(nodes) > 1:
-        raise UsageError(
-            f"{name} is a host with several nodes ({', '.join(node.id for node in nodes)}), but "
-            "this command takes a single node. Run it for each node in turn."
-        )
-    return nodes[0]
-
-
-def resolve_process_names(var: ClusterDirectory, names: Sequence[str]) -> list[str]:
-    """Return the ids of the named nodes, and ``edge`` if the load balancer is named.
-
-    Raises UsageError for an unknown name. Only a local cluster runs its own load balancer.
-    """
-    resolved: list[str] = []
-    for name in names:
-        if name == LOAD_BALANCER_NAME and not var.is_remote:
-            resolved.append(name)
-        else:
-            resolved += [node.id for node in nodes_by_name(var, [name])]
-    return list(dict.fromkeys(resolved))

@@ -35,6 +35,7 @@ from kvnode.streams import protect_standard_streams
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import is_loopback
 from kvnode.tracing import Tracer
+from kvnode.views import routes
 
 
 def _parse_arguments(argv: list[str]) -> argparse.Namespace:
@@ -178,7 +179,7 @@ async def _serve_until_stopped(arguments: argparse.Namespace, program: LogAndSig
             host=host,
             ports=(arguments.port, arguments.ops_port),
             checks=health_checks,
-            routes=[Route("GET", "status", status), Route("GET", "settings", client.config.report)],
+            routes=[Route(routes.STATUS, status), Route(routes.SETTINGS, client.config.report)],
             home=file.parent,
             drain=draining.set,
             stop=stop.set,

@@ -53,6 +53,7 @@ from kvnode.streams import protect_standard_streams
 from kvnode.system import SystemClock
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import StorageSettings
+from kvnode.views import routes
 from kvnode.views.nodes import DrainState
 from kvnode.views.pasting import RemoteCommandRewriter
 
@@ -306,7 +307,7 @@ async def _run_node(arguments: argparse.Namespace, program: LogAndSignals) -> No
             checks=partial(run_checks, node),
             routes=[
                 *admin_routes(node),
-                Route("POST", "restart", partial(_restart, arguments, program), None, True),
+                Route(routes.RESTART, partial(_restart, arguments, program), None, True),
             ],
             home=home,
             drain=node.background.drain.mark_stopping,

@@ -1,8 +1,8 @@
 """The client for the admin API of nodes, on this machine or on others.
 
 api.py        sends one request to one node, with or without TLS
-routes.py     typed requests for the admin routes
-fanout.py     sends a request to several nodes
+discovery.py  finds the current nodes, starting from those in the operator's file
+cluster.py    a command's live view of the cluster; sends to one, any or all nodes
 findings.py   turns a connection error into a finding
 polling.py    polls nodes repeatedly, for live commands
 erasure.py    looks for a document, and erases it

@@ -2,9 +2,8 @@
 
 Rules
 -----
-1. Every request goes through ``open_response``. Most callers use it through ``get`` or ``post``,
-   which build a ``Request``. A ``Request`` is a function that takes a node and sends the request to
-   it, so one ``Request`` can be sent to many nodes (``cluster.admin.fanout``).
+1. Every request goes through ``open_response``. Commands use it through
+   ``cluster.admin.cluster``, which chooses the nodes.
 2. Requests and responses carry the cluster id in a header. If a node of another cluster listens on
    the port, that node ignores the request, and this module raises WrongCluster.
 3. The cluster file holds the credentials. ``open_cluster_file`` attaches them to each node's
@@ -17,7 +16,7 @@ Rules
 
 import http.client
 import ssl
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar, cast
@@ -31,17 +30,16 @@ from kvnode.security.contexts import client_context
 from kvnode.security.identity import peer_subject
 from kvnode.topology.ids import CLUSTER_ID_HEADER
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
+from kvnode.views.routes import Request
 
 _RESPONSE_BYTES_MAX: Final = 4 * 1024 * 1024
 #: A longer cluster id in a response is truncated for the error message.
 _SHOWN_CLUSTER_ID_CHARS_MAX: Final = 32
 _REQUEST_REJECTED_STATUSES: Final = (http.HTTPStatus.BAD_REQUEST, http.HTTPStatus.CONFLICT)
 _AUTH_ERROR_STATUSES: Final = (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FORBIDDEN)
-#: The text of a 401 or 403 response is truncated to this length for the error message.
-_AUTH_ERROR_TEXT_CHARS_MAX: Final = 200
+#: The text of an error response is truncated to this length for the error message.
+_ERROR_TEXT_CHARS_MAX: Final = 200
 _Response = TypeVar("_Response")
-#: Sends a request to one node, with a timeout in seconds. Raises NoResponse or RequestRejected.
-Request = Callable[[NodeSettings, float], _Response]
 
 
 #: The attribute of a node's settings that holds its ``_TLSContexts``. It is never serialised.
@@ -98,9 +96,13 @@ def open_cluster_file(
 
 def copy_node_settings(node: NodeSettings, **changes: object) -> NodeSettings:
     """Copy a node's settings with some changes, keeping its credentials."""
-    other = msgspec.structs.replace(node, **changes)
-    if _TLS_CONTEXTS_ATTRIBUTE in node.__dict__:
-        other.__dict__[_TLS_CONTEXTS_ATTRIBUTE] = node.__dict__[_TLS_CONTEXTS_ATTRIBUTE]
+    return with_credentials_of(node, msgspec.structs.replace(node, **changes))
+
+
+def with_credentials_of(source: NodeSettings, node: NodeSettings) -> NodeSettings:
+    """Copy a node's settings, with the cluster id and the credentials of another node."""
+    other = msgspec.structs.replace(node)
+    other.__dict__.update(source.__dict__)
     return other
 
 
@@ -175,6 +177,14 @@ class NoResponse(Exception):
     """The node is unreachable, timed out, or sent an invalid response."""
 
 
+class RequestFailed(NoResponse):
+    """The node is running, but cannot serve the request. Another node may be able to."""
+
+
+class NotFound(RequestFailed):
+    """The node lacks the route because it runs an older release, or lacks the requested job."""
+
+
 class WrongCluster(NoResponse):
     """A node of another cluster responded, and ignored the request."""
 
@@ -233,7 +243,7 @@ def open_response(
                 raise AccessDenied(node, "it takes only TLS")
             if response.status in _REQUEST_REJECTED_STATUSES:
                 raise RequestRejected(reason)
-            reason = reason[:_AUTH_ERROR_TEXT_CHARS_MAX].rstrip(".") or str(response.status)
+            reason = reason[:_ERROR_TEXT_CHARS_MAX].rstrip(".") or str(response.status)
             raise AccessDenied(node, f"it does not accept this operator: {reason}")
         yield response
         keep_open = reuse is not None
@@ -256,22 +266,39 @@ def open_response(
             connection.close()
 
 
-def get(path: str, response_type: type[_Response]) -> Request[_Response]:
-    """Build a GET request whose JSON response has the type ``response_type``."""
-    return post(path, response_type, method="GET")
+def send(
+    node: NodeSettings,
+    request: Request[_Response],
+    timeout_s: float | None = None,
+    *,
+    reuse: http.client.HTTPConnection | None = None,
+) -> _Response:
+    """Send a request to a node, and decode the response. Raises NoResponse or RequestRejected.
 
-
-def post(
-    path: str, response_type: type[_Response], body: object = None, method: str = "POST"
-) -> Request[_Response]:
-    """Build a request (POST by default) with an optional JSON body.
-
-    The response is decoded as ``response_type``.
+    Args:
+        timeout_s: Replaces the route's timeout.
+        reuse: An existing connection to send the request on. It stays open after a success.
     """
-    encoded = None if body is None else msgspec.json.encode(body)
-
-    def send(node: NodeSettings, timeout_s: float) -> _Response:
-        with open_response(node, path, timeout_s, method=method, body=encoded) as response:
-            return msgspec.json.decode(response.read(_RESPONSE_BYTES_MAX), type=response_type)
-
-    return send
+    route, body = request.route, request.body
+    encoded = body if isinstance(body, bytes | None) else msgspec.json.encode(body)
+    with open_response(
+        node,
+        request.target,
+        timeout_s or route.timeout_s,
+        method=route.method,
+        body=encoded,
+        reuse=reuse,
+    ) as response:
+        # A node that is not ready, or has no such trace, sends an error status with a JSON result.
+        is_json = response.headers.get_content_type() == "application/json"
+        if response.status >= http.HTTPStatus.BAD_REQUEST and not is_json:
+            text = response.read(_ERROR_TEXT_CHARS_MAX).decode(errors="replace")
+            is_missing = response.status == http.HTTPStatus.NOT_FOUND
+            # After the semicolon, a 404 lists the alternatives.
+            reason = " ".join((text.partition(";")[0] if is_missing else text).split()).rstrip(".")
+            raise (NotFound if is_missing else RequestFailed)(
+                f"{node.id} responded to {route.path} with status {response.status}: {reason}"
+            )
+        if (response_type := route.response_type()) is bytes:
+            return cast("_Response", response.read())
+        return msgspec.json.decode(response.read(_RESPONSE_BYTES_MAX), type=response_type)

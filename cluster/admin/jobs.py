@@ -10,18 +10,17 @@ Rules
 
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Final
 
 from rich.console import Console
 from rich.progress import Progress
 
-from cluster.admin import api, routes
-from cluster.admin.fanout import Responses, unreachable_error
+from cluster.admin import api
+from cluster.admin.cluster import Cluster, unreachable_error
 from cluster.errors import translate_keyboard_interrupt
 from cluster.terminal import print_text
-from kvnode.config.clusterfile import find_node
-from kvnode.topology.settings import ClusterSettings, NodeSettings
+from kvnode.topology.settings import NodeSettings
+from kvnode.views import routes
 from kvnode.views.findings import Finding, Severity
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_list
 from kvnode.views.layout import LayoutView, count_moved_replicas, describe_layout_change_phase
@@ -43,9 +42,9 @@ def _show_progress(console: Console, advice: str, poll: Callable[[], JobProgress
             time.sleep(_POLL_INTERVAL_S)
 
 
-def fetch_current_layout(settings: ClusterSettings, region: str) -> LayoutView:
+def fetch_current_layout(cluster: Cluster, region: str) -> LayoutView:
     """Return a region's newest layout, as its nodes report it. Raises ClusterUnreachable."""
-    return newest_layout_view(fetch_layout_views(settings, region))
+    return newest_layout_view(fetch_layout_views(cluster, region))
 
 
 def newest_layout_view(views: Sequence[LayoutView]) -> LayoutView:
@@ -61,34 +60,30 @@ def newest_layout_view(views: Sequence[LayoutView]) -> LayoutView:
     )
 
 
-def fetch_layout_views(settings: ClusterSettings, region: str) -> list[LayoutView]:
+def fetch_layout_views(cluster: Cluster, region: str) -> list[LayoutView]:
     """Fetch a region's layout from each of its responding nodes. Raises ClusterUnreachable.
 
     In a large region, only one node with the newest layout sends it in full. The others send a
     summary.
     """
-    nodes = settings.region_nodes(region)
+    nodes = cluster.region_nodes(region)
     if len(nodes) <= LARGE_CLUSTER_THRESHOLD:
-        return list(Responses(nodes, routes.layout_request).received.values())
-    views = Responses(nodes, api.get("/admin/layout?brief", LayoutView)).received
+        return list(cluster.send_to_all(routes.LAYOUT(), nodes).received.values())
+    views = cluster.send_to_all(routes.LAYOUT(query=routes.BRIEF), nodes).received
     best_node = newest_layout_view(list(views.values())).node
-    views |= Responses(
-        [node for node in nodes if node.id == best_node], routes.layout_request
-    ).received
+    views[best_node] = cluster.send(cluster.node_named(best_node), routes.LAYOUT())
     return list(views.values())
 
 
-def layout_change_initiator(settings: ClusterSettings, region: str) -> NodeSettings:
+def layout_change_initiator(cluster: Cluster, region: str) -> NodeSettings:
     """Return the node that starts a region's layout changes.
 
     Raises ClusterUnreachable or UsageError.
     """
-    return find_node(settings, fetch_current_layout(settings, region).change_initiator_node)
+    return cluster.node_named(fetch_current_layout(cluster, region).change_initiator_node)
 
 
-def follow_layout_change(
-    settings: ClusterSettings, region: str, after: int, console: Console
-) -> LayoutView:
+def follow_layout_change(cluster: Cluster, region: str, after: int, console: Console) -> LayoutView:
     """Show a progress bar until a region has finished rebalancing, and return its new layout.
 
     Args:
@@ -96,7 +91,7 @@ def follow_layout_change(
     """
 
     def poll_progress() -> JobProgress | None:
-        views = fetch_layout_views(settings, region)
+        views = fetch_layout_views(cluster, region)
         view = newest_layout_view(views)
         layout = view.own_region_layout
         # The first member would reject the next change until it knows that this one has ended.
@@ -115,11 +110,11 @@ def follow_layout_change(
         )
 
     _show_progress(console, "`stele layout --watch` shows the progress", poll_progress)
-    return fetch_current_layout(settings, region)
+    return fetch_current_layout(cluster, region)
 
 
 def wait_until_probation_ends(
-    nodes: Sequence[NodeSettings], console: Console, no_progress_timeout_s: float
+    cluster: Cluster, nodes: Sequence[NodeSettings], console: Console, no_progress_timeout_s: float
 ) -> list[Finding]:
     """Wait until rebuilt nodes vote again, and return the findings of those that still don't.
 
@@ -132,7 +127,7 @@ def wait_until_probation_ends(
 
     def poll_progress() -> JobProgress | None:
         nonlocal give_up_at_s
-        responses = Responses(nodes, partial(routes.fetch_node_status, brief=True))
+        responses = cluster.send_to_all(routes.STATUS(query=routes.BRIEF), nodes)
         if silent := [node for node in nodes if node.id in responses.errors]:
             raise unreachable_error(silent, *responses.errors.values())
         findings[:] = (
@@ -155,6 +150,7 @@ def wait_until_probation_ends(
 
 
 def show_progress_until_jobs_end(
+    cluster: Cluster,
     nodes: Sequence[NodeSettings],
     jobs: dict[str, AdminJobProgress],
     console: Console,
@@ -168,15 +164,15 @@ def show_progress_until_jobs_end(
     """
     unresponsive = list[str]()
 
-    def fetch_job(node: NodeSettings, timeout_s: float) -> AdminJobProgress:
-        return api.get(f"/admin/jobs/{jobs[node.id].id}", AdminJobProgress)(node, timeout_s)
+    def fetch_job(node: NodeSettings) -> AdminJobProgress:
+        return api.send(node, routes.JOB(jobs[node.id].id))
 
     def poll_progress() -> JobProgress | None:
         known = {name: job for name, job in jobs.items() if name not in unresponsive}
         running = [node for node in nodes if node.id in known and known[node.id].state == "running"]
         if not running:
             return None
-        responses = Responses(running, fetch_job)
+        responses = cluster.query_each(fetch_job, running)
         for name, error in responses.errors.items():
             print_text(console, f"{name} stopped responding ({error})")
         unresponsive.extend(responses.errors)

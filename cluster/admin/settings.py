@@ -5,19 +5,18 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from cluster.admin.api import get
-from cluster.admin.fanout import ClusterUnreachable, Responses
-from kvnode.config.overrides import apply_overrides
+from msgspec.structs import replace
+
+from cluster.admin import discovery
+from cluster.admin.cluster import Cluster, ClusterUnreachable
+from kvnode.config.overrides import apply_overrides, values_by_key
 from kvnode.topology.settings import COPIES_KEY, ClusterSettings, NodeSettings
-from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
+from kvnode.views import routes
 from kvnode.views.settings import SettingsChange, SettingsView
 
 #: How long a change may take to reach a node that is running.
 _SPREAD_TIMEOUT_S: Final = 10.0
 _POLL_INTERVAL_S: Final = 0.1
-
-#: Raises NoResponse for nodes of release 0.1, which lack this route.
-settings_request = get("/admin/settings", SettingsView)
 
 
 class ChangeOutcome(NamedTuple):
@@ -31,34 +30,45 @@ class ChangeOutcome(NamedTuple):
     unreachable: list[str]
 
 
-def fetch_common_view(nodes: Sequence[NodeSettings]) -> SettingsView:
+def fetch_common_view(cluster: Cluster, nodes: Sequence[NodeSettings]) -> SettingsView:
     """Return the settings of a node that has the most common overrides.
 
     Raises ClusterUnreachable.
     """
-    sample = nodes[:: -(-len(nodes) // LARGE_CLUSTER_THRESHOLD)]
-    views = list(Responses(sample, settings_request).received.values())
+    views = list(cluster.send_to_all(routes.SETTINGS(), discovery.sample(nodes)).received.values())
     overrides = [view.overrides for view in views]
     return max(views, key=lambda view: overrides.count(view.overrides))
 
 
-def with_cluster_values(settings: ClusterSettings, view: SettingsView) -> ClusterSettings:
-    """Return a file's settings with a node's overrides and replication factor."""
+def fetch_settings(cluster: Cluster) -> ClusterSettings:
+    """Return the cluster's current nodes and settings. Raises ClusterUnreachable.
+
+    A value that was edited in the operator's file counts before those in the hosts' files, so that
+    a load balancer can be prepared for it.
+    """
+    settings = replace(cluster.file, node=tuple(cluster.nodes))
+    view, own = fetch_common_view(cluster, cluster.serving_nodes()), values_by_key(settings)
     if copies := view.settings.get(COPIES_KEY):
         settings = settings.with_copies(copies.value)
-    return apply_overrides(settings, view.overrides)[0]
+    on_hosts = {
+        key: setting.wanted
+        for key, setting in view.settings.items()
+        if cluster.var.is_remote and own.get(key) == setting.default != setting.wanted
+    }
+    return apply_overrides(settings, on_hosts | view.overrides)[0]
 
 
-def wait_for_change(nodes: Sequence[NodeSettings], change: SettingsChange) -> ChangeOutcome:
+def wait_for_change(cluster: Cluster, change: SettingsChange) -> ChangeOutcome:
     """Poll the nodes until those that respond have applied a change, or the time is up."""
     views: dict[str, SettingsView] = {}
+    nodes = cluster.nodes
     waiting, deadline_s = nodes, time.monotonic() + _SPREAD_TIMEOUT_S
     while True:
         for node in waiting:
             views.pop(node.id, None)
         # The outcome lists the nodes that do not respond.
         with suppress(ClusterUnreachable):
-            views |= Responses(waiting, settings_request).received
+            views |= cluster.send_to_all(routes.SETTINGS(), waiting).received
         outcome = judge_change([node.id for node in nodes], views, change)
         waiting = [node for node in waiting if node.id in outcome.failed]
         if not waiting or time.monotonic() >= deadline_s:

@@ -70,7 +70,7 @@ from cluster.backup.index import (
     tree_range_digest,
 )
 from cluster.backup.manifest import describe_cluster_mismatch
-from cluster.backup.nodes import NodeConnectionPool, NodeFailed
+from cluster.backup.nodes import BackupClient, NodeFailed
 from cluster.backup.reading import Backup, decode_backup_line
 from cluster.backup.storage import BackupError
 from kvnode.codec import NEWEST_RECORD_VERSION
@@ -114,7 +114,7 @@ class BackupComparison:
     Each record that the backup lacks is passed to ``write_record_json``.
     """
 
-    nodes: NodeConnectionPool
+    nodes: BackupClient
     #: The backup's index before this run.
     backup_index: Index
     partitions: Sequence[int]
@@ -692,7 +692,7 @@ class BackupDifferences(msgspec.Struct):
 
 
 async def compare_with_cluster(
-    nodes: NodeConnectionPool, backup: Backup, report: Callable[[int], None] = lambda _: None
+    nodes: BackupClient, backup: Backup, report: Callable[[int], None] = lambda _: None
 ) -> BackupDifferences:
     """Compare a backup with the live cluster, without changing either.
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import msgspec
 
-from cluster.backup.nodes import NodeConnectionPool, NodeFailed
+from cluster.backup.nodes import BackupClient, NodeFailed
 from cluster.backup.reading import decode_backup_line
 from cluster.backup.scope import ErasureScope
 from cluster.backup.storage import Storage
@@ -38,7 +38,7 @@ class BackupErasure(msgspec.Struct, frozen=True):
 
 
 async def erase_in_backup(
-    nodes: NodeConnectionPool,
+    nodes: BackupClient,
     storage: Storage,
     scope: ErasureScope,
     now_ms: Callable[[], int],
@@ -72,7 +72,7 @@ async def erase_in_backup(
 
 
 async def _count_possibly_unerased(
-    nodes: NodeConnectionPool, scope: ErasureScope, ids: Sequence[bytes]
+    nodes: BackupClient, scope: ErasureScope, ids: Sequence[bytes]
 ) -> int:
     """Count the documents whose content a node still has, or about which no node responds."""
     count = start = 0

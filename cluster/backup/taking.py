@@ -53,7 +53,7 @@ from cluster.backup.manifest import (
     read_manifest,
     write_manifest,
 )
-from cluster.backup.nodes import NodeConnectionPool
+from cluster.backup.nodes import BackupClient
 from cluster.backup.scope import ErasureScope
 from cluster.backup.storage import (
     ALL_LAYER_DIRECTORY_SUFFIXES,
@@ -107,7 +107,7 @@ class BackupRunResult(msgspec.Struct, frozen=True):
 
 
 async def take_backup(
-    nodes: NodeConnectionPool,
+    nodes: BackupClient,
     location: Location,
     now_ms: Callable[[], int],
     *,
@@ -172,7 +172,7 @@ async def take_backup(
 
 
 async def _read_all_partitions(
-    nodes: NodeConnectionPool,
+    nodes: BackupClient,
     index: Index,
     writer: LayerWriter,
     report: Callable[[int, int], None],
@@ -217,7 +217,7 @@ async def _read_all_partitions(
 
 
 async def _read_partition_group(
-    nodes: NodeConnectionPool, index: Index, storage: Storage, partitions: range
+    nodes: BackupClient, index: Index, storage: Storage, partitions: range
 ) -> PartitionGroupBuffer:
     group = PartitionGroupBuffer(storage.temp_directory, partitions.stop)
     comparison = BackupComparison(nodes, index, partitions, group.write)

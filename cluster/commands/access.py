@@ -15,12 +15,11 @@ from contextlib import closing, contextmanager
 from functools import cached_property
 from typing import Annotated, Final, cast
 
-import msgspec
 import typer
 
 import docservice.client as stele
 from cluster.admin import api
-from cluster.admin.fanout import Responses, first_response
+from cluster.admin.cluster import Cluster
 from cluster.commands.options import (
     ClusterDirectoryOption,
     Invocation,
@@ -28,47 +27,26 @@ from cluster.commands.options import (
     OutputOption,
     TenantOption,
 )
-from cluster.directory import ClusterDirectory
 from cluster.errors import EXIT_DEGRADED, EXIT_UNREACHABLE, EXIT_USAGE, CommandError, UsageError
 from docservice.client import Options, Retrying
 from docservice.client.errors import Outcome
 from docservice.client.sync import BlockingCore
 from docservice.client.wire import Answer, Operation, single_request
 from kvnode.config.commands import DEFAULT_CLUSTER_DIRECTORY
-from kvnode.topology.settings import NodeSettings
+from kvnode.views import routes
 from kvnode.views.credentials import COMMAND_TOKEN_NAME
-from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 
 #: HTTP statuses that mean that the command's arguments or input are invalid.
 _USAGE_ERROR_STATUSES: Final = (400, 413, 415, 422)
 #: Enough time for one attempt.
 _RETRY_DURATION_MIN_S: Final = 1.0
 _ATTEMPT_TIMEOUT_S: Final = 8.0
-_PROBE_TIMEOUT_S: Final = 1.0
 _TOKEN_LIFETIME_DAYS: Final = 1 / 24
 _WRITE_OUTCOME_MESSAGES: Final[Mapping[Outcome, str]] = {
     "not_applied": "nothing was changed",
     "unknown": "the request may or may not have been applied",
     "applied": "the request was applied",
 }
-
-
-class _Readiness(msgspec.Struct):
-    """The ``ready`` field of a ``/readyz`` response.
-
-    The type for the full response is not used, because its module is slow to import.
-    """
-
-    ready: bool
-
-
-class _IssuedToken(msgspec.Struct):
-    """The response to a request for a new token, reduced to the token itself."""
-
-    token: str
-
-
-readiness_request = api.get("/readyz", _Readiness)
 
 
 def client_options(retry_for_s: float) -> Options:
@@ -82,33 +60,22 @@ def client_options(retry_for_s: float) -> Options:
 
 
 def find_usable_nodes(
-    var: ClusterDirectory, tenant: str, retry_for_s: float
+    cluster: Cluster, tenant: str, retry_for_s: float
 ) -> tuple[dict[str, str], Options]:
     """Probe the nodes, and return ({URL: node id} of the usable nodes, client options).
 
     In a large cluster, only an evenly spaced sample of the nodes is probed.
     """
-    settings, options = var.settings(), client_options(retry_for_s)
-    if tenant and not settings.secure:
+    options = client_options(retry_for_s)
+    if tenant and not cluster.is_secure:
         raise UsageError(
-            f"{var.root} is not a secure cluster, so it has no tenants. Omit --tenant."
+            f"{cluster.var.root} is not a secure cluster, so it has no tenants. Omit --tenant."
         )
-    sample = settings.node[:: -(-len(settings.node) // LARGE_CLUSTER_THRESHOLD)]
-    responding = Responses(
-        sample, lambda node, _: readiness_request(node, _PROBE_TIMEOUT_S)
-    ).received
-    ready = [name for name, probe in responding.items() if probe.ready]
-    nodes = [node for node in sample if node.id in (ready or responding)]
+    nodes = cluster.serving_nodes()
     if tls_context := api.client_tls_context(nodes[0]):
         allow = ("create", "read", "delete")
-        body = {
-            "name": COMMAND_TOKEN_NAME,
-            "tenant": tenant,
-            "allow": allow,
-            "days": _TOKEN_LIFETIME_DAYS,
-        }
-        request = api.post("/admin/tokens", _IssuedToken, body)
-        options |= {"token": lambda: first_response(nodes, request).token, "ca": tls_context}
+        request = routes.new_token_request(COMMAND_TOKEN_NAME, allow, tenant, _TOKEN_LIFETIME_DAYS)
+        options |= {"token": lambda: cluster.send_to_any(request).token, "ca": tls_context}
     return {api.base_url(node, node.http_port): node.id for node in nodes}, options
 
 
@@ -144,13 +111,7 @@ class DocumentInvocation(Invocation):
 
     @cached_property
     def _nodes_and_options(self) -> tuple[dict[str, str], Options]:
-        return find_usable_nodes(self.var, self.tenant, self._retry_for_s)
-
-    @property
-    def usable_nodes(self) -> list[NodeSettings]:
-        """The nodes to which the command sends its requests."""
-        names = set(self._nodes_and_options[0].values())
-        return [node for node in self.settings.node if node.id in names]
+        return find_usable_nodes(self.cluster, self.tenant, self._retry_for_s)
 
     @contextmanager
     def connect(self) -> Iterator[Callable[[Operation], tuple[str, Answer]]]:

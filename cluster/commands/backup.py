@@ -18,12 +18,13 @@ from typing import Annotated, Final
 import typer
 from rich.console import Console
 
-from cluster.admin import api, fanout, routes
+from cluster.admin import api
+from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.backup.comparing import compare_with_cluster
 from cluster.backup.exporting import is_live_document
 from cluster.backup.locations import is_url, storage_at
 from cluster.backup.manifest import BackupLayer, Manifest
-from cluster.backup.nodes import NodeConnectionPool
+from cluster.backup.nodes import BackupClient
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import Storage, TarStreamStorage
 from cluster.backup.taking import BackupRunResult, take_backup
@@ -31,7 +32,7 @@ from cluster.commands.options import Invocation, path
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, translate_keyboard_interrupt
 from cluster.terminal import create_console, print_stderr, print_text, progress_bars
 from kvnode.config.commands import quote_path
-from kvnode.topology.settings import ClusterSettings
+from kvnode.views import routes
 from kvnode.views.backup import encode_last_backup_time
 from kvnode.views.formatting import format_count, format_size, format_time
 
@@ -86,16 +87,16 @@ def backup(
     if verifying:
         _verify_backup(call, storage_at(arguments[-1]), live=live)
         return
-    started_s, settings = time.monotonic(), call.settings
+    started_s, cluster = time.monotonic(), call.cluster
     if arguments[-1] == _STDOUT_PATH:
         # Standard output carries the backup, so messages go to standard error.
         call.is_json, call.console = False, create_console(stderr=True)
-        target, result = _back_up_to_stdout(settings, call.console)
+        target, result = _back_up_to_stdout(cluster, call.console)
     else:
         target = storage_at(arguments[-1])
         with explain_write_errors(target, f"fix that, then {_RESUME_ADVICE}"):
-            result = run_backup(settings, target, call.console, interrupt_advice=_RESUME_ADVICE)
-    record_backup_time(settings, result.new_layer)
+            result = run_backup(cluster, target, call.console, interrupt_advice=_RESUME_ADVICE)
+    record_backup_time(cluster, result.new_layer)
     for problem in result.retained_copies.problems if result.erased_record_count else ():
         print_stderr(f"stele: {problem}.")
     _print_result(
@@ -103,20 +104,18 @@ def backup(
     )
 
 
-def record_backup_time(settings: ClusterSettings, layer: BackupLayer) -> None:
+def record_backup_time(cluster: Cluster, layer: BackupLayer) -> None:
     """Record a complete run in the cluster, so that ``stele doctor`` can warn when it is old."""
     if not layer.is_complete:
         return
     entry = encode_last_backup_time(layer.complete_to_ms)
     try:
-        fanout.first_response(settings.node, routes.restore_tokens_and_quotas_request([entry]))
-    except (api.RequestRejected, fanout.ClusterUnreachable) as error:
+        cluster.send_to_any(routes.RESTORE_ACCESS(body=[entry]))
+    except (api.RequestRejected, ClusterUnreachable) as error:
         print_stderr(f"stele: cannot record this backup for `stele doctor`: {error}")
 
 
-def _back_up_to_stdout(
-    settings: ClusterSettings, console: Console
-) -> tuple[Storage, BackupRunResult]:
+def _back_up_to_stdout(cluster: Cluster, console: Console) -> tuple[Storage, BackupRunResult]:
     """Write a full backup to standard output, as a tar file."""
     if sys.stdout.isatty():
         raise UsageError("standard output is a terminal. Redirect it: `stele backup - > FILE`.")
@@ -128,7 +127,7 @@ def _back_up_to_stdout(
             tarfile.open(fileobj=pipe, mode="w|") as archive,
         ):
             stream = TarStreamStorage(archive)
-            result = run_backup(settings, stream, console)
+            result = run_backup(cluster, stream, console)
             stream.write_deferred_files()
             return stream, result
     except BrokenPipeError as error:
@@ -151,12 +150,12 @@ def explain_write_errors(where: Path | Storage, remedy: str) -> Iterator[None]:
 
 
 def run_backup(
-    settings: ClusterSettings, storage: Storage, console: Console, *, interrupt_advice: str = ""
+    cluster: Cluster, storage: Storage, console: Console, *, interrupt_advice: str = ""
 ) -> BackupRunResult:
     """Back up a cluster, with a progress bar. ``interrupt_advice`` is printed after Ctrl-C."""
     with (
         translate_keyboard_interrupt(interrupt_advice),
-        NodeConnectionPool(settings) as nodes,
+        BackupClient(cluster) as nodes,
         progress_bars(console) as start_bar,
     ):
         report = start_bar("reading", nodes.cluster_info.partitions)
@@ -222,7 +221,7 @@ def _verify_backup(call: Invocation, storage: Storage, *, live: bool) -> None:
     faults = {file.name: fault for file, fault in opened_backup.verify_files() if fault}
     differences, alive, deleted, at_ms = None, 0, 0, now_ms()
     if live and not faults:
-        with NodeConnectionPool(call.settings) as nodes, progress_bars(call.console) as start_bar:
+        with BackupClient(call.cluster) as nodes, progress_bars(call.console) as start_bar:
             report = start_bar("comparing", nodes.cluster_info.partitions)
             differences = asyncio.run(compare_with_cluster(nodes, opened_backup, report))
     for line in opened_backup.newest_records() if not faults else ():

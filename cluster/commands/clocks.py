@@ -7,9 +7,8 @@ from typing import Annotated
 
 import typer
 
-from cluster.admin import api
-from cluster.admin.fanout import Responses
 from cluster.commands.options import Invocation
+from kvnode.views import routes
 from kvnode.views.formatting import format_duration, format_time
 from kvnode.views.nodes import ClockView
 
@@ -28,14 +27,14 @@ def clocks(
     --confirm ends that wait. Check the date first, because documents that have expired according to
     the new time are removed permanently.
     """
-    nodes = call.select_nodes(names=None)
-    responses = Responses(nodes, api.get("/admin/clock", ClockView))
+    nodes = call.cluster.nodes
+    responses = call.cluster.send_to_all(routes.CLOCK())
     views = responses.received
     # A node whose clock is wrong would reject the confirmation.
     healthy = [node for node in nodes if node.id in views and not views[node.id].problem]
     confirmed: dict[str, ClockView] = {}
     if confirm and healthy:
-        confirmed = Responses(healthy, api.post("/admin/clock/confirm", ClockView)).received
+        confirmed = call.cluster.send_to_all(routes.CONFIRM_CLOCK(), healthy).received
     for name, view in views.items():
         state = _describe_clock_state(view, name in confirmed)
         call.report(f"{name}  {format_time(view.now_ms)} UTC  {state}")

@@ -6,8 +6,8 @@ from typing import Annotated, Final, Literal
 import typer
 from msgspec.structs import replace
 
-from cluster.admin.fanout import ClusterUnreachable
-from cluster.admin.settings import fetch_common_view, with_cluster_values
+from cluster.admin.cluster import Cluster, ClusterDenied, ClusterUnreachable
+from cluster.admin.settings import fetch_settings
 from cluster.commands.options import Invocation, Reporter, parse_address
 from cluster.commands.settings import parse_value
 from cluster.edge.envoy import envoy_configuration
@@ -77,13 +77,21 @@ def check_config(
         )
 
 
-def _settings_in_effect(call: Invocation) -> ClusterSettings:
-    settings = call.settings
+def fetch_settings_or_warn(cluster: Cluster) -> ClusterSettings:
+    """Return the cluster's nodes and settings, or the file's if no node reports them.
+
+    A load balancer or Prometheus may be set up before the first node starts.
+    """
     try:
-        return with_cluster_values(settings, fetch_common_view(settings.node))
+        return fetch_settings(cluster)
+    except ClusterDenied:
+        raise
     except ClusterUnreachable:
-        print_stderr("No node responds, so this ignores any values of `stele config set`.")
-        return settings
+        print_stderr(
+            f"No node responds, so this is based only on {cluster.var.cluster_file}. It ignores "
+            "nodes that have joined since, and any values of `stele config set`."
+        )
+        return cluster.file
 
 
 def configure_edge(
@@ -126,10 +134,10 @@ def configure_edge(
     """Print a load balancer configuration for this cluster.
 
     For Envoy, the output is always JSON. For HAProxy it is the text of haproxy.cfg, or with -o
-    json, a JSON object that contains that text. Without --file, the values of `stele config set`
-    are fetched from the nodes.
+    json, a JSON object that contains that text. Without --file, the members and the settings are
+    fetched from the nodes.
     """
-    settings = read_cluster_file(file) if file else _settings_in_effect(call)
+    settings = read_cluster_file(file) if file else fetch_settings_or_warn(call.cluster)
     for name, _, value in (assignment.partition("=") for assignment in planned or ()):
         require_overridable(name)
         settings = with_values(settings, {name: parse_value(name, value)})

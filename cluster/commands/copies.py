@@ -12,14 +12,13 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from cluster.admin import jobs, routes
-from cluster.admin.fanout import Responses, send_admin_request
+from cluster.admin import jobs
+from cluster.admin.cluster import Cluster
 from cluster.commands.options import Invocation
 from cluster.errors import CommandError, UsageError
-from cluster.hosts.members import fetch_gone_regions
-from kvnode.config.clusterfile import find_node
 from kvnode.topology.layout import find_copies_problem
-from kvnode.topology.settings import COPIES_KEY, ClusterSettings, ReplicationSettings
+from kvnode.topology.settings import COPIES_KEY, ReplicationSettings
+from kvnode.views import routes
 from kvnode.views.formatting import format_count, format_list
 from kvnode.views.layout import CopiesRequest, LayoutView, RegionLayout
 
@@ -35,11 +34,11 @@ def raise_replication_factor(
 
     Raises UsageError or CommandError.
     """
-    settings = call.settings
-    gone = fetch_gone_regions(settings)
+    cluster = call.cluster
+    gone = cluster.roster.gone_regions
     views = {
-        region: _check_region(settings, region, copies)
-        for region in settings.region_names
+        region: _check_region(cluster, region, copies)
+        for region in cluster.regions
         if region not in gone
     }
     layouts = _start_regions(call, views, copies)
@@ -49,9 +48,9 @@ def raise_replication_factor(
         call.report("`stele layout --watch` shows the progress")
         return layouts
     for region, started in layouts.items():
-        view = jobs.follow_layout_change(settings, region, started.epoch - 1, call.console)
+        view = jobs.follow_layout_change(cluster, region, started.epoch - 1, call.console)
         layouts[region] = layout = view.own_region_layout
-        _require_members_in_effect(settings, layout, copies)
+        _require_members_in_effect(cluster, layout, copies)
         kept = format_count(layout.copies, "copy", "copies")
         call.report(f"region {region} keeps {kept} of each document")
     return layouts
@@ -70,9 +69,9 @@ def advise_more_copies(call: Invocation, view: LayoutView) -> None:
     )
 
 
-def _check_region(settings: ClusterSettings, region: str, copies: int) -> LayoutView:
+def _check_region(cluster: Cluster, region: str, copies: int) -> LayoutView:
     """Return a region's layout, or raise the reason why it cannot get ``copies`` now."""
-    views = jobs.fetch_layout_views(settings, region)
+    views = jobs.fetch_layout_views(cluster, region)
     view = jobs.newest_layout_view(views)
     layout = view.own_region_layout
     if old := [other.node for other in views if not other.own_region_layout.copies]:
@@ -89,7 +88,7 @@ def _check_region(settings: ClusterSettings, region: str, copies: int) -> Layout
             f"region {region} is rebalancing. Wait until `stele layout` shows it as stable, and "
             "repeat this command."
         )
-    if down := _members_not_among(settings, layout, [other.node for other in views]):
+    if down := _members_not_among(layout, [other.node for other in views]):
         raise CommandError(
             f"raising the replication factor needs every node, but there is no response from "
             f"{format_list(down)}. Run `stele doctor` for the remedy, and repeat this command."
@@ -104,11 +103,9 @@ def _start_regions(
     for region, view in views.items():
         layout = view.own_region_layout
         if layout.target_copies != copies:
-            first = find_node(call.settings, view.change_initiator_node)
+            first = call.cluster.node_named(view.change_initiator_node)
             try:
-                layout = send_admin_request(
-                    first, "layout/copies", RegionLayout, CopiesRequest(copies)
-                )
+                layout = call.cluster.send(first, routes.RAISE_COPIES(body=CopiesRequest(copies)))
             except CommandError as error:
                 if not layouts:
                     raise
@@ -126,20 +123,18 @@ def _start_regions(
     return layouts
 
 
-def _require_members_in_effect(
-    settings: ClusterSettings, layout: RegionLayout, copies: int
-) -> None:
+def _require_members_in_effect(cluster: Cluster, layout: RegionLayout, copies: int) -> None:
     """Raise CommandError unless all members soon report the final layout and ``copies``."""
-    nodes = settings.region_nodes(layout.region)
+    nodes = cluster.region_nodes(layout.region)
     deadline_s = time.monotonic() + _SPREAD_TIMEOUT_S
     while True:
         confirmed = [
             name
-            for name, view in Responses(nodes, routes.layout_request).received.items()
+            for name, view in cluster.send_to_all(routes.LAYOUT(), nodes).received.items()
             if view.own_region_layout.epoch >= layout.epoch
             and view.own_region_layout.copies >= copies
         ]
-        if not (missing := _members_not_among(settings, layout, confirmed)):
+        if not (missing := _members_not_among(layout, confirmed)):
             return
         if time.monotonic() >= deadline_s:
             raise CommandError(
@@ -149,9 +144,5 @@ def _require_members_in_effect(
         time.sleep(_POLL_INTERVAL_S)
 
 
-def _members_not_among(
-    settings: ClusterSettings, layout: RegionLayout, names: Sequence[str]
-) -> list[str]:
-    """Return the members that this machine's cluster file lists, but ``names`` does not."""
-    missing = set(layout.ids).difference(names)
-    return [node.id for node in settings.node if node.id in missing]
+def _members_not_among(layout: RegionLayout, names: Sequence[str]) -> list[str]:
+    return [name for name in layout.ids if name not in names]

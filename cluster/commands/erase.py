@@ -158,14 +158,14 @@ def erase(
     for tenant_target in receipt.tenants:
         tenant_target.unattributed_ok |= unattributed_ok
     for backup in backups or ():
-        check_backup_target(call.settings, backup)
+        check_backup_target(call.cluster, backup)
         if not dry_run:
             receipt.backups.append(BackupErasure(backup, [f"{backup} has not been updated."]))
     error = _run(call, erasure, timeout_s) or _clean_backups(call, receipt)
     repeat = _advise_on_repeating(call, selection, receipt)
     value, parts = _present(call, receipt, repeat if advice.is_worth_repeating(receipt) else "")
     if selection.is_single_document:
-        value |= output.single_document_json(receipt.documents[0], call.settings.cluster_id)
+        value |= output.single_document_json(receipt.documents[0], call.cluster.id)
     call.print_final_result(value, *parts)
     if error:
         raise error
@@ -210,7 +210,7 @@ def _clean_backups(call: Invocation, receipt: Receipt) -> Interrupted | None:
     try:
         for index, backup in enumerate(receipt.backups):
             receipt.backups[index] = erase_from_backup(
-                call.settings, backup.target, call.console, items, latest_ms
+                call.cluster, backup.target, call.console, items, latest_ms
             )
     except KeyboardInterrupt:
         receipt.error = "the command was interrupted"
@@ -222,7 +222,7 @@ def _present(
     call: Invocation, receipt: Receipt, last_step: str
 ) -> tuple[dict[str, object], Sequence[Printable]]:
     """Return a receipt as JSON and as text."""
-    has_tenants = call.settings.secure
+    has_tenants = call.cluster.is_secure
     steps = advice.list_pending_steps(receipt, has_tenants, last_step)
     pending = [call.var.add_cluster_option_to_commands(step) for step in steps]
     return (

@@ -7,21 +7,20 @@ from pathlib import Path
 from msgspec.structs import replace
 from rich.console import Console
 
-from cluster.admin import api
-from cluster.admin.fanout import first_response
+from cluster.admin.cluster import Cluster
 from cluster.backup.forgetting import BackupErasure, erase_in_backup
 from cluster.backup.locations import is_url, storage_at
-from cluster.backup.nodes import NodeConnectionPool, fetch_backup_info
+from cluster.backup.nodes import BackupClient
 from cluster.backup.scope import ErasedItem, build_scope
 from cluster.backup.taking import check_is_backup_of
 from cluster.commands.backup import explain_write_errors, now_ms, record_backup_time
 from cluster.errors import CommandError, UsageError
 from cluster.terminal import progress_bars
-from kvnode.topology.settings import ClusterSettings
+from kvnode.views import routes
 from kvnode.views.backup import StoredNames, StoredNamesRequest
 
 
-def check_backup_target(settings: ClusterSettings, target: str) -> None:
+def check_backup_target(cluster: Cluster, target: str) -> None:
     """Raise CommandError unless ``target`` is a backup of this cluster that can be updated."""
     if target == "-" or (not is_url(target) and Path(target).is_file()):
         raise UsageError(
@@ -30,11 +29,11 @@ def check_backup_target(settings: ClusterSettings, target: str) -> None:
         )
     storage = storage_at(target)
     with explain_write_errors(storage, "nothing was erased"):
-        check_is_backup_of(storage, first_response(settings.node, fetch_backup_info))
+        check_is_backup_of(storage, cluster.send_to_any(routes.BACKUP_INFO()))
 
 
 def erase_from_backup(
-    settings: ClusterSettings,
+    cluster: Cluster,
     target: str,
     console: Console,
     erased: Iterable[ErasedItem],
@@ -48,13 +47,13 @@ def erase_from_backup(
     """
 
     def fetch_stored_names(request: StoredNamesRequest) -> StoredNames:
-        return first_response(settings.node, api.post("/admin/backup/names", StoredNames, request))
+        return cluster.send_to_any(routes.STORED_NAMES(body=request))
 
     try:
         storage = storage_at(target)
         with (
             explain_write_errors(storage, "fix that"),
-            NodeConnectionPool(settings) as nodes,
+            BackupClient(cluster) as nodes,
             progress_bars(console) as start_bar,
         ):
             check_is_backup_of(storage, nodes.cluster_info)
@@ -64,5 +63,5 @@ def erase_from_backup(
     except CommandError as error:
         problem = f"{target} may still have the content: {str(error).rstrip('.')}"
         return BackupErasure(target, [f"{problem}. Then repeat this command."])
-    record_backup_time(settings, run.new_layer)
+    record_backup_time(cluster, run.new_layer)
     return replace(erasure, target=target)

@@ -55,7 +55,7 @@ class Selection(NamedTuple):
             raise UsageError("--all needs --tenant NAME. The default tenant cannot be erased.")
         if self.tenant and self.receipts:
             raise UsageError("a receipt names its tenants. Omit --tenant.")
-        if self.tenant and not call.settings.secure:
+        if self.tenant and not call.cluster.is_secure:
             raise UsageError("a cluster without authentication has no tenants. Omit --tenant.")
         if self.tenant and not is_valid_name(self.tenant):
             raise UsageError(f"{self.tenant!r} is not a valid tenant name; {VALID_NAME_HELP_TEXT}.")
@@ -63,10 +63,10 @@ class Selection(NamedTuple):
     def prepare(self, call: Invocation) -> Erasure:
         """Return the selected erasure, without starting it. Raises UsageError for invalid input."""
         if self.receipts:
-            return read_receipts(call.settings, self.receipts, self.encoding)
+            return read_receipts(call.cluster, self.receipts, self.encoding)
         documents: dict[tuple[str, str], DocumentTarget] = {}
         keys: dict[tuple[str, str], str] = {}
-        cluster_id = bytes.fromhex(call.settings.cluster_id)
+        cluster_id = bytes.fromhex(call.cluster.id)
         for source, name, tenant in self._read_names(call):
             document_id = name.lower()
             if self.keys or self.key_lists:
@@ -79,7 +79,7 @@ class Selection(NamedTuple):
                 ),
             )
         subjects = dict.fromkeys(map(_parse_subject, self.subjects))
-        erasure = Erasure(call.settings.node)
+        erasure = Erasure(call.cluster)
         if not self.is_single_document:
             erasure.require_format_6()
         erasure.keys, erasure.receipt.documents = keys, list(documents.values())
@@ -101,7 +101,7 @@ class Selection(NamedTuple):
         options = ListOptions(
             "id" if self.id_lists else "key",
             self.tenant,
-            call.settings.secure,
+            call.cluster.is_secure,
             self.file_format,
             self.column,
             self.encoding,

@@ -133,7 +133,7 @@ def export(
         origin = Origin.of_backup(backup.manifest)
         if source is None:
             # Nodes of release 0.2 do not report it.
-            origin = msgspec.structs.replace(origin, secure=call.settings.secure)
+            origin = msgspec.structs.replace(origin, secure=call.cluster.is_secure)
         with open_export(
             target, export_format, at_ms, origin, with_ids=with_ids, with_bom=excel
         ) as write:
@@ -202,7 +202,7 @@ def _open_given_or_temporary_backup(call: Invocation, source: str | None) -> Ite
         return
     with tempfile.TemporaryDirectory(prefix="stele-export-") as directory:
         with explain_write_errors(Path(directory), TEMP_FILE_WRITE_ERROR_ADVICE):
-            result = run_backup(call.settings, DirectoryStorage(Path(directory)), call.console)
+            result = run_backup(call.cluster, DirectoryStorage(Path(directory)), call.console)
         if result.new_layer.doubtful:
             raise UsageError(
                 "cannot export, because too few replicas of some documents are available. Try "

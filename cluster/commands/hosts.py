@@ -4,13 +4,15 @@ The output suggests shell commands. Each is printed on its own line, so that it 
 """
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import typer
 
-from cluster.admin import api, fanout, jobs
+from cluster.admin import api, jobs
 from cluster.admin.api import NoResponse, RequestRejected
+from cluster.admin.cluster import Cluster
 from cluster.commands.copies import advise_more_copies
 from cluster.commands.like import is_backup, read_identity
 from cluster.commands.options import (
@@ -42,10 +44,11 @@ from cluster.hosts.plan import (
     plan_secure_cluster_from_local,
 )
 from cluster.local.startup import wait_for_remote_nodes
-from kvnode.config.clusterfile import find_node, read_cluster_file
+from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.commands import quote_path, stele_executable_command
 from kvnode.config.secret import ClusterIdentity
 from kvnode.topology.settings import ClusterSettings, ReplicationSettings
+from kvnode.views import routes
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_count, format_list
 from kvnode.views.pasting import copy_node_file_command
 
@@ -278,16 +281,15 @@ def add(
             f"`stele layout stage --add {spec.name}`."
         )
     with call.var.lock_cluster_files():
-        file, names = members.add_host(call.var, spec, per_host, call.console)
+        file, names = members.add_host(call.cluster, spec, per_host, call.console)
     _print_deploy_steps(call, file, spec.host)
     if not wait:
         call.report("once the node runs, admit it with `stele layout commit`")
-        settings = call.var.settings()
-        region = find_node(settings, names[0]).region
-        advise_more_copies(call, jobs.fetch_current_layout(settings, region))
+        region = call.cluster.node_named(names[0]).region
+        advise_more_copies(call, jobs.fetch_current_layout(call.cluster, region))
         call.print_final_result({"file": str(file), "nodes": names, "state": "staged"})
         return
-    view = members.admit_nodes(call.var, names, call.console)
+    view = members.admit_nodes(call.cluster, names, call.console)
     call.report(f"{', '.join(names)} took over a share of region {view.region}")
     advise_more_copies(call, view)
     call.print_final_result(view)
@@ -303,16 +305,17 @@ def replace_remote_hosts(call: Invocation, arguments: Sequence[str], *, wait: bo
         spec = parse_host_spec(
             argument
             if "=" in argument
-            else f"{argument}=[{nodes_by_name(call.var, [argument])[0].host}]"
+            else f"{argument}=[{call.cluster.nodes_named([argument])[0].host}]"
         )
         with call.var.lock_cluster_files():
-            file, names = members.replace_host(call.var, spec, call.console)
+            file, names = members.replace_host(call.cluster, spec, call.console)
         replaced += names
         _print_deploy_steps(call, file, spec.host)
     advice = f"`stele status` shows the readiness of {', '.join(replaced)}"
     if not wait:
         call.report(advice)
         return []
+    # The new addresses are in the file, but may not have reached every node yet.
     wait_for_remote_nodes(nodes_by_name(call.var, replaced), advice, call.console)
     return replaced
 
@@ -347,16 +350,30 @@ def renew(
     if not nodes:
         cluster_files.renew_operator_certificate()
         call.report(f"{call.var.credentials.cluster_file} has a new certificate")
-    settings = call.var.settings(allow_expired=True)
-    members.sync_config_files_from_nodes(call.var, settings.node, call.console)
-    candidates = settings.region_nodes(region) if region else settings.node
-    selected = nodes_by_name(call.var, nodes) if nodes else candidates
-    unreachable = []
+    cluster = Cluster(call.var, partial(call.var.settings, allow_expired=True))
+    hosts_in_file = {node.id: node.host for node in cluster.file.node}
+    members.sync_config_files_from_nodes(cluster, call.console)
+    roster = cluster.roster
+    current = [
+        node
+        for node in roster.nodes
+        if node.id not in roster.departed and region in (None, node.region)
+    ]
+    selected, unreachable = [], []
+    for member in cluster.nodes_named(nodes) if nodes else current:
+        if hosts_in_file.get(member.id, member.host) == member.host:
+            selected.append(member)
+            continue
+        # The thief of a node file can register an address, and a certificate would confirm it.
+        unreachable.append(member.id)
+        call.report(
+            f"{member.id} still has its old certificate, because it has moved to {member.host}; "
+            f"if that host is yours, run `stele renew {member.id}`"
+        )
     for node, credentials in cluster_files.renew_node_certificates(selected, names).items():
         new = {"certificate": credentials.certificate, "key": credentials.key}
-        request = api.post("/admin/certificate", dict[str, Any], new)
         try:
-            request(find_node(settings, node), fanout.TIMEOUT_S)
+            api.send(cluster.node_named(node), routes.RENEW_CERTIFICATE(body=new))
         except (RequestRejected, NoResponse) as error:
             unreachable.append(node)
             advice = f"retry with `stele renew {node}`, or copy the new node file to its host"

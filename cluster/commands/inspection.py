@@ -10,8 +10,8 @@ import msgspec
 import typer
 from rich.text import Text
 
-from cluster.admin import api, routes
-from cluster.admin.fanout import Responses, first_response
+from cluster.admin import api
+from cluster.admin.cluster import Cluster
 from cluster.admin.polling import poll_events
 from cluster.commands.options import (
     Invocation,
@@ -33,7 +33,7 @@ from cluster.local.survey import newest_ring
 from cluster.terminal import print_stderr
 from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import NodeSettings
-from kvnode.views import tables
+from kvnode.views import routes, tables
 from kvnode.views.findings import describe_finding, group_findings, make_finding
 from kvnode.views.formatting import (
     LARGE_CLUSTER_THRESHOLD,
@@ -62,20 +62,17 @@ def show_ring(
 
     Exits with code 1 if a replica is down, or if nodes disagree about the ring.
     """
-    settings = call.settings
     owners: dict[str, Sequence[Sequence[str]]] = {}
 
-    def request(node: NodeSettings, timeout_s: float) -> RingView:
-        found = routes.fetch_ring(node, timeout_s)
+    def request(node: NodeSettings) -> RingView:
+        found = api.send(node, routes.RING())
         for ring in found.all_regions.values():
             # Nearly all nodes return the same ring, so keep only one copy of it in memory.
             ring.owners = owners.setdefault(ring.digest, ring.owners)
         return found
 
-    rings = Responses(settings.node, request).received
-    regions = {
-        region: newest_ring(region, list(rings.values())) for region in settings.region_names
-    }
+    rings = call.cluster.query_each(request).received
+    regions = {region: newest_ring(region, list(rings.values())) for region in call.cluster.regions}
     others = [
         name
         for name, view in rings.items()
@@ -146,9 +143,7 @@ def show_owners(
     Exits with code 1 if the copies differ, or if one of these nodes does not respond.
     """
     document = selected_id(call, document, key, tenant)
-    replicas_view = first_response(
-        call.settings.node, routes.document_replicas_request(document, tenant)
-    )
+    replicas_view = call.cluster.send_to_any(routes.owners_request(document, tenant))
     owners = [replica for replica in replicas_view.replicas if replica.node in replicas_view.owners]
     are_equal = all(
         replica.has_responded and replica.record == owners[0].record for replica in owners
@@ -173,7 +168,7 @@ def show_hints(call: Invocation, show_all: ShowAllNodesOption = False) -> None:
 
     Exits with code 1 if a node does not respond.
     """
-    responses = Responses(call.settings.node, routes.fetch_hinted_handoff_status)
+    responses = call.cluster.send_to_all(routes.HINTS())
     limit = LARGE_CLUSTER_THRESHOLD * len(responses.received) if show_all else tables.ROWS_MAX
     table = tables.hints_table(responses.received, limit)
     findings = [
@@ -186,7 +181,9 @@ def show_hints(call: Invocation, show_all: ShowAllNodesOption = False) -> None:
     ]
     call.print_final_result(
         {"nodes": responses.received, "silent": list(responses.errors)},
-        table if table.rows else "no hints are pending",
+        table
+        if table.rows
+        else f"no hints are pending{' on the nodes that respond' if responses.errors else ''}",
         *(describe_finding(finding).summary for finding in group_findings(findings)),
         exit_code=bool(responses.errors),
     )
@@ -203,8 +200,8 @@ def list_traces(
 
     Exits with code 1 if a node does not respond.
     """
-    query = f"?order={'slowest' if slowest else 'newest'}&limit={limit}"
-    responses = Responses(call.settings.node, routes.traces_request(query))
+    query = {"order": "slowest" if slowest else "newest", "limit": limit}
+    responses = call.cluster.send_to_all(routes.TRACES(query=query))
     traces = merge_traces(responses.received.values())
     traces.sort(key=lambda trace: trace.duration_us if slowest else trace.started_us, reverse=True)
     for name in responses.errors:
@@ -241,7 +238,6 @@ def show_trace(
     Only a sample of requests is traced. If there is no trace, the command explains how to have a
     request traced. Exits with code 1 if no node knows the id.
     """
-    nodes = call.settings.node
     if bool(wanted) == bool(key):
         raise UsageError("specify either a trace id, a document id or --key KEY.")
     argument = wanted or selected_id(call, None, key, tenant)
@@ -252,19 +248,15 @@ def show_trace(
             f"{argument} is neither a trace id (32 hexadecimal digits) nor a document id (a UUID). "
             "If it is a key, use --key."
         )
-    request = routes.traces_request(f"?document={document}" if document else f"/{wanted}")
-    services = [
-        api.copy_node_settings(nodes[0], id=where, host=host, ops_port=port)
-        for where in at or ()
-        for host, port in [parse_address(where, "--at")]
-    ]
-    result = first_response(nodes, request)
+    request = routes.TRACES(query={"document": document}) if document else routes.TRACE(wanted)
+    services = [call.cluster.service_at(*parse_address(where, "--at")) for where in at or ()]
+    result = call.cluster.send_to_any(request)
     if services:
         result.traces = merge_traces(
-            [result, *(first_response([service], request) for service in services)]
+            [result, *(call.cluster.send(service, request) for service in services)]
         )
     result.traces.sort(key=lambda trace: trace.started_us, reverse=True)
-    events, owners = _document_history(nodes, document, tenant) if document else ([], None)
+    events, owners = _document_history(call.cluster, document, tenant) if document else ([], None)
     output: list[Printable] = []
     for trace in reversed(result.traces):
         at_ms = trace.started_us // 1000
@@ -294,7 +286,7 @@ def _print_trace_not_found_advice(call: Invocation, result: TracesView, wanted: 
     trace_id, span_id = secrets.token_hex(16), secrets.token_hex(8)
     is_document = parse_document_id(wanted) is not None
     reason = "no request for it was traced" if is_document else f"no node has trace {wanted}"
-    responder = next(node for node in call.settings.node if node.id == result.node)
+    responder = call.cluster.node_named(result.node)
     print_stderr(
         f"{reason}. Only a sample of requests is traced. To trace one, send a traceparent header:\n"
         f"  curl -H 'traceparent: 00-{trace_id}-{span_id}-01' "
@@ -304,12 +296,12 @@ def _print_trace_not_found_advice(call: Invocation, result: TracesView, wanted: 
 
 
 def _document_history(
-    nodes: Sequence[NodeSettings], document: str, tenant: str
+    cluster: Cluster, document: str, tenant: str
 ) -> tuple[list[dict[str, Any]], DocumentReplicasView]:
     """Return the logged events that mention a document, and the state of its replicas."""
-    owners = first_response(nodes, routes.document_replicas_request(document, tenant))
+    owners = cluster.send_to_any(routes.owners_request(document, tenant))
     ids = {document, owners.stored_id}
-    lines_by_node, _ = poll_events(Poller(nodes))
+    lines_by_node, _ = poll_events(cluster, Poller(cluster.nodes))
     events = [
         {"node": name, **event}
         for name, logged in lines_by_node.items()

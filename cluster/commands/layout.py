@@ -7,8 +7,8 @@ from typing import Annotated, Final, TypeVar
 import typer
 from msgspec.structs import replace
 
-from cluster.admin import jobs, routes
-from cluster.admin.fanout import ClusterUnreachable, Responses, send_admin_request
+from cluster.admin import jobs
+from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.commands.copies import advise_more_copies
 from cluster.commands.options import (
     Invocation,
@@ -21,13 +21,14 @@ from cluster.commands.options import (
 )
 from cluster.commands.status import print_start_or_stop_result
 from cluster.commands.tables import AutoFitTable, format_min_max_range, node_table
-from cluster.directory import nodes_by_name, single_node_by_name
+from cluster.commands.wiped import fetch_former_disks
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError
 from cluster.hosts import members as changes
 from cluster.hosts.plan import HostSpec
 from cluster.terminal import print_json, print_stderr, watch
 from kvnode.topology.ids import NodeId
-from kvnode.topology.settings import NODE_WEIGHT_MAX, ClusterSettings, NodeSettings
+from kvnode.topology.settings import NODE_WEIGHT_MAX, NodeSettings
+from kvnode.views import routes
 from kvnode.views.doctor import LAYOUT_STUCK_AFTER_S
 from kvnode.views.formatting import format_count, format_duration, format_list
 from kvnode.views.former_disks import last_departure
@@ -41,7 +42,6 @@ from kvnode.views.layout import (
     reduced_zone_redundancy_warning,
     uneven_load_note,
 )
-from kvnode.views.nodes import AdminJobProgress
 
 _WATCH_INTERVAL_S: Final = 1.0
 _MemberCounts = TypeVar("_MemberCounts", bound=MemberPartitionCounts)
@@ -69,13 +69,12 @@ def show_layout(
         # Pass ``--cluster`` on, in case it was given before the subcommand.
         context.obj = call.var.root
         return
-    settings, stalled_s = call.settings, 0.0
+    cluster, stalled_s = call.cluster, 0.0
 
     def print_once() -> None:
         nonlocal stalled_s
-        views_by_region = {
-            name: jobs.fetch_layout_views(settings, name) for name in settings.region_names
-        }
+        cluster.refresh_periodically()
+        views_by_region = {name: jobs.fetch_layout_views(cluster, name) for name in cluster.regions}
         best = {region: jobs.newest_layout_view(views) for region, views in views_by_region.items()}
         stalled_s = max(view.since_last_progress_s for view in best.values())
         if call.is_json:
@@ -144,25 +143,25 @@ def stage(
             f"--add works only for a local cluster, but the nodes of {call.var.root} run on other "
             f"hosts. Use `stele add {add[0]}=HOST`."
         )
-    removed = nodes_by_name(call.var, remove or [])
+    removed = call.cluster.nodes_named(remove or [])
     weights = {
         node.node_id: node_weight
         for name, node_weight in weights.items()
-        for node in nodes_by_name(call.var, [name])
+        for node in call.cluster.nodes_named([name])
     }
-    members = [*removed, *nodes_by_name(call.var, [*weights])]
+    members = [*removed, *call.cluster.nodes_named([*weights])]
     new = [
         HostSpec(name, "", "", region or "", zone or "", new_weight or 1.0) for name in add or []
     ]
-    settings = call.settings
+    file = call.cluster.file
     target_region = _require_single_region(
-        [*members, *(changes.resolve_host_argument(settings, spec).nodes[0] for spec in new)]
+        [*members, *(changes.resolve_host_argument(file, spec).nodes[0] for spec in new)]
     )
-    added = changes.add_local_nodes(call.var, new, call.console) if new else []
+    added = changes.add_local_nodes(call.cluster, new, call.console) if new else []
     change = StagedChanges(tuple(added), tuple(node.node_id for node in removed), weights)
     try:
-        initiator = jobs.layout_change_initiator(call.settings, target_region)
-        staged = send_admin_request(initiator, "layout/stage", StagedChanges, change)
+        initiator = jobs.layout_change_initiator(call.cluster, target_region)
+        staged = call.cluster.send(initiator, routes.STAGE_LAYOUT(body=change))
     except CommandError as error:
         if not added:
             raise
@@ -182,8 +181,8 @@ def stage(
 
 def plan(call: Invocation, region: RegionOption = None) -> None:
     """Preview how much data the staged layout change would move."""
-    view = send_admin_request(
-        _find_node_with_staged_layout(call.settings, region), "layout/plan", LayoutPlanView
+    view = call.cluster.send(
+        _find_node_with_staged_layout(call.cluster, region), routes.PLAN_LAYOUT()
     )
     extra_columns: dict[str, Callable[[Sequence[MemberPartitionCounts]], str]] = {
         "gains": lambda group: f"{sum(member.partitions_gained for member in group):,}",
@@ -208,10 +207,10 @@ def commit(call: Invocation, region: RegionOption = None, wait: WaitOption = Tru
 
     The change cannot be cancelled. It continues even if nodes restart.
     """
-    first = _find_node_with_staged_layout(call.settings, region)
-    view = send_admin_request(first, "layout/plan", LayoutPlanView)
+    first = _find_node_with_staged_layout(call.cluster, region)
+    view = call.cluster.send(first, routes.PLAN_LAYOUT())
     _warn_about_zone_imbalance(call, view.nodes)
-    send_admin_request(first, "layout/commit", AdminJobProgress, {"epoch": view.epoch})
+    call.cluster.send(first, routes.COMMIT_LAYOUT(body={"epoch": view.epoch}))
     call.report(f"region {view.region}: moving {_describe_rebalance_plan(view)}")
     _follow_layout_change(call, view.region, view.epoch, wait=wait)
 
@@ -221,8 +220,8 @@ def revert(call: Invocation, region: RegionOption = None) -> None:
 
     Nodes that `stele layout stage --add` has started keep running, but do not join the cluster.
     """
-    staged = send_admin_request(
-        _find_node_with_staged_layout(call.settings, region), "layout/revert", StagedChanges
+    staged = call.cluster.send(
+        _find_node_with_staged_layout(call.cluster, region), routes.REVERT_LAYOUT()
     )
     call.report("discarded the staged change")
     call.print_final_result(staged)
@@ -234,15 +233,15 @@ def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None
     The node then erases its files, and can be stopped. If the command is interrupted, run it again
     to resume.
     """
-    leaving, settings = single_node_by_name(call.var, node), call.settings
+    leaving, cluster = call.cluster.node_named(node), call.cluster
     node, region = leaving.id, leaving.region
-    if region in changes.fetch_gone_regions(settings):
-        region_node_ids = " ".join(node.id for node in settings.region_nodes(region))
+    if region in cluster.roster.gone_regions:
+        region_node_ids = " ".join(node.id for node in cluster.file.region_nodes(region))
         raise CommandError(
             f"region {region} was declared gone (permanently lost), so its nodes have no data to "
             f"move. Remove its nodes with `stele forget {region_node_ids}`."
         )
-    view = jobs.fetch_current_layout(settings, region)
+    view = jobs.fetch_current_layout(cluster, region)
     found_member = next(
         (member for member in view.own_region_layout.members if member.id == node), None
     )
@@ -253,19 +252,19 @@ def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None
             staying = [
                 member for member in view.own_region_layout.members if member is not found_member
             ]
-            first = jobs.layout_change_initiator(settings, region)
+            first = jobs.layout_change_initiator(cluster, region)
             _warn_about_zone_imbalance(call, [replace(found_member, leaving=True), *staying])
-            job = send_admin_request(first, f"nodes/{node}/leave", AdminJobProgress)
+            job = call.cluster.send(first, routes.LEAVE(node))
             moves = format_count(job.total, "replica")
             call.report(f"{node} is leaving region {region}: moving {moves}")
         _follow_layout_change(call, region, view.own_region_layout.epoch, wait=wait)
     if wait or found_member is None:
-        call.report(_describe_departure(settings, node))
+        call.report(_describe_departure(cluster, node))
 
 
-def _describe_departure(settings: ClusterSettings, node: str) -> str:
+def _describe_departure(cluster: Cluster, node: str) -> str:
     """Describe what is on the disk of a node that is no longer a member, and what to do next."""
-    known = routes.fetch_former_disks(settings.node).values()
+    known = fetch_former_disks(cluster).values()
     disk = last_departure((disk for listed in known for disk in listed), node)
     next_steps = f"run `stele stop {node}`, then `stele forget {node}`"
     if disk is None:
@@ -286,14 +285,14 @@ def forget(call: Invocation, nodes: NodesArgument) -> None:
 
     Each node must have been decommissioned with `stele leave`, unless it never joined the cluster.
     """
-    changes.remove_nodes_from_cluster_files(call.var, nodes, call.console)
+    changes.remove_nodes_from_cluster_files(call.cluster, nodes, call.console)
     print_start_or_stop_result(call)
 
 
 def _warn_about_zone_imbalance(call: Invocation, members: Sequence[MemberPartitionCounts]) -> None:
     # The cluster file has only the initial replication factor.
     replicas = sum(member.partitions_after_change for member in members)
-    copies = replicas // call.settings.replication.partitions
+    copies = replicas // call.cluster.file.replication.partitions
     if warning := reduced_zone_redundancy_warning(members, copies):
         print_stderr(warning)
 
@@ -305,7 +304,7 @@ def _follow_layout_change(call: Invocation, region: str, epoch: int, *, wait: bo
         )
         return
     started_s = time.monotonic()
-    view = jobs.follow_layout_change(call.settings, region, epoch, call.console)
+    view = jobs.follow_layout_change(call.cluster, region, epoch, call.console)
     if call.is_json:
         print_json(view)
         return
@@ -344,25 +343,25 @@ def _require_single_region(nodes: list[NodeSettings]) -> str:
     return regions[0]
 
 
-def require_known_region(settings: ClusterSettings, region: str) -> str:
+def require_known_region(cluster: Cluster, region: str) -> str:
     """Return the region's name. Raises UsageError if the cluster has no such region."""
-    if region not in settings.region_names:
-        known = ", ".join(settings.region_names)
+    if region not in cluster.regions:
+        known = ", ".join(cluster.regions)
         raise UsageError(f"unknown region {region}. The cluster has these regions: {known}.")
     return region
 
 
-def _find_node_with_staged_layout(settings: ClusterSettings, region: str | None) -> NodeSettings:
+def _find_node_with_staged_layout(cluster: Cluster, region: str | None) -> NodeSettings:
     """Return the node that stores a region's staged (not yet committed) layout change.
 
     If ``region`` is None, all regions are searched. Raises UsageError if more than one of them has
     a staged change.
     """
-    regions = [require_known_region(settings, region)] if region else settings.region_names
-    first_members = [jobs.layout_change_initiator(settings, name) for name in regions]
+    regions = [require_known_region(cluster, region)] if region else cluster.regions
+    first_members = [jobs.layout_change_initiator(cluster, name) for name in regions]
     if len(first_members) == 1:
         return first_members[0]
-    responses = Responses(first_members, routes.layout_request)
+    responses = cluster.send_to_all(routes.LAYOUT(), first_members)
     staged = [
         node
         for node in first_members

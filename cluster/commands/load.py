@@ -291,7 +291,7 @@ def load(
         separator,
         column,
         keep_equal,
-        max_bytes or content_limit_bytes(call.var),
+        max_bytes or content_limit_bytes(call.cluster),
         attributes_for_media_type(media_type),
         tuple(ignored_fields or ()),
         content_encoding,
@@ -342,7 +342,7 @@ def _choose_nodes(
     """Return the URLs to load through, and the client options with any token that is needed."""
     if urls and not call.var.credentials.has_cluster() and not tenant:
         return urls, client_options(patience_s)
-    nodes, options = find_usable_nodes(call.var, tenant, patience_s)
+    nodes, options = find_usable_nodes(call.cluster, tenant, patience_s)
     return urls or list(nodes), options
 
 
@@ -361,7 +361,9 @@ def _connect_by_tenant(
             return None if given is None else options
         if tenant in ("", given):
             return options
-        return find_usable_nodes(call.var, tenant, patience_s)[1] if "token" in options else None
+        return (
+            find_usable_nodes(call.cluster, tenant, patience_s)[1] if "token" in options else None
+        )
 
     def clients_of(tenant: str) -> sending.Clients | None:
         found = options_of(tenant)

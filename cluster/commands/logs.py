@@ -10,14 +10,13 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import typer
 
-from cluster.admin.fanout import unreachable_error
+from cluster.admin.cluster import Cluster, unreachable_error
 from cluster.admin.polling import poll_events
 from cluster.commands.options import (
     Invocation,
     autocomplete_node_id,
 )
 from cluster.commands.tables import format_log_event
-from cluster.directory import resolve_process_names
 from cluster.errors import EXIT_DEGRADED, UsageError
 from cluster.local.logfiles import LogFile
 from cluster.terminal import escape_control_characters, print_json, print_stderr, watch
@@ -91,10 +90,12 @@ def follow_events(
             f"--since {since} is not a duration. Use a value such as 90s, 10m, 2h or 1d."
         )
     since_s = time.time() - float(duration[1]) * _SECONDS_PER_UNIT[duration[2]]
-    poller, unreachable = Poller(call.settings.node), dict[str, None]()
+    poller, unreachable = Poller(call.cluster.nodes), dict[str, None]()
 
     def poll() -> None:
-        _print_lines(_poll_events(poller, unreachable), call, since_s)
+        call.cluster.refresh_periodically()
+        poller.set_nodes(call.select_nodes())
+        _print_lines(_poll_events(call.cluster, poller, unreachable), call, since_s)
 
     if follow:
         watch(poll, _POLL_INTERVAL_S)
@@ -104,14 +105,16 @@ def follow_events(
         raise typer.Exit(EXIT_DEGRADED)
 
 
-def _poll_events(poller: Poller, unreachable: dict[str, None]) -> dict[str, list[str]]:
+def _poll_events(
+    cluster: Cluster, poller: Poller, unreachable: dict[str, None]
+) -> dict[str, list[str]]:
     """Fetch each node's new events, and report nodes that stop or resume responding.
 
     ``unreachable`` has the ids of the unresponsive nodes, and is updated in place.
     """
-    lines, errors = poll_events(poller)
+    lines, errors = poll_events(cluster, poller)
     if not any(polled.last_response_at_s for polled in poller.nodes.values()):
-        raise unreachable_error([polled.node for polled in poller.nodes.values()])
+        raise unreachable_error([polled.node for polled in poller.nodes.values()], *errors.values())
     for name in poller.nodes:
         if name in errors and name not in unreachable:
             unreachable[name] = None
@@ -144,8 +147,8 @@ def show_logs(
     This also works for nodes that are down. Exits with code 1 if a named node has no log on this
     machine.
     """
-    node_ids = [node.id for node in call.settings.node]
-    names = resolve_process_names(call.var, nodes or ())
+    node_ids = [node.id for node in call.cluster.file.node]
+    names = call.process_names(nodes or ())
     if call.var.is_remote:
         remote_command = call.var.rewrite_command(
             " ".join(("stele logs", *(nodes or node_ids[:1])))

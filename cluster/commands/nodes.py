@@ -7,10 +7,9 @@ from typing import Annotated, Final, NamedTuple
 
 import typer
 
-from cluster import directory
-from cluster.admin import api, routes
-from cluster.admin.fanout import ClusterUnreachable, first_response
-from cluster.admin.settings import fetch_common_view, with_cluster_values
+from cluster.admin import api
+from cluster.admin.cluster import ClusterUnreachable
+from cluster.admin.settings import fetch_settings
 from cluster.commands.like import read_identity
 from cluster.commands.options import (
     Invocation,
@@ -22,13 +21,13 @@ from cluster.commands.options import (
 from cluster.commands.status import print_start_or_stop_result
 from cluster.commands.tables import AutoFitTable, Printable, http_api_url
 from cluster.errors import UsageError, translate_keyboard_interrupt
-from cluster.hosts.restart import restart_remote_nodes
+from cluster.hosts.restart import restart_in_turn, restart_remote_nodes
 from cluster.local import balancer, credentials, launch, survey
-from cluster.local.rolling import plan_restart_steps
 from cluster.local.startup import StartingProcess
 from kvnode.config.commands import quote_path
 from kvnode.security.tokens import TOKEN_LIFETIME_DEFAULT_DAYS, Scope
 from kvnode.topology.settings import ClusterSettings, host_and_port
+from kvnode.views import routes
 from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView
 from kvnode.views.formatting import format_count, format_list
 
@@ -79,12 +78,16 @@ def up(
 ) -> None:
     """Start a local cluster, creating it if necessary.
 
-    Returns when the cluster is ready, or fails after 30 s without progress.
+    Starts the processes that are not running, so it is safe to repeat. Returns when the cluster is
+    ready, or fails after 30 s without progress.
     """
     given = {"nodes": nodes, "regions": regions, "port_base": port_base}
     identity = read_identity(like) if like is not None else None
-    settings = launch.up(call.var, given, config, identity, call.console, secure=secure)
-    core = describe_native_core_use(survey.query_nodes(call.var, settings.node))
+    unready = launch.up(call.var, given, config, identity, call.console, secure=secure)
+    if unready:
+        report_readiness(call, unready, "")
+    settings = call.cluster.file
+    core = describe_native_core_use(survey.query_nodes(call.cluster, settings.node))
     access = None
     if settings.secure:
         # Only an explicit --secure prints a token, because scripts may log the output of `up`.
@@ -93,15 +96,17 @@ def up(
             request = routes.new_token_request(
                 _TOKEN_NAME, _TOKEN_SCOPES, "", TOKEN_LIFETIME_DEFAULT_DAYS
             )
-            token = first_response(settings.node, request).token
+            token = call.cluster.send_to_any(request).token
         # Clients trust a certificate under [tls] by themselves.
         authority = None if settings.tls.certificate else credentials.authority_file(call.var)
         access = ClientAccess(token, authority)
     edge = balancer.fetch_load_balancer_state(call.var, settings)
     # Nodes of release 0.1 report no settings, and use only their file.
     with suppress(ClusterUnreachable):
-        settings = with_cluster_values(settings, fetch_common_view(settings.node))
-    print_start_or_stop_result(call, *describe_endpoints(settings, edge, access), *core)
+        settings = fetch_settings(call.cluster)
+    print_start_or_stop_result(
+        call, *describe_endpoints(settings, edge, access), *core, is_unfinished=bool(unready)
+    )
 
 
 def describe_native_core_use(views: Sequence[NodeView]) -> list[str]:
@@ -193,7 +198,7 @@ def clean(call: Invocation) -> None:
 def start(call: Invocation, nodes: ProcessNamesArgument) -> None:
     """Start the named nodes of a local cluster."""
     nodes = _local_process_names(call, "start", nodes)
-    _start_nodes_and_print_status(call, nodes)
+    print_start_or_stop_result(call, is_unfinished=not _start_and_report(call, nodes))
 
 
 def stop(
@@ -227,40 +232,40 @@ def restart(
         bool,
         typer.Option(
             "--at-once",
-            help="Stop the nodes together. Use this for a change after which restarted nodes "
-            "cannot connect to the others, such as a new secret.",
+            help="Stop the nodes together, even if requests then fail. Use this for a change after "
+            "which restarted nodes cannot connect to the others, such as a new secret.",
         ),
     ] = False,
 ) -> None:
     """Restart nodes one at a time, for example to apply changes to their files.
 
+    A node is not stopped while other nodes are down that its documents would need for a majority.
     If a restarted node does not become ready, the remaining nodes keep running as they are.
     """
     if not nodes and not every_node:
         raise UsageError("no nodes given. Name them, as in `stele restart a1`, or pass --all.")
-    named = [node.id for node in call.settings.node] if every_node else []
-    if call.var.is_remote and not at_once:
-        selected = directory.nodes_by_name(call.var, [*named, *(nodes or ())])
-        restart_remote_nodes(call.var, selected, call.report)
-        print_start_or_stop_result(call)
-        return
-    names = _local_process_names(call, "restart", [*named, *(nodes or ())])
-    *steps, last = [names] if at_once else plan_restart_steps(call.var, names)
-    remaining = list(names)
-    for step in steps:
+    cluster, is_remote = call.cluster, call.var.is_remote
+    # Nodes on other hosts restart themselves, so they must be running and accept the operator.
+    candidates = cluster.nodes if is_remote and not at_once else cluster.roster.nodes
+    named = [*(node.id for node in candidates if every_node), *(nodes or ())]
+    names = _local_process_names(call, "restart", named) if at_once else call.process_names(named)
+
+    def restart_step(step: Sequence[str]) -> bool:
+        if is_remote:
+            restart_remote_nodes(cluster, step, call.report)
+            return True
         stop_for_restart(call, step)
-        unready = launch.start(call.var, step, call.console, has_peers_up=True)
-        report_readiness(call, unready, f"{', '.join(step)} ready")
-        remaining = [name for name in remaining if name not in step]
-        if unready:
-            call.report(
-                f"not restarted: {format_list(remaining)}. To restart these nodes although "
-                f"requests may fail, run `stele restart --at-once {' '.join(remaining)}`"
-            )
-            print_start_or_stop_result(call, is_unfinished=True)
-            return
-    stop_for_restart(call, last)
-    _start_nodes_and_print_status(call, last, has_peers_up=bool(steps))
+        return _start_and_report(call, step, has_peers_up=len(step) < len(names))
+
+    if at_once:
+        print_start_or_stop_result(call, is_unfinished=not restart_step(names))
+        return
+    if remaining := restart_in_turn(cluster, names, restart_step):
+        call.report(
+            f"not restarted: {format_list(remaining)}. To restart these nodes although "
+            f"requests may fail, run `stele restart --at-once {' '.join(remaining)}`"
+        )
+    print_start_or_stop_result(call, is_unfinished=remaining is not None)
 
 
 def report_readiness(call: Invocation, unready: Sequence[StartingProcess], ready: str) -> None:
@@ -274,7 +279,7 @@ def report_readiness(call: Invocation, unready: Sequence[StartingProcess], ready
 
 def _local_process_names(call: Invocation, verb: str, nodes: Sequence[str]) -> list[str]:
     """Resolve NODE arguments. Raises UsageError for an unknown name or a remote cluster."""
-    names = directory.resolve_process_names(call.var, nodes)
+    names = call.process_names(nodes)
     remote_command = call.var.rewrite_command(f"stele {verb} {' '.join(nodes)}")
     call.var.require_local_cluster(f"Instead, use {remote_command}.")
     return names
@@ -291,11 +296,12 @@ def stop_for_restart(call: Invocation, nodes: Sequence[str]) -> None:
         launch.stop(call.var, nodes, call.console, kill=False)
 
 
-def _start_nodes_and_print_status(
+def _start_and_report(
     call: Invocation, nodes: Sequence[str], *, has_peers_up: bool = False
-) -> None:
+) -> bool:
+    """Start local processes, and return whether all are ready."""
     unready = launch.start(call.var, nodes, call.console, has_peers_up=has_peers_up)
     report_readiness(call, unready, f"{', '.join(nodes)} ready")
-    if unready and (reason := survey.explain_stuck_startup(call.var, call.settings)):
+    if unready and (reason := survey.explain_stuck_startup(call.cluster)):
         call.report(reason)
-    print_start_or_stop_result(call, is_unfinished=bool(unready))
+    return not unready

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from cluster.admin.cluster import Cluster
 from cluster.directory import ClusterDirectory, nodes_by_name
 from cluster.encodings import canonical_encoding
 from cluster.errors import CommandError, UsageError
@@ -21,7 +22,7 @@ from cluster.terminal import create_console, print_json, print_text
 from kvnode.config.commands import DEFAULT_CLUSTER_DIRECTORY
 from kvnode.config.ports import PORT_MAX
 from kvnode.errors import ConfigError
-from kvnode.topology.settings import ClusterSettings, NodeSettings
+from kvnode.topology.settings import LOAD_BALANCER_NAME, NodeSettings
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 
 # Tables need rich, which takes longer to import than `stele get` takes to run.
@@ -142,9 +143,24 @@ class Invocation(Reporter):
         super().__init__(output)
         self.var = ClusterDirectory(var)
 
-    @property
-    def settings(self) -> ClusterSettings:
-        return self.var.settings()
+    @cached_property
+    def cluster(self) -> Cluster:
+        return Cluster(self.var)
+
+    def process_names(self, names: Sequence[str]) -> list[str]:
+        """Return the ids of the named nodes, and ``edge`` if the load balancer is named.
+
+        Raises UsageError for an unknown name. Only a local cluster runs its own load balancer.
+        """
+        if self.var.is_remote:
+            return [node.id for node in self.cluster.nodes_named(names)]
+        resolved: list[str] = []
+        for name in names:
+            if name == LOAD_BALANCER_NAME:
+                resolved.append(name)
+            else:
+                resolved += [node.id for node in nodes_by_name(self.var, [name])]
+        return list(dict.fromkeys(resolved))
 
     def select_nodes(
         self,
@@ -152,8 +168,16 @@ class Invocation(Reporter):
         zones: Sequence[str] | None = None,
         names: Sequence[str] | None = None,
     ) -> Sequence[NodeSettings]:
-        """Return the nodes that match the filter options; all nodes if there are none."""
-        nodes = nodes_by_name(self.var, names) if names else self.settings.node
+        """Return the nodes that match the filter options; all nodes if there are none.
+
+        If no node responds, they are selected from the file.
+        """
+        cluster = self.cluster
+        nodes: Sequence[NodeSettings] = cluster.roster.nodes
+        if names:
+            nodes = cluster.nodes_named(names)
+        elif cluster.responding:
+            nodes = cluster.nodes
         matching = [
             node
             for node in nodes

@@ -8,7 +8,11 @@ from typing import Annotated, Any, Final
 import typer
 
 from cluster.backup.reading import open_backup
-from cluster.commands.configuration import CACertificateOption, ClusterFileOption
+from cluster.commands.configuration import (
+    CACertificateOption,
+    ClusterFileOption,
+    fetch_settings_or_warn,
+)
 from cluster.commands.options import Invocation, Reporter
 from cluster.errors import EXIT_DEGRADED
 from cluster.terminal import print_json, print_stderr
@@ -44,7 +48,8 @@ scrape_configs:
 
 def list_targets(call: Invocation, file: ClusterFileOption = None) -> None:
     """Print the nodes as Prometheus scrape targets (JSON for file_sd_configs)."""
-    print_json(prometheus_targets(read_cluster_file(file) if file else call.settings))
+    settings = read_cluster_file(file) if file else fetch_settings_or_warn(call.cluster)
+    print_json(prometheus_targets(settings))
 
 
 def prometheus_targets(settings: ClusterSettings) -> list[dict[str, Any]]:
@@ -85,7 +90,7 @@ def configure_prometheus(
     The configuration expects the output of `stele prometheus targets` in a file targets.json in the
     same directory.
     """
-    settings = read_cluster_file(file) if file else call.settings
+    settings = read_cluster_file(file) if file else call.cluster.file
     text = prometheus_configuration(settings, ca, str(token))
     call.write({"configuration": text}, text)
 

@@ -12,13 +12,11 @@ import msgspec
 import typer
 
 import docservice.client as stele
-from cluster.admin import api
-from cluster.admin.fanout import first_response
+from cluster.admin.cluster import Cluster
 from cluster.commands.access import DocumentInvocation, explain_client_errors
 from cluster.commands.documents import describe_acks, parse_acks
 from cluster.commands.options import EncodingOption, path
 from cluster.commands.selection import decode_as_utf_8, decode_key_as_utf_8
-from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError
 from cluster.loading.documents import SIZE_LIMIT_SETTING, Document, RejectedInput
 from cluster.loading.files import (
@@ -33,6 +31,7 @@ from docservice.client.errors import InvalidHeader
 from docservice.client.wire import creating
 from kvnode.errors import ConfigError
 from kvnode.record import DEFAULT_CONTENT_BYTES_MAX, size_limit_remedy
+from kvnode.views import routes
 
 _RANDOM_KEY_BYTES: Final = 16
 #: How much of the input is read to check whether it is blank.
@@ -51,21 +50,16 @@ def attributes_for_media_type(media_type: str | None) -> dict[str, Any] | None:
     return None if media_type is None else {"media_type": media_type}
 
 
-def content_limit_bytes(var: ClusterDirectory) -> int:
+def content_limit_bytes(cluster: Cluster) -> int:
     """Return the cluster's size limit for documents, or the default if there is no cluster.
 
     The limit is fetched from a node, because the settings in an operator file may be out of date.
     """
-    from kvnode.views.backup import BackupClusterInfo  # noqa: PLC0415 (most puts do not get here)
-
     limit = DEFAULT_CONTENT_BYTES_MAX
     # A dry run needs no cluster, and other commands report the failure with their next request.
     with suppress(CommandError, ConfigError):
-        settings = var.settings()
-        limit = settings.documents.content_bytes_max
-        limit = first_response(
-            settings.node, api.get("/admin/backup", BackupClusterInfo)
-        ).content_bytes_max
+        limit = cluster.file.documents.content_bytes_max
+        limit = cluster.send_to_any(routes.BACKUP_INFO()).content_bytes_max
     return limit
 
 
@@ -119,7 +113,7 @@ def put(
             "--encoding."
         )
     input_options = InputOptions(InputFormat.BINARY if binary else InputFormat.TEXT, encoding)
-    content = _read_content(file, input_options, call.var, empty=empty)
+    content = _read_content(file, input_options, call.cluster, empty=empty)
     document = stele.NewDocument(
         content,
         ttl,
@@ -149,7 +143,7 @@ def _shell_quote_key(key: str) -> str:
 
 
 def _read_content(
-    file: Path | None, input_options: InputOptions, var: ClusterDirectory, *, empty: bool
+    file: Path | None, input_options: InputOptions, cluster: Cluster, *, empty: bool
 ) -> str | bytes:
     """Return the content of a file or of standard input, read as ``stele load`` reads it."""
     try:
@@ -168,7 +162,7 @@ def _read_content(
         if not isinstance(item, Document):
             # Query the cluster's size limit only if the default limit may have been the problem.
             larger = msgspec.structs.replace(
-                input_options, content_bytes_max=content_limit_bytes(var)
+                input_options, content_bytes_max=content_limit_bytes(cluster)
             )
             [item] = parse_input_files([source], larger)
         if isinstance(item, Document):

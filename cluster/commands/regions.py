@@ -6,18 +6,17 @@ from typing import Annotated, Final
 
 import typer
 
-from cluster.admin import api, routes
-from cluster.admin.fanout import Responses
+from cluster.admin.cluster import Cluster, Responses
 from cluster.commands.layout import require_known_region
 from cluster.commands.options import (
     Invocation,
 )
 from cluster.errors import CommandError, UsageError
-from cluster.hosts import members as changes
 from cluster.local.launch import is_running
 from cluster.local.startup import wait_for_remote_nodes
 from cluster.local.survey import explain_stuck_startup
-from kvnode.topology.settings import ClusterSettings, NodeSettings
+from kvnode.topology.settings import NodeSettings
+from kvnode.views import routes
 from kvnode.views.formatting import format_list
 from kvnode.views.nodes import RegionsView
 
@@ -42,8 +41,8 @@ def declare_gone(
 
     Without --yes, the command only explains the consequences.
     """
-    settings = call.settings
-    nodes = _region_nodes(settings, region)
+    cluster = call.cluster
+    nodes = _region_nodes(cluster, region)
     if not yes:
         alive = [node.id for node in nodes if is_running(node)]
         running_nodes_prefix = (
@@ -56,8 +55,8 @@ def declare_gone(
             "documents that other regions have deleted. To proceed, run `stele region gone --yes "
             f"{region}`."
         )
-    responses = _announce_region_state(settings, region, gone=True)
-    unaware = [*dict.fromkeys([*_wait_for_gossip(settings, responses), *responses.errors])]
+    responses = _announce_region_state(cluster, region, gone=True)
+    unaware = [*dict.fromkeys([*_wait_for_gossip(cluster, responses), *responses.errors])]
     call.report(f"region {region} is declared gone; notified: {', '.join(responses.received)}")
     if unaware:
         call.report(f"deleted documents cannot be purged until this reaches {', '.join(unaware)}")
@@ -70,9 +69,9 @@ def declare_gone(
 
 def readmit(call: Invocation, region: RegionArgument) -> None:
     """Readmit a region after `stele region gone`, and wait until its data is rebuilt."""
-    settings = call.settings
-    nodes = _region_nodes(settings, region)
-    responses = _announce_region_state(settings, region, gone=False)
+    cluster = call.cluster
+    nodes = _region_nodes(cluster, region)
+    responses = _announce_region_state(cluster, region, gone=False)
     call.report(f"region {region} is readmitted; notified: {', '.join(responses.received)}")
     if responses.errors:
         call.report(f"{', '.join(responses.errors)} will be notified after starting")
@@ -82,12 +81,13 @@ def readmit(call: Invocation, region: RegionArgument) -> None:
             f"start its other nodes with `stele start {missing}`, or use `stele replace {missing}` "
             "if their disks are lost"
         )
-    _wait_for_gossip(settings, responses)
-    if others_gone := [name for name in changes.fetch_gone_regions(settings) if name != region]:
+    _wait_for_gossip(cluster, responses)
+    cluster.refresh()
+    if others_gone := [name for name in cluster.roster.gone_regions if name != region]:
         others = ", ".join(f"`stele region back {name}`" for name in others_gone)
         obstacle = f"region {', '.join(others_gone)} was also declared gone; next, run {others}"
     else:
-        obstacle = explain_stuck_startup(call.var, settings)
+        obstacle = explain_stuck_startup(cluster)
     if obstacle:
         call.report(obstacle)
     elif running:
@@ -99,23 +99,23 @@ def readmit(call: Invocation, region: RegionArgument) -> None:
     )
 
 
-def _region_nodes(settings: ClusterSettings, region: str) -> Sequence[NodeSettings]:
-    nodes = settings.region_nodes(require_known_region(settings, region))
-    if len(nodes) == len(settings.node):
+def _region_nodes(cluster: Cluster, region: str) -> Sequence[NodeSettings]:
+    if cluster.regions == (require_known_region(cluster, region),):
         raise UsageError(
             f"region {region} is the cluster's only region, so it cannot be declared gone "
             "(permanently lost)."
         )
-    return nodes
+    return [
+        node
+        for node in cluster.roster.nodes
+        if node.region == region and node.id not in cluster.roster.departed
+    ]
 
 
-def _announce_region_state(
-    settings: ClusterSettings, region: str, *, gone: bool
-) -> Responses[RegionsView]:
+def _announce_region_state(cluster: Cluster, region: str, *, gone: bool) -> Responses[RegionsView]:
     """Notify the nodes of all other regions that a region is permanently lost, or readmitted."""
-    others = [node for node in settings.node if node.region != region]
-    path = f"/admin/{'gone' if gone else 'back'}/{region}"
-    return Responses(others, api.post(path, RegionsView))
+    others = [node for node in cluster.nodes if node.region != region]
+    return cluster.send_to_all((routes.REGION_GONE if gone else routes.REGION_BACK)(region), others)
 
 
 def _region_state_change_json(
@@ -125,15 +125,15 @@ def _region_state_change_json(
     return {"region": region, "state": state, "know": notified, "unaware": list(unaware)}
 
 
-def _wait_for_gossip(settings: ClusterSettings, responses: Responses[RegionsView]) -> list[str]:
+def _wait_for_gossip(cluster: Cluster, responses: Responses[RegionsView]) -> list[str]:
     """Wait briefly for gossip to spread a region's new state.
 
     Returns the ids of the nodes that still do not know the state.
     """
-    notified_nodes = [node for node in settings.node if node.id in responses.received]
+    notified_nodes = [node for node in cluster.nodes if node.id in responses.received]
     deadline_s = time.monotonic() + _GOSSIP_TIMEOUT_S
     while True:
-        views = Responses(notified_nodes, routes.fetch_region_states).received.values()
+        views = cluster.send_to_all(routes.REGIONS(), notified_nodes).received.values()
         unaware = list(
             dict.fromkeys(name for view in views for name in view.nodes_unaware_of_gone_regions)
         )

@@ -7,8 +7,7 @@ from typing import Annotated
 import typer
 
 from cluster import directory
-from cluster.admin import api, routes
-from cluster.admin.fanout import Responses, first_response, send_admin_request, unreachable_error
+from cluster.admin.cluster import unreachable_error
 from cluster.admin.jobs import show_progress_until_jobs_end, wait_until_probation_ends
 from cluster.commands import hosts
 from cluster.commands.nodes import report_readiness, stop_for_restart
@@ -26,9 +25,10 @@ from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.local import launch, processes
 from cluster.local.startup import StartingProcess, initialise_nodes, wait_until_ready
 from cluster.terminal import print_stderr
+from kvnode.views import routes
 from kvnode.views.findings import Finding, describe_finding, group_findings, make_finding
 from kvnode.views.formatting import format_count, format_list
-from kvnode.views.nodes import AdminJobProgress, Readiness
+from kvnode.views.nodes import AdminJobProgress
 
 
 def replace(
@@ -57,9 +57,11 @@ def replace(
     unready: Sequence[StartingProcess] = ()
     rebuilt, ready = list(nodes), ""
     if in_place:
-        for node in directory.nodes_by_name(call.var, nodes):
-            job = {node.id: send_admin_request(node, f"nodes/{node.id}/replace", AdminJobProgress)}
-            if show_progress_until_jobs_end([node], job, call.console, lambda _: "(partitions)"):
+        for node in call.cluster.nodes_named(nodes):
+            job = {node.id: call.cluster.send(node, routes.REPLACE(node.id))}
+            if show_progress_until_jobs_end(
+                call.cluster, [node], job, call.console, lambda _: "(partitions)"
+            ):
                 raise unreachable_error([node])
             partitions = format_count(job[node.id].total, "partition")
             call.report(f"{node.id} was rebuilt from its peers: {partitions}")
@@ -75,7 +77,8 @@ def replace(
         report_readiness(call, unready, ready)
     elif rebuilt:
         on_probation = wait_until_probation_ends(
-            directory.nodes_by_name(call.var, rebuilt),
+            call.cluster,
+            call.cluster.nodes_named(rebuilt),
             call.console,
             launch.NO_PROGRESS_TIMEOUT_S if wait else 0.0,
         )
@@ -97,7 +100,7 @@ def repair(
     compared with all its peers, so the command waits for a peer that is down.
     """
     selected = call.select_nodes(names=nodes)
-    responses = Responses(selected, api.post("/admin/repair", AdminJobProgress))
+    responses = call.cluster.send_to_all(routes.REPAIR(), selected)
     jobs, unreachable = responses.received, list(responses.errors)
     findings = [
         make_finding("silent", name, why=str(error)) for name, error in responses.errors.items()
@@ -106,6 +109,7 @@ def repair(
         _print_node_results(call, findings)
         started = [node for node in selected if node.id in jobs]
         unreachable += show_progress_until_jobs_end(
+            call.cluster,
             started,
             jobs,
             call.console,
@@ -142,7 +146,7 @@ def drain(
     others. To put a node back in service, pass --back or restart it.
     """
     selected, names, arguments = (
-        directory.nodes_by_name(call.var, nodes),
+        call.cluster.nodes_named(nodes),
         ", ".join(nodes),
         " ".join(nodes),
     )
@@ -150,9 +154,7 @@ def drain(
     if back:
         message = f"{names} ready again"
         for node in selected:
-            readiness = send_admin_request(
-                node, f"nodes/{node.id}/drain", Readiness, method="DELETE"
-            )
+            readiness = call.cluster.send(node, routes.END_DRAIN(node.id))
             if not readiness.ready:
                 unready.append(node.id)
                 call.report(
@@ -164,12 +166,11 @@ def drain(
             f"{names} drained, with no clients and no pending writes; run `stele stop "
             f"{arguments}`, or undo it with `stele drain --back {arguments}`"
         )
-        jobs = {
-            node.id: send_admin_request(node, f"nodes/{node.id}/drain", AdminJobProgress)
-            for node in selected
-        }
+        jobs = {node.id: call.cluster.send(node, routes.DRAIN(node.id)) for node in selected}
         if wait:
-            show_progress_until_jobs_end(selected, jobs, call.console, _describe_drain_progress)
+            show_progress_until_jobs_end(
+                call.cluster, selected, jobs, call.console, _describe_drain_progress
+            )
         for name, job in jobs.items():
             if job.state == "cancelled":
                 call.report(f"{name} is back in service: another command cancelled the drain")
@@ -204,13 +205,13 @@ def trust(
 
     Documents that were deleted while the node was offline may reappear.
     """
-    selected = directory.single_node_by_name(call.var, node)
+    selected = call.cluster.node_named(node)
     if not yes:
         raise CommandError(
             f"if you trust the data of {node}, documents that were deleted while {node} was "
             f"offline may come back. To proceed, run `stele trust --yes {node}`."
         )
-    if count := send_admin_request(selected, "trust", AdminJobProgress).total:
+    if count := call.cluster.send(selected, routes.TRUST()).total:
         partitions = format_count(count, "partition")
         call.report(f"{node} serves {partitions} again; its peers rebuild from it")
     else:
@@ -240,8 +241,11 @@ def recover(
         _recover_databases(call)
         return
     document = selected_id(call, document, key, tenant)
-    recovered = first_response(
-        call.settings.node, routes.recover_document_request(document, tenant, getpass.getuser())
+    body = {"by": getpass.getuser()}
+    recovered = call.cluster.send_to_any(
+        routes.TENANT_RECOVER(tenant, document, body=body)
+        if tenant
+        else routes.RECOVER(document, body=body)
     )
     call.write(recovered, recovered.id)
     if not call.is_json:
@@ -256,7 +260,7 @@ def _recover_databases(call: Invocation) -> None:
     Older releases replaced a database with an empty one if a power cut had left a write unfinished.
     The old records are merged with the data stored since then, and nothing is deleted.
     """
-    var, console, settings = call.var, call.console, call.settings
+    var, console, settings = call.var, call.console, call.cluster.file
     var.require_local_cluster(
         "To recover a document, pass its id or --key. To recover a node's database, stop the node, "
         "and run `python -m kvnode.storage` with --take-back on its host."

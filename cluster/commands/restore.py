@@ -13,9 +13,8 @@ from typing import Annotated, Any, Final
 import msgspec
 import typer
 
-from cluster.admin import routes
 from cluster.admin.api import RequestRejected
-from cluster.admin.fanout import ClusterUnreachable, first_response
+from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.backup.exporting import read_exported_lines, read_exported_lines_with_origin
 from cluster.backup.identity import (
     IdentityLosses,
@@ -25,7 +24,7 @@ from cluster.backup.identity import (
 )
 from cluster.backup.locations import is_url
 from cluster.backup.manifest import Manifest
-from cluster.backup.nodes import NodeConnectionPool, fetch_backup_info
+from cluster.backup.nodes import BackupClient
 from cluster.backup.reading import Backup, open_backup, unpack_tar_backup
 from cluster.backup.restoring import (
     RecordToRestore,
@@ -53,7 +52,7 @@ from cluster.terminal import print_stderr, progress_bars
 from kvnode.codec import OLDEST_RECORD_VERSION
 from kvnode.config.encodings import UnreadableFileError
 from kvnode.services.backup.lines import has_subjects, required_record_version
-from kvnode.topology.settings import ClusterSettings
+from kvnode.views import routes
 from kvnode.views.backup import (
     RESTORE_TOKEN_QUOTA_ENTRIES_MAX,
     AccessEntry,
@@ -144,9 +143,9 @@ def restore(
     deleted or erased in the cluster stay so. An empty cluster knows of no erasure after the backup,
     so pass the receipts of those erasures to --replay.
     """
-    settings = call.settings
-    erasure = _read_receipts(settings, source, receipts or [], more_receipts or [])
-    cluster_info = first_response(settings.node, fetch_backup_info)
+    cluster = call.cluster
+    erasure = _read_receipts(cluster, source, receipts or [], more_receipts or [])
+    cluster_info = cluster.send_to_any(routes.BACKUP_INFO())
     started_s = time.monotonic()
     with open_backup_source(source) as backup:
         manifest = backup.manifest
@@ -154,10 +153,10 @@ def restore(
         check_backup_intact(backup)
         losses = count_identity_losses(backup, cluster_info)
         if not new_identity:
-            _reject_other_identity(backup, cluster_info, losses, secure=settings.secure)
+            _reject_other_identity(backup, cluster_info, losses, secure=cluster.is_secure)
         _reject_retired_credentials(manifest, cluster_info)
         # Restore revocations first, so that a revoked token cannot read the restored documents.
-        has_access = _restore_revocations_and_quotas(settings, manifest.access)
+        has_access = _restore_revocations_and_quotas(cluster, manifest.access)
         phases, count = documents_then_tombstones(backup), manifest.documents + manifest.deletions
         share = _THROTTLED_BUSY_TIME_FRACTION if gently else 1.0
         total = send_documents(call, phases, count, retry_for_s=retry_for_s, share=share)
@@ -196,7 +195,7 @@ def _reject_retired_credentials(manifest: Manifest, cluster_info: BackupClusterI
 
 
 def _read_receipts(
-    settings: ClusterSettings, source: str, receipts: Sequence[Path], more: Sequence[Path]
+    cluster: Cluster, source: str, receipts: Sequence[Path], more: Sequence[Path]
 ) -> Erasure | None:
     """Validate the receipts of ``--replay``. A shell expands ``--replay *.json`` into ``more``."""
     if more and not receipts:
@@ -205,7 +204,7 @@ def _read_receipts(
         )
     if Path(source) == STDIN_OR_STDOUT_PATH and STDIN_OR_STDOUT_PATH in (*receipts, *more):
         raise UsageError("standard input cannot have both the backup and receipts. Use a file.")
-    return read_receipts(settings, [*receipts, *more]) if receipts else None
+    return read_receipts(cluster, [*receipts, *more]) if receipts else None
 
 
 def _describe_known_erasures(manifest: Manifest, *, is_replayed: bool) -> list[str]:
@@ -225,12 +224,12 @@ def load_exported_documents_with_ids(
         versions = Counter(required_record_version(line) for line in read_exported_lines(sources))
     except UnreadableFileError as error:
         raise UsageError(f"{error}.") from error
-    cluster_info = first_response(call.settings.node, fetch_backup_info)
+    cluster_info = call.cluster.send_to_any(routes.BACKUP_INFO())
     _check_record_version_supported(
         cluster_info, max(versions, default=1), read_exported_lines(sources)
     )
     losses = count_export_identity_losses(read_exported_lines_with_origin(sources), cluster_info)
-    may_lose_tenants = losses.documents_of_unknown_tenant and call.settings.secure
+    may_lose_tenants = losses.documents_of_unknown_tenant and call.cluster.is_secure
     loses_documents = losses.tenant_documents_lost or may_lose_tenants
     if (loses_documents or losses.subjects_lost) and not new_identity:
         differs = "secret" if loses_documents else "id"
@@ -340,12 +339,10 @@ def _describe_counts(counts: Mapping[str, int], labels: Mapping[str, str]) -> li
     return [f"{counts[name]:>11,}  {label}" for name, label in labels.items() if counts[name]]
 
 
-def _restore_revocations_and_quotas(
-    settings: ClusterSettings, access: Sequence[AccessEntry] | None
-) -> bool:
+def _restore_revocations_and_quotas(cluster: Cluster, access: Sequence[AccessEntry] | None) -> bool:
     """Restore token revocations and tenant quotas. Returns whether all were stored."""
     if access is None:
-        if settings.secure:
+        if cluster.is_secure:
             print_stderr(
                 "this backup is from an older release, and has no token revocations or tenant "
                 "quotas. Set them again with `stele token revoke` and `stele tenant limit`."
@@ -354,7 +351,7 @@ def _restore_revocations_and_quotas(
     for start in range(0, len(access), RESTORE_TOKEN_QUOTA_ENTRIES_MAX):
         entries = access[start : start + RESTORE_TOKEN_QUOTA_ENTRIES_MAX]
         try:
-            first_response(settings.node, routes.restore_tokens_and_quotas_request(entries))
+            cluster.send_to_any(routes.RESTORE_ACCESS(body=entries))
         except (RequestRejected, ClusterUnreachable) as error:
             print_stderr(
                 "stele: cannot restore token revocations and tenant quotas "
@@ -380,11 +377,11 @@ def send_documents(
         count: The total number of documents, for the progress bar.
         share: The fraction of the time for which a node is kept busy (1 = no throttling).
     """
-    owners = first_response(call.settings.node, routes.fetch_ring).owners
+    owners = call.cluster.send_to_any(routes.RING()).owners
     advice = "restored documents are kept; run the same command to continue"
     with (
         translate_keyboard_interrupt(advice),
-        NodeConnectionPool(call.settings) as nodes,
+        BackupClient(call.cluster) as nodes,
         progress_bars(call.console) as start_bar,
     ):
         advance = start_bar("restoring", count)

@@ -61,8 +61,8 @@ def rm(
         deletes = {document_id: about("delete", document_id) for document_id in documents or []}
         if key:
             deletes = {key: about("delete", None, key)}
-        (client, _), missing_count = format5.connect(call.usable_nodes), 0
-        in_tenant = f" in {format_tenant(call.tenant)}" if call.settings.secure else ""
+        (client, _), missing_count = format5.connect(call.cluster), 0
+        in_tenant = f" in {format_tenant(call.tenant)}" if call.cluster.is_secure else ""
         with call.connect() as send:
             for name, delete in deletes.items():
                 lookup = client.look_up(
@@ -93,7 +93,7 @@ def rm(
     if missing_count and not missing_ok:
         raise CommandError(
             f"{format_count(missing_count, 'document')} could not be found. "
-            f"{advice_if_not_found(call.settings.secure)}"
+            f"{advice_if_not_found(call.cluster.is_secure)}"
         )
 
 

@@ -16,10 +16,10 @@ from cluster.commands.options import (
     parse_address,
 )
 from cluster.commands.tables import AutoFitTable, Printable
-from cluster.directory import OPERATOR_CREDENTIALS_FILE, nodes_by_name
+from cluster.directory import OPERATOR_CREDENTIALS_FILE
 from cluster.hosts import members
 from cluster.hosts.files import CA_CERTIFICATE_FILE, CA_KEY_FILE, ClusterFiles
-from cluster.hosts.rotation import Progress, Rotation, fetch_progress, service_endpoints
+from cluster.hosts.rotation import Progress, Rotation, fetch_progress
 from cluster.hosts.rotation_status import (
     left_behind_finding,
     repeatable_step,
@@ -87,16 +87,15 @@ class RotationInvocation(Invocation):
     @property
     def skipped(self) -> set[str]:
         """The named nodes, and the nodes that share their files."""
-        files, named = ClusterFiles(self.var), nodes_by_name(self.var, self._skip)
+        files = ClusterFiles(self.var)
+        named = self.cluster.nodes_named(self._skip) if self._skip else []
         return {name for node in named for name in files.find_host(node.id)[1]}
 
     @contextmanager
     def rotation(self) -> Iterator[Rotation]:
         services, skipped = _parse_services(self, self._services), self.skipped
         with self.var.lock_cluster_files():
-            trusted = [node for node in self.settings.node if node.id not in skipped]
-            members.sync_config_files_from_nodes(self.var, trusted, self.console)
-            yield Rotation(
+            rotation = Rotation(
                 self.var,
                 services=services,
                 skipped=skipped,
@@ -104,6 +103,9 @@ class RotationInvocation(Invocation):
                 one_step=self._one_step,
                 report=self.report,
             )
+            self.cluster = rotation.cluster
+            members.sync_config_files_from_nodes(self.cluster, self.console)
+            yield rotation
 
     def print_progress(self, progress: Progress, step: str, *next_steps: str) -> None:
         """Print what lags, and then ``next_steps`` if ``step`` is done."""
@@ -184,7 +186,7 @@ def finish(call: RotationInvocation) -> None:
 
 def status(call: Invocation, services: ServicesOption = None) -> None:
     """Show a rotation's phase, and the old tokens and operator files that are still in use."""
-    progress = fetch_progress(call.var, _parse_services(call, services))
+    progress = fetch_progress(call.cluster, _parse_services(call, services))
     stage = Stage(progress.generation, progress.phase)
     state = "a rotation is in progress" if stage.is_rotating else "no rotation is in progress"
     output: list[Printable] = [f"{state}; the credentials are of {stage}"]
@@ -197,6 +199,8 @@ def status(call: Invocation, services: ServicesOption = None) -> None:
         output.append(
             f"\nContinue with `stele rotate {step}{_repeat_option('--service', services)}`."
         )
+    else:
+        output += [f"{name} {reason}" for name, reason in progress.lagging.items()]
     call.print_final_result(progress, *output)
 
 
@@ -205,15 +209,13 @@ def _repeat_option(option: str, values: list[str] | None) -> str:
 
 
 def _parse_services(call: Invocation, services: list[str] | None) -> list[NodeSettings]:
-    return service_endpoints(
-        call.var, [parse_address(text, "--service") for text in services or ()]
-    )
+    return [call.cluster.service_at(*parse_address(text, "--service")) for text in services or ()]
 
 
 def _describe_lagging(
     call: Invocation, progress: Progress, skipped: set[str]
 ) -> Iterator[Printable]:
-    nodes, files = {node.id: node for node in call.settings.node}, ClusterFiles(call.var)
+    nodes, files = {node.id: node for node in call.cluster.roster.nodes}, ClusterFiles(call.var)
     for name, reason in progress.lagging.items():
         if name.startswith(service_name("")):
             advice = "name it with --service HOST:OPS_PORT, unless it is not yours"

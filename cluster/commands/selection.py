@@ -60,5 +60,5 @@ def selected_id(call: Invocation, document: str | None, key: str | None, tenant:
     if document:
         return document.lower()
     assert key is not None
-    cluster_id = bytes.fromhex(call.settings.cluster_id)
+    cluster_id = bytes.fromhex(call.cluster.id)
     return format_document_id(id_from_idempotency_key(cluster_id, tenant, key))

@@ -10,8 +10,8 @@ import msgspec
 import typer
 
 from cluster.admin import api
-from cluster.admin.fanout import ClusterUnreachable, Responses, first_response
-from cluster.admin.settings import ChangeOutcome, settings_request, wait_for_change
+from cluster.admin.cluster import ClusterUnreachable
+from cluster.admin.settings import ChangeOutcome, wait_for_change
 from cluster.commands.copies import raise_replication_factor
 from cluster.commands.options import Invocation
 from cluster.commands.tables import AutoFitTable, Printable
@@ -22,6 +22,7 @@ from kvnode.config.overrides import KIND_BY_KEY, require_known_key, require_over
 from kvnode.config.running import pinned_key_message
 from kvnode.config.template import SETTING_DESCRIPTIONS
 from kvnode.topology.settings import COPIES_KEY
+from kvnode.views import routes
 from kvnode.views.formatting import format_count, format_list
 from kvnode.views.settings import SettingsChange, SettingsView
 
@@ -66,7 +67,7 @@ def _format_value(value: object) -> str:
 
 def _fetch_views(call: Invocation) -> dict[str, SettingsView]:
     """Return the settings of each node that responds and supports overrides."""
-    received = Responses(call.settings.node, settings_request).received
+    received = call.cluster.send_to_all(routes.SETTINGS()).received
     if not (views := {name: view for name, view in received.items() if view.settings}):
         raise CommandError(_OLD_RELEASE_MESSAGE)
     return views
@@ -105,7 +106,7 @@ def get_setting(
             notes.append(f"{name} becomes {wanted} on {nodes} after `stele restart --all`.")
         elif len(row["nodes"]) < len(views):
             notes.append(f"{name} is {value} ({row['source']}) on {nodes}.")
-    if unchecked := [node.id for node in call.settings.node if node.id not in views]:
+    if unchecked := [node.id for node in call.cluster.nodes if node.id not in views]:
         notes.append(f"Not checked: {format_list(unchecked)}, which reported no settings.")
     parts: list[Printable] = [table, *(["", *notes] if notes else [])]
     call.print_final_result({"settings": rows, "unchecked": unchecked}, *parts)
@@ -160,11 +161,11 @@ def unset_setting(call: Invocation, key: KeyArgument) -> None:
 
 def _change(call: Invocation, key: str, change: SettingsChange, subject: str) -> None:
     require_overridable(key)
-    nodes, views = call.settings.node, _fetch_views(call)
+    nodes, views = call.cluster.nodes, _fetch_views(call)
     responding = [node for node in nodes if node.id in views]
 
     def send(body: SettingsChange) -> SettingsView:
-        return first_response(responding, api.post("/admin/settings", SettingsView, body))
+        return call.cluster.send_to_any(routes.CHANGE_SETTINGS(body=body), responding)
 
     try:
         before = send(msgspec.structs.replace(change, dry_run=True)).overrides
@@ -178,7 +179,7 @@ def _change(call: Invocation, key: str, change: SettingsChange, subject: str) ->
             raise ClusterUnreachable(
                 f"{error} The change may have been stored; check with `stele config get {key}`."
             ) from error
-        outcome = wait_for_change(nodes, change)
+        outcome = wait_for_change(call.cluster, change)
     lines = list(_describe_outcome(key, subject, outcome, len(nodes)))
     if key in LOAD_BALANCER_KEYS:
         lines.append(

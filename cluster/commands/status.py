@@ -1,7 +1,7 @@
 """Commands that report the cluster's health: ``status`` and ``doctor``."""
 
 import time
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -9,8 +9,7 @@ import typer
 from rich.text import Text
 
 from cluster.admin import api
-from cluster.admin.fanout import ClusterUnreachable, Responses
-from cluster.admin.settings import settings_request
+from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.commands.options import (
     Invocation,
     NodeOption,
@@ -34,10 +33,9 @@ from cluster.hosts.files import ClusterFiles
 from cluster.hosts.rotation_status import credentials_findings
 from cluster.local import balancer, survey
 from cluster.local.balancer_settings import is_outdated
-from cluster.local.survey import members_not_in_cluster_file
 from cluster.terminal import create_console, live_display, print_json, watch
-from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSettings
-from kvnode.views import tables
+from kvnode.topology.settings import LOAD_BALANCER_NAME, NodeSettings
+from kvnode.views import routes, tables
 from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView, region_replication_states
 from kvnode.views.doctor import (
     ClusterHealth,
@@ -79,8 +77,7 @@ class HealthSnapshot(NamedTuple):
     #: The state of the load balancer, or None if it is disabled or was never started.
     load_balancer: LoadBalancerView | None
     findings: Sequence[Finding]
-    #: The ids of all nodes in the cluster file. Set only if filter options selected a subset.
-    configured_node_ids: Container[str] = ()
+    members_without_address: Sequence[str] = ()
 
     @property
     def state(self) -> ClusterHealth:
@@ -100,9 +97,13 @@ def show_status(
     Large clusters are summarised by zone. Exits with code 1 if the cluster is degraded, and with
     code 3 if no node responds.
     """
-    nodes = call.select_nodes(region, zone, node) if region or zone or node else None
+
+    def select() -> Sequence[NodeSettings] | None:
+        return call.select_nodes(region, zone, node) if region or zone or node else None
+
+    nodes = select()
     if keep_watching:
-        raise typer.Exit(_watch_status(call, nodes, show_all=show_all).value)
+        raise typer.Exit(_watch_status(call, select, show_all=show_all).value)
     snapshot = (
         _sync_files_and_check_health(call) if nodes is None else check_cluster_health(call, nodes)
     )
@@ -113,21 +114,11 @@ def show_status(
 
 
 def _sync_files_and_check_health(call: Invocation, *, full: bool = False) -> HealthSnapshot:
-    """Check the cluster's health, and update the operator's cluster files if they are outdated.
-
-    A node that is unresponsive, or missing from the files, may mean that the files of a remote
-    secure cluster are outdated. They are then updated from the responding nodes. If that changes
-    them, the health check is repeated.
-    """
-    snapshot = check_cluster_health(call, full=full)
-    responding = [view.node for view in snapshot.node_statuses if view.status]
-    is_complete = len(responding) == len(
-        snapshot.node_statuses
-    ) and not members_not_in_cluster_file(snapshot.node_statuses)
-    if is_complete or not responding or not (call.var.is_remote and call.settings.secure):
-        return snapshot
-    is_newer = members.sync_config_files_from_nodes(call.var, responding, call.console)
-    return check_cluster_health(call, full=full) if is_newer else snapshot
+    """Check the cluster's health, and save new first contacts in a secure cluster's files."""
+    cluster = call.cluster
+    if cluster.is_secure and cluster.roster.nodes != cluster.file.node:
+        members.sync_config_files_from_nodes(cluster, call.console)
+    return check_cluster_health(call, full=full)
 
 
 def check_cluster_health(
@@ -139,38 +130,35 @@ def check_cluster_health(
         full: Also check that the nodes' settings agree, and whether the operator's certificate
             expires soon.
     """
-    settings = call.settings
-    views = survey.query_nodes(
-        call.var, settings.node if nodes is None else nodes, full=call.is_json
-    )
-    edge = balancer.fetch_load_balancer_state(call.var, settings)
+    cluster, roster = call.cluster, call.cluster.roster
+    views = survey.query_nodes(cluster, roster.nodes if nodes is None else nodes, full=call.is_json)
+    edge = balancer.fetch_load_balancer_state(call.var, cluster.file)
     if nodes is None:
-        extra_findings = (
-            [*_settings_and_certificate_findings(call.var, settings, views)] if full else []
-        )
-        findings = survey.collect_findings(call.var, settings, views, edge, extra_findings)
-        return HealthSnapshot(views, edge, findings)
+        extra_findings = [*_settings_and_certificate_findings(cluster, views)] if full else []
+        findings = survey.collect_findings(cluster, views, edge, extra_findings)
+        return HealthSnapshot(views, edge, findings, roster.without_address)
     findings = diagnose_node_subset(views, [edge.problem] if edge and edge.problem else [])
-    return HealthSnapshot(views, edge, findings, [node.id for node in settings.node])
+    return HealthSnapshot(views, edge, findings, roster.without_address)
 
 
 def _settings_and_certificate_findings(
-    var: ClusterDirectory, settings: ClusterSettings, views: Sequence[NodeView]
+    cluster: Cluster, views: Sequence[NodeView]
 ) -> Iterator[Finding]:
+    var = cluster.var
     if responding := [view.node for view in views if view.status]:
         received = {}
         with suppress(ClusterUnreachable):
-            received = Responses(responding, settings_request).received
+            received = cluster.send_to_all(routes.SETTINGS(), responding).received
         yield from settings_findings(received)
         if received and all(is_outdated(var, view.overrides) for view in received.values()):
             yield make_finding("edge-settings", LOAD_BALANCER_NAME)
         if unread := [node.id for node in responding if node.id not in received]:
             yield make_finding("settings-unread", *unread)
-    if settings.secure:
+    if cluster.is_secure:
         expiring = ClusterFiles(var).expiring_certificates(time.time())
         yield from certificate_findings(str(var.cluster_file), expiring)
         unresponsive = [view.node for view in views if not view.status]
-        yield from credentials_findings(var, responding, unresponsive)
+        yield from credentials_findings(cluster, responding, unresponsive)
 
 
 def print_start_or_stop_result(
@@ -184,12 +172,13 @@ def print_start_or_stop_result(
         is_unfinished: Whether some nodes have not reached the requested state yet. The exit code is
             then 1.
     """
+    call.cluster.refresh()
     state = status_json(call.var, check_cluster_health(call)) if call.is_json else None
     call.print_final_result(state, *output, exit_code=is_unfinished)
 
 
 def _watch_status(
-    call: Invocation, nodes: Sequence[NodeSettings] | None, *, show_all: bool
+    call: Invocation, select: Callable[[], Sequence[NodeSettings] | None], *, show_all: bool
 ) -> ClusterHealth:
     # Render on a separate console, or the live display would be captured along with the page.
     page, state = create_console(), ClusterHealth.OK
@@ -197,7 +186,8 @@ def _watch_status(
 
         def refresh() -> None:
             nonlocal state
-            snapshot = check_cluster_health(call, nodes)
+            call.cluster.refresh_periodically()
+            snapshot = check_cluster_health(call, select())
             state = snapshot.state
             if call.is_json:
                 print_json(status_json(call.var, snapshot), one_line=True)
@@ -238,11 +228,7 @@ def format_status(
     output += [str(describe_finding(finding, var)) for finding in problems[:_SHOWN_FINDINGS_MAX]]
     if len(problems) > _SHOWN_FINDINGS_MAX:
         output.append(f"and {format_count(len(problems) - _SHOWN_FINDINGS_MAX, 'more problem')}")
-    if newer := [
-        name
-        for name in members_not_in_cluster_file(views)
-        if name not in snapshot.configured_node_ids
-    ]:
+    if newer := snapshot.members_without_address:
         advice = "get a newer copy from the operator who changed the cluster"
         output.append(
             f"{var.cluster_file} has no address for member {format_list(newer)}; {advice}"

@@ -5,9 +5,6 @@ from typing import Annotated, TypeVar
 import typer
 from msgspec.structs import astuple
 
-from cluster.admin import routes
-from cluster.admin.api import Request
-from cluster.admin.fanout import first_response
 from cluster.commands.options import Invocation
 from cluster.commands.tables import AutoFitTable, Printable
 from cluster.directory import ClusterDirectory
@@ -16,7 +13,9 @@ from cluster.hosts.files import ClusterFiles
 from cluster.terminal import print_stderr
 from kvnode.security.identity import operator_revocation_key
 from kvnode.security.tokens import TOKEN_LIFETIME_DEFAULT_DAYS, Scope
+from kvnode.views import routes
 from kvnode.views.nodes import Quota, TokensAndQuotasView
+from kvnode.views.routes import Request
 
 _Response = TypeVar("_Response")
 TokenNameArgument = Annotated[
@@ -41,9 +40,7 @@ def revoke_operator(call: Invocation, name: OperatorNameArgument) -> None:
 
     All existing credentials files for NAME stop working.
     """
-    access = _send_token_or_quota_request(
-        call, routes.revoke_token_request(operator_revocation_key(name))
-    )
+    access = _send_token_or_quota_request(call, routes.REVOKE_TOKENS(operator_revocation_key(name)))
     call.print_final_result(access, f"the files of operator {name} are now revoked")
 
 
@@ -81,14 +78,12 @@ def list_tokens(call: Invocation) -> None:
     The list has each token's name, scopes and dates. It cannot show the secret value, because that
     is not stored. Tokens issued by nodes of earlier releases are not listed.
     """
-    _print_tokens_and_quotas(
-        call, _send_token_or_quota_request(call, routes.fetch_tokens_and_quotas)
-    )
+    _print_tokens_and_quotas(call, _send_token_or_quota_request(call, routes.TOKENS()))
 
 
 def revoke_token(call: Invocation, name: TokenNameArgument) -> None:
     """Revoke all existing tokens with this name, on every node."""
-    access = _send_token_or_quota_request(call, routes.revoke_token_request(name))
+    access = _send_token_or_quota_request(call, routes.REVOKE_TOKENS(name))
     message = f"the tokens of {name} are now revoked; the name can be used for a new token"
     call.print_final_result(access, message)
 
@@ -114,19 +109,18 @@ def limit_tenant(
     """Set a tenant's rate limits. Requests over a limit get HTTP status 429."""
     quota = Quota(requests_per_s, bytes_per_s)
     _print_tokens_and_quotas(
-        call, _send_token_or_quota_request(call, routes.set_quota_request(tenant, quota))
+        call, _send_token_or_quota_request(call, routes.SET_QUOTA(tenant, body=quota))
     )
 
 
 def _send_token_or_quota_request(call: Invocation, request: Request[_Response]) -> _Response:
     """Send a request about tokens or tenants. Raises UsageError if the cluster is not secure."""
-    settings = call.settings
-    if not settings.secure:
+    if not call.cluster.is_secure:
         raise UsageError(
             f"{call.var.root} is not a secure cluster, so it has no tokens or tenants. Create a "
             "secure cluster with `stele cluster new`."
         )
-    return first_response(settings.node, request)
+    return call.cluster.send_to_any(request)
 
 
 def _print_tokens_and_quotas(call: Invocation, access: TokensAndQuotasView) -> None:

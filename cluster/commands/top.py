@@ -12,7 +12,7 @@ from typing import Annotated
 
 import typer
 
-from cluster.admin.fanout import unreachable_error
+from cluster.admin.cluster import Cluster, unreachable_error
 from cluster.admin.polling import poll_nodes
 from cluster.commands.options import (
     Invocation,
@@ -50,10 +50,10 @@ def show_top(
     """
     nodes = call.select_nodes(region, zone, node)
     poller = Poller(nodes)
-    _poll_all_nodes(poller)
+    _poll_all_nodes(call.cluster, poller)
     if once:
         time.sleep(interval_s)
-        is_complete = _poll_all_nodes(poller)
+        is_complete = _poll_all_nodes(call.cluster, poller)
         call.print_final_result(
             _rates_json(poller), _rates_table(poller, show_all=show_all), exit_code=not is_complete
         )
@@ -61,7 +61,9 @@ def show_top(
     with _key_press_reader() as wait_for_key, live_display() as draw:
 
         def refresh() -> None:
-            poll_nodes(poller)
+            call.cluster.refresh_periodically()
+            poller.set_nodes(call.select_nodes(region, zone, node))
+            poll_nodes(call.cluster, poller)
             if call.is_json:
                 print_json(_rates_json(poller), one_line=True)
             else:
@@ -72,9 +74,9 @@ def show_top(
                 watch(refresh, interval_s, lambda pause_s: wait_for_key(pause_s) == "q")
 
 
-def _poll_all_nodes(poller: Poller) -> bool:
+def _poll_all_nodes(cluster: Cluster, poller: Poller) -> bool:
     """Poll every node, and return whether all responded. Raises ClusterUnreachable if none did."""
-    errors = poll_nodes(poller)
+    errors = poll_nodes(cluster, poller)
     if len(errors) == len(poller.nodes):
         nodes = [polled.node for polled in poller.nodes.values()]
         raise unreachable_error(nodes, *errors.values())

@@ -1,19 +1,16 @@
 """``stele upgrade``: shows the progress of a rolling upgrade, and finalizes it."""
 
-from http import HTTPStatus
 from typing import Final
 
-from cluster.admin import api, fanout, routes
+from cluster.admin import api
 from cluster.admin.api import NoResponse
-from cluster.admin.fanout import Responses
+from cluster.admin.cluster import unreachable_error
 from cluster.commands.options import Invocation
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, ProcessUpgradeStatus, UpgradeView
 from kvnode.topology.settings import NodeSettings
+from kvnode.views import routes
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 
-#: The timeout of an upgrade request. It is long, because in a large cluster the node must first
-#: connect to every member.
-_TIMEOUT_S: Final = 45.0
 #: Each query makes the node connect to every member, so a large cluster is not searched completely.
 _OUTDATED_NODES_QUERIED_MAX: Final = LARGE_CLUSTER_THRESHOLD
 _STATE_LABELS: Final = {"ready": "up to date", "outdated": "runs an older release", "down": "down"}
@@ -54,8 +51,7 @@ def finalize(call: Invocation) -> None:
     """
     upgraded_node, view = _fetch_status(call)
     if upgraded_node is not None:
-        request = api.post("/admin/upgrade/finalize", UpgradeView)
-        view = fanout.first_response([upgraded_node], lambda node, _: request(node, _TIMEOUT_S))
+        view = call.cluster.send(upgraded_node, routes.FINALIZE_UPGRADE())
     if view.finalized:
         summary = f"The upgrade is finalized: the cluster uses format {view.format}."
     else:
@@ -70,19 +66,18 @@ def _fetch_status(call: Invocation) -> tuple[NodeSettings | None, UpgradeView]:
     An older node would report its own newest format as final. If only such nodes are found, the
     node is None, and the status lists them as outdated. Raises ClusterUnreachable.
     """
-    nodes, request = call.settings.node, api.get("/admin/upgrade", UpgradeView)
-    running = Responses(nodes, routes.readiness_request).received
+    nodes = call.cluster.nodes
+    running = call.cluster.send_to_all(routes.READINESS()).received
     reachable = [node for node in nodes if node.id in running]
     errors: dict[str, NoResponse] = {}
     formats_of_outdated: dict[str, int] = {}
     queries_left = _OUTDATED_NODES_QUERIED_MAX
     for node in reachable:
-        view = fanout.try_request(node, lambda node, _: request(node, _TIMEOUT_S))
-        if isinstance(view, NoResponse):
-            if _lacks_upgrade_endpoint(node):
-                formats_of_outdated[node.id] = OLDEST_FORMAT
-            else:
-                errors[node.id] = view
+        view = call.cluster.try_send(node, routes.UPGRADE())
+        if isinstance(view, api.NotFound):
+            formats_of_outdated[node.id] = OLDEST_FORMAT
+        elif isinstance(view, NoResponse):
+            errors[node.id] = view
         elif view.newest_format >= NEWEST_FORMAT:
             return node, view
         else:
@@ -90,7 +85,7 @@ def _fetch_status(call: Invocation) -> tuple[NodeSettings | None, UpgradeView]:
             if not (queries_left := queries_left - 1):
                 break
     if not formats_of_outdated:
-        raise fanout.unreachable_error(reachable, *errors.values())
+        raise unreachable_error(reachable, *errors.values())
     statuses = [
         ProcessUpgradeStatus(node.id, node.region, "outdated", formats_of_outdated[node.id])
         if node.id in formats_of_outdated
@@ -100,16 +95,6 @@ def _fetch_status(call: Invocation) -> tuple[NodeSettings | None, UpgradeView]:
     ]
     number = max(formats_of_outdated.values())
     return None, UpgradeView(number, NEWEST_FORMAT, finalized=False, nodes=statuses)
-
-
-def _lacks_upgrade_endpoint(node: NodeSettings) -> bool:
-    """Return whether a node runs a release without ``/admin/upgrade``."""
-
-    def responds_with_404(node: NodeSettings, timeout_s: float) -> bool:
-        with api.open_response(node, "/admin/upgrade", timeout_s) as response:
-            return response.status == HTTPStatus.NOT_FOUND
-
-    return fanout.try_request(node, responds_with_404) is True
 
 
 def _describe_upgrade_blockers(view: UpgradeView) -> str:

@@ -4,12 +4,14 @@ from typing import Annotated
 
 import typer
 
-from cluster.admin import api, routes
-from cluster.admin.fanout import Responses
+from cluster.admin import api
+from cluster.admin.cluster import Cluster
 from cluster.commands.options import Invocation
 from cluster.errors import UsageError
+from kvnode.topology.settings import NodeSettings
+from kvnode.views import routes
 from kvnode.views.formatting import format_list
-from kvnode.views.former_disks import FormerDisksView
+from kvnode.views.former_disks import FormerDisk
 
 
 def wiped(
@@ -25,8 +27,7 @@ def wiped(
     and stay incomplete until you run this command. Stele cannot check the disk, so the confirmation
     is your statement. It does not concern a disk that the node uses now.
     """
-    settings = call.settings
-    known = routes.fetch_former_disks(settings.node)
+    known = fetch_former_disks(call.cluster)
     disks = [disk for listed in known.values() for disk in listed]
     if unknown := [name for name in nodes if all(disk.node != name for disk in disks)]:
         unwiped = sorted({disk.node for disk in disks if not disk.wiped_at_s})
@@ -36,9 +37,22 @@ def wiped(
         # Nodes that are cut off from each other may know different disks.
         knowing = [
             node
-            for node in settings.node
+            for node in call.cluster.nodes
             if any(disk.node == name for disk in known.get(node.id, ()))
         ]
-        Responses(knowing, api.post(f"/admin/nodes/{name}/wiped", FormerDisksView))
+        call.cluster.send_to_all(routes.CONFIRM_WIPED(name), knowing)
         call.report(f"recorded that the former disks of {name} are wiped")
     call.print_final_result({"wiped": list(dict.fromkeys(nodes))})
+
+
+def fetch_former_disks(cluster: Cluster) -> dict[str, list[FormerDisk]]:
+    """Fetch the former disks that each responding node knows. Raises ClusterUnreachable."""
+
+    def fetch(node: NodeSettings) -> list[FormerDisk]:
+        try:
+            return api.send(node, routes.FORMER_DISKS()).disks
+        except api.NotFound:
+            # Release 0.2 lacks the route, and records no disks.
+            return []
+
+    return cluster.query_each(fetch).received

@@ -23,7 +23,7 @@ from typing import Final
 
 import msgspec
 
-from cluster.admin import fanout
+from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.admin.erasure import combine_node_states
 from cluster.erasure import format5
 from cluster.erasure.receipt import (
@@ -35,7 +35,6 @@ from cluster.erasure.receipt import (
     Target,
 )
 from cluster.errors import CommandError, Interrupted, UsageError
-from kvnode.topology.settings import NodeSettings
 from kvnode.views.erasure import (
     DOCUMENTS_PER_PAGE_MAX,
     PAGES_PER_ERASURE_MAX,
@@ -77,8 +76,8 @@ class _Job(msgspec.Struct):
 class Erasure:
     """One run of an erasure. The constructor raises ClusterUnreachable."""
 
-    def __init__(self, nodes: Sequence[NodeSettings]) -> None:
-        self._client, info = format5.connect(nodes)
+    def __init__(self, cluster: Cluster) -> None:
+        self._client, info = format5.connect(cluster)
         self.receipt = Receipt(
             cluster=info.cluster_id[:CLUSTER_ID_DIGITS],
             secret_id=info.secret_id,
@@ -254,7 +253,7 @@ class Erasure:
             try:
                 for job in jobs:
                     self._poll(job)
-            except fanout.ClusterUnreachable:
+            except ClusterUnreachable:
                 # The only node may be restarting.
                 last_seen_s = max(self._last_seen_s.values())
                 if time.monotonic() - last_seen_s > min(timeout_s, _RESTART_GRACE_PERIOD_S):

@@ -4,15 +4,14 @@
 copies that ``stele recover`` created. This module therefore looks first.
 """
 
-from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 
-from cluster.admin import api, fanout
+from cluster.admin.cluster import Cluster, ClusterDenied, ClusterUnreachable
 from cluster.admin.erasure import ErasureClient, combine_node_states
 from kvnode.topology.ids import RECOVERY_KEY_PREFIX, format_document_id, id_from_idempotency_key
-from kvnode.topology.settings import NodeSettings
+from kvnode.views import routes
 from kvnode.views.backup import BackupClusterInfo
 from kvnode.views.erasure import (
     ERASURE_RESULTS,
@@ -33,19 +32,19 @@ from kvnode.views.erasure import (
 _RECORD_VERSION_OF_FORMAT_6: Final = 3
 
 
-def connect(nodes: Sequence[NodeSettings]) -> tuple[ErasureClient, BackupClusterInfo]:
+def connect(cluster: Cluster) -> tuple[ErasureClient, BackupClusterInfo]:
     """Return the client that suits a cluster's format. Raises ClusterUnreachable."""
-    client = ErasureClient(nodes)
+    client = ErasureClient(cluster)
     info = client.fetch_cluster_info()
     has_format_6 = info.record_version >= _RECORD_VERSION_OF_FORMAT_6
-    return client if has_format_6 else Format5Client(client.nodes), info
+    return client if has_format_6 else Format5Client(cluster), info
 
 
 class Format5Client(ErasureClient):
     """Serves erasures of a single document through ``POST /admin/erase``."""
 
-    def __init__(self, nodes: Sequence[NodeSettings]) -> None:
-        super().__init__(nodes)
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
         #: Whether all nodes that respond run release 0.2, which has no ``/admin/lookup``.
         self._has_only_old_nodes = False
         #: The latest erasure's receipts: for the document, and for its recovered copies.
@@ -55,7 +54,9 @@ class Format5Client(ErasureClient):
         if not self._has_only_old_nodes:
             try:
                 return super().look_up(selector)
-            except fanout.ClusterUnreachable:
+            except ClusterDenied:
+                raise
+            except ClusterUnreachable:
                 self._has_only_old_nodes = True
         return self._look_up_through_old_node(selector)
 
@@ -97,7 +98,7 @@ class Format5Client(ErasureClient):
         return self._post(msgspec.structs.replace(start, generation=document.generation or None))
 
     def _post(self, request: EraseRequest) -> ErasureReceipt:
-        return self._send(api.post("/admin/erase", ErasureReceipt, request))
+        return self.cluster.send_to_any(routes.ERASE(body=request))
 
     def _find_recovered_copies(self, original: DocumentLookup) -> list[DocumentLookup]:
         """Return the copy that was recovered from a document, the copy of that copy, and so on."""
@@ -107,13 +108,12 @@ class Format5Client(ErasureClient):
         return [] if copy.state == "not_found" else [copy, *self._find_recovered_copies(copy)]
 
     def _look_up_through_old_node(self, selector: DocumentSelector) -> DocumentLookup:
-        from cluster.admin import routes  # noqa: PLC0415 (slow to import)
 
-        cluster_id, tenant = bytes.fromhex(self.nodes[0].cluster_id), selector.tenant
+        cluster_id, tenant = bytes.fromhex(self.cluster.id), selector.tenant
         document_id = selector.id or format_document_id(
             id_from_idempotency_key(cluster_id, tenant, selector.key or "")
         )
-        view = self._send(routes.document_replicas_request(document_id, tenant))
+        view = self.cluster.send_to_any(routes.owners_request(document_id, tenant))
         if has_content(view.replicas):
             return DocumentLookup(view.id, tenant, "stored")
         old = {replica.node for replica in view.replicas if replica.has_responded}

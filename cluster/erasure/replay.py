@@ -16,6 +16,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from cluster.admin.cluster import Cluster
 from cluster.erasure.driver import Erasure
 from cluster.erasure.receipt import (
     CLUSTER_ID_DIGITS,
@@ -29,7 +30,6 @@ from cluster.loading.documents import FilePosition, RejectedInput
 from cluster.loading.files import InputFile, find_input_files, read_text
 from kvnode.config.encodings import UnreadableFileError
 from kvnode.topology.ids import parse_document_id
-from kvnode.topology.settings import ClusterSettings
 
 _Target = TypeVar("_Target", bound=Target)
 _REPLAYED_FIELDS: Final = (
@@ -47,9 +47,7 @@ class _Release02Receipt(msgspec.Struct):
     erased_at_ms: int
 
 
-def read_receipts(
-    settings: ClusterSettings, paths: Sequence[Path], encoding: str | None = None
-) -> Erasure:
+def read_receipts(cluster: Cluster, paths: Sequence[Path], encoding: str | None = None) -> Erasure:
     """Return an erasure that repeats some receipts, without starting it.
 
     A path is a file with one or more receipts, a directory of such files, or ``-`` for standard
@@ -63,7 +61,7 @@ def read_receipts(
             raise _invalid(FilePosition(source.name, error.line), str(error)) from None
         finally:
             source.close()
-    erasure = Erasure(settings.node)
+    erasure = Erasure(cluster)
     erasure.require_format_6()
     erasure.is_replay, combined = True, erasure.receipt
     for position, receipt in receipts:

@@ -1,6 +1,6 @@
 """Creates secure clusters on several hosts, and adds, replaces and removes their nodes.
 
-    restart.py      restarts the nodes one at a time, without SSH
+    restart.py      restarts the nodes one at a time, locally or without SSH
     plan.py         parses NODE=HOST arguments, and derives the cluster's settings
     ca_key.py       the keys that sign certificates and tokens
     files.py        the directory of node files and operator files, and their certificates

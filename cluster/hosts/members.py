@@ -15,32 +15,30 @@ Rules
 """
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 from rich.console import Console
 
-from cluster.admin import api, jobs, routes
-from cluster.admin.fanout import ClusterUnreachable, Responses, first_response, send_admin_request
+from cluster.admin import discovery, jobs
+from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.admin.jobs import fetch_current_layout, fetch_layout_views, newest_layout_view
-from cluster.admin.routes import readiness_request
-from cluster.admin.settings import settings_request
-from cluster.directory import ClusterDirectory, has_database, nodes_by_name
+from cluster.directory import ClusterDirectory, has_database
 from cluster.errors import CommandError, UsageError, translate_keyboard_interrupt
 from cluster.hosts.files import CREDENTIALS_FILE_SUFFIX, ClusterFiles, describe_unconfirmed_host
 from cluster.hosts.plan import Host, HostSpec, plan_host_replacement, plan_new_host
 from cluster.local import balancer, launch, processes, startup
 from cluster.local.launch import is_running
 from cluster.terminal import print_text
-from kvnode.config.clusterfile import find_node, override_settings
+from kvnode.config.clusterfile import override_settings
 from kvnode.config.commands import quote_path
 from kvnode.config.ports import node_ports
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
-from kvnode.views.layout import LayoutPlanView, LayoutView, StagedChanges
-from kvnode.views.nodes import AdminJobProgress, NodeAddress, TokensAndQuotasView
+from kvnode.views import routes
+from kvnode.views.layout import LayoutView, StagedChanges
+from kvnode.views.nodes import NodeAddress
 from kvnode.views.pasting import host_part_of_node_id
 
 #: How long ``admit_nodes`` retries a commit while the node that initiates layout changes has not
@@ -64,24 +62,23 @@ def resolve_host_argument(settings: ClusterSettings, spec: HostSpec, per_host: i
 
 
 def add_local_nodes(
-    var: ClusterDirectory, specs: Sequence[HostSpec], console: Console
+    cluster: Cluster, specs: Sequence[HostSpec], console: Console
 ) -> list[NodeSettings]:
     """Add nodes to a local cluster's file, create their databases and start them.
 
     If the nodes do not start, they are removed from the file again.
     """
+    var = cluster.var
     with translate_keyboard_interrupt(), var.lock_local_cluster():
         before = settings = var.settings()
         nodes = list[NodeSettings]()
-        launch.check_not_started_elsewhere(
-            var, nodes_by_name(var, [*Responses(settings.node, readiness_request).received])
-        )
+        launch.check_not_started_elsewhere(var, cluster.nodes)
         for spec in specs:
             (node,) = resolve_host_argument(settings, spec).nodes
             nodes.append(node)
             if node in settings.node:
                 # Reject members, or one that has lost its disk would get an empty database.
-                if node.id in fetch_current_layout(settings, node.region).own_region_layout.ids:
+                if node.id in fetch_current_layout(cluster, node.region).own_region_layout.ids:
                     raise CommandError(f"{node.id} is already a member of region {node.region}.")
                 continue
             processes.check_ports_free(
@@ -104,6 +101,7 @@ def add_local_nodes(
                 print_text(console, f"removed {names} from {var.cluster_file} again")
             raise
         balancer.update_load_balancer_nodes(var, settings)
+    cluster.refresh()
     return nodes
 
 
@@ -136,19 +134,19 @@ def _start_new_nodes(
 
 
 def add_host(
-    var: ClusterDirectory, spec: HostSpec, per_host: int, console: Console
+    cluster: Cluster, spec: HostSpec, per_host: int, console: Console
 ) -> tuple[Path, list[str]]:
     """Create a new host's node file, and prepare the layout change that adds the host's nodes.
 
     The change is only staged; ``admit_nodes`` commits it. Returns the path of the node file and the
     ids of the nodes.
     """
-    files = ClusterFiles(var)
-    sync_config_files_from_nodes(var, var.settings().node, console)
-    settings = var.settings()
+    files = ClusterFiles(cluster.var)
+    sync_config_files_from_nodes(cluster, console)
+    settings = cluster.file
     host = resolve_host_argument(settings, spec, per_host)
     region = host.nodes[0].region
-    layout = fetch_current_layout(settings, region)
+    layout = fetch_current_layout(cluster, region)
     if host.nodes[0].id in layout.own_region_layout.ids:
         raise UsageError(
             f"{spec.name} is already a member of region {region}. To move it to another host, "
@@ -156,10 +154,10 @@ def add_host(
         )
     # Fail on a missing CA key before the change is staged.
     files.read_ca_key_file()
-    first = find_node(settings, layout.change_initiator_node)
-    send_admin_request(first, "layout/stage", StagedChanges, StagedChanges(add=host.nodes))
+    first = cluster.node_named(layout.change_initiator_node)
+    cluster.send(first, routes.STAGE_LAYOUT(body=StagedChanges(add=host.nodes)))
     # A node with this name may have had another address, which the other hosts' files still have.
-    _announce_moved_node_addresses([first], host.nodes)
+    _announce_moved_node_addresses(cluster, [first], host.nodes)
     added = tuple(node for node in host.nodes if node not in settings.node)
     path = files.root / f"{host.name}{CREDENTIALS_FILE_SUFFIX}"
     if added:
@@ -167,42 +165,41 @@ def add_host(
         path = files.write_node_file(updated, host)
         files.write_settings_to_all_files(updated)
         print_text(console, f"created {path}, and staged {spec.name} to join region {region}")
+    cluster.refresh()
     return path, [node.id for node in host.nodes]
 
 
-def admit_nodes(var: ClusterDirectory, names: Sequence[str], console: Console) -> LayoutView:
+def admit_nodes(cluster: Cluster, names: Sequence[str], console: Console) -> LayoutView:
     """Wait for new nodes to start, add them to the layout, and wait for rebalancing to finish."""
-    settings, nodes = var.settings(), nodes_by_name(var, names)
+    nodes = cluster.nodes_named(names)
     advice, region = "once the node runs, admit it with `stele layout commit`", nodes[0].region
     startup.wait_for_remote_nodes(nodes, advice, console, wait_for_membership=False)
     first, deadline_s = (
-        jobs.layout_change_initiator(settings, region),
+        jobs.layout_change_initiator(cluster, region),
         time.monotonic() + _NEW_NODE_CONNECT_TIMEOUT_S,
     )
     while True:
-        epoch = send_admin_request(first, "layout/plan", LayoutPlanView).epoch
+        epoch = cluster.send(first, routes.PLAN_LAYOUT()).epoch
         try:
-            send_admin_request(first, "layout/commit", AdminJobProgress, {"epoch": epoch})
+            cluster.send(first, routes.COMMIT_LAYOUT(body={"epoch": epoch}))
         except CommandError:
             # The first member may not have connected to the new node yet.
             if time.monotonic() >= deadline_s:
                 raise
             time.sleep(_POLL_INTERVAL_S)
         else:
-            return jobs.follow_layout_change(settings, region, epoch, console)
+            return jobs.follow_layout_change(cluster, region, epoch, console)
 
 
-def replace_host(var: ClusterDirectory, spec: HostSpec, console: Console) -> tuple[Path, list[str]]:
+def replace_host(cluster: Cluster, spec: HostSpec, console: Console) -> tuple[Path, list[str]]:
     """Create the node file for a host that replaces a lost host, and announce the new address.
 
     Returns the path of the node file and the ids of the host's nodes.
     """
-    files = ClusterFiles(var)
+    files = ClusterFiles(cluster.var)
     stem, names = files.find_host(spec.name)
-    sync_config_files_from_nodes(
-        var, [node for node in var.settings().node if node.id not in names], console
-    )
-    settings = var.settings()
+    sync_config_files_from_nodes(cluster, console, distrusted=names)
+    settings = cluster.file
     updated, host = plan_host_replacement(settings, names, stem, spec)
     if running := [node for node in settings.node if node.id in names and is_running(node)]:
         name, address = running[0].id, running[0].host
@@ -212,41 +209,42 @@ def replace_host(var: ClusterDirectory, spec: HostSpec, console: Console) -> tup
         )
     path = files.write_node_file(updated, host)
     moved = [node for node in host.nodes if node not in settings.node]
-    _announce_moved_node_addresses([node for node in settings.node if node.id not in names], moved)
+    if moved:
+        _announce_moved_node_addresses(
+            cluster, [node for node in cluster.nodes if node.id not in names], moved
+        )
     for node in moved:
         print_text(console, f"the other nodes now expect {node.id} at {node.host}")
     files.write_settings_to_all_files(updated)
+    cluster.refresh()
     return path, names
 
 
 def _announce_moved_node_addresses(
-    others: Sequence[NodeSettings], moved: Sequence[NodeSettings]
+    cluster: Cluster, others: Sequence[NodeSettings], moved: Sequence[NodeSettings]
 ) -> None:
     """Send the addresses of moved nodes to one running node, which gossips them to the rest."""
     for node in moved:
         address = NodeAddress(node.host, *node.ports)
-        first_response(
-            others, api.post(f"/admin/nodes/{node.id}/address", TokensAndQuotasView, address)
-        )
+        cluster.send_to_any(routes.SET_ADDRESS(node.id, body=address), others)
 
 
 def sync_config_files_from_nodes(
-    var: ClusterDirectory, responding: Sequence[NodeSettings], console: Console
-) -> bool:
+    cluster: Cluster, console: Console, distrusted: Collection[str] = ()
+) -> None:
     """Update this machine's cluster files with the nodes' current addresses and settings.
 
-    The files may be out of date, because hosts or other operators can change addresses and
-    settings. Returns whether the files were rewritten.
+    New node files are derived from these files, and later commands get their first contacts from
+    them. No settings are copied from the nodes in ``distrusted``.
     """
-    files = ClusterFiles(var)
-    if not var.is_remote:
-        # A local cluster's nodes get their settings from this machine's cluster file.
-        return False
-    settings = var.settings()
-    try:
-        nodes = _nodes_with_current_addresses(settings, responding)
-    except ClusterUnreachable:
-        return False
+    var, files = cluster.var, ClusterFiles(cluster.var)
+    # A local cluster's nodes get their settings from this machine's cluster file.
+    if not var.is_remote or not cluster.responding:
+        return
+    settings, roster = cluster.file, cluster.roster
+    # The Helm chart registers no addresses, and maintains the nodes in its files itself.
+    listed = {node.id for node in settings.node} | (roster.registered - roster.staged)
+    nodes = tuple(node for node in roster.nodes if node.id in listed)
     updates, changed = list[str](), dict[str, dict[str, Any]]()
     if moved := [f"{node.id} is at {node.host}" for node in nodes if node not in settings.node]:
         updates.append(f"{', '.join(moved)}")
@@ -255,15 +253,16 @@ def sync_config_files_from_nodes(
     issued = {own.name: own for _, bundle in files.node_files() for own in bundle.credentials}
     confirmed = [
         node
-        for node in responding
+        for node in cluster.responding
+        if node in settings.node and node.id not in distrusted
         if node.id not in issued or not describe_unconfirmed_host(node, issued[node.id])
     ]
-    for table, key, value in _changed_settings(settings, confirmed):
+    for table, key, value in _changed_settings(cluster, confirmed):
         changed.setdefault(table, {})[key] = value
     if keys := [f"{table}.{key}" for table, values in changed.items() for key in values]:
         updates.append(f"copied {', '.join(keys)} from the nodes")
     if not updates:
-        return False
+        return
     try:
         files.write_settings_to_all_files(
             override_settings(replace(settings, node=nodes), changed, "the nodes' settings")
@@ -273,55 +272,27 @@ def sync_config_files_from_nodes(
         print_text(
             console, f"{var.cluster_file} is out of date, but cannot be written ({error.strerror})"
         )
-        return False
+        return
+    cluster.refresh()
     print_text(console, f"updated {var.cluster_file}: {'; '.join(updates)}")
-    return True
-
-
-def _nodes_with_current_addresses(
-    settings: ClusterSettings, responding: Sequence[NodeSettings]
-) -> tuple[NodeSettings, ...]:
-    """Return all nodes with their current addresses, including members that ``settings`` lacks."""
-
-    def fetch(
-        node: NodeSettings, timeout_s: float
-    ) -> tuple[LayoutView, TokensAndQuotasView, list[str]]:
-        layout, access = (
-            routes.layout_request(node, timeout_s),
-            routes.fetch_tokens_and_quotas(node, timeout_s),
-        )
-        return layout, access, routes.fetch_region_states(node, timeout_s).gone_regions
-
-    layout, access, gone = first_response(responding, fetch)
-    nodes = {node.id: node for node in settings.node}
-    for region in layout.regions.values():
-        for member in region.members if region.region not in gone else ():
-            if member.id in access.addresses:
-                address = asdict(access.addresses[member.id])
-                new: dict[str, Any] = {"region": region.region, "zone": member.zone, "joins": True}
-                known = nodes.get(member.id) or NodeSettings(
-                    id=member.id, weight=member.weight, **new, **address
-                )
-                nodes[member.id] = replace(known, **address)
-    return tuple(nodes.values())
 
 
 def _changed_settings(
-    settings: ClusterSettings, responding: Sequence[NodeSettings]
+    cluster: Cluster, responding: Sequence[NodeSettings]
 ) -> Iterator[tuple[str, str, Any]]:
     """Yield (table, key, value) for each setting that the nodes report with a different value.
 
-    The reported values are compared with ``settings``. If the nodes disagree with each other, their
+    The reported values are compared with the file's. If the nodes disagree with each other, their
     most common value is used.
     """
     try:
-        reports = Responses(
-            responding[:LARGE_CLUSTER_THRESHOLD], settings_request
+        reports = cluster.send_to_all(
+            routes.SETTINGS(), discovery.sample(responding)
         ).received.values()
     except ClusterUnreachable:
         # Nodes of older releases do not report their settings.
         return
-    for table, values in settings.values_by_section.items():
+    for table, values in cluster.file.values_by_section.items():
         for key, value in values.items():
             reported = [
                 view.tables[table][key] for view in reports if key in view.tables.get(table, {})
@@ -331,19 +302,18 @@ def _changed_settings(
 
 
 def remove_nodes_from_cluster_files(
-    var: ClusterDirectory, names: Sequence[str], console: Console
+    cluster: Cluster, names: Sequence[str], console: Console
 ) -> None:
     """Remove nodes from the cluster's files. They must be stopped and no longer members."""
-    settings, nodes = var.settings(), nodes_by_name(var, names)
+    var = cluster.var
+    if cluster.is_secure:
+        # The nodes that remain may all be missing from the files.
+        sync_config_files_from_nodes(cluster, console, distrusted=names)
+    settings, nodes = cluster.file, cluster.nodes_named(names)
     # A host's name stands for all of its nodes.
     names = [node.id for node in nodes]
     with var.lock_cluster_files():
-        for node in nodes:
-            if processes.find(var, node.id) or is_running(node):
-                raise CommandError(
-                    f"{node.id} is still running. Stop it with `stele stop {node.id}`."
-                )
-        members = _prepare_removal(settings, nodes)
+        members = _prepare_removal(cluster, nodes)
         # Clear ``joins`` on nodes that are members now, so that they count toward the replication
         # factor.
         remaining = (
@@ -368,21 +338,24 @@ def remove_nodes_from_cluster_files(
         balancer.update_load_balancer_nodes(var, updated)
 
 
-def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -> set[str]:
+def _prepare_removal(cluster: Cluster, nodes: Sequence[NodeSettings]) -> set[str]:
     """Check that these nodes can be removed, and take them out of any staged layout change.
 
     Returns the ids of all current members of the cluster.
     """
-    gone, names = fetch_gone_regions(settings), [node.id for node in nodes]
-    regions = [region for region in settings.region_names if region not in gone]
-    views = {region: _fetch_layouts_or_explain_failure(settings, region) for region in regions}
+    gone, names = cluster.roster.gone_regions, [node.id for node in nodes]
+    regions = [region for region in cluster.regions if region not in gone]
+    views = {region: _fetch_layouts_or_explain_failure(cluster, region) for region in regions}
+    for node in nodes:
+        if processes.find(cluster.var, node.id) or is_running(node):
+            raise CommandError(f"{node.id} is still running. Stop it with `stele stop {node.id}`.")
     members = {
         name
         for region_views in views.values()
         for name in newest_layout_view(region_views).own_region_layout.ids
     }
     for node in nodes:
-        region_ids = [peer.id for peer in settings.region_nodes(node.region)]
+        region_ids = [peer.id for peer in cluster.file.region_nodes(node.region)]
         if node.region in gone and any(name not in names for name in region_ids):
             raise CommandError(
                 f"region {node.region} was declared gone (permanently lost), so its nodes must be "
@@ -396,31 +369,21 @@ def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -
         for view in views.get(node.region, ()):
             # Unstage the node, or the next commit would wait for it.
             if view.node == view.change_initiator_node and node in view.staged.add:
-                first = find_node(settings, view.node)
-                send_admin_request(
-                    first, "layout/stage", StagedChanges, StagedChanges(remove=(node.node_id,))
-                )
+                first = cluster.node_named(view.node)
+                cluster.send(first, routes.STAGE_LAYOUT(body=StagedChanges(remove=(node.node_id,))))
     return members
 
 
-def _fetch_layouts_or_explain_failure(settings: ClusterSettings, region: str) -> list[LayoutView]:
+def _fetch_layouts_or_explain_failure(cluster: Cluster, region: str) -> list[LayoutView]:
     """Fetch a region's layout from its nodes.
 
     Raises ClusterUnreachable if no node responds. In a multi-region cluster, the error suggests
     ``stele region gone``.
     """
     try:
-        return fetch_layout_views(settings, region)
+        return fetch_layout_views(cluster, region)
     except ClusterUnreachable as error:
-        if len(settings.region_names) == 1:
+        if len(cluster.regions) == 1:
             raise
         lost = f"If region {region} is permanently lost, run `stele region gone {region}` first."
         raise ClusterUnreachable(f"{error} {lost}") from error
-
-
-def fetch_gone_regions(settings: ClusterSettings) -> list[str]:
-    """Return the regions that any node reports as declared gone (permanently lost)."""
-    if len(settings.region_names) == 1:
-        return []
-    views = Responses(settings.node, routes.fetch_region_states).received.values()
-    return list(dict.fromkeys(region for view in views for region in view.gone_regions))

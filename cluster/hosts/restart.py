@@ -1,64 +1,145 @@
-"""Restarts the nodes on other hosts one at a time, through their admin API.
+"""Restarts nodes without interrupting the cluster's service, on this machine or on other hosts.
 
-A node drains, and then executes its own command line again. It keeps its process id, so its service
-manager notices nothing. A node is restarted only while all other members of its region are ready.
+Rules
+-----
+1. Nodes that are not ready serve nothing and may wait for each other, so they restart together,
+   before the others. Nodes that are not members, and the load balancer, are last.
+2. A ready node is stopped only once all restarted nodes are ready. So a setting that breaks a node
+   takes down only that node.
+3. A ready node is not stopped if, together with the members that are unavailable, that would leave
+   a partition without a majority. A node on probation does not count toward a majority.
+4. A node on another host drains, and then executes its own command line again. It keeps its process
+   id, so its service manager notices nothing.
 """
 
 import time
-from collections.abc import Callable, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Collection, Sequence
+from typing import Final
 
-from cluster.admin.api import NoResponse, get, post
-from cluster.admin.fanout import try_request
-from cluster.directory import ClusterDirectory
+from cluster.admin.api import NoResponse
+from cluster.admin.cluster import Cluster
 from cluster.errors import CommandError
 from cluster.local.survey import query_nodes
-from kvnode.topology.settings import NodeSettings
-from kvnode.views.cluster import NodeState
+from kvnode.topology.settings import LOAD_BALANCER_NAME, NodeSettings
+from kvnode.views import routes
+from kvnode.views.cluster import NodeState, NodeView
 from kvnode.views.formatting import format_list
-from kvnode.views.nodes import RecordLifecycleView
 
 _RESTART_TIMEOUT_S: Final = 300.0
+#: How long a running peer may take to become available, for example after a neighbour's restart.
+_PEER_TIMEOUT_S: Final = 10.0
 _POLL_INTERVAL_S: Final = 0.25
 
 
-def restart_remote_nodes(
-    var: ClusterDirectory, nodes: Sequence[NodeSettings], report: Callable[[str], None]
-) -> None:
-    """Restart nodes in turn, and wait until each is ready. Raises CommandError."""
-    for index, node in enumerate(nodes):
+def restart_in_turn(
+    cluster: Cluster, names: Sequence[str], restart: Callable[[Sequence[str]], bool]
+) -> list[str] | None:
+    """Restart processes step by step. Raises CommandError if a step is unsafe or fails.
+
+    ``restart`` runs one step, and returns whether its processes are ready. If they are not, the
+    result is the processes that were left alone. Otherwise it is None.
+    """
+    nodes = cluster.nodes_named([name for name in names if name != LOAD_BALANCER_NAME])
+    views = query_nodes(cluster, nodes)
+    ready = {view.node.id: view.node for view in views if view.state is NodeState.READY}
+    outside = [view.node.id for view in views if view.state is NodeState.NOT_MEMBER]
+    steps = [
+        [node.id for node in nodes if node.id not in ready and node.id not in outside],
+        *([name] for name in (*ready, *outside)),
+        [name for name in names if name == LOAD_BALANCER_NAME],
+    ]
+    remaining = list(names)
+    for step in filter(None, steps):
+        if step[0] in ready and (missing := _wait_for_needed_peers(cluster, ready[step[0]])):
+            # For other hosts, this advice is rewritten into the service manager's command.
+            forced = step if cluster.var.is_remote else ["--at-once", *remaining]
+            raise CommandError(
+                f"restarting {step[0]} would make requests fail, because other nodes are not "
+                f"ready: {format_list(missing)}. Not restarted: {format_list(remaining)}. Run "
+                "`stele doctor`, or accept failed requests and use "
+                f"`stele restart {' '.join(forced)}`."
+            )
+        remaining = [name for name in remaining if name not in step]
         try:
-            _restart(var, node, report)
+            if not restart(step):
+                return remaining
         except CommandError as error:
-            rest = format_list([later.id for later in nodes[index + 1 :]])
-            message = f"{str(error).rstrip('.')}." + (f" Not restarted: {rest}." if rest else "")
-            raise CommandError(message) from error
+            if not remaining:
+                raise
+            message = f"{str(error).rstrip('.')}. Not restarted: {format_list(remaining)}."
+            raise type(error)(message, error.exit_code) from error
+    return None
 
 
-def _restart(var: ClusterDirectory, node: NodeSettings, report: Callable[[str], None]) -> None:
-    views = query_nodes(var, var.settings().region_nodes(node.region))
-    states = {view.node.id: view.state for view in views}
-    is_member = states.pop(node.id) is not NodeState.NOT_MEMBER
-    healthy = (NodeState.READY, NodeState.NOT_MEMBER)
-    if unready := [name for name, state in states.items() if state not in healthy]:
+def find_needed_peers(
+    name: str, unavailable: Collection[str], owners: Sequence[Sequence[str]]
+) -> list[str]:
+    """Return the unavailable owners of each partition that has no majority without ``name``."""
+    needed = set[str]()
+    for replicas in owners:
+        missing = [owner for owner in replicas if owner in unavailable]
+        if name in replicas and 2 * (len(missing) + 1) >= len(replicas):
+            needed.update(missing)
+    return sorted(needed)
+
+
+def _wait_for_needed_peers(cluster: Cluster, node: NodeSettings) -> list[str]:
+    """Return the members without which a node cannot be stopped (rule 3)."""
+    deadline_s = time.monotonic() + _PEER_TIMEOUT_S
+    while True:
+        cluster.refresh_periodically()
+        views = query_nodes(cluster, cluster.region_nodes(node.region))
+        # The node's own layout also has members that have joined since the last refresh.
+        layout = cluster.send(node, routes.LAYOUT()).own_region_layout
+        available = {node.id, *(view.node.id for view in views if _is_available(view))}
+        missing = [name for name in layout.ids if name not in available]
+        # While partitions move, any member may be needed.
+        if missing and layout.is_stable:
+            missing = find_needed_peers(node.id, missing, cluster.send(node, routes.RING()).owners)
+        is_down = any(view.node.id in missing and view.state is NodeState.DOWN for view in views)
+        if not missing or is_down or time.monotonic() >= deadline_s:
+            return missing
+        time.sleep(_POLL_INTERVAL_S)
+
+
+def _is_available(view: NodeView) -> bool:
+    is_on_probation = any(finding.code == "probation" for finding in view.findings)
+    return view.state is NodeState.READY and not is_on_probation
+
+
+def restart_remote_nodes(
+    cluster: Cluster, names: Sequence[str], report: Callable[[str], None]
+) -> None:
+    """Restart nodes on other hosts together, and wait until they are ready. Raises CommandError."""
+    views = query_nodes(cluster, cluster.nodes_named(names))
+    if down := [view.node.id for view in views if view.status is None]:
         raise CommandError(
-            f"{node.id} was not restarted, because other nodes are not ready: "
-            f"{format_list(unready)}. Run `stele doctor`, or accept failed requests and use "
-            f"`stele restart {node.id}`"
+            f"there is no response from {format_list(down)}. Run `stele doctor`, or use "
+            f"`stele restart {' '.join(down)}`"
         )
-    report(f"restarting {node.id} ...")
-    response = try_request(node, post("/admin/restart", dict[str, Any]))
-    if isinstance(response, NoResponse):
-        raise CommandError(
-            f"{node.id} does not respond, or runs a release that cannot restart itself. Use "
-            f"`stele restart {node.id}`"
-        )
-    requested_s = time.monotonic()
-    while (elapsed_s := time.monotonic() - requested_s) < _RESTART_TIMEOUT_S:
-        status = try_request(node, get("/admin/lifecycle", RecordLifecycleView))
+    requested_at_s = {}
+    for view in views:
+        name = view.node.id
+        report(f"restarting {name} ...")
+        if isinstance(cluster.try_send(view.node, routes.RESTART()), NoResponse):
+            raise CommandError(
+                f"{name} does not respond, or runs a release that cannot restart itself. Use "
+                f"`stele restart {name}`"
+            )
+        requested_at_s[name] = time.monotonic()
+    for view in views:
+        is_member = view.state is not NodeState.NOT_MEMBER
+        _wait_for_restart(cluster, view.node, requested_at_s[view.node.id], is_member)
+        report(f"{view.node.id} {'ready' if is_member else 'restarted'}")
+
+
+def _wait_for_restart(
+    cluster: Cluster, node: NodeSettings, requested_at_s: float, is_member: bool
+) -> None:
+    while (elapsed_s := time.monotonic() - requested_at_s) < _RESTART_TIMEOUT_S:
+        status = cluster.try_send(node, routes.LIFECYCLE())
         is_new = not isinstance(status, NoResponse) and status.uptime_s < elapsed_s
-        if is_new and (not is_member or query_nodes(var, [node])[0].state is NodeState.READY):
-            report(f"{node.id} {'ready' if is_member else 'restarted'}")
+        if is_new and (not is_member or query_nodes(cluster, [node])[0].state is NodeState.READY):
             return
         time.sleep(_POLL_INTERVAL_S)
     raise CommandError(

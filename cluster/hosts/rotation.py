@@ -17,6 +17,7 @@ import secrets
 import ssl
 import time
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -24,15 +25,13 @@ import msgspec
 
 from cluster.admin import api
 from cluster.admin.api import NoResponse, RequestRejected
-from cluster.admin.fanout import TIMEOUT_S, Responses, map_in_threads, try_request
+from cluster.admin.cluster import Cluster, map_in_threads
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError
 from cluster.hosts.ca_key import CaKeyFile
 from cluster.hosts.files import ClusterFiles, describe_unconfirmed_host
 from cluster.hosts.rotation_status import (
-    CREDENTIALS_PATH,
     Reports,
-    credentials_request,
     fetch_reports,
     find_lagging,
     old_operator_files,
@@ -47,8 +46,8 @@ from kvnode.security.certificates import FILE_CHANGE_CHECK_INTERVAL_S
 from kvnode.security.contexts import client_context
 from kvnode.security.identity import CA_KEY_HOLDER_PREFIX
 from kvnode.security.trust import ROTATION_FORMAT, Phase, Stage
-from kvnode.topology.formats import UpgradeView
-from kvnode.topology.settings import NodeSettings, host_and_port
+from kvnode.topology.settings import ClusterSettings, NodeSettings
+from kvnode.views import routes
 from kvnode.views.credentials import CredentialsUpdate, CredentialsView, OperatorFileUse, TokenUse
 from kvnode.views.formatting import format_count
 
@@ -72,21 +71,10 @@ class Progress(msgspec.Struct, frozen=True):
     old_operator_files: list[OperatorFileUse] = []
 
 
-def service_endpoints(
-    var: ClusterDirectory, addresses: Sequence[tuple[str, int]]
-) -> list[NodeSettings]:
-    """Describe the operations ports of document services as nodes, for the admin API client."""
-    first = var.settings().node[0]
-    return [
-        api.copy_node_settings(first, id=host_and_port(host, port), host=host, ops_port=port)
-        for host, port in addresses
-    ]
-
-
-def fetch_progress(var: ClusterDirectory, services: Sequence[NodeSettings] = ()) -> Progress:
+def fetch_progress(cluster: Cluster, services: Sequence[NodeSettings] = ()) -> Progress:
     """Report the state of a rotation. This changes nothing, and needs no CA key."""
-    own = ClusterFiles(var).operator_bundle()
-    reports = fetch_reports([*var.settings().node, *services])
+    own = ClusterFiles(cluster.var).operator_bundle()
+    reports = fetch_reports(cluster, [*cluster.nodes, *services])
     stage, lagging = own.stage, find_lagging(reports, own.stage, own.authority)
     # Another operator may have started a rotation.
     stage = max([stage, *(view.stage for view in received_views(reports))], key=lambda s: s.number)
@@ -121,14 +109,29 @@ class Rotation:
         one_step: bool = False,
         report: Callable[[str], None] = lambda _: None,
     ) -> None:
-        self._var, self._files, self._settings = (
-            var,
-            ClusterFiles(var),
-            var.settings(allow_expired=True),
-        )
+        self._var, self._files = var, ClusterFiles(var)
         self._services, self._skipped = services, skipped
         self._force, self._one_step, self._report = force, one_step, report
         self._keys = self._files.read_ca_key_file()
+        self._cluster_id = var.settings().cluster_id
+        #: The cluster, as the holder of the CA key sees it.
+        self.cluster = self._connect()
+        roster = self.cluster.roster
+        self._nodes = [node for node in roster.nodes if node.id not in roster.departed]
+
+    def _connect(self) -> Cluster:
+        """Find the members with the oldest temporary certificate that a node accepts."""
+
+        def read_file(context: ssl.SSLContext) -> ClusterSettings:
+            file = self._var.settings()
+            nodes = tuple(api.with_tls_context(node, context) for node in file.node)
+            return msgspec.structs.replace(file, node=nodes)
+
+        for context in reversed(self._temporary_operator_contexts()):
+            cluster = Cluster(self._var, partial(read_file, context), self._skipped)
+            if cluster.responding:
+                break
+        return cluster
 
     def start(self, successor_file: Path | None = None) -> Progress:
         """Make every process accept a new generation beside the old one.
@@ -168,8 +171,10 @@ class Rotation:
     def _choose_successor(self, file: Path | None) -> CaKeyFile:
         """Check that a rotation can start, and return the next generation."""
         keys, contexts = self._keys, self._temporary_operator_contexts()
-        nodes = [api.with_tls_context(node, contexts[0]) for node in self._settings.node]
-        upgrades = Responses(nodes, api.get("/admin/upgrade", UpgradeView)).received
+        nodes = [api.with_tls_context(node, contexts[0]) for node in self._nodes]
+        upgrades = self.cluster.query_each(
+            lambda node: api.send(node, routes.UPGRADE(), routes.DEFAULT_TIMEOUT_S), nodes
+        ).received
         if max(view.format for view in upgrades.values()) < ROTATION_FORMAT:
             raise CommandError(
                 f"a rotation needs cluster format {ROTATION_FORMAT}, because older releases cannot "
@@ -183,13 +188,13 @@ class Rotation:
                     "credentials. Pass the ca.key with which the rotation was started."
                 )
             return successor
-        for view in received_views(fetch_reports(nodes)):
+        for view in received_views(fetch_reports(self.cluster, nodes)):
             if view.stage.generation > keys.generation and view.name not in self._skipped:
                 raise CommandError(
                     f"{view.name} already has {view.stage}, so a rotation was started in another "
                     "directory. Continue it there, or pass that directory's ca.key with --from."
                 )
-        return keys.generate_successor(self._settings.cluster_id, self._files.root.resolve().name)
+        return keys.generate_successor(self._cluster_id, self._files.root.resolve().name)
 
     def _advance(self, keys: CaKeyFile) -> None:
         self._keys = keys
@@ -222,7 +227,7 @@ class Rotation:
         confirmed, total = len(reports.keys() - lagging.keys()), len({*reports, *lagging})
         processes = format_count(total, "process", "processes")
         self._report(f"{confirmed} of {processes} {_PHASE_DESCRIPTIONS[keys.phase]}")
-        for node in self._settings.node:
+        for node in self._nodes:
             if node.id not in reports:
                 self._report(f"{node.id} is down, and will start with its updated node file")
         return Progress(
@@ -230,7 +235,7 @@ class Rotation:
         )
 
     def _targets(self) -> list[NodeSettings]:
-        return [*self._settings.node, *self._services]
+        return [*self._nodes, *self._services]
 
     def _temporary_operator_contexts(self) -> list[ssl.SSLContext]:
         """Return a TLS context for each accepted generation, newest first (rule 4)."""
@@ -238,7 +243,7 @@ class Rotation:
         return [
             client_context(
                 keys.trust.authority,
-                keys.issue(generation, "operator", self._settings.cluster_id, name),
+                keys.issue(generation, "operator", self._cluster_id, name),
                 allow_expired=True,
             )
             for generation in reversed(keys.stage.accepted_generations)
@@ -248,12 +253,12 @@ class Rotation:
         self, node: NodeSettings, bundle: TrustBundle | None, contexts: Sequence[ssl.SSLContext]
     ) -> str:
         """Send the present stage to a process that lacks it. Returns why it may not, or ""."""
-        keys, view = self._keys, _fetch_report(node, contexts)
+        keys, view = self._keys, _fetch_report(self.cluster, node, contexts)
         if isinstance(view, NoResponse) or view.stage.number >= keys.stage.number:
             return ""
         generation = keys.stage.presented_generation
         if node in self._services:
-            cluster_id = self._settings.cluster_id
+            cluster_id = self._cluster_id
             renewed = [keys.issue(generation, view.kind, cluster_id, view.name, view.hosts)]
         elif node.id in self._skipped:
             return "was skipped"
@@ -267,10 +272,12 @@ class Rotation:
         update = CredentialsUpdate(keys.trust, () if is_current else tuple(renewed))
         context = contexts[0 if view.stage.generation == keys.generation else -1]
         try:
-            api.post(CREDENTIALS_PATH, CredentialsView, update)(
-                api.with_tls_context(node, context), TIMEOUT_S
-            )
+            api.send(api.with_tls_context(node, context), routes.UPDATE_CREDENTIALS(body=update))
         except (RequestRejected, NoResponse) as error:
+            # A process that runs from an updated file may have reloaded it since its report.
+            view = _fetch_report(self.cluster, node, contexts)
+            if not isinstance(view, NoResponse) and view.stage.number >= keys.stage.number:
+                return ""
             # Not even --force continues, because that would cut off a running process by accident.
             raise CommandError(
                 f"{node.id} responds, but was not updated: {error}. Repeat the command. If the "
@@ -285,7 +292,7 @@ class Rotation:
         fewest, deadline_s, was_settled = float("inf"), 0.0, False
         while True:
             fetched = map_in_threads(
-                lambda node: (node, _fetch_report(node, contexts)), self._targets()
+                lambda node: (node, _fetch_report(self.cluster, node, contexts)), self._targets()
             )
             reports = {
                 node.id: view
@@ -320,11 +327,11 @@ _PHASE_DESCRIPTIONS: Final = {
 
 
 def _fetch_report(
-    node: NodeSettings, contexts: Sequence[ssl.SSLContext]
+    cluster: Cluster, node: NodeSettings, contexts: Sequence[ssl.SSLContext]
 ) -> CredentialsView | NoResponse:
     """Query a process, oldest certificate first, so that it logs no rejected handshake."""
     for context in reversed(contexts):
-        view = try_request(api.with_tls_context(node, context), credentials_request)
+        view = cluster.try_send(api.with_tls_context(node, context), routes.CREDENTIALS())
         if not isinstance(view, NoResponse) or isinstance(view.__cause__, TimeoutError):
             break
     return view

@@ -4,29 +4,26 @@ import shlex
 import ssl
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final
 
-from cluster.admin import api
+from cluster.admin import api, discovery
 from cluster.admin.api import NoResponse
-from cluster.admin.fanout import TIMEOUT_S, map_in_threads, try_request
+from cluster.admin.cluster import Cluster, map_in_threads
 from cluster.directory import ClusterDirectory
 from cluster.hosts.files import ClusterFiles
 from kvnode.security.trust import Stage, newest_authority_fingerprint
 from kvnode.topology.settings import NodeSettings
+from kvnode.views import routes
 from kvnode.views.credentials import CredentialsView, OperatorFileUse, TokenUse, tokens_in_use
 from kvnode.views.findings import Finding, Severity, make_finding
 from kvnode.views.formatting import format_duration
 
-CREDENTIALS_PATH: Final = "/admin/credentials"
-credentials_request = api.get(CREDENTIALS_PATH, CredentialsView)
 #: Each process's report, or the reason why there is none.
 Reports = Mapping[str, CredentialsView | NoResponse]
 
 
-def fetch_reports(nodes: Sequence[NodeSettings]) -> Reports:
-    return dict(
-        map_in_threads(lambda node: (node.id, try_request(node, credentials_request)), nodes)
-    )
+def fetch_reports(cluster: Cluster, nodes: Sequence[NodeSettings]) -> Reports:
+    received, errors = cluster.try_each(lambda node: api.send(node, routes.CREDENTIALS()), nodes)
+    return {**received, **errors}
 
 
 def received_views(reports: Reports) -> list[CredentialsView]:
@@ -106,10 +103,10 @@ def left_behind_finding(var: ClusterDirectory, node: NodeSettings, file: Path) -
 
 
 def credentials_findings(
-    var: ClusterDirectory, responding: Sequence[NodeSettings], unresponsive: Sequence[NodeSettings]
+    cluster: Cluster, responding: Sequence[NodeSettings], unresponsive: Sequence[NodeSettings]
 ) -> Iterator[Finding]:
     """Yield the findings about expiring tokens, an unfinished rotation, and processes that lag."""
-    files, reports = ClusterFiles(var), fetch_reports(responding)
+    files, reports = ClusterFiles(cluster.var), fetch_reports(cluster, responding)
     for use in used_tokens(reports):
         if use.expires_soon:
             yield make_finding(
@@ -140,7 +137,7 @@ def credentials_findings(
             why = "does not accept the new credentials"
             yield make_finding("rotation-lagging", node.id, why=why, phase=step, kind="node")
         else:
-            yield left_behind_finding(var, node, files.node_file_path(node.id))
+            yield left_behind_finding(cluster.var, node, files.node_file_path(node.id))
 
 
 def _presented_generation(node: NodeSettings) -> int | None:
@@ -151,7 +148,9 @@ def _presented_generation(node: NodeSettings) -> int | None:
     from kvnode.security import authority  # noqa: PLC0415 (slow to import)
 
     try:
-        certificate = ssl.get_server_certificate((node.host, node.ops_port), timeout=TIMEOUT_S / 5)
+        certificate = ssl.get_server_certificate(
+            (node.host, node.ops_port), timeout=discovery.PROBE_TIMEOUT_S
+        )
         subject = authority.certificate_subject(certificate)
     except (OSError, ValueError):
         return None

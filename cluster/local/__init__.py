@@ -6,7 +6,6 @@
     processes.py    finds and stops processes, and checks that their ports are free
     logfiles.py     reads logs, and follows them through rotation
     credentials.py  the certificates and node files of a secure local cluster
-    rolling.py      the order of a rolling restart
     balancer.py     runs Envoy as one more process
     balancer_settings.py  reconfigures Envoy when settings change
     survey.py       combines the nodes' reports with the state of local processes and disks

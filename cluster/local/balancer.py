@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from cluster.admin.api import NoResponse, copy_node_settings, get, open_response
+from cluster.admin.api import NoResponse, copy_node_settings, open_response, send
 from cluster.directory import ClusterDirectory
 from cluster.edge.envoy import (
     envoy_configuration,
@@ -37,6 +37,7 @@ from kvnode.topology.settings import (
 from kvnode.views.cluster import LoadBalancerView, NodeState
 from kvnode.views.findings import make_finding
 from kvnode.views.nodes import Readiness
+from kvnode.views.routes import AdminRoute
 
 #: Envoy's health flag for a node that serves requests but is not ready. Envoy routes to such nodes
 #: only while no node is ready.
@@ -107,8 +108,7 @@ def has_reloaded(settings: ClusterSettings, version: str, *, is_drained: bool) -
     Args:
         is_drained: Also require that no connection still uses an earlier version.
     """
-    request = get("/stats?format=json&filter=_manager", dict[str, list[dict[str, Any]]])
-    reported = request(_statistics_port_as_dummy_node(settings), _ADMIN_TIMEOUT_S)["stats"]
+    reported = _query_envoy(settings, "/stats?format=json&filter=_manager")["stats"]
     values = {statistic.get("name"): statistic.get("value") for statistic in reported}
     expected: dict[str, object] = {
         "cluster_manager.cds.version_text": version,
@@ -215,13 +215,11 @@ def fetch_load_balancer_state(
 
 def nodes_in_rotation(settings: ClusterSettings) -> list[str]:
     """Return the nodes that Envoy routes to, in the cluster file's order. Raises NoResponse."""
-    edge = _statistics_port_as_dummy_node(settings)
-    request = get("/clusters?format=json", dict[str, list[dict[str, Any]]])
     first = backend_name(settings.region_names[0])
     # Envoy sets a flag for each reason not to use a node.
     health_flags = {
         node["hostname"]: {name for name, is_set in node["health_status"].items() if is_set is True}
-        for cluster in request(edge, _ADMIN_TIMEOUT_S)["cluster_statuses"]
+        for cluster in _query_envoy(settings, "/clusters?format=json")["cluster_statuses"]
         if cluster["name"] == first
         for node in cluster.get("host_statuses", ())
     }
@@ -243,11 +241,11 @@ def fetch_load_balancer_readiness(settings: ClusterSettings, timeout_s: float) -
     return Readiness(ready=ready, reasons=[] if ready else ["no node accepts requests"])
 
 
-def _statistics_port_as_dummy_node(settings: ClusterSettings) -> NodeSettings:
-    """Return dummy node settings with the statistics' address, for the admin API client."""
+def _query_envoy(settings: ClusterSettings, target: str) -> dict[str, list[dict[str, Any]]]:
+    """Fetch JSON from Envoy's statistics port. Raises NoResponse."""
     host = "127.0.0.1" if settings.secure else settings.edge.host
     port = settings.edge.admin_port
-    return NodeSettings(
+    edge = NodeSettings(
         id=LOAD_BALANCER_NAME,
         region="",
         zone="",
@@ -256,3 +254,5 @@ def _statistics_port_as_dummy_node(settings: ClusterSettings) -> NodeSettings:
         rpc_port=port,
         ops_port=port,
     )
+    route = AdminRoute("GET", target, lambda: dict[str, list[dict[str, Any]]], _ADMIN_TIMEOUT_S)
+    return send(edge, route())

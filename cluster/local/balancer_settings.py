@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from cluster.admin.api import NoResponse
-from cluster.admin.fanout import ClusterUnreachable
+from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.admin.settings import fetch_common_view
 from cluster.directory import ClusterDirectory
 from cluster.edge.policy import LOAD_BALANCER_KEYS, repeatable_writes
@@ -44,7 +44,8 @@ def refresh_overrides(var: ClusterDirectory) -> None:
     if running := [node for node in var.settings().node if processes.find(var, node.id)]:
         # The saved overrides then stay, and `stele doctor` reports if they are outdated.
         with suppress(ClusterUnreachable):
-            balancer.write_overrides(var, _relevant(fetch_common_view(running).overrides))
+            view = fetch_common_view(Cluster(var), running)
+            balancer.write_overrides(var, _relevant(view.overrides))
 
 
 @contextmanager

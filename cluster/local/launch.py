@@ -8,6 +8,7 @@ Rules
    it changes anything.
 3. The load balancer starts with the nodes, and runs its own health checks. Without Envoy the
    cluster has no load balancer, and the command reports that.
+4. If only the load balancer fails, the nodes keep running: the fix may be a change of settings.
 """
 
 import signal
@@ -20,8 +21,9 @@ from typing import Final
 
 from rich.console import Console
 
+from cluster.admin import api
 from cluster.admin.api import AccessDenied, NoResponse
-from cluster.admin.routes import readiness_request
+from cluster.admin.cluster import Cluster
 from cluster.directory import ClusterDirectory, nodes_by_name
 from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.local import balancer, balancer_settings, credentials, processes, startup
@@ -35,6 +37,7 @@ from kvnode.config.commands import quote_path
 from kvnode.config.ports import load_balancer_ports, node_ports, redis_ports
 from kvnode.config.secret import ClusterIdentity, read_secret
 from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSettings
+from kvnode.views import routes
 from kvnode.views.formatting import format_count
 
 #: The defaults for a new cluster. ``up`` receives None for each option that was not given.
@@ -57,10 +60,10 @@ def up(
     console: Console,
     *,
     secure: bool = False,
-) -> ClusterSettings:
+) -> list[StartingProcess]:
     """Create the cluster if necessary, start its stopped nodes, and wait until they are ready.
 
-    On any error, the processes that this call started are stopped again.
+    Returns the processes that were running already, but are not ready.
     """
     var.require_local_cluster_for_command("up")
     with translate_keyboard_interrupt(), var.lock_local_cluster(create=True):
@@ -93,24 +96,51 @@ def up(
             print_text(console, f"created {var.cluster_file}")
         if credentials.create_if_missing(var):
             print_text(console, f"created certificates in {var.credentials.root}")
-        settings = var.settings()
-        with start_with_rollback(var, process_names_to_run(settings, console), console) as started:
-            find_never_ready_reason = partial(explain_stuck_startup, var, settings)
-            unready = startup.wait_until_ready(
-                started,
-                NO_PROGRESS_TIMEOUT_S,
-                console,
-                extend_on_progress=True,
-                find_never_ready_reason=find_never_ready_reason,
+        names = process_names_to_run(var.settings(), console)
+        running = {name: process for name in names if (process := processes.find(var, name))}
+        if len(running) < len(names):
+            _start_until_ready(var, names, console)
+        else:
+            # The supervisor may have been killed, or an older release started the nodes.
+            startup.start(var, [])
+            print_text(console, f"already running in {var.root}: {', '.join(running)}")
+        logged = {name: startup.log_size(var.log_file(name)) for name in running}
+        earlier = _watch_processes(var, running, logged)
+        return startup.wait_until_ready(earlier, START_TIMEOUT_S, console)
+
+
+def _start_until_ready(var: ClusterDirectory, names: Sequence[str], console: Console) -> None:
+    """Start the stopped processes among ``names``, and wait for them (rules 1 and 4)."""
+
+    def require_ready(starting: Sequence[StartingProcess], consequence: str = "") -> None:
+        if unready := startup.wait_until_ready(
+            starting,
+            NO_PROGRESS_TIMEOUT_S,
+            console,
+            extend_on_progress=True,
+            find_never_ready_reason=partial(explain_stuck_startup, Cluster(var)),
+        ):
+            logs = " ".join(quote_path(process.log_path) for process in unready)
+            raise CommandError(
+                f"no progress for {NO_PROGRESS_TIMEOUT_S:g} s while waiting for "
+                f"{startup.describe_unready_processes(unready)}. {consequence}Check the logs with "
+                f"`tail {logs}`."
             )
-            if unready:
-                logs = " ".join(quote_path(process.log_path) for process in unready)
-                raise CommandError(
-                    f"no progress for {NO_PROGRESS_TIMEOUT_S:g} s while waiting for "
-                    f"{startup.describe_unready_processes(unready)}. The processes that this "
-                    f"command had started were stopped. Check their logs with `tail {logs}`."
-                )
-    return settings
+
+    with start_with_rollback(var, names, console) as started:
+        nodes = [process for process in started if process.id != LOAD_BALANCER_NAME]
+        require_ready(nodes, "The processes that this command had started were stopped. ")
+        try:
+            require_ready([process for process in started if process.id == LOAD_BALANCER_NAME])
+        except CommandError as error:
+            problem = str(error).rstrip(".")
+        else:
+            return
+    processes.stop(var, [LOAD_BALANCER_NAME], STOP_TIMEOUT_S)
+    raise CommandError(
+        f"{problem}. The nodes keep running without the load balancer, at the URLs that `stele "
+        "status` lists. Fix the cause, and run `stele up` again."
+    )
 
 
 def _secure_existing_cluster(
@@ -137,7 +167,7 @@ def run_cluster_in_foreground(var: ClusterDirectory, console: Console) -> int:
             )
         names = process_names_to_run(settings, console)
         stopped = [name for name in names if not processes.find(var, name)]
-        check_databases_exist(var, settings, stopped)
+        check_databases_exist(Cluster(var), stopped)
         _check_and_prepare_start(var, settings, stopped)
         for name in names:
             var.pid_file(name).touch()
@@ -317,22 +347,30 @@ def start_with_rollback(
             "status`, or stop it with `stele down`."
         )
     settings = var.settings()
-    check_databases_exist(var, settings, stopped)
+    check_databases_exist(Cluster(var), stopped)
     _check_and_prepare_start(var, settings, stopped)
     if running:
         print_text(console, f"{', '.join(running)} already running; starting the rest")
     logged = {name: startup.log_size(var.log_file(name)) for name in stopped}
-    probes = {node.id: partial(readiness_request, node) for node in settings.node}
-    probes[LOAD_BALANCER_NAME] = partial(balancer.fetch_load_balancer_readiness, settings)
     try:
         started = startup.start(var, stopped)
-        yield [
-            StartingProcess(name, started[name], var.log_file(name), logged[name], probes[name])
-            for name in stopped
-        ]
+        yield _watch_processes(var, {name: started[name] for name in stopped}, logged)
     except BaseException:
         processes.stop(var, stopped, STOP_TIMEOUT_S)
         raise
+
+
+def _watch_processes(
+    var: ClusterDirectory, by_name: Mapping[str, processes.Process], log_offsets: Mapping[str, int]
+) -> list[StartingProcess]:
+    """Pair each process with its log and its readiness probe."""
+    settings = var.settings()
+    probes = {node.id: partial(api.send, node, routes.READINESS()) for node in settings.node}
+    probes[LOAD_BALANCER_NAME] = partial(balancer.fetch_load_balancer_readiness, settings)
+    return [
+        StartingProcess(name, process, var.log_file(name), log_offsets[name], probes[name])
+        for name, process in by_name.items()
+    ]
 
 
 def _check_and_prepare_start(
@@ -407,7 +445,7 @@ def is_running(node: NodeSettings) -> bool:
     A node of another cluster on the same port does not count.
     """
     try:
-        readiness_request(node, _PROBE_TIMEOUT_S)
+        api.send(node, routes.READINESS(), _PROBE_TIMEOUT_S)
     except NoResponse as error:
         # A node that rejects this operator is running. `stele status` explains the rejection.
         return isinstance(error, AccessDenied)

@@ -26,13 +26,14 @@ from typing import Final
 from rich.console import Console
 from rich.text import Text
 
+from cluster.admin import api
 from cluster.admin.api import NoResponse
-from cluster.admin.routes import readiness_request
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.local import processes
 from cluster.local.processes import Process, storage_tool_command_line
 from kvnode.topology.settings import NodeSettings
+from kvnode.views import routes
 from kvnode.views.formatting import format_list
 from kvnode.views.nodes import Readiness
 
@@ -276,7 +277,7 @@ def wait_for_remote_nodes(
     ``advice`` is printed after an interruption, or when progress stops.
     """
     remote = [
-        StartingProcess(node.id, None, Path(), 0, partial(readiness_request, node))
+        StartingProcess(node.id, None, Path(), 0, partial(api.send, node, routes.READINESS()))
         for node in nodes
     ]
     with translate_keyboard_interrupt(advice):

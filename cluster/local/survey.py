@@ -10,22 +10,21 @@ Rules
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from operator import itemgetter
 from typing import Final
 
 from msgspec.structs import replace
 
-from cluster.admin import findings, routes
-from cluster.admin.api import AccessDenied, NoResponse, Request, WrongCluster
-from cluster.admin.fanout import ClusterUnreachable, Responses, map_in_threads, unreachable_error
-from cluster.admin.routes import fetch_node_status
+from cluster.admin import api, findings
+from cluster.admin.api import AccessDenied, NoResponse, WrongCluster
+from cluster.admin.cluster import Cluster, ClusterUnreachable, map_in_threads, unreachable_error
 from cluster.directory import ClusterDirectory, has_database
 from cluster.errors import CommandError
 from cluster.local import processes
 from cluster.local.processes import ProcessInaccessible
 from kvnode.config.commands import quote_path
-from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSettings
+from kvnode.topology.settings import LOAD_BALANCER_NAME, NodeSettings
+from kvnode.views import routes
 from kvnode.views.cluster import (
     LoadBalancerView,
     NodeState,
@@ -37,12 +36,13 @@ from kvnode.views.doctor import ReplicasByPartition, diagnose
 from kvnode.views.findings import Finding, Severity, describe_finding, make_finding
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 from kvnode.views.nodes import NodeStatus, RegionRing, RingView
+from kvnode.views.routes import Request
 
 _STATUS_TIMEOUT_S: Final = 2.0
 
 
 def query_nodes(
-    var: ClusterDirectory, nodes: Sequence[NodeSettings], *, full: bool = False
+    cluster: Cluster, nodes: Sequence[NodeSettings], *, full: bool = False
 ) -> list[NodeView]:
     """Fetch every node's status.
 
@@ -54,15 +54,15 @@ def query_nodes(
     """
     reasons: list[NoResponse] = []
     brief = len(nodes) > LARGE_CLUSTER_THRESHOLD and not full
-    request = partial(fetch_node_status, brief=brief)
-    views = map_in_threads(lambda node: _query_node(var, node, request, reasons), nodes)
+    request = routes.STATUS(query=routes.BRIEF if brief else None)
+    views = map_in_threads(lambda node: _query_node(cluster.var, node, request, reasons), nodes)
     if any(isinstance(reason, WrongCluster) for reason in reasons) and len(reasons) == len(nodes):
         raise unreachable_error(nodes, *reasons)
     if brief:
         # One node per region provides the full member list.
         with suppress(ClusterUnreachable):
-            full_statuses = Responses(
-                _most_up_to_date_node_per_region(views), fetch_node_status
+            full_statuses = cluster.send_to_all(
+                routes.STATUS(), _most_up_to_date_node_per_region(views)
             ).received
             views = [
                 replace(view, status=full_statuses.get(view.node.id, view.status)) for view in views
@@ -90,7 +90,7 @@ def _query_node(
     except ProcessInaccessible as error:
         process_error = str(error).rstrip(".")
     try:
-        status = request(node, _STATUS_TIMEOUT_S)
+        status = api.send(node, request, _STATUS_TIMEOUT_S)
     except NoResponse as error:
         reasons.append(error)
         name, reason = node.id, str(error)
@@ -144,7 +144,8 @@ def _infer_unresponsive_node_state(
         for member in (other.status.members if other.status else ())
         if (member.id, member.state) == (name, "alive") and member.connected
     ]
-    if view.state is NodeState.UNRESPONSIVE and view.process is None and others:
+    is_denied = view.problem and view.problem.code == "barred"
+    if view.state is NodeState.UNRESPONSIVE and view.process is None and others and not is_denied:
         return replace(
             view, problem=make_finding("heard", name, others=others, host=view.node.host)
         )
@@ -164,20 +165,8 @@ def members_by_region(views: Sequence[NodeView]) -> dict[str, list[str]]:
     return {region: layout.ids for region, layout in newest.items()}
 
 
-def members_not_in_cluster_file(nodes: Sequence[NodeView]) -> list[str]:
-    """Return the ids of cluster members that joined after the cluster file was written."""
-    names, gone = {view.node.id for view in nodes}, regions_declared_gone(nodes)
-    return [
-        name
-        for region, ids in members_by_region(nodes).items()
-        for name in ids
-        if name not in names and region not in gone
-    ]
-
-
 def collect_findings(
-    var: ClusterDirectory,
-    settings: ClusterSettings,
+    cluster: Cluster,
     views: Sequence[NodeView],
     edge: LoadBalancerView | None = None,
     extra_findings: Sequence[Finding] = (),
@@ -187,25 +176,28 @@ def collect_findings(
     They concern the nodes, the connections between nodes, and this machine's disks.
     """
     any_fenced = any(view.status and view.status.fenced_partitions for view in views)
-    owners = _replicas_by_region(settings, views) if any_fenced else None
+    owners = _replicas_by_region(cluster, views) if any_fenced else None
     return diagnose(
-        settings,
+        replace(cluster.file, node=tuple(view.node for view in views)),
         views,
         owners,
-        [*extra_findings, *_disk_findings(var, views), *_load_balancer_findings(edge, views)],
+        [
+            *extra_findings,
+            *_disk_findings(cluster.var, views),
+            *_load_balancer_findings(edge, views),
+        ],
     )
 
 
 def _replicas_by_region(
-    settings: ClusterSettings, views: Sequence[NodeView]
+    cluster: Cluster, views: Sequence[NodeView]
 ) -> dict[str, ReplicasByPartition]:
     try:
-        rings = list(
-            Responses(_most_up_to_date_node_per_region(views), routes.fetch_ring).received.values()
-        )
+        nodes = _most_up_to_date_node_per_region(views)
+        rings = list(cluster.send_to_all(routes.RING(), nodes).received.values())
     except ClusterUnreachable:
         return {}
-    return {region: newest_ring(region, rings).owners for region in settings.region_names}
+    return {region: newest_ring(region, rings).owners for region in cluster.regions}
 
 
 def newest_ring(region: str, rings: Sequence[RingView]) -> RegionRing:
@@ -262,27 +254,25 @@ def _old_database_findings(var: ClusterDirectory, node: str) -> Iterator[Finding
             yield make_finding("aside", node, directory=list(map(str, places)))
 
 
-def explain_stuck_startup(var: ClusterDirectory, settings: ClusterSettings) -> str:
+def explain_stuck_startup(cluster: Cluster) -> str:
     """Explain why the running nodes can never become ready, and how to fix that.
 
     Returns "" if they may still become ready.
     """
-    findings = collect_findings(var, settings, query_nodes(var, settings.node))
+    findings = collect_findings(cluster, query_nodes(cluster, cluster.roster.nodes))
     if not any(finding.code.startswith("copies-") for finding in findings):
         return ""
     # Recovery comes first, because `stele trust` would abandon the recoverable data.
-    return _first_finding_message(var, findings, "recoverable") or _first_finding_message(
-        var, findings, "copies-"
+    return _first_finding_message(cluster.var, findings, "recoverable") or _first_finding_message(
+        cluster.var, findings, "copies-"
     )
 
 
-def check_databases_exist(
-    var: ClusterDirectory, settings: ClusterSettings, names: Sequence[str]
-) -> None:
+def check_databases_exist(cluster: Cluster, names: Sequence[str]) -> None:
     """Raise CommandError if a named node has no database, or another cluster uses the ports."""
-    missing = _disk_findings(var, query_nodes(var, settings.node))
+    missing = _disk_findings(cluster.var, query_nodes(cluster, cluster.file.node))
     relevant = (finding for finding in missing if not {*names}.isdisjoint(finding.nodes))
-    if reason := _first_finding_message(var, relevant, "no-database"):
+    if reason := _first_finding_message(cluster.var, relevant, "no-database"):
         raise CommandError(f"{reason}.")
 
 

@@ -24,8 +24,9 @@ from kvnode.security.tokens import (
     Grant,
     Scope,
 )
+from kvnode.views import routes
+from kvnode.views.credentials import IssuedToken
 from kvnode.views.nodes import (
-    IssuedToken,
     IssuedTokensSummary,
     NodeAddress,
     Quota,
@@ -65,18 +66,18 @@ class _CertificateRequest(msgspec.Struct):
 def access_routes(node: Node) -> Sequence[Route]:
     """Return the routes for tokens, quotas, node addresses and certificate renewal."""
     tls_routes = [
-        Route("POST", "certificate", partial(renew_certificate, node), _CertificateRequest)
+        Route(routes.RENEW_CERTIFICATE, partial(renew_certificate, node), _CertificateRequest)
     ]
     return [
         *(tls_routes if node.certificates else []),
         Route(
-            "POST", "tokens", partial(issue_token, node), _TokenRequest, needs_operator_grant=True
+            routes.ISSUE_TOKEN, partial(issue_token, node), _TokenRequest, needs_operator_grant=True
         ),
-        Route("GET", "tokens", partial(report_tokens_and_quotas, node)),
-        Route("DELETE", "tokens/{name}", partial(revoke_tokens, node)),
-        Route("POST", "tenants/{name}", partial(set_quota, node), _QuotaRequest),
-        Route("POST", "nodes/{node}/address", partial(set_node_address, node), NodeAddress),
-        Route("POST", "access", partial(restore_tokens_and_quotas, node), list[RegistryEntry]),
+        Route(routes.TOKENS, partial(report_tokens_and_quotas, node)),
+        Route(routes.REVOKE_TOKENS, partial(revoke_tokens, node)),
+        Route(routes.SET_QUOTA, partial(set_quota, node), _QuotaRequest),
+        Route(routes.SET_ADDRESS, partial(set_node_address, node), NodeAddress),
+        Route(routes.RESTORE_ACCESS, partial(restore_tokens_and_quotas, node), list[RegistryEntry]),
     ]
 
 

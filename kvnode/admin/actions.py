@@ -1,7 +1,8 @@
-"""The table of a node's admin routes, and the actions on nodes and regions."""
+"""The handlers of a node's admin routes, and the actions on nodes and regions."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from typing import Any
 
 from kvnode.admin import erasures, reports
 from kvnode.admin.access import access_routes
@@ -15,6 +16,7 @@ from kvnode.errors import AdminRequestRefused
 from kvnode.node import Node
 from kvnode.services.jobs import Job
 from kvnode.topology.settings import host_and_port
+from kvnode.views import routes
 from kvnode.views.backup import RestoreBatch, StoredNamesRequest
 from kvnode.views.erasure import (
     EraseDocumentsRequest,
@@ -29,6 +31,7 @@ from kvnode.views.layout import CopiesRequest, LayoutCommitRequest, StagedChange
 from kvnode.views.nodes import (
     RegionsView,
 )
+from kvnode.views.routes import AdminRoute
 from kvnode.views.settings import SettingsChange
 
 
@@ -36,76 +39,76 @@ def admin_routes(node: Node) -> Sequence[Route]:
     """Return all routes of a node's admin API."""
     background, changes = node.background, node.layout_changes
 
-    def report_route(path: str, build: Callable[..., RouteResult], *, brief: bool = False) -> Route:
+    def report_route(
+        route: AdminRoute[Any], build: Callable[..., RouteResult], *, brief: bool = False
+    ) -> Route:
         """Build a GET route that responds with ``build(node)``."""
-        return Route("GET", path, partial(build, node), supports_brief_response=brief)
+        return Route(route, partial(build, node), supports_brief_response=brief)
 
-    def erasure_route(path: str, erase: Callable[..., Awaitable[RouteResult]], body: type) -> Route:
-        return Route("POST", f"erasures/{path}", partial(erase, node), body, True)
+    def erasure_route(
+        route: AdminRoute[Any], erase: Callable[..., Awaitable[RouteResult]], body: type
+    ) -> Route:
+        return Route(route, partial(erase, node), body, True)
 
     return [
-        report_route("status", reports.report_status, brief=True),
-        report_route("members", reports.report_members, brief=True),
-        report_route("layout", reports.report_layout, brief=True),
-        report_route("ring", reports.report_ring),
-        report_route("regions", reports.report_regions),
-        report_route("hints", reports.report_hints),
-        report_route("lifecycle", reports.report_expiry_purge_and_repair),
-        report_route("quarantine", reports.report_quarantine),
-        report_route("conflicts", reports.report_key_conflicts),
-        Route("GET", "former-disks", lambda: FormerDisksView(node.former_disks.all())),
-        report_route("backup", reports.report_backup_info),
-        Route("GET", "settings", node.config.report),
-        Route("POST", "settings", partial(change_settings, node), SettingsChange, True),
-        Route("GET", "owners/{document_id}", partial(reports.report_document_replicas, node, "")),
+        report_route(routes.CLUSTER, reports.report_cluster),
+        report_route(routes.STATUS, reports.report_status, brief=True),
+        report_route(routes.MEMBERS, reports.report_members, brief=True),
+        report_route(routes.LAYOUT, reports.report_layout, brief=True),
+        report_route(routes.RING, reports.report_ring),
+        report_route(routes.REGIONS, reports.report_regions),
+        report_route(routes.HINTS, reports.report_hints),
+        report_route(routes.LIFECYCLE, reports.report_expiry_purge_and_repair),
+        report_route(routes.QUARANTINE, reports.report_quarantine),
+        report_route(routes.CONFLICTS, reports.report_key_conflicts),
+        Route(routes.FORMER_DISKS, lambda: FormerDisksView(node.former_disks.all())),
+        report_route(routes.BACKUP_INFO, reports.report_backup_info),
+        Route(routes.SETTINGS, node.config.report),
+        Route(routes.CHANGE_SETTINGS, partial(change_settings, node), SettingsChange, True),
+        Route(routes.OWNERS, partial(reports.report_document_replicas, node, "")),
         Route(
-            "GET",
-            "tenants/{tenant}/owners/{document_id}",
+            routes.TENANT_OWNERS,
             partial(reports.report_document_replicas, node),
         ),
         Route(
-            "POST",
-            "recover/{document_id}",
+            routes.RECOVER,
             partial(recover_deleted_document, node, ""),
             bytes,
             True,
         ),
         Route(
-            "POST",
-            "tenants/{tenant}/recover/{document_id}",
+            routes.TENANT_RECOVER,
             partial(recover_deleted_document, node),
             bytes,
             True,
         ),
-        Route("POST", "lookup", partial(serve_lookup, node), LookupRequest),
-        Route("POST", "erase", partial(erase, node), EraseRequest, True),
-        erasure_route("documents", erasures.erase_documents, EraseDocumentsRequest),
-        erasure_route("subject", erasures.erase_subject, EraseSubjectRequest),
-        erasure_route("tenant", erasures.erase_tenant, EraseTenantRequest),
-        Route(
-            "POST", "erasures/status", partial(erasures.erasure_status, node), ErasureStatusRequest
-        ),
-        Route("POST", "backup", background.backup_reader.handle_encoded_request, bytes),
-        Route("POST", "backup/names", partial(translate_to_stored_names, node), StoredNamesRequest),
-        Route("POST", "restore", background.restorer.restore_batch, RestoreBatch),
-        Route("POST", "repair", background.antientropy.repair_now),
-        Route("POST", "trust", background.ledger.unfence_all),
-        Route("GET", "upgrade", node.upgrade.collect_upgrade_status),
-        Route("POST", "upgrade/finalize", node.upgrade.enable_newest_format),
-        Route("GET", "clock", node.clocks.clock_status),
-        Route("POST", "clock/confirm", node.clocks.accept_current_time),
-        Route("POST", "nodes/{node}/drain", partial(drain_or_resume_node, node)),
-        Route("DELETE", "nodes/{node}/drain", partial(drain_or_resume_node, node, back=True)),
-        Route("POST", "nodes/{node}/leave", changes.start_node_removal),
-        Route("POST", "nodes/{node}/replace", changes.rebuild_node),
-        Route("POST", "nodes/{node}/wiped", partial(confirm_wiped, node), None, True),
-        Route("POST", "layout/stage", changes.stage, StagedChanges),
-        Route("POST", "layout/plan", changes.preview_staged_change),
-        Route("POST", "layout/commit", changes.commit, LayoutCommitRequest),
-        Route("POST", "layout/copies", changes.raise_copies, CopiesRequest),
-        Route("POST", "layout/revert", changes.discard_staged_change),
-        Route("POST", "gone/{region}", partial(declare_region_gone_or_back, node, gone=True)),
-        Route("POST", "back/{region}", partial(declare_region_gone_or_back, node, gone=False)),
+        Route(routes.LOOKUP, partial(serve_lookup, node), LookupRequest),
+        Route(routes.ERASE, partial(erase, node), EraseRequest, True),
+        erasure_route(routes.ERASE_DOCUMENTS, erasures.erase_documents, EraseDocumentsRequest),
+        erasure_route(routes.ERASE_SUBJECT, erasures.erase_subject, EraseSubjectRequest),
+        erasure_route(routes.ERASE_TENANT, erasures.erase_tenant, EraseTenantRequest),
+        Route(routes.ERASURE_STATUS, partial(erasures.erasure_status, node), ErasureStatusRequest),
+        Route(routes.BACKUP_QUERY, background.backup_reader.handle_encoded_request, bytes),
+        Route(routes.STORED_NAMES, partial(translate_to_stored_names, node), StoredNamesRequest),
+        Route(routes.RESTORE, background.restorer.restore_batch, RestoreBatch),
+        Route(routes.REPAIR, background.antientropy.repair_now),
+        Route(routes.TRUST, background.ledger.unfence_all),
+        Route(routes.UPGRADE, node.upgrade.collect_upgrade_status),
+        Route(routes.FINALIZE_UPGRADE, node.upgrade.enable_newest_format),
+        Route(routes.CLOCK, node.clocks.clock_status),
+        Route(routes.CONFIRM_CLOCK, node.clocks.accept_current_time),
+        Route(routes.DRAIN, partial(drain_or_resume_node, node)),
+        Route(routes.END_DRAIN, partial(drain_or_resume_node, node, back=True)),
+        Route(routes.LEAVE, changes.start_node_removal),
+        Route(routes.REPLACE, changes.rebuild_node),
+        Route(routes.CONFIRM_WIPED, partial(confirm_wiped, node), None, True),
+        Route(routes.STAGE_LAYOUT, changes.stage, StagedChanges),
+        Route(routes.PLAN_LAYOUT, changes.preview_staged_change),
+        Route(routes.COMMIT_LAYOUT, changes.commit, LayoutCommitRequest),
+        Route(routes.RAISE_COPIES, changes.raise_copies, CopiesRequest),
+        Route(routes.REVERT_LAYOUT, changes.discard_staged_change),
+        Route(routes.REGION_GONE, partial(declare_region_gone_or_back, node, gone=True)),
+        Route(routes.REGION_BACK, partial(declare_region_gone_or_back, node, gone=False)),
         *access_routes(node),
     ]
 
@@ -130,7 +133,7 @@ def drain_or_resume_node(node: Node, name: str, *, back: bool = False) -> Job | 
     url = f"http{'s' if node.certificates else ''}://{host_and_port(other.host, other.ops_port)}"
     raise AdminRequestRefused(
         f"the request for node {name} was sent to node {node.own_settings.id}; "
-        f"send the request to {url}/admin/nodes/{name}/drain"
+        f"send the request to {url}{routes.DRAIN(name).target}"
     )
 
 

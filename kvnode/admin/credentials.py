@@ -19,6 +19,7 @@ from kvnode.security.authority import certificate_hosts_in_order
 from kvnode.security.certificates import Certificates
 from kvnode.security.tokens import Grant
 from kvnode.security.trust import ROTATION_FORMAT, newest_authority_fingerprint
+from kvnode.views import routes
 from kvnode.views.credentials import CredentialsUpdate, CredentialsView, tokens_in_use
 
 _TOKEN_LABELS_MAX: Final = 50
@@ -34,8 +35,10 @@ class CredentialsEndpoints(msgspec.Struct):
 
     def routes(self) -> Sequence[Route]:
         return [
-            Route("GET", "credentials", self.report),
-            Route("POST", "credentials", self.update, CredentialsUpdate, needs_operator_grant=True),
+            Route(routes.CREDENTIALS, self.report),
+            Route(
+                routes.UPDATE_CREDENTIALS, self.update, CredentialsUpdate, needs_operator_grant=True
+            ),
         ]
 
     def report(self) -> CredentialsView:

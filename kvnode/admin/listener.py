@@ -28,7 +28,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from importlib.metadata import version
-from typing import Any, Final, Literal, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 from aiohttp import hdrs, web
@@ -58,11 +58,13 @@ from kvnode.security.listener import TLS_REQUIRED_RESPONSE, TlsServer
 from kvnode.security.tokens import TOKEN_LENGTH_MAX, Grant
 from kvnode.services.jobs import Job, Jobs
 from kvnode.topology.ids import CLUSTER_ID_HEADER
+from kvnode.views import routes
 from kvnode.views.backup import REQUEST_BYTES_MAX
 from kvnode.views.nodes import ENVOY_DEGRADED_HEADER
+from kvnode.views.routes import AdminRoute
 
 #: Paths under these prefixes require a trusted Host header (rule 1).
-_PATH_PREFIXES_WITH_HOST_CHECK: Final = ("/admin/", "/ui")
+_PATH_PREFIXES_WITH_HOST_CHECK: Final = (routes.ADMIN_PATH_PREFIX, "/ui")
 #: In a secure cluster, ``request[AUTHENTICATED_OPERATOR_KEY]`` holds the operator's name and
 #: permissions.
 AUTHENTICATED_OPERATOR_KEY: Final = web.RequestKey("operator", Grant)
@@ -99,12 +101,11 @@ RouteResult = Job | msgspec.Struct | dict[str, Any] | bytes | None
 
 
 class Route(NamedTuple):
-    """One route of the admin API."""
+    """A route of the admin API, with its handler."""
 
-    method: Literal["GET", "POST", "DELETE"]
-    #: The path below ``/admin/``. Its ``{parameters}`` are passed to ``handler`` in order.
-    #: ``{document_id}`` is validated and parsed first.
-    path: str
+    #: The ``{parameters}`` of its path are passed to ``handler`` in order. ``{document_id}`` is
+    #: validated and parsed first.
+    declared: AdminRoute[Any]
     #: The handler. It may raise MalformedAdminRequest (400) or AdminRequestRefused (409).
     handler: Callable[..., RouteResult | Awaitable[RouteResult]]
     #: The type into which the JSON body is decoded for ``handler``; ``bytes`` passes it unchanged.
@@ -156,21 +157,24 @@ class AdminListener:
         app.add_routes(
             [
                 web.get("/livez", self._serve_livez),
-                web.get("/readyz", self._serve_readyz),
                 web.get("/version", self._serve_version),
                 web.get("/metrics", self._serve_metrics),
-                web.get("/admin/jobs", self._serve_job_list),
-                web.get("/admin/jobs/{id}", self._serve_job),
-                web.delete("/admin/jobs/{id}", self._serve_job),
-                web.get("/admin/events", streams.serve),
-                web.get("/admin/traces", self._serve_trace_list),
-                web.get("/admin/traces/{id}", self._serve_trace),
             ]
         )
-        for route in config.routes:
-            # Unlike ``add_route``, this serves HEAD wherever it serves GET.
-            serve = partial(self._serve_route, route)
-            app.add_routes([web.route(route.method, f"/admin/{route.path}", serve)])
+        self._handlers: dict[AdminRoute[Any], Handler] = {
+            **{route.declared: partial(self._serve_route, route) for route in config.routes},
+            routes.READINESS: self._serve_readyz,
+            routes.JOBS: self._serve_job_list,
+            routes.JOB: self._serve_job,
+            routes.CANCEL_JOB: self._serve_job,
+            routes.EVENTS: streams.serve,
+            routes.TRACES: self._serve_trace_list,
+            routes.TRACE: self._serve_trace,
+        }
+        # Unlike ``add_route``, this serves HEAD wherever it serves GET.
+        app.add_routes(
+            web.route(route.method, route.path, serve) for route, serve in self._handlers.items()
+        )
         if config.add_console_routes is not None:
             config.add_console_routes(app)
         self._runner = web.AppRunner(
@@ -262,11 +266,16 @@ class AdminListener:
             if (
                 is_wrong_method
                 or request.match_info.http_exception is None
-                or not request.path.startswith("/admin/")
+                or not request.path.startswith(routes.ADMIN_PATH_PREFIX)
             ):
                 raise
-            known = [route.path for route in self._config.routes if route.method == request.method]
-            known += ["jobs", "events", "traces"] if request.method == "GET" else []
+            listed = [route.declared for route in self._config.routes]
+            listed += [routes.JOBS, routes.EVENTS, routes.TRACES]
+            known = [
+                route.path.removeprefix(routes.ADMIN_PATH_PREFIX)
+                for route in listed
+                if route.method == request.method
+            ]
             available = ", ".join(known) or "none"
             return _error_response(404, f"no such route; {request.method} routes: {available}")
         finally:
@@ -365,11 +374,11 @@ class AdminListener:
         if answer is None:
             return web.json_response(_readiness_report(self._config.run_health_checks()))
         if isinstance(answer, Job):
-            view, job = self._config.jobs.admin_api_view(answer), f"/admin/jobs/{answer.id}"
+            view, job = self._config.jobs.admin_api_view(answer), routes.JOB(answer.id).target
             return web.json_response(view, status=202, headers={"Location": job})
         if isinstance(answer, bytes):
             return web.Response(body=answer)
-        if route.method == "GET" and not arguments:
+        if route.declared.method == "GET" and not arguments:
             return _json_response_with_version(answer)
         return web.json_response(msgspec.to_builtins(answer))
 

@@ -46,14 +46,15 @@ from kvnode.security.tokens import (
     TokenVerifier,
 )
 from kvnode.topology.settings import ClusterSettings
+from kvnode.views import routes
 
 SIGN_IN_PATH: Final = "/ui/sign-in"
 #: Paths that need no credentials.
 _PUBLIC_PATHS: Final = frozenset(
-    {"/livez", "/readyz", SIGN_IN_PATH, "/ui/style.css", "/ui/icon.svg"}
+    {"/livez", routes.READINESS.path, SIGN_IN_PATH, "/ui/style.css", "/ui/icon.svg"}
 )
 #: Paths that a node's certificate grants.
-_PATHS_ALLOWED_FOR_NODES: Final = frozenset({"/ui/glance"})
+_PATHS_ALLOWED_FOR_NODES: Final = frozenset({routes.SNAPSHOT.path})
 _METRICS_PATH: Final = "/metrics"
 #: Browsers accept a cookie with the prefix ``__Host-`` only over TLS, and only for the exact host.
 SESSION_COOKIE_NAME: Final = "__Host-stele-operator"

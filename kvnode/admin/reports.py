@@ -35,6 +35,7 @@ from kvnode.topology.settings import NodeSettings
 from kvnode.views import nodes
 from kvnode.views.backup import BackupClusterInfo
 from kvnode.views.layout import LayoutView, to_region_layout
+from kvnode.views.members import ClusterView, RegionMembers
 
 #: The limit on entries in a list in a response.
 _LIST_ENTRIES_MAX: Final = 100
@@ -113,6 +114,29 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
             disk_low=node.replica.disk_low,
             commit_latency_s=round(node.replica.commit_latency_s, 4),
         ),
+    )
+
+
+def report_cluster(node: Node) -> ClusterView:
+    """Report the members of all regions, with the addresses at which this node reaches them."""
+    layouts, staged = node.rings.layouts, node.layout_changes.staged_changes.add
+    # The layouts may still have the addresses of a cluster that ran on one host.
+    in_file = {listed.id: listed for listed in node.settings.node}
+    members = [
+        in_file.get(member.id, member) for layout in layouts.values() for member in layout.members
+    ]
+    return ClusterView(
+        node=node.own_settings.id,
+        ready=not health.failed_check_messages(
+            health.run_checks(node), health.CheckSeverity.UNREADY
+        ),
+        regions={
+            region: RegionMembers(layout.epoch, [*layout.ids]) for region, layout in layouts.items()
+        },
+        nodes=[*map(node.access.node_with_current_address, (*members, *staged))],
+        registered=sorted(node.access.addresses),
+        staged=[added.id for added in staged],
+        gone_regions=node.state.region_states.gone_regions,
     )
 
 

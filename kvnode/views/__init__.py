@@ -3,6 +3,8 @@
 This package does no IO and imports no part of a running node. Lower layers can therefore fill in
 its types, and the ``stele`` command starts quickly. ``kvnode.admin`` serves the data over HTTP.
 
+    routes.py       the routes of the admin API, for its server and its client
+    members.py      the current nodes and their addresses, derived from several nodes' reports
     nodes.py        the responses of a node's admin API
     layout.py       the plan and progress of a layout change
     traces.py       traces, merged across nodes

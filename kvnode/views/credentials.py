@@ -20,6 +20,14 @@ REPLACED_TOKEN_IN_USE_S: Final = 10
 _EXPIRY_WARNING_MIN_S, _EXPIRY_WARNING_MAX_S = 3600, 14 * 86_400
 
 
+class IssuedToken(msgspec.Struct):
+    """A newly issued token. Nodes do not store it, so it is shown only once."""
+
+    token: str
+    name: str
+    expires_at: str
+
+
 class TokenUse(msgspec.Struct, frozen=True):
     """The latest use of a token. The times are Unix times."""
 

@@ -128,9 +128,8 @@ def diagnose(
         *_with_tolerated_outages_as_warnings(settings, views, _node_findings(views, stuck)),
         *cross_region_findings(settings, views),
         *ongoing_layout_change_findings(views),
-        *_zone_redundancy_findings(settings, views),
-        *_replication_factor_findings(settings, views),
-        *_single_host_findings(views if settings.secure else []),
+        # Unless a member responds, the members and the replication factor are only a file's.
+        *(_redundancy_findings(settings, views) if copies_by_region else ()),
         *_pending_hint_findings(views),
         # A local cluster is for experiments, and needs no backups.
         *_backup_findings(views if settings.secure else []),
@@ -243,6 +242,12 @@ def _with_tolerated_outages_as_warnings(
     for finding in findings:
         is_lowered = finding.severity is Severity.CRITICAL and finding in tolerated
         yield replace(finding, severity=Severity.WARNING) if is_lowered else finding
+
+
+def _redundancy_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Iterator[Finding]:
+    yield from _zone_redundancy_findings(settings, views)
+    yield from _replication_factor_findings(settings, views)
+    yield from _single_host_findings(views if settings.secure else [])
 
 
 def _replication_factor_findings(

@@ -490,14 +490,6 @@ class NodeStatusSnapshot(msgspec.Struct, frozen=True):
 # Tokens, tenant quotas and node addresses
 
 
-class IssuedToken(msgspec.Struct):
-    """A newly issued token. Nodes do not store it, so it is shown only once."""
-
-    token: str
-    name: str
-    expires_at: str
-
-
 class Quota(msgspec.Struct, frozen=True):
     """A tenant's rate limits on each node (0 = unlimited)."""
 

@@ -15,18 +15,18 @@ Rules
 
 from collections.abc import Container, Sequence
 from typing import Final
-from urllib.parse import urlencode
 
 import msgspec
 
 from kvnode.topology.settings import NodeSettings
+from kvnode.views import routes
 from kvnode.views.cluster import NodeState, NodeView, node_view_from_status
 from kvnode.views.findings import Finding, make_finding
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD
 from kvnode.views.nodes import NodeStatusSnapshot
 from kvnode.views.rates import RequestRates, Traffic
+from kvnode.views.routes import Request
 
-STATUS_SNAPSHOT_URL_PATH: Final = "/ui/glance"
 #: What a node reported about its peers is ignored after this time.
 _PEER_LIVENESS_REPORT_TTL_S: Final = 3.0
 #: Keeps rates finite if two responses arrive at the same clock reading.
@@ -135,8 +135,10 @@ class Poller:
             polled.last_polled_at_s = now_s
         return chosen
 
-    def next_poll_url_path(self, polled: PolledNode, *, with_history: bool = False) -> str:
-        """Return the path and query of the next request to a node.
+    def next_poll_request(
+        self, polled: PolledNode, *, with_history: bool = False
+    ) -> Request[NodeStatusSnapshot]:
+        """Return the next request to a node.
 
         If ``with_history`` is set, the request also asks for the node's traffic history. In a large
         cluster, only a sample of the nodes is asked for it.
@@ -146,7 +148,7 @@ class Poller:
             query["step"] = str(polled.last_traffic_sample_number)
         if self.is_large_cluster:
             query["brief"] = ""
-        return f"{STATUS_SNAPSHOT_URL_PATH}?{urlencode(query)}"
+        return routes.SNAPSHOT(query=query)
 
     def node_views(self, now_s: float) -> list[NodeView]:
         """Return each node's state, derived from the latest responses.

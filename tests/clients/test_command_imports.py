@@ -18,7 +18,10 @@ from cluster.admin.erasure import ErasureClient
 from cluster.commands import access
 from cluster.terminal import print_stderr
 
-access.readiness_request = lambda *_: SimpleNamespace(ready=True)
+def fetch_view(node, request, _):
+    return request.route.response_type()(node.id, True, {}, [])
+
+access.api.send = fetch_view
 ErasureClient.fetch_cluster_info = lambda _: SimpleNamespace(record_version=3)
 ErasureClient.look_up = lambda *_: None
 

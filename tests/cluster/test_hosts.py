@@ -17,7 +17,8 @@ from typing import Any
 import pytest
 from playwright.sync_api import expect
 
-from cluster.admin import api, routes
+from cluster.admin import api
+from cluster.admin.cluster import Cluster
 from cluster.backup.reading import open_backup, unpack_tar_backup
 from cluster.directory import ClusterDirectory
 from cluster.hosts.files import ClusterFiles
@@ -26,6 +27,7 @@ from kvnode.config.nodefile import TrustBundle
 from kvnode.config.writing import write_credentials_file
 from kvnode.security.authority import CertificateAuthority
 from kvnode.security.tokens import Grant, Scope, TokenSigner
+from kvnode.views import routes
 from kvnode.views.doctor import ClusterHealth, assess_cluster_health
 from scripts.browser import chromium, find_chromium, open_page
 from scripts.stage.cluster import claim_ports, complete_lines, wait_until
@@ -41,13 +43,13 @@ WITHIN_S = 60
 class Hosts:
     """The hosts, each with its node file and its disk, and an operator's directory."""
 
-    def __init__(self, root, settings=""):
+    def __init__(self, root, settings="", places=PLACES):
         self.root, self.prod = root, root / "prod"
         self.running: dict[str, subprocess.Popen[bytes]] = {}
         self.port_base, self._claims = claim_ports(1)
         config = root / "config.toml"
         config.write_text(f"{QUICK}{settings}[edge]\ndrain_s = 0\n")
-        nodes = [word for name, at in PLACES.items() for word in ("--node", f"{name}={at}")]
+        nodes = [word for name, at in places.items() for word in ("--node", f"{name}={at}")]
         port = str(self.port_base + 101)
         self.stele("cluster", "new", "prod", *nodes, "--port-base", port, "--config", str(config))
         self.var = ClusterDirectory(self.prod)
@@ -93,14 +95,14 @@ class Hosts:
             wait_until(partial(self._answers, node))
 
         def is_healthy():
-            views = query_nodes(self.var, nodes)
+            views = query_nodes(Cluster(self.var), nodes)
             return assess_cluster_health(views) is ClusterHealth.OK
 
         wait_until(is_healthy)
 
     def _answers(self, node):
         try:
-            return routes.readiness_request(node, 5.0).ready
+            return api.send(node, routes.READINESS()).ready
         except api.NoResponse:
             return False
 

@@ -13,7 +13,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from cluster.local import processes
+from cluster.local import balancer, processes
 from kvnode.native import NO_CORE_WARNING
 from scripts.stage.cluster import call, wait_until
 from tests.cluster.conftest import QUICK, typed
@@ -74,7 +74,7 @@ def test_new_cluster_defaults_to_two_regions(make_cluster):
 def test_second_stele_up_reports_the_running_cluster_and_changes_nothing(single):
     """Closing a terminal, or Ctrl-C in it, stops commands and not the cluster."""
     before = single.running()
-    assert "already running in var: a1" in _refusal(single.up(exit_code=1))
+    assert "already running in var: a1" in single.up().stdout
     assert single.running() == before
     assert os.getsid(before["a1"]) == before["a1"] != os.getsid(0)
     (node,) = json.loads(single.stele("status", "-o", "json").stdout)["nodes"]
@@ -245,6 +245,28 @@ def _kill_supervisor(cluster):
     wait_until(lambda: not processes.file_lock_holder_pid(cluster.var.supervisor_lock_file))
 
 
+def test_second_stele_up_prints_the_urls_and_does_not_call_a_drained_node_ready(
+    single, monkeypatch
+):
+    assert single.http_url("a1") in single.up().stdout
+    single.stele("drain", "a1", "--no-wait")
+    monkeypatch.setattr("cluster.local.launch.START_TIMEOUT_S", 0)
+    printed = single.up(exit_code=None)
+    single.stele("drain", "a1", "--back")
+    assert (printed.returncode, "a1 is running, but is not ready" in printed.stdout) == (1, True)
+
+
+@pytest.mark.skipif(balancer.find_envoy() is None, reason="no Envoy here")
+def test_nodes_keep_running_if_only_the_load_balancer_fails(make_cluster, monkeypatch):
+    cluster = make_cluster(nodes=1, config=QUICK, edge=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(balancer, "split_reloadable_resources", lambda *_: ({"invalid": 1}, {}))
+        assert "The nodes keep running" in " ".join(cluster.up(exit_code=1).stderr.split())
+    assert cluster.var.process_names_with_pid_file() == ["a1"]
+    cluster.stele("config", "unset", "http.idle_timeout_s")
+    assert "one URL for clients" in cluster.up().stdout
+
+
 def test_supervisor_restarts_a_crashed_node(single):
     """If the supervisor itself dies, the node keeps running, and the next command adopts it."""
     crashed = single.running()["a1"]
@@ -254,7 +276,7 @@ def test_supervisor_restarts_a_crashed_node(single):
     assert "), and is being restarted" in single.stele("logs", "a1").stdout
     _kill_supervisor(single)
     single.stele("status")
-    assert "already running in var: a1" in _refusal(single.up(exit_code=1))
+    assert "already running in var: a1" in single.up().stdout
     crashed = single.running()["a1"]
     os.kill(crashed, signal.SIGKILL)
     wait_until(lambda: single.running().get("a1", crashed) != crashed)

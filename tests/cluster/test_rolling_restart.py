@@ -24,6 +24,11 @@ def test_nodes_restart_in_turn_and_a_broken_one_spares_the_rest(make_cluster, mo
     cluster.stele("restart", "a1")
     assert "content_bytes_max" in cluster.stele("doctor", exit_code=1).stdout
     cluster.stele("stop", "a3")
+    before = cluster.running()
+    for names in (["a1"], ["a1", "a2"]):
+        error = " ".join(cluster.stele("restart", *names, exit_code=1).stderr.split())
+        assert re.search(f"not ready: a3.*restart --at-once {' '.join(names)}`", error)
+    assert cluster.running() == before
     printed = cluster.stele("restart", "--all").stdout
     assert steps_in(printed) == ["a3 ready", "stopped a1", "a1 ready", "stopped a2", "a2 ready"]
     assert "settings" not in cluster.stele("doctor", exit_code=None).stdout

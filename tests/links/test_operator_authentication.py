@@ -33,6 +33,7 @@ from kvnode.services.jobs import Jobs
 from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.settings import AuthSettings, ClusterSettings, TraceSettings
 from kvnode.tracing import Tracer
+from kvnode.views import routes
 from tests.support.trusted import CLUSTER, SECRET, authority, contexts, credentials
 
 OURS = authority().certificate
@@ -56,8 +57,8 @@ class Listening:
             metrics_registry=CollectorRegistry(),
             run_health_checks=list,
             routes=[
-                Route("GET", "status", lambda: {"shown": True}),
-                Route("POST", "repair", lambda: {"done": True}),
+                Route(routes.STATUS, lambda: {"shown": True}),
+                Route(routes.REPAIR, lambda: {"done": True}),
             ],
             jobs=Jobs(clock),
             log_event_buffer=EventRingBuffer("b00t"),

@@ -11,7 +11,7 @@ import structlog
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
-from cluster.admin import api, routes
+from cluster.admin import api
 from kvnode.admin.access import access_routes
 from kvnode.admin.erasure import erase
 from kvnode.admin.events import EventRingBuffer
@@ -23,6 +23,7 @@ from kvnode.services.access import AccessRegistrySync
 from kvnode.services.jobs import Jobs
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
+from kvnode.views import routes
 from kvnode.views.erasure import EraseRequest
 from kvnode.views.layout import StagedChanges
 from kvnode.views.nodes import NodeAddress, Quota
@@ -129,9 +130,9 @@ async def test_revocation_matches_the_exact_name(name):
         place = NodeSettings(
             id="a1", region="a", zone="z", http_port=1, rpc_port=1, ops_port=client._base_url.port
         )
-        await asyncio.to_thread(routes.revoke_token_request(name), place, 10.0)
+        await asyncio.to_thread(api.send, place, routes.REVOKE_TOKENS(name), 10.0)
         with pytest.raises(api.RequestRejected, match="tenant"):
-            await asyncio.to_thread(routes.set_quota_request(name, Quota(1, 1)), place, 10.0)
+            await asyncio.to_thread(api.send, place, routes.SET_QUOTA(name, body=Quota(1, 1)), 10.0)
     assert list(node.access.revocation_cutoffs_s) == [name]
     assert not node.access.quotas
 

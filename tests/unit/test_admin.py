@@ -20,6 +20,7 @@ from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.security.hosts import AllowedHosts
 from kvnode.services.jobs import Jobs
 from kvnode.topology.ids import format_document_id
+from kvnode.views import routes
 from kvnode.views.nodes import ENVOY_DEGRADED_HEADER
 from tests.support.http import StoppedWallClock
 
@@ -42,15 +43,13 @@ class Offered:
             run_health_checks=lambda: self.checks,
             routes=[
                 Route(
-                    "GET", "status", lambda brief: {"is_brief": brief}, supports_brief_response=True
+                    routes.STATUS, lambda brief: {"is_brief": brief}, supports_brief_response=True
                 ),
-                Route(
-                    "GET", "owners/{document_id}", lambda found: {"id": format_document_id(found)}
-                ),
-                Route("POST", "nodes/{node}/drain", self._begin),
-                Route("DELETE", "nodes/{node}/drain", self.done.remove),
-                Route("POST", "layout/stage", self._stage, body_type=bytes),
-                Route("POST", "gone/{region}", self._gone),
+                Route(routes.OWNERS, lambda found: {"id": format_document_id(found)}),
+                Route(routes.DRAIN, self._begin),
+                Route(routes.END_DRAIN, self.done.remove),
+                Route(routes.STAGE_LAYOUT, self._stage, body_type=bytes),
+                Route(routes.REGION_GONE, self._gone),
             ],
             jobs=Jobs(StoppedWallClock()),
             log_event_buffer=EventRingBuffer("b00t", kept),

@@ -43,8 +43,9 @@ LAYERS = """
     kvnode.client kvnode.process
     docservice
     cluster cluster.edge
-    cluster.admin cluster.planner
+    cluster.admin.api cluster.planner
     cluster.directory
+    cluster.admin
     cluster.hosts.ca_key cluster.hosts.files cluster.hosts.plan
     cluster.local
     cluster.hosts cluster.loading

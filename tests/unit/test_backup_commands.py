@@ -13,8 +13,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from cluster.admin import api
 from cluster.admin.api import RequestRejected
-from cluster.admin.fanout import ClusterUnreachable
 from cluster.backup.exporting import ExportFormat as Written
 from cluster.backup.exporting import live_documents, open_export, read_exported_lines
 from cluster.backup.manifest import read_manifest, write_manifest
@@ -29,7 +29,9 @@ from cluster.loading.files import InputFile, parse_input_files
 from cluster.loading.formats import InputFormat, InputOptions
 from kvnode.config.encodings import UnreadableFileError
 from kvnode.topology.ids import format_document_id
+from kvnode.views import routes
 from kvnode.views.backup import BackupLine, RestoreResult
+from tests.support.admin import fake_admin_api
 from tests.support.backups import write_backup
 from tests.support.records import document_ids
 from tests.unit.test_commands import ROOT, SETTINGS, stele
@@ -159,19 +161,16 @@ def brought(monkeypatch):
     """Fake a secure cluster that accepts a restore, and return the access entries sent to it."""
     told = []
 
-    def first_answer(nodes, ask):
-        if ask is restore.fetch_backup_info:
+    def first_answer(node, ask):
+        if ask.route is routes.BACKUP_INFO:
             return SimpleNamespace(
                 secret_id="", cluster_id="5e" * 16, record_version=1, now_ms=0, rotations=0
             )
-        told.append(ask)
+        told.append(ask.body)
         return None
 
-    monkeypatch.setattr(
-        restore.routes, "restore_tokens_and_quotas_request", lambda entries: entries
-    )
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: replace(SETTINGS, secure=True))
-    monkeypatch.setattr(restore, "first_response", first_answer)
+    fake_admin_api(monkeypatch, first_answer)
     monkeypatch.setattr(restore, "send_documents", lambda *_, **__: RestoreResult(restored=1))
     return told
 
@@ -235,20 +234,20 @@ def test_restore_warns_that_an_old_backup_has_no_revocations(tmp_path, capsys, b
 
 
 @pytest.mark.parametrize(
-    "refusal", [ClusterUnreachable("no node answers."), RequestRejected("it is damaged")]
+    "refusal", [api.NotFound("no such route"), RequestRejected("it is damaged")]
 )
 def test_restore_sends_documents_even_if_nodes_reject_revocations(
     tmp_path, capsys, brought, monkeypatch, refusal
 ):
     """Nodes of an older release return 404. The exit code reports the incomplete restore."""
-    answer = restore.first_response
+    answer = api.send
 
-    def first_answer(nodes, ask):
-        if ask is restore.fetch_backup_info:
-            return answer(nodes, ask)
+    def first_answer(node, ask):
+        if ask.route is routes.BACKUP_INFO:
+            return answer(node, ask)
         raise refusal
 
-    monkeypatch.setattr(restore, "first_response", first_answer)
+    fake_admin_api(monkeypatch, first_answer)
     backup = backup_with(tmp_path, access=[(b"tshop", bytes(8))])
     out, err = stele(capsys, "restore", str(backup), exit_code=1)
     assert "1  documents restored" in out

@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from cluster.backup import nodes as asking
-from cluster.backup.nodes import NodeConnectionPool, NodeFailed
+from cluster.admin import discovery
+from cluster.backup.nodes import BackupClient, NodeFailed
 from kvnode.codec import encode
 from kvnode.errors import MalformedAdminRequest
 from kvnode.record import Create, Record, Tombstone
@@ -25,6 +25,7 @@ from kvnode.services.backup.lines import line_to_record, record_to_line
 from kvnode.services.backup.reading import BackupReader
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import HttpSettings
+from kvnode.views import routes
 from kvnode.views.backup import (
     DELETED,
     IDS_PER_REQUEST_MAX,
@@ -41,6 +42,8 @@ from kvnode.views.backup import (
     MerkleTreesResponse,
     RecordsByIdRequest,
 )
+from kvnode.views.members import ClusterView
+from tests.support.admin import cluster_of_file
 from tests.support.context import context_of
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
 from tests.support.records import any_records, document_ids
@@ -371,11 +374,12 @@ def take_request(connection):
 
 
 @pytest.fixture
-def a1():
+def a1(monkeypatch):
     """A one-node cluster with scripted responses for each successive connection.
 
     The node closes each connection after its last response, unless that response is empty.
     """
+    monkeypatch.setattr(discovery, "fetch_view", lambda *_, **__: ClusterView("a1", True, {}, []))
     script = []
     kept = []
 
@@ -405,10 +409,10 @@ def a1():
 
 async def test_unresponsive_node_gets_a_readable_timeout_error(a1, monkeypatch):
     """Regression: the backup's error message was just "TimeoutError"."""
-    monkeypatch.setattr(asking, "_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(routes, "BACKUP_QUERY", replace(routes.BACKUP_QUERY, timeout_s=0.1))
     settings, connections = a1
     connections += [[answer(ABOUT)], [b""]]
-    with NodeConnectionPool(settings) as nodes:
+    with BackupClient(cluster_of_file(settings)) as nodes:
         with pytest.raises(NodeFailed, match=r"a1: no response within 0\.1 s"):
             await nodes.query(
                 "a1", MerkleTreesRequest([0], include_leaves=False), MerkleTreesResponse
@@ -421,7 +425,7 @@ async def test_backup_reconnects_after_the_node_closes_an_idle_connection(a1):
     """Servers close idle connections, and a backup may pause between two requests."""
     settings, connections = a1
     connections += [[answer(ABOUT)], [answer(TREES), answer(TREES)], [answer(TREES)]]
-    with NodeConnectionPool(settings) as nodes:
+    with BackupClient(cluster_of_file(settings)) as nodes:
         for _ in range(3):
             assert await nodes.query(
                 "a1", MerkleTreesRequest([0], include_leaves=False), MerkleTreesResponse

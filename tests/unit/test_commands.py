@@ -16,8 +16,9 @@ import pytest
 import typer
 
 from cluster import __main__ as entry
-from cluster.admin import jobs, routes
+from cluster.admin import jobs
 from cluster.admin.api import NoResponse
+from cluster.admin.cluster import Cluster
 from cluster.backup.manifest import BackupLayer, write_manifest
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import DirectoryStorage
@@ -31,6 +32,7 @@ from kvnode.config.template import render_cluster_file
 from kvnode.views.backup import BackupLine
 from kvnode.views.cluster import NodeState
 from kvnode.views.layout import LayoutView, MemberPartitionCounts, RegionLayout
+from tests.support.admin import fake_admin_api
 from tests.support.backups import write_backup
 from tests.support.names import KEYS
 from tests.support.statuses import status_of
@@ -253,7 +255,7 @@ def test_layout_plan_command_reports_unreachable_nodes_instead_of_assuming_nothi
         patch.setattr(
             jobs, "layout_change_initiator", lambda its, region: its.region_nodes(region)[0]
         )
-        patch.setattr(routes, "layout_request", layout)
+        fake_admin_api(patch, layout)
         plan = ("layout", "plan", "--var", str(tmp_path))
         assert "no node responds (tried a1, b1)" in stele(capsys, *plan, exit_code=3)[1]
         silent.remove("a1")
@@ -274,7 +276,7 @@ def test_stopped_node_that_left_the_cluster_is_not_reported_as_down(tmp_path):
     )
     answers = {"a1": old, "a3": RegionLayout("a", 5, "stable", "stable", 0, members)}
 
-    def answer(node, _, *, brief):
+    def answer(node, _):
         if node.id not in answers:
             raise NoResponse("nothing listens there")
         known = {"a": answers[node.id]}
@@ -282,11 +284,11 @@ def test_stopped_node_that_left_the_cluster_is_not_reported_as_down(tmp_path):
         return status_of(node, layout=view)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("cluster.local.survey.fetch_node_status", answer)
-        seen = [view.state for view in query_nodes(var, SETTINGS.node)]
+        fake_admin_api(patch, answer)
+        seen = [view.state for view in query_nodes(Cluster(var), SETTINGS.node)]
         assert seen == [NodeState.READY, NodeState.NOT_MEMBER, NodeState.READY]
         answers.clear()
-        assert {view.state for view in query_nodes(var, SETTINGS.node)} == {NodeState.DOWN}
+        assert {view.state for view in query_nodes(Cluster(var), SETTINGS.node)} == {NodeState.DOWN}
 
 
 def test_backup_age_is_measured_from_the_last_complete_run(tmp_path, capsys):
@@ -338,7 +340,7 @@ def test_closed_output_stream_does_not_change_the_exit_code(tmp_path):
     finally:
         os.close(theirs)
     assert run("cluster", "status", shell="<&- >&-", var=tmp_path) == (3, "")
-    said = run("cluster", "prometheus", "targets", shell=">/dev/full", var=tmp_path)
+    said = run("cluster", "prometheus", "config", shell=">/dev/full", var=tmp_path)
     assert said == (1, "stele: the system: No space left on device.\n")
     for program in ("kvnode", "kvnode.storage", "docservice"):
         assert run(program, "--help", shell=">&-") == (0, "")
@@ -411,7 +413,7 @@ def test_restore_reads_a_backup_named_dash(capsys, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("cluster.toml").write_text(render_cluster_file(SETTINGS))
     Path("-").mkdir()
-    monkeypatch.setattr("cluster.commands.restore.first_response", lambda *_: None)
+    fake_admin_api(monkeypatch, lambda *_: None)
     _, error = stele(capsys, "restore", "./-", "--var", ".", exit_code=2)
     assert f"{tmp_path}/-" in error
     assert "no manifest.json" in error
@@ -432,10 +434,9 @@ def test_leave_command_warns_before_a_zone_loses_its_last_node(
         printed_before.append(capsys.readouterr().err)
         return SimpleNamespace(total=4)
 
-    monkeypatch.setattr("cluster.hosts.members.fetch_gone_regions", lambda _: [])
     monkeypatch.setattr(jobs, "fetch_current_layout", lambda *_: view)
     monkeypatch.setattr(jobs, "layout_change_initiator", lambda *_: settings.node[0])
-    monkeypatch.setattr("cluster.commands.layout.send_admin_request", order)
+    fake_admin_api(monkeypatch, order)
     stele(capsys, "leave", leaving, "--no-wait", "--var", str(tmp_path))
     [warning] = printed_before
     assert ("zone z2 will have no nodes" in warning) == is_warned == bool(warning)

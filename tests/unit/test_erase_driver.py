@@ -8,7 +8,7 @@ import pytest
 from typer.testing import CliRunner
 
 from cluster.__main__ import build_app
-from cluster.admin import fanout
+from cluster.admin.cluster import ClusterUnreachable
 from cluster.directory import ClusterDirectory
 from cluster.erasure import driver, format5
 from cluster.errors import CommandError, Interrupted, UsageError
@@ -223,13 +223,13 @@ def test_tenant_is_incomplete_until_its_unattributed_documents_are_accepted(fake
 
 
 def test_short_outage_of_all_nodes_is_survived(fake):
-    fake.states = ["running", *[fanout.ClusterUnreachable("down")] * 20, "confirmed"]
+    fake.states = ["running", *[ClusterUnreachable("down")] * 20, "confirmed"]
     assert fake.receipt(IDS[0])["complete"]
 
 
 @pytest.mark.parametrize(
     ("stop", "reported"),
-    [(KeyboardInterrupt(), Interrupted), (fanout.ClusterUnreachable(), fanout.ClusterUnreachable)],
+    [(KeyboardInterrupt(), Interrupted), (ClusterUnreachable(), ClusterUnreachable)],
 )
 def test_stopped_erasure_prints_what_is_known_and_its_receipt_finishes_it(fake, stop, reported):
     fake.states = ["running", stop]

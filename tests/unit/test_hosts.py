@@ -8,7 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.admin import api, routes
+from cluster.admin import api
+from cluster.admin.api import NoResponse
+from cluster.admin.cluster import Cluster
 from cluster.commands.service import systemd_unit_text
 from cluster.directory import ClusterDirectory, nodes_by_name
 from cluster.errors import UsageError
@@ -34,9 +36,11 @@ from kvnode.config.writing import create_secret
 from kvnode.errors import ConfigError
 from kvnode.security.authority import certificate_hosts, certificate_subject
 from kvnode.security.identity import ANY_IPV4
+from kvnode.views import routes
 from kvnode.views.layout import MemberPartitionCounts, RegionLayout
 from kvnode.views.nodes import NodeAddress, TokensAndQuotasView
 from kvnode.views.settings import SettingsView
+from tests.support.admin import fake_admin_api
 from tests.support.mounts import small_disk
 from tests.unit.test_commands import ROOT, stele
 
@@ -188,16 +192,15 @@ def test_shared_settings_are_copied_into_every_node_file(prod, monkeypatch, caps
     auth["scope_claim"] = ["scp", "roles"]
     told = {"a1": tables | {"auth": auth}, "a2": tables | {"auth": auth, "new": {"key": 1}}}
     told["a3"] = tables | {"storage": tables["storage"] | {"ballast_bytes": 7}}
-    monkeypatch.setattr(members, "settings_request", lambda node, _: SettingsView(told[node.id]))
-    monkeypatch.setattr(members, "_nodes_with_current_addresses", lambda settings, _: settings.node)
-    members.sync_config_files_from_nodes(prod, prod.settings().node, create_console())
+    fake_admin_api(monkeypatch, lambda node, _: SettingsView(told[node.id]))
+    members.sync_config_files_from_nodes(Cluster(prod), create_console())
     assert "auth.jwks, auth.issuer, auth.audience" in " ".join(capsys.readouterr().out.split())
     files = {path.stem: read_cluster_file(path) for path in prod.root.glob("*.stele")}
     assert {one.auth.jwks for one in files.values()} == {"keys.json"}
     ballast = {name: one.storage.ballast_bytes for name, one in files.items()}
     assert ballast.pop("a3") == 7
     assert set(ballast.values()) == {167772160}
-    members.sync_config_files_from_nodes(prod, prod.settings().node, create_console())
+    members.sync_config_files_from_nodes(Cluster(prod), create_console())
     assert capsys.readouterr().out == ""
 
 
@@ -409,16 +412,25 @@ def test_operator_file_picks_up_added_and_moved_hosts(prod, monkeypatch, capsys)
     region = RegionLayout("a", 2, "stable", "", 0, shares)
     told["b4"] = told["a4"]
     lost = RegionLayout("b", 2, "stable", "", 0, [MemberPartitionCounts("b4", "z1", 1.0, 64, 64)])
-    layout = SimpleNamespace(regions={"a": region, "b": lost})
+    layout = SimpleNamespace(regions={"a": region, "b": lost}, staged=SimpleNamespace(add=()))
     # Region b was declared gone and removed from the file.
-    answer = layout, TokensAndQuotasView(addresses=told), ["b"]
-    monkeypatch.setattr(members, "first_response", lambda *_: answer)
+    status = SimpleNamespace(node="a1", ready=True, layout=layout, gone_regions=["b"])
+    responses = {routes.STATUS: status, routes.TOKENS: TokensAndQuotasView(addresses=told)}
+
+    def as_release_0_3(node, request, *_):
+        if node.id != "a1":
+            raise NoResponse("Connection refused")
+        if request.route not in responses:
+            raise api.NotFound
+        return responses[request.route]
+
+    monkeypatch.setattr(api, "send", as_release_0_3)
     monkeypatch.setattr(members, "_changed_settings", lambda *_: [])
-    assert members.sync_config_files_from_nodes(prod, prod.settings().node, create_console())
+    members.sync_config_files_from_nodes(Cluster(prod), create_console())
     assert "a2 is at 10.0.0.9, a4 is at 10.0.0.4" in " ".join(capsys.readouterr().out.split())
     hosts = {node.id: node.host for node in ClusterDirectory(prod.root).settings().node}
     assert hosts == {"a1": "10.0.0.1", "a2": "10.0.0.9", "a3": "10.0.0.3", "a4": "10.0.0.4"}
-    assert not members.sync_config_files_from_nodes(prod, prod.settings().node, create_console())
+    members.sync_config_files_from_nodes(Cluster(prod), create_console())
     assert capsys.readouterr().out == ""
 
 
@@ -433,13 +445,9 @@ def test_operator_commands_create_and_revoke_credentials_and_reject_invalid_name
         )[1].replace("\n", " ")
     assert "operator-ann.stele" in stele(capsys, *there, "operator", "new", "ann")[0]
     revoked = []
-    monkeypatch.setattr(
-        routes,
-        "revoke_token_request",
-        lambda name: lambda *_: revoked.append(name) or TokensAndQuotasView(),
-    )
+    fake_admin_api(monkeypatch, lambda _, request: revoked.append(request) or TokensAndQuotasView())
     stele(capsys, *there, "operator", "revoke", "ann")
-    assert revoked == ["operator:ann"]
+    assert revoked == [routes.REVOKE_TOKENS("operator:ann")]
 
 
 def test_run_command_writes_settings_to_the_node_file_before_starting(prod, tmp_path, monkeypatch):

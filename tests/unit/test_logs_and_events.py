@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cluster.admin import polling
 from cluster.admin.api import NoResponse
-from cluster.admin.fanout import ClusterUnreachable
+from cluster.admin.cluster import ClusterUnreachable
 from cluster.commands import logs
 from cluster.commands.options import Invocation, OutputFormat
 from cluster.local.logfiles import LogFile
@@ -20,6 +20,7 @@ from kvnode.admin.events import EventRingBuffer
 from kvnode.config.template import render_cluster_file
 from kvnode.views.nodes import LogLine
 from kvnode.views.poller import Poller
+from tests.support.admin import cluster_of_file, fake_admin_api
 from tests.unit.test_commands import SETTINGS, stele
 from tests.unit.test_console import SNAPSHOT
 
@@ -122,19 +123,16 @@ def test_logs_are_merged_by_time_and_lines_without_a_timestamp_stay_with_their_e
 def serve_events(patch, rings, down=()):
     """Answer polls from event rings, in pages of two events."""
 
-    def get(path, _):
-        def request(node, _):
-            if node.id in down:
-                raise NoResponse("Connection refused")
-            ring = rings[node.id]
-            page = ring.events_after(ring.resume_position(path.partition("after=")[2])[0], 2)
-            return replace(
-                SNAPSHOT, events=[LogLine(ring.id_of(event), event.json_line) for event in page]
-            )
+    def respond(node, request):
+        if node.id in down:
+            raise NoResponse("Connection refused")
+        ring = rings[node.id]
+        page = ring.events_after(ring.resume_position(request.target.partition("after=")[2])[0], 2)
+        return replace(
+            SNAPSHOT, events=[LogLine(ring.id_of(event), event.json_line) for event in page]
+        )
 
-        return request
-
-    patch.setattr(polling, "get", get)
+    fake_admin_api(patch, respond)
     patch.setattr(polling, "EVENTS_PER_RESPONSE_MAX", 2)
 
 
@@ -149,7 +147,7 @@ def test_events_command_prints_each_event_once_and_in_order(steps):
         serve_events(patch, rings)
         for number, name in enumerate([*steps, None]):
             if name is None:
-                news = logs._poll_events(poller, {}).values()
+                news = logs._poll_events(cluster_of_file(None), poller, {}).values()
                 every = [json.loads(line) for its in news for line in its]
                 told += [one["number"] for one in sorted(every, key=itemgetter("timestamp"))]
             else:
@@ -167,13 +165,13 @@ def test_events_command_reports_a_node_outage_and_its_end_only_once(monkeypatch,
     serve_events(monkeypatch, rings, down)
     poller, silent = Poller(NODES), {}
     with pytest.raises(ClusterUnreachable):
-        logs._poll_events(poller, silent)
+        logs._poll_events(cluster_of_file(None), poller, silent)
     down -= {"a1", "a2"}
-    assert sum(map(len, logs._poll_events(poller, silent).values())) == 2
-    assert not any(logs._poll_events(poller, silent).values())
+    assert sum(map(len, logs._poll_events(cluster_of_file(None), poller, silent).values())) == 2
+    assert not any(logs._poll_events(cluster_of_file(None), poller, silent).values())
     assert list(silent) == ["a3"]
     down.clear()
-    logs._poll_events(poller, silent)
+    logs._poll_events(cluster_of_file(None), poller, silent)
     assert not silent
     said = capsys.readouterr().err.splitlines()
     assert said == ["a3 does not respond (Connection refused)", "a3 is back"]

@@ -11,6 +11,7 @@ from cluster.hosts import members
 from cluster.hosts.files import create_cluster_directory
 from cluster.hosts.plan import HostSpec, plan_secure_cluster
 from kvnode.config.template import render_cluster_file
+from tests.support.admin import fake_admin_api
 from tests.unit.test_commands import SETTINGS, stele
 from tests.unit.test_hosts import ID, SECRET, THREE
 
@@ -86,8 +87,8 @@ def test_single_node_commands_reject_a_host_with_several_nodes(capsys, remote, c
 
 def test_layout_stage_expands_a_host_name_to_all_nodes_on_that_host(capsys, remote, monkeypatch):
     sent = []
-    monkeypatch.setattr(layout.jobs, "layout_change_initiator", lambda *_: None)
-    monkeypatch.setattr(layout, "send_admin_request", lambda *request: sent.append(request[-1]))
+    monkeypatch.setattr(layout.jobs, "layout_change_initiator", lambda cluster, _: cluster.nodes[0])
+    fake_admin_api(monkeypatch, lambda _, request: sent.append(request.body))
     stele(capsys, "layout", "stage", "--remove", "a1", "--weight", "a2=3", "--var", remote)
     assert sent == [layout.StagedChanges((), ("a1-1", "a1-2"), {"a2-1": 3, "a2-2": 3})]
 

@@ -13,7 +13,7 @@ from rich.console import Console
 
 from cluster.admin import api
 from cluster.admin.api import NoResponse
-from cluster.admin.fanout import ClusterUnreachable
+from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.commands import layout, nodes, repair
 from cluster.commands.options import Invocation, OutputFormat
 from cluster.directory import ClusterDirectory
@@ -23,9 +23,11 @@ from cluster.hosts.plan import HostSpec
 from cluster.local import launch
 from cluster.local.startup import StartingProcess
 from cluster.planner import plan_cluster
+from kvnode.views import routes
 from kvnode.views.former_disks import LEFT, FormerDisk
 from kvnode.views.layout import MemberPartitionCounts, RegionLayout, StagedChanges
 from kvnode.views.nodes import AdminJobProgress
+from tests.support.admin import fake_admin_api
 
 SETTINGS = plan_cluster(cluster_id="ab" * 16, nodes=4, regions=2, port_base=8000, config=None)
 
@@ -55,11 +57,10 @@ def var(idle, monkeypatch):
         node="a1",
         change_initiator_node="",
     )
-    monkeypatch.setattr(members, "Responses", lambda *_: SimpleNamespace(received={"a1": None}))
+    fake_admin_api(monkeypatch)
     monkeypatch.setattr(members, "is_running", lambda _: False)
     monkeypatch.setattr(members, "fetch_current_layout", lambda *_, **__: view)
     monkeypatch.setattr(members, "fetch_layout_views", lambda *_: [view])
-    monkeypatch.setattr(members, "fetch_gone_regions", lambda _: [])
     monkeypatch.setattr(members.startup, "initialise_nodes", make)
     return idle
 
@@ -67,7 +68,7 @@ def var(idle, monkeypatch):
 def test_adding_an_existing_member_does_not_create_an_empty_database(var):
     """Its disk may just be unmounted. Only ``replace`` may give it a new database."""
     with pytest.raises(CommandError, match="a2 is already a member of region a"):
-        members.add_local_nodes(var, [HostSpec("a2", "")], Console())
+        members.add_local_nodes(Cluster(var), [HostSpec("a2", "")], Console())
 
 
 @pytest.mark.parametrize("prepare", [Path.mkdir, lambda _: None], ids=["empty", "missing"])
@@ -75,7 +76,7 @@ def test_new_node_gets_a_database_even_if_its_directory_exists(var, prepare):
     """An operator who mounts a disk for the node creates the directory first."""
     prepare(var.node_directory("a4"))
     with pytest.raises(Made, match="a4"):
-        members.add_local_nodes(var, [HostSpec("a4", "")], Console())
+        members.add_local_nodes(Cluster(var), [HostSpec("a4", "")], Console())
 
 
 @pytest.fixture
@@ -108,14 +109,16 @@ def slow_start(var, monkeypatch):
 
 @pytest.mark.usefixtures("slow_start")
 def test_new_node_is_awaited_for_as_long_as_it_makes_progress(var):
-    (added,) = members.add_local_nodes(var, [HostSpec("a5", "")], Console())
+    (added,) = members.add_local_nodes(Cluster(var), [HostSpec("a5", "")], Console())
     assert added in var.settings().node
 
 
 def test_new_nodes_that_do_not_start_are_removed_from_the_cluster_file(var, slow_start):
     before, slow_start.is_busy = var.cluster_file.read_text(), False
     with pytest.raises(CommandError):
-        members.add_local_nodes(var, [HostSpec(name, "") for name in ("a4", "a5", "a6")], Console())
+        members.add_local_nodes(
+            Cluster(var), [HostSpec(name, "") for name in ("a4", "a5", "a6")], Console()
+        )
     assert var.cluster_file.read_text() == before
 
 
@@ -159,10 +162,8 @@ def test_forget_command_removes_the_node_from_the_staged_change(var, monkeypatch
     ]
     sent = []
     monkeypatch.setattr(members, "fetch_layout_views", lambda *_, **__: views)
-    monkeypatch.setattr(
-        members, "send_admin_request", lambda node, _, __, what: sent.append((node.id, what))
-    )
-    members.remove_nodes_from_cluster_files(var, ["a4"], Console())
+    fake_admin_api(monkeypatch, lambda node, request: sent.append((node.id, request.body)))
+    members.remove_nodes_from_cluster_files(Cluster(var), ["a4"], Console())
     assert sent == [("a1", StagedChanges(remove=(a4.node_id,)))]
     assert "a4" not in [node.id for node in var.settings().node]
 
@@ -179,11 +180,11 @@ def test_permanently_lost_region_can_be_removed_from_the_cluster_file(var, monke
     monkeypatch.setattr(members, "fetch_layout_views", all_views)
     every = ["b1", "b2", "b3", "b4"]
     with pytest.raises(ClusterUnreachable, match="stele region gone b"):
-        members.remove_nodes_from_cluster_files(var, every, Console())
-    monkeypatch.setattr(members, "fetch_gone_regions", lambda _: ["b"])
+        members.remove_nodes_from_cluster_files(Cluster(var), every, Console())
+    fake_admin_api(monkeypatch, gone_regions=["b"])
     with pytest.raises(CommandError, match="stele forget b1 b2 b3 b4"):
-        members.remove_nodes_from_cluster_files(var, ["b1"], Console())
-    members.remove_nodes_from_cluster_files(var, every, Console())
+        members.remove_nodes_from_cluster_files(Cluster(var), ["b1"], Console())
+    members.remove_nodes_from_cluster_files(Cluster(var), every, Console())
     assert var.settings().region_names == ("a",)
 
 
@@ -209,7 +210,7 @@ def test_interrupted_leave_command_resumes_when_run_again(var, monkeypatch, caps
         layout, "_follow_layout_change", lambda _, __, epoch, **___: followed.append(epoch)
     )
     erased = FormerDisk("a2", "a", LEFT, 4, "", 1)
-    monkeypatch.setattr(layout.routes, "fetch_former_disks", lambda _: {"a1": [erased]})
+    monkeypatch.setattr(layout, "fetch_former_disks", lambda _: {"a1": [erased]})
     layout.leave(Invocation(var.root), "a2")
     assert says in capsys.readouterr().out
     assert followed == ([5] if "leaving" in says else [])
@@ -227,7 +228,7 @@ def test_leave_does_not_claim_an_erasure_that_no_node_knows(var, monkeypatch, ca
     monkeypatch.setattr(
         layout.jobs, "fetch_current_layout", lambda *_: SimpleNamespace(own_region_layout=own)
     )
-    monkeypatch.setattr(layout.routes, "fetch_former_disks", lambda _: {"a1": disks})
+    monkeypatch.setattr(layout, "fetch_former_disks", lambda _: {"a1": disks})
     layout.leave(Invocation(var.root), "a2")
     printed = " ".join(capsys.readouterr().out.split())
     assert says in printed
@@ -262,12 +263,10 @@ def test_interrupted_clean_command_removes_nothing(stopping):
 
 def play(monkeypatch, answer):
     """Fake nodes that start a job and return these responses when it is polled."""
-
-    def post(path, *_, **__):
-        begun = AdminJobProgress("1", "running", 0, 2)
-        return lambda node, _: answer(node) if "jobs" in path else begun
-
-    monkeypatch.setattr(api, "post", post)
+    begun = AdminJobProgress("1", "running", 0, 2)
+    fake_admin_api(
+        monkeypatch, lambda node, request: answer(node) if request.route is routes.JOB else begun
+    )
 
 
 def test_repair_finishes_when_each_node_is_done_or_unresponsive(idle, monkeypatch, capsys):

@@ -5,21 +5,25 @@ import socket
 import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from cluster.admin import api, findings
 from cluster.admin.api import AccessDenied, NoResponse, WrongCluster
-from cluster.admin.fanout import ClusterUnreachable, unreachable_error
-from cluster.admin.routes import readiness_request
+from cluster.admin.cluster import ClusterUnreachable, unreachable_error
 from cluster.commands import access
 from cluster.errors import UsageError
 from cluster.planner import plan_cluster
 from kvnode.security.listener import TLS_REQUIRED_RESPONSE
-from kvnode.views.nodes import Readiness
+from kvnode.views import routes
+from kvnode.views.members import ClusterView
+from tests.support.admin import cluster_of_file
 from tests.support.trusted import contexts, write_cluster
+
+
+def readiness_request(node, timeout_s):
+    return api.send(node, routes.READINESS(), timeout_s)
 
 
 class Ready(BaseHTTPRequestHandler):
@@ -153,26 +157,26 @@ def directory(nodes):
     settings = plan_cluster(
         cluster_id="ab" * 16, nodes=nodes, regions=2, port_base=8000, config=None
     )
-    return SimpleNamespace(root="var", settings=lambda: settings)
+    return cluster_of_file(settings)
 
 
 @pytest.fixture
 def other(monkeypatch):
     found = {}
 
-    def readiness(node, _):
+    def respond(node, *_):
         if node.id in found:
             raise found[node.id]
-        return Readiness(ready=True)
+        return ClusterView(node.id, True, {}, [])
 
-    monkeypatch.setattr(access, "readiness_request", readiness)
+    monkeypatch.setattr(api, "send", respond)
     return found
 
 
 def test_only_responsive_nodes_of_this_cluster_are_used(other):
     """Another cluster's nodes are skipped, and so are hung nodes, which would delay requests."""
     var = directory(2)
-    a1 = var.settings().node[0]
+    a1 = var.file.node[0]
     other |= {"a1": WrongCluster(a1, "cd" * 16), "a2": NoResponse("no answer within 1 s")}
     nodes, _ = access.find_usable_nodes(var, "", 1.0)
     assert nodes == {"http://127.0.0.1:8201": "b1", "http://127.0.0.1:8202": "b2"}
@@ -181,7 +185,7 @@ def test_only_responsive_nodes_of_this_cluster_are_used(other):
 def test_error_includes_both_cluster_ids_if_only_nodes_of_another_cluster_respond(other):
     """Otherwise a forgotten cluster on the same ports would look like a broken cluster."""
     var = directory(1)
-    other |= {one.id: WrongCluster(one, "cd" * 16) for one in var.settings().node}
+    other |= {one.id: WrongCluster(one, "cd" * 16) for one in var.file.node}
     with pytest.raises(ClusterUnreachable, match=f"{'cd' * 16}.*{'ab' * 16}"):
         access.find_usable_nodes(var, "", 1.0)
 

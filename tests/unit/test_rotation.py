@@ -7,6 +7,8 @@ import pytest
 import structlog
 from msgspec.structs import replace
 
+from cluster.admin import api
+from cluster.admin.cluster import Cluster
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, UsageError
 from cluster.hosts import members, rotation
@@ -20,13 +22,17 @@ from kvnode.replica.access import AccessRegistry
 from kvnode.rpc.reopening import LaggingPeers
 from kvnode.security.tokens import Grant, Scope
 from kvnode.topology.formats import UpgradeView
+from kvnode.views import routes
 from kvnode.views.credentials import TOKEN_IN_USE_S, CredentialsUpdate, tokens_in_use
+from kvnode.views.members import RegionMembers
+from tests.support.admin import fake_admin_api
+from tests.unit.test_commands import stele
 
 CLUSTER, DAY_S = "ab" * 16, 86_400
 KEY_HOLDER = Grant("shop", "", frozenset(Scope), 0, 90 * DAY_S, holds_ca_key=True)
 
 
-class Cluster:
+class Hosts:
     """Two hosts with two nodes each. Requests call the nodes' endpoints directly."""
 
     def __init__(self, root, monkeypatch):
@@ -40,12 +46,7 @@ class Cluster:
         self.files = ClusterFiles(self.var)
         self.nodes = {node.id: self.start(node.id) for node in settings.node}
         monkeypatch.setattr(rotation, "_POLL_INTERVAL_S", 0)
-        monkeypatch.setattr(rotation.api, "post", self._request)
-        for module in ("rotation", "rotation_status"):
-            monkeypatch.setattr(
-                f"cluster.hosts.{module}.credentials_request",
-                lambda node, _: self.nodes[node.id].report(),
-            )
+        fake_admin_api(monkeypatch, self.respond)
 
     def start(self, name):
         file = self.deployed / f"{name[:2]}.stele"
@@ -53,16 +54,15 @@ class Cluster:
         usage = TokenUsage(AccessRegistry(), SimpleNamespace(wall_ms=int))
         return CredentialsEndpoints(certificates, usage, lambda: self.format, LaggingPeers)
 
-    def _request(self, _path, _type, body=None, method="POST"):
-        def send(node, _):
-            if method == "GET":
-                return UpgradeView(self.format, 6, True, [])
-            endpoints = self.nodes[node.id]
-            return endpoints.update(
-                body, replace(KEY_HOLDER, generation=endpoints.report().stage.generation)
-            )
-
-        return send
+    def respond(self, node, request):
+        if request.route is routes.UPGRADE:
+            return UpgradeView(self.format, 6, True, [])
+        endpoints = self.nodes[node.id]
+        if request.route is routes.CREDENTIALS:
+            return endpoints.report()
+        return endpoints.update(
+            request.body, replace(KEY_HOLDER, generation=endpoints.report().stage.generation)
+        )
 
     def stages(self):
         return [node.report().stage.number for node in self.nodes.values()]
@@ -70,7 +70,7 @@ class Cluster:
 
 @pytest.fixture
 def cluster(tmp_path, monkeypatch):
-    return Cluster(tmp_path, monkeypatch)
+    return Hosts(tmp_path, monkeypatch)
 
 
 def test_single_steps_change_the_files_first_and_survive_restarts(cluster):
@@ -106,16 +106,44 @@ def test_no_secret_goes_to_an_address_that_the_node_file_does_not_name(cluster):
 
 
 def test_no_settings_are_copied_from_such_an_address(cluster, monkeypatch):
-    first, *others = nodes = cluster.var.settings().node
-    asked = []
-    monkeypatch.setattr(members, "_nodes_with_current_addresses", lambda *_: nodes)
+    settings, asked = cluster.var.settings(), []
+    first, *others = settings.node
+    cluster.files.write_settings_to_all_files(
+        replace(settings, node=(replace(first, host="127.0.1.9"), *others))
+    )
     monkeypatch.setattr(
         members, "_changed_settings", lambda _, sources: asked.extend(sources) or ()
     )
-    members.sync_config_files_from_nodes(
-        cluster.var, [replace(first, host="127.0.1.9"), *others], None
-    )
+    members.sync_config_files_from_nodes(Cluster(cluster.var), None)
     assert asked == others
+
+
+def test_renew_names_a_newly_registered_address_before_it_sends_a_key(cluster, monkeypatch, capsys):
+    first, *others = nodes = cluster.var.settings().node
+    layouts, hosts = {"a": RegionMembers(1, [node.id for node in nodes])}, []
+    monkeypatch.setattr(members, "_changed_settings", lambda *_: ())
+    fake_admin_api(
+        monkeypatch,
+        lambda node, _: hosts.append(node.host),
+        ready=False,
+        regions=layouts,
+        nodes=[replace(first, host="127.0.1.9"), *others],
+        registered=[first.id],
+    )
+    out, _ = stele(capsys, "renew", "--cluster", str(cluster.var.root), exit_code=1)
+    assert "has moved to 127.0.1.9" in " ".join(out.split())
+    assert hosts == [node.host for node in others]
+
+
+def test_a_node_may_reload_its_file_just_before_it_is_updated(cluster, monkeypatch):
+    def respond(node, request):
+        response = cluster.respond(node, request)
+        if request.route is routes.UPDATE_CREDENTIALS:
+            raise api.RequestRejected("changing the credentials needs the CA key of generation 1")
+        return response
+
+    fake_admin_api(monkeypatch, respond)
+    assert rotation.Rotation(cluster.var).start().done
 
 
 def test_force_names_the_processes_that_it_leaves_behind(cluster):

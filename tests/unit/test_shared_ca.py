@@ -2,9 +2,9 @@
 
 import json
 
-from cluster.admin import api
 from cluster.hosts import members
 from kvnode.config.nodefile import read_trust_bundle
+from tests.support.admin import fake_admin_api
 from tests.unit.test_commands import stele
 
 NODES = ("--node=eu1=127.0.0.1,region=eu", "--node=us1=127.0.0.2,region=us")
@@ -29,7 +29,7 @@ def test_renewing_one_regions_certificates_leaves_other_regions_unchanged(
     root, contacted = tmp_path / "prod", []
     stele(capsys, "cluster", "new", str(root), *NODES)
     monkeypatch.setattr(members, "sync_config_files_from_nodes", lambda *_: False)
-    monkeypatch.setattr(api, "post", lambda *_: lambda node, _: contacted.append(node.id))
+    fake_admin_api(monkeypatch, lambda node, _: contacted.append(node.id))
     before = read_trust_bundle(root / "us1.stele")
     out, _ = stele(
         capsys, "--cluster", str(root), "renew", "--region=eu", "--name=eu.test", "-ojson"

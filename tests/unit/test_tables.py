@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from cluster.admin.api import NoResponse
-from cluster.admin.fanout import Responses
+from cluster.admin.cluster import Cluster
 from cluster.commands import status, top
 from cluster.commands.options import Invocation
 from cluster.commands.tables import AutoFitTable, print_findings, print_renderables
@@ -31,6 +31,7 @@ from kvnode.views.layout import LayoutView, to_region_layout
 from kvnode.views.nodes import HintedHandoffView, PendingHints, RegionLinkView, RingSummary
 from kvnode.views.poller import Poller
 from kvnode.views.rates import Traffic
+from tests.support.admin import cluster_of_file, fake_admin_api
 from tests.support.statuses import status_of
 from tests.unit.test_console import snapshot_of
 
@@ -158,37 +159,37 @@ def test_status_of_a_large_cluster_fetches_only_one_full_report_per_region(monke
     known = replace(known, members=[one for one in known.members if one.id != "a9"])
     whole = []
 
-    def answer(node, _, *, brief=False):
+    def answer(node, request):
         if node.id == "a9":
             raise NoResponse("nothing listens there")
-        if brief:
+        if "brief" in request.target:
             return known_of(SMALL, node)
         whole.append(node.id)
         view = LayoutView(node.id, "a", "a1", "", {"a": known}, 0, 0.0, 0, 0, {}, [], [], 0.0)
         return replace(known_of(SMALL, node), layout=view)
 
-    monkeypatch.setattr(survey, "fetch_node_status", answer)
+    fake_admin_api(monkeypatch, answer)
     states = {
         view.node.id: view.state
-        for view in survey.query_nodes(ClusterDirectory(tmp_path), SMALL.node)
+        for view in survey.query_nodes(Cluster(ClusterDirectory(tmp_path)), SMALL.node)
     }
     assert (whole, states["a9"]) == (["a1"], NodeState.NOT_MEMBER)
     whole.clear()
-    survey.query_nodes(ClusterDirectory(tmp_path), SMALL.node, full=True)
+    survey.query_nodes(Cluster(ClusterDirectory(tmp_path)), SMALL.node, full=True)
     assert len(whole) == 39
 
 
 def test_hints_table_keeps_the_largest_backlogs(capsys):
     """Each of a thousand nodes may hold hints for every other node."""
 
-    def ask(node, _):
+    def ask(node):
         if node.region == "h":
             raise NoResponse("nothing listens there")
         return HintedHandoffView(
             {f"h{n}": PendingHints(n, 100, 3.0) for n in range(1, 126)}, {"h1": 2}
         )
 
-    kept = tables.hints_table(Responses(LARGE.node, ask).received)
+    kept = tables.hints_table(cluster_of_file(LARGE).query_each(ask, LARGE.node).received)
     assert kept.rows[0] == ("a1", "h125", "125", "100 B", "3 s", "now")
     assert (len(kept.rows), kept.omitted_row_count) == (
         tables.ROWS_MAX,

@@ -4,10 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from cluster.admin import api
 from cluster.commands import upgrade
 from kvnode.topology.formats import NEWEST_FORMAT, ProcessUpgradeStatus, UpgradeView
+from kvnode.views import routes
 from tests.simulation.cluster import settings_of
+from tests.support.admin import cluster_of_file, fake_admin_api
 
 PREVIOUS = NEWEST_FORMAT - 1
 
@@ -20,23 +21,18 @@ def run(monkeypatch, command, upgraded):
         for node in settings.node
     ]
 
-    def get(node, _):
+    def respond(node, request):
+        if request.route is routes.FINALIZE_UPGRADE:
+            posts.append(node.id)
         if node.id in upgraded:
             return UpgradeView(PREVIOUS, NEWEST_FORMAT, False, statuses)
         return UpgradeView(PREVIOUS, PREVIOUS, True, [])
 
-    def post(node, timeout_s):
-        posts.append(node.id)
-        return get(node, timeout_s)
-
     def show(_, *lines, exit_code=0):
         printed.extend((lines[-1], exit_code))
 
-    running = SimpleNamespace(received={node.id for node in settings.node})
-    monkeypatch.setattr(upgrade, "Responses", lambda *_: running)
-    monkeypatch.setattr(api, "get", lambda *_: get)
-    monkeypatch.setattr(api, "post", lambda *_: post)
-    command(SimpleNamespace(settings=settings, print_final_result=show))
+    fake_admin_api(monkeypatch, respond)
+    command(SimpleNamespace(cluster=cluster_of_file(settings), print_final_result=show))
     return posts, *printed
 
 

@@ -186,7 +186,7 @@ class ClusterMonitor:
         code: FindingCode = "silent"
         why = f"timed out after {POLL_TIMEOUT_S:g} s"
         origin = console_base_url(polled.node, tls=self._tls_contexts is not None)
-        url = origin + self._poller.next_poll_url_path(polled, with_history=True)
+        url = origin + self._poller.next_poll_request(polled, with_history=True).target
         try:
             tls = self._tls_contexts.rpc_client_context if self._tls_contexts else True
             async with client.get(url, ssl=tls) as response:

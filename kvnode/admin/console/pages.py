@@ -44,10 +44,10 @@ from kvnode.errors import MalformedAdminRequest
 from kvnode.node import Node
 from kvnode.topology.ids import DocumentId, format_document_id, parse_document_id
 from kvnode.topology.settings import host_and_port
+from kvnode.views import routes
 from kvnode.views.erasure import DocumentSelector
 from kvnode.views.nodes import EVENTS_PER_RESPONSE_MAX
 from kvnode.views.pasting import CommandRewriter
-from kvnode.views.poller import STATUS_SNAPSHOT_URL_PATH
 from kvnode.views.rates import Traffic
 
 OPEN_BROWSER_TABS_MAX: Final = 16
@@ -201,7 +201,7 @@ class Console:
             "/ui/live",
             SseEndpoint(self._stream_updates, OPEN_BROWSER_TABS_MAX, _RESPONSE_HEADERS).serve,
         )
-        router.add_get(STATUS_SNAPSHOT_URL_PATH, self._send_status_snapshot)
+        router.add_get(routes.SNAPSHOT.path, self._send_status_snapshot)
         router.add_post("/ui/documents", self._proxy_document_request)
         # Without an id in the path, the query has a key.
         for path in ("/ui/inspect/{id}", "/ui/inspect"):

@@ -1,0 +1,229 @@
+"""The routes of the admin API, declared once for the nodes and for the ``stele`` command.
+
+A node attaches a handler to each route (``kvnode.admin.actions``). A command calls the route to
+build a ``Request``, and sends that through ``cluster.admin.cluster``.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar
+from urllib.parse import quote, urlencode
+
+import msgspec
+
+from kvnode.topology.formats import UpgradeView
+
+_Response = TypeVar("_Response")
+
+
+class _LazyViews:
+    """Imports a module of this package on first use. All of them would slow down `stele get`."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __getattr__(self, attribute: str) -> object:
+        return getattr(import_module(self._name), attribute)
+
+
+if TYPE_CHECKING:
+    from kvnode.views import (
+        backup,
+        credentials,
+        erasure,
+        former_disks,
+        layout,
+        members,
+        nodes,
+        settings,
+        traces,
+    )
+else:
+    backup, credentials, erasure, former_disks, layout, members, nodes, settings, traces = (
+        _LazyViews(f"kvnode.views.{name}")
+        for name in (
+            "backup",
+            "credentials",
+            "erasure",
+            "former_disks",
+            "layout",
+            "members",
+            "nodes",
+            "settings",
+            "traces",
+        )
+    )
+
+ADMIN_PATH_PREFIX: Final = "/admin/"
+DEFAULT_TIMEOUT_S: Final = 5.0
+#: Nodes pause between the pages of a backup, so a response may be slow, especially under load.
+_BACKUP_TIMEOUT_S: Final = 30.0
+#: In a large cluster, the node must first connect to every member.
+_UPGRADE_TIMEOUT_S: Final = 45.0
+#: The node may have to wait for an unresponsive peer in each step of an erasure.
+_ERASURE_TIMEOUT_S: Final = 60.0
+
+
+class AdminRoute(msgspec.Struct, Generic[_Response], frozen=True):
+    """A method and a path on the operations port, with the type of the response."""
+
+    method: Literal["GET", "POST", "DELETE"]
+    #: May have ``{parameters}``.
+    path: str
+    response_type: Callable[[], type[_Response]]
+    timeout_s: float = DEFAULT_TIMEOUT_S
+    #: Whether a node may reject a request that its peers would accept, for example because it is
+    #: leaving its region or has a wrong clock.
+    fails_over_on_rejection: bool = False
+
+    def __call__(
+        self, *parameters: str, body: object = None, query: Mapping[str, object] | None = None
+    ) -> "Request[_Response]":
+        """Build a request with the path's parameters, in order."""
+        segments = self.path.split("/")
+        positions = [at for at, segment in enumerate(segments) if segment.startswith("{")]
+        for at, parameter in zip(positions, parameters, strict=True):
+            segments[at] = quote(parameter, safe="")
+        return Request(self, "/".join(segments) + (f"?{urlencode(query)}" if query else ""), body)
+
+
+class Request(msgspec.Struct, Generic[_Response], frozen=True):
+    """A request that can be sent to any number of nodes."""
+
+    route: AdminRoute[_Response]
+    #: The path and the query string.
+    target: str
+    #: Bytes are sent unchanged, and other values as JSON.
+    body: object = None
+
+
+def _get(
+    path: str, response: Callable[[], type[_Response]], timeout_s: float = DEFAULT_TIMEOUT_S
+) -> AdminRoute[_Response]:
+    return AdminRoute("GET", ADMIN_PATH_PREFIX + path, response, timeout_s)
+
+
+def _post(
+    path: str, response: Callable[[], type[_Response]], timeout_s: float = DEFAULT_TIMEOUT_S
+) -> AdminRoute[_Response]:
+    return AdminRoute("POST", ADMIN_PATH_PREFIX + path, response, timeout_s)
+
+
+def _delete(path: str, response: Callable[[], type[_Response]]) -> AdminRoute[_Response]:
+    return AdminRoute("DELETE", ADMIN_PATH_PREFIX + path, response)
+
+
+def _erasure(path: str, response: Callable[[], type[_Response]]) -> AdminRoute[_Response]:
+    return AdminRoute("POST", ADMIN_PATH_PREFIX + path, response, _ERASURE_TIMEOUT_S, True)
+
+
+def _object() -> type[dict[str, Any]]:
+    return dict[str, Any]
+
+
+def _job() -> "type[nodes.AdminJobProgress]":
+    return nodes.AdminJobProgress
+
+
+def _tokens() -> "type[nodes.TokensAndQuotasView]":
+    return nodes.TokensAndQuotasView
+
+
+#: The query that omits the healthy members from a response (``kvnode.admin.reports``).
+BRIEF: Final = {"brief": ""}
+
+# State
+#: Needs no credentials, so a response does not show that the node accepts the operator.
+READINESS = AdminRoute("GET", "/readyz", lambda: nodes.Readiness)
+SNAPSHOT = AdminRoute("GET", "/ui/glance", lambda: nodes.NodeStatusSnapshot)
+CLUSTER = _get("cluster", lambda: members.ClusterView)
+STATUS = _get("status", lambda: nodes.NodeStatus)
+MEMBERS = _get("members", _object)
+RING = _get("ring", lambda: nodes.RingView)
+HINTS = _get("hints", lambda: nodes.HintedHandoffView)
+LIFECYCLE = _get("lifecycle", lambda: nodes.RecordLifecycleView)
+QUARANTINE = _get("quarantine", _object)
+CONFLICTS = _get("conflicts", _object)
+EVENTS = _get("events", lambda: bytes)
+TRACES = _get("traces", lambda: traces.TracesView)
+TRACE = _get("traces/{id}", lambda: traces.TracesView)
+JOBS = _get("jobs", _object)
+JOB = _get("jobs/{id}", _job)
+CANCEL_JOB = _delete("jobs/{id}", _job)
+
+# Settings, clocks and upgrades
+SETTINGS = _get("settings", lambda: settings.SettingsView)
+CHANGE_SETTINGS = _post("settings", lambda: settings.SettingsView)
+CLOCK = _get("clock", lambda: nodes.ClockView)
+CONFIRM_CLOCK = _post("clock/confirm", lambda: nodes.ClockView)
+UPGRADE = _get("upgrade", lambda: UpgradeView, _UPGRADE_TIMEOUT_S)
+FINALIZE_UPGRADE = _post("upgrade/finalize", lambda: UpgradeView, _UPGRADE_TIMEOUT_S)
+
+# Documents
+OWNERS = _get("owners/{document_id}", lambda: nodes.DocumentReplicasView)
+TENANT_OWNERS = _get("tenants/{tenant}/owners/{document_id}", lambda: nodes.DocumentReplicasView)
+RECOVER = _post("recover/{document_id}", lambda: nodes.RecoveredDocumentView)
+TENANT_RECOVER = _post(
+    "tenants/{tenant}/recover/{document_id}", lambda: nodes.RecoveredDocumentView
+)
+LOOKUP = _erasure("lookup", lambda: erasure.DocumentLookup)
+ERASE = _erasure("erase", lambda: erasure.ErasureReceipt)
+ERASE_DOCUMENTS = _erasure("erasures/documents", lambda: erasure.ErasedDocuments)
+ERASE_SUBJECT = _erasure("erasures/subject", lambda: erasure.ErasureStatus)
+ERASE_TENANT = _erasure("erasures/tenant", lambda: erasure.ErasureStatus)
+ERASURE_STATUS = _erasure("erasures/status", lambda: erasure.ErasureStatus)
+
+# Backups
+BACKUP_INFO = _get("backup", lambda: backup.BackupClusterInfo)
+BACKUP_QUERY = _post("backup", lambda: bytes, _BACKUP_TIMEOUT_S)
+STORED_NAMES = _post("backup/names", lambda: backup.StoredNames)
+RESTORE = _post("restore", lambda: backup.RestoreResult, _BACKUP_TIMEOUT_S)
+RESTORE_ACCESS = _post("access", _object)
+
+# Nodes
+REPAIR = _post("repair", _job)
+TRUST = _post("trust", _job)
+RESTART = _post("restart", _object)
+DRAIN = _post("nodes/{node}/drain", _job)
+END_DRAIN = _delete("nodes/{node}/drain", lambda: nodes.Readiness)
+LEAVE = _post("nodes/{node}/leave", _job)
+REPLACE = _post("nodes/{node}/replace", _job)
+SET_ADDRESS = _post("nodes/{node}/address", _tokens)
+FORMER_DISKS = _get("former-disks", lambda: former_disks.FormerDisksView)
+CONFIRM_WIPED = _post("nodes/{node}/wiped", lambda: former_disks.FormerDisksView)
+
+# Layouts and regions
+LAYOUT = _get("layout", lambda: layout.LayoutView)
+STAGE_LAYOUT = _post("layout/stage", lambda: layout.StagedChanges)
+PLAN_LAYOUT = _post("layout/plan", lambda: layout.LayoutPlanView)
+COMMIT_LAYOUT = _post("layout/commit", _job)
+REVERT_LAYOUT = _post("layout/revert", lambda: layout.StagedChanges)
+RAISE_COPIES = _post("layout/copies", lambda: layout.RegionLayout)
+REGIONS = _get("regions", lambda: nodes.RegionsView)
+REGION_GONE = _post("gone/{region}", lambda: nodes.RegionsView)
+REGION_BACK = _post("back/{region}", lambda: nodes.RegionsView)
+
+# Credentials and quotas
+TOKENS = _get("tokens", _tokens)
+ISSUE_TOKEN = _post("tokens", lambda: credentials.IssuedToken)
+REVOKE_TOKENS = _delete("tokens/{name}", _tokens)
+SET_QUOTA = _post("tenants/{name}", _tokens)
+RENEW_CERTIFICATE = _post("certificate", _object)
+CREDENTIALS = _get("credentials", lambda: credentials.CredentialsView)
+UPDATE_CREDENTIALS = _post("credentials", lambda: credentials.CredentialsView)
+
+
+def owners_request(document_id: str, tenant: str) -> "Request[nodes.DocumentReplicasView]":
+    """Build the request that lists a document's replicas.
+
+    If ``tenant`` is given, ``document_id`` is the id that the tenant's clients use. Otherwise it is
+    the internal id under which the nodes store the document.
+    """
+    return TENANT_OWNERS(tenant, document_id) if tenant else OWNERS(document_id)
+
+
+def new_token_request(
+    name: str, allow: Sequence[str], tenant: str, days: float
+) -> "Request[credentials.IssuedToken]":
+    """Build the request that issues a token with the scopes in ``allow``."""
+    return ISSUE_TOKEN(body={"name": name, "tenant": tenant, "allow": allow, "days": days})

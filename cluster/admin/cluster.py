@@ -132,7 +132,7 @@ class Cluster:
         errors = [probe for probe in self._probes.values() if isinstance(probe, NoResponse)]
         if len(errors) == len(self._probes):
             raise unreachable_error(roster.nodes, *errors)
-        return [node for node in roster.nodes if node.id not in roster.departed]
+        return roster.current
 
     @property
     def nodes(self) -> list[NodeSettings]:
@@ -180,7 +180,7 @@ class Cluster:
     def refresh_periodically(self) -> None:
         """Refresh unless that was done recently. Call this in each round of a live display."""
         if self._roster and time.monotonic() - self._discovered_at_s >= _REFRESH_INTERVAL_S:
-            known = [node for node in self._roster.nodes if node.id not in self._roster.departed]
+            known = self._roster.current
             self.refresh()
             self._last_known = [*{node.id: node for node in (*self.file.node, *known)}.values()]
 

@@ -353,12 +353,7 @@ def renew(
     cluster = Cluster(call.var, partial(call.var.settings, allow_expired=True))
     hosts_in_file = {node.id: node.host for node in cluster.file.node}
     members.sync_config_files_from_nodes(cluster, call.console)
-    roster = cluster.roster
-    current = [
-        node
-        for node in roster.nodes
-        if node.id not in roster.departed and region in (None, node.region)
-    ]
+    current = [node for node in cluster.roster.current if region in (None, node.region)]
     selected, unreachable = [], []
     for member in cluster.nodes_named(nodes) if nodes else current:
         if hosts_in_file.get(member.id, member.host) == member.host:

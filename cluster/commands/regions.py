@@ -105,11 +105,7 @@ def _region_nodes(cluster: Cluster, region: str) -> Sequence[NodeSettings]:
             f"region {region} is the cluster's only region, so it cannot be declared gone "
             "(permanently lost)."
         )
-    return [
-        node
-        for node in cluster.roster.nodes
-        if node.region == region and node.id not in cluster.roster.departed
-    ]
+    return [node for node in cluster.roster.current if node.region == region]
 
 
 def _announce_region_state(cluster: Cluster, region: str, *, gone: bool) -> Responses[RegionsView]:

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
+from cluster.admin.cluster import Cluster
 from cluster.commands.options import (
     ClusterDirectoryOption,
     Invocation,
@@ -120,9 +121,9 @@ class RotationInvocation(Invocation):
             output += ["To continue without them, add --force."] * (progress.phase != "complete")
         elif progress.done:
             # This request uses the operator's renewed file, so its predecessor is not listed.
-            files = fetch_progress(
-                self.var, _parse_services(self, self._services)
-            ).old_operator_files
+            cluster = Cluster(self.var)
+            targets = [*cluster.roster.current, *_parse_services(self, self._services)]
+            files = fetch_progress(cluster, targets).old_operator_files
             progress = replace(progress, old_operator_files=files)
             output += [*_describe_old_operator_files(progress), *next_steps]
         else:
@@ -186,7 +187,7 @@ def finish(call: RotationInvocation) -> None:
 
 def status(call: Invocation, services: ServicesOption = None) -> None:
     """Show a rotation's phase, and the old tokens and operator files that are still in use."""
-    progress = fetch_progress(call.cluster, _parse_services(call, services))
+    progress = fetch_progress(call.cluster, [*call.cluster.nodes, *_parse_services(call, services)])
     stage = Stage(progress.generation, progress.phase)
     state = "a rotation is in progress" if stage.is_rotating else "no rotation is in progress"
     output: list[Printable] = [f"{state}; the credentials are of {stage}"]

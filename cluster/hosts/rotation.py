@@ -71,10 +71,10 @@ class Progress(msgspec.Struct, frozen=True):
     old_operator_files: list[OperatorFileUse] = []
 
 
-def fetch_progress(cluster: Cluster, services: Sequence[NodeSettings] = ()) -> Progress:
+def fetch_progress(cluster: Cluster, targets: Sequence[NodeSettings]) -> Progress:
     """Report the state of a rotation. This changes nothing, and needs no CA key."""
     own = ClusterFiles(cluster.var).operator_bundle()
-    reports = fetch_reports(cluster, [*cluster.nodes, *services])
+    reports = fetch_reports(cluster, targets)
     stage, lagging = own.stage, find_lagging(reports, own.stage, own.authority)
     # Another operator may have started a rotation.
     stage = max([stage, *(view.stage for view in received_views(reports))], key=lambda s: s.number)
@@ -116,8 +116,7 @@ class Rotation:
         self._cluster_id = var.settings().cluster_id
         #: The cluster, as the holder of the CA key sees it.
         self.cluster = self._connect()
-        roster = self.cluster.roster
-        self._nodes = [node for node in roster.nodes if node.id not in roster.departed]
+        self._nodes = self.cluster.roster.current
 
     def _connect(self) -> Cluster:
         """Find the members with the oldest temporary certificate that a node accepts."""

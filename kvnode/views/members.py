@@ -53,6 +53,11 @@ class Roster(msgspec.Struct, frozen=True):
     without_address: tuple[str, ...] = ()
     gone_regions: tuple[str, ...] = ()
 
+    @property
+    def current(self) -> list[NodeSettings]:
+        """The nodes that have not departed."""
+        return [node for node in self.nodes if node.id not in self.departed]
+
 
 def build_roster(in_file: Sequence[NodeSettings], views: Sequence[ClusterView]) -> Roster:
     """Combine a file's nodes with the views that were fetched from their addresses."""

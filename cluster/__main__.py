@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple
 
 import typer
-from typer.core import TyperGroup
 
 from cluster.commands.options import with_shared_options
+from cluster.commands.parsing import StrictCommand, StrictGroup
 from cluster.errors import EXIT_USAGE, CommandError, Interrupted
 from cluster.terminal import print_stderr
 from kvnode import streams
@@ -162,7 +162,7 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
 _SHORT_HELP_CHARS_MAX: Final = 1_000
 
 
-class _SectionedHelpGroup(TyperGroup):
+class _SectionedHelpGroup(StrictGroup):
     """A command group whose help page has sections."""
 
     def format_commands(self, _: object, formatter: Any) -> None:  # noqa: ANN401 (of click)
@@ -198,7 +198,6 @@ def _print_version(requested: bool) -> None:
 
 
 def stele(
-    context: typer.Context,
     cluster: Annotated[
         Path | None,
         typer.Option(
@@ -215,7 +214,6 @@ def stele(
     ] = False,
 ) -> None:
     """Run, inspect and administer a Stele cluster."""
-    context.obj = cluster
 
 
 def build_app(only: str | None = None) -> typer.Typer:
@@ -226,7 +224,9 @@ def build_app(only: str | None = None) -> typer.Typer:
             if only not in (None, name):
                 continue
             if isinstance(command, str):
-                app.command(name, rich_help_panel=section)(_import_command(command))
+                app.command(name, cls=StrictCommand, rich_help_panel=section)(
+                    _import_command(command)
+                )
                 continue
             if command.default is None:
                 group = _create_typer_app(help=command.help, no_args_is_help=True)
@@ -235,7 +235,7 @@ def build_app(only: str | None = None) -> typer.Typer:
                     callback=_import_command(command.default), invoke_without_command=True
                 )
             for verb, subcommand in command.commands.items():
-                group.command(verb)(_import_command(subcommand))
+                group.command(verb, cls=StrictCommand)(_import_command(subcommand))
             app.add_typer(group, name=name, rich_help_panel=section)
     return app
 

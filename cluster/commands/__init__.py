@@ -16,6 +16,7 @@
     settings.py        config get, set, unset    capacity.py     capacity
 
     options.py   shared options, and the printing of results
+    parsing.py   rejects conflicting options, and passes options on to subcommands
     access.py    connects the commands for documents to the HTTP API
     selection.py selects a document by its id or its key
     erase_selection.py  validates the ids, keys, lists and subjects of `stele erase`

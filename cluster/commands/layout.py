@@ -66,8 +66,6 @@ def show_layout(
     but not started), and the progress of rebalancing. Exits with code 1 if rebalancing has stalled.
     """
     if context.invoked_subcommand is not None:
-        # Pass ``--cluster`` on, in case it was given before the subcommand.
-        context.obj = call.var.root
         return
     cluster, stalled_s = call.cluster, 0.0
 

@@ -109,16 +109,6 @@ def path(argument: str) -> Path:
     return parsed.absolute() if parsed == Path("-") else parsed
 
 
-def _resolve_cluster_option(context: typer.Context, var: Path) -> Path:
-    """Return the value of ``--cluster``.
-
-    The option may precede or follow the subcommand. If it is given twice, the second value wins.
-    """
-    source = context.get_parameter_source("var")
-    is_explicit = source is not None and source.name == "COMMANDLINE"
-    return var if is_explicit or context.obj is None else Path(context.obj)
-
-
 ClusterDirectoryOption = Annotated[
     Path,
     typer.Option(
@@ -127,7 +117,6 @@ ClusterDirectoryOption = Annotated[
         envvar=["STELE_CLUSTER", "STELE_VAR"],
         help="The cluster to use: its directory, or your credentials file for it (operator.stele).",
         metavar="DIR",
-        callback=_resolve_cluster_option,
     ),
 ]
 

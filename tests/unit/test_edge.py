@@ -232,7 +232,8 @@ def test_haproxy_config_for_a_secure_cluster_validates_tls_options(tmp_path, opt
     authority = new_certificate_authority(settings.cluster_id, "prod", now_s=time.time())
     own = authority.issue_credentials("operator", settings.cluster_id, "me", now_s=time.time())
     write_credentials_file(file, settings, TrustBundle(authority.certificate, (own,)))
-    arguments = ["edge", "config", "--file", str(file), "--for", "haproxy", *options.split()]
+    balancer = [] if "--for" in options else ["--for", "haproxy"]
+    arguments = ["edge", "config", "--file", str(file), *balancer, *options.split()]
     result = CliRunner().invoke(app, arguments)
     if said:
         assert isinstance(result.exception, UsageError)

@@ -1,0 +1,87 @@
+"""Makes the command-line parser use every option that it is given, or reject the command.
+
+Rules
+-----
+1. An option that takes one value may be repeated only with the same value. Typer would keep the
+   last one, so ``--tenant a --tenant b`` would silently skip a tenant.
+2. An option before a subcommand, as in ``stele --cluster DIR layout -o json plan``, counts as an
+   option of that subcommand. Only ``--cluster`` may precede a command that has no use for it, so
+   that a shell alias can include it.
+3. In a command with the argument VALUE, a negative number is a value rather than an option.
+"""
+
+import os
+import re
+from copy import copy
+from typing import Any, Final
+
+from typer.core import TyperCommand, TyperGroup, TyperOption
+
+from cluster.errors import UsageError
+
+# Depending on typer's version, the context's class belongs to click or is private.
+# ruff: noqa: ANN401
+
+_CLUSTER_OPTION: Final = "--cluster"
+_MINUS_SIGN_PATTERN: Final = re.compile(r"^-(?=\.?\d[\d_.eE+-]*$)")
+#: The key in ``context.meta`` of the options that preceded the subcommand.
+_EARLIER_OPTIONS: Final = f"{__name__}.earlier"
+
+
+class StrictGroup(TyperGroup):
+    """A command with subcommands, which passes its options on to them."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        inherited = _take_earlier_options(self, ctx)
+        ctx.meta[_EARLIER_OPTIONS] += _check_options(self, ctx, [*inherited, *args])
+        return super().parse_args(ctx, [*inherited, *args])
+
+
+class StrictCommand(TyperCommand):
+    """A command that rejects conflicting values of an option."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        args = [*_take_earlier_options(self, ctx), *args]
+        if any(parameter.opts == ["value"] for parameter in self.params):
+            # This rejects all unknown options, so only numbers remain to be let through.
+            _check_options(self, ctx, [_MINUS_SIGN_PATTERN.sub("", word) for word in args])
+            ctx.ignore_unknown_options = True
+        else:
+            _check_options(self, ctx, args)
+        return super().parse_args(ctx, args)
+
+
+def _take_earlier_options(command: TyperCommand | TyperGroup, context: Any) -> list[str]:
+    """Remove the options that apply to a command from the context, and return them (rule 2)."""
+    earlier: list[str] = context.meta.get(_EARLIER_OPTIONS, [])
+    has_cluster = any(_CLUSTER_OPTION in parameter.opts for parameter in command.params)
+    kept = [word for word in earlier if word.startswith(f"{_CLUSTER_OPTION}=") and not has_cluster]
+    context.meta[_EARLIER_OPTIONS] = kept
+    return [word for word in earlier if word not in kept]
+
+
+def _check_options(command: TyperCommand | TyperGroup, context: Any, args: list[str]) -> list[str]:
+    """Return the given options as ``--name=value`` or ``--flag``. Raises UsageError (rule 1)."""
+    # A copy of the command in which all options are lists shows the values that typer would drop.
+    collector = copy(command)
+    collector.params = [copy(option) for option in command.params]
+    for parameter in collector.params:
+        parameter.multiple = True
+    values_by_name = collector.make_parser(context).parse_args([*args])[0]
+    given: list[str] = []
+    for option in command.params:
+        if not isinstance(option, TyperOption):
+            continue
+        name, values = max(option.opts, key=len), values_by_name.get(option.name or "", ())
+        words = [
+            (name if value else option.secondary_opts[0]) if option.is_flag else f"{name}={value}"
+            for value in values
+        ]
+        distinct = {*map(os.path.realpath, values)} if name == _CLUSTER_OPTION else {*words}
+        if len(distinct) > 1 and not (option.multiple or context.resilient_parsing):
+            raise UsageError(
+                f"{' and '.join(dict.fromkeys(words))} conflict, because {name} takes one value. "
+                "Pass only one of them, or run the command once for each."
+            )
+        given += words
+    return given

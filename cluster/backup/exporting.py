@@ -13,6 +13,7 @@ Rules
 
 import csv
 import math
+import os
 import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator
@@ -35,6 +36,7 @@ from cluster.loading.documents import (
     FilePosition,
     RejectedInput,
 )
+from cluster.loading.excel import protect_row
 from cluster.loading.fields import Record, is_absent
 from cluster.loading.files import InputFile, read_json_records
 from cluster.loading.keys import key_for_export
@@ -102,9 +104,11 @@ def is_live_document(line: BackupLine, now_ms: int) -> bool:
 
 def loses_key(line: BackupLine, file_format: ExportFormat) -> bool:
     """Return whether a document has a key that an export without ids cannot include."""
-    return is_derived_from_key(document_id_of(line)) and (
-        file_format is ExportFormat.TEXT or decode_attributes(line.attributes).key is None
-    )
+    if line.attributes:
+        has_key = decode_attributes(line.attributes).key is not None
+        return has_key and file_format is ExportFormat.TEXT
+    # A copy by ``stele recover`` has such an id too, but no key, and so no fingerprint.
+    return is_derived_from_key(document_id_of(line)) and bool(line.fingerprint)
 
 
 def read_exported_lines(sources: Iterable[InputFile]) -> Iterator[BackupLine]:
@@ -171,41 +175,48 @@ def open_export(
     origin: Origin = Origin(),  # noqa: B008 (it is immutable)
     *,
     with_ids: bool = False,
-    with_bom: bool = False,
+    for_excel: bool = False,
 ) -> Iterator[DocumentWriter]:
     """Open an export, and yield a function that writes one document to it.
 
-    The target file or directory appears only once the export is complete.
+    The target file or directory appears only once the export is complete. Only its owner can read
+    it.
 
     Args:
         target: A new file, a new directory for the text format, or "-" for standard output.
         with_ids: Whether to write complete backup records, including ids. Otherwise the input
             format of ``stele load`` is written.
-        with_bom: Whether CSV starts with a byte-order mark. Without the mark, Excel assumes a
-            legacy encoding.
+        for_excel: Whether CSV has protected cells (``cluster.loading.excel``), and a byte-order
+            mark, without which Excel assumes a legacy encoding.
     """
     if str(target) == "-":
         if isinstance(sys.stdout, TextIOWrapper):
             sys.stdout.reconfigure(encoding="utf-8", newline="")
         yield _create_stream_writer(
-            sys.stdout, file_format, now_ms, origin, with_ids=with_ids, with_bom=with_bom
+            sys.stdout, file_format, now_ms, origin, with_ids=with_ids, for_excel=for_excel
         )
         return
     draft = target.with_name(f"{target.name}.unfinished")
     try:
         if file_format is ExportFormat.TEXT:
-            draft.mkdir()
+            draft.mkdir(mode=0o700)
             yield partial(_write_text_file, draft, origin)
         else:
-            with draft.open("w", encoding="utf-8", newline="") as stream:
+            # The draft of a killed export would keep its mode.
+            draft.unlink(missing_ok=True)
+            with _create_private_file(draft) as stream:
                 yield _create_stream_writer(
-                    stream, file_format, now_ms, origin, with_ids=with_ids, with_bom=with_bom
+                    stream, file_format, now_ms, origin, with_ids=with_ids, for_excel=for_excel
                 )
         draft.rename(target)
     finally:
         if draft.is_dir():
             shutil.rmtree(draft)
         draft.unlink(missing_ok=True)
+
+
+def _create_private_file(path: Path) -> TextIO:
+    return open(path, "x", encoding="utf-8", newline="", opener=partial(os.open, mode=0o600))
 
 
 def _create_stream_writer(
@@ -215,7 +226,7 @@ def _create_stream_writer(
     origin: Origin,
     *,
     with_ids: bool,
-    with_bom: bool,
+    for_excel: bool,
 ) -> DocumentWriter:
     if file_format is ExportFormat.JSONL:
 
@@ -230,7 +241,7 @@ def _create_stream_writer(
 
         return write_json
 
-    stream.write(_BYTE_ORDER_MARK if with_bom else "")
+    stream.write(_BYTE_ORDER_MARK if for_excel else "")
     rows = csv.writer(stream, lineterminator="\n", quoting=csv.QUOTE_ALL)
     rows.writerow(_CSV_COLUMNS)
 
@@ -242,6 +253,7 @@ def _create_stream_writer(
             return False
         if hashes := fields.get("subject_hashes"):
             fields["subject_hashes"] = msgspec.json.encode(hashes).decode()
+        fields = protect_row(fields) if for_excel else fields
         rows.writerow([fields.get(name, "") for name in _CSV_COLUMNS])
         return True
 
@@ -254,7 +266,8 @@ def _write_text_file(directory: Path, origin: Origin, line: BackupLine) -> bool:
         return False
     if line.expires_at_ms or origin.tenant_of(line) or has_subjects(line):
         return False
-    (directory / f"{line.id}.txt").write_text(content, encoding="utf-8", newline="")
+    with _create_private_file(directory / f"{line.id}.txt") as file:
+        file.write(content)
     return True
 
 

@@ -143,7 +143,8 @@ class DirectoryStorage(Storage):
     def create_file(self, name: str) -> IO[bytes]:
         path = self.path / name
         if not path.parent.exists():
-            path.parent.mkdir()
+            # The backup's directory may have existed before, and be open to all users.
+            path.parent.mkdir(mode=0o770)
             sync_directory(self.path)
         return path.open("w+b")
 
@@ -291,7 +292,7 @@ class TarStreamStorage(RemoteStorage):
 
     def _upload(self, name: str, file: IO[bytes], size: int) -> None:
         member = tarfile.TarInfo(name)
-        member.size, member.mtime = size, int(time.time())
+        member.size, member.mtime, member.mode = size, int(time.time()), 0o600
         member.uid, member.gid = os.getuid(), os.getgid()
         self._archive.addfile(member, file)
         self._written_sizes[name] = size

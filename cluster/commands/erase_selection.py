@@ -2,16 +2,18 @@
 
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
 from cluster.commands.options import Invocation
 from cluster.commands.selection import check_id_or_key, decode_as_utf_8
-from cluster.erasure.driver import Erasure
+from cluster.erasure.driver import Erasure, check_document_count
 from cluster.erasure.lists import ListFormat, ListOptions, read_list
 from cluster.erasure.receipt import DocumentTarget, SubjectTarget, TenantTarget
 from cluster.erasure.replay import read_receipts
 from cluster.errors import UsageError
+from cluster.loading.documents import FilePosition
 from cluster.loading.files import find_input_files
 from kvnode.security.identity import VALID_NAME_HELP_TEXT, is_valid_name
 from kvnode.subjects import SUBJECT_BYTES_MAX
@@ -106,12 +108,16 @@ class Selection(NamedTuple):
             self.column,
             self.encoding,
         )
+        # Count all entries first, because a document in a receipt takes much more memory.
+        positions: dict[str, FilePosition] = {}
         for file in find_input_files(paths, sys.stdin.buffer if Path("-") in paths else None):
-            try:
-                entries = read_list(file, options)
-            finally:
-                file.close()
-            yield from ((str(entry.position), entry.value, entry.tenant) for entry in entries)
+            with closing(file):
+                for entry in read_list(file, options):
+                    positions.setdefault(f"{entry.tenant}/{entry.value}", entry.position)
+                    check_document_count(len(positions))
+        for name, position in positions.items():
+            tenant, _, value = name.partition("/")
+            yield str(position), value, tenant
 
 
 def _parse_subject(argument: str) -> str:

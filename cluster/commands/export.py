@@ -101,7 +101,8 @@ def export(
         bool,
         typer.Option(
             "--excel",
-            help="Start the CSV file with a byte-order mark, so that Excel recognises it as UTF-8.",
+            help="Write CSV for a spreadsheet: with a byte-order mark, and an apostrophe before "
+            "each cell that could become a formula, a number or a date.",
         ),
     ] = False,
     since: SinceOption = None,
@@ -135,7 +136,7 @@ def export(
             # Nodes of release 0.2 do not report it.
             origin = msgspec.structs.replace(origin, secure=call.cluster.is_secure)
         with open_export(
-            target, export_format, at_ms, origin, with_ids=with_ids, with_bom=excel
+            target, export_format, at_ms, origin, with_ids=with_ids, for_excel=excel
         ) as write:
             for line in live_documents(backup.newest_records(), at_ms, since or 0, until):
                 if not write(line):

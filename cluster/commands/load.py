@@ -6,6 +6,7 @@ input is skipped and listed.
 
 import asyncio
 import json
+import os
 import re
 import sys
 import time
@@ -112,8 +113,8 @@ IgnoredFieldsOption = Annotated[
     typer.Option(
         "--ignore",
         metavar="NAME",
-        help="Drop this column or field, even if it looks like a key or an expiry time; may be "
-        "repeated.",
+        help="Drop this column or field, even if it looks like a key, a tenant or an expiry time; "
+        "may be repeated.",
     ),
 ]
 ContentEncodingOption = Annotated[
@@ -280,8 +281,10 @@ def load(
     Exits with code 1 if some documents could not be stored or verified, and lists them. Exits with
     code 2 if there was nothing to store, or if an option is invalid.
     """
-    if with_ids and (url or ids or keep_equal):
-        raise UsageError("--with-ids cannot be combined with --url, --ids or --keep-equal.")
+    if with_ids and (url or ids or keep_equal or tenant):
+        raise UsageError(
+            "--with-ids cannot be combined with --url, --ids, --keep-equal or --tenant."
+        )
     _check_ids_file_writable(ids, dry_run=dry_run)
     if prefix and not by_name:
         raise UsageError("--prefix applies only to keys that are file names. Add --by-name.")
@@ -299,6 +302,7 @@ def load(
         ttl_start_ms,
         now_ms(),
         _parse_subject_options(subjects or ()),
+        None if not tenant and _is_without_tenants(call) else tenant or "",
     )
     _check_options_have_effect(input_options, by_name=by_name, with_ids=with_ids)
     with translate_keyboard_interrupt("nothing was stored"), ExitStack() as opened:
@@ -334,6 +338,11 @@ def load(
         if not call.is_json and not by_name and file_format is None:
             _advise_on_directory(files, scan)
     raise typer.Exit(code)
+
+
+def _is_without_tenants(call: Invocation) -> bool:
+    """Return whether the cluster is known to have no tenants. A load may have only a URL."""
+    return call.var.has_cluster() and not call.var.settings().secure
 
 
 def _choose_nodes(
@@ -535,7 +544,8 @@ def _check_ids_file_writable(ids: Path | None, *, dry_run: bool) -> None:
     if dry_run:
         raise UsageError("--dry-run stores nothing, so there are no ids to write. Omit --ids.")
     try:
-        ids.open("a").close()
+        # Keys may be personal data.
+        os.close(os.open(ids, os.O_WRONLY | os.O_CREAT, 0o600))
     except OSError as error:
         raise UsageError(f"cannot write --ids {ids} ({error.strerror}).") from error
 

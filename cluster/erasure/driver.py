@@ -62,6 +62,15 @@ _RESENDS_MAX: Final = 3
 _FINISHED_STATES: Final = ("confirmed", "partial")
 
 
+def check_document_count(count: int) -> None:
+    """Raise UsageError if one erasure cannot have this many documents."""
+    if count > _DOCUMENTS_MAX:
+        raise UsageError(
+            f"nothing was erased, because one erasure is limited to {_DOCUMENTS_MAX:,} documents. "
+            "Split the list."
+        )
+
+
 class _Job(msgspec.Struct):
     """One erasure in the nodes' terms."""
 
@@ -113,11 +122,7 @@ class Erasure:
             timeout_s: How long to wait for the nodes once everything has been sent.
         """
         receipt, self._report = self.receipt, report
-        if len(receipt.documents) > _DOCUMENTS_MAX:
-            raise UsageError(
-                f"one erasure is limited to {_DOCUMENTS_MAX:,} documents, but there are "
-                f"{len(receipt.documents):,}. Split the list."
-            )
+        check_document_count(len(receipt.documents))
         self._jobs = [_Job()] if receipt.documents else []
         self._jobs += map(_Job, receipt.orders)
         try:

@@ -7,6 +7,9 @@ Rules
 3. Any text can be a key. If a key looks as if its quotes, spaces or header row were not meant, the
    list is rejected, unless the user has specified the format.
 4. Every line is either used, blank, a header or rejected. No entry is skipped.
+5. Other columns are ignored, unless one seems to name the tenant. Tenants may use the same keys, so
+   ignoring that column would erase another tenant's documents.
+6. A list is read as a stream, so that the caller can stop at its limit.
 """
 
 import csv
@@ -14,14 +17,16 @@ import io
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from enum import StrEnum
+from functools import lru_cache
+from itertools import chain, islice
 from typing import Final, Literal, NamedTuple
 
 from cluster.encodings import format_value
 from cluster.errors import UsageError
 from cluster.loading import formats, jsonfiles, tables
 from cluster.loading.documents import FilePosition, RejectedInput
-from cluster.loading.fields import Record
-from cluster.loading.files import InputFile, read_text
+from cluster.loading.fields import Record, is_absent, meaning_suggested_by_name
+from cluster.loading.files import WHOLE_TEXT_BYTES_MAX, InputFile, read_text_blocks
 from docservice.client.arguments import KEY_RULE, is_key
 from kvnode.config.encodings import UnreadableFileError
 from kvnode.security.identity import is_valid_name
@@ -41,6 +46,11 @@ _CHARACTERS_AROUND_IDS: Final = " \t\u00a0\u200b\ufeff\"'\u201c\u201d\u2018\u201
 _DECORATED_KEY_PATTERN: Final = re.compile(r"""^["'\u201c\u2018\[]|^\{\s*(?:"|$)|[,;]$""")
 _JSON_START_PATTERN: Final = re.compile(r'\s*\x1e?(?:\[|\{\s*["}])')
 _SHOWN_PROBLEMS_MAX: Final = 10
+_COUNTED_PROBLEMS_MAX: Final = 10_000
+#: The format and the header are detected from this many blocks at the start of a file.
+_HEAD_BLOCKS: Final = 16
+#: A JSON object is parsed again for each piece that it spans, and one object may hold a whole list.
+_JSON_PIECE_CHARS_MIN: Final = 8 * 1024 * 1024
 
 
 class ListFormat(StrEnum):
@@ -80,34 +90,65 @@ class ListEntry(NamedTuple):
     tenant: str
 
 
-def read_list(source: InputFile, options: ListOptions) -> list[ListEntry]:
-    """Return the entries of a list. Raises UsageError if any is invalid, or if there is none."""
-    items: list[ListEntry | RejectedInput] = []
-    try:
-        for record in _split(source.name, read_text(source, options.encoding), options):
-            items += _parse(record, options) if isinstance(record, Record) else [record]
-    except UnreadableFileError as error:
-        items.append(RejectedInput(FilePosition(source.name, error.line), str(error)))
-    if not items:
-        items.append(RejectedInput(FilePosition(source.name), f"the list has no {options.kind}s"))
-    if problems := [item for item in items if isinstance(item, RejectedInput)]:
+def read_list(source: InputFile, options: ListOptions) -> Iterator[ListEntry]:
+    """Yield the entries of a list. Then raise UsageError if any is invalid, or there is none."""
+    problems: list[RejectedInput] = []
+    is_empty = True
+    for item in _read_items(source, options):
+        is_empty = False
+        if isinstance(item, ListEntry):
+            yield item
+            continue
+        problems.append(item)
+        if len(problems) == _COUNTED_PROBLEMS_MAX:
+            break
+    if is_empty:
+        problems = [RejectedInput(FilePosition(source.name), f"the list has no {options.kind}s")]
+    if problems:
         lines = [f"{item.position}: {item.reason}" for item in problems[:_SHOWN_PROBLEMS_MAX]]
         if more := len(problems) - len(lines):
-            lines.append(f"and {format_count(more, 'more problem')}")
+            at_least = "at least " * (len(problems) == _COUNTED_PROBLEMS_MAX)
+            lines.append(f"and {at_least}{format_count(more, 'more problem')}")
         raise UsageError("\n".join(["nothing was erased, because a list is invalid:", *lines]))
-    return [item for item in items if isinstance(item, ListEntry)]
 
 
-def _split(name: str, text: str, options: ListOptions) -> Iterable[Record | RejectedInput]:
+def _read_items(source: InputFile, options: ListOptions) -> Iterator[ListEntry | RejectedInput]:
+    try:
+        for record in _split(source.name, read_text_blocks(source, options.encoding), options):
+            yield from _parse(record, options) if isinstance(record, Record) else [record]
+    except UnreadableFileError as error:
+        yield RejectedInput(FilePosition(source.name, error.line), str(error))
+
+
+def _split(
+    name: str, blocks: Iterator[str], options: ListOptions
+) -> Iterable[Record | RejectedInput]:
     """Split a list into records. Raises UnreadableFileError."""
-    lines = [line.rstrip("\r\n") for line in io.StringIO(text, newline="")]
-    match options.file_format or _detect_format(name, text, lines, options):
-        case ListFormat.JSON:
-            return jsonfiles.read_objects(name, [text.encode()], len(text), options.columns[0])
-        case ListFormat.CSV:
-            return _split_table(name, text, lines, options)
-        case ListFormat.LINES:
-            return _split_lines(name, lines, options)
+    start = "".join(islice(blocks, _HEAD_BLOCKS))
+    head = [line.rstrip("\r\n") for line in io.StringIO(start, newline="")]
+    blocks = chain([start], blocks)
+    file_format = options.file_format or _detect_format(name, start, head, options)
+    if file_format is ListFormat.JSON:
+        # A number that was split between two pieces would be read as two keys.
+        pieces = map(str.encode, _cut_after(",\n", blocks, _JSON_PIECE_CHARS_MIN))
+        return jsonfiles.read_objects(name, pieces, WHOLE_TEXT_BYTES_MAX, options.columns[0])
+    lines = (line for text in _cut_after("\r\n", blocks) for line in io.StringIO(text, newline=""))
+    split = _split_table if file_format is ListFormat.CSV else _split_lines
+    return split(name, head, lines, options)
+
+
+def _cut_after(separators: str, blocks: Iterable[str], chars_min: int = 0) -> Iterator[str]:
+    """Yield the same text in pieces that end with one of the separators, except for the last."""
+    pending: list[str] = []
+    size = 0
+    for block in blocks:
+        size += len(block)
+        if size >= chars_min and (end := 1 + max(map(block.rfind, separators))):
+            yield "".join([*pending, block[:end]])
+            pending, size = [block[end:]], 0
+        else:
+            pending.append(block)
+    yield "".join(pending)
 
 
 def _detect_format(name: str, text: str, lines: Sequence[str], options: ListOptions) -> ListFormat:
@@ -123,21 +164,22 @@ def _detect_format(name: str, text: str, lines: Sequence[str], options: ListOpti
 
 
 def _split_lines(
-    name: str, lines: Sequence[str], options: ListOptions
+    name: str, head: Sequence[str], lines: Iterable[str], options: ListOptions
 ) -> Iterator[Record | RejectedInput]:
     is_literal = options.kind == "key" and options.file_format is not None
     may_have_header = options.kind == "key" and not is_literal
-    if may_have_header and (header := _find_header(lines, options)):
+    if may_have_header and (header := _find_header(head, options)):
         raise UnreadableFileError(
-            f"{format_value(lines[header[0] - 1])} may be a header row or a key; pass --format csv "
+            f"{format_value(head[header[0] - 1])} may be a header row or a key; pass --format csv "
             "or --format lines",
             header[0],
         )
-    for number, line in enumerate(lines, 1):
-        position = FilePosition(name, number)
+    column = options.columns[0]
+    for number, ended_line in enumerate(lines, 1):
+        position, line = FilePosition(name, number), ended_line.rstrip("\r\n")
         if options.kind == "id":
             if line.strip(_CHARACTERS_AROUND_IDS) and not line.lstrip().startswith("#"):
-                yield Record(position, {options.columns[0]: line})
+                yield Record(position, {column: line})
         elif not is_literal and _DECORATED_KEY_PATTERN.search(line):
             yield RejectedInput(
                 position,
@@ -145,7 +187,7 @@ def _split_lines(
                 "json or --format csv, or --format lines if the whole line is the key",
             )
         elif line if is_literal else line.strip():
-            yield Record(position, {options.columns[0]: line}, is_unescaped=True)
+            yield Record(position, {column: line}, is_unescaped=True)
 
 
 def _find_header(lines: Sequence[str], options: ListOptions) -> tuple[int, str] | None:
@@ -158,26 +200,26 @@ def _find_header(lines: Sequence[str], options: ListOptions) -> tuple[int, str] 
 
 
 def _split_table(
-    name: str, text: str, lines: Sequence[str], options: ListOptions
+    name: str, head: Sequence[str], lines: Iterable[str], options: ListOptions
 ) -> Iterator[Record | RejectedInput]:
-    header = _find_header(lines, options)
+    header = _find_header(head, options)
     if header is None:
         raise UnreadableFileError(
             f"no header row has a column named {options.columns[0]}; add a header row, pass "
             f"--column NAME, or pass --format lines if each line is one {options.kind}"
         )
     header_number, separator = header
-    for number, line in enumerate(lines[: header_number - 1], 1):
+    for number, line in enumerate(head[: header_number - 1], 1):
         is_blank = not line.strip('\t ,;|"') or tables.parse_excel_separator_line(line)
         if _ID_PATTERN.search(line) or (options.kind == "key" and not is_blank):
             reason = f"{format_value(line)} is above the header row; move or remove the line"
             yield RejectedInput(FilePosition(name, number), reason)
-    header_line = lines[header_number - 1]
+    header_line = head[header_number - 1]
     names = tables.column_names(header_line, separator)
     if repeated := [name for name in (*options.columns, "tenant") if names.count(name) > 1]:
         raise UnreadableFileError(f"two columns are named {repeated[0]}; rename one", header_number)
     rows = csv.reader(
-        io.StringIO(text, newline="").readlines()[header_number:],
+        islice(lines, header_number, None),
         delimiter=separator,
         strict=True,
         skipinitialspace=f"{separator} " in header_line,
@@ -208,18 +250,42 @@ def _split_table(
         ) from None
 
 
+@lru_cache(64)
+def _classify_fields(names: tuple[str, ...], wanted: Sequence[str]) -> tuple[list[str], ...]:
+    """Return the fields with entries, those named tenant, and those with a similar name."""
+    entries = [name for name in names if tables.normalise_column_name(name) in wanted]
+    tenants = [name for name in names if tables.normalise_column_name(name) == "tenant"]
+    others = [name for name in names if name not in entries and name not in tenants]
+    return (
+        entries,
+        tenants,
+        [name for name in others if meaning_suggested_by_name(name) == "tenant"],
+    )
+
+
 def _parse(record: Record, options: ListOptions) -> Iterator[ListEntry | RejectedInput]:
     """Yield the entries of a record. A JSON field may hold an array of them."""
-    fields = [(tables.normalise_column_name(name), value) for name, value in record.fields.items()]
-    values = [value for name, value in fields if name in options.columns]
-    named = next((value for name, value in fields if name == "tenant"), None)
-    tenant = (named.strip() if isinstance(named, str) else named) or options.tenant
+    fields = record.fields
+    entries, tenants, similar = _classify_fields(tuple(fields), options.columns)
+    values = [fields[name] for name in entries]
+    named = [*_filled_fields(record, tenants).values()] if tenants else []
+    tenant, suspect = named[0] if named else options.tenant, None
+    if similar and options.has_tenants and not named:
+        filled = _filled_fields(record, similar).items()
+        suspect = next((name for name, value in filled if str(value) != tenant), None)
     problem = ""
     if len(values) != 1:
         problem = (
             f"expected one field with the {options.kind}, but the fields are "
             f"{format_list([format_value(name) for name in record.fields]) or 'missing'}; "
             "pass --column NAME"
+        )
+    elif len(named) > 1 and any(other != named[0] for other in named):
+        problem = "two fields are named tenant; remove one"
+    elif suspect is not None:
+        problem = (
+            f"the column {format_value(suspect)} is {format_value(fields[suspect])}, and may be "
+            "the document's tenant. If it is, rename it to tenant; if not, remove it"
         )
     elif not isinstance(tenant, str) or (tenant and not is_valid_name(tenant)):
         problem = f"{format_value(tenant)} is not a tenant's name; correct it"
@@ -238,6 +304,13 @@ def _parse(record: Record, options: ListOptions) -> Iterator[ListEntry | Rejecte
             yield RejectedInput(record.position, str(error))
         else:
             yield ListEntry(record.position, parsed, str(tenant))
+
+
+def _filled_fields(record: Record, names: Iterable[str]) -> dict[str, object]:
+    """Return the named fields that have a value, without surrounding spaces."""
+    fields = ((name, record.fields[name]) for name in names)
+    bare = {name: value.strip() if isinstance(value, str) else value for name, value in fields}
+    return {name: value for name, value in bare.items() if not is_absent(value)}
 
 
 def _as_id(text: str) -> str | None:

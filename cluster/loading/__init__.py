@@ -5,6 +5,7 @@
     formats.py     detects a file's format, and reads plain text
     jsonfiles.py   splits JSON into records          tables.py      splits CSV and TSV into records
     escapes.py     decodes the backslash escapes of database dumps
+    excel.py       keeps the cells of an export from becoming formulas, and reverses that
     fields.py      turns a record's fields into a document
     subjects.py    reads a record's subjects         keys.py        hides the content from ids
     documents.py   parsed documents, and the reasons for rejecting input

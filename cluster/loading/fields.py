@@ -9,11 +9,12 @@ Rules
    record every field.
 3. Any other field is an error, unless the user passed ``--column`` or names it with ``--ignore``.
    A dropped field is reported once per file.
-4. ``--column`` does not drop a field that seems to hold the key, expiry, encoding or media type
-   under another name. Keys are write-once, so a wrong document could not be corrected afterwards.
+4. ``--column`` does not drop a field that seems to hold the key, tenant, expiry, encoding or media
+   type under another name. Keys are write-once, so a wrong document could not be corrected
+   afterwards. A field such as ``subject`` gets only a warning, because it may be an email's.
 5. Content that looks encoded is never decoded on a guess, and never stored on a guess either.
-6. A record may name its tenant. Applications have tenants of their own, so with ``--column`` the
-   field is used only beside ``idempotency_key``, as in an export.
+6. A record may name its tenant. If the cluster has no tenants, ``--column`` drops that field as the
+   application's own, except beside ``idempotency_key``, as in an export.
 7. ``--ignore subjects`` also drops their hashes (``cluster.loading.subjects``).
 """
 
@@ -25,7 +26,7 @@ import math
 import re
 import shlex
 import warnings
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from enum import StrEnum
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
@@ -53,6 +54,7 @@ from cluster.loading.documents import (
 from cluster.loading.subjects import (
     SUBJECT_FIELDS,
     InvalidSubjectsError,
+    is_reformatted_number,
     parse_subject_hashes,
     parse_subjects,
 )
@@ -84,6 +86,8 @@ class FieldOptions(NamedTuple):
     content_encoding: ContentEncoding | None = None
     #: The Unix time from which TTLs count. None means from the creation of each document.
     ttl_start_ms: int | None = None
+    #: The tenant of the records that name none. None if the cluster is known to have no tenants.
+    default_tenant: str | None = ""
 
 
 class Record(NamedTuple):
@@ -121,6 +125,7 @@ _ENCODINGS_BY_NAME: Final = {
 #: For each property of a document: its field, and a pattern for similar names. The patterns apply
 #: to names without case and punctuation.
 _NEAR_MISSES: Final = {
+    "tenant": ("tenant", re.compile(r"(?<!lieu)tenn?[ae]nt|^tenancy|^tenatn$")),
     "encoding": ("encoding", re.compile(r"encod|^enc$|base64|b64|compress|gzip")),
     "expiry": (
         "ttl_seconds",
@@ -134,6 +139,7 @@ _NEAR_MISSES: Final = {
         re.compile(r"^idempoten|^(cache|doc|document|object|redis|s3)key$|^key(s|name)$"),
     ),
     "media type": ("media_type", re.compile(r"type$|mime|^format$")),
+    "subjects": ("subjects", re.compile(r"subject")),
 }
 #: How similar a name must be to count as a misspelling, from 0 to 1.
 _MISSPELLING_SIMILARITY_MIN: Final = 0.85
@@ -152,6 +158,9 @@ _ATTRIBUTES_TEXT_CHARS_MAX: Final = 4096
 _LISTED_FIELDS_MAX: Final = 8
 _CACHED_NAMES_MAX: Final = 1024
 _NOT_ALPHANUMERIC_PATTERN: Final = re.compile(r"[\W_]+")
+_SUBJECTS_ADVICE: Final = (
+    "if it names the people whose erasure must cover the document, rename it to subjects"
+)
 _PANDAS_ADVICE: Final = (
     "the object is a whole table, as pandas writes it by default; write one object per row, with "
     'to_json(orient="records", lines=True)'
@@ -193,6 +202,25 @@ def export_with_ids_message(names: Collection[str], *, is_table: bool) -> str:
     )
 
 
+def unknown_fields_message(names: Sequence[str], noun: str) -> str:
+    """Return the rejection for unknown fields, with advice that keeps tenants and subjects."""
+    advice = {
+        "tenant": "if it is the document's tenant, rename it to tenant",
+        "subjects": _SUBJECTS_ADVICE,
+    }
+    for name in names:
+        if fix := advice.get(meaning_suggested_by_name(name)):
+            return (
+                f"unknown {noun} {format_value(name)}; {fix}; if not, pass --ignore "
+                f"{_quote_name(name)}"
+            )
+    return (
+        f"unknown {noun} {format_value(names[0])}: only content, key, ttl_seconds, expires_at_ms, "
+        "tenant, subjects, encoding and media_type can be stored; pass --column content to ignore "
+        f"unknown {noun}s"
+    )
+
+
 class RecordReader:
     """Turns the records of one file into documents.
 
@@ -224,9 +252,11 @@ class RecordReader:
             if name not in reported and len(reported) <= _IGNORED_FIELD_WARNINGS_MAX:
                 reported.add(name)
                 more = ", and perhaps others," * (len(reported) > _IGNORED_FIELD_WARNINGS_MAX)
-                yield SkippedInput(
-                    record.position, f"the {self._noun} {format_value(name)}{more} is not stored"
-                )
+                warning = f"the {self._noun} {format_value(name)}{more} is not stored"
+                is_ignored = canonical_name(name) in self._ignored_names
+                if not is_ignored and meaning_suggested_by_name(name) == "subjects":
+                    warning += f"; {_SUBJECTS_ADVICE}"
+                yield SkippedInput(record.position, warning)
         yield item
 
     def _convert(
@@ -258,12 +288,13 @@ class RecordReader:
         original_ttl = _pop_number(fields, "original_ttl_seconds", TTL_SECONDS_MAX)
         encoding, attributes, subjects = self._options.content_encoding, {}, {}
         if fields:
-            subjects = _pop_subjects(fields)
+            subjects = _pop_subjects(fields, is_table=self._is_table)
             encoding = self._pop_encoding(fields, content_field)
             attributes = self._pop_attributes(fields)
             expiry, media_type = ttl or expires_at_ms, attributes.get("media_type")
             self._check_unknown_fields(
-                fields, {"key": key, "expiry": expiry, "media type": media_type}
+                fields,
+                {"key": key, "expiry": expiry, "media type": media_type, "tenant": tenant or None},
             )
         if encoding is None and not str(key).startswith(EXPORT_KEY_PREFIX):
             _check_content_is_not_encoded(content_field, content)
@@ -304,12 +335,18 @@ class RecordReader:
         self, fields: dict[str, object], record: Record, content_field: str
     ) -> str | None:
         """Return a record's tenant: "" if the field is empty or ignored, None if there is none."""
-        if self._options.content_field and _KEY_NAMES[0] not in record.fields:
+        has_tenants = self._options.default_tenant is not None
+        if not has_tenants and self._options.content_field and _KEY_NAMES[0] not in record.fields:
             return None
         name = _find_field(record.fields, ["tenant"])
         if name is None or name == content_field:
             return None
         value = fields.pop(name, "")
+        if self._is_table and is_reformatted_number(value):
+            raise _InvalidRecordError(
+                f"{name} is {format_value(value)}, which may be a reformatted number; export the "
+                "column as text, or use JSON if the name is exact"
+            )
         tenant = str(value) if type(value) is int else value
         if isinstance(tenant, str) and (tenant in ("", UNKNOWN_TENANT) or is_valid_name(tenant)):
             return tenant
@@ -378,7 +415,9 @@ class RecordReader:
         """
         for name, value in fields.items():
             meaning = _suspected_meaning(name, value)
-            if not meaning or found.get(meaning) is not None:
+            if meaning in ("", "subjects") or found.get(meaning) is not None:
+                continue
+            if meaning == "tenant" and self._options.default_tenant in (None, str(value)):
                 continue
             if meaning == "encoding" and is_encoding_field(name) and not _mentions_base64(value):
                 # An unsupported encoding gets here only if --content-encoding overrides it.
@@ -392,12 +431,10 @@ class RecordReader:
                 f"document's {meaning}. If it is, {fix}; if not, pass --ignore {_quote_name(name)}"
             )
         if self._options.content_field is None:
-            for name in fields:
-                if not (is_encoding_field(name) and self._options.content_encoding):
-                    raise _InvalidRecordError(
-                        f"unknown {self._noun} {format_value(name)}; pass --column content to "
-                        f"ignore unknown {self._noun}s"
-                    )
+            is_overridden = self._options.content_encoding is not None
+            unknown = [name for name in fields if not (is_overridden and is_encoding_field(name))]
+            if unknown:
+                raise _InvalidRecordError(unknown_fields_message(unknown, self._noun))
 
 
 def _find_field(fields: Mapping[str, object], names: Collection[str]) -> str | None:
@@ -454,12 +491,12 @@ def _pop_number(fields: dict[str, object], wanted: str, maximum: int) -> int | N
     return number
 
 
-def _pop_subjects(fields: dict[str, object]) -> dict[str, Any]:
+def _pop_subjects(fields: dict[str, object], *, is_table: bool) -> dict[str, Any]:
     """Return the fields of ``Document`` that hold a record's subjects."""
     plain, hashed, key_id_name = (_find_field(fields, [name]) for name in SUBJECT_FIELDS)
     key_id, found = fields.pop(key_id_name, None) if key_id_name else None, dict[str, Any]()
     if plain:
-        found["subjects"] = parse_subjects(plain, fields.pop(plain))
+        found["subjects"] = parse_subjects(plain, fields.pop(plain), is_cell=is_table)
     if hashed:
         parsed = parse_subject_hashes(hashed, fields.pop(hashed), key_id)
         found["subject_hashes"], found["subject_key_id"] = parsed
@@ -485,7 +522,8 @@ def _mentions_base64(value: object) -> bool:
 
 
 @lru_cache(_CACHED_NAMES_MAX)
-def _meaning_suggested_by_name(name: str) -> str:
+def meaning_suggested_by_name(name: str) -> str:
+    """Return the property of a document, such as "tenant", that a name resembles, or ""."""
     name = canonical_name(name.removeprefix("attributes."))
     for meaning, (field, pattern) in _NEAR_MISSES.items():
         is_misspelt = difflib.get_close_matches(
@@ -500,7 +538,7 @@ def _suspected_meaning(name: str, value: object) -> str:
     """Return the property of the document that an unknown field seems to hold, or ""."""
     if _mentions_base64(value):
         return "encoding"
-    meaning = _meaning_suggested_by_name(name)
+    meaning = meaning_suggested_by_name(name)
     if meaning == "media type":
         return meaning if _MEDIA_TYPE_START_PATTERN.match(str(value)) else ""
     if meaning in ("encoding", "expiry") and str(value).strip().lower() in _NEUTRAL_VALUES:

@@ -10,6 +10,7 @@ Rules
    150 bytes of memory per document. No other memory use grows with the size of the input.
 """
 
+import codecs
 import hashlib
 import os
 import struct
@@ -27,7 +28,7 @@ from typing import IO, BinaryIO, Final
 
 from msgspec.structs import replace
 
-from cluster.encodings import count_line_breaks, input_record_bytes_max
+from cluster.encodings import count_line_breaks, input_record_bytes_max, keep_crlf_together
 from cluster.errors import EXIT_USAGE, CommandError
 from cluster.loading import formats, names
 from cluster.loading.documents import (
@@ -61,8 +62,8 @@ _SPOOL_BYTES_MAX: Final = 8 * 1024**3
 _COMPRESSION_RATIO_MAX: Final = 200
 #: Up to this decompressed size, any compression ratio is accepted.
 _COMPRESSION_CHECK_AFTER_BYTES: Final = 256 * 1024**2
-#: The limit on a file that is read into memory at once.
-_WHOLE_TEXT_BYTES_MAX: Final = 1024**3
+#: The limit on a file that may be read into memory at once.
+WHOLE_TEXT_BYTES_MAX: Final = 1024**3
 _ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 
 
@@ -410,25 +411,31 @@ def read_json_records(source: InputFile) -> Iterator[Record | RejectedInput]:
 
 def read_text(source: InputFile, encoding: str | None = None) -> str:
     """Return a whole text file, decompressed and decoded. Raises UnreadableFileError or OSError."""
+    return "".join(read_text_blocks(source, encoding))
+
+
+def read_text_blocks(source: InputFile, encoding: str | None = None) -> Iterator[str]:
+    """Yield a text file in blocks that split no CR LF. Raises UnreadableFileError or OSError."""
     if isinstance(source, SkippedInputFile):
         skip = source.reason
         raise UnreadableFileError(
             skip.description if isinstance(skip, SkippedInput) else skip.reason
         )
-    data = bytearray()
-    with source.open() as stream:
-        for block in formats.decode_file(_decompress(stream), encoding):
-            data += block
-            if len(data) > _WHOLE_TEXT_BYTES_MAX:
-                raise UnreadableFileError(
-                    f"the file has more than {_WHOLE_TEXT_BYTES_MAX:,} bytes; split it"
-                )
+    decoder, size, line = codecs.getincrementaldecoder("utf-8")(), 0, 1
     try:
-        return data.decode()
+        with source.open() as stream:
+            for block in keep_crlf_together(formats.decode_file(_decompress(stream), encoding)):
+                if (size := size + len(block)) > WHOLE_TEXT_BYTES_MAX:
+                    raise UnreadableFileError(
+                        f"the file has more than {WHOLE_TEXT_BYTES_MAX:,} bytes; split it"
+                    )
+                yield (text := decoder.decode(block))
+                line += count_line_breaks(text)
+        decoder.decode(b"", final=True)
     except UnicodeDecodeError as error:
         raise UnreadableFileError(
             "the line is not valid UTF-8; pass --encoding, such as --encoding cp1252",
-            count_line_breaks(data[: error.start].decode()) + 1,
+            line + count_line_breaks(error.object[: error.start].decode()),
         ) from None
 
 

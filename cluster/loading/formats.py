@@ -84,11 +84,17 @@ class InputOptions(msgspec.Struct, frozen=True):
     started_at_ms: int = 0
     #: The subjects that every document gets.
     subjects: tuple[str, ...] = ()
+    #: The tenant of the records that name none. None if the cluster is known to have no tenants.
+    default_tenant: str | None = ""
 
     @property
     def field_options(self) -> FieldOptions:
         return FieldOptions(
-            self.content_column, self.ignored_fields, self.content_encoding, self.ttl_start_ms
+            self.content_column,
+            self.ignored_fields,
+            self.content_encoding,
+            self.ttl_start_ms,
+            self.default_tenant,
         )
 
 

@@ -17,6 +17,12 @@ from kvnode.subjects import SUBJECT_BYTES_MAX, SUBJECT_HASH_BYTES, SUBJECTS_PER_
 
 SUBJECT_FIELDS: Final = ("subjects", "subject_hashes", "subject_key_id")
 _POSSIBLE_LIST_PATTERN: Final = re.compile(r"^[\[{(]|[,;|\n\t]")
+#: How pandas writes an integer in a column with gaps (42.0), and Excel a long one (1.2E+15).
+_REFORMATTED_NUMBER_PATTERN: Final = re.compile(r"-?\d+(?:\.0+|(?:\.\d+)?[eE]\+\d+)")
+#: A list with a comma between its items. NumPy writes none, and Python would join the strings.
+_PYTHON_LIST_PATTERN: Final = re.compile(
+    r"""\[\s*(?:(?:u?'(?:[^'\\]|\\.)*+'|u?"(?:[^"\\]|\\.)*+"|-?\d+)\s*(?:,\s*|(?=\])))*+\]\s*"""
+)
 _HASH_PATTERN: Final = re.compile(f"[0-9a-f]{{{2 * SUBJECT_HASH_BYTES}}}")
 #: Enough for the longest valid list, even if every character is escaped.
 _LIST_TEXT_CHARS_MAX: Final = 8 * SUBJECT_BYTES_MAX * SUBJECTS_PER_DOCUMENT_MAX
@@ -26,8 +32,18 @@ class InvalidSubjectsError(Exception):
     """The message has the reason and the fix."""
 
 
-def parse_subjects(name: str, value: object) -> tuple[str, ...]:
+def is_reformatted_number(cell: object) -> bool:
+    """Return whether a table's cell looks like an integer that a tool has written as a float."""
+    return _REFORMATTED_NUMBER_PATTERN.fullmatch(str(cell)) is not None
+
+
+def parse_subjects(name: str, value: object, *, is_cell: bool = False) -> tuple[str, ...]:
     """Return the subjects in the field ``name``. Raises InvalidSubjectsError."""
+    if is_cell and is_reformatted_number(value):
+        raise InvalidSubjectsError(
+            f"{name} is {format_value(value)}, which may be a reformatted number; export the "
+            f"column as text, or write [{format_value(value)}] if the subject is exact"
+        )
     subjects = [str(item) if type(item) is int else item for item in _as_list(name, value)]
     return tuple(check_subject(subject, f"a subject in {name}") for subject in subjects)
 
@@ -58,7 +74,9 @@ def parse_subject_hashes(name: str, value: object, key_id: object) -> tuple[tupl
 def _as_list(name: str, value: object) -> Sequence[object]:
     if isinstance(value, str) and value.startswith("[") and len(value) <= _LIST_TEXT_CHARS_MAX:
         # pandas writes a list as a Python literal.
-        parsers: tuple[Callable[[str], object], ...] = (json.loads, ast.literal_eval)
+        parsers: list[Callable[[str], object]] = [json.loads]
+        if _PYTHON_LIST_PATTERN.fullmatch(value):
+            parsers.append(ast.literal_eval)
         for parse in parsers:
             with (
                 suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError),

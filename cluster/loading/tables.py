@@ -28,7 +28,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from cluster.encodings import INPUT_RECORD_BYTES_MAX, NumberedLine, format_value
-from cluster.loading import escapes
+from cluster.loading import escapes, excel
 from cluster.loading.documents import (
     SIZE_LIMIT_SETTING,
     FilePosition,
@@ -44,6 +44,7 @@ from cluster.loading.fields import (
     canonical_name,
     export_with_ids_message,
     is_known_field,
+    unknown_fields_message,
 )
 from kvnode.config.encodings import UnreadableFileError
 from kvnode.views.formatting import format_count
@@ -213,7 +214,12 @@ def read_table(
             yield SkippedInput(position, "the unnamed column of row numbers is not stored")
         cells = islice(zip(header.column_names, row.cells, strict=False), index_columns, None)
         fields: dict[str, object] = {name: cell for name, cell in cells if name}
-        record = Record(position, fields, not is_escaped, is_escaped and row.source.isascii())
+        record = Record(
+            position,
+            excel.unprotect_row(fields),
+            not is_escaped,
+            is_escaped and row.source.isascii(),
+        )
         yield from reader.read(record, header.content_column)
 
 
@@ -358,9 +364,7 @@ def _check_column_names(header: Header, options: FieldOptions) -> None:
     if unknown and options.content_field is None:
         raise UnreadableFileError(
             export_with_ids_message(names, is_table=True)
-            or f"unknown column {format_value(unknown[0])}: only content, key, ttl_seconds, "
-            "expires_at_ms, tenant, encoding and media_type can be stored; pass --column content "
-            "to ignore unknown columns",
+            or unknown_fields_message(unknown, "column"),
             header.line_number,
         )
 

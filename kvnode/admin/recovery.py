@@ -19,7 +19,12 @@ from kvnode.admin.listener import decode_body
 from kvnode.admin.newest_record import fetch_newest_record
 from kvnode.attributes import decode_attributes, encode_attributes
 from kvnode.codec import decode
-from kvnode.errors import AdminRequestRefused, IdempotencyKeyDeleted, StoreError
+from kvnode.errors import (
+    AdminRequestRefused,
+    IdempotencyKeyDeleted,
+    IdempotencyKeyReused,
+    StoreError,
+)
 from kvnode.node import Node
 from kvnode.record import FINGERPRINT_BYTES, NEVER_EXPIRES_MS, Create, Record, Status
 from kvnode.services.backup.lines import line_to_record
@@ -74,9 +79,18 @@ async def recover_deleted_document(
         level="quorum",
     )
     deadline_s = node.clock.monotonic_s() + _RECOVERY_TIMEOUT_S
-    try:
-        records = [(node.tenant_scoped_document_id(new_id, tenant), Record(create))]
+
+    async def store(copy: Create) -> None:
+        records = [(node.tenant_scoped_document_id(new_id, tenant), Record(copy))]
         single_result_or_raise(await node.coordinator.create(records, options, deadline_s))
+
+    try:
+        try:
+            await store(create)
+        except IdempotencyKeyReused:
+            # Release 0.3 has recovered the document before, and kept its fingerprint.
+            assert record.create is not None
+            await store(replace(create, fingerprint=record.create.fingerprint))
     except IdempotencyKeyDeleted as error:
         raise AdminRequestRefused(
             f"{id_text} cannot be recovered again: it was already recovered as {new_id_text}, "
@@ -139,13 +153,14 @@ def _copy_without_key(record: Record, now_ms: int) -> Create:
     """Return a record's document as a new one, which keeps its tenant but has no key."""
     original = record.create
     assert original is not None
-    attributes = replace(decode_attributes(original.attributes), key=None)
+    attributes = encode_attributes(replace(decode_attributes(original.attributes), key=None))
     return replace(
         original,
         created_at_ms=now_ms,
-        # The fingerprint is needed only to cover attributes.
-        fingerprint=original.fingerprint if original.attributes else bytes(FINGERPRINT_BYTES),
-        attributes=encode_attributes(attributes),
+        # The fingerprint is needed only to cover attributes. Without them, it would make the
+        # copy look like an old document that has a key but did not record it.
+        fingerprint=original.fingerprint if attributes else bytes(FINGERPRINT_BYTES),
+        attributes=attributes,
         generation=0,
     )
 

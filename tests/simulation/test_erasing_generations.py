@@ -7,6 +7,8 @@ from itertools import cycle
 import pytest
 from msgspec.structs import replace
 
+from cluster.backup.exporting import ExportFormat, loses_key
+from cluster.backup.reading import open_backup
 from docservice.keys import redis_quorums
 from kvnode.admin import erasure
 from kvnode.admin.erasure import erase
@@ -21,6 +23,7 @@ from kvnode.views.erasure import EraseRequest, LookupRequest
 from tests.simulation.ablations import instead
 from tests.simulation.clients import id_of_key
 from tests.simulation.run import simulated
+from tests.simulation.test_backup import backed_up
 from tests.simulation.test_erasure import erasing, keep_old_values, on, traces
 from tests.unit import test_erasing_generations as unit
 
@@ -113,6 +116,32 @@ async def test_only_the_newest_generation_can_be_recovered(cluster):
         assert (view.generation, copy.content, copy.generation) == (generation, content.encode(), 0)
         assert decode_attributes(copy.attributes).key is None
         assert await recover() == (view, copy)
+
+
+@simulated(SETTINGS)
+async def test_export_counts_no_lost_key_for_a_recovered_copy(cluster, tmp_path):
+    await cluster.put("a1", KEY, "first", QUORUMS)
+    await cluster.delete_key("a1", KEY, QUORUMS)
+    view = await on(cluster, "a2", lambda node: recover_deleted_document(node, "", ID, b"", ""))
+    await backed_up(cluster, tmp_path)
+    (copy,) = (line for line in open_backup(tmp_path).newest_records() if line.id == view.id)
+    assert not any(loses_key(copy, file_format) for file_format in ExportFormat)
+
+
+@simulated(SETTINGS)
+async def test_recovery_by_release_0_3_can_be_repeated(cluster, monkeypatch):
+    def recover(node):
+        return recover_deleted_document(node, "", ID, b"", "")
+
+    def copy_of_release_0_3(record, now_ms):
+        return replace(record.create, created_at_ms=now_ms, attributes=b"")
+
+    await cluster.put("a1", KEY, "first", QUORUMS)
+    await cluster.delete_key("a1", KEY, QUORUMS)
+    with monkeypatch.context() as patch:
+        patch.setattr("kvnode.admin.recovery._copy_without_key", copy_of_release_0_3)
+        first = await on(cluster, "a2", recover)
+    assert await on(cluster, "a3", recover) == first
 
 
 @instead(

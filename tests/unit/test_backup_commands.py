@@ -79,7 +79,7 @@ def test_exported_files_load_as_the_same_documents(place, lines):
         (InputFormat.CSV, True),
     ):
         path = place / f"all.{form}"
-        with open_export(path, Written(form), NOW_MS, with_bom=marked) as write:
+        with open_export(path, Written(form), NOW_MS, for_excel=marked) as write:
             written = [line for line in lines if write(line)]
         assert form is not InputFormat.JSONL or written == lines
         assert len(written) >= sum(line.content.isalnum() for line in lines)

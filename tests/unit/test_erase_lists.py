@@ -9,9 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cluster.erasure import lists
 from cluster.erasure.lists import ListFormat, ListOptions, read_list
 from cluster.errors import UsageError
 from cluster.loading.files import InputFile
+from kvnode.config.template import render_cluster_file
+from tests.unit.test_commands import SETTINGS, stele
 
 A, B = "019b76da-a800-7abc-9def-0123456789ab", "019b76da-a800-8abc-9def-0123456789ac"
 
@@ -23,7 +26,9 @@ def read(tmp_path_factory):
     def read(kind, content, name="list", with_tenants=False, **options):
         path = directory / name
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
-        entries = read_list(InputFile(path, name), ListOptions(kind, has_tenants=True, **options))
+        entries = read_list(
+            InputFile(path, name), ListOptions(kind, **{"has_tenants": True} | options)
+        )
         return [(entry.value, entry.tenant) if with_tenants else entry.value for entry in entries]
 
     return read
@@ -124,3 +129,51 @@ def test_keys_are_read_exactly_or_rejected_and_a_format_makes_any_key_readable(r
             assert file_format is not ListFormat.JSON
         else:
             assert detected == keys
+
+
+@pytest.mark.parametrize(
+    "column", ["tenant_id", "TenantName", "Stele-Tenant", "tenants", "tennant"]
+)
+def test_column_that_may_be_the_tenant_is_rejected_unless_it_changes_nothing(read, column):
+    table, objects = f"key,note,{column}\nk,x,shop\n", json.dumps({"key": "k", column: "shop"})
+    for content, name in ((table, "a.csv"), (objects, "a.json")):
+        for tenant in ("", "blog"):
+            with pytest.raises(UsageError, match=f'(?i)"{column[:5]}.* rename it to tenant'):
+                read("key", content, name, tenant=tenant)
+        assert read("key", content, name, True, tenant="shop") == [("k", "shop")]
+        assert read("key", content, name, True, has_tenants=False) == [("k", "")]
+    both = f"key,tenant,{column}\nk,shop,17\nl,,\n"
+    assert read("key", both, "a.csv", True) == [("k", "shop"), ("l", "")]
+
+
+@pytest.mark.parametrize("fields", [{"tenant": 0}, {"tenant": "a", "Tenant": "b"}])
+def test_unclear_tenant_is_rejected(read, fields):
+    with pytest.raises(UsageError, match="tenant"):
+        read("key", json.dumps({"key": "k"} | fields), "a.json")
+
+
+def test_entries_do_not_depend_on_block_boundaries(read, monkeypatch):
+    keys = [key for number in range(1000, 1020) for key in (number, f"a,ü{number}")]
+    files = {
+        "a.txt": "\r\n".join(map(str, keys)),
+        "a.csv": "key\r" + "".join(f'"{key}"\r' for key in keys),
+        "a.json": json.dumps(keys, ensure_ascii=False),
+        "b.json": json.dumps({"keys": keys}),
+    }
+    monkeypatch.setattr(lists, "_JSON_PIECE_CHARS_MIN", 1)
+    for size in range(4, 12):
+        monkeypatch.setattr("cluster.loading.files._READ_BLOCK_BYTES", size)
+        for name, content in files.items():
+            assert read("key", content, name) == [*map(str, keys)]
+
+
+@pytest.mark.parametrize(("name", "header"), [("a.txt", ""), ("a.csv", "key\n"), ("a.jsonl", "")])
+def test_oversized_list_is_rejected_before_its_end(capsys, monkeypatch, tmp_path, name, header):
+    monkeypatch.setattr("cluster.erasure.driver._DOCUMENTS_MAX", 100)
+    monkeypatch.setattr("cluster.loading.files._READ_BLOCK_BYTES", 64)
+    monkeypatch.setattr(lists, "_JSON_PIECE_CHARS_MIN", 64)
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "cluster.toml").write_text(render_cluster_file(SETTINGS))
+    (tmp_path / name).write_bytes((header + "\n".join(map(str, range(2000)))).encode() + b"\xff")
+    _, errors = stele(capsys, "erase", "--keys-from", name, "--cluster", ".", exit_code=2)
+    assert "limited to 100 documents" in errors

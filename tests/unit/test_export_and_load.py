@@ -1,6 +1,8 @@
 """``stele export`` and ``stele load`` keep keys, tenants and expiry times, or report the loss."""
 
+import csv
 import json
+import os
 import time
 from collections import defaultdict
 from contextlib import ExitStack
@@ -25,6 +27,8 @@ from cluster.loading.formats import InputOptions
 from docservice import standin
 from docservice.client import Client, Deleted, InvalidDocument, NewDocument, NotFound
 from kvnode.attributes import StoredAttributes, encode_attributes
+from kvnode.config.template import render_cluster_file
+from kvnode.record import FINGERPRINT_BYTES
 from kvnode.replica.access import AccessRegistry
 from kvnode.topology.ids import (
     derive_tenant_id_xor_mask,
@@ -62,6 +66,7 @@ def line(content, key=None, tenant="", *, records=("key", "tenant"), expires_at_
         content,
         max(1, expires_at_ms - 2 * HOUR_MS),
         expires_at_ms,
+        fingerprint="" if key is None else "01" * FINGERPRINT_BYTES,
         attributes=encode_attributes(StoredAttributes(**names)),
     )
 
@@ -187,9 +192,12 @@ def test_tenants_are_merged_only_on_request(export, target):
     assert target.content("b") == "private"
 
 
-def test_tenant_column_of_an_application_is_still_dropped(target, tmp_path):
+def test_tenant_column_of_an_application_is_dropped_only_without_tenants(target, tmp_path):
     file = write_lines(tmp_path / "a.jsonl", {"body": "x", "key": "k", "tenant": "Acme Ltd"})
-    target.load(file, "--column", "body")
+    options = "--column", "body", "--cluster", tmp_path
+    assert "--ignore tenant" in str(target.load(file, *options, exit_code=1))
+    (tmp_path / "cluster.toml").write_text(render_cluster_file(SETTINGS))
+    target.load(file, *options)
     assert target.content("k") == "x"
 
 
@@ -364,3 +372,26 @@ class TestWithIds:
         assert load(file, "07" * 16, "new")["keys_lost"] == 1
         old = write_lines(tmp_path / "old.jsonl", {"id": keyed.id, "content": "x"})
         assert load(old, "07" * 16, "new")["keys_unchecked"] == 1
+
+
+def test_only_the_owner_can_read_exports_and_lists_of_ids(export, target, tmp_path):
+    umask = os.umask(0)
+    try:
+        (tmp_path / "a.csv.unfinished").touch()
+        files = [export(line("a"), name=name)[0] for name in ("a.jsonl", "a.csv")]
+        texts = export(line("a"), name="texts", options=["--format", "text"])[0]
+        target.load(files[0], "--ids", str(tmp_path / "ids"))
+    finally:
+        os.umask(umask)
+    paths = [*files, tmp_path / "ids", *texts.iterdir(), texts]
+    assert [path.stat().st_mode & 0o777 for path in paths] == [0o600] * 4 + [0o700]
+
+
+def test_excel_cells_stay_text_and_load_unchanged(export, target):
+    texts = ["=1+1", "+1", "-A1", "@A1", "\t=1", " =1", "007", "1/2", "SEPT2", "true", "'a"]
+    lines = [line(text, text) for text in [*texts, "plain"]]
+    file, *_ = export(*lines, name="a.csv", options=["--excel"])
+    _, *rows = csv.reader(file.read_text("utf-8-sig").splitlines())
+    assert {cell for row in rows for cell in row[:2]} == {"plain", *(f"'{text}" for text in texts)}
+    target.load(file)
+    assert [*map(target.content, texts)] == texts

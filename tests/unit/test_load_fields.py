@@ -266,3 +266,35 @@ def test_rejections_that_differ_only_in_values_are_listed_five_times(capsys):
 def test_option_that_would_be_ignored_or_harmful_is_rejected(capsys, options):
     _, error = stele(capsys, "load", "-", "--dry-run", *options.split(), content=b"a", exit_code=2)
     assert error.startswith("stele: --")
+
+
+@pytest.mark.parametrize("name", ["a.csv", "a.jsonl"])
+def test_advice_keeps_tenants_and_subjects(capsys, tmp_path, follow_advice, name):
+    def errors_of(field, *options, exit_code=ANY):
+        (tmp_path / name).write_text(dump(name, {"content": "x", "note": "n", field: "shop"}))
+        arguments = "load", "--dry-run", str(tmp_path / name), "--cluster", str(tmp_path), *options
+        return " ".join(stele(capsys, *arguments, exit_code=exit_code)[1].split())
+
+    owned = dump(name, {"content": "x", "tenant": "shop", "note": "n"})
+    assert follow_advice(name, owned, "--cluster", str(tmp_path))[0]["tenant"] == "shop"
+    for field, right, code in (("subject", "subjects", 0), ("tenant_id", "tenant", 1)):
+        assert f"rename it to {right}; if not, pass --ignore {field}" in errors_of(field)
+        assert f"rename it to {right}" in errors_of(field, "--column=content", exit_code=code)
+        assert "rename" not in errors_of(field, "--column=content", "--ignore", field, exit_code=0)
+    errors_of("tenant_id", "--column=content", "--tenant=shop", exit_code=0)
+
+
+@pytest.mark.parametrize(
+    ("cell", "subjects"),
+    [
+        *((cell, None) for cell in ("['a' 'b']", "['a', 'b'\n \"c\"]", "[1 2]", "[42.0]")),
+        *((cell, None) for cell in ("42.0", "1.23457E+15", "1e+16")),
+        *((cell, [cell]) for cell in ("42", "007", "1.5", "12e34", "Ann Lee")),
+        ('["42.0"]', ["42.0"]),
+        (repr(["a' 'b", "c\"'", 7]), ["a' 'b", "c\"'", "7"]),
+    ],
+)
+def test_cell_gives_the_right_subjects_or_an_error(capsys, tmp_path, cell, subjects):
+    (path := tmp_path / "a.csv").write_text(dump("a.csv", {"content": "x", "subjects": cell}))
+    out, _ = stele(capsys, "load", "--dry-run", str(path), exit_code=subjects is None)
+    assert json.loads(out or "{}").get("subjects") == subjects

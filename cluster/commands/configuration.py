@@ -17,9 +17,10 @@ from cluster.errors import EXIT_USAGE, CommandError, UsageError
 from cluster.planner import plan_cluster
 from cluster.terminal import print_json, print_stderr
 from kvnode.config.clusterfile import read_cluster_file
-from kvnode.config.overrides import require_overridable, with_values
+from kvnode.config.overrides import require_settable, values_by_key, with_values
 from kvnode.config.tomlfile import parse_toml, read_text
 from kvnode.errors import ConfigError
+from kvnode.topology.ranges import describe_range_problem
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.formatting import format_count
 
@@ -56,7 +57,7 @@ def check_config(
     """
     try:
         if not {"cluster_id", "node"} & parse_toml(read_text(file), file).keys():
-            plan_cluster(
+            settings = plan_cluster(
                 cluster_id=_PLACEHOLDER_CLUSTER_ID,
                 nodes=_DUMMY_CLUSTER_NODE_COUNT,
                 regions=1,
@@ -65,13 +66,17 @@ def check_config(
             )
             description = "settings for a new cluster, to be passed with --config"
         else:
-            description = f"a cluster of {format_count(len(read_cluster_file(file).node), 'node')}"
+            settings = read_cluster_file(file)
+            description = f"a cluster of {format_count(len(settings.node), 'node')}"
     except (UsageError, ConfigError) as error:
         if not call.is_json:
             raise
         result = {"file": str(file), "sound": False, "reason": str(error)}
         call.print_final_result(result, exit_code=EXIT_USAGE)
     else:
+        for key, value in values_by_key(settings).items():
+            if problem := describe_range_problem(key, value):
+                print_stderr(f"stele: warning: {problem}; check its unit.")
         call.print_final_result(
             {"file": str(file), "sound": True}, f"{file} is valid: {description}."
         )
@@ -138,9 +143,12 @@ def configure_edge(
     fetched from the nodes.
     """
     settings = read_cluster_file(file) if file else fetch_settings_or_warn(call.cluster)
-    for name, _, value in (assignment.partition("=") for assignment in planned or ()):
-        require_overridable(name)
-        settings = with_values(settings, {name: parse_value(name, value)})
+    values: dict[str, object] = {}
+    for name, _, written in (assignment.partition("=") for assignment in planned or ()):
+        require_settable(name, value := parse_value(name, written))
+        if values.setdefault(name, value) != value:
+            raise UsageError(f"--set has two values for {name}. Pass only one of them.")
+    settings = with_values(settings, values)
     if listen:
         host, port = parse_address(listen, "--listen")
         statistics = settings.edge.admin_port or _DEFAULT_LOAD_BALANCER_STATS_PORT

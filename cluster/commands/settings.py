@@ -21,6 +21,7 @@ from cluster.local import balancer_settings
 from kvnode.config.overrides import KIND_BY_KEY, require_known_key, require_overridable
 from kvnode.config.running import pinned_key_message
 from kvnode.config.template import SETTING_DESCRIPTIONS
+from kvnode.topology.ranges import RANGES_BY_KEY, describe_range_problem
 from kvnode.topology.settings import COPIES_KEY
 from kvnode.views import routes
 from kvnode.views.formatting import format_count, format_list
@@ -96,6 +97,8 @@ def get_setting(
     rows = [row for known in keys for row in _rows_of_setting(known, views)]
     table = AutoFitTable(("setting", "value", "source", "change"), optional_columns=("change",))
     notes = [SETTING_DESCRIPTIONS[key]] if keys == [key] else []
+    if key in RANGES_BY_KEY:
+        notes.append(f"Working range: {RANGES_BY_KEY[key].working}.")
     for row in rows:
         name, value, nodes = row["key"], _format_value(row["value"]), format_list(row["nodes"])
         table.add_row(name, value, row["source"], row["kind"])
@@ -134,6 +137,9 @@ def set_setting(
     wait: Annotated[
         bool, typer.Option(help="For replication.copies: wait until the data has been copied.")
     ] = True,
+    force: Annotated[
+        bool, typer.Option("--force", help="Accept a value outside the setting's working range.")
+    ] = False,
 ) -> None:
     """Change a setting for the whole cluster, while it runs.
 
@@ -144,6 +150,7 @@ def set_setting(
     """
     parsed = parse_value(key, value)
     if key != COPIES_KEY:
+        _check_range(key, parsed, force=force)
         _change(call, key, SettingsChange({key: parsed}), f"{key} = {_format_value(parsed)}")
         return
     if type(parsed) is not int:
@@ -152,6 +159,18 @@ def set_setting(
         raise UsageError(pinned_key_message(key))
     layouts = raise_replication_factor(call, parsed, wait=wait)
     call.print_final_result({"key": key, "regions": layouts})
+
+
+def _check_range(key: str, value: object, *, force: bool) -> None:
+    """Raise UsageError for a value out of range, which a node of an earlier release would store."""
+    require_overridable(key)
+    if problem := describe_range_problem(key, value, only_limits=True):
+        raise UsageError(f"{problem}. Nothing was changed.")
+    if not force and (problem := describe_range_problem(key, value)):
+        raise UsageError(
+            f"{problem}. Nothing was changed. Check the unit, which is part of the name. To set "
+            "the value anyway, pass --force."
+        )
 
 
 def unset_setting(call: Invocation, key: KeyArgument) -> None:

@@ -21,6 +21,7 @@ from kvnode.config import ports
 from kvnode.config.ports import LoadBalancerListener
 from kvnode.security.identity import SHARED_NODE_DNS_NAME
 from kvnode.topology.ids import CLUSTER_ID_HEADER
+from kvnode.topology.ranges import with_http_limits
 from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSettings, is_loopback
 
 _TYPE_URL_PREFIX: Final = "type.googleapis.com/envoy"
@@ -41,7 +42,8 @@ _STATISTICS_NAME: Final = "statistics"
 
 
 def _format_duration(seconds: float) -> str:
-    return f"{seconds:.9g}s"
+    # Envoy accepts no exponent, and at most nine decimals.
+    return f"{seconds:.6f}".rstrip("0").removesuffix(".") + "s"
 
 
 _OUTLIER_DETECTION: Final[JsonObject] = {
@@ -70,6 +72,7 @@ def envoy_configuration(
             ``envoy_endpoint_discovery_config``. Envoy reloads such a file when it is replaced. If
             this is None, the configuration has a fixed list of the nodes in the cluster file.
     """
+    settings = with_http_limits(settings)
     host = policy.statistics_bind_address(settings, secure)
     # Browsers can't reach a Unix socket. An abstract one needs no directory, whose path could be
     # too long. Its name is unique on this machine, because the TCP address is.

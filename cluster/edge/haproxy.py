@@ -23,6 +23,7 @@ from kvnode.config import ports
 from kvnode.config.ports import LoadBalancerListener
 from kvnode.security.identity import SHARED_NODE_DNS_NAME
 from kvnode.topology.ids import CLUSTER_ID_HEADER
+from kvnode.topology.ranges import with_http_limits
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port, is_loopback
 
 #: How long HAProxy waits for one node to respond to a repeatable request. It is shorter than a
@@ -87,6 +88,7 @@ def haproxy_configuration(
         secure: The TLS files of a secure cluster. HAProxy looks for the private key in the
             certificate's file, and then in the file with the same name and the extension ``.key``.
     """
+    settings = with_http_limits(settings)
     key_lookup = ["ssl-load-extra-del-ext"] if secure else []
     sections = [
         # There is no maxconn, because HAProxy derives it from its limit on open files.

@@ -23,16 +23,13 @@ import msgspec
 from kvnode.config.tomlfile import explain_validation_error
 from kvnode.config.validation import find_settings_problems
 from kvnode.errors import ConfigError
+from kvnode.topology.ranges import describe_range_problem, largest_safe_number
 from kvnode.topology.settings import COPIES_KEY, ClusterSettings
 from kvnode.views.settings import SettingKind
 
 #: The environment variable that lists, with commas, the keys for which only the file counts. The
 #: Helm chart sets it, so that its values stay the truth.
 PINNED_KEYS_VARIABLE: Final = "STELE_PINNED_SETTINGS"
-
-#: Larger numbers could overflow when a node converts them, for example to milliseconds.
-_NUMBER_MAX: Final = 10**15
-_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
 
 #: The keys or whole tables of each kind. All other settings need a restart.
 _NAMES_BY_KIND: Final[Mapping[SettingKind, str]] = {
@@ -81,9 +78,9 @@ def require_known_key(key: str) -> None:
 
 
 def require_overridable(key: str, value: object = None) -> None:
-    """Raise ConfigError unless the cluster can store a value of this size for this key."""
+    """Raise ConfigError unless a node can apply an override of this size for this key."""
     require_known_key(key)
-    limit = _SECONDS_MAX if key.endswith("_s") and not key.endswith("per_s") else _NUMBER_MAX
+    limit = largest_safe_number(key)
     if isinstance(value, int | float) and value > limit:
         raise ConfigError(f"{key} is too large; it must be at most {limit}.")
     if key == COPIES_KEY:
@@ -98,6 +95,13 @@ def require_overridable(key: str, value: object = None) -> None:
             f"{key} is set for each node. Edit the cluster file or the hosts' node files, and "
             "restart the nodes."
         )
+
+
+def require_settable(key: str, value: object) -> None:
+    """Raise ConfigError unless this may be a new override. Stored ones may exceed the limits."""
+    require_overridable(key)
+    if problem := describe_range_problem(key, value, only_limits=True):
+        raise ConfigError(f"{problem}.")
 
 
 def with_values(settings: ClusterSettings, values: Mapping[str, object]) -> ClusterSettings:

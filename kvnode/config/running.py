@@ -15,7 +15,7 @@ from kvnode.config.overrides import (
     KIND_BY_KEY,
     PINNED_KEYS_VARIABLE,
     apply_overrides,
-    require_overridable,
+    require_settable,
     values_by_key,
     with_values,
 )
@@ -83,7 +83,7 @@ class RunningSettings:
             if key in self._pinned_keys:
                 raise ConfigError(pinned_key_message(key))
         for key in (*values, *unset):
-            require_overridable(key, values.get(key))
+            require_settable(key, values.get(key))
         kept = {
             key: value
             for key, value in self._overrides.items()

@@ -38,7 +38,7 @@ FindingCode = Literal[
     "layout-waits", "layout-stuck", "begun", "repaired", "removed", "no-database", "no-databases",
     "recoverable", "aside", "suspected", "any-host", "probation", "erasure-overdue",
     "erasure-undelivered", "unwiped", "few-copies", "settings-unread", "settings-overridden",
-    "settings-restart", "settings-failed", "edge-settings", "one-host",
+    "settings-restart", "settings-failed", "settings-range", "edge-settings", "one-host",
     "token-expiring", "rotation-unfinished", "rotation-lagging", "rotation-missed",
 ]  # fmt: skip
 
@@ -744,6 +744,21 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             symptom=lambda v: f"cannot apply {format_values(v['keys'])}: {format_values(v['why'])}",
             advice=lambda v: f"fix that, or run `stele config unset {first_value(v['keys'])}`",
             cause="The value conflicts with another setting of the node, or its port is in use.",
+            degrades_cluster=False,
+        ),
+        "settings-range": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: format_values(v["why"]),
+            advice=lambda v: {
+                "cluster": "check the unit, and set another value or run `stele config unset "
+                f"{first_value(v['keys'])}`",
+                "pinned": "check the unit, correct the chart's values, and run `helm upgrade`",
+                "fixed": "to change it, restore a backup into a new cluster",
+            }.get(
+                first_value(v["kind"]),
+                "check the unit, correct the nodes' files, and run `stele restart --all`",
+            ),
+            cause="A setting is outside the range in which the manual's promises hold.",
             degrades_cluster=False,
         ),
         "edge-settings": FindingType(

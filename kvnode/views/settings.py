@@ -10,6 +10,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from kvnode.topology.ranges import describe_range_problem
 from kvnode.topology.settings import COPIES_KEY
 from kvnode.views.findings import Finding, make_finding
 
@@ -78,7 +79,7 @@ class SettingsChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def settings_findings(views: Mapping[str, SettingsView]) -> Iterator[Finding]:
-    """Report nodes whose settings differ from the majority's, and files that are overridden."""
+    """Report settings that differ from most nodes' or are out of range, and overridden files."""
     overridden = {key for view in views.values() for key in view.overrides}
     compared = {name: _values_that_must_match(view, overridden) for name, view in views.items()}
     shared = set[str].intersection(*map(set, compared.values())) if compared else set()
@@ -102,6 +103,19 @@ def settings_findings(views: Mapping[str, SettingsView]) -> Iterator[Finding]:
             if in_file[key] not in (value, view.settings[key].default)
         ]:
             yield make_finding("settings-overridden", name, keys=keys)
+    yield from _range_findings(views)
+
+
+def _range_findings(views: Mapping[str, SettingsView]) -> Iterator[Finding]:
+    """Yield one finding for each value outside its working range, with all nodes that have it."""
+    nodes: dict[tuple[str, str, str], list[str]] = {}
+    for name, view in views.items():
+        for key, setting in view.settings.items():
+            if why := describe_range_problem(key, setting.wanted):
+                kind = "fixed" if setting.kind == "fixed" else setting.source
+                nodes.setdefault((key, why, kind), []).append(name)
+    for (key, why, place), names in nodes.items():
+        yield make_finding("settings-range", *names, keys=key, why=why, kind=place)
 
 
 def _values_that_must_match(view: SettingsView, overridden: Container[str]) -> dict[str, str]:

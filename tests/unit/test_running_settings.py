@@ -75,8 +75,8 @@ def test_order_of_precedence(arguments, value, source):
         ({"auth.jwks": "https://id.example/keys"}, "is set for each node"),
         ({"replication.read_quorum": 4}, "can never be met"),
         ({"redis.enabled": True, "redis.port_offset": 1000}, "which is also"),
-        ({"lifecycle.tombstone_retention_s": 1e300}, "at most"),
-        ({"http.requests_max": 10**30}, "at most"),
+        ({"lifecycle.tombstone_retention_s": 1e300}, "to 3162240000"),
+        ({"http.requests_max": 10**30}, "must be from 1 to"),
         ({GOSSIP: 2}, "helm upgrade"),
     ],
 )
@@ -117,7 +117,7 @@ def test_change_is_confirmed_only_where_it_is_in_effect():
 
 def test_doctor_reports_a_missing_override_and_an_overridden_file():
     key = "http.requests_max"
-    configs = {"a1": started({key: 7}), "a2": started({key: 7}, file={key: 8}), "a3": started()}
+    configs = {"a1": started({key: 70}), "a2": started({key: 70}, file={key: 80}), "a3": started()}
     findings = settings_findings({name: config.report() for name, config in configs.items()})
     assert [(finding.code, finding.nodes) for finding in findings] == [
         ("settings", ["a3"]),

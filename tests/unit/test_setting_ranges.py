@@ -1,0 +1,103 @@
+"""Every numeric setting, at both ends of its working range and of its limits."""
+
+import json
+import subprocess
+from unittest.mock import ANY
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.edge.envoy import envoy_configuration
+from cluster.edge.haproxy import haproxy_configuration
+from cluster.edge.policy import LOAD_BALANCER_KEYS, connections_per_node_max
+from kvnode.config.overrides import DEFAULT_BY_KEY, KIND_BY_KEY, values_by_key, with_values
+from kvnode.config.running import RunningSettings
+from kvnode.errors import ConfigError
+from kvnode.topology.ranges import RANGES_BY_KEY, with_http_limits
+from kvnode.topology.settings import COPIES_KEY, COPIES_MAX, NODES_MAX, EdgeSettings
+from kvnode.views.settings import settings_findings
+from scripts.stage import balancers
+from tests.unit.test_commands import stele
+from tests.unit.test_edge import planned
+
+#: The rules that relate two settings allow every value here.
+FILE = with_values(
+    replace(planned({"a": COPIES_MAX}), edge=EdgeSettings()),
+    {
+        COPIES_KEY: COPIES_MAX,
+        "lifecycle.clock_skew_max_s": 0,
+        "lifecycle.tombstone_retention_s": 1e10,
+    },
+)
+SETTABLE = [k for k in RANGES_BY_KEY if KIND_BY_KEY[k] in ("live", "restart") and k != COPIES_KEY]
+
+
+def around_the_ends(key):
+    """Yield values at and beside the ends, and whether each works and is within the limits."""
+    working, limits = RANGES_BY_KEY[key]
+    step = 0.0005 if isinstance(DEFAULT_BY_KEY[key], float) else 1
+    for low, high, _ in {working, limits}:
+        for value in (low - step, low, high, high + step):
+            works = working.low <= value <= working.high or (working.or_zero and not value)
+            yield value, works, limits.low <= value <= limits.high
+
+
+def test_every_number_has_nested_ranges_around_its_default():
+    for key, default in DEFAULT_BY_KEY.items():
+        if type(default) in (int, float):
+            working, limits = RANGES_BY_KEY[key]
+            assert limits.low <= working.low <= default <= working.high <= limits.high, key
+
+
+@pytest.mark.parametrize("key", SETTABLE)
+def test_command_and_node_accept_exactly_the_ranges(key, capsys, monkeypatch):
+    sent = []
+    monkeypatch.setattr("cluster.commands.settings._change", lambda *call: sent.append(call[2]))
+    for value, works, is_valid in around_the_ends(key):
+        for options, is_accepted in (((), works), (("--force",), is_valid)):
+            sent.clear()
+            _, errors = stele(capsys, "config", "set", key, str(value), *options, exit_code=ANY)
+            assert [change.values for change in sent] == [{key: value}] * is_accepted
+            assert ("--force" in errors) == (is_valid and not is_accepted)
+        if is_valid:
+            assert values_by_key(RunningSettings(FILE).preview({key: value}, ()))[key] == value
+        else:
+            with pytest.raises(ConfigError, match="must be from"):
+                RunningSettings(FILE).preview({key: value}, ())
+
+
+def test_doctor_warns_exactly_outside_the_working_range():
+    for key in RANGES_BY_KEY:
+        table, name = key.split(".")
+        for value, works, _ in around_the_ends(key):
+            file = replace(FILE, **{table: replace(getattr(FILE, table), **{name: value})})
+            findings = settings_findings({"a1": RunningSettings(file).report()})
+            assert any(f"{key} = " in str(finding) for finding in findings) != works, (key, value)
+
+
+@pytest.mark.parametrize("name", ["envoy", "haproxy"])
+@pytest.mark.parametrize("end", ["low", "high", "below", "above", "fraction"])
+def test_load_balancer_accepts_the_limits_and_values_stored_beyond_them(name, end, tmp_path):
+    if reason := balancers.missing(name):
+        pytest.skip(reason)
+    keys = LOAD_BALANCER_KEYS & RANGES_BY_KEY.keys()
+    timeouts = [key for key in keys if key.endswith("timeout_s")]
+    values = {
+        "low": {key: RANGES_BY_KEY[key].limits.low for key in keys},
+        "high": {key: RANGES_BY_KEY[key].limits.high for key in keys},
+        "below": dict.fromkeys(timeouts, 1e-9),
+        "above": dict.fromkeys(timeouts, 2**31 - 1) | {"http.connections_max": 10**15},
+        "fraction": dict.fromkeys(timeouts, 1 / 300),
+    }[end]
+    node = RunningSettings(planned({"a": 3}))
+    node.set_overrides(values)
+    assert values.items() <= values_by_key(node.settings).items()
+    assert NODES_MAX * connections_per_node_max(with_http_limits(node.settings)) < 2**32
+    if name == "envoy":
+        text, options = json.dumps(envoy_configuration(node.settings)), ["--mode", "validate", "-c"]
+    else:
+        text, options = haproxy_configuration(node.settings), ["-c", "-f"]
+    (file := tmp_path / "configuration.json").write_text(text)
+    command = [balancers._find_program(name), *options, file]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+    assert done.returncode == 0, done.stderr[-2000:]

@@ -147,7 +147,7 @@ class BlockingTransport:
         #: The id of the process that owns the connections.
         self.owner_pid = getpid()
         self._connections_max = connections_max or float("inf")
-        self._tls_context = trust
+        self.tls_context = trust
         self._lock = threading.RLock()
         self._servers: dict[str, _ServerConnectionPool] = {}
         self._busy_connections: set[_Connection] = set()
@@ -304,11 +304,11 @@ class BlockingTransport:
 
         # A successful wrap_socket takes the descriptor over, so this closes it only on failure.
         with tcp_socket:
-            if self._tls_context is None:
-                self._tls_context = ssl.create_default_context()
+            if self.tls_context is None:
+                self.tls_context = ssl.create_default_context()
             tcp_socket.settimeout(_remaining_s(deadline_s))
             try:
-                return self._tls_context.wrap_socket(
+                return self.tls_context.wrap_socket(
                     tcp_socket, server_hostname=server.host.rstrip(".")
                 )
             except ssl.SSLCertVerificationError as error:

@@ -78,6 +78,9 @@ BatchRunner = Callable[[int, wire.Batch], Awaitable[None]]
 class Transport(Protocol):
     """The interface for sending one HTTP request to one server, without retries."""
 
+    #: The context of new TLS connections, or None for the system's certificate authorities.
+    tls_context: "SSLContext | None"
+
     async def send(
         self, url: str, request: Request, headers: Mapping[str, str], timeout_s: float
     ) -> Answer:
@@ -139,7 +142,9 @@ class ClientCore(ABC):
         self._get_traceparent = arguments.callback(options.get("traceparent"), "traceparent")
         token = options.get("token")
         self._token_source = self._new_token_source(token) if token is not None else None
-        self._tls_context = trust = sockets.trust_from(options.get("ca"))
+        ca = options.get("ca")
+        self._tls_context = trust = sockets.trust_from(ca)
+        self._ca_file = sockets.CaFile(ca, trust) if trust and isinstance(ca, str | Path) else None
         urls = [*chain(*by_region.values())]
         if self._token_source is not None and any("@" in url for url in urls):
             raise ValueError(
@@ -637,8 +642,16 @@ class ClientCore(ABC):
         if self._region is not None:
             headers["Stele-Region"] = endpoint.region
         headers["Stele-Timeout-Ms"] = str(max(int(timeout_s * _SERVER_TIMEOUT_FRACTION * 1000), 1))
+        tls_context = transport.tls_context if self._ca_file is not None else None
         try:
-            response = await transport.send(endpoint.url, request, headers, timeout_s)
+            try:
+                response = await transport.send(endpoint.url, request, headers, timeout_s)
+            except Untrusted as rejection:
+                if self._reread_ca_file(transport, rejection) is tls_context:
+                    raise
+                # The handshake failed before anything was sent, so even a take can be repeated.
+                timeout_s = max(started_s + timeout_s - self._now(), 0.001)
+                response = await transport.send(endpoint.url, request, headers, timeout_s)
         except NoAnswer as failure:
             if self._endpoints.failed(endpoint, self._now()):
                 _log.warning("avoiding a server until it responds again: %s", failure)
@@ -659,6 +672,16 @@ class ClientCore(ABC):
             self._update_session(request.document_ids, response)
         self._endpoints.rests(endpoint, self._now() + error.retry_after_s)
         raise error
+
+    def _reread_ca_file(self, transport: Transport, rejection: Untrusted) -> "SSLContext | None":
+        """Make a transport trust the CA file's present content, and return its TLS context."""
+        if self._ca_file is None:
+            return None
+        try:
+            transport.tls_context = self._ca_file.reread()
+        except (OSError, ValueError) as error:
+            raise rejection from error
+        return transport.tls_context
 
     def _build_headers(self, request: Request) -> dict[str, str]:
         headers = {"Accept": "application/json", **request.headers}

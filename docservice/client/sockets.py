@@ -46,6 +46,12 @@ def trust_from(ca: object) -> "SSLContext | None":
         return ca
     if not isinstance(ca, str | Path):
         raise wrong(ca, "ca", expected="the path of a file or an ssl.SSLContext")
+    return _load_ca_file(ca)
+
+
+def _load_ca_file(ca: str | Path) -> "SSLContext":
+    import ssl  # noqa: PLC0415 (slow to import, and not needed without TLS)
+
     try:
         return ssl.create_default_context(cafile=Path(ca))
     except ssl.SSLError as error:
@@ -53,6 +59,23 @@ def trust_from(ca: object) -> "SSLContext | None":
         raise ValueError(msg) from error
     except OSError as error:
         raise ValueError(f"cannot read the CA file {ca}: {error.strerror}") from error
+
+
+class CaFile:
+    """A file of CA certificates, which changes when the cluster's credentials are rotated."""
+
+    def __init__(self, path: str | Path, context: "SSLContext") -> None:
+        # The program may change its working directory. Links are not resolved, because Kubernetes
+        # updates a mounted Secret by replacing a link.
+        self._path = Path(path).absolute()
+        self._context = context
+        self._content = b""
+
+    def reread(self) -> "SSLContext":
+        """Return a TLS context for the file's present content. Raises OSError or ValueError."""
+        if (content := self._path.read_bytes()) != self._content:
+            self._context, self._content = _load_ca_file(self._path), content
+        return self._context
 
 
 def untrusted_certificate_error(url: str, error: BaseException) -> Untrusted:

@@ -24,11 +24,12 @@ class HttpTransport:
     """Sends requests over HTTP/1.1, and keeps its connections open."""
 
     def __init__(self, connections_max: int, trust: ssl.SSLContext | None = None) -> None:
+        self.tls_context = trust
         tracing = aiohttp.TraceConfig()
         tracing.on_request_headers_sent.append(_on_request_headers_sent)
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(
-                limit=0, limit_per_host=connections_max, ssl=trust or True, **_keepalive_arguments()
+                limit=0, limit_per_host=connections_max, **_keepalive_arguments()
             ),
             cookie_jar=aiohttp.DummyCookieJar(),
             trace_configs=[tracing],
@@ -47,6 +48,7 @@ class HttpTransport:
                 data=BytesIO(data) if data and len(data) > _STREAMING_THRESHOLD_BYTES else data,
                 headers=headers,
                 timeout=aiohttp.ClientTimeout(total=timeout_s, connect=request.connect_timeout_s),
+                ssl=self.tls_context or True,
                 allow_redirects=False,
                 trace_request_ctx=sent,
             ) as response:

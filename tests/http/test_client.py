@@ -436,6 +436,28 @@ async def test_no_request_is_sent_to_an_untrusted_server(ca):
         assert len(served.store.writes) == 1
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_client_rereads_its_ca_file_after_a_rotation(ca, is_async):
+    rotated = authority()
+    async with over_tls(rotated) as (served, server):
+        options = {"token": token(*Scope), "ca": ca, "deadline_s": 600.0}
+        async with AsyncClient(server, **options) as client:
+            with Client(server, **options) as blocking:
+
+                def create():
+                    return (
+                        client.create("x") if is_async else asyncio.to_thread(blocking.create, "x")
+                    )
+
+                for unusable in (ca.touch, ca.unlink, ca.touch):
+                    unusable()
+                    with pytest.raises(Untrusted):
+                        await create()
+                ca.write_text(rotated.certificate)
+                await asyncio.gather(*(create() for _ in range(4)))
+        assert len(served.store.records) == 4
+
+
 async def test_wrong_url_scheme_error_suggests_the_right_one(secure, ca):
     async def error_of(wrong, **options):
         # The client retries until its deadline, so a short one is quicker. On a busy machine it

@@ -21,8 +21,8 @@ jobs:
           - { runner: ubuntu-24.04-arm, machine: aarch64 }
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 30
-    # Debian packages the core's libraries as static archives, with their licence notices. Its
-    # glibc, 2.36, is the oldest on which the wheel and the installer's core run.
+    # Debian packages the core's libraries as static archives, with their licence notices. A core
+    # that is built here needs glibc 2.34 (see kvnode/native/glibc.cc).
     container:
       image: python:3.11-bookworm
       options: --init
@@ -47,7 +47,7 @@ jobs:
           PATH=$RUNNER_TEMP/tools/bin:$PATH
           pip install --quiet build auditwheel patchelf
           python -m build --outdir dist/built
-          auditwheel repair --plat "manylinux_2_36_$MACHINE" --wheel-dir dist/release dist/built/*.whl
+          auditwheel repair --plat "manylinux_2_34_$MACHINE" --wheel-dir dist/release dist/built/*.whl
       - name: Add the files that are the same for all architectures
         if: matrix.machine == 'x86_64'
         run: |

@@ -3,6 +3,8 @@
 import ctypes
 import os
 import pickle
+import platform
+import re
 import shutil
 import signal
 import subprocess
@@ -189,6 +191,24 @@ def test_core_has_read_only_relocations_and_no_executable_stack(compiler, source
     lines = subprocess.check_output(["readelf", "-Wld", tmp_path / MODULE], text=True).splitlines()
     assert [" RW " in line for line in lines if "GNU_STACK" in line] == [True]
     assert all(any(word in line for line in lines) for word in ("GNU_RELRO", "BIND_NOW"))
+
+
+@needs_core
+@pytest.mark.skipif(platform.libc_ver() != ("glibc", "2.36"), reason="releases use glibc 2.36")
+def test_core_needs_only_glibc_2_34():
+    assert max(map(int, re.findall(rb"GLIBC_2\.(\d+)", (NATIVE / MODULE).read_bytes()))) <= 34
+
+
+@needs_core
+def test_exceptions_unwind_with_the_replacements_for_glibc(compiler, source, tmp_path):
+    (source / "c.cc").write_text(
+        f"#include <vector>\n{EXPORTED} int c(int at) {{\n"
+        "  try { return std::vector<int>(1).at(at); } catch (...) { return 7; }\n}\n"
+    )
+    compiler.link(compiler.compile([source / "c.cc", NATIVE / "glibc.cc"]), tmp_path / MODULE)
+    program = "import ctypes, sys; sys.exit(ctypes.CDLL(sys.argv[1]).c(5))"
+    result = subprocess.run([sys.executable, "-c", program, tmp_path / MODULE], check=False)
+    assert result.returncode == 7
 
 
 def test_licence_notices_list_each_licence_once_and_flag_missing_texts(tmp_path):

@@ -1,5 +1,6 @@
 # Replaces the advice of the alerts in prometheus-rules.yml whose commands do not work in a pod.
 SteleRegionDown: "Check the pods with `kubectl get pods`, and run `stele doctor` in a running one. If the nodes are healthy, check the controller's log, because the controller renews the token for Prometheus."
+SteleNodesMissing: "Check `kubectl get statefulsets,pods,services` and the namespace's events: the pods may be deleted or unschedulable. If you uninstalled the release, the alert clears within an hour."
 SteleNodeDown: "Run `kubectl --namespace {{ $labels.namespace }} describe pod {{ $labels.pod }}`. If the node hangs, delete its pod."
 SteleNodeRestarting: "`kubectl --namespace {{ $labels.namespace }} logs --previous {{ $labels.pod }}` shows why it exits. If the pod's last state is OOMKilled, raise the chart's `resources`."
 SteleUnderReplicated: "A node has been down for five minutes. Check the pods with `kubectl get pods`. If a volume is lost, delete its claim and its pod."

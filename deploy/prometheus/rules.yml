@@ -1,5 +1,7 @@
 # Recording rules for the dashboard, and alerts. Each alert's `do` annotation has the fix.
 # Every aggregation keeps the label stele_cluster, so that one Prometheus can watch several clusters.
+# A rate needs two samples. Each rate over 1m therefore falls back to 3m, which is enough at
+# Prometheus's default scrape interval of one minute.
 groups:
   - name: stele-recorded
     rules:
@@ -8,23 +10,57 @@ groups:
       - record: stele:responses:rate1m
         expr: |
           sum by (stele_cluster, node_region, protocol, http_request_method, http_response_status_code, outcome) (
-            label_replace(rate(http_server_request_duration_seconds_count{http_route=~"/(documents|objects|subjects|keys).*"}[1m]), "protocol", "$1", "http_route", "/([a-z]+).*")
-            or label_replace(rate(stele_redis_commands_total{command=~"del|exists|get|getdel|mget|psetex|pttl|set|setex|setnx|strlen|ttl|unlink"}[1m]), "protocol", "redis", "", "")
+            label_replace(
+              rate(http_server_request_duration_seconds_count{http_route=~"/(documents|objects|subjects|keys).*"}[1m])
+              or rate(http_server_request_duration_seconds_count{http_route=~"/(documents|objects|subjects|keys).*"}[3m]),
+              "protocol", "$1", "http_route", "/([a-z]+).*"
+            )
+            or label_replace(
+              rate(stele_redis_commands_total{command=~"del|exists|get|getdel|mget|psetex|pttl|set|setex|setnx|strlen|ttl|unlink"}[1m])
+              or rate(stele_redis_commands_total{command=~"del|exists|get|getdel|mget|psetex|pttl|set|setex|setnx|strlen|ttl|unlink"}[3m]),
+              "protocol", "redis", "", ""
+            )
           )
       - record: stele:latency_seconds_bucket:rate1m
         expr: |
           sum by (stele_cluster, node_region, protocol, le) (
-            label_replace(rate(http_server_request_duration_seconds_bucket{http_route=~"/(documents|objects|subjects|keys).*"}[1m]), "protocol", "$1", "http_route", "/([a-z]+).*")
-            or label_replace(rate(stele_redis_command_duration_seconds_bucket{command=~"del|exists|get|getdel|mget|psetex|pttl|set|setex|setnx|strlen|ttl|unlink"}[1m]), "protocol", "redis", "", "")
+            label_replace(
+              rate(http_server_request_duration_seconds_bucket{http_route=~"/(documents|objects|subjects|keys).*"}[1m])
+              or rate(http_server_request_duration_seconds_bucket{http_route=~"/(documents|objects|subjects|keys).*"}[3m]),
+              "protocol", "$1", "http_route", "/([a-z]+).*"
+            )
+            or label_replace(
+              rate(stele_redis_command_duration_seconds_bucket{command=~"del|exists|get|getdel|mget|psetex|pttl|set|setex|setnx|strlen|ttl|unlink"}[1m])
+              or rate(stele_redis_command_duration_seconds_bucket{command=~"del|exists|get|getdel|mget|psetex|pttl|set|setex|setnx|strlen|ttl|unlink"}[3m]),
+              "protocol", "redis", "", ""
+            )
           )
       - record: stele:requests:rate1m
         expr: sum by (stele_cluster, node_region, protocol, http_request_method) (stele:responses:rate1m)
+      - record: stele:tenant_throttled:rate1m
+        expr: |
+          sum by (stele_cluster, node_region, tenant) (
+            rate(stele_tenant_throttled_total[1m]) or rate(stele_tenant_throttled_total[3m])
+          )
+      # Status 429 means overload or an exceeded quota. This is the share that quotas do not explain.
+      - record: stele:overload_share:ratio1m
+        expr: |
+          clamp_min(
+            1 - (
+              sum by (stele_cluster, node_region) (
+                stele:tenant_throttled:rate1m or -stele:responses:rate1m{outcome="quota-exceeded"}
+              ) > 0
+            )
+            / sum by (stele_cluster, node_region) (stele:responses:rate1m{http_response_status_code="429"} > 0),
+            0
+          )
       - record: stele:errors:ratio1m
         # Until a request fails there is no error series, so fall back to 0 instead of no data.
         expr: |
           sum by (stele_cluster, node_region, protocol) (
-            stele:responses:rate1m{http_response_status_code=~"5..|429"}
-            or stele:responses:rate1m{outcome=~"disk-low|internal|overloaded|partly-applied|quota-exceeded|read-timeout|short-of-memory|too-many-requests|unavailable|write-timeout"}
+            stele:responses:rate1m{http_response_status_code="429"} * on (stele_cluster, node_region) group_left stele:overload_share:ratio1m
+            or stele:responses:rate1m{http_response_status_code=~"5..|429"}
+            or stele:responses:rate1m{outcome=~"disk-low|internal|overloaded|partly-applied|read-timeout|short-of-memory|too-many-requests|unavailable|write-timeout"}
             or 0 * stele:responses:rate1m
           )
           / sum by (stele_cluster, node_region, protocol) (stele:responses:rate1m)
@@ -55,6 +91,22 @@ groups:
         annotations:
           summary: "no node in region {{ $labels.node_region }} is ready, or all reject Prometheus"
           do: "Run `stele doctor`, and follow its advice. If the nodes are healthy, Prometheus needs a new token: `stele token new prometheus --allow metrics --days 400`."
+      - alert: SteleNodesMissing
+        # A target that leaves service discovery has no `up` series. A region is expected for an
+        # hour after its last scrape, and a cluster for as long as its controller is a target.
+        expr: |
+          (
+            count by (stele_cluster, node_region) (count_over_time(up{job="stele"}[1h]))
+            unless on (stele_cluster, node_region) up{job="stele"}
+            unless on (stele_cluster, node_region) label_replace(max by (stele_cluster, region) (stele_region_gone) == 1, "node_region", "$1", "region", "(.*)")
+          ) or on (stele_cluster) (
+            count by (stele_cluster) (up{job="stele-controller"}) unless on (stele_cluster) up{job="stele"}
+          )
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "all nodes of a region have disappeared from Prometheus's targets"
+          do: "Check `stele status`, and regenerate the targets with `stele prometheus targets`. If you removed the nodes on purpose, the alert clears within an hour."
       - alert: SteleNodeDown
         # The delay covers a planned restart. The other replicas serve the node's documents.
         expr: stele:expected_nodes:up == 0
@@ -226,10 +278,17 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the {{ $labels.protocol }} requests in region {{ $labels.node_region }} fail"
           do: "`stele doctor` shows the cause, and `stele top` shows which nodes return errors."
+      - alert: SteleTenantThrottled
+        expr: sum by (stele_cluster, tenant) (stele:tenant_throttled:rate1m) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the tenant {{ $labels.tenant }} has been exceeding its quota"
+          do: "Other tenants are not affected. `stele token list` shows the quota. Slow the application down, or raise the quota with `stele tenant limit`."
       - alert: SteleShortOfMemory
         # The second condition also holds while no client happens to send a large request.
         expr: |
-          max without (missing) (rate(stele_refused_total{missing="memory"}[1m])) > 0
+          max without (missing) (rate(stele_refused_total{missing="memory"}[1m]) or rate(stele_refused_total{missing="memory"}[3m])) > 0
           or stele_memory_left_bytes < 64 * 1024 * 1024
         for: 5m
         labels: {severity: warning}
@@ -237,7 +296,7 @@ groups:
           summary: "{{ $labels.node }} has been rejecting large requests for lack of memory"
           do: "`stele doctor` shows which limit was reached. Give the node more memory and raise http.memory_bytes_max, or make clients send fewer large requests at once."
       - alert: SteleShortOfConnections
-        expr: max without (missing) (rate(stele_refused_total{missing="connections"}[1m])) > 0
+        expr: max without (missing) (rate(stele_refused_total{missing="connections"}[1m]) or rate(stele_refused_total{missing="connections"}[3m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

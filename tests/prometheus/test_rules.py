@@ -33,6 +33,15 @@ SteleRegionDown 1s 38s 41s critical node_region
     up{job="stele"} 1x5 0x99
     up{job="stele",node="a2"} 1x109
     stele_trouble{node="a2",check="quorum",weight="unready"} 0x9 1x99
+SteleNodesMissing 1m 6m 9m critical node_region
+    up{job="stele"} 1x5 stale
+    up{job="stele",node="b1",node_region="b"} 1x20
+    up{job="stele",node="b2",node_region="b"} 1 stale
+    up{job="stele",node="c1",node_region="c"} 1 stale
+    stele_region_gone{node="b1",node_region="b",region="c"} 1x20
+SteleNodesMissing 1m 6m 80m critical stele_cluster
+    up{job="stele"} 1x5 stale
+    up{job="stele-controller"} 1x90
 SteleNodeDown 10s 200s 230s warning
     up{job="stele"} 1x9 0x99
 SteleNodeDown 10s 260s 230s warning
@@ -100,6 +109,16 @@ SteleErrors 1s 9s 60s critical node_region protocol=redis
     stele_redis_commands_total{command="set",outcome="unavailable"} 0x9 0+1x99
     stele_redis_commands_total{command="ping",outcome="ok"} 0+1000x109
     stele_redis_commands_total{command="set",outcome="ok",stele_cluster="other"} 0+1000x109
+SteleErrors 61s 4m 9m critical node_region protocol=documents
+    http_server_request_duration_seconds_count{http_route="/documents",http_response_status_code="503"} 0x4 0+10x9
+SteleErrors 10s 190s 400s critical node_region protocol=documents
+    http_server_request_duration_seconds_count{http_route="/documents",http_response_status_code="429"} 0+10x50
+    stele_redis_commands_total{command="set",outcome="quota-exceeded"} 0+50x50
+    stele_tenant_throttled_total{tenant="shop"} 0+60x20 1250+50x29
+SteleTenantThrottled 61s 5m 12m warning tenant
+    stele_tenant_throttled_total{tenant="shop"} 0x2 1+1x15
+SteleShortOfMemory 61s 5m 12m warning node node_region zone
+    stele_refused_total{missing="memory"} 0x2 1+1x15
 SteleShortOfMemory 10s 300s 420s warning node node_region zone
     stele_refused_total{missing="memory"} 0x9 1+1x50
     stele_refused_total{missing="memory",node="a2"} 0x9 1+1x12 13x40
@@ -108,6 +127,8 @@ SteleShortOfMemory 10s 300s 420s warning
 SteleShortOfConnections 10s 300s 420s warning node node_region zone
     stele_refused_total{missing="connections"} 0x9 1+1x50
     stele_refused_total{missing="connections",node="a2"} 0x9 1+1x12 13x40
+SteleShortOfConnections 61s 5m 12m warning node node_region zone
+    stele_refused_total{missing="connections"} 0x2 1+1x15
 StelePurgeStuck 1s 9s 12s warning reason
     stele_purge_vetoed_seconds{reason="timeout"} 10x9 301+1x99
 SteleErasureOverdue 1m 6m 8m warning
@@ -227,12 +248,13 @@ def _braced(labels):
 def test_each_alert_fires_only_on_its_condition(tmp_path):
     """The input series have between one sample per second and one per hour."""
     cases = [_case(*block.splitlines()) for block in re.split(r"\n(?=\w)", CAUSES.strip())]
-    for interval in ("1s", "10s", "1m", "1h"):
+    # With 61s, a range of 1m has one sample, as it has with real scrapes once a minute.
+    for interval in ("1s", "10s", "1m", "61s", "1h"):
         # JSON is YAML as well.
         its = [one for one in cases if one["interval"] == interval]
         every = {"rule_files": [str(DIRECTORY / "rules.yml")], "evaluation_interval": interval}
         (tmp_path / f"{interval}.yml").write_text(json.dumps(every | {"tests": its}))
-    assert promtool("test", "rules", *map(str, tmp_path.iterdir())).count("SUCCESS") == 4
+    assert promtool("test", "rules", *map(str, tmp_path.iterdir())).count("SUCCESS") == 5
     assert list(dict.fromkeys(case["name"] for case in cases)) == list(alerts())
 
 
@@ -253,7 +275,7 @@ def test_rules_count_the_same_redis_commands_and_errors_as_the_console():
 
     commands = _key_commands(Mock(), RedisMetrics())
     assert listed("command") == {frozenset(command.name for command in commands)}
-    assert listed("outcome") == {_SERVER_ERROR_CODES}
+    assert listed("outcome") == {_SERVER_ERROR_CODES - {"quota-exceeded"}}
 
 
 def test_each_alert_has_a_summary_remedy_and_severity():

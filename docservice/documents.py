@@ -36,6 +36,12 @@ Rules for logging and takes
 8. Every acknowledged create and delete is logged (``docservice.events``), except a replay.
 9. A take returns a document to at most one caller, and erases it. It has no choice of
    consistency level: if several callers race, a majority of the replicas must agree on the winner.
+
+Rules for tenants
+-----------------
+10. With the cluster secret, a client can compute an id that reaches another tenant's record. A
+    document that names another tenant therefore counts as absent. A delete or a take by id checks
+    one replica first. A key's id needs no such check, because it hashes the tenant's name.
 """
 
 from collections.abc import Callable, Sequence
@@ -66,6 +72,7 @@ from docservice.session import (
 from docservice.tenants import TenantStore
 from kvnode import native
 from kvnode.admin.metrics.requests import CoordinatorMetrics
+from kvnode.attributes import decode_attributes
 from kvnode.errors import IdempotencyKeyDeleted, ReadTimeout, StoreError, Unavailable, WriteTimeout
 from kvnode.generations import may_have_successor
 from kvnode.ports import Clock, Entropy
@@ -121,6 +128,8 @@ _CACHED_TENANTS_MAX: Final = 1024
 #: Requests use only a few different write options.
 _CACHED_WRITE_OPTIONS_MAX: Final = 256
 _DELETED_OR_EXPIRED_REASON: Final = "a client removed it, or it has expired"
+#: How long a delete or a take waits for a replica that could name the document's tenant.
+_TENANT_CHECK_TIMEOUT_S: Final = 0.5
 
 
 class DocumentNotFound(StoreError):
@@ -236,6 +245,10 @@ class DocumentService:
         #: The tenant that new documents record. The default tenant is recorded too, because a
         #: document that an earlier release created without a tenant may belong to any of them.
         self._recorded_tenant = DEFAULT_TENANT if has_tenants else None
+        #: For the native core's reads: the mask, followed by any recorded tenant in MessagePack.
+        self.native_tenant = self.id_mask + (
+            msgspec.msgpack.encode(DEFAULT_TENANT) if has_tenants else b""
+        )
         self._cluster_format = store.cluster_format
         self._tenant_services: dict[str, DocumentService] = {}
         self._clock = clock
@@ -294,6 +307,7 @@ class DocumentService:
             service._recorded_tenant = tenant  # noqa: SLF001
             mask = derive_tenant_id_xor_mask(self._secret, tenant)
             service.id_mask = mask.to_bytes(DOCUMENT_ID_BYTES, "big")
+            service.native_tenant = service.id_mask + msgspec.msgpack.encode(tenant)
             service._store = self._store.for_tenant(tenant, mask)  # noqa: SLF001
             if len(self._tenant_services) >= _CACHED_TENANTS_MAX:
                 del self._tenant_services[next(iter(self._tenant_services))]
@@ -504,7 +518,9 @@ class DocumentService:
             return None
         started_s = self._clock.monotonic_s()
         wanted = document_id, session.encoded_new_entries, session.encoded_client_entries
-        live = self._native_read_live_document(database, self.id_mask, self._wall_ms(), wanted)
+        live = self._native_read_live_document(
+            database, self.native_tenant, self._wall_ms(), wanted
+        )
         if live is None or not local_replica.can_read_locally(live[0]):
             return None
         _, create, session.encoded_new_entries = live
@@ -539,6 +555,8 @@ class DocumentService:
             counts = {"acked": error.acked, "required": error.required}
             raise SessionUnreachable(error.detail, **counts) from error
         record, acked, required = fetched.record, fetched.response_count, fetched.required
+        if record is not None and self._names_other_tenant(record.create):
+            raise DocumentNotFound(acked=acked, required=required)
         if (
             entry is not None
             and entry.is_newer_than(record)
@@ -578,6 +596,7 @@ class DocumentService:
         *,
         erase: bool = False,
         generation: WantedGeneration = None,
+        by_key: bool = False,
     ) -> WriteResult:
         """Delete a document by writing a tombstone, even if the document does not exist.
 
@@ -589,7 +608,13 @@ class DocumentService:
             erase: Drop the content immediately, so that it cannot be recovered. This also works if
                 the document is already deleted.
             generation: Limits the delete to one generation (``docservice.generations``).
+            by_key: Whether the id comes from ``id_of_key``, and not from the client.
         """
+        is_foreign = (
+            not by_key
+            and self._recorded_tenant is not None
+            and await self._belongs_to_other_tenant(document_id, deadline_s)
+        )
         has_generations, found, is_confirmed = self._has_generations(document_id), None, True
         is_live = False
         if condition is not None:
@@ -614,8 +639,9 @@ class DocumentService:
         now_ms = self._clock.wall_ms()
         tombstone = Tombstone(now_ms, now_ms + self._tombstone_retention_ms, erase)
         record = Record(tombstone=tombstone.naming(found) if has_generations else tombstone)
-        if not has_generations and await self._is_unused_future_dated_id(
-            document_id, now_ms, deadline_s
+        if is_foreign or (
+            not has_generations
+            and await self._is_unused_future_dated_id(document_id, now_ms, deadline_s)
         ):
             stored = WriteResult(record, 0, quorums.write.quorum, self.copies, 0)
         else:
@@ -640,14 +666,19 @@ class DocumentService:
         deadline_s: float,
         session: Session,
         get_log_fields: GetLogFields = dict,
+        *,
+        by_key: bool = False,
     ) -> FoundDocument:
         """Read a document and erase it in one step, so that at most one caller gets it.
 
-        Nothing is written if the document does not exist.
+        Nothing is written if the document does not exist. ``by_key`` is as in ``delete``.
 
         Raises DocumentNotFound, DocumentDeleted, SessionUnreachable, or an error of the store.
         After WriteTimeout the document may be erased although nobody got it.
         """
+        checks_tenant = not by_key and self._recorded_tenant is not None
+        if checks_tenant and await self._belongs_to_other_tenant(document_id, deadline_s):
+            raise DocumentNotFound(acked=1, required=1)
         entry = session.get_document_entry(document_id)
         if entry is not None and self._may_have_been_purged(entry):
             entry = None
@@ -677,6 +708,8 @@ class DocumentService:
         seen = self._session_entry_for_deletion(record)
         session.add_entry(document_id, seen)
         document = taken.taken_document
+        if checks_tenant and self._names_other_tenant(document):
+            document = None
         if document is None or (entry is not None and entry.saw_deletion_of(document)):
             reason = self._deleted_error_message(document_id, seen)
             raise DocumentDeleted(reason, acked=acked, required=required, record=record)
@@ -688,6 +721,38 @@ class DocumentService:
         return FoundDocument(
             document, ReadResult(record, acked, required, taken.copies, taken.memory)
         )
+
+    def _names_other_tenant(self, create: Create | None) -> bool:
+        return (
+            self._recorded_tenant is not None
+            and create is not None
+            and decode_attributes(create.attributes).tenant not in (None, self.tenant)
+        )
+
+    async def _belongs_to_other_tenant(self, document_id: DocumentId, deadline_s: float) -> bool:
+        """Return whether the nearest replica has another tenant's document under this id.
+
+        The result is False if no replica responds, because a sloppy delete must work without one.
+        """
+        local_replica, read_live = self._local_replica, self._native_read_live_document
+        if local_replica is not None and read_live is not None:
+            database, wanted = local_replica.storage.native_database, (document_id, b"", b"")
+            # An id never changes its tenant, so even a stale copy will do.
+            if database is not None and read_live(
+                database, self.native_tenant, self._wall_ms(), wanted
+            ):
+                return False
+        until_s = min(deadline_s, self._clock.monotonic_s() + _TENANT_CHECK_TIMEOUT_S)
+        try:
+            fetched = await self._store.read_uncounted(
+                document_id, ReadOptions(1, sloppy=True), until_s
+            )
+        except Unavailable as error:
+            # A client must not be able to skip the check by choosing a short timeout.
+            if isinstance(error, ReadTimeout) and until_s == deadline_s:
+                raise
+            return False
+        return fetched.record is not None and self._names_other_tenant(fetched.record.create)
 
     async def _is_unused_future_dated_id(
         self, document_id: DocumentId, now_ms: int, deadline_s: float

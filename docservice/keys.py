@@ -248,7 +248,14 @@ class KeyService:
                 raise KeyNotFound(error) from None
         both = Quorums(quorums.read, quorums.write)
         return await documents.delete(
-            document_id, both, deadline_s, session, condition, get_log_fields, erase=erase
+            document_id,
+            both,
+            deadline_s,
+            session,
+            condition,
+            get_log_fields,
+            erase=erase,
+            by_key=True,
         )
 
     async def take(
@@ -257,7 +264,7 @@ class KeyService:
         """Read a key's value and erase it in one step. Raises KeyNotFound."""
         try:
             return await self._documents.take(
-                self.id_of_key(key), deadline_s, session, get_log_fields
+                self.id_of_key(key), deadline_s, session, get_log_fields, by_key=True
             )
         except (DocumentNotFound, DocumentDeleted) as error:
             raise KeyNotFound(error) from None

@@ -66,13 +66,14 @@ class LocalGetFastPath:
         database = local_replica.storage.native_database
         if database is None:
             return None
-        mask = documents.id_mask
         stored_id: bytes = documents.id_of_key(key)
-        live = self._read_live(database, mask, self._wall_ms(), (stored_id, b"", b""))
+        live = self._read_live(
+            database, documents.native_tenant, self._wall_ms(), (stored_id, b"", b"")
+        )
         if live is None or not local_replica.can_read_locally(live[0]):
             return None
         if documents.tenant:
-            stored_id = xor_id_with_tenant_mask(stored_id, int.from_bytes(mask))
+            stored_id = xor_id_with_tenant_mask(stored_id, int.from_bytes(documents.id_mask))
         partition, create, _ = live
         header = encode(stored_id, Record(create))[:HEADER_BYTES]
         return PreparedGet(

@@ -97,6 +97,12 @@ class TenantStore:
         reading = self._store.read(stored_id, options, deadline_s)
         return self._await_with_metrics("read", document_id, options, reading)
 
+    def read_uncounted(
+        self, document_id: bytes, options: ReadOptions, deadline_s: float
+    ) -> Coroutine[Any, Any, ReadResult]:
+        """Read a record for a check, which the metrics do not count as a client's read."""
+        return self._store.read(self.to_stored_document_id(document_id), options, deadline_s)
+
     def delete(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Coroutine[Any, Any, WriteResult]:

@@ -145,12 +145,12 @@ class LocalReadFastPath:
         database = self._storage.native_database
         if database is None or options.quorum_in_each_region:
             return None
-        mask, now_ms = caller.document_service.id_mask, self._clock.wall_ms()
+        tenant, now_ms = caller.document_service.native_tenant, self._clock.wall_ms()
         if options.quorum == 1:
             if self._cors is not None:
                 header_suffix = self._cors.header_lines(headers).encode() + header_suffix
             found = self._native_responder.respond(
-                database, mask, now_ms, name, session, header_suffix
+                database, tenant, now_ms, name, session, header_suffix
             )
             if found is not None and self._local_replica.can_read_locally(found[0]):
                 _, response, body_bytes = found
@@ -164,14 +164,14 @@ class LocalReadFastPath:
                         exchange.request, reply, started_s, seconds
                     )
                 return response  # type: ignore[no-any-return]
-            located = self._native_responder.locate(mask, name)
+            located = self._native_responder.locate(tenant, name)
             if located is not None and not self._local_replica.serves_partition(located[0]):
                 read = exchange, route, path, query, caller
                 deadline_s = started_s + effective_timeout_ms / 1000
                 wanted = *located, name, session
                 return partial(self._relay_read, read, wanted, options, started_s, deadline_s)
         elif options.quorum == _QUORUM_OF_TWO:
-            found = self._native_responder.prepare(database, mask, now_ms, name, session)
+            found = self._native_responder.prepare(database, tenant, now_ms, name, session)
             if found is not None and self._local_replica.can_read_locally(found[0]):
                 read = exchange, route, path, query, caller
                 deadline_s = started_s + effective_timeout_ms / 1000
@@ -217,7 +217,9 @@ class LocalReadFastPath:
 
         def accept(record: bytes) -> bool:
             now_ms = self._clock.wall_ms()
-            found = self._native_responder.relay(record, documents.id_mask, now_ms, name, session)
+            found = self._native_responder.relay(
+                record, documents.native_tenant, now_ms, name, session
+            )
             if found is not None:
                 reply.head, reply.body = found
                 reply.head += self._api.routing_hints.header_line_for_tenant(documents.tenant)

@@ -72,6 +72,13 @@ async def recover_deleted_document(
     new_id = _id_of_copy(node, tenant, document_id, record.created_at_ms if is_named else 0)
     new_id_text = format_document_id(new_id)
     create = _copy_without_key(record, now_ms)
+    owner = decode_attributes(create.attributes).tenant
+    if node.settings.secure and owner not in (None, tenant):
+        # No token could read the copy.
+        raise AdminRequestRefused(
+            f"{id_text} is a stored id of the tenant {owner!r}; name that tenant, and the id that "
+            "its clients see"
+        )
     options = WriteOptions(
         node.coordinator.context.copies // 2 + 1,
         sloppy=False,

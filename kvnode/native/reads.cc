@@ -1,6 +1,7 @@
 #include "reads.h"
 
 #include <string>
+#include <string_view>
 
 #include "arguments.h"
 #include "codec.h"
@@ -19,6 +20,38 @@ using leveldb::Slice;
 // kvnode/capacity/sockets.py. JSON escapes can make a small record that large.
 constexpr size_t kBodyBytesMax = 16 * 1024;
 
+// The tenant that reads: `DocumentService.native_tenant`.
+struct Tenant {
+  DocumentId mask;
+  // The name in MessagePack, or empty in a cluster without tenants.
+  std::string_view name;
+
+  // Returns false if a record's attributes may name another tenant. The field's name could also be
+  // part of a key, so Python decodes such attributes, and decides.
+  bool MayRead(const Slice& attributes) const {
+    constexpr std::string_view kField = "\xa6tenant";
+    if (name.empty()) return true;
+    std::string_view rest(attributes.data(), attributes.size());
+    for (size_t at; (at = rest.find(kField)) != std::string_view::npos;) {
+      rest.remove_prefix(at + kField.size());
+      if (rest.substr(0, name.size()) != name) return false;
+    }
+    return true;
+  }
+};
+
+bool Convert(PyObject* object, Tenant* to) {
+  Slice bytes;
+  if (!ToSlice(object, &bytes)) return false;
+  if (bytes.size() < to->mask.size()) {
+    PyErr_SetString(PyExc_ValueError, "a tenant starts with a mask of 16 bytes");
+    return false;
+  }
+  std::copy_n(bytes.data(), to->mask.size(), to->mask.begin());
+  to->name = std::string_view(bytes.data(), bytes.size()).substr(to->mask.size());
+  return true;
+}
+
 // One read of the local replica. The slices of `create` point into `record`.
 struct Lookup {
   std::string record, noted;
@@ -26,15 +59,15 @@ struct Lookup {
   DocumentId stored_id;
   long partition;
 
-  // Returns false unless the record is small, intact, live and consistent with the session.
-  // Without a database, the caller must have set `record`.
-  bool Run(Database* database, const Sighting& sighting, const DocumentId& mask,
-           uint64_t partitions, const Session& session) {
-    stored_id = Masked(sighting.id, mask);
+  // Returns false unless the record is small, intact, live, the tenant's, and consistent with the
+  // session. Without a database, the caller must have set `record`.
+  bool Run(Database* database, const Sighting& sighting, const Tenant& tenant, uint64_t partitions,
+           const Session& session) {
+    stored_id = Masked(sighting.id, tenant.mask);
     partition = PartitionOf(stored_id, static_cast<unsigned>(partitions));
     return (database == nullptr || database->GetRecord(RecordKey(stored_id), &record).ok()) &&
            DecodeLive(SliceOf(stored_id), record, sighting.now_ms, &create) &&
-           NoteShown(session, sighting, create, &noted);
+           tenant.MayRead(create.attributes) && NoteShown(session, sighting, create, &noted);
   }
 };
 
@@ -76,7 +109,7 @@ struct Parts {
 // The arguments that identify a read.
 struct Wanted {
   Database* database;
-  DocumentId mask;
+  Tenant tenant;
   uint64_t now_ms;
   // The path of the document, or the bytes of its id for a read by key.
   PyObject* name;
@@ -111,10 +144,10 @@ class ReadResponder {
                    Reference(ToBytes(response_)), Reference(ToBytes(body_)));
   }
 
-  PyObject* Locate(const DocumentId& mask, PyObject* name) const {
+  PyObject* Locate(const Tenant& tenant, PyObject* name) const {
     DocumentId id;
     if (!ParseName(name, &id)) return NoneUnlessFailed();
-    id = Masked(id, mask);
+    id = Masked(id, tenant.mask);
     return TupleOf(Reference(PyLong_FromLong(PartitionOf(id, static_cast<unsigned>(partitions_)))),
                    Reference(ToBytes(SliceOf(id))));
   }
@@ -132,7 +165,7 @@ class ReadResponder {
   // Looks the document up, and writes the head to `response_` and the body to `body_`. Returns
   // false if it declines, or after it has set an error.
   bool Format(const Wanted& wanted, const std::string& acks) {
-    const auto& [database, mask, now_ms, name, token] = wanted;
+    const auto& [database, tenant, now_ms, name, token] = wanted;
     Sighting sighting{{}, region_, kept_ms_, now_ms};
     const bool by_key = PyBytes_Check(name);
     Slice text;
@@ -142,7 +175,7 @@ class ReadResponder {
     body_.clear();
     if ((token != Py_None &&
          !(ToClientText(token, &text) && writer_.tokens().Read(text, &received_))) ||
-        !lookup_.Run(database, sighting, mask, partitions_, {Slice(), received_}) ||
+        !lookup_.Run(database, sighting, tenant, partitions_, {Slice(), received_}) ||
         !EncodeAttributes(&attributes) ||
         !AppendDocument(&body_, sighting.id, lookup_.create, attributes) ||
         body_.size() > kBodyBytesMax) {
@@ -203,12 +236,12 @@ PyObject* NewResponder(PyTypeObject* type, PyObject* positional, PyObject*) {
 template <typename... Values>
 bool UnpackWanted(PyObject* const* arguments, Py_ssize_t count, Wanted* to, Values*... more) {
   PyObject* opened;
-  return Unpack(arguments, count, &opened, &to->mask, &to->now_ms, &to->name, &to->token,
+  return Unpack(arguments, count, &opened, &to->tenant, &to->now_ms, &to->name, &to->token,
                 more...) &&
          (to->database = DatabaseOf(opened)) != nullptr;
 }
 
-// respond(database, mask, now_ms, name, token, end) -> (partition, response, body size) | None
+// respond(database, tenant, now_ms, name, token, end) -> (partition, response, body size) | None
 //
 // Builds the complete response at R=1. `end` is the rest of its head.
 PyObject* Respond(PyObject* self, PyObject* const* arguments, Py_ssize_t count) {
@@ -218,7 +251,7 @@ PyObject* Respond(PyObject* self, PyObject* const* arguments, Py_ssize_t count) 
   return Object<ReadResponder>::Of(self).Respond(wanted, end);
 }
 
-// prepare(database, mask, now_ms, name, token)
+// prepare(database, tenant, now_ms, name, token)
 //     -> (partition, stored id, record header, response head, response body) | None
 //
 // Builds the response at R=2, which may be sent once a peer has confirmed the record header.
@@ -228,21 +261,21 @@ PyObject* Prepare(PyObject* self, PyObject* const* arguments, Py_ssize_t count) 
   return Object<ReadResponder>::Of(self).Prepare(wanted);
 }
 
-// locate(mask, name) -> (partition, stored id) | None
+// locate(tenant, name) -> (partition, stored id) | None
 PyObject* Locate(PyObject* self, PyObject* const* arguments, Py_ssize_t count) {
-  DocumentId mask;
+  Tenant tenant;
   PyObject* name;
-  if (!Unpack(arguments, count, &mask, &name)) return nullptr;
-  return Object<ReadResponder>::Of(self).Locate(mask, name);
+  if (!Unpack(arguments, count, &tenant, &name)) return nullptr;
+  return Object<ReadResponder>::Of(self).Locate(tenant, name);
 }
 
-// relay(record, mask, now_ms, name, token) -> (response head, response body) | None
+// relay(record, tenant, now_ms, name, token) -> (response head, response body) | None
 //
 // Builds the response at R=1 from the record that a peer has sent.
 PyObject* Relay(PyObject* self, PyObject* const* arguments, Py_ssize_t count) {
   Wanted wanted{};
   Slice record;
-  if (!Unpack(arguments, count, &record, &wanted.mask, &wanted.now_ms, &wanted.name,
+  if (!Unpack(arguments, count, &record, &wanted.tenant, &wanted.now_ms, &wanted.name,
               &wanted.token)) {
     return nullptr;
   }
@@ -262,16 +295,16 @@ PyObject* ReadLive(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
   Sighting sighting;
   Session session;
   uint64_t partitions;
-  DocumentId mask;
+  Tenant tenant;
   if (!Unpack(arguments, count, &create_type, &sighting.region, &sighting.kept_ms, &partitions,
-              &opened, &mask, &sighting.now_ms, &read) ||
+              &opened, &tenant, &sighting.now_ms, &read) ||
       !UnpackTuple(read, &sighting.id, &session.noted, &session.received)) {
     return nullptr;
   }
   Database* const database = DatabaseOf(opened);
   if (database == nullptr) return nullptr;
   Lookup lookup;
-  if (!lookup.Run(database, sighting, mask, partitions, session)) Py_RETURN_NONE;
+  if (!lookup.Run(database, sighting, tenant, partitions, session)) Py_RETURN_NONE;
   const Reference create =
       NewCreate(create_type, lookup.create, Reference(ToBytes(lookup.create.content)),
                 Reference(ToBytes(lookup.create.attributes)));

@@ -8,7 +8,7 @@
 
 namespace stele {
 
-// read_live(create_type, region, kept_ms, partitions, database, mask, now_ms, (id, noted,
+// read_live(create_type, region, kept_ms, partitions, database, tenant, now_ms, (id, noted,
 // received))
 //     -> (partition, create, noted) | None
 //

@@ -19,7 +19,8 @@ Rules: tenant isolation
    is derived from an idempotency key gets the same mask. That is enough to isolate tenants, because
    such an id is a hash that already includes the tenant's name.
 6. Anyone who knows an id both masked and unmasked can compute the mask, and can address other
-   tenants' documents. So clients must never see stored ids.
+   tenants' documents. Only those that record their tenant are then still protected
+   (``docservice.documents``), so clients must never see stored ids.
 
 Source: RFC 9562 (text section 4, UUIDv7 section 5.7, UUIDv8 section 5.8).
 """

@@ -38,8 +38,6 @@ from docservice.http.creates import CreateApi
 from docservice.http.digests import verify_digests
 from docservice.http.erasures import ErasureApi
 from docservice.http.headers import (
-    GENERATION_HEADER,
-    IDEMPOTENCY_KEY,
     ORIGIN,
     SESSION_HEADER,
     extract_erase_parameter,
@@ -48,15 +46,15 @@ from docservice.http.headers import (
     parse_generation,
     parse_session,
     parse_timeout_ms,
-    reject_subject_header,
     request_log_fields,
     require_json_accepted,
     require_json_body,
 )
+from docservice.http.inputs import INPUTS
 from docservice.http.key_hashes import KeyHashApi
 from docservice.http.objects import ObjectApi
 from docservice.http.pages import DocsPages
-from docservice.http.problems import method_not_allowed, rejection_with_advice
+from docservice.http.problems import method_not_allowed
 from docservice.http.replies import (
     BULK_ROUTE,
     DOCUMENT_BY_ID_ROUTE,
@@ -77,7 +75,6 @@ from docservice.http.server.messages import (
     Headers,
     HttpExchange,
     Request,
-    RequestRefused,
 )
 from docservice.service import Caller, Service
 from docservice.session import Session
@@ -90,7 +87,6 @@ from kvnode.work import await_callback_result
 
 _ID_OFFSET_IN_PATH: Final = len("/documents/")
 _DOCUMENT_METHODS: Final = ("GET", "HEAD", "DELETE")
-_HEADERS_FORBIDDEN_IN_TAKES: Final = CONDITIONAL_HEADERS | {IDEMPOTENCY_KEY, GENERATION_HEADER}
 #: How many parsed query strings are cached. Clients use only a few different ones.
 _PARSED_QUERY_CACHE_SIZE: Final = 256
 
@@ -184,6 +180,8 @@ class DocumentApi:
                     if SESSION_HEADER in headers
                     else Session()
                 )
+                if (headers or query) and (inputs := INPUTS.get((route, method))):
+                    query = inputs.check(headers, query)
                 if route is DOCUMENT_BY_ID_ROUTE or route is DOCUMENTS_ROUTE:
                     reply = await self._serve_read_or_delete(
                         request, caller.document_service, session, path, query, fast_path_miss
@@ -228,7 +226,9 @@ class DocumentApi:
         else:
             document_id = require_document_id(path[_ID_OFFSET_IN_PATH:])
         if method == "DELETE":
-            reply = await self._serve_delete(documents, document_id, query, session, headers)
+            reply = await self._serve_delete(
+                documents, document_id, query, session, headers, by_key
+            )
             reply.head += self.routing_hints.routing_header_line(document_id, documents.tenant)
             return replies.add_content_location(reply, document_id) if by_key else reply
         if fast_path_miss is None:
@@ -260,6 +260,7 @@ class DocumentApi:
         query: str,
         session: Session,
         headers: Headers,
+        by_key: bool,
     ) -> Reply:
         erase, query = extract_erase_parameter(query) if query else (False, "")
         quorums, effective_timeout_ms = (
@@ -280,6 +281,7 @@ class DocumentApi:
             get_log_fields,
             erase=erase,
             generation=parse_generation(headers),
+            by_key=by_key,
         )
         return self.replies.deleted_response(stored, session, request_id)
 
@@ -296,36 +298,23 @@ class DocumentApi:
             raise method_not_allowed(request.method, "POST")
         self._service.require_scope(caller, Scope.READ)
         self._service.require_scope(caller, Scope.DELETE)
-        if path == TAKE_BY_KEY_ROUTE:
-            key, query = extract_key_parameter(query)
+        if by_key := path == TAKE_BY_KEY_ROUTE:
+            key, _ = extract_key_parameter(query)
             document_id = documents.id_of_key(key)
         else:
             document_id = require_document_id(path[_ID_OFFSET_IN_PATH : -len(TAKE_PATH_SUFFIX)])
-        if query:
-            raise rejection_with_advice(
-                "invalid-query",
-                "Unexpected query parameter: /documents/take accepts only the 'key' parameter, "
-                "and /documents/{id}/take accepts no parameters",
-            )
-        if not _HEADERS_FORBIDDEN_IN_TAKES.isdisjoint(headers):
-            # Load balancers would retry a request that has an idempotency key.
-            detail = (
-                "A take can't be repeated or conditional; remove Idempotency-Key, "
-                "Stele-Generation and If-*"
-            )
-            raise RequestRefused("invalid-header", detail)
         if ORIGIN in headers:
             # Without this, any web page could send a take with no CORS preflight.
             require_json_body(headers)
         require_json_accepted(headers)
         deadline_s = self._now_s() + parse_timeout_ms(headers, self.timeout_ms_max) / 1000
         get_log_fields = partial(request_log_fields, headers, None)
-        found = await documents.take(document_id, deadline_s, session, get_log_fields)
+        found = await documents.take(
+            document_id, deadline_s, session, get_log_fields, by_key=by_key
+        )
         # As after a read by key, no cache may store the response.
         reply = replies.document_response(document_id, found, session, by_key=True)
-        return (
-            replies.add_content_location(reply, document_id) if path == TAKE_BY_KEY_ROUTE else reply
-        )
+        return replies.add_content_location(reply, document_id) if by_key else reply
 
     async def _serve_bulk(
         self, exchange: HttpExchange, caller: Caller, session: Session, query: str
@@ -335,13 +324,6 @@ class DocumentApi:
             raise method_not_allowed(method, "POST")
         require_json_body(headers)
         require_json_accepted(headers)
-        reject_subject_header(headers)
-        if IDEMPOTENCY_KEY in headers:
-            raise RequestRefused(
-                "invalid-header",
-                "The Idempotency-Key header is not allowed in a bulk request; set the "
-                "'idempotency_key' field in each operation",
-            )
         quorums = self.parse_quorums(query)
         effective_timeout_ms = parse_timeout_ms(headers, self.timeout_ms_max)
         body: bytes = await await_callback_result(

@@ -12,7 +12,7 @@ from typing import Final
 
 from docservice.http.api import AuthenticationResult, DocumentApi
 from docservice.http.credentials import TrustedProxies, bearer_token
-from docservice.http.headers import HEADER_NAMES, TRACEPARENT
+from docservice.http.headers import HEADER_NAMES, HEADER_PREFIXES, TRACEPARENT
 from docservice.http.localreads import LocalReadFastPath
 from docservice.http.problems import quote_safely
 from docservice.http.replies import (
@@ -80,6 +80,7 @@ class DocumentApplication:
     """Connects the HTTP server to the document API: routes, authenticates and counts requests."""
 
     used_header_names: tuple[str, ...] = HEADER_NAMES
+    used_header_prefixes: tuple[str, ...] = HEADER_PREFIXES
 
     def __init__(
         self,

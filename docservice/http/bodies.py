@@ -490,7 +490,10 @@ class JsonBodyDecoder:
 
     def decode_keys_to_hash(self, body: bytes) -> list[str]:
         """Decode the body of POST /keys/hash. Raises RequestRefused."""
-        return _decode_or_reject(self._key_hash_decoder, body, len(body), lambda _: "").keys
+        keys = _decode_or_reject(self._key_hash_decoder, body, len(body), lambda _: "").keys
+        if self._count_json_strings(body) != 1 + len(keys):
+            raise rejection_with_advice("malformed-json", "The field keys appears twice")
+        return keys
 
     def decode_bulk(self, body: bytes) -> Sequence[Operation | RequestRefused]:
         """Decode the body of a bulk request, and return its operations.

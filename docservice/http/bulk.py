@@ -41,7 +41,7 @@ from docservice.http.bodies import (
     to_new_document,
     with_subjects,
 )
-from docservice.http.headers import parse_generation
+from docservice.http.headers import TTL_HEADER, parse_generation, ttl_of_json_create
 from docservice.http.problems import quote_safely, rejection_with_advice
 from docservice.http.replies import ReplyWriter
 from docservice.http.server.messages import Headers, RequestRefused
@@ -182,6 +182,7 @@ class BulkRunner:
             request.deadline_s,
             request.session,
             get_log_fields=request.get_log_fields,
+            by_key=bool(first.key),
             erase=first.erase is True,
             generation=first.generation
             if isinstance(first.generation, int)
@@ -244,13 +245,16 @@ class BulkRunner:
     ) -> Sequence[_OperationResult]:
         wanted: list[NewDocument] = []
         invalid: list[tuple[int, Exception]] = []
-        options = request.quorums.write
+        options, has_ttl_header = request.quorums.write, TTL_HEADER in request.headers
         if operations[0].reuse_expired_key:
             options = msgspec.structs.replace(options, reuses_key=True)
         for at, operation in enumerate(operations):
             key, expires_at_ms = operation.idempotency_key, operation.expires_at_ms
             try:
                 new = to_new_document(operation, key or None, expires_at_ms or 0)
+                if has_ttl_header:
+                    ttl_s = ttl_of_json_create(request.headers, new.ttl_s)
+                    new = msgspec.structs.replace(new, ttl_s=ttl_s)
                 if operation.subjects or operation.subject_hashes:
                     new = with_subjects(new, operation, request.caller.subject_service)
                 if options.reuses_key:

@@ -32,7 +32,7 @@ _EXPOSE_HEADERS_LINE: Final = (
 _PREFLIGHT_HEADER_LINES: Final = (
     "Access-Control-Allow-Methods: GET, HEAD, POST, PUT, DELETE\r\n"
     "Access-Control-Allow-Headers: Authorization, Content-Digest, Content-MD5, Content-Type, "
-    "Idempotency-Key, If-Match, If-None-Match, If-Range, Prefer, Range, Repr-Digest, "
+    "Digest, Idempotency-Key, If-Match, If-None-Match, If-Range, Prefer, Range, Repr-Digest, "
     "Stele-Generation, Stele-Session, Stele-Subject, Stele-Timeout-Ms, Stele-TTL, "
     "traceparent, *\r\n"
     "Access-Control-Max-Age: 7200\r\n"

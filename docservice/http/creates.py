@@ -5,6 +5,7 @@ checks the headers, ``on_body`` passes the document to the service, and ``on_res
 """
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Final
 
 import msgspec
@@ -14,6 +15,7 @@ from docservice.creation import CREATE_BYTES_PER_CONTENT_BYTE
 from docservice.documents import CreateSuccess
 from docservice.http.bodies import (
     SMALL_CREATE_BODY_BYTES_MAX,
+    CreateRequest,
     JsonBodyDecoder,
     create_request_bytes_max,
     to_new_document,
@@ -25,17 +27,18 @@ from docservice.http.headers import (
     IDEMPOTENCY_KEY,
     PREFER,
     SESSION_HEADER,
-    SUBJECT_HEADER,
     TIMEOUT_HEADER,
+    TTL_HEADER,
     idempotency_key,
     parse_session,
     parse_timeout_ms,
-    reject_subject_header,
     request_log_fields,
     require_json_accepted,
     require_json_body,
+    ttl_of_json_create,
     wants_content_in_response,
 )
+from docservice.http.inputs import INPUTS
 from docservice.http.replies import DOCUMENTS_ROUTE, Reply, ReplyWriter
 from docservice.http.routing import RoutingHints
 from docservice.http.server.messages import ClientGone, HttpExchange, Request, RequestRefused
@@ -44,8 +47,11 @@ from docservice.session import Session
 from kvnode.ports import Clock
 from kvnode.store import WriteOptions
 
-#: Most creates have none of these headers, so one test covers them all.
-_RARE_HEADERS: Final = DIGEST_HEADERS | {SUBJECT_HEADER}
+_INPUTS: Final = INPUTS[DOCUMENTS_ROUTE, "POST"]
+#: Most creates have only these headers, so one test replaces the checks of all others.
+_COMMON_HEADERS: Final = _INPUTS.headers - DIGEST_HEADERS - {TTL_HEADER}
+#: How many parsed query strings are cached. Clients use only a few different ones.
+_PARSED_QUERY_CACHE_SIZE: Final = 64
 #: A callback that receives the response, or None if the client has disconnected.
 _OnReply = Callable[[Reply | None], None]
 
@@ -72,7 +78,9 @@ class CreateApi:
         self.body_reader: Final = body_reader
         self.now_s: Final = clock.monotonic_s
         self._service = service
-        self._parse_quorums = parse_quorums
+        self._parse_quorums = lru_cache(_PARSED_QUERY_CACHE_SIZE)(
+            lambda query: parse_quorums(_INPUTS.check({}, query))
+        )
         self._default_write_options = parse_quorums("").write
         self._timeout_ms_max = timeout_ms_max
         self._body_bytes_max = create_request_bytes_max(service.documents.content_bytes_max)
@@ -143,10 +151,10 @@ class _CreateRequestState(msgspec.Struct):
         if caller.quota_account is not None:
             caller.quota_account.charge(len(body))
         try:
-            if not _RARE_HEADERS.isdisjoint(self.request.headers):
-                reject_subject_header(self.request.headers)
-                verify_digests(self.request.headers, body)
-            fields = api.body_reader.decode_create(body)
+            if _COMMON_HEADERS.issuperset(self.request.headers):
+                fields = api.body_reader.decode_create(body)
+            else:
+                fields = self._decode_with_rare_headers(body)
             if fields.idempotency_key:
                 key = _require_matching_idempotency_keys(key, fields.idempotency_key)
             new = to_new_document(fields, key)
@@ -159,6 +167,14 @@ class _CreateRequestState(msgspec.Struct):
         caller.document_service.create(
             new, self.options, deadline_s, self.session, self.log_fields, self.on_result
         )
+
+    def _decode_with_rare_headers(self, body: bytes) -> CreateRequest:
+        headers = self.request.headers
+        _INPUTS.check(headers, "")
+        verify_digests(headers, body)
+        fields = self.api.body_reader.decode_create(body)
+        ttl_s = ttl_of_json_create(headers, fields.ttl_seconds or None)
+        return msgspec.structs.replace(fields, ttl_seconds=ttl_s)
 
     def on_result(self, result: CreateSuccess | Exception) -> None:
         """Respond with the created document's metadata, or with an error."""

@@ -16,7 +16,7 @@ from docservice.http.digests import verify_digests
 from docservice.http.headers import parse_timeout_ms, require_json_accepted, require_json_body
 from docservice.http.problems import method_not_allowed
 from docservice.http.replies import ERASURES_PREFIX, Reply, ReplyWriter
-from docservice.http.server.messages import HttpExchange, Request, RequestRefused
+from docservice.http.server.messages import HttpExchange, Request
 from docservice.service import Caller, Service
 from docservice.session import Session
 from docservice.subjects import ErasureNotFound
@@ -49,10 +49,10 @@ class ErasureApi:
         self._now_s = clock.monotonic_s
 
     async def erase(
-        self, exchange: HttpExchange, caller: Caller, session: Session, _path: str, query: str
+        self, exchange: HttpExchange, caller: Caller, session: Session, _path: str, _query: str
     ) -> Reply:
         headers = exchange.request.headers
-        timeout_s = self._validate(exchange.request, caller, query, "POST")
+        timeout_s = self._validate(exchange.request, caller, "POST")
         require_json_body(headers)
         body: bytes = await await_callback_result(
             partial(exchange.read_body, SMALL_CREATE_BODY_BYTES_MAX)
@@ -65,23 +65,19 @@ class ErasureApi:
         return self._replies.erasure_response(erasure, session, is_new=True)
 
     async def poll(
-        self, exchange: HttpExchange, caller: Caller, session: Session, path: str, query: str
+        self, exchange: HttpExchange, caller: Caller, session: Session, path: str, _query: str
     ) -> Reply:
-        deadline_s = self._now_s() + self._validate(exchange.request, caller, query, "GET", "HEAD")
+        deadline_s = self._now_s() + self._validate(exchange.request, caller, "GET", "HEAD")
         erasure_id = path.removeprefix(ERASURES_PREFIX)
         if not _ERASURE_ID_PATTERN.fullmatch(erasure_id):
             raise ErasureNotFound
         erasure = await caller.subject_service.get_erasure(bytes.fromhex(erasure_id), deadline_s)
         return self._replies.erasure_response(erasure, session, is_new=False)
 
-    def _validate(self, request: Request, caller: Caller, query: str, *methods: str) -> float:
-        """Check a request's method, scope, query and headers, and return its timeout in seconds."""
+    def _validate(self, request: Request, caller: Caller, *methods: str) -> float:
+        """Check a request's method, scope and headers, and return its timeout in seconds."""
         if request.method not in methods:
             raise method_not_allowed(request.method, ", ".join(methods))
         self._service.require_scope(caller, Scope.DELETE)
-        if query:
-            raise RequestRefused(
-                "invalid-query", "Erasures accept no query parameters; remove the query string"
-            )
         require_json_accepted(request.headers)
         return parse_timeout_ms(request.headers, self._timeout_ms_max) / 1000

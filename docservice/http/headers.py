@@ -10,8 +10,8 @@ Rules
 2. A header that changes the effect of a request, such as a key or a timeout, is rejected if it is
    invalid or repeated. A traceparent has no such effect, so an invalid one is ignored.
 3. A query parameter that is unknown, empty or repeated is rejected. Otherwise a client that
-   misspelled ``w=all`` would silently get a weaker guarantee. Only /objects ignores unknown
-   parameters, because build tools add their own. It still rejects those that resemble Stele's.
+   misspelled ``w=all`` would silently get a weaker guarantee. ``inputs`` lists the parameters and
+   headers of each route.
 4. Only idempotency keys and subjects are percent-decoded. All other valid values are plain ASCII,
    and each has only one spelling.
 
@@ -22,10 +22,9 @@ Idempotency-Key), W3C Trace Context level 2 (traceparent).
 import re
 from collections.abc import Mapping
 from contextlib import suppress
-from difflib import get_close_matches
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, get_args
-from urllib.parse import unquote_plus, unquote_to_bytes
+from urllib.parse import unquote_to_bytes
 
 from docservice.client.arguments import KEY_LENGTH_MAX, KEY_RULE, TTL_SECONDS_MAX, is_header, is_key
 from docservice.client.model import Consistency
@@ -42,6 +41,7 @@ CONTENT_ENCODING: Final = "content-encoding"
 CONTENT_MD5: Final = "content-md5"
 CONTENT_RANGE: Final = "content-range"
 CONTENT_TYPE: Final = "content-type"
+DIGEST: Final = "digest"
 FORWARDED_FOR: Final = "x-forwarded-for"
 IDEMPOTENCY_KEY: Final = "idempotency-key"
 IF_MATCH: Final = "if-match"
@@ -57,6 +57,8 @@ REPR_DIGEST: Final = "repr-digest"
 CORS_REQUEST_METHOD: Final = "access-control-request-method"
 SESSION_HEADER: Final = "stele-session"
 GENERATION_HEADER: Final = "stele-generation"
+#: The load balancer routes by this header, and passes it on.
+REGION_HEADER: Final = "stele-region"
 SUBJECT_HEADER: Final = "stele-subject"
 TIMEOUT_HEADER: Final = "stele-timeout-ms"
 TRACEPARENT: Final = "traceparent"
@@ -68,8 +70,10 @@ HEADER_NAMES: Final = (
     *(IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, ORIGIN, PREFER),
     *(CORS_REQUEST_METHOD, SESSION_HEADER, TIMEOUT_HEADER, TRACEPARENT, CONTENT_RANGE, TTL_HEADER),
     *(CONTENT_DIGEST, CONTENT_MD5, REPR_DIGEST, RANGE, IF_RANGE, REFERER, GENERATION_HEADER),
-    SUBJECT_HEADER,
+    *(SUBJECT_HEADER, REGION_HEADER, DIGEST),
 )
+#: The parser also keeps the headers whose names start like this, so that ``inputs`` finds mistakes.
+HEADER_PREFIXES: Final = ("stele", "x-stele")
 
 _GENERATION_DIGITS_MAX: Final = 20
 _JSON_MEDIA_TYPE: Final = "application/json"
@@ -110,17 +114,12 @@ _QUORUM_VALUES: Final = {
     **{str(count): count for count in range(10)},
 }
 #: For each query parameter, its valid spellings and their parsed values.
-_CONSISTENCY_PARAMETERS: Final[Mapping[str, Mapping[str, Any]]] = {
+CONSISTENCY_PARAMETERS: Final[Mapping[str, Mapping[str, Any]]] = {
     "consistency": {level: level for level in get_args(Consistency)},
     "r": _QUORUM_VALUES,
     "w": _QUORUM_VALUES,
     "sloppy": {"true": True, "false": False},
 }
-#: A name that is this similar to one of Stele's parameters counts as a mistake. It is low enough
-#: for "earse" and "erasure", and too high for "phrase" and "release".
-_TYPO_SIMILARITY_MIN: Final = 0.8
-#: How many foreign parameter names are cached. Comparing a name takes as long as a read.
-_PARAMETER_NAME_CACHE_SIZE: Final = 64
 
 
 def first_header_value(value: str) -> str:
@@ -188,6 +187,18 @@ def parse_ttl_s(headers: Headers, default_s: int) -> int | None:
     return int(value) or None
 
 
+def ttl_of_json_create(headers: Headers, in_body_s: int | None) -> int | None:
+    """Return the TTL in Stele-TTL or in a create's body. Raises RequestRefused if they differ."""
+    ttl_s = parse_ttl_s(headers, in_body_s or 0)
+    if in_body_s not in (None, ttl_s):
+        raise RequestRefused(
+            "invalid-header",
+            f"Stele-TTL is {ttl_s or 0}, but the 'ttl_seconds' field is {in_body_s}; send only one "
+            "of them",
+        )
+    return ttl_s
+
+
 def parse_generation(headers: Headers) -> WantedGeneration:
     """Return the generation in the Stele-Generation header, if any. Raises RequestRefused."""
     if GENERATION_HEADER not in headers:
@@ -219,15 +230,6 @@ def parse_subjects(headers: Headers) -> list[str]:
         "Stele-Subject must be a comma-separated list in printable ASCII; within a subject, "
         "percent-encode commas, percent signs and the UTF-8 of other characters",
     )
-
-
-def reject_subject_header(headers: Headers) -> None:
-    """Reject Stele-Subject on a JSON create. If it were ignored, no erasure would find the data."""
-    if SUBJECT_HEADER in headers:
-        raise RequestRefused(
-            "invalid-header",
-            "Stele-Subject applies only to PUT /objects/KEY; set the 'subjects' field in the body",
-        )
 
 
 def parse_session(headers: Headers, tokens: SessionTokenCodec) -> Session:
@@ -403,37 +405,6 @@ def extract_erase_parameter(query: str) -> tuple[bool, str]:
     return given == ["erase=true"], "&".join(item for item in items if item not in given)
 
 
-def drop_foreign_parameters(query: str) -> str:
-    """Return a query string with only the consistency parameters: consistency, r, w and sloppy.
-
-    Raises RequestRefused for a parameter that resembles one of Stele's own.
-    """
-    kept = []
-    for item in query.split("&"):
-        name = item.partition("=")[0]
-        if name in _CONSISTENCY_PARAMETERS:
-            kept.append(item)
-        elif name == "erase":
-            raise RequestRefused(
-                "invalid-query", "The 'erase' query parameter applies only to DELETE; remove it"
-            )
-        elif intended := _resembled_parameter(name):
-            raise RequestRefused(
-                "invalid-query",
-                f"The query parameter {quote_safely(name)} is unknown; did you mean {intended!r}?",
-            )
-    return "&".join(kept)
-
-
-@lru_cache(_PARAMETER_NAME_CACHE_SIZE)
-def _resembled_parameter(name: str) -> str:
-    """Return the parameter of /objects for which ``name`` is probably a mistake, or else ""."""
-    # Too much escaping gives ``erase%3Dtrue`` in a URL, and ``&amp;erase`` in HTML.
-    plain = unquote_plus(name).partition("=")[0].lower().removeprefix("amp;").strip(" ?[]")
-    matches = get_close_matches(plain, (*_CONSISTENCY_PARAMETERS, "erase"), 1, _TYPO_SIMILARITY_MIN)
-    return matches[0] if matches else ""
-
-
 def parse_consistency(query: str) -> dict[str, Any]:
     """Parse a query string into keyword arguments for ``consistency_to_quorums``.
 
@@ -442,7 +413,7 @@ def parse_consistency(query: str) -> dict[str, Any]:
     given: dict[str, Any] = {}
     for item in query.split("&"):
         name, _, value = item.partition("=")
-        allowed = _CONSISTENCY_PARAMETERS.get(name, {})
+        allowed = CONSISTENCY_PARAMETERS.get(name, {})
         if name in given or value not in allowed:
             # The value of an unknown parameter may be a key, which must never be quoted.
             quoted_parameter = quote_safely(item if allowed else name)

@@ -5,10 +5,10 @@ from typing import Final
 
 from docservice.http.bodies import JsonBodyDecoder, KeyHashes, encode_json
 from docservice.http.digests import verify_digests
-from docservice.http.headers import require_json_accepted, require_json_body
+from docservice.http.headers import parse_timeout_ms, require_json_accepted, require_json_body
 from docservice.http.problems import method_not_allowed
 from docservice.http.replies import Reply, ReplyWriter
-from docservice.http.server.messages import HttpExchange, RequestRefused
+from docservice.http.server.messages import HttpExchange
 from docservice.service import Caller
 from docservice.session import Session
 from kvnode.work import await_callback_result
@@ -25,18 +25,16 @@ class KeyHashApi:
         self._body_reader = body_reader
 
     async def respond(
-        self, exchange: HttpExchange, caller: Caller, session: Session, _path: str, query: str
+        self, exchange: HttpExchange, caller: Caller, session: Session, _path: str, _query: str
     ) -> Reply:
         """Raises RequestRefused, ClientGone or UpgradeNotFinalized."""
         method, headers = exchange.request.method, exchange.request.headers
         if method != "POST":
             raise method_not_allowed(method, "POST")
-        if query:
-            raise RequestRefused(
-                "invalid-query", "This path accepts no query parameters; remove the query string"
-            )
         require_json_body(headers)
         require_json_accepted(headers)
+        # Hashing waits for nothing, so it meets any valid timeout.
+        parse_timeout_ms(headers, 0)
         body: bytes = await await_callback_result(partial(exchange.read_body, _BODY_BYTES_MAX))
         if caller.quota_account is not None:
             caller.quota_account.charge(len(body))

@@ -6,7 +6,7 @@ tools, which send no session token and know nothing about Stele.
 Rules
 -----
 1. The key is the rest of the path, percent-decoded. Slashes, dots and plus signs are part of it.
-2. Unknown query parameters are ignored, unless they resemble one of Stele's own.
+2. Unknown query parameters are ignored, unless they resemble one of Stele's own (``inputs``).
 3. ``docservice.keys`` decides every outcome. A key without a value is 404. A PUT returns 201 for a
    new key, and 200 if the key already has the same content and all of the PUT's subjects. A
    conflict is 409, or 412 if the PUT has ``If-None-Match: *`` and the key has a value.
@@ -26,11 +26,9 @@ from docservice.http.headers import (
     CONTENT_ENCODING,
     CONTENT_RANGE,
     CONTENT_TYPE,
-    GENERATION_HEADER,
     IF_NONE_MATCH,
     SUBJECT_HEADER,
     content_coding,
-    drop_foreign_parameters,
     extract_erase_parameter,
     parse_consistency,
     parse_subjects,
@@ -87,8 +85,7 @@ class ObjectApi:
         erase = False
         if request.method == "DELETE":
             erase, query = extract_erase_parameter(query)
-        known = drop_foreign_parameters(query) if query else ""
-        quorums = self._parse_quorums(known) if known else self._default_quorums
+        quorums = self._parse_quorums(query) if query else self._default_quorums
         if request.method == "PUT":
             return await self._put(exchange, caller, session, key, quorums)
         if request.method == "DELETE":
@@ -175,9 +172,6 @@ class ObjectApi:
         quorums: KeyQuorums,
         erase: bool,
     ) -> Reply:
-        if GENERATION_HEADER in headers:
-            detail = "Stele-Generation applies only to /documents; send the ETag in If-Match"
-            raise RequestRefused("invalid-header", detail)
         request_id, condition = self._replies.new_request_id(), parse_delete_condition(headers)
         deadline_s = self._now_s() + self._request_timeout_s(headers)
         get_log_fields = partial(request_log_fields, headers, request_id)
@@ -247,9 +241,9 @@ def _hash_subjects(headers: Headers, caller: Caller) -> tuple[bytes, ...]:
 
 
 def _has_if_none_match_wildcard(headers: Headers) -> bool:
-    """Whether a PUT has ``If-None-Match: *``. Raises RequestRefused for any other precondition."""
-    given = CONDITIONAL_HEADERS & headers.keys()
-    if given and (given != {IF_NONE_MATCH} or headers[IF_NONE_MATCH] != "*"):
+    """Whether a PUT has ``If-None-Match: *``. Raises RequestRefused for any other value."""
+    value = headers.get(IF_NONE_MATCH)
+    if value not in (None, "*"):
         detail = "The only precondition of a PUT is If-None-Match: *, as documents never change"
         raise RequestRefused("invalid-header", detail)
-    return bool(given)
+    return value is not None

@@ -130,6 +130,7 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
             _component_reference("parameters", "idempotencyKey"),
             _PREFER_PARAMETER,
             *_DIGEST_PARAMETERS,
+            _TTL_PARAMETER,
         ],
         {
             "201": _build_response(
@@ -198,7 +199,7 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
     bulk = _build_operation(
         "bulk",
         "Create, read and delete many documents",
-        [*_DIGEST_PARAMETERS, _GENERATION_PARAMETER],
+        [*_DIGEST_PARAMETERS, _GENERATION_PARAMETER, _TTL_PARAMETER],
         {
             "200": _build_response(
                 "One result per operation.", _COMMON_RESPONSE_HEADERS, BulkResponse
@@ -301,9 +302,7 @@ def _build_object_endpoint_operations(common_codes: Sequence[str]) -> _JsonObjec
         "putObject",
         "Store the body under a key, once",
         [
-            _header_parameter(
-                "Stele-TTL", "TTL in seconds (0 = no expiry).", type="integer", minimum=0
-            ),
+            _TTL_PARAMETER,
             _header_parameter(
                 "Stele-Subject",
                 "The people whose data the document holds, separated by commas. Within a subject, "
@@ -595,6 +594,12 @@ _GENERATION_PARAMETER: Final = _header_parameter(
     "Limits a delete to this generation of its key, so that a retry cannot delete the next one. "
     "With `unknown`, the error `generation-required` supplies the number if one is needed.",
 )
+_TTL_PARAMETER: Final = _header_parameter(
+    "Stele-TTL",
+    "TTL in seconds (0 = no expiry) of each new document. Any ttl_seconds must equal it.",
+    type="integer",
+    minimum=0,
+)
 _ERASE_PARAMETER: Final = _query_parameter(
     "erase",
     "Also erase the content, so that it cannot be recovered. Works even if the document is "
@@ -612,6 +617,7 @@ _DIGEST_PARAMETERS: Final = [
     ),
     _header_parameter("Repr-Digest", "The same as Content-Digest."),
     _header_parameter("Content-MD5", "An MD5 digest that the body must match, in base64."),
+    _header_parameter("Digest", "The older form of Content-Digest: `sha-256=BASE64`."),
 ]
 _RANGE_PARAMETERS: Final = [
     _header_parameter(

@@ -154,12 +154,17 @@ class HeadParser {
   // Returns false after it has set an error. `wanted` and `singletons` are tuples of names.
   bool Configure(PyObject* request_type, PyObject* wanted, PyObject* singletons, Limits limits);
 
+  // Declines requests with an unknown field whose name starts with one of a tuple's lower-case
+  // prefixes. Returns false after it has set an error.
+  bool DeclinePrefixes(PyObject* prefixes);
+
   // Returns (request, surplus, missing), None, or null after it has set an error.
   PyObject* Parse(string_view data, size_t start);
 
  private:
   Field* Add(string_view name);
   const Field* Find(string_view name) const;
+  bool HasDeclinedPrefix(string_view name) const;
   bool ParseRequestLine(Scanner* input, Head* head) const;
   bool ParseFields(Scanner* input, Head* head) const;
   static Reference HeadersOf(const Head& head);
@@ -172,6 +177,7 @@ class HeadParser {
   size_t field_count_ = 0;
   // The fields by the length of their names, so that most unknown names cost no comparison.
   std::array<std::vector<Field*>, kNameBytesMax + 1> by_length_;
+  std::vector<std::string> declined_prefixes_;
 };
 
 // Returns the field with this lower-case name, or null after it has set an error.
@@ -196,6 +202,22 @@ const Field* HeadParser::Find(string_view name) const {
     if (EqualsLower(name, field->name)) return field;
   }
   return nullptr;
+}
+
+bool HeadParser::DeclinePrefixes(PyObject* prefixes) {
+  for (Py_ssize_t at = 0; at < PyTuple_Size(prefixes); at++) {
+    leveldb::Slice text;
+    if (!ToText(PyTuple_GetItem(prefixes, at), &text)) return false;
+    declined_prefixes_.push_back(text.ToString());
+  }
+  return true;
+}
+
+bool HeadParser::HasDeclinedPrefix(string_view name) const {
+  for (const std::string& prefix : declined_prefixes_) {
+    if (EqualsLower(name.substr(0, prefix.size()), prefix)) return true;
+  }
+  return false;
 }
 
 bool HeadParser::Configure(PyObject* request_type, PyObject* wanted, PyObject* singletons,
@@ -257,7 +279,10 @@ bool HeadParser::ParseFields(Scanner* input, Head* head) const {
     const string_view value = input->TakeValue();
     if (!input->Skip("\r\n") || name.size() + value.size() > limits_.line_bytes) return false;
     const Field* const field = Find(name);
-    if (field == nullptr) continue;
+    if (field == nullptr) {
+      if (HasDeclinedPrefix(name)) return false;
+      continue;
+    }
     const uint64_t bit = uint64_t{1} << (field - fields_.data());
     if (field->is_singleton && (seen & bit) != 0) return false;
     seen |= bit;
@@ -308,18 +333,22 @@ PyObject* HeadParser::Parse(string_view data, size_t start) {
                  Reference(PyLong_FromUnsignedLongLong(head.length - body.size())));
 }
 
-// HeadParser(request_type, wanted, singletons, target_bytes_max, line_bytes_max, lines_max)
+// HeadParser(request_type, wanted, singletons, target_bytes_max, line_bytes_max, lines_max,
+//            declined_prefixes=())
 PyObject* NewHeadParser(PyTypeObject* type, PyObject* positional, PyObject*) {
-  PyObject *request_type, *wanted, *singletons;
+  PyObject *request_type, *wanted, *singletons, *prefixes = nullptr;
   unsigned long long target_bytes, line_bytes, lines;
-  if (!PyArg_ParseTuple(positional, "OO!O!KKK:HeadParser", &request_type, &PyTuple_Type, &wanted,
-                        &PyTuple_Type, &singletons, &target_bytes, &line_bytes, &lines)) {
+  if (!PyArg_ParseTuple(positional, "OO!O!KKK|O!:HeadParser", &request_type, &PyTuple_Type, &wanted,
+                        &PyTuple_Type, &singletons, &target_bytes, &line_bytes, &lines,
+                        &PyTuple_Type, &prefixes)) {
     return nullptr;
   }
   Reference self(Object<HeadParser>::New(type));
-  const bool is_ready = self != nullptr && Object<HeadParser>::Of(self.get())
-                                               .Configure(request_type, wanted, singletons,
-                                                          {target_bytes, line_bytes, lines});
+  if (self == nullptr) return nullptr;
+  HeadParser& parser = Object<HeadParser>::Of(self.get());
+  const bool is_ready =
+      parser.Configure(request_type, wanted, singletons, {target_bytes, line_bytes, lines}) &&
+      (prefixes == nullptr || parser.DeclinePrefixes(prefixes));
   return is_ready ? self.release() : nullptr;
 }
 

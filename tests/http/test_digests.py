@@ -32,6 +32,11 @@ def digest_headers(body):
     ]
     return [
         *({name: value} for name in ("Content_Digest", "Repr_Digest") for value in values),
+        *(
+            {"Digest": value}
+            for value in (f"SHA-256={sha256}", f"UNIXsum=30637, md5={md5}", values[1])
+        ),
+        {"Digest": f"sha256:{hashlib.sha256(body).hexdigest()}"},
         {"Content_MD5": md5},
         {"Content_MD5": hashlib.new("md5", body).hexdigest()},
     ]
@@ -60,6 +65,9 @@ async def test_malformed_digest_is_rejected(served, method, target, body):
         for value in values:
             response = await served.call(method, target, body, **{name: value})
             assert response.problem.code == "invalid-header", (name, value)
+    for value in ("sha-256", "sha-256=", "sha-256=\xff", "AAAAAA=="):
+        response = await served.call(method, target, body, Digest=value)
+        assert response.problem.code == "invalid-header", value
     assert served.store.records == {}
 
 

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from docservice.http.headers import HEADER_NAMES
+from docservice.http.headers import HEADER_NAMES, HEADER_PREFIXES
 from docservice.http.server.flow import FlowControl
 from docservice.http.server.messages import RequestRefused
 from docservice.http.server.parser import HEADER_BYTES_MAX, Parser, ParserConfig
@@ -17,8 +17,8 @@ from tests.support.http import without_core
 from tests.support.mutations import changed
 
 with without_core():
-    HTTPTOOLS = ParserConfig(HEADER_NAMES)
-CONFIGS = (ParserConfig(HEADER_NAMES), HTTPTOOLS)
+    HTTPTOOLS = ParserConfig(HEADER_NAMES, HEADER_PREFIXES)
+CONFIGS = (ParserConfig(HEADER_NAMES, HEADER_PREFIXES), HTTPTOOLS)
 ORIGIN = "Origin: https://shop.example\r\n"
 
 

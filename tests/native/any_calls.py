@@ -52,7 +52,9 @@ REQUEST = (
 
 def parse_anything(random):
     """Parse every prefix of a request, and mutations of it, at any offset."""
-    parser = core.HeadParser(lambda *fields: fields, ("accept",), ("accept-once",), 30, 30, 5)
+    parser = core.HeadParser(
+        lambda *fields: fields, ("accept",), ("accept-once",), 30, 30, 5, ("stele",)
+    )
     assert parser.parse(REQUEST, 0)[1:] == (0, 0)
     for size in range(len(REQUEST) - 2):
         assert parser.parse(REQUEST[:size], 0) is None

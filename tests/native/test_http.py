@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from docservice.http.headers import HEADER_NAMES
+from docservice.http.headers import HEADER_NAMES, HEADER_PREFIXES
 from docservice.http.server.flow import FlowControl
 from docservice.http.server.messages import RequestRefused
 from docservice.http.server.parser import (
@@ -22,9 +22,9 @@ from tests.support.mutations import changed
 
 pytestmark = needs_core
 
-NATIVE = ParserConfig(HEADER_NAMES)
+NATIVE = ParserConfig(HEADER_NAMES, HEADER_PREFIXES)
 with without_core():
-    HTTPTOOLS = ParserConfig(HEADER_NAMES)
+    HTTPTOOLS = ParserConfig(HEADER_NAMES, HEADER_PREFIXES)
 
 METHODS = [b"GET", b"POST", b"DELETE", b"HEAD", b"PUT", b"PATCH", b"OPTIONS"]
 TARGETS = [b"/", b"/documents?key=a%20b&r=2", b"/documents/" + b"a" * 36, b"//a#b?c#d", b'/"<{|^']
@@ -43,6 +43,7 @@ FIELDS = [
     *(b"Connectio: close", b"Connections: close", b"Content-Lengths: x", b"Cookie: " + b"c" * 70),
 ]
 ODD_FIELDS = [
+    *(b"STELE-Subjects: a", b"X-Stele-TTL: 1", b"Stel: a", b"Stele-%b: a" % (b"a" * 50)),
     *(b"Transfer-Encoding: chunked", b"Transfer-Encoding: gzip", b"Expect: 100-continue"),
     *(b"Content-Length: 0", b"Content-Length: +1", b"Content-Length: 1 1", b"Content-Length:"),
     *(b"Content-Length: 2 ", b"Content-Length: 2\t", b"Content-Length: " + b"9" * 19, b"Host: b"),

@@ -30,7 +30,7 @@ class Listener(ClientListener):
     ) -> None:
         super().__init__(http, capacity, clock, log)
         self.app = app
-        self.parser_config = ParserConfig(app.used_header_names)
+        self.parser_config = ParserConfig(app.used_header_names, app.used_header_prefixes)
         #: The last lines of a response's headers, in three variants: Date, a Connection header if
         #: one is needed, and the blank line.
         self.keep_alive_header_suffix = b""

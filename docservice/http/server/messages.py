@@ -120,6 +120,8 @@ class Application(Protocol[R]):
 
     #: The lower-case names of all header fields that the application reads.
     used_header_names: tuple[str, ...]
+    #: The application also gets the fields whose lower-case names start with one of these.
+    used_header_prefixes: tuple[str, ...]
 
     def respond(self, exchange: HttpExchange, header_suffix: bytes) -> HandlerResult[R]:
         """Serve a request, and return its response in one of three forms.

@@ -89,16 +89,21 @@ class ParserConfig:
 
     Args:
         header_names: The lower-case names of the headers to keep in each parsed request.
+        header_prefixes: Other headers are kept if their names start with one of these. They should
+            be rare, because the native core leaves such requests to httptools.
     """
 
-    def __init__(self, header_names: tuple[str, ...]) -> None:
+    def __init__(self, header_names: tuple[str, ...], header_prefixes: tuple[str, ...]) -> None:
         self.header_names = frozenset(header_names)
+        self.header_prefixes = header_prefixes
         #: The native parser of a request line and headers. It takes the input and an offset, and
         #: returns None if httptools must parse the request instead.
         self.parse_head: Callable[[bytes, int], NativeParseResult | None] = lambda _data, _at: None
         if native.core is not None:
             limits = REQUEST_TARGET_BYTES_MAX, HEADER_LINE_BYTES_MAX, HEADER_LINES_MAX
-            parser = native.core.HeadParser(Request, header_names, _NON_REPEATABLE_HEADERS, *limits)
+            parser = native.core.HeadParser(
+                Request, header_names, _NON_REPEATABLE_HEADERS, *limits, header_prefixes
+            )
             self.parse_head = parser.parse
 
 
@@ -112,6 +117,7 @@ class Parser:
         self, config: ParserConfig, flow: FlowControl, requests: deque[Request], queue_max: int
     ) -> None:
         self._header_names, self.parse_head = config.header_names, config.parse_head
+        self._header_prefixes = config.header_prefixes
         self._flow_control: FlowControl | None = flow
         self._requests = requests
         self._queue_max = queue_max
@@ -297,7 +303,10 @@ class Parser:
             self._defer_rejection("headers-too-large")
             return
         lower = name.decode("ascii").lower()
-        is_for_parser, is_wanted = lower in _HEADERS_USED_BY_PARSER, lower in self._header_names
+        is_for_parser = lower in _HEADERS_USED_BY_PARSER
+        is_wanted = lower in self._header_names or (
+            not is_for_parser and lower.startswith(self._header_prefixes)
+        )
         if not is_for_parser and not is_wanted:
             return
         text = value.rstrip(b" \t").decode("utf-8", "surrogateescape")

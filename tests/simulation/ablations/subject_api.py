@@ -2,7 +2,7 @@
 
 import asyncio
 
-from docservice.http import creates
+from docservice.http import inputs
 from docservice.subjects import SubjectService
 from kvnode import store
 from tests.http import test_subjects as tests
@@ -35,7 +35,7 @@ def repeated_put_drops_its_subjects(held, wanted):
     return held.checksum == wanted.checksum
 
 
-@instead(creates, "reject_subject_header", "201", _HEADER)
+@instead(inputs, "_reject_header_unless_foreign", "201", _HEADER)
 def json_create_ignores_the_subject_header(_):
     """The document is stored without the subjects in the header."""
 

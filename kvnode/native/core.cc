@@ -20,7 +20,7 @@ namespace stele {
 namespace {
 
 // Increase this, here and in __init__.py, whenever the interface to Python changes.
-constexpr int kInterface = 16;
+constexpr int kInterface = 17;
 
 PyMethodDef functions[] = {Method<AddLeaves>("add_leaves", METH_FASTCALL),
                            Method<MergePlain>("merge_plain", METH_VARARGS),

@@ -20,6 +20,7 @@ all layers and their files.
     forgetting.py  updates a backup after an erasure     scope.py  recognises the erased documents
 
     restoring.py   sends documents to a cluster    identity.py    counts lost keys and tenants
+    configuration.py  decides which settings, members and copies a restore applies
     exporting.py   writes documents as files that ``stele load`` reads
     origin.py      determines the tenants of exported documents
 

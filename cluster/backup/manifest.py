@@ -15,7 +15,7 @@ from cluster.backup.locations import Location, storage_at
 from cluster.backup.storage import MANIFEST_FILE as MANIFEST_FILE  # noqa: PLC0414 (re-exported)
 from cluster.backup.storage import BackupError as BackupError  # noqa: PLC0414 (re-exported)
 from cluster.backup.storage import Storage
-from kvnode.views.backup import AccessEntry, BackupClusterInfo
+from kvnode.views.backup import AccessEntry, BackupClusterInfo, ClusterConfiguration
 
 #: The newest format version that this release reads. A backup is written with the lowest version
 #: that supports all its records, so older releases can use it until it has a newer record.
@@ -103,6 +103,8 @@ class Manifest(msgspec.Struct, frozen=True):
     secure: bool | None = None
     #: The number of rotations of its credentials that the cluster had completed.
     rotations: int = 0
+    #: None if the last run, or the nodes that it read, were of a release that did not save it.
+    configuration: ClusterConfiguration | None = None
 
     @property
     def complete_to_ms(self) -> int:

@@ -18,16 +18,18 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from cluster.admin import api
+from cluster.admin import api, discovery
 from cluster.admin.api import NoResponse, RequestRejected
 from cluster.admin.cluster import Cluster
 from cluster.backup.restoring import RestoreError
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
 from kvnode.views.backup import (
+    BackupClusterInfo,
     BackupRequest,
     RestoreBatch,
     RestoreResult,
+    common_configuration,
     merge_token_and_quota_entries,
 )
 from kvnode.views.routes import Request
@@ -51,7 +53,13 @@ class BackupClient(AbstractContextManager["BackupClient"]):
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, nodes = cluster, cluster.addressable_nodes
         self._nodes = {node.id: node for node in nodes}
-        responses = cluster.send_to_all(routes.BACKUP_INFO(), nodes)
+        sampled = {node.id for node in discovery.sample(nodes)}
+
+        def fetch_info(node: NodeSettings) -> BackupClusterInfo:
+            query = None if node.id in sampled else routes.BRIEF
+            return api.send(node, routes.BACKUP_INFO(query=query))
+
+        responses = cluster.query_each(fetch_info, nodes)
         access = merge_token_and_quota_entries(
             *(info.token_and_quota_entries for info in responses.received.values())
         )
@@ -61,6 +69,8 @@ class BackupClient(AbstractContextManager["BackupClient"]):
         self.cluster_info = replace(
             next(iter(reports)),
             token_and_quota_entries=access,
+            configuration=common_configuration(reports),
+            knows_a_backup=any(info.knows_a_backup for info in reports),
             now_ms=median_low(info.now_ms for info in reports),
             record_version=max(info.record_version for info in reports),
             retention_ms=max(info.retention_ms for info in reports),

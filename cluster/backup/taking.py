@@ -37,6 +37,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.backup.comparing import BackupComparison
+from cluster.backup.configuration import may_replace_configuration
 from cluster.backup.erasing import ContentRemover, ScopeFindings
 from cluster.backup.index import Index
 from cluster.backup.integrity import (
@@ -104,6 +105,8 @@ class BackupRunResult(msgspec.Struct, frozen=True):
     retained_copies: RetainedCopies
     #: What the search for an erasure's documents has found after the ordinary run.
     scope_findings: ScopeFindings
+    #: Whether the backup kept its earlier configuration, because the cluster may have lost its own.
+    has_kept_configuration: bool = False
 
 
 async def take_backup(
@@ -129,6 +132,7 @@ async def take_backup(
             access=merge_token_and_quota_entries(
                 before.access, nodes.cluster_info.token_and_quota_entries
             ),
+            configuration=before.configuration or nodes.cluster_info.configuration,
             secure=before.secure or nodes.cluster_info.secure,
             rotations=max(before.rotations, nodes.cluster_info.rotations),
         )
@@ -149,6 +153,10 @@ async def take_backup(
         with writer:
             await _read_all_partitions(nodes, index, writer, report)
         layer = replace(writer.layer, finished_ms=now_ms())
+        info = nodes.cluster_info
+        is_kept = not may_replace_configuration(before, layer, info)
+        if not is_kept:
+            before = replace(before, configuration=info.configuration or before.configuration)
         manifest, erased = _add_layer_to_manifest(storage, before, layer), 0
         findings, retained = ScopeFindings([], 0), RetainedCopies()
         if not is_first:
@@ -167,7 +175,7 @@ async def take_backup(
             check = partial(require_intact_files, storage, manifest)
             retained = storage.remove_retained_copies(check)
     return BackupRunResult(
-        layer, manifest, writer.record_count, writer.size_bytes, erased, retained, findings
+        layer, manifest, writer.record_count, writer.size_bytes, erased, retained, findings, is_kept
     )
 
 

@@ -21,6 +21,7 @@
     selection.py selects a document by its id or its key
     erase_selection.py  validates the ids, keys, lists and subjects of `stele erase`
     copies.py    raises the replication factor, for `stele config set`
+    restore_configuration.py  restores settings, members and copies, for `stele restore`
     tables.py    tables, events and findings for the terminal
 
 Invariant: a command reports what it did, as text or JSON, and its exit code matches the report.

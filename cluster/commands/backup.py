@@ -96,7 +96,7 @@ def backup(
         target = storage_at(arguments[-1])
         with explain_write_errors(target, f"fix that, then {_RESUME_ADVICE}"):
             result = run_backup(cluster, target, call.console, interrupt_advice=_RESUME_ADVICE)
-    record_backup_time(cluster, result.new_layer)
+    record_backup_run(cluster, result)
     for problem in result.retained_copies.problems if result.erased_record_count else ():
         print_stderr(f"stele: {problem}.")
     _print_result(
@@ -104,11 +104,15 @@ def backup(
     )
 
 
-def record_backup_time(cluster: Cluster, layer: BackupLayer) -> None:
-    """Record a complete run in the cluster, so that ``stele doctor`` can warn when it is old."""
-    if not layer.is_complete:
-        return
-    entry = encode_last_backup_time(layer.complete_to_ms)
+def record_backup_run(cluster: Cluster, run: BackupRunResult) -> None:
+    """Record a complete run, unless the cluster still needs a restore from that backup."""
+    if run.new_layer.is_complete and not run.has_kept_configuration:
+        record_backup_time(cluster, run.new_layer.complete_to_ms)
+
+
+def record_backup_time(cluster: Cluster, complete_to_ms: int) -> None:
+    """Record a backup in the cluster, for receipts and for ``stele doctor``."""
+    entry = encode_last_backup_time(complete_to_ms)
     try:
         cluster.send_to_any(routes.RESTORE_ACCESS(body=[entry]))
     except (api.RequestRejected, ClusterUnreachable) as error:
@@ -181,6 +185,7 @@ def _print_result(call: Invocation, result: BackupRunResult, target: str, starte
         "unread": layer.unread,
         "doubtful_partitions": layer.doubtful,
         "lost": layer.lost,
+        "kept_configuration": result.has_kept_configuration,
         "erased": result.erased_record_count,
         "retained_copies": result.retained_copies.problems,
     }
@@ -206,7 +211,12 @@ def _print_result(call: Invocation, result: BackupRunResult, target: str, starte
             "Its disks may have been restored from old copies. The backup keeps all missing "
             f"documents; restore them with `stele restore {_shell_quote_path_or_url(target)}`."
         )
-    if incomplete or layer.lost:
+    if result.has_kept_configuration:
+        print_stderr(
+            "stele: the backup keeps its earlier settings and members, because the cluster seems "
+            f"to have lost its disks. Run `stele restore {_shell_quote_path_or_url(target)}`."
+        )
+    if incomplete or layer.lost or result.has_kept_configuration:
         raise typer.Exit(EXIT_DEGRADED)
 
 

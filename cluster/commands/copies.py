@@ -19,6 +19,7 @@ from cluster.errors import CommandError, UsageError
 from kvnode.topology.layout import find_copies_problem
 from kvnode.topology.settings import COPIES_KEY, ReplicationSettings
 from kvnode.views import routes
+from kvnode.views.backup import encode_restored_copies
 from kvnode.views.formatting import format_count, format_list
 from kvnode.views.layout import CopiesRequest, LayoutView, RegionLayout
 
@@ -54,6 +55,22 @@ def raise_replication_factor(
         kept = format_count(layout.copies, "copy", "copies")
         call.report(f"region {region} keeps {kept} of each document")
     return layouts
+
+
+def accept_restored_copies(call: Invocation, copies: int) -> bool:
+    """End the warning about a backup's higher replication factor, if ``copies`` is the present one.
+
+    Returns whether there was such a warning.
+    """
+    cluster = call.cluster
+    status = cluster.send_to_any(routes.STATUS(query=routes.BRIEF))
+    if not copies == status.copies < status.restored_copies:
+        return False
+    infos = cluster.send_to_all(routes.BACKUP_INFO(query=routes.BRIEF)).received.values()
+    entry = encode_restored_copies(0, max(info.now_ms for info in infos))
+    cluster.send_to_all(routes.RESTORE_ACCESS(body=[entry]))
+    call.report(f"accepted fewer copies than the restored backup's {status.restored_copies}")
+    return True
 
 
 def advise_more_copies(call: Invocation, view: LayoutView) -> None:

@@ -1,5 +1,6 @@
 """``stele erase`` erases documents, a subject or a tenant from every node, and prints a receipt."""
 
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Final
@@ -9,7 +10,7 @@ import typer
 from cluster.backup.forgetting import BackupErasure
 from cluster.backup.scope import ErasedItem
 from cluster.commands.backup import location
-from cluster.commands.erase_backup import check_backup_target, erase_from_backup
+from cluster.commands.erase_backup import check_backup_target, erase_from_backup, is_tar_backup
 from cluster.commands.erase_selection import Selection
 from cluster.commands.options import EncodingOption, Invocation, TenantOption, path
 from cluster.commands.selection import MissingOkOption
@@ -174,16 +175,28 @@ def erase(
 
 
 def replay(
-    call: Invocation, erasure: Erasure
+    call: Invocation, erasure: Erasure, backup: str
 ) -> tuple[dict[str, object], Sequence[Printable], bool]:
-    """Run an erasure from ``read_receipts``, for another command.
+    """Run an erasure from ``read_receipts``, after a restore from ``backup``.
 
     Returns the receipt as JSON and as text, and whether it is complete.
     """
     _run(call, erasure, _DEFAULT_TIMEOUT_S)
     is_complete = erasure.receipt.is_complete
     repeat = "To repeat only the erasures, pass the receipts to `stele erase --receipt FILE`."
-    return *_present(call, erasure.receipt, "" if is_complete else repeat), is_complete
+    steps = [*[repeat] * (not is_complete), _describe_restored_backup(erasure.receipt, backup)]
+    return *_present(call, erasure.receipt, " ".join(steps)), is_complete
+
+
+def _describe_restored_backup(receipt: Receipt, backup: str) -> str:
+    """Name the backup that a restore has read, which the replay did not change."""
+    is_certain = any(target.result == "erased" for target in receipt.targets)
+    remedy = f"Remove it there with `stele erase --receipt FILE --backup {shlex.quote(backup)}`."
+    if is_tar_backup(backup):
+        remedy = "A tar file cannot be updated, so take a new backup and delete this one."
+    name = "on standard input" if backup == "-" else backup
+    has = "still has" if is_certain else "may still have"
+    return f"The backup {name} {has} the content. {remedy}"
 
 
 def _run(call: Invocation, erasure: Erasure, timeout_s: float) -> CommandError | None:

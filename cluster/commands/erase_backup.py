@@ -13,16 +13,20 @@ from cluster.backup.locations import is_url, storage_at
 from cluster.backup.nodes import BackupClient
 from cluster.backup.scope import ErasedItem, build_scope
 from cluster.backup.taking import check_is_backup_of
-from cluster.commands.backup import explain_write_errors, now_ms, record_backup_time
+from cluster.commands.backup import explain_write_errors, now_ms, record_backup_run
 from cluster.errors import CommandError, UsageError
 from cluster.terminal import progress_bars
 from kvnode.views import routes
 from kvnode.views.backup import StoredNames, StoredNamesRequest
 
 
+def is_tar_backup(target: str) -> bool:
+    return target == "-" or (not is_url(target) and Path(target).is_file())
+
+
 def check_backup_target(cluster: Cluster, target: str) -> None:
     """Raise CommandError unless ``target`` is a backup of this cluster that can be updated."""
-    if target == "-" or (not is_url(target) and Path(target).is_file()):
+    if is_tar_backup(target):
         raise UsageError(
             f"--backup {target} is not a directory or an S3 URL. A tar file cannot be updated: "
             "delete it after the erasure, and take a new backup."
@@ -63,5 +67,5 @@ def erase_from_backup(
     except CommandError as error:
         problem = f"{target} may still have the content: {str(error).rstrip('.')}"
         return BackupErasure(target, [f"{problem}. Then repeat this command."])
-    record_backup_time(cluster, run.new_layer)
+    record_backup_run(cluster, run)
     return replace(erasure, target=target)

@@ -39,10 +39,12 @@ from cluster.commands.backup import (
     describe_completeness,
     explain_write_errors,
     location,
+    record_backup_time,
     warn_if_incomplete,
 )
 from cluster.commands.erase import replay
 from cluster.commands.options import Invocation, path
+from cluster.commands.restore_configuration import restore_configuration
 from cluster.commands.tables import Printable
 from cluster.erasure.driver import Erasure
 from cluster.erasure.replay import read_receipts
@@ -128,6 +130,14 @@ def restore(
             parser=path,
         ),
     ] = None,
+    configure: Annotated[
+        bool | None,
+        typer.Option(
+            help="Also restore the settings, members and replication factor (default: only if "
+            "the cluster is empty).",
+            show_default=False,
+        ),
+    ] = None,
     retry_for_s: Annotated[
         float,
         typer.Option(
@@ -142,6 +152,9 @@ def restore(
     Safe to repeat. Documents keep their ids, keys, subjects and expiry times. Documents that were
     deleted or erased in the cluster stay so. An empty cluster knows of no erasure after the backup,
     so pass the receipts of those erasures to --replay.
+
+    An empty cluster first gets the backup's settings. If it is the backed-up cluster on empty
+    disks, it also gets its members and its replication factor. All differences are listed.
     """
     cluster = call.cluster
     erasure = _read_receipts(cluster, source, receipts or [], more_receipts or [])
@@ -157,10 +170,15 @@ def restore(
         _reject_retired_credentials(manifest, cluster_info)
         # Restore revocations first, so that a revoked token cannot read the restored documents.
         has_access = _restore_revocations_and_quotas(cluster, manifest.access)
+        configuration = restore_configuration(call, manifest, configure)
+        if manifest.complete_to_ms:
+            record_backup_time(cluster, manifest.complete_to_ms)
         phases, count = documents_then_tombstones(backup), manifest.documents + manifest.deletions
         share = _THROTTLED_BUSY_TIME_FRACTION if gently else 1.0
         total = send_documents(call, phases, count, retry_for_s=retry_for_s, share=share)
-    receipt, receipt_text, is_erased = replay(call, erasure) if erasure else (None, (), True)
+    receipt, receipt_text, is_erased = (
+        replay(call, erasure, source) if erasure else (None, (), True)
+    )
     _print_result(
         call,
         total,
@@ -168,9 +186,11 @@ def restore(
         describe_completeness(manifest),
         *_describe_known_erasures(manifest, is_replayed=erasure is not None),
         *_describe_identity_losses(losses),
+        *configuration.describe(),
         *(["", *receipt_text] if erasure else ()),
         erasures_known_to_ms=manifest.complete_to_ms,
         replay=receipt,
+        configuration=configuration,
         **msgspec.structs.asdict(losses),
         **backup_completeness_json(manifest),
     )
@@ -208,10 +228,11 @@ def _read_receipts(
 
 
 def _describe_known_erasures(manifest: Manifest, *, is_replayed: bool) -> list[str]:
-    known = "it may lack any erasure"
+    events = "deletes, erasures, takes and token revocations"
+    known = f"it may lack any {events}"
     if manifest.complete_to_ms:
-        known = f"it knows of erasures only up to {format_time(manifest.complete_to_ms)} UTC"
-    advice = "repeat later ones with `stele erase --receipt FILE`"
+        known = f"it lacks the {events} after {format_time(manifest.complete_to_ms)} UTC"
+    advice = "repeat later erasures with `stele erase --receipt FILE`"
     return [known] if is_replayed else [known, advice]
 
 

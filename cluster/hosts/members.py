@@ -41,7 +41,7 @@ from kvnode.views.layout import LayoutView, StagedChanges
 from kvnode.views.nodes import NodeAddress
 from kvnode.views.pasting import host_part_of_node_id
 
-#: How long ``admit_nodes`` retries a commit while the node that initiates layout changes has not
+#: How long a commit is retried while the node that initiates layout changes has not
 #: connected to a new node yet. That node retries its connection at least every 2 s.
 _NEW_NODE_CONNECT_TIMEOUT_S: Final = 15.0
 _POLL_INTERVAL_S: Final = 0.5
@@ -154,10 +154,7 @@ def add_host(
         )
     # Fail on a missing CA key before the change is staged.
     files.read_ca_key_file()
-    first = cluster.node_named(layout.change_initiator_node)
-    cluster.send(first, routes.STAGE_LAYOUT(body=StagedChanges(add=host.nodes)))
-    # A node with this name may have had another address, which the other hosts' files still have.
-    _announce_moved_node_addresses(cluster, [first], host.nodes)
+    stage_change(cluster, region, StagedChanges(add=host.nodes))
     added = tuple(node for node in host.nodes if node not in settings.node)
     path = files.root / f"{host.name}{CREDENTIALS_FILE_SUFFIX}"
     if added:
@@ -169,11 +166,26 @@ def add_host(
     return path, [node.id for node in host.nodes]
 
 
+def stage_change(cluster: Cluster, region: str, change: StagedChanges) -> None:
+    """Stage a layout change, and announce the addresses of the hosts that it adds."""
+    first = jobs.layout_change_initiator(cluster, region)
+    cluster.send(first, routes.STAGE_LAYOUT(body=change))
+    if cluster.is_secure and cluster.var.is_remote:
+        # A node with this name may have had another address, which other hosts' files still have.
+        _announce_moved_node_addresses(cluster, [first], change.add)
+    cluster.refresh()
+
+
 def admit_nodes(cluster: Cluster, names: Sequence[str], console: Console) -> LayoutView:
     """Wait for new nodes to start, add them to the layout, and wait for rebalancing to finish."""
     nodes = cluster.nodes_named(names)
     advice, region = "once the node runs, admit it with `stele layout commit`", nodes[0].region
     startup.wait_for_remote_nodes(nodes, advice, console, wait_for_membership=False)
+    return commit_staged_change(cluster, region, console)
+
+
+def commit_staged_change(cluster: Cluster, region: str, console: Console) -> LayoutView:
+    """Start a region's staged change, whose new nodes are running, and wait until it is done."""
     first, deadline_s = (
         jobs.layout_change_initiator(cluster, region),
         time.monotonic() + _NEW_NODE_CONNECT_TIMEOUT_S,

@@ -62,7 +62,7 @@ def admin_routes(node: Node) -> Sequence[Route]:
         report_route(routes.QUARANTINE, reports.report_quarantine),
         report_route(routes.CONFLICTS, reports.report_key_conflicts),
         Route(routes.FORMER_DISKS, lambda: FormerDisksView(node.former_disks.all())),
-        report_route(routes.BACKUP_INFO, reports.report_backup_info),
+        report_route(routes.BACKUP_INFO, reports.report_backup_info, brief=True),
         Route(routes.SETTINGS, node.config.report),
         Route(routes.CHANGE_SETTINGS, partial(change_settings, node), SettingsChange, True),
         Route(routes.OWNERS, partial(reports.report_document_replicas, node, "")),

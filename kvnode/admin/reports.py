@@ -29,16 +29,20 @@ from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
+from kvnode.security.trust import newest_authority_fingerprint
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, format_document_id, partition_of
 from kvnode.topology.membership import Member
-from kvnode.topology.settings import NodeSettings
+from kvnode.topology.settings import COPIES_KEY, NodeSettings
 from kvnode.views import nodes
-from kvnode.views.backup import BackupClusterInfo
+from kvnode.views.backup import BackupClusterInfo, ClusterConfiguration
 from kvnode.views.layout import LayoutView, to_region_layout
 from kvnode.views.members import ClusterView, RegionMembers
 
 #: The limit on entries in a list in a response.
 _LIST_ENTRIES_MAX: Final = 100
+#: The layouts have the copies, the load balancer's ports belong to one machine, and a collector's
+#: URL may have a password.
+_SETTINGS_NOT_BACKED_UP: Final = (COPIES_KEY, "edge.", "trace.otlp_endpoint")
 
 
 def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
@@ -100,6 +104,7 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         documents_estimate=records.count - records.deleted_count,
         copied_files_detected_at_ms=node.state.incarnations.copy_detected_ms,
         copies=node.settings.replication.copies,
+        restored_copies=node.access.restored_copies,
         backup_age_s=(
             max(0.0, round(node.clock.wall_ms() / 1000 - node.access.backup_complete_until_s, 3))
             if node.access.backup_complete_until_s
@@ -120,11 +125,6 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
 def report_cluster(node: Node) -> ClusterView:
     """Report the members of all regions, with the addresses at which this node reaches them."""
     layouts, staged = node.rings.layouts, node.layout_changes.staged_changes.add
-    # The layouts may still have the addresses of a cluster that ran on one host.
-    in_file = {listed.id: listed for listed in node.settings.node}
-    members = [
-        in_file.get(member.id, member) for layout in layouts.values() for member in layout.members
-    ]
     return ClusterView(
         node=node.own_settings.id,
         ready=not health.failed_check_messages(
@@ -133,11 +133,23 @@ def report_cluster(node: Node) -> ClusterView:
         regions={
             region: RegionMembers(layout.epoch, [*layout.ids]) for region, layout in layouts.items()
         },
-        nodes=[*map(node.access.node_with_current_address, (*members, *staged))],
+        nodes=[*_members_with_addresses(node), *staged],
         registered=sorted(node.access.addresses),
         staged=[added.id for added in staged],
         gone_regions=node.state.region_states.gone_regions,
     )
+
+
+def _members_with_addresses(node: Node) -> list[NodeSettings]:
+    # The layouts may still have the addresses of a cluster that ran on one host.
+    in_file = {listed.id: listed for listed in node.settings.node}
+    return [
+        node.access.node_with_current_address(
+            replace(in_file.get(member.id, member), weight=member.weight, joins=False)
+        )
+        for layout in node.rings.layouts.values()
+        for member in layout.members
+    ]
 
 
 def report_hints(node: Node) -> nodes.HintedHandoffView:
@@ -232,7 +244,7 @@ def report_quarantine(node: Node) -> nodes.QuarantineView:
     )
 
 
-def report_backup_info(node: Node) -> BackupClusterInfo:
+def report_backup_info(node: Node, *, brief: bool = False) -> BackupClusterInfo:
     """Report the cluster parameters that a backup needs."""
     is_gone = node.state.region_states.is_gone
     copies = len(node.placement.ring.primaries(PartitionId(0)))
@@ -259,6 +271,39 @@ def report_backup_info(node: Node) -> BackupClusterInfo:
         secure=node.settings.secure,
         rotations=node.transport.reopener.stage.accepted_generations[0],
         retention_ms=node.replica.lifecycle.retention_ms,
+        configuration=None if brief else _report_configuration(node),
+        knows_a_backup=bool(node.access.backup_complete_until_s),
+    )
+
+
+def _report_configuration(node: Node) -> ClusterConfiguration | None:
+    """Report the settings, and the shape that the cluster has once any rebalancing is done."""
+    is_gone, view = node.state.region_states.is_gone, node.config.report()
+    layouts = [
+        layout for region, layout in sorted(node.rings.layouts.items()) if not is_gone(region)
+    ]
+    staying = {name for layout in layouts for name in layout.ids if name not in layout.leaving}
+    if node.own_settings.id not in staying:
+        return None
+    overrides, trust = view.overrides, node.certificates.trust if node.certificates else None
+    return ClusterConfiguration(
+        settings={
+            key: setting.wanted
+            for key, setting in view.settings.items()
+            if key in overrides or setting.wanted != setting.default
+            if not key.startswith(_SETTINGS_NOT_BACKED_UP)
+        },
+        overridden=sorted(overrides),
+        pinned=[key for key, setting in view.settings.items() if setting.source == "pinned"],
+        initial_copies=view.file_values[COPIES_KEY],
+        copies={layout.region: layout.copies for layout in layouts},
+        members=sorted(
+            (member for member in _members_with_addresses(node) if member.id in staying),
+            key=lambda member: member.id,
+        ),
+        unwiped_disks=[disk for disk in node.former_disks.all() if not disk.wiped_at_s],
+        authority=newest_authority_fingerprint(trust.authority) if trust else "",
+        ca_generation=trust.stage.generation if trust else 0,
     )
 
 

@@ -44,8 +44,17 @@ from kvnode.storage.keys import ACCESS_CONTROL_PREFIX, scan_prefix
 from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.backup import LAST_BACKUP_TIME_KEY, RESTORE_TOKEN_QUOTA_ENTRIES_MAX
-from kvnode.views.former_disks import FormerDisk
+from kvnode.views.backup import (
+    LAST_BACKUP_TIME_KEY,
+    RESTORE_TOKEN_QUOTA_ENTRIES_MAX,
+    RESTORED_COPIES_KEY,
+)
+from kvnode.views.former_disks import (
+    FORMER_DISK_KEY_PREFIX,
+    REMAINS_BYTES_MAX,
+    FormerDisk,
+    encode_former_disk,
+)
 from kvnode.views.nodes import HOST_LENGTH_MAX, NodeAddress, Quota
 
 #: The limit on a token or tenant name, in UTF-8 bytes.
@@ -66,7 +75,6 @@ _REVOCATION_KEY_PREFIX: Final = b"t"
 _QUOTA_KEY_PREFIX: Final = b"q"
 _NODE_ADDRESS_KEY_PREFIX: Final = b"n"
 _ISSUED_TOKENS_KEY_PREFIX: Final = b"i"
-_FORMER_DISK_KEY_PREFIX: Final = b"w"
 _SETTING_KEY_PREFIX: Final = b"s"
 #: The revocation cutoff: tokens with the entry's name that were issued up to this time are revoked.
 _REVOCATION_ROW: Final = FixedSizeRowStruct(">Q")
@@ -80,27 +88,30 @@ _NODE_ADDRESS_ROW: Final = FixedSizeRowStruct(">QHHH")
 _ISSUED_TOKENS_ROW: Final = FixedSizeRowStruct(">QQB")
 #: The time up to which the latest complete backup covers all writes.
 _LAST_BACKUP_TIME_ROW: Final = FixedSizeRowStruct(">Q")
+#: The timestamp, and the replication factor of a restored backup; 0 once fewer were accepted.
+_RESTORED_COPIES_ROW: Final = FixedSizeRowStruct(">QB")
 #: When the disk was wiped, or 0. What remains on it follows as text.
 _FORMER_DISK_ROW: Final = FixedSizeRowStruct(">Q")
 #: The timestamp. The setting's value follows as JSON, unless the setting was unset.
 _SETTING_ROW: Final = FixedSizeRowStruct(">Q")
 #: A former disk's key: its node, region, cause and number.
 _FORMER_DISK_KEY_PATTERN: Final = re.compile(rb"w([a-z0-9-]+)/([a-z0-9-]+)/([a-z]+)/([0-9]+)")
-_ROW_FORMAT_BY_KEY_PREFIX: Final = {
-    _FORMER_DISK_KEY_PREFIX: _FORMER_DISK_ROW,
+ROW_FORMAT_BY_KEY_PREFIX: Final = {
+    FORMER_DISK_KEY_PREFIX: _FORMER_DISK_ROW,
     _REVOCATION_KEY_PREFIX: _REVOCATION_ROW,
     _QUOTA_KEY_PREFIX: _QUOTA_ROW,
     _NODE_ADDRESS_KEY_PREFIX: _NODE_ADDRESS_ROW,
     _ISSUED_TOKENS_KEY_PREFIX: _ISSUED_TOKENS_ROW,
     LAST_BACKUP_TIME_KEY: _LAST_BACKUP_TIME_ROW,
     _SETTING_KEY_PREFIX: _SETTING_ROW,
+    RESTORED_COPIES_KEY: _RESTORED_COPIES_ROW,
 }
 _TEXT_BYTES_MAX_BY_KEY_PREFIX: Final = {
     _NODE_ADDRESS_KEY_PREFIX: HOST_LENGTH_MAX,
-    _FORMER_DISK_KEY_PREFIX: HOST_LENGTH_MAX,
+    FORMER_DISK_KEY_PREFIX: REMAINS_BYTES_MAX,
     _SETTING_KEY_PREFIX: SETTING_VALUE_BYTES_MAX,
 }
-_KINDS_THAT_NO_CACHE_DEPENDS_ON: Final = _ISSUED_TOKENS_KEY_PREFIX, _FORMER_DISK_KEY_PREFIX
+_KINDS_THAT_NO_CACHE_DEPENDS_ON: Final = _ISSUED_TOKENS_KEY_PREFIX, FORMER_DISK_KEY_PREFIX
 #: The scopes in the order of their bits. Add new ones only at the end.
 _SCOPES_IN_BIT_ORDER: Final = (Scope.CREATE, Scope.READ, Scope.DELETE, Scope.OPERATE, Scope.METRICS)
 #: No real clock is this far ahead. An entry with a later timestamp could never be overwritten.
@@ -138,6 +149,8 @@ class AccessRegistry:
         self.former_disks: dict[bytes, FormerDisk] = {}
         #: The time up to which the latest complete backup covers all writes; 0 if unknown.
         self.backup_complete_until_s = 0
+        #: The replication factor of a backup that was restored into fewer copies, or else 0.
+        self.restored_copies = 0
         #: The values of ``stele config set``, by key (``kvnode.config.overrides``).
         self.setting_overrides: dict[str, object] = {}
         #: Callbacks that run after each change, so that caches can be invalidated.
@@ -248,11 +261,7 @@ class AccessRegistry:
 
     def set_former_disk(self, disk: FormerDisk, now_s: int) -> list[RegistryEntry]:
         """Record a former disk, unless it is known to be wiped. Returns the entries to send."""
-        name = f"{disk.node}/{disk.region}/{disk.cause}/{disk.number}"
-        # The cut may fall within a character.
-        remains = disk.remains.encode(errors="replace")[:HOST_LENGTH_MAX].decode(errors="ignore")
-        row = _FORMER_DISK_ROW.pack(disk.wiped_at_s) + remains.encode()
-        return self.merge([(_FORMER_DISK_KEY_PREFIX + name.encode(), row)], now_s)
+        return self.merge([encode_former_disk(disk)], now_s)
 
     def override_settings(self, values: Mapping[str, bytes], now_s: int) -> list[RegistryEntry]:
         """Store settings as JSON; an empty value unsets one. Returns the entries to send."""
@@ -294,7 +303,7 @@ class AccessRegistry:
         self.drop_expired(now_s)
         merged = []
         for key, value in checked:
-            if key[:1] not in _ROW_FORMAT_BY_KEY_PREFIX or value <= self._entries.get(key, b""):
+            if key[:1] not in ROW_FORMAT_BY_KEY_PREFIX or value <= self._entries.get(key, b""):
                 continue
             if _entry_expiry_time_s(key, value) <= min(now_s, self.certainly_passed_s()):
                 continue
@@ -314,17 +323,8 @@ class AccessRegistry:
 
     def token_and_quota_entries(self) -> list[RegistryEntry]:
         """Return the token and quota entries, which stay valid after a restore from backup."""
-        cluster_specific_kinds = (
-            _NODE_ADDRESS_KEY_PREFIX,
-            _FORMER_DISK_KEY_PREFIX,
-            LAST_BACKUP_TIME_KEY,
-            _SETTING_KEY_PREFIX,
-        )
-        return [
-            entry
-            for entry in sorted(self._entries.items())
-            if entry[0][:1] not in cluster_specific_kinds
-        ]
+        kinds = _REVOCATION_KEY_PREFIX, _QUOTA_KEY_PREFIX, _ISSUED_TOKENS_KEY_PREFIX
+        return [entry for entry in sorted(self._entries.items()) if entry[0][:1] in kinds]
 
     @property
     def digest(self) -> bytes:
@@ -347,7 +347,7 @@ class AccessRegistry:
                     "the stored list of tokens, quotas and node addresses (access registry) has a "
                     f"corrupt entry: {error}"
                 ) from error
-            if key[:1] in _ROW_FORMAT_BY_KEY_PREFIX:
+            if key[:1] in ROW_FORMAT_BY_KEY_PREFIX:
                 self._set_entry(key, value)
         self.drop_expired(now_s)
 
@@ -377,16 +377,18 @@ class AccessRegistry:
         self._digest = None
         self._next_expiry_s = min(self._next_expiry_s, _entry_expiry_time_s(key, value))
         kind, name = key[:1], key[1:].decode()
-        time_s, *numbers = _ROW_FORMAT_BY_KEY_PREFIX[kind].unpack_from(value)
+        time_s, *numbers = ROW_FORMAT_BY_KEY_PREFIX[kind].unpack_from(value)
         if kind == _REVOCATION_KEY_PREFIX:
             self.revocation_cutoffs_s[name] = time_s
         elif kind == LAST_BACKUP_TIME_KEY:
             self.backup_complete_until_s = time_s
+        elif kind == RESTORED_COPIES_KEY:
+            (self.restored_copies,) = numbers
         elif kind == _SETTING_KEY_PREFIX:
             self.setting_overrides.pop(name, None)
             if text := value[_SETTING_ROW.size :]:
                 self.setting_overrides[name] = _decode_setting(text)
-        elif kind == _FORMER_DISK_KEY_PREFIX:
+        elif kind == FORMER_DISK_KEY_PREFIX:
             node, region, cause, number = name.split("/")
             remains = value[_FORMER_DISK_ROW.size :].decode()
             self.former_disks[key] = FormerDisk(node, region, cause, int(number), remains, time_s)
@@ -409,7 +411,12 @@ _NO_QUOTA: Final = Quota()
 
 
 def is_needed_without_tokens(entry: RegistryEntry) -> bool:
-    return entry[0][:1] in (_FORMER_DISK_KEY_PREFIX, LAST_BACKUP_TIME_KEY, _SETTING_KEY_PREFIX)
+    return entry[0][:1] in (
+        FORMER_DISK_KEY_PREFIX,
+        LAST_BACKUP_TIME_KEY,
+        RESTORED_COPIES_KEY,
+        _SETTING_KEY_PREFIX,
+    )
 
 
 def _decode_setting(text: bytes) -> object:
@@ -423,10 +430,10 @@ def _split_name_and_tenant(text: str) -> tuple[str, str]:
 
 
 def _entry_expiry_time_s(key: bytes, value: bytes) -> float:
-    time_s, *numbers = _ROW_FORMAT_BY_KEY_PREFIX[key[:1]].unpack_from(value)
+    time_s, *numbers = ROW_FORMAT_BY_KEY_PREFIX[key[:1]].unpack_from(value)
     if key[:1] == _ISSUED_TOKENS_KEY_PREFIX:
         return float(numbers[0])
-    if any(numbers) or key[:1] in (_FORMER_DISK_KEY_PREFIX, _SETTING_KEY_PREFIX):
+    if any(numbers) or key[:1] in (FORMER_DISK_KEY_PREFIX, _SETTING_KEY_PREFIX):
         return inf
     return float(time_s + TOKEN_LIFETIME_MAX_S)
 
@@ -441,7 +448,7 @@ def _validate_entry(key: bytes, value: bytes) -> RegistryEntry:
             "invalid token, quota or node address entry (access registry): "
             "its key and its value must be bytes"
         )
-    row = _ROW_FORMAT_BY_KEY_PREFIX.get(key[:1])
+    row = ROW_FORMAT_BY_KEY_PREFIX.get(key[:1])
     if row is None:
         return key, value
     text_max = _TEXT_BYTES_MAX_BY_KEY_PREFIX.get(key[:1], 0)

@@ -13,7 +13,7 @@ Rules
    peer. (b) It receives the registries of all its peers. The second way is needed when all nodes
    start at the same time, because none of them is synced yet.
 3. A cluster without TLS uses no tokens, so its nodes send only the entries for settings, former
-   disks and the time of the latest backup.
+   disks and backups.
 4. An operator can move a node to a new host. If the old host comes back, each node that it contacts
    sends it the entry with the new address. The old host stores that entry, so even after a restart
    it knows that it was replaced (``kvnode.services.membership.replaced_node_shutdown``).

@@ -15,11 +15,12 @@ value wins.
 
 import base64
 from collections.abc import Iterable
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from kvnode.topology.settings import DocumentSettings
+from kvnode.topology.settings import DocumentSettings, NodeSettings
+from kvnode.views.former_disks import FormerDisk
 
 #: The record families of ``kvnode.codec``: documents without a TTL, with a TTL, and tombstones.
 LASTING, EXPIRING, DELETED = range(3)
@@ -38,6 +39,8 @@ RECORDS_PER_RESTORE_BATCH_MAX: Final = 256
 REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
 #: The key of the entry that records the time of the latest backup.
 LAST_BACKUP_TIME_KEY: Final = b"b"
+#: The key of the entry that records the replication factor of a restored backup.
+RESTORED_COPIES_KEY: Final = b"c"
 
 #: A key-value pair that holds a token revocation, a tenant quota or the latest backup's time.
 AccessEntry = tuple[bytes, bytes]
@@ -118,6 +121,26 @@ class BackupLine(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.structs.replace(self, content=text, encoding="base64")
 
 
+class ClusterConfiguration(msgspec.Struct, frozen=True):
+    """A cluster's settings and shape, as a backup saves them. Lost regions are left out."""
+
+    #: By key, the values that differ from the default or were set with ``stele config set``.
+    settings: dict[str, Any]
+    #: The keys whose values were set with ``stele config set``.
+    overridden: list[str]
+    #: The keys for which only the nodes' files count.
+    pinned: list[str]
+    #: The replication factor in the nodes' files, with which the cluster starts on empty disks.
+    initial_copies: int
+    #: The replication factor of each region.
+    copies: dict[str, int]
+    members: list[NodeSettings]
+    unwiped_disks: list[FormerDisk] = []
+    #: A fingerprint of a secure cluster's newest CA, which a cluster created with ``--like`` lacks.
+    authority: str = ""
+    ca_generation: int = 0
+
+
 class BackupClusterInfo(msgspec.Struct, frozen=True):
     """Response to ``GET /admin/backup``: the cluster parameters that a backup needs."""
 
@@ -149,6 +172,23 @@ class BackupClusterInfo(msgspec.Struct, frozen=True):
     retention_ms: int = 0
     #: The number of completed rotations of the credentials.
     rotations: int = 0
+    #: None from older releases, in a brief response, and from a node that is not a member.
+    configuration: ClusterConfiguration | None = None
+    #: Whether a complete backup run, or a restore, was recorded in the cluster.
+    knows_a_backup: bool = False
+
+
+def common_configuration(infos: Iterable[BackupClusterInfo]) -> ClusterConfiguration | None:
+    """Return the configuration that most nodes report.
+
+    A node on an empty disk knows only its file, so the larger configuration wins a tie.
+    """
+    reported = [info.configuration for info in infos if info.configuration]
+    return max(
+        reported,
+        key=lambda found: (reported.count(found), len(found.members), len(found.overridden)),
+        default=None,
+    )
 
 
 def merge_token_and_quota_entries(
@@ -314,6 +354,12 @@ def encode_last_backup_time(complete_to_ms: int) -> AccessEntry:
     That backup contains all writes made before the Unix time ``complete_to_ms``.
     """
     return LAST_BACKUP_TIME_KEY, (complete_to_ms // 1000).to_bytes(8, "big")
+
+
+def encode_restored_copies(copies: int, now_ms: int) -> AccessEntry:
+    """Encode the replication factor below which ``stele doctor`` warns; 0 ends the warning."""
+    # The greater value wins, so a 0 needs a later timestamp than a restore in the same second.
+    return RESTORED_COPIES_KEY, (now_ms // 1000 + (not copies)).to_bytes(8) + bytes([copies])
 
 
 # The request and response of ``stele restore``. Both are JSON.

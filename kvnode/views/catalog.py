@@ -39,6 +39,7 @@ FindingCode = Literal[
     "recoverable", "aside", "suspected", "any-host", "probation", "erasure-overdue",
     "erasure-undelivered", "unwiped", "few-copies", "settings-unread", "settings-overridden",
     "settings-restart", "settings-failed", "settings-range", "edge-settings", "one-host",
+    "restored-copies",
     "token-expiring", "rotation-unfinished", "rotation-lagging", "rotation-missed",
 ]  # fmt: skip
 
@@ -182,10 +183,14 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "or it has left"
             ),
             advice=lambda v: (
-                "`stele layout` shows whether it is staged to join; if it has left, stop it and "
-                f"remove it from the cluster file with `stele forget {v['nodes']}`"
+                "if `stele layout` shows it as staged, admit it with `stele layout commit`; after "
+                "the loss of all disks, run `stele restore --configure BACKUP`; if it has left, "
+                f"stop it and remove it from the cluster file with `stele forget {v['nodes']}`"
             ),
-            cause="The node is in the cluster file but not in the region's layout.",
+            cause=(
+                "The node is in the cluster file but not in the region's layout. This is a warning "
+                "while the node is running."
+            ),
         ),
         "edge-idle": FindingType(
             Severity.CRITICAL,
@@ -794,6 +799,20 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "`stele config set replication.copies 3`"
             ),
             cause="The cluster was created with fewer than three nodes, or with fewer copies.",
+            degrades_cluster=False,
+        ),
+        "restored-copies": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"have a replication factor of {format_numbers(v['copies'], ',')}, but had "
+                f"{format_numbers(v['count'], ',')} at the restored backup"
+            ),
+            advice=lambda v: (
+                "once there are enough nodes, raise it with `stele config set replication.copies "
+                f"{v['count']}`, or accept it with `stele config set replication.copies "
+                f"{v['copies']}`"
+            ),
+            cause="A backup was restored into a cluster with fewer copies.",
             degrades_cluster=False,
         ),
         "backup": FindingType(

@@ -79,7 +79,9 @@ def node_view_from_status(
         return NodeView(node, NodeState.READY, status, process=process)
     state, trouble = NodeState.NOT_READY, make_finding("not-ready", node.id, reasons=status.reasons)
     if status.layout is not None and node.id not in status.layout.own_region_layout.ids:
-        state, trouble = NodeState.NOT_MEMBER, make_finding("outside", node.id, region=node.region)
+        state = NodeState.NOT_MEMBER
+        # Clients may still be sent to a running node, which then fails their requests.
+        trouble = make_finding("outside", node.id, severity=Severity.WARNING, region=node.region)
     elif status.drain_state is not DrainState.SERVING and len(status.reasons) == 1:
         # It is not ready only because it was taken out of service.
         trouble = make_finding(status.drain_state.value, node.id)

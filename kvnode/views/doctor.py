@@ -253,13 +253,17 @@ def _redundancy_findings(settings: ClusterSettings, views: Sequence[NodeView]) -
 def _replication_factor_findings(
     settings: ClusterSettings, views: Sequence[NodeView]
 ) -> Iterator[Finding]:
-    """Report a cluster that cannot lose a node, although it has the hosts for more copies."""
+    """Report fewer copies than a restored backup had, or than the hosts would allow."""
+    copies = settings.replication.copies
+    if (before := max(view.status.restored_copies for view in views if view.status)) > copies:
+        yield make_finding("restored-copies", "documents", copies=copies, count=before)
+        return
     hosts_by_region: dict[str, set[str]] = {}
     for view in views:
         if view.state is not NodeState.NOT_MEMBER:
             hosts_by_region.setdefault(view.node.region, set()).add(view.node.host)
     host_count = min(map(len, hosts_by_region.values()), default=0)
-    if (copies := settings.replication.copies) < min(host_count, ReplicationSettings().copies):
+    if copies < min(host_count, ReplicationSettings().copies):
         yield make_finding("few-copies", "documents", copies=copies, count=host_count)
 
 

@@ -12,12 +12,16 @@ LEFT: Final = "left"
 REPLACED: Final = "replaced"
 COPIED: Final = "copied"
 GONE: Final = "gone"
+INHERITED: Final = "inherited"
 _REASON_BY_CAUSE: Final = {
     LEFT: "it left the cluster without erasing all its files",
     REPLACED: "its disk was replaced, emptied or rolled back",
     COPIED: "it runs on a copy of its files, and the original may remain",
     GONE: "its region was declared gone",
+    INHERITED: "it was not known to be wiped when the restored backup was taken",
 }
+FORMER_DISK_KEY_PREFIX: Final = b"w"
+REMAINS_BYTES_MAX: Final = 253
 
 
 class FormerDisk(msgspec.Struct, frozen=True):
@@ -44,6 +48,14 @@ class FormerDisksView(msgspec.Struct):
     """Response to ``GET /admin/former-disks`` and ``POST /admin/nodes/ID/wiped``."""
 
     disks: list[FormerDisk]
+
+
+def encode_former_disk(disk: FormerDisk) -> tuple[bytes, bytes]:
+    """Return a disk's entry in the access registry (``kvnode.replica.access``)."""
+    name = f"{disk.node}/{disk.region}/{disk.cause}/{disk.number}"
+    # The cut may fall within a character.
+    remains = disk.remains.encode(errors="replace")[:REMAINS_BYTES_MAX].decode(errors="ignore")
+    return FORMER_DISK_KEY_PREFIX + name.encode(), disk.wiped_at_s.to_bytes(8) + remains.encode()
 
 
 def unwiped_nodes(disks: Iterable[FormerDisk]) -> list[UnwipedNode]:

@@ -200,6 +200,8 @@ class NodeStatus(msgspec.Struct):
     backup_age_s: float | UnsetType | None = UNSET
     #: The replication factor that is in effect; 0 from releases that use the file's.
     copies: int = 0
+    #: The replication factor of a backup that was restored into fewer copies, or else 0.
+    restored_copies: int = 0
     #: Certificates that expire soon or have expired.
     certificates: list[CertificateWarning] = []
     #: The speed of background work, as a fraction of its limit. The node lowers this value below 1

@@ -1,12 +1,14 @@
 """Grows one secure host to three under load, as docs/one-host.md describes: ``make story``.
 
 After each step, ``stele doctor`` must report exactly the problems that remain. The next command is
-taken from its advice, or from an error message, wherever those give one.
+taken from its advice, or from an error message, wherever those give one. At the end all disks are
+lost, and the cluster is restored with the commands of the runbook in docs/backup.md.
 
 Exit codes: 0 if the checker found no violation, and no retried request failed once there were three
 copies; 1 otherwise; 2 if this machine cannot create network namespaces.
 """
 
+import json
 import re
 import shutil
 import signal
@@ -41,6 +43,8 @@ _LARGE_TEXT: Final = "0123456789" * 2_000
 _TIMEOUT_S: Final = 120.0
 #: These findings depend on the speed of the machine that runs all hosts.
 _LOAD_FINDINGS: Final = frozenset({"lag", "commits", "erasure-overdue"})
+_RUNBOOK_HEADING: Final = "### After the loss of all disks"
+_SUBJECT: Final = "user:42"
 _SSH_START_PATTERN: Final = re.compile(r"ssh root@(\S+) systemctl start stele")
 
 
@@ -105,6 +109,8 @@ class Story:
         self._expect_thief_has((), *_ADDRESSES.values())
 
     def back_up(self) -> None:
+        self._stele("tenant limit shop --requests-per-s 100000")
+        self._stele(f"put --tenant shop --key person --subject {_SUBJECT} large.txt")
         advice = self._doctor("no-backup")["no-backup"].replace("DIRECTORY", "backup")
         self._follow(advice)
         self._doctor()
@@ -112,25 +118,78 @@ class Story:
         self._load.run(Stop())
         self._follow(advice)
 
-    def restore(self, history: list[Operation]) -> bool:
-        """Lose all hosts, and restore the backup on a new one. Returns whether all is there."""
+    def restore_elsewhere(self, history: list[Operation]) -> bool:
+        """Restore the backup into a new cluster on one host. Returns whether all is there."""
         hosts = self._hosts
-        for name in _ADDRESSES:
-            hosts.lose(name)
         hosts.add("b1", _RESTORED_ADDRESS)
         hosts.run_as_operator(f"stele cluster new prod2 --like prod --node b1={_RESTORED_ADDRESS}")
         hosts.cluster = "prod2"
         hosts.deploy("b1")
         hosts.wait_until_ready()
-        self._stele("config set documents.content_bytes_max 100000")
-        self._stele("config set redis.enabled true")
         self._stele("restore backup")
-        self._doctor("one-host", "no-backup")
-        self._expect_thief_has((), _RESTORED_ADDRESS)
+        self._doctor("one-host", "restored-copies")
+        is_intact = self._check_restored(history, _RESTORED_ADDRESS)
+        hosts.lose("b1")
+        hosts.cluster = "prod"
+        return is_intact
+
+    def erase_person(self) -> None:
+        """Erase a person over HTTP, and keep the response as an application would."""
+        hosts = self._hosts
+        token = (hosts.office / "shop.token").read_text().strip()
+        (hosts.office / "headers").write_text(
+            f"Authorization: Bearer {token}\nContent-Type: application/json\n"
+        )
+        hosts.run_as_operator(
+            "curl -fsS --noproxy * --cacert prod/ca.crt -H @headers --create-dirs "
+            f"-o receipts/1.json https://{_ADDRESSES['a1']}:8000/subjects/erase "
+            f"-d '{json.dumps({'subject': _SUBJECT})}'"
+        )
+
+    def lose_all_disks(self) -> None:
+        for name in _ADDRESSES:
+            self._hosts.stop(name, signal.SIGKILL)
+            shutil.rmtree(self._directory / name / "data")
+        say("all hosts have lost their disks")
+
+    def restore_same_hosts(self, history: list[Operation], state: dict[str, object]) -> bool:
+        """Follow the manual's runbook. Returns whether all documents are there."""
+        hosts = self._hosts
+        for name in _ADDRESSES:
+            hosts.run(name)
+        wait_until(lambda: all(node["status"] for node in hosts.query("status")["nodes"]))
+        self._doctor("outside", and_others=True)
+        runbook = (ROOT / "docs/backup.md").read_text().partition(_RUNBOOK_HEADING)[2]
+        for command in re.findall(r"(?m)^ +(stele .*)", runbook.partition("\n#")[0]):
+            if command.endswith("doctor"):
+                self._doctor()
+            else:
+                hosts.run_as_operator(command.replace("/backup/stele", "backup"))
+        if changed := [name for name, now in self.cluster_state().items() if now != state[name]]:
+            raise ClusterError(f"the restore has changed the {', '.join(changed)}")
+        say(f"equal to those at the backup: {', '.join(state)}")
+        get = "stele --cluster prod get --tenant shop --key person --consistency all"
+        if "deleted" not in hosts.run_as_operator(get, fails=True):
+            raise ClusterError("the document of the erased person has no tombstone")
+        return self._check_restored(history, *_ADDRESSES.values())
+
+    def cluster_state(self) -> dict[str, object]:
+        layout, access = self._layout(), self._hosts.query("token list")
+        return {
+            "settings": self._hosts.query("config get")["settings"],
+            "copies": layout["copies"],
+            "members": layout["members"],
+            "quotas": access["quotas"],
+            "revocations": access["revoked"],
+        }
+
+    def _check_restored(self, history: list[Operation], *addresses: str) -> bool:
+        hosts = self._hosts
+        self._expect_thief_has((), *addresses)
         if hosts.query("get --key large").get("content") != _LARGE_TEXT:
             raise ClusterError("the large document was not restored")
-        target = target_at([_RESTORED_ADDRESS], hosts.cluster)
         say(f"checking the restored cluster against {len(history):,} operations")
+        target = target_at(addresses, hosts.cluster)
         return print_violations(check_ledger(target, history, hosts.launcher))
 
     def _stele(self, command: str) -> None:
@@ -204,10 +263,13 @@ def _tell(net: Network, directory: Path) -> bool:
             monitor.run_step("credentials are rotated", story.rotate)
             monitor.run_step("a backup is taken", story.back_up)
             # The final checks take all documents.
-            backed_up = list(load.history)
+            backed_up, state = list(load.history), story.cluster_state()
             has_failed |= not monitor.end(files=Files(hosts.data_directories, _ERASURE_DEADLINE_S))
             has_failed |= monitor.failures.total() > excused
-            has_failed |= not story.restore(backed_up)
+            story.erase_person()
+            story.lose_all_disks()
+            has_failed |= not story.restore_elsewhere(backed_up)
+            has_failed |= not story.restore_same_hosts(backed_up, state)
     print_raw("FAILED" if has_failed else "PASSED")
     return not has_failed
 

@@ -30,7 +30,7 @@ from cluster.loading.formats import InputFormat, InputOptions
 from kvnode.config.encodings import UnreadableFileError
 from kvnode.topology.ids import format_document_id
 from kvnode.views import routes
-from kvnode.views.backup import BackupLine, RestoreResult
+from kvnode.views.backup import LAST_BACKUP_TIME_KEY, BackupLine, RestoreResult
 from tests.support.admin import fake_admin_api
 from tests.support.backups import write_backup
 from tests.support.records import document_ids
@@ -166,7 +166,8 @@ def brought(monkeypatch):
             return SimpleNamespace(
                 secret_id="", cluster_id="5e" * 16, record_version=1, now_ms=0, rotations=0
             )
-        told.append(ask.body)
+        if ask.body[0][0] != LAST_BACKUP_TIME_KEY:
+            told.append(ask.body)
         return None
 
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: replace(SETTINGS, secure=True))
@@ -228,7 +229,8 @@ def test_restore_sends_all_token_revocations_in_batches_before_it_sends_document
 
 
 def test_restore_warns_that_an_old_backup_has_no_revocations(tmp_path, capsys, brought):
-    _, err = stele(capsys, "restore", str(backup_with(tmp_path, access=None)))
+    out, err = stele(capsys, "restore", str(backup_with(tmp_path, access=None)))
+    assert "it has no settings, replication factor or members" in " ".join(out.split())
     assert "has no token revocations" in err
     assert brought == []
 

@@ -289,8 +289,8 @@ def test_doctor_reports_a_disconnected_node_only_as_a_note_if_it_is_not_a_cluste
     for name in ALL:
         says(views, name, layout=replace(layout, node=name, regions={"a": own}))
     says(views, "a3", ready=False, reasons=["no member"], disconnected_s_by_peer={"a1": 60.0})
-    (note,) = findings(views)
-    assert (note.severity, note.code, note.nodes) == (NOTE, "outside", ["a3"])
+    (finding,) = findings(views)
+    assert (finding.severity, finding.code, finding.nodes) == (WARNING, "outside", ["a3"])
 
 
 #: Node reports (or missing reports) that the doctor must combine, and all expected findings.
@@ -436,7 +436,8 @@ def test_doctor_reports_a_zone_that_has_a_majority_of_the_replicas(zones, copies
     settings = SimpleNamespace(
         node=nodes, replication=replication, region_names=["a"], secure=False
     )
-    assert [(finding.code, finding.values["count"]) for finding in diagnose(settings, [])] == (
+    views = [NodeView(node, NodeState.READY, status_of(node)) for node in settings.node]
+    assert [(finding.code, finding.values["count"]) for finding in diagnose(settings, views)] == (
         [("zones", shared)] if shared else []
     )
 

@@ -27,7 +27,7 @@ from kvnode.admin.metrics.requests import HttpMetrics
 from kvnode.attributes import decode_attributes
 from kvnode.capacity.capacity import Capacity
 from kvnode.codec import encode, lifetime_of
-from kvnode.erasure_order import ERASURE_ID_BYTES
+from kvnode.erasure_order import ERASURE_ID_BYTES, ErasureOrder
 from kvnode.errors import StoreError
 from kvnode.generations import is_reusable, propose_successor
 from kvnode.log import Log
@@ -256,7 +256,8 @@ class MemorySubjectEraser:
         tombstone = Tombstone(now_ms, now_ms + self._retention_ms, erased=True)
         if count := self._store.erase_documents_of(subject_hash, tombstone):
             new_id = self._entropy.random_bytes(ERASURE_ID_BYTES)
-            erasure = SubjectErasure(new_id, now_ms, count, nodes, nodes, 0, 0)
+            order = ErasureOrder(new_id, tenant, now_ms, now_ms).for_subject(subject_hash)
+            erasure = SubjectErasure(new_id, now_ms, count, nodes, nodes, 0, 0, order)
             self._erasures_by_tenant_and_id[tenant, new_id] = erasure
             self._latest_id_by_subject_hash[subject_hash] = new_id
         erasure_id = self._latest_id_by_subject_hash.get(subject_hash, b"")

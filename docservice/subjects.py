@@ -8,13 +8,15 @@ Rules
    would miss its copies.
 3. A document that is copied from an export has only hashes. They are accepted only with this
    tenant's key id, because no erasure would find a hash that another key has produced.
-4. An application learns only counts about an erasure, and only about those of its own tenant.
+4. An application learns only counts about an erasure, and only about those of its own tenant. It
+   also gets a receipt (``kvnode.erasure_receipt``).
 """
 
 import re
 from collections.abc import Sequence
 from typing import Final
 
+from kvnode.erasure_receipt import ReceiptSigner, SubjectClaim
 from kvnode.errors import StoreError, UpgradeNotFinalized
 from kvnode.store import DocumentStore, SubjectEraser, SubjectErasure
 from kvnode.subjects import (
@@ -52,12 +54,18 @@ class SubjectService:
     """Hashes and erases the subjects of one tenant."""
 
     def __init__(
-        self, store: DocumentStore, eraser: SubjectEraser, hasher: SubjectHasher, tenant: str
+        self,
+        store: DocumentStore,
+        eraser: SubjectEraser,
+        hasher: SubjectHasher,
+        signer: ReceiptSigner,
+        tenant: str,
     ) -> None:
         self._store = store
         self._eraser = eraser
         self._tenant = tenant
         self._hasher = hasher
+        self._signer = signer
         self.key_id = hasher.key_id
 
     def hashes_to_store(
@@ -102,6 +110,11 @@ class SubjectService:
         if erasure is None:
             raise ErasureNotFound
         return erasure
+
+    def receipt_for(self, erasure: SubjectErasure) -> str | None:
+        """Return an erasure's receipt, or None if a node of an earlier release has reported it."""
+        order = erasure.order
+        return None if order is None else self._signer.sign(SubjectClaim.from_order(order))
 
     def _require_format(self) -> None:
         if self._store.cluster_format() < ERASURE_ORDERS_FORMAT:

@@ -10,6 +10,7 @@ document's replicas. Read the package in this order:
     attributes.py         a document's metadata, such as its media type
     subjects.py           the keyed hashes of the people whose data a document holds
     erasure_order.py      the instruction to erase a subject or a tenant
+    erasure_receipt.py    the signed receipt that an application keeps of an erasure
     store.py              the interface through which the document service reaches records
     work.py               runs a coroutine without a task
     ports.py              the interfaces to the clock, randomness and disk space

@@ -33,6 +33,7 @@ from kvnode.coordinator.format5.voter import Format5Voter, Format5VoterHandlers
 from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.coordinator.placement import PeerLatencyEstimator, Placement
 from kvnode.coordinator.regions import CrossRegionReader
+from kvnode.erasure_receipt import ReceiptSigner
 from kvnode.log import Log, LogRateLimiter
 from kvnode.ports import Clock, Disk, Entropy
 from kvnode.replica.access import AccessRegistry
@@ -203,6 +204,9 @@ class Node:
     def tenant_scoped_document_id(self, document_id: DocumentId, tenant: str) -> DocumentId:
         """Return the id under which a tenant's document is stored."""
         return xor_id_with_tenant_mask(document_id, derive_tenant_id_xor_mask(self._secret, tenant))
+
+    def receipt_signer(self) -> ReceiptSigner:
+        return ReceiptSigner(self._secret, bytes.fromhex(self.settings.cluster_id))
 
     def subject_hasher(self, tenant: str) -> SubjectHasher:
         return SubjectHasher(self._secret, bytes.fromhex(self.settings.cluster_id), tenant)

@@ -18,6 +18,7 @@ import msgspec
 from kvnode.attributes import decode_attributes
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.codec import decode_without_verifying, encode
+from kvnode.erasure_order import ErasureOrder
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.record import Create, Record, Status, Tombstone, VersionSeenByClient
 from kvnode.topology.ids import PartitionId
@@ -538,6 +539,8 @@ class SubjectErasure(msgspec.Struct, frozen=True, array_like=True):
     confirmed_node_count: int
     #: Former nodes whose disks may have the content, until an operator confirms their wiping.
     unwiped_node_count: int
+    #: The basis of the application's receipt. None from a node of an earlier release.
+    order: ErasureOrder | None = None
 
     @property
     def is_complete(self) -> bool:

@@ -16,6 +16,7 @@ from kvnode.views.erasure import (
     ErasureStatus,
     ErasureStatusRequest,
     NodeErasureReceipt,
+    ReplayRequest,
 )
 
 #: From the worst to the best.
@@ -42,7 +43,11 @@ class ErasureClient:
     def erase_documents(self, request: EraseDocumentsRequest) -> ErasedDocuments:
         return self.cluster.send_to_any(routes.ERASE_DOCUMENTS(body=request))
 
-    def order_erasure(self, request: EraseSubjectRequest | EraseTenantRequest) -> ErasureStatus:
+    def order_erasure(
+        self, request: EraseSubjectRequest | EraseTenantRequest | ReplayRequest
+    ) -> ErasureStatus:
+        if isinstance(request, ReplayRequest):
+            return self.cluster.send_to_any(routes.REPLAY_ERASURE(body=request))
         is_subject = isinstance(request, EraseSubjectRequest)
         route = routes.ERASE_SUBJECT if is_subject else routes.ERASE_TENANT
         return self.cluster.send_to_any(route(body=request))

@@ -14,6 +14,9 @@ from cluster.backup.origin import Origin
 from cluster.backup.reading import document_id_of
 from cluster.loading.documents import UNKNOWN_TENANT
 from kvnode.attributes import decode_attributes
+from kvnode.erasure_order import ErasureOrder
+from kvnode.erasure_receipt import read_claim
+from kvnode.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.topology.ids import (
     format_document_id,
     id_from_idempotency_key,
@@ -26,10 +29,15 @@ from kvnode.views.backup import (
     StoredNames,
     StoredNamesRequest,
 )
-from kvnode.views.erasure import DocumentToErase, EraseSubjectRequest, EraseTenantRequest
+from kvnode.views.erasure import (
+    DocumentToErase,
+    EraseSubjectRequest,
+    EraseTenantRequest,
+    ReplayRequest,
+)
 
 #: A document, subject or tenant that was erased in the cluster.
-ErasedItem = DocumentToErase | EraseSubjectRequest | EraseTenantRequest
+ErasedItem = DocumentToErase | EraseSubjectRequest | EraseTenantRequest | ReplayRequest
 
 
 @dataclass
@@ -43,6 +51,8 @@ class ErasureScope:
     #: The latest creation time that is covered, by the hash of a subject.
     until_ms_by_subject: dict[bytes, int] = field(default_factory=dict)
     until_ms_by_tenant: dict[str, int] = field(default_factory=dict)
+    #: The orders in applications' receipts, by the prefix of their subject's hash.
+    orders_by_prefix: dict[bytes, list[ErasureOrder]] = field(default_factory=dict)
 
     def covers(self, line: BackupLine) -> bool:
         """Return whether a line has content that must be erased."""
@@ -56,6 +66,12 @@ class ErasureScope:
         if self.until_ms_by_subject and any(
             created_ms <= self.until_ms_by_subject.get(subject, -1)
             for subject in decode_attributes(line.attributes).subjects
+        ):
+            return True
+        if self.orders_by_prefix and any(
+            created_ms <= order.created_until_ms and order.is_for_subject(subject)
+            for subject in decode_attributes(line.attributes).subjects
+            for order in self.orders_by_prefix.get(subject[:SUBJECT_PREFIX_BYTES], ())
         ):
             return True
         return bool(self.until_ms_by_tenant) and (
@@ -84,7 +100,12 @@ def build_scope(
     documents: defaultdict[str, list[DocumentToErase]] = defaultdict(list)
     subjects: dict[bytes, int] = {}
     tenants: dict[str, int] = {}
+    orders: dict[bytes, list[ErasureOrder]] = {}
     for item in erased:
+        if isinstance(item, ReplayRequest):
+            order = read_claim(item.receipt).to_order()
+            orders.setdefault(order.subject_prefix, []).append(order)
+            continue
         if isinstance(item, DocumentToErase):
             documents[item.tenant].append(item)
             continue
@@ -106,7 +127,7 @@ def build_scope(
                 limit = _limits_of(item, erased_at_ms)
                 limits[stored_id] = max(limit, limits.get(stored_id, limit))
     origin = Origin(cluster_info.cluster_id, secure=cluster_info.secure, tenants=tuple(tenants))
-    return ErasureScope(origin, limits, subjects, tenants)
+    return ErasureScope(origin, limits, subjects, tenants, orders)
 
 
 def _client_id(cluster_id: bytes, document: DocumentToErase) -> str:

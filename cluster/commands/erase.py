@@ -21,7 +21,7 @@ from cluster.erasure.lists import ListFormat
 from cluster.erasure.receipt import Receipt
 from cluster.errors import EXIT_DEGRADED, CommandError, Interrupted
 from cluster.terminal import step_progress_bar
-from kvnode.views.erasure import DocumentToErase, EraseSubjectRequest, EraseTenantRequest
+from kvnode.views.erasure import DocumentToErase
 
 _DEFAULT_TIMEOUT_S: Final = 600.0
 
@@ -70,8 +70,8 @@ def erase(
             "--receipt",
             parser=path,
             metavar="FILE",
-            help="Repeat the erasures in this JSON receipt, or in a directory of receipts. Later "
-            "documents are spared. May be repeated.",
+            help="Repeat the erasures in this file or directory of receipts, from this command or "
+            "the HTTP API. Later documents are spared. May be repeated.",
         ),
     ] = None,
     backups: Annotated[
@@ -214,11 +214,7 @@ def _clean_backups(call: Invocation, receipt: Receipt) -> Interrupted | None:
             *((copy, None) for copy in item.recovered_copies),
         ]
     ]
-    items += [
-        EraseSubjectRequest(item.subject, item.tenant, item.created_until_ms)
-        for item in receipt.subjects
-    ]
-    items += [EraseTenantRequest(item.tenant, item.created_until_ms) for item in receipt.tenants]
+    items += [order.to_request() for order in receipt.orders]
     latest_ms = max(target.created_until_ms or 0 for target in receipt.targets)
     try:
         for index, backup in enumerate(receipt.backups):

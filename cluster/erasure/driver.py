@@ -18,7 +18,6 @@ import getpass
 import secrets
 import time
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from typing import Final
 
 import msgspec
@@ -41,8 +40,6 @@ from kvnode.views.erasure import (
     DocumentToErase,
     ErasedDocument,
     EraseDocumentsRequest,
-    EraseSubjectRequest,
-    EraseTenantRequest,
     ErasureStatus,
     ErasureStatusRequest,
     NodeErasureReceipt,
@@ -228,15 +225,9 @@ class Erasure:
 
     def _send_order(self, order: OrderTarget, job: _Job) -> ErasureStatusRequest | None:
         receipt = self.receipt
-        build = (
-            partial(EraseSubjectRequest, order.subject)
-            if isinstance(order, SubjectTarget)
-            else EraseTenantRequest
-        )
         status = self._client.order_erasure(
-            build(
-                tenant=order.tenant,
-                created_until_ms=order.created_until_ms,
+            msgspec.structs.replace(
+                order.to_request(),
                 requested_by=receipt.requested_by,
                 missing_ok=_may_be_missing(order),
                 dry_run=receipt.dry_run,

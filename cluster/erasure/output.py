@@ -74,6 +74,7 @@ def _list_facts(receipt: Receipt, has_tenants: bool) -> Iterator[tuple[str, str]
             yield from (("its copy", copy) for copy in target.recovered_copies)
         elif isinstance(target, SubjectTarget):
             yield "subject", target.subject
+            yield "erasure", target.erasure
         yield "tenant", _format_tenant(target, has_tenants)
         yield "result", _format_result(target, receipt)
         if isinstance(target, SubjectTarget | TenantTarget):
@@ -96,6 +97,12 @@ def _list_facts(receipt: Receipt, has_tenants: bool) -> Iterator[tuple[str, str]
         yield "requested by", receipt.requested_by
     if not receipt.dry_run:
         yield "complete", "yes" if receipt.is_complete else "no"
+
+
+def _format_subject(order: SubjectTarget | TenantTarget) -> str:
+    if isinstance(order, TenantTarget):
+        return "(all)"
+    return order.subject or f"erasure {order.erasure}"
 
 
 def _format_tenant(target: Target, has_tenants: bool) -> str:
@@ -132,12 +139,12 @@ def _tabulate_targets(receipt: Receipt, has_tenants: bool) -> Iterator[Table]:
         yield _truncated(("document", "tenant", "result", "from"), rows)
     if receipt.orders and not is_single:
         rows = [
-            (getattr(order, "subject", "(all)"), *describe(order), f"{order.document_count:,}")
+            (_format_subject(order), *describe(order), f"{order.document_count:,}")
             for order in sorted(receipt.orders, key=lambda item: item.is_found)
         ]
         yield _truncated(("subject", "tenant", "result", "documents"), rows, ("documents",))
     if rows := [
-        (document_id, "" if is_single else subject.subject)
+        (document_id, "" if is_single else _format_subject(subject))
         for subject in receipt.subjects
         for document_id in subject.ids
     ]:

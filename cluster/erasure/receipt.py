@@ -16,7 +16,14 @@ import msgspec
 
 from cluster.backup.forgetting import BackupErasure
 from kvnode.topology.ids import is_derived_from_key, parse_document_id
-from kvnode.views.erasure import ErasureResult, NodeErasureReceipt, UnwipedNode
+from kvnode.views.erasure import (
+    EraseSubjectRequest,
+    EraseTenantRequest,
+    ErasureResult,
+    NodeErasureReceipt,
+    ReplayRequest,
+    UnwipedNode,
+)
 
 #: How many hexadecimal digits of the cluster's id a receipt has. The other 80 bits stay unknown.
 CLUSTER_ID_DIGITS: Final = 12
@@ -79,10 +86,19 @@ class DocumentTarget(Target, kw_only=True):
 class SubjectTarget(Target, kw_only=True):
     """All documents of a subject."""
 
+    #: Empty if only an application's receipt identifies the subject.
     subject: str
+    #: That receipt, and the id that the application knows its erasure by.
+    receipt: str = ""
+    erasure: str = ""
     document_count: int = 0
     #: Only in a dry run. Only some ids are listed if there are many.
     ids: list[str] = []
+
+    def to_request(self) -> EraseSubjectRequest | ReplayRequest:
+        if self.receipt:
+            return ReplayRequest(self.receipt)
+        return EraseSubjectRequest(self.subject, self.tenant, self.created_until_ms)
 
 
 class TenantTarget(Target, kw_only=True):
@@ -92,6 +108,9 @@ class TenantTarget(Target, kw_only=True):
     #: The cluster's documents that name no tenant, and so were not erased.
     unattributed_count: int = 0
     unattributed_ok: bool = False
+
+    def to_request(self) -> EraseTenantRequest:
+        return EraseTenantRequest(self.tenant, self.created_until_ms)
 
 
 #: A target that the nodes find for themselves, by following an erasure order.

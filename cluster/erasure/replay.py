@@ -7,8 +7,15 @@ Rules
    same secret. Anywhere else they would match nothing, which would look like success.
 3. A target that the original erasure found may be missing now: it may have been purged, or be newer
    than the restored backup. A target that was not found must still be found or accepted.
+4. Of an application's receipt, only the signed string counts (``kvnode.erasure_receipt``). A node
+   verifies it before anything is erased or restored.
+5. An operator's receipt is not signed. To name a tenant, it must have the secret's fingerprint,
+   which no application receives. Only release 0.2 printed none, and it erased single documents. In
+   a secure cluster, a receipt without that fingerprint is never replayed along with applications'
+   receipts, because an application could have written it.
 """
 
+import re
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -16,22 +23,27 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from cluster.admin.cluster import Cluster
+from cluster.admin.cluster import Cluster, ClusterDenied, ClusterUnreachable
 from cluster.erasure.driver import Erasure
 from cluster.erasure.receipt import (
     CLUSTER_ID_DIGITS,
     DocumentTarget,
     Receipt,
+    SubjectTarget,
     Target,
 )
-from cluster.errors import UsageError
+from cluster.errors import CommandError, UsageError
 from cluster.loading import jsonfiles
 from cluster.loading.documents import FilePosition, RejectedInput
 from cluster.loading.files import InputFile, find_input_files, read_text
 from kvnode.config.encodings import UnreadableFileError
+from kvnode.erasure_receipt import RECEIPT_PREFIX, InvalidReceipt, read_claim
 from kvnode.topology.ids import parse_document_id
+from kvnode.views import routes
+from kvnode.views.erasure import DOCUMENTS_PER_PAGE_MAX, VerifyReceiptsRequest
 
 _Target = TypeVar("_Target", bound=Target)
+_WORD_PATTERN: Final = re.compile(r'[^\s",\[\]]+')
 _REPLAYED_FIELDS: Final = (
     *("id", "source", "generation", "subject", "tenant"),
     *("created_until_ms", "unattributed_ok"),
@@ -47,13 +59,23 @@ class _Release02Receipt(msgspec.Struct):
     erased_at_ms: int
 
 
+class _ErasureResponse(msgspec.Struct):
+    """The fields that a replay needs from a response of the HTTP API."""
+
+    receipt: str
+    id: str = ""
+
+
+_AnyReceipt = Receipt | _Release02Receipt | _ErasureResponse
+
+
 def read_receipts(cluster: Cluster, paths: Sequence[Path], encoding: str | None = None) -> Erasure:
     """Return an erasure that repeats some receipts, without starting it.
 
     A path is a file with one or more receipts, a directory of such files, or ``-`` for standard
     input. Raises UsageError if a receipt is invalid or does not apply to this cluster.
     """
-    receipts: list[tuple[FilePosition, Receipt]] = []
+    receipts: list[tuple[FilePosition, _AnyReceipt]] = []
     for source in find_input_files(paths, sys.stdin.buffer if Path("-") in paths else None):
         try:
             receipts += _read_file(source, encoding)
@@ -64,45 +86,140 @@ def read_receipts(cluster: Cluster, paths: Sequence[Path], encoding: str | None 
     erasure = Erasure(cluster)
     erasure.require_format_6()
     erasure.is_replay, combined = True, erasure.receipt
-    for position, receipt in receipts:
+    signed: list[tuple[FilePosition, _ErasureResponse]] = []
+    for position, saved in receipts:
+        if isinstance(saved, _ErasureResponse):
+            signed.append((position, saved))
+            continue
+        receipt = saved if isinstance(saved, Receipt) else _upgrade(saved, combined.secret_id)
         _check_applies(position, receipt, combined)
         combined.documents += _reset(receipt.documents)
-        combined.subjects += _reset(receipt.subjects)
+        combined.subjects += _reset([item for item in receipt.subjects if not item.receipt])
         combined.tenants += _reset(receipt.tenants)
+        signed += [
+            (position, _ErasureResponse(item.receipt)) for item in receipt.subjects if item.receipt
+        ]
+    if signed and cluster.is_secure:
+        _reject_possible_forgeries(receipts, combined.secret_id)
+    for position, response in signed:
+        _add_signed_target(combined, position, response)
+    _verify(cluster, {response.receipt: position for position, response in signed})
     combined.documents = _without_duplicates(combined.documents)
     combined.subjects = _without_duplicates(combined.subjects)
     combined.tenants = _without_duplicates(combined.tenants)
     return erasure
 
 
-def _read_file(source: InputFile, encoding: str | None) -> Iterator[tuple[FilePosition, Receipt]]:
+def _read_file(
+    source: InputFile, encoding: str | None
+) -> Iterator[tuple[FilePosition, _AnyReceipt]]:
     """Yield the receipts in a file. Raises UnreadableFileError or UsageError."""
     text = read_text(source, encoding)
+    if text.lstrip('[" \t\r\n').startswith(RECEIPT_PREFIX):
+        yield from _read_strings(source.name, text)
+        return
     if not text.lstrip("[ \t\r\n").startswith("{"):
-        raise UnreadableFileError("this is not JSON; save receipts with `stele erase -o json`")
+        raise UnreadableFileError(
+            "this is not JSON; save the output of `stele erase -o json`, or the receipts that the "
+            "HTTP API returns"
+        )
     for record in jsonfiles.read_objects(source.name, [text.encode()], len(text)):
         if isinstance(record, RejectedInput):
             raise _invalid(record.position, record.reason)
         position = FilePosition(source.name, record.position.line)
         try:
-            yield position, _decode(record.fields)
+            yield position, _decode(position, record.fields)
         except msgspec.ValidationError as error:
-            raise _invalid(position, f"this is not a receipt of `stele erase` ({error})") from None
+            raise _invalid(position, f"this is not a receipt ({error})") from None
 
 
-def _decode(fields: dict[str, object]) -> Receipt:
-    """Return a receipt of this release or of release 0.2. Raises ValidationError."""
+def _read_strings(name: str, text: str) -> Iterator[tuple[FilePosition, _ErasureResponse]]:
+    """Yield the signed receipts in a JSON array, or on separate lines."""
+    if text.lstrip().startswith("["):
+        try:
+            msgspec.json.decode(text, type=list[str])
+        except msgspec.DecodeError as error:
+            raise UnreadableFileError(f"this is not a list of receipts ({error})") from None
+    for number, line in enumerate(text.split("\n"), 1):
+        for word in _WORD_PATTERN.findall(line):
+            yield FilePosition(name, number), _ErasureResponse(word)
+
+
+def _decode(position: FilePosition, fields: dict[str, object]) -> _AnyReceipt:
+    """Return the receipt in a JSON object. Raises ValidationError or UsageError."""
+    if "receipt" in fields or "nodes_pending_drop" in fields:
+        if not fields.keys().isdisjoint(("cluster", "cluster_id", "subjects", "tenants")):
+            raise _invalid(position, "the response was edited; save it as the API returned it")
+        if fields.get("receipt") is None:
+            raise _invalid(
+                position,
+                "this response has no receipt, as from an earlier release; remove it, and repeat "
+                "its erasure with `stele erase --subject`",
+            )
+        return msgspec.convert(fields, _ErasureResponse)
     if "cluster_id" not in fields or "documents" in fields:
         return msgspec.convert(fields, Receipt)
-    old = msgspec.convert(fields, _Release02Receipt)
+    return msgspec.convert(fields, _Release02Receipt)
+
+
+def _add_signed_target(
+    receipt: Receipt, position: FilePosition, response: _ErasureResponse
+) -> None:
+    """Add what an application has erased to a receipt. Raises UsageError."""
+    try:
+        claim = read_claim(response.receipt)
+    except InvalidReceipt as error:
+        raise _invalid(position, str(error)) from None
+    name = claim.order_id.hex()
+    target = SubjectTarget(subject="", receipt=response.receipt, erasure=name, tenant=claim.tenant)
+    receipt.subjects.append(target)
+    target.created_until_ms, target.missing_ok = claim.created_until_ms, True
+    if response.id not in ("", name):
+        raise _invalid(position, f"the receipt belongs to another id, {name}; use it unedited")
+
+
+def _reject_possible_forgeries(
+    receipts: Sequence[tuple[FilePosition, _AnyReceipt]], secret_id: str
+) -> None:
+    for position, receipt in receipts:
+        is_from_operator = isinstance(receipt, Receipt) and receipt.secret_id == secret_id
+        if not (is_from_operator or isinstance(receipt, _ErasureResponse)):
+            raise _invalid(
+                position,
+                "this receipt lacks this cluster's secret_id, so an application could have written "
+                "it; only if an operator saved it, replay it apart from applications' receipts",
+            )
+
+
+def _verify(cluster: Cluster, positions: dict[str, FilePosition]) -> None:
+    """Raise UsageError unless the cluster accepts the signatures of all these receipts."""
+    receipts = list(positions)
+    for start in range(0, len(receipts), DOCUMENTS_PER_PAGE_MAX):
+        page = receipts[start : start + DOCUMENTS_PER_PAGE_MAX]
+        try:
+            verified = cluster.send_to_any(routes.VERIFY_RECEIPTS(body=VerifyReceiptsRequest(page)))
+        except ClusterDenied:
+            raise
+        except ClusterUnreachable as error:
+            raise CommandError(
+                "nothing was erased, because no node could verify the receipts of the HTTP API. "
+                f"If the nodes run an earlier release, upgrade them. The error was: {error}"
+            ) from None
+        for receipt, reason in zip(page, verified.errors, strict=True):
+            if reason:
+                raise _invalid(positions[receipt], reason)
+
+
+def _upgrade(old: _Release02Receipt, secret_id: str) -> Receipt:
+    """Convert a receipt of release 0.2, which is assumed to be from a cluster with this secret."""
     # That release confirmed erasures without looking for the document, so the result is unknown.
     document = DocumentTarget(id=old.id, tenant=old.tenant, created_until_ms=old.erased_at_ms)
     cluster = old.cluster_id[:CLUSTER_ID_DIGITS]
-    return Receipt(cluster=cluster, secret_id="", requested_by="", documents=[document])
+    return Receipt(cluster=cluster, secret_id=secret_id, requested_by="", documents=[document])
 
 
 def _check_applies(position: FilePosition, receipt: Receipt, current: Receipt) -> None:
-    uses_secret = any(target.tenant for target in (*receipt.documents, *receipt.subjects))
+    uses_secret = any(target.tenant for target in receipt.targets)
     remedy = (
         "check --cluster; to replay it after a restore, create the cluster with --like OLD, where "
         "OLD is the old cluster's directory"
@@ -117,7 +234,7 @@ def _check_applies(position: FilePosition, receipt: Receipt, current: Receipt) -
     if receipt.cluster != current.cluster:
         problem = f"the receipt is from cluster {receipt.cluster}, but this is {current.cluster}"
         raise _invalid(position, f"{problem}; {remedy}")
-    if uses_secret and receipt.secret_id not in ("", current.secret_id):
+    if uses_secret and receipt.secret_id != current.secret_id:
         problem = "this cluster has another secret, so the receipt's tenants would match nothing"
         raise _invalid(position, f"{problem}; {remedy}")
 
@@ -136,13 +253,13 @@ def _reset(targets: Sequence[_Target]) -> list[_Target]:
 
 def _without_duplicates(targets: Sequence[_Target]) -> list[_Target]:
     """Keep only the latest erasure of each target, which covers the earlier erasures."""
-    latest: dict[tuple[str, str], _Target] = {}
+    latest: dict[tuple[str, ...], _Target] = {}
     for target in targets:
-        name = getattr(target, "id", "") or getattr(target, "subject", "")
-        other = latest.get((target.tenant, name), target)
+        key = tuple(getattr(target, name, "") for name in ("tenant", "id", "subject", "erasure"))
+        other = latest.get(key, target)
         newer = max(other, target, key=lambda item: item.created_until_ms or 0)
         newer.missing_ok = other.missing_ok or target.missing_ok
-        latest[target.tenant, name] = newer
+        latest[key] = newer
     return list(latest.values())
 
 

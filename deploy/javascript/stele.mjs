@@ -205,7 +205,8 @@ export class Stele {
    * Erase all documents that were created with a subject, in every region. In the result,
    * `unreadable` reports whether every node has dropped them, and `complete` whether they have
    * left the nodes' files too. An unknown subject throws "not-found". Repeat the call after an
-   * error whose `outcome` is "unknown".
+   * error whose `outcome` is "unknown". Keep the result's `receipt` outside the cluster, so that
+   * `stele restore --replay` can repeat the erasure.
    */
   async eraseSubject(subject, options = {}) {
     const call = this.#newCall(checkFields(options, "options", ["signal"]));

@@ -141,6 +141,9 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     nodes_pending_rewrite: int
     #: How many former nodes have disks that are not known to be wiped.
     nodes_unwiped: int
+    #: Keep this outside the cluster: ``stele restore --replay`` repeats the erasure from it. None
+    #: if a server of an earlier release handled the request.
+    receipt: str | None = None
 
 
 class NewDocument(msgspec.Struct, frozen=True):

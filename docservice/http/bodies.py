@@ -326,6 +326,14 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     nodes_unwiped: Annotated[
         int, Meta(description="Former nodes whose disks are not known to be wiped.")
     ]
+    receipt: Annotated[
+        str | None,
+        Meta(
+            description="Keep this outside the cluster: `stele restore --replay` repeats the "
+            "erasure from it. Null if a node of an earlier release served the request; poll again "
+            "after the upgrade."
+        ),
+    ] = None
 
 
 #: Encodes any of the types above as JSON.
@@ -355,7 +363,7 @@ def create_result_json(document_id: bytes, create: Create) -> bytes:
     return encode_json(BulkResult(status=201, **metadata_fields(document_id, create)))
 
 
-def erasure_json(erasure: SubjectErasure) -> bytes:
+def erasure_json(erasure: SubjectErasure, receipt: str | None) -> bytes:
     """Encode the state of a subject's erasure as the JSON body of a response."""
     return encode_json(
         Erasure(
@@ -368,6 +376,7 @@ def erasure_json(erasure: SubjectErasure) -> bytes:
             nodes_pending_drop=erasure.node_count - erasure.dropped_node_count,
             nodes_pending_rewrite=erasure.node_count - erasure.confirmed_node_count,
             nodes_unwiped=erasure.unwiped_node_count,
+            receipt=receipt,
         )
     )
 

@@ -62,7 +62,8 @@ class ErasureApi:
         verify_digests(headers, body)
         subject = self._body_reader.decode_subject(body)
         erasure = await caller.subject_service.erase(subject, self._now_s() + timeout_s)
-        return self._replies.erasure_response(erasure, session, is_new=True)
+        receipt = caller.subject_service.receipt_for(erasure)
+        return self._replies.erasure_response(erasure, receipt, session, is_new=True)
 
     async def poll(
         self, exchange: HttpExchange, caller: Caller, session: Session, path: str, _query: str
@@ -72,7 +73,8 @@ class ErasureApi:
         if not _ERASURE_ID_PATTERN.fullmatch(erasure_id):
             raise ErasureNotFound
         erasure = await caller.subject_service.get_erasure(bytes.fromhex(erasure_id), deadline_s)
-        return self._replies.erasure_response(erasure, session, is_new=False)
+        receipt = caller.subject_service.receipt_for(erasure)
+        return self._replies.erasure_response(erasure, receipt, session, is_new=False)
 
     def _validate(self, request: Request, caller: Caller, *methods: str) -> float:
         """Check a request's method, scope and headers, and return its timeout in seconds."""

@@ -283,12 +283,15 @@ class ReplyWriter:
         """Build the 200 response to a bulk request from its encoded results."""
         return self.ok(body, "application/json", self._session_header(session))
 
-    def erasure_response(self, erasure: SubjectErasure, session: Session, *, is_new: bool) -> Reply:
+    def erasure_response(
+        self, erasure: SubjectErasure, receipt: str | None, session: Session, *, is_new: bool
+    ) -> Reply:
         """Build the 202 response to the erasure of a subject, or the 200 response to a poll."""
         lines = f"{_NO_STORE_HEADER}{self._session_header(session)}"
         if is_new:
             lines += f"Location: {ERASURES_PREFIX}{erasure.erasure_id.hex()}\r\n"
-        return self.ok(erasure_json(erasure), "application/json", lines, 202 if is_new else 200)
+        body = erasure_json(erasure, receipt)
+        return self.ok(body, "application/json", lines, 202 if is_new else 200)
 
     def ok(self, body: bytes, media_type: str, headers: str = "", status: int = 200) -> Reply:
         """Build a 2xx response. ``headers`` are additional header lines, each ending in CRLF."""

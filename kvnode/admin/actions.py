@@ -25,6 +25,8 @@ from kvnode.views.erasure import (
     EraseTenantRequest,
     ErasureStatusRequest,
     LookupRequest,
+    ReplayRequest,
+    VerifyReceiptsRequest,
 )
 from kvnode.views.former_disks import FormerDisksView
 from kvnode.views.layout import CopiesRequest, LayoutCommitRequest, StagedChanges
@@ -87,6 +89,10 @@ def admin_routes(node: Node) -> Sequence[Route]:
         erasure_route(routes.ERASE_DOCUMENTS, erasures.erase_documents, EraseDocumentsRequest),
         erasure_route(routes.ERASE_SUBJECT, erasures.erase_subject, EraseSubjectRequest),
         erasure_route(routes.ERASE_TENANT, erasures.erase_tenant, EraseTenantRequest),
+        erasure_route(routes.REPLAY_ERASURE, erasures.replay_erasure, ReplayRequest),
+        Route(
+            routes.VERIFY_RECEIPTS, partial(erasures.verify_receipts, node), VerifyReceiptsRequest
+        ),
         Route(routes.ERASURE_STATUS, partial(erasures.erasure_status, node), ErasureStatusRequest),
         Route(routes.BACKUP_QUERY, background.backup_reader.handle_encoded_request, bytes),
         Route(routes.STORED_NAMES, partial(translate_to_stored_names, node), StoredNamesRequest),

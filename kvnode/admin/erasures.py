@@ -20,6 +20,8 @@ from kvnode.admin.erasure import (
 )
 from kvnode.admin.lookup import check_tenant, selected_document_id
 from kvnode.codec import encode
+from kvnode.erasure_order import ErasureOrder
+from kvnode.erasure_receipt import InvalidReceipt, SubjectClaim
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, StoreError
 from kvnode.node import Node
 from kvnode.record import Record
@@ -48,6 +50,9 @@ from kvnode.views.erasure import (
     ErasureStatus,
     ErasureStatusRequest,
     NodeErasureReceipt,
+    ReplayRequest,
+    VerifiedReceipts,
+    VerifyReceiptsRequest,
 )
 
 _REQUEST_TIMEOUT_S: Final = 4.0
@@ -101,7 +106,8 @@ async def erase_subject(node: Node, request: EraseSubjectRequest, operator: str)
         is_unknown = search.has_certainly_no_documents and not search.earlier_order_ids
         if request.dry_run or (is_unknown and not request.missing_ok):
             return _report_search(node, search, operator or request.requested_by)
-        return await _issue_order(node, search, operator or request.requested_by)
+        order = node.erasures.new_order(search, is_urgent=True)
+        return await _issue_order(node, order, search, operator or request.requested_by)
 
 
 async def erase_tenant(node: Node, request: EraseTenantRequest, operator: str) -> ErasureStatus:
@@ -114,7 +120,31 @@ async def erase_tenant(node: Node, request: EraseTenantRequest, operator: str) -
             SearchRequest(request.tenant, None, request.created_until_ms), _REQUEST_TIMEOUT_S
         )
         by = operator or request.requested_by
-        return await _issue_order(node, search, by, is_dry_run=request.dry_run)
+        order = node.erasures.new_order(search, is_urgent=True)
+        return await _issue_order(node, order, search, by, is_dry_run=request.dry_run)
+
+
+async def verify_receipts(node: Node, request: VerifyReceiptsRequest) -> VerifiedReceipts:
+    """Report which of some applications' receipts this cluster rejects."""
+
+    def find_error(receipt: str) -> str:
+        try:
+            _verify(node, receipt)
+        except MalformedAdminRequest as error:
+            return str(error)
+        return ""
+
+    return VerifiedReceipts([*map(find_error, request.receipts)])
+
+
+async def replay_erasure(node: Node, request: ReplayRequest, operator: str) -> ErasureStatus:
+    """Repeat the erasure of a subject. Raises MalformedAdminRequest or AdminRequestRefused."""
+    order, by = _verify(node, request.receipt).to_order(), operator or request.requested_by
+    with _rejecting_store_errors():
+        search = await node.erasures.search_order(order, _REQUEST_TIMEOUT_S)
+        if request.dry_run:
+            return _report_search(node, search, by)
+        return await _issue_order(node, node.erasures.renew_order(order, search), search, by)
 
 
 async def erasure_status(node: Node, request: ErasureStatusRequest) -> ErasureStatus:
@@ -122,6 +152,15 @@ async def erasure_status(node: Node, request: ErasureStatusRequest) -> ErasureSt
     query = ProgressQuery(bytes.fromhex(request.erasure), request.pages)
     with _rejecting_store_errors():
         return _report_progress(node, query, await node.erasures.poll(query, _REQUEST_TIMEOUT_S))
+
+
+def _verify(node: Node, receipt: str) -> SubjectClaim:
+    try:
+        claim = node.receipt_signer().verify(receipt, is_secure=node.settings.secure)
+    except InvalidReceipt as error:
+        raise MalformedAdminRequest(str(error)) from None
+    check_tenant(node, claim.tenant)
+    return claim
 
 
 @contextmanager
@@ -158,10 +197,9 @@ async def _erase_document(
 
 
 async def _issue_order(
-    node: Node, search: Search, by: str, *, is_dry_run: bool = False
+    node: Node, order: ErasureOrder, search: Search, by: str, *, is_dry_run: bool = False
 ) -> ErasureStatus:
     erasures = node.erasures
-    order = erasures.new_order(search, is_urgent=True)
     if not is_dry_run:
         node.replica.erasure_orders.require_space(order.tenant, is_operator=True)
     await erasures.send_order(order, search, _REQUEST_TIMEOUT_S, is_dry_run=is_dry_run)

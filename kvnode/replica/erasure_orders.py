@@ -54,6 +54,11 @@ class OrderState(msgspec.Struct, array_like=True):
     #: Why this node can never confirm the order; normally empty.
     failure: str = ""
 
+    @property
+    def has_found_documents(self) -> bool:
+        """Whether this order, or an earlier order for the same documents, has found any."""
+        return bool(self.order.found_count or self.order.has_predecessor or self.locations)
+
 
 class ErasureOrders:
     """The durable set of erasure orders, indexed by what they cover."""
@@ -109,7 +114,7 @@ class ErasureOrders:
             order
             for order in orders
             if (not subject_hash or order.is_for_subject(subject_hash))
-            and (order.found_count or order.has_predecessor or self.states[order.id].locations)
+            and self.states[order.id].has_found_documents
         ]
         return max(matches, key=lambda order: order.requested_at_ms, default=None)
 

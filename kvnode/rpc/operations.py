@@ -179,6 +179,8 @@ class Op(IntEnum):
     #: From a document service: erases a subject on all nodes, and reports such an erasure's state.
     ERASE_SUBJECT = 76
     SUBJECT_ERASURE = 77
+    #: Like SEARCH_SUBJECT, for the subject of an order whose hash is no longer known.
+    SEARCH_ORDER = 78
 
 
 @unique

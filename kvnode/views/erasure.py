@@ -244,6 +244,26 @@ class EraseTenantRequest(_ErasureRequest, forbid_unknown_fields=True, omit_defau
     created_until_ms: _UnixTimeMs | None = None
 
 
+class ReplayRequest(_ErasureRequest, forbid_unknown_fields=True, omit_defaults=True):
+    """Body of ``POST /admin/erasures/replay``. The order is stored even if it finds nothing."""
+
+    #: As ``POST /subjects/erase`` returned it.
+    receipt: str
+
+
+class VerifyReceiptsRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """Body of ``POST /admin/erasures/verify``: receipts that applications have received."""
+
+    receipts: Annotated[list[str], msgspec.Meta(max_length=DOCUMENTS_PER_PAGE_MAX)]
+
+
+class VerifiedReceipts(msgspec.Struct):
+    """Response to ``POST /admin/erasures/verify``."""
+
+    #: For each receipt, why this cluster rejects it, or "" if it is valid.
+    errors: list[str]
+
+
 class ErasureStatusRequest(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     """Body of ``POST /admin/erasures/status``."""
 

@@ -171,6 +171,8 @@ ERASE = _erasure("erase", lambda: erasure.ErasureReceipt)
 ERASE_DOCUMENTS = _erasure("erasures/documents", lambda: erasure.ErasedDocuments)
 ERASE_SUBJECT = _erasure("erasures/subject", lambda: erasure.ErasureStatus)
 ERASE_TENANT = _erasure("erasures/tenant", lambda: erasure.ErasureStatus)
+VERIFY_RECEIPTS = _erasure("erasures/verify", lambda: erasure.VerifiedReceipts)
+REPLAY_ERASURE = _erasure("erasures/replay", lambda: erasure.ErasureStatus)
 ERASURE_STATUS = _erasure("erasures/status", lambda: erasure.ErasureStatus)
 
 # Backups

@@ -693,6 +693,7 @@ def test_client_erases_a_subject_and_polls_the_erasure(client, proxy, key):
     erasure = client.erase_subject(subject)
     assert (erasure["documents"], erasure["unreadable"], erasure["complete"]) == (2, True, False)
     assert client.get_erasure(erasure["id"]) == erasure
+    assert erasure["receipt"].startswith("stele-receipt-1.")
     results = client.get_many([item["id"] for item in created])
     assert [getattr(result, "code", None) for result in results] == ["deleted"] * 2 + [None] * 2
     assert client.create("text", subjects=[""]).code == "invalid-document"

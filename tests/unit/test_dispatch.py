@@ -337,12 +337,13 @@ RECORDED = {
     Op.ERASE_PAGE: ([ID, 0, [[ID, ERASURE]]], []),
     Op.ERASURE_PROGRESS: (
         [ID, None],
-        [None, "", [], 0, [], False, False, 0.0, None, [], [], False],
+        [None, "", [], 0, [], False, False, 0.0, None, [], [], False, True],
     ),
     Op.SEARCH_SUBJECT: (["shop", ID, None], [NOW_MS, None, [], 0, ""]),
+    Op.SEARCH_ORDER: ([ID, "shop", 1, 2, True, b"abc", ID, 0, False], [NOW_MS, None, [], 0, ""]),
     Op.OFFER_ORDERS: ([[ID], "a2"], [bytes(8), [ID], False]),
     Op.STORE_ORDERS: ([[[ID, "shop", 1, 2, True, b"abc", ID, 3, False]], False], []),
-    Op.ERASE_SUBJECT: (["shop", ID], [ID, 1, 2, 3, 3, 0, 0]),
+    Op.ERASE_SUBJECT: (["shop", ID], [ID, 1, 2, 3, 3, 0, 0, None]),
     Op.SUBJECT_ERASURE: (["shop", ID], []),
 }
 

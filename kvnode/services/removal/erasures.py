@@ -15,6 +15,9 @@ Rules for starting an order
 4. No order is issued after an unconfirmed forward jump of the clock. If the jump were reverted, the
    cutoff would reject all creates of the subject or tenant until that time came. For the same
    reason, a node that was down issues no order until its peers agree with its clock.
+5. The replay of an application's receipt issues the original order again, with a new request time,
+   because nodes reject expired orders. The id stays, because it is the salt of the digest. A node
+   that still has the order has stored no covered content since, so its confirmation still holds.
 """
 
 import asyncio
@@ -155,6 +158,46 @@ class ErasureCoordinator(ServiceBase):
         if search.is_complete:
             search.results = await query()
         return search
+
+    async def search_order(self, order: ErasureOrder, timeout_s: float) -> Search:
+        """Search all nodes for the documents that a subject's order covers. Raises StoreError."""
+        search = await self.search(SearchRequest(order.tenant, None, None), timeout_s)
+        query = ProgressQuery(order.id, None)
+        reports = await self.poll(query, timeout_s, search.unresponsive_nodes)
+        capable = {
+            node
+            for node, report in reports.items()
+            if isinstance(report, NodeProgress) and report.can_search_orders
+        }
+        skipped = {*self._active_members()} - capable
+        outcomes = await self.query_all(Op.SEARCH_ORDER, order, SearchResult, timeout_s, skipped)
+        for node, outcome in outcomes.items():
+            if isinstance(outcome, SearchResult):
+                search.results[node] = outcome
+            elif isinstance(first := search.results.get(node), SearchResult):
+                # The node still gets the order, which every release can carry out.
+                is_older = node in skipped and isinstance(reports.get(node), NodeProgress)
+                reason = (
+                    "its release cannot search by a receipt" if is_older else "its search failed"
+                )
+                search.results[node] = SearchResult(first.now_ms, None, unchecked_reason=reason)
+        return search
+
+    def renew_order(self, order: ErasureOrder, search: Search) -> ErasureOrder:
+        """Build the order that repeats an earlier order (rule 5). Raises Unavailable (rule 4)."""
+        new = self.new_order(search, is_urgent=True)
+        ahead_ms = order.created_until_ms - new.requested_at_ms
+        if ahead_ms > self._replica.lifecycle.clock_skew_max_ms:
+            raise Unavailable(
+                f"the erasure was not repeated, because its receipt is dated {ahead_ms // 1000:,} "
+                "s in the future: check `stele clocks`"
+            )
+        return msgspec.structs.replace(
+            order,
+            requested_at_ms=new.requested_at_ms,
+            found_count=new.found_count,
+            has_predecessor=new.has_predecessor,
+        )
 
     def new_order(self, search: Search, *, is_urgent: bool) -> ErasureOrder:
         """Build the order for what a search looked for (rule 2). Raises Unavailable (rule 4)."""
@@ -312,4 +355,5 @@ class ErasureCoordinator(ServiceBase):
             sum(report.is_dropped for report in reports),
             sum(report.is_clean and not report.old_database_directories for report in reports),
             self._count_unwiped_nodes(),
+            order,
         )

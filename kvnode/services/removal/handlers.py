@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from kvnode.codec import decode
+from kvnode.erasure_order import ErasureOrder
 from kvnode.record import Tombstone
 from kvnode.rpc.batches import check_raw_document_id
 from kvnode.rpc.connection import Handler, Responder
@@ -34,7 +35,7 @@ from kvnode.services.removal.order_sync import OrderSync
 from kvnode.services.removal.progress import ERASE_RESPONSE_FIELD_COUNT, NodeProgress
 from kvnode.services.removal.receipts import SetEraser
 from kvnode.services.removal.rewrites import UrgentRewriter
-from kvnode.services.removal.subject_search import search_subject
+from kvnode.services.removal.subject_search import search_order, search_subject
 from kvnode.services.service import Service
 from kvnode.topology.formats import ERASURE_FORMAT, ERASURE_ORDERS_FORMAT
 
@@ -56,6 +57,7 @@ class LocalErasure(ServiceBase):
             Op.ERASE_PAGE: (SetPage, self._add_page),
             Op.ERASURE_PROGRESS: (ProgressQuery, self._report_progress),
             Op.SEARCH_SUBJECT: (SearchRequest, self._search),
+            Op.SEARCH_ORDER: (ErasureOrder, self._search_order),
             Op.OFFER_ORDERS: (OrderOffer, self._list_lacking_orders),
             Op.STORE_ORDERS: (Orders, self._store_orders),
         }
@@ -111,6 +113,7 @@ class LocalErasure(ServiceBase):
             progress = self.sets.close_and_poll(query.erasure_id, query.page_count)
         else:
             progress = self.executor.poll(query.erasure_id)
+            progress.can_search_orders = True
             if progress.is_known and progress.ended_at_ms is None:
                 self._replica.require_disk_space()
         return progress if progress.is_dry_run else self._with_old_databases(progress)
@@ -127,6 +130,10 @@ class LocalErasure(ServiceBase):
         now_ms = self._node_state.clock_guard.latest_possible_now_ms()
         return await search_subject(self._replica, request, now_ms)
 
+    async def _search_order(self, order: ErasureOrder) -> SearchResult:
+        now_ms = self._node_state.clock_guard.latest_possible_now_ms()
+        return await search_order(self._replica, order, now_ms)
+
     async def _list_lacking_orders(self, offer: OrderOffer) -> OfferResponse:
         return self.sync.lacking_orders(offer)
 
@@ -138,6 +145,8 @@ class LocalErasure(ServiceBase):
         self._replica.require_disk_space()
         for order in request.orders:
             self._replica.erasure_orders.add(order)
+            if order.is_urgent:
+                self.executor.expedite(order.id)
         await self._replica.wait_until_durable()
         return Done()
 

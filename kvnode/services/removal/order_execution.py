@@ -103,6 +103,17 @@ class OrderExecutor(ServiceBase):
             self._dry_runs.popitem(last=False)
         self._queue_next_step(job)
 
+    def expedite(self, order_id: bytes) -> None:
+        """Make an application's unconfirmed order urgent, because an operator has replayed it."""
+        job = self._jobs_by_id.get(order_id)
+        if job is None or job.state.order.is_urgent:
+            return
+        job.state.order = msgspec.structs.replace(job.state.order, is_urgent=True)
+        self._orders.save(job.state)
+        if job.rewrite is not None:
+            # The new rewrite covers every key range that the job is waiting for.
+            self._rewriter.start(None)
+
     def poll(self, order_id: bytes) -> NodeProgress:
         """Report the progress of an order or a dry run."""
         self._confirm_rewritten_orders()

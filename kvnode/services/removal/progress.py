@@ -34,6 +34,8 @@ class NodeProgress(msgspec.Struct, array_like=True):
     erased_counts: list[tuple[int, int]] = []
     unattributed_counts: list[tuple[int, int]] = []
     is_dry_run: bool = False
+    #: Whether the node accepts SEARCH_ORDER. An earlier release would close the connection.
+    can_search_orders: bool = False
 
     @property
     def is_clean(self) -> bool:

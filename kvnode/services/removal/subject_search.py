@@ -4,12 +4,13 @@ The index makes the search of the records cheap. The other rows have no index, s
 only up to a limit. An incomplete search leads to an order, whose execution searches all rows.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final
 
-from kvnode.attributes import decode_attributes
+from kvnode.attributes import StoredAttributes, decode_attributes
 from kvnode.codec import decode
+from kvnode.erasure_order import ErasureOrder
 from kvnode.errors import StoreError
 from kvnode.record import Create
 from kvnode.replica.copies import pages_of_pending_document_copies
@@ -33,13 +34,37 @@ async def search_subject(replica: Replica, request: SearchRequest, now_ms: int) 
     result = SearchResult(now_ms, earlier.id if earlier else None)
     if subject_hash is None:
         return result
-    until_ms = request.created_until_ms
 
+    def concerns(attributes: StoredAttributes) -> bool:
+        return subject_hash in attributes.subjects and (attributes.tenant or "") == tenant
+
+    prefix = subject_hash[:SUBJECT_PREFIX_BYTES]
+    return await _add_documents(result, replica, prefix, concerns, request.created_until_ms)
+
+
+async def search_order(replica: Replica, order: ErasureOrder, now_ms: int) -> SearchResult:
+    """Return the documents on this node that a subject's order covers, live or not."""
+    state = replica.erasure_orders.states.get(order.id)
+    result = SearchResult(now_ms, order.id if state and state.has_found_documents else None)
+    if not order.subject_prefix:
+        return result
+    return await _add_documents(
+        result, replica, order.subject_prefix, order.concerns, order.created_until_ms
+    )
+
+
+async def _add_documents(
+    result: SearchResult,
+    replica: Replica,
+    prefix: bytes,
+    concerns: Callable[[StoredAttributes], bool],
+    until_ms: int | None,
+) -> SearchResult:
     async def search(rows: Iterator[_Row], limit: int) -> None:
         for number, (document_id, create) in enumerate(islice(rows, limit), 1):
             if create is not None and (until_ms is None or create.created_at_ms <= until_ms):
                 attributes = decode_attributes(create.attributes)
-                if subject_hash in attributes.subjects and (attributes.tenant or "") == tenant:
+                if concerns(attributes):
                     result.ids.append(document_id)
                     newest_ms = max(result.newest_created_at_ms, create.created_at_ms)
                     result.newest_created_at_ms = newest_ms
@@ -50,7 +75,7 @@ async def search_subject(replica: Replica, request: SearchRequest, now_ms: int) 
 
     gaps: list[tuple[bytes, bytes]] = []
     try:
-        await search(_indexed_records(replica, subject_hash, gaps), FOUND_IDS_MAX)
+        await search(_indexed_records(replica, prefix, gaps), FOUND_IDS_MAX)
         await search(_other_rows(replica), _OTHER_ROWS_MAX)
     except StoreError as error:
         result.unchecked_reason = f"one of its records is unreadable: {error}"
@@ -61,9 +86,8 @@ async def search_subject(replica: Replica, request: SearchRequest, now_ms: int) 
 
 
 def _indexed_records(
-    replica: Replica, subject_hash: bytes, gaps: list[tuple[bytes, bytes]]
+    replica: Replica, prefix: bytes, gaps: list[tuple[bytes, bytes]]
 ) -> Iterator[_Row]:
-    prefix = subject_hash[:SUBJECT_PREFIX_BYTES]
     for document_id in replica.records.subjects.candidates(prefix, gaps):
         found = replica.get(document_id)
         yield document_id, found[0].create if found else None

@@ -25,7 +25,7 @@ from scripts.stage.final import Files
 from scripts.stage.load import Load, idle_load
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
 from scripts.stage.play import LoadMonitor
-from scripts.stage.releases import LAST_RELEASE, RELEASES, Environment, Release, install_release
+from scripts.stage.releases import RELEASES, Environment, Release, install_release
 from scripts.stage.report import print_raw, say
 from scripts.stage.workload import kinds
 from scripts.stage.workload.history import Document, Effect, Result
@@ -212,8 +212,8 @@ def _run_under_load(
 
 def _upgrade(cluster: MixedCluster, release: Release, old: Environment) -> bool:
     """Create a cluster of ``release``, and upgrade it. Returns True if the clients saw no error."""
-    # Tenants need a secure cluster. The older releases cover connections without TLS.
-    tenants = ("shop", "bank") if release == LAST_RELEASE else ()
+    # Tenants need a secure cluster. Release 0.1 covers connections without TLS.
+    tenants = ("shop", "bank") if release.version >= (0, 2) else ()
     cluster.create(old, secure=bool(tenants))
     say(f"a cluster of {release.commit} is running: {', '.join(cluster.nodes)}")
     steps: _Steps = {

@@ -252,7 +252,8 @@ def _finalize(release: Release, load: Load) -> None:
     previous = release.setup.previous_release.format
     expect(before == previous, f"the format stays {previous} until the values change it")
     published = partial(release.secret, f"{NAME}-nodes")
-    expect(f"{NAME}-0.stele" in published(), "the previous chart can still read the node files")
+    if release.setup.previous_release.version < (0, 3):
+        expect(f"{NAME}-0.stele" in published(), "the previous chart can still read the node files")
     release.deploy(upgrade={"finalizeFormat": newest})
     expect(f"{NAME}-0.stele" not in published(), "the node files are packed")
     expect(_cluster_formats(release)[0] == newest, "the upgrade is finalized")
@@ -280,7 +281,9 @@ def upgrade(setup: Setup, *, gitops: bool) -> bool:
         with clients.inside(release, setup.previous_release.version) as load:
             monitor = LoadMonitor({"inside": load})
             monitor.run_step("new chart, old image", partial(_upgrade_chart, release))
+            monitor.run_step("backup, old image", partial(release.run_job, "backup"))
             monitor.run_step("new image", partial(release.deploy, image=new))
+            monitor.run_step("backup, new image", partial(release.run_job, "backup"))
             if gitops:
                 monitor.run_step("old image", partial(release.deploy, image=old))
             else:

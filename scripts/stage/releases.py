@@ -23,10 +23,15 @@ class Release(NamedTuple):
     format: int
 
 
-LAST_RELEASE: Final = Release("823ab657", (0, 2), format=5)
+LAST_RELEASE: Final = Release("398e5d28", (0, 3), format=6)
 #: The releases from which this tree can be upgraded, by commit.
 RELEASES: Final = {
-    release.commit: release for release in (LAST_RELEASE, Release("8609ff15", (0, 1), format=4))
+    release.commit: release
+    for release in (
+        LAST_RELEASE,
+        Release("823ab657", (0, 2), format=5),
+        Release("8609ff15", (0, 1), format=4),
+    )
 }
 
 #: The environment variables with which commands run a certain build.

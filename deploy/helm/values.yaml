@@ -152,8 +152,14 @@ s3:
   # of their service account or machine.
   existingSecret: ""
 
-# Start a new release from another cluster's backup. It has no effect on an existing cluster.
 restore:
+  # Set this while you restore the release's own backup after the loss of all volumes. The Service
+  # then admits no clients, scheduled backups are suspended, and restore jobs apply the backup's
+  # settings even if the cluster is not empty.
+  inPlace: false
+  # A Secret with the receipts of erasures, which every restore repeats (`stele restore --replay`).
+  receiptsSecret: ""
+  # Start a new release from another cluster's backup. It has no effect on an existing cluster.
   # An s3:// URL, or /backup/stele together with existingClaim.
   from: ""
   # A volume claim that holds the backup; it is mounted at /backup.

@@ -6,6 +6,7 @@
     changes.py     scenarios that change a running release's settings and credentials
     monitoring.py  a scenario in which the controller and backups fail
     recovery.py    scenarios with two releases: a restore drill, and regions
+    loss.py        a scenario that loses all volumes, and restores the same release
 
 KUBECONFIG names the cluster. Each scenario creates its own namespaces, and deletes them at the end.
 """

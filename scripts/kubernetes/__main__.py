@@ -13,7 +13,7 @@ from typing import Annotated, Final
 import typer
 
 from scripts.command import run
-from scripts.kubernetes import changes, lifecycle, monitoring, recovery
+from scripts.kubernetes import changes, lifecycle, loss, monitoring, recovery
 from scripts.kubernetes.release import Setup
 from scripts.stage.cluster import ClusterError
 from scripts.stage.releases import LAST_RELEASE, RELEASES
@@ -31,6 +31,7 @@ _SCENARIOS: Final[dict[str, tuple[Callable[[Setup], bool], str]]] = {
     "monitoring": (monitoring.monitoring, ""),
     "secrets": (recovery.own_secrets, ""),
     "backup": (recovery.backup, "s3"),
+    "restore": (loss.restore, ""),
     "regions": (recovery.regions, ""),
     "upgrade": (partial(lifecycle.upgrade, gitops=False), "previous"),
     "upgrade-apply": (partial(lifecycle.upgrade, gitops=True), "previous"),

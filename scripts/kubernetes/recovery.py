@@ -99,7 +99,7 @@ def backup(setup: Setup) -> bool:
             return succeeded(monitor) and not changed
 
 
-def _new_identity(release: Release) -> dict[str, str]:
+def new_identity(release: Release) -> dict[str, str]:
     """Create a cluster identity with the image's `stele`, as the manual describes."""
     script = "stele cluster new /tmp/identity --node seed=localhost >&2 && sleep 86400"
     container = {
@@ -180,7 +180,7 @@ def _failed_only_to_confirm_misses(monitor: LoadMonitor, history: Sequence[Opera
 def regions(setup: Setup) -> bool:
     """Run two regions in two namespaces, grow one, rotate the credentials, and delete the other."""
     with namespace("eu", setup) as eu, namespace("us", setup) as us:
-        identity, both = _new_identity(eu), {"eu": eu, "us": us}
+        identity, both = new_identity(eu), {"eu": eu, "us": us}
         places = {name: {"namespace": release.namespace} for name, release in both.items()}
         for name, release in both.items():
             release.create("Secret", "identity", stringData=identity)
@@ -213,7 +213,7 @@ def _certificate(release: Release) -> str:
 def own_secrets(setup: Setup) -> bool:
     """Use the user's own identity and certificate, the Redis protocol and a NetworkPolicy."""
     with namespace("secrets", setup) as release:
-        release.create("Secret", "identity", stringData=_new_identity(release))
+        release.create("Secret", "identity", stringData=new_identity(release))
         issuer = _certificate(release)
         release.deploy(
             existingSecret="identity",

@@ -208,8 +208,10 @@ class Release:
             return {found["type"] for found in conditions} & {"Complete", "Failed"}
 
         until(f"the Job {job} has finished", outcome)
-        expect(outcome() == {"Complete"}, f"the Job {job} succeeds")
-        return self.kubectl("logs", f"job/{job}")
+        # A Job that was retried has several pods.
+        log = self.kubectl("logs", f"--selector=job-name={job}", "--tail=-1")
+        expect(outcome() == {"Complete"}, f"the Job {job} succeeds:\n{log}")
+        return log
 
     def remove(self) -> None:
         """Delete the namespace, and the release's objects outside it."""

@@ -248,6 +248,21 @@ def test_copies_are_raised_after_nodes_have_joined_and_are_never_lowered():
         step(5, 3)
 
 
+def test_cluster_regains_its_members_and_copies_after_the_loss_of_all_volumes():
+    """Regression: it stayed at one copy if replication.copies had been removed from the values."""
+
+    def step(copies, recorded, members=3):
+        layout = replace(Model(members).layout(), copies=copies)
+        state = replace(SETTLED, raised_copies=recorded)
+        return step_for(layout=layout, state=state, founding_copies=1)
+
+    assert step(1, recorded=0).action is Action.DONE
+    assert step(3, recorded=0) == Step(Action.RECORD_COPIES, detail="3")
+    assert step(1, recorded=3, members=1) == Step(Action.JOIN, (1, 2))
+    assert step(1, recorded=3) == Step(Action.RAISE_COPIES, detail="3")
+    assert step(3, recorded=3).action is Action.DONE
+
+
 @pytest.mark.parametrize(
     ("start", "finish", "stage", "is_confirmed", "command"),
     [

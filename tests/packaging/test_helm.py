@@ -35,6 +35,7 @@ ADDED = (
     *("extraVolumes[0].name=more", "extraVolumes[0].secret.secretName=more", "jobs.podLabels.g=h"),
     *("extraVolumeMounts[0].name=more", "extraVolumeMounts[0].mountPath=/more"),
     *("livenessProbe.timeoutSeconds=9", "upgrade.finalizeFormat=5"),
+    *("restore.inPlace=true", "restore.receiptsSecret=erased"),
 )
 ACCOUNTS = {"docs-node", "docs-members", "docs-backup"}
 
@@ -128,6 +129,39 @@ def test_failed_backup_keeps_its_pod_and_a_stuck_one_does_not_block_the_next():
     assert "activeDeadlineSeconds" not in restore | restore["template"]["spec"]
 
 
+def restore_command(manifests):
+    job = manifests["CronJob", "docs-restore"]["spec"]["jobTemplate"]["spec"]
+    return job["template"]["spec"]["containers"][0]["command"][-1].split()
+
+
+def test_restore_in_place_keeps_clients_and_backups_away_and_restarts_only_the_controller():
+    normal, restoring = rendered(S3), rendered(S3, "restore.inPlace=true")
+    nodes = normal["StatefulSet", "docs"]["spec"]
+    assert restoring["StatefulSet", "docs"]["spec"] == nodes
+    assert restoring["Service", "docs-nodes"] == normal["Service", "docs-nodes"]
+    assert controller_release(restoring).revision != controller_release(normal).revision
+    for manifests, is_restoring in ((normal, False), (restoring, True)):
+        selector = manifests["Service", "docs"]["spec"]["selector"]
+        assert (selector.items() <= nodes["template"]["metadata"]["labels"].items()) != is_restoring
+        assert manifests["CronJob", "docs-backup"]["spec"]["suspend"] is is_restoring
+        assert restore_command(manifests)[3:] == ["--configure"] * is_restoring
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [(["backup.size=1Gi"], {"restore"}), (ADDED, {"restore", "controller"})],
+)
+def test_receipts_are_mounted_and_replayed_only_in_the_pods_that_restore(values, expected):
+    manifests = rendered(*values, "restore.receiptsSecret=erased")
+    specs = [spec for spec in pod_specs(manifests) if '"secretName": "erased"' in json.dumps(spec)]
+    containers = [spec["containers"][0] for spec in specs]
+    assert {container["name"] for container in containers} == expected
+    for container in containers:
+        assert {"name": "receipts", "mountPath": "/receipts"} in container["volumeMounts"]
+    for options in (restore_command(manifests), controller_release(manifests).restore_options):
+        assert options[-1] == "--replay=/receipts/..data"
+
+
 def test_helm_lint_passes():
     run(["helm", "lint", "--strict", CHART], ROOT)
 
@@ -145,6 +179,8 @@ def test_helm_lint_passes():
         (["tokens.shop.allow={operate}", "tokens.shop.tenant=shop"], "access to all tenants"),
         (["image.tag=v2"], r"need image\.repository"),
         (["restore.from=s3://b/old"], r"needs restore\.identitySecret"),
+        (["restore.inPlace=true"], "own backup, but there is none"),
+        (["restore.receiptsSecret=erased"], "no backup to restore"),
         ([*ADDED, "backup.url=s3://b/old/"], "another cluster's backup"),
         ([*ADDED, "regions.eu.namespace=elsewhere"], "describes another release"),
         ([*ADDED, "existingSecret="], "must share one identity"),

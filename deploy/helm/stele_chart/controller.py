@@ -147,6 +147,7 @@ class Reconciliation:
             case Action.CREATE:
                 self._create()
             case Action.STAMP:
+                self._save(self._cluster, recheck_format=True)
                 self._stamp(nodes)
             case Action.ADD:
                 self._edit_files(
@@ -180,6 +181,8 @@ class Reconciliation:
                 self._rotate(step.detail)
             case Action.RAISE_COPIES:
                 self._raise_copies(int(step.detail))
+            case Action.RECORD_COPIES:
+                self._save(self._cluster, raised_copies=int(step.detail))
             case Action.DONE:
                 self._check_identity()
                 self._finalize_upgrade()
@@ -362,7 +365,7 @@ class Reconciliation:
 
     def _restore(self) -> None:
         if source := self._release.restore_from:
-            result = cli.run(self._cluster.files, "restore", source)
+            result = cli.run(self._cluster.files, "restore", source, *self._release.restore_options)
             if result.error:
                 raise Blocked(f"{result.error} Fix `restore`, or clear restore.from to skip it.")
             log(result.output.strip())
@@ -377,8 +380,8 @@ class Reconciliation:
             )
 
     def _finalize_upgrade(self) -> None:
-        wanted = self._release.finalize_format
-        if wanted <= self._cluster.state.finalized_format:
+        wanted, state = self._release.finalize_format, self._cluster.state
+        if wanted <= (0 if state.recheck_format else state.finalized_format):
             return
         status = cli.run(self._cluster.files, "upgrade", "status", "--output=json").check()
         formats = json.loads(status.output)
@@ -390,7 +393,8 @@ class Reconciliation:
                 )
             log(f"finalize the upgrade to format {wanted}")
             cli.run(self._cluster.files, "upgrade", "finalize").check()
-        self._save(self._cluster, finalized_format=wanted)
+        reached = max(wanted, state.finalized_format)
+        self._save(self._cluster, finalized_format=reached, recheck_format=False)
 
     def _sync_tokens(self, node: int) -> None:
         release, authority = self._release, self._cluster.files["ca.crt"]

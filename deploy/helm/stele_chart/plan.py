@@ -114,6 +114,7 @@ class Action(StrEnum):
     RESTORE = "restore"
     ROTATE = "rotate"
     RAISE_COPIES = "raise the replication factor to"
+    RECORD_COPIES = "record the replication factor"
     DONE = "done"
 
 
@@ -124,7 +125,7 @@ class Step(NamedTuple):
     #: The ordinals that the step applies to. For SCALE, all ordinals that should have a pod.
     nodes: tuple[int, ...] = ()
     #: For WAIT, what is awaited. For FORGET_REGION, the region. For ROTATE, the subcommand. For
-    #: RAISE_COPIES, the number.
+    #: RAISE_COPIES and RECORD_COPIES, the number.
     detail: str = ""
 
 
@@ -159,7 +160,7 @@ def next_step(release: Release, seen: Observed) -> Step:  # noqa: PLR0911 (a lis
         or _rollout_step(release, seen)
         or _cleanup_step(release, seen, seen.layout)
         or _maintenance_step(release, seen, seen.state)
-        or _copies_step(release, seen.layout.copies or seen.founding_copies)
+        or _copies_step(release, seen, seen.layout, seen.state)
         or Step(Action.DONE)
     )
 
@@ -262,8 +263,12 @@ def _maintenance_step(release: Release, seen: Observed, state: State) -> Step | 
     return Step(Action.ROTATE, detail=command) if command else None
 
 
-def _copies_step(release: Release, current: int) -> Step | None:
-    wanted = copies_of(release.tables(), current)
+def _copies_step(release: Release, seen: Observed, layout: Layout, state: State) -> Step | None:
+    current = layout.copies or seen.founding_copies
+    if current > max(seen.founding_copies, state.raised_copies):
+        return Step(Action.RECORD_COPIES, detail=str(current))
+    # The values may omit the number, and the layout forgets it when all volumes are lost.
+    wanted = copies_of(release.tables(), max(current, state.raised_copies))
     if wanted < current:
         raise Blocked(
             f"replication.copies cannot be lowered from {current} to {wanted}. Set it to {current} "

@@ -44,8 +44,13 @@ class State:
     restore_pending: bool = False
     #: The cluster format that the nodes are known to have reached.
     finalized_format: int = 0
+    #: Whether a member got a new volume since. If all did, they are back at their first format. The
+    #: format is not polled, because that would reopen a node's idle connections to all its peers.
+    recheck_format: bool = False
     #: The number of the last stage of a rotation that the nodes have confirmed.
     confirmed_stage: int = 0
+    #: The replication factor, if it was raised. Nodes on empty volumes know only the first one.
+    raised_copies: int = 0
 
 
 @dataclass(frozen=True)

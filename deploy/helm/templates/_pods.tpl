@@ -55,6 +55,7 @@ restartPolicy, and optionally:
   operator  whether it gets operator.stele
   s3        whether it gets the S3 settings
   claim     a volume claim to mount at /backup
+  receipts  whether to mount restore.receiptsSecret, if it is set, at /receipts
   env       more variables, as a map
   probe     a readiness probe
   deadline  the seconds after which the pod fails
@@ -64,6 +65,7 @@ restartPolicy, and optionally:
 {{- $root := .root }}
 {{- $v := $root.Values }}
 {{- $name := include "stele.fullname" $root }}
+{{- $receipts := and .receipts $v.restore.receiptsSecret }}
 {{- $isTest := eq .component "test" -}}
 metadata:
   labels: {{- include "stele.labels" (list $root .component $v.jobs.podLabels) | nindent 4 }}
@@ -141,6 +143,9 @@ spec:
         {{- if .claim }}
         - {name: backup, mountPath: /backup}
         {{- end }}
+        {{- if $receipts }}
+        - {name: receipts, mountPath: /receipts}
+        {{- end }}
         {{- if and $isTest $v.tls.existingSecret }}
         - {name: tls, mountPath: /tls}
         {{- end }}
@@ -162,6 +167,10 @@ spec:
     {{- end }}
     {{- with .claim }}
     - {name: backup, persistentVolumeClaim: {claimName: {{ quote . }}}}
+    {{- end }}
+    {{- with $receipts }}
+    {{- /* Without the Secret a restore fails, but the controller must still be able to start. */}}
+    - {name: receipts, secret: {secretName: {{ quote . }}, optional: true, defaultMode: 0440}}
     {{- end }}
     {{- if and $isTest $v.tls.existingSecret }}
     - name: tls

@@ -66,6 +66,13 @@ jobs:
 {{- if and $v.backup.url (eq (trimSuffix "/" ($v.backup.url | default "")) (trimSuffix "/" ($v.restore.from | default ""))) }}
 {{- fail "backup.url equals restore.from, so this release would write into another cluster's backup; choose another prefix" }}
 {{- end }}
+{{- $hasBackup := or $v.backup.url $v.backup.size }}
+{{- if and $v.restore.inPlace (not $hasBackup) }}
+{{- fail "restore.inPlace restores this release's own backup, but there is none; set backup.url or backup.size" }}
+{{- end }}
+{{- if and $v.restore.receiptsSecret (not (or $hasBackup $v.restore.from)) }}
+{{- fail "restore.receiptsSecret is set, but there is no backup to restore; set restore.from, backup.url or backup.size" }}
+{{- end }}
 {{- with $v.rotation }}
 {{- if or (gt (int .finish) (int .start)) (gt (int .force) (int .start)) }}
 {{- fail (printf "rotation.finish and rotation.force cannot exceed rotation.start, which is %d; start the rotation first" (int .start)) }}
@@ -104,6 +111,23 @@ jobs:
 {{- dict "name" (include "stele.fullname" .) "namespace" .Release.Namespace "config" $config "settings" $settings | toJson }}
 {{- end }}
 
+{{- /*
+The options of `stele restore`. They are part of the revision, so restore.inPlace starts a new
+controller, which is ready only when the empty cluster has all its members and copies again.
+*/}}
+{{- define "stele.restoreOptions" -}}
+{{- $options := list }}
+{{- if .Values.restore.inPlace }}
+{{- /* Clients may have written to the empty nodes, which then count as a cluster in use. */}}
+{{- $options = append $options "--configure" }}
+{{- end }}
+{{- if .Values.restore.receiptsSecret }}
+{{- /* This directory has the Secret's files without the kubelet's hidden entries. */}}
+{{- $options = append $options "--replay=/receipts/..data" }}
+{{- end }}
+{{- toJson $options }}
+{{- end }}
+
 {{- /* STELE_RELEASE for the controller, without the revision. */}}
 {{- define "stele.controllerRelease" -}}
 {{- $v := .Values }}
@@ -128,6 +152,7 @@ jobs:
   "existing_secret" ($v.existingSecret | default "")
   "identity_secret" ($v.restore.identitySecret | default "")
   "restore_from" ($v.restore.from | default "")
+  "restore_options" (include "stele.restoreOptions" . | fromJsonArray)
   "finalize_format" (int $v.upgrade.finalizeFormat)
   "rotation_start" (int ($v.rotation).start)
   "rotation_finish" (int ($v.rotation).finish)

@@ -41,7 +41,8 @@ apiVersion: v1
 kind: ServiceAccount
 metadata: {{- include "stele.metadata" (dict "root" . "component" "backup" "suffix" "-backup" "annotations" $account.annotations) | nindent 2 }}
 {{- end }}
-{{- $commands := dict "backup" `stele backup "$TARGET" && stele backup verify "$TARGET"` "restore" `stele restore "$TARGET"` }}
+{{- $restore := prepend (include "stele.restoreOptions" . | fromJsonArray) `stele restore "$TARGET"` | join " " }}
+{{- $commands := dict "backup" `stele backup "$TARGET" && stele backup verify "$TARGET"` "restore" $restore }}
 {{- range $component, $command := $commands }}
 ---
 apiVersion: batch/v1
@@ -50,7 +51,7 @@ metadata: {{- include "stele.metadata" (dict "root" $ "component" $component "su
 spec:
   schedule: {{ quote $backup.schedule }}
   # The restore is never scheduled. It is a template for `kubectl create job --from`.
-  suspend: {{ eq $component "restore" }}
+  suspend: {{ or (eq $component "restore") (not (empty $.Values.restore.inPlace)) }}
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
@@ -68,7 +69,7 @@ spec:
         {{- include "stele.jobPod" (dict
           "root" $ "component" $component "restartPolicy" "Never" "account" "backup"
           "deadline" $deadline
-          "operator" true "claim" $claim "s3" (not $claim)
+          "operator" true "claim" $claim "s3" (not $claim) "receipts" (eq $component "restore")
           "env" (dict "TARGET" ($backup.url | default "/backup/stele"))
           "command" (list "sh" "-c" $command)
         ) | nindent 8 }}

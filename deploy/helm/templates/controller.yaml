@@ -20,7 +20,7 @@ spec:
     {{- include "stele.jobPod" (dict
       "root" . "component" "controller" "restartPolicy" "Always" "account" "members"
       "command" (list "python" "-m" "stele_chart.controller")
-      "release" (toJson $release) "probe" $probe
+      "release" (toJson $release) "probe" $probe "receipts" $v.restore.from
       "s3" (hasPrefix "s3://" ($v.restore.from | default "")) "claim" $v.restore.existingClaim
     ) | nindent 4 }}
 ---

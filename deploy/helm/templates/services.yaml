@@ -9,6 +9,11 @@ spec:
   loadBalancerSourceRanges: {{ toJson . }}
   {{- end }}
   selector: {{- include "stele.nodeSelector" . | nindent 4 }}
+    {{- if .Values.restore.inPlace }}
+    # No pod has this label. Until the restore has finished, nodes would accept revoked tokens and
+    # serve erased documents.
+    stele/closed-by: restore.inPlace
+    {{- end }}
   ports:
     - {name: https, port: 8000, targetPort: https, appProtocol: https}
     {{- if .Values.redis.enabled }}

@@ -66,17 +66,20 @@ def format_time(wall_ms: int) -> str:
 
 def format_event_fields(fields: Mapping[str, object]) -> str:
     """Format a log event's fields as ``peers=a1,a2 limits.bytes=5``, without the empty ones."""
-    parts = []
-    for name, value in fields.items():
-        if isinstance(value, dict):
-            parts.append(
-                format_event_fields({f"{name}.{key}": item for key, item in value.items()})
-            )
-        elif value not in (None, "", []):
-            items = value if isinstance(value, list) else [value]
-            parts.append(f"{name}={','.join(map(_format_json_value, items))}")
-    return " ".join(filter(None, parts))
+    return " ".join(
+        _format_field(name, value)
+        for name, value in fields.items()
+        if value not in (None, "", [], {})
+    )
+
+
+def _format_field(name: str, value: object) -> str:
+    if value and isinstance(value, dict):
+        # Empty items are kept, because a setting can be changed to an empty value.
+        return " ".join(_format_field(f"{name}.{key}", item) for key, item in value.items())
+    items = value if value and isinstance(value, list) else [value]
+    return f"{name}={','.join(map(_format_json_value, items))}"
 
 
 def _format_json_value(value: object) -> str:
-    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+    return value if value and isinstance(value, str) else json.dumps(value, ensure_ascii=False)

@@ -156,9 +156,9 @@ def test_console_shows_when_the_last_repair_finished(age_s, shown):
 
 def test_events_show_no_python_syntax_and_no_empty_fields():
     fields = {"tenant": "", "why": None, "gone": [], "none": {}, "count": 0, "erased": False}
-    fields |= {"allow": ["read", "create"], "http": {"port": 1, "host": ""}}
+    fields |= {"allow": ["read", "create"], "set": {"hosts": []}}
     page = Page(sections.render_event(ParsedLogEvent("", "a1", "info", "x.y", fields)))
-    assert page.text.split()[2:] == ["count=0", "erased=false", "allow=read,create", "http.port=1"]
+    assert page.text.split()[2:] == ["count=0", "erased=false", "allow=read,create", "set.hosts=[]"]
 
 
 #: Strings that resemble HTML.

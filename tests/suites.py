@@ -8,28 +8,35 @@ from pathlib import Path
 
 TESTS = Path(__file__).parent
 SLOW_PATHS = (
-    *("chart", "cluster", "edge", "packaging", "prometheus", "scripts"),
+    *("chart", "cluster", "edge", "packaging", "prometheus", "scripts", "simulation"),
     # These compile C++.
     *("native/test_core.py", "native/test_env.py", "native/test_headers.py"),
     "contract/test_unsynced_data.py",
-    # Simulations of many nodes, many documents or long periods.
-    "simulation/test_backup.py",
-    "simulation/test_copy_paths.py",
-    "simulation/test_crash_points.py",
-    "simulation/test_fault_visibility.py",
-    "simulation/test_layout_operations.py",
-    "simulation/test_raising_copies.py",
-    "simulation/test_random_histories.py",
-    "simulation/test_rebalancing.py",
-    "simulation/test_rebalancing_safety.py",
-    "simulation/test_region_loss.py",
+    # These start a browser, Node or Redis.
+    *("clients/test_conformance.py", "http/test_other_language_clients.py"),
+    "redis/test_differential.py",
 )
-#: The only tests with the marker ``cluster`` that `make test` runs.
-QUICK_CLUSTER_FILE = TESTS / "cluster/test_killed_node.py"
+#: The exceptions in the slow folders: one real cluster, and short simulations.
+QUICK_FILES = (
+    "cluster/test_killed_node.py",
+    "simulation/test_access.py",
+    "simulation/test_client_deletes.py",
+    "simulation/test_documented_examples.py",
+    "simulation/test_erasing_generations.py",
+    "simulation/test_erasure_orders.py",
+    "simulation/test_forwarding.py",
+    "simulation/test_handoff.py",
+    "simulation/test_idempotency_keys.py",
+    "simulation/test_key_elections.py",
+    "simulation/test_leases.py",
+    "simulation/test_reads.py",
+    "simulation/test_released_backups.py",
+    "simulation/test_takes.py",
+)
 
 
 @cache
 def is_slow(file, *, starts_cluster=False):
-    if file == QUICK_CLUSTER_FILE:
+    if any(file == TESTS / path for path in QUICK_FILES):
         return False
     return starts_cluster or any(file.is_relative_to(TESTS / path) for path in SLOW_PATHS)

@@ -40,6 +40,7 @@ SLOW = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["get", "put", "rm", "take"])
 def test_document_commands_import_no_slow_module(tmp_path, command):
     settings = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=1, port_base=8000, config=None)

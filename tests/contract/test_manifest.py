@@ -38,6 +38,7 @@ def manifest_of(bench):
     return manifest
 
 
+@pytest.mark.slow
 def test_the_files_stay_small_and_always_describe_the_database(library, tmp_path, monkeypatch):
     monkeypatch.setattr(leveldb, "REOPEN_SLACK_BYTES", MIB)
     chance = Random(0)
@@ -63,6 +64,7 @@ def test_the_info_log_is_emptied_without_any_erasure(library, tmp_path, monkeypa
     assert bench.failures == []
 
 
+@pytest.mark.slow
 @needs_core
 def test_the_manifest_stays_in_use_if_its_replacement_cannot_be_written(tmp_path):
     chance = Random(0)

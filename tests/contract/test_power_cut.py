@@ -37,6 +37,7 @@ BUFFER_BYTES = 1 << 16
 SIZES_BYTES = (0, 10, 300, 3000, 40_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("begun", [False, True])
 def test_power_loss_loses_at_most_the_batch_in_flight(*, begun):
     """Pages of the log, the manifest, CURRENT and a new table may or may not reach the disk.

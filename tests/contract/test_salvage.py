@@ -115,6 +115,7 @@ rounds = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(
     rounds=rounds,
     bits=st.lists(st.tuples(st.integers(0, 9), st.floats(0, 1, exclude_max=True)), max_size=3),

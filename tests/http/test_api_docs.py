@@ -127,6 +127,7 @@ OUT_OF_VIEW = """() => [...document.querySelectorAll("body *")]
   .map((one) => one.tagName + " " + one.textContent.trim().slice(0, 40))"""
 
 
+@pytest.mark.slow
 @one_loop
 @pytest.mark.skipif(find_chromium() is None, reason="no Chromium on this machine")
 async def test_docs_pages_work_on_mobile_and_hide_the_token():

@@ -268,6 +268,7 @@ def streams(draw):
     return bytes(stream)
 
 
+@pytest.mark.slow
 @settings(
     max_examples=75, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )

@@ -269,6 +269,7 @@ asyncio.run(main())  # another event loop
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
 async def test_unclosed_client_exits_without_warnings(served, name):
     """Python would warn about each resource left open, and each thread that it waits for."""

@@ -188,6 +188,7 @@ async def exchange(served, data, number, *, late_body=False):
     return _VARYING.sub(b"", response).decode("latin-1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_secure", [False, True])
 @pytest.mark.parametrize("seed", range(2))
 async def test_responses_do_not_depend_on_earlier_requests_or_on_the_native_core(seed, is_secure):

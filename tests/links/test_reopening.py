@@ -37,6 +37,7 @@ async def connect(new_peer, name, first, second):
     return dialler, acceptor
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a1", f"{CLIENT_NAME_PREFIX}web"])
 async def test_busy_link_is_reopened_without_failing_a_request(new_peer, monkeypatch, name):
     monkeypatch.setattr(reopening, "_DRAIN_TIMEOUT_S", PATIENCE_S)

@@ -210,6 +210,7 @@ class Model:
                 assert (prepared and prepared[-1]) == body
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_no_cache_of_the_core_disagrees_with_the_database(seed):
     random = Random(seed)

@@ -97,6 +97,7 @@ def assert_same(data, random):
     assert parsed(NATIVE, chunks) == parsed(HTTPTOOLS, chunks), chunks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_native_parser_agrees_with_httptools_on_valid_and_mutated_pipelined_requests(seed):
     random = Random(seed)

@@ -158,6 +158,7 @@ def test_core_and_python_accept_the_same_session_tokens(ids, random):
         assert native.read(text) == expected
 
 
+@pytest.mark.slow
 @given(
     content=st.text(max_size=500).map(str.encode) | st.binary(max_size=50),
     attributes=st.builds(StoredAttributes, MEDIA_TYPES, st.booleans(), key=..., tenant=...),
@@ -199,6 +200,7 @@ def test_core_and_python_agree_on_utf8_validity_for_boundary_byte_values():
                 assert document_json(bytes(16), create) == bodies.document_json(bytes(16), create)
 
 
+@pytest.mark.slow
 @given(
     version=st.integers(0, 3),
     flags=st.sampled_from([1, 1, 1, 0, 2, 3, 5, 6]),

@@ -29,6 +29,7 @@ async def shown(cluster, node, document_id):
         return error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("away", ["cut off", "paused", "suspended"])
 @simulated(ending(hints=HintSettings(window_s=5.0)), seeds=4)
 async def test_long_absent_node_serves_no_purged_document(cluster, away):

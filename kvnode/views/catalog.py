@@ -753,7 +753,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
         ),
         "settings-range": FindingType(
             Severity.WARNING,
-            symptom=lambda v: format_values(v["why"]),
+            symptom=lambda v: f"has a risky setting: {format_values(v['why'])}",
             advice=lambda v: {
                 "cluster": "check the unit, and set another value or run `stele config unset "
                 f"{first_value(v['keys'])}`",

@@ -73,6 +73,7 @@ from docservice.tenants import TenantStore
 from kvnode import native
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.attributes import decode_attributes
+from kvnode.erasure_receipt import DocumentClaim, ReceiptSigner
 from kvnode.errors import IdempotencyKeyDeleted, ReadTimeout, StoreError, Unavailable, WriteTimeout
 from kvnode.generations import may_have_successor
 from kvnode.ports import Clock, Entropy
@@ -203,6 +204,12 @@ class CreateSuccess(msgspec.Struct, frozen=True):
     replayed: bool
 
 
+class EraseResult(WriteResult, frozen=True, gc=False):
+    """The result of an erasing delete, with its receipt (``kvnode.erasure_receipt``)."""
+
+    receipt: str = ""
+
+
 class FoundDocument(msgspec.Struct, frozen=True, gc=False):
     """The result of a successful read.
 
@@ -218,7 +225,7 @@ class DocumentService:
     """Creates, reads and deletes the documents of one tenant.
 
     Args:
-        secret: The cluster's secret. It is needed only for tenants other than the default one.
+        secret: The cluster's secret. It is needed only for named tenants, and to sign receipts.
         counts: The metrics for the calls to the store.
         local_replica: This process's database, which ``read_local`` reads.
         events: Logs creates and deletes.
@@ -266,6 +273,7 @@ class DocumentService:
         #: The two-byte hash of this region's name.
         self.region_tag = region_name_hash(region)
         self._secret = secret
+        self.receipt_signer = ReceiptSigner(secret, self._cluster_id)
         #: The number of copies of each document.
         self.copies = replication.copies
         #: Converts a request's consistency level to quorum sizes.
@@ -606,7 +614,8 @@ class DocumentService:
             condition: If given, the document is read first, and is deleted only if this predicate
                 returns True. The predicate receives None if there is no document.
             erase: Drop the content immediately, so that it cannot be recovered. This also works if
-                the document is already deleted.
+                the document is already deleted. The result is then an ``EraseResult``, unless the
+                id cannot be one of this tenant's.
             generation: Limits the delete to one generation (``docservice.generations``).
             by_key: Whether the id comes from ``id_of_key``, and not from the client.
         """
@@ -635,7 +644,10 @@ class DocumentService:
         if condition is not None:
             _check_delete_condition(condition, found, is_live=is_live)
         if found is not None and isinstance(generation, int) and generation < latest:
-            return WriteResult(found, 0, quorums.write.quorum, self.copies, 0)
+            stored = WriteResult(found, 0, quorums.write.quorum, self.copies, 0)
+            # The response to the first attempt may have been lost, along with its receipt.
+            has_receipt = erase and not is_foreign
+            return self._with_receipt(stored, document_id, generation) if has_receipt else stored
         now_ms = self._clock.wall_ms()
         tombstone = Tombstone(now_ms, now_ms + self._tombstone_retention_ms, erase)
         record = Record(tombstone=tombstone.naming(found) if has_generations else tombstone)
@@ -656,9 +668,20 @@ class DocumentService:
                     )
                 stored = msgspec.structs.replace(stored, record=record)
             session.add_entry(document_id, self._session_entry_for_deletion(stored.record))
+            if erase:
+                stored = self._with_receipt(stored, document_id, latest)
         if self._events is not None:
             self._events.log_delete(self.tenant, document_id, stored, get_log_fields, erased=erase)
         return stored
+
+    def _with_receipt(
+        self, stored: WriteResult, document_id: DocumentId, generation: int
+    ) -> EraseResult:
+        # A fast clock may have dated the document after this moment.
+        until_ms = max(self._clock.wall_ms(), stored.record.created_at_ms)
+        named = generation if is_derived_from_key(document_id) else None
+        receipt = self.receipt_signer.sign(DocumentClaim(self.tenant, until_ms, document_id, named))
+        return EraseResult(**msgspec.structs.asdict(stored), receipt=receipt)
 
     async def take(
         self,

@@ -27,7 +27,6 @@ from docservice.quotas import QuotaAccount, Quotas
 from docservice.session import SessionTokenCodec
 from docservice.subjects import SubjectService
 from kvnode.admin.metrics.requests import CoordinatorMetrics
-from kvnode.erasure_receipt import ReceiptSigner
 from kvnode.log import Log
 from kvnode.ports import Clock, Entropy
 from kvnode.recent import ApproximateLruCache
@@ -100,7 +99,6 @@ class Service:
         self.authenticator = authenticator
         self.quotas: Quotas | None = None
         self._store, self._eraser, self._secret = store, eraser, secret
-        self._receipts = ReceiptSigner(secret, bytes.fromhex(settings.cluster_id))
         self._clock, self._wall_ms = clock, clock.wall_ms
         self._log = log
         self._new_document_service = partial(
@@ -181,7 +179,9 @@ class Service:
     ) -> Caller:
         documents = self.documents.for_tenant(tenant)
         hasher = SubjectHasher(self._secret, bytes.fromhex(self.settings.cluster_id), tenant)
-        subjects = SubjectService(self._store, self._eraser, hasher, self._receipts, tenant)
+        subjects = SubjectService(
+            self._store, self._eraser, hasher, documents.receipt_signer, tenant
+        )
         keys, key_hasher = (
             KeyService(documents, self._clock),
             KeyHasher(self._store, self._secret, tenant),

@@ -6,7 +6,7 @@ backups, so every later release must read this format.
 
 Rules
 -----
-1. A receipt names one subject of one tenant. It cannot express the erasure of a tenant.
+1. A receipt names one subject or document of one tenant. It cannot express a whole tenant.
 2. Like an order, it has neither a subject nor its hash. Nor does it have the secret's fingerprint,
    with which an application could imitate an operator's receipt.
 3. A rotation changes neither key, and a receipt never expires.
@@ -24,6 +24,7 @@ from msgspec import Meta
 
 from kvnode.erasure_order import ErasureOrder, RawErasureId, TenantName, UnixTimeMs
 from kvnode.subjects import SUBJECT_PREFIX_BYTES
+from kvnode.topology.ids import DOCUMENT_ID_BYTES
 
 RECEIPT_PREFIX: Final = "stele-receipt-1."
 _MAC_LABEL: Final = b"stele erasure receipt "
@@ -62,17 +63,32 @@ class SubjectClaim(msgspec.Struct, frozen=True, array_like=True, tag=0):
         )
 
 
+class DocumentClaim(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """The document of an erasing delete. The cutoff and the generation spare a key's later ones."""
+
+    tenant: TenantName
+    created_until_ms: UnixTimeMs
+    #: The id as the tenant knows it.
+    id: Annotated[bytes, Meta(min_length=DOCUMENT_ID_BYTES, max_length=DOCUMENT_ID_BYTES)]
+    #: None for a document without a key.
+    generation: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] | None
+
+
+Claim = SubjectClaim | DocumentClaim
+_DECODER: Final["msgspec.msgpack.Decoder[Claim]"] = msgspec.msgpack.Decoder(Claim)
+
+
 class ReceiptSigner:
     """Signs and verifies the receipts of one cluster."""
 
     def __init__(self, secret: bytes, cluster_id: bytes) -> None:
         self._keys = cluster_id, hmac.digest(secret, _MAC_LABEL + cluster_id, "sha256")
 
-    def sign(self, claim: SubjectClaim) -> str:
+    def sign(self, claim: Claim) -> str:
         payload = msgspec.msgpack.encode(claim)
         return _encode(payload + b"".join(self._macs(payload)))
 
-    def verify(self, receipt: str, *, is_secure: bool) -> SubjectClaim:
+    def verify(self, receipt: str, *, is_secure: bool) -> Claim:
         """Return what a receipt of this cluster has erased. Raises InvalidReceipt."""
         claim, (payload, *macs) = read_claim(receipt), _split(receipt)
         has_id, has_secret = map(hmac.compare_digest, macs, self._macs(payload))
@@ -90,10 +106,10 @@ class ReceiptSigner:
         return [hmac.digest(key, _MAC_LABEL + payload, "sha256")[:_MAC_BYTES] for key in self._keys]
 
 
-def read_claim(receipt: str) -> SubjectClaim:
+def read_claim(receipt: str) -> Claim:
     """Decode a receipt without verifying its signature. Raises InvalidReceipt."""
     try:
-        return msgspec.msgpack.decode(_split(receipt)[0], type=SubjectClaim)
+        return _DECODER.decode(_split(receipt)[0])
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         raise InvalidReceipt(_CORRUPT) from None
 

@@ -15,7 +15,7 @@ from cluster.backup.reading import document_id_of
 from cluster.loading.documents import UNKNOWN_TENANT
 from kvnode.attributes import decode_attributes
 from kvnode.erasure_order import ErasureOrder
-from kvnode.erasure_receipt import read_claim
+from kvnode.erasure_receipt import SubjectClaim, read_claim
 from kvnode.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.topology.ids import (
     format_document_id,
@@ -46,8 +46,8 @@ class ErasureScope:
 
     #: The backed-up cluster, with the erased tenants.
     origin: Origin
-    #: By stored id, the highest generation and the latest creation time that are covered.
-    limits_by_id: dict[str, tuple[float, int]] = field(default_factory=dict)
+    #: By stored id, the highest generation and the latest creation time of each erasure.
+    limits_by_id: dict[str, list[tuple[float, int]]] = field(default_factory=dict)
     #: The latest creation time that is covered, by the hash of a subject.
     until_ms_by_subject: dict[bytes, int] = field(default_factory=dict)
     until_ms_by_tenant: dict[str, int] = field(default_factory=dict)
@@ -59,8 +59,8 @@ class ErasureScope:
         if line.content is None:
             return False
         created_ms = line.created_at_ms
-        if limits := self.limits_by_id.get(line.id):
-            is_earlier = line.generation <= limits[0] and created_ms <= limits[1]
+        for generation, until_ms in self.limits_by_id.get(line.id, ()):
+            is_earlier = line.generation <= generation and created_ms <= until_ms
             if is_earlier or not is_derived_from_key(document_id_of(line)):
                 return True
         if self.until_ms_by_subject and any(
@@ -103,8 +103,9 @@ def build_scope(
     orders: dict[bytes, list[ErasureOrder]] = {}
     for item in erased:
         if isinstance(item, ReplayRequest):
-            order = read_claim(item.receipt).to_order()
-            orders.setdefault(order.subject_prefix, []).append(order)
+            claim = read_claim(item.receipt)
+            assert isinstance(claim, SubjectClaim)
+            orders.setdefault(claim.prefix, []).append(claim.to_order())
             continue
         if isinstance(item, DocumentToErase):
             documents[item.tenant].append(item)
@@ -116,7 +117,8 @@ def build_scope(
             names = fetch_stored_names(StoredNamesRequest(item.tenant, subjects=[item.subject]))
             (subject,) = names.subject_hashes
             subjects[subject] = max(until_ms, subjects.get(subject, 0))
-    cluster_id, limits = bytes.fromhex(cluster_info.cluster_id), dict[str, tuple[float, int]]()
+    cluster_id = bytes.fromhex(cluster_info.cluster_id)
+    limits: dict[str, list[tuple[float, int]]] = {}
     for tenant, items in documents.items():
         for start in range(0, len(items), STORED_IDS_PER_REQUEST_MAX):
             page = items[start : start + STORED_IDS_PER_REQUEST_MAX]
@@ -124,8 +126,7 @@ def build_scope(
             if tenant:
                 ids = fetch_stored_names(StoredNamesRequest(tenant, ids)).ids
             for stored_id, item in zip(ids, page, strict=True):
-                limit = _limits_of(item, erased_at_ms)
-                limits[stored_id] = max(limit, limits.get(stored_id, limit))
+                limits.setdefault(stored_id, []).append(_limits_of(item, erased_at_ms))
     origin = Origin(cluster_info.cluster_id, secure=cluster_info.secure, tenants=tuple(tenants))
     return ErasureScope(origin, limits, subjects, tenants, orders)
 

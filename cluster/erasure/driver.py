@@ -136,6 +136,7 @@ class Erasure:
             receipt.error = str(error).rstrip(".")
             return error
         finally:
+            receipt.nodes = self._combine_nodes()
             for target in receipt.targets:
                 target.created_until_ms = target.created_until_ms or self._started_at_ms
         return None
@@ -289,7 +290,6 @@ class Erasure:
         for node in status.nodes:
             if node.state != "unreachable":
                 self._last_seen_s[node.node] = time.monotonic()
-        receipt.nodes = combine_node_states([job.nodes for job in self._jobs])
         receipt.unwiped_nodes, receipt.last_backup_at = status.unwiped_nodes, status.last_backup_at
         if order is None:
             return
@@ -317,8 +317,12 @@ class Erasure:
             )
         )
 
+    def _combine_nodes(self) -> list[NodeErasureReceipt]:
+        """Return each node's worst state. This visits all jobs, and a replay may have thousands."""
+        return combine_node_states([job.nodes for job in self._jobs])
+
     def _report_progress(self) -> None:
-        running = [node for node in self.receipt.nodes if node.state == "running"]
+        running = [node for node in self._combine_nodes() if node.state == "running"]
         if dropping := [node for node in running if not node.is_dropped]:
             self._report("searching", min(node.progress for node in dropping))
         elif running:

@@ -18,6 +18,7 @@ Rules
 import re
 import sys
 from collections.abc import Iterator, Sequence
+from math import inf
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -37,8 +38,8 @@ from cluster.loading import jsonfiles
 from cluster.loading.documents import FilePosition, RejectedInput
 from cluster.loading.files import InputFile, find_input_files, read_text
 from kvnode.config.encodings import UnreadableFileError
-from kvnode.erasure_receipt import RECEIPT_PREFIX, InvalidReceipt, read_claim
-from kvnode.topology.ids import parse_document_id
+from kvnode.erasure_receipt import RECEIPT_PREFIX, InvalidReceipt, SubjectClaim, read_claim
+from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.views import routes
 from kvnode.views.erasure import DOCUMENTS_PER_PAGE_MAX, VerifyReceiptsRequest
 
@@ -170,9 +171,19 @@ def _add_signed_target(
         claim = read_claim(response.receipt)
     except InvalidReceipt as error:
         raise _invalid(position, str(error)) from None
-    name = claim.order_id.hex()
-    target = SubjectTarget(subject="", receipt=response.receipt, erasure=name, tenant=claim.tenant)
-    receipt.subjects.append(target)
+    target: Target
+    if isinstance(claim, SubjectClaim):
+        name = claim.order_id.hex()
+        target = SubjectTarget(
+            subject="", receipt=response.receipt, erasure=name, tenant=claim.tenant
+        )
+        receipt.subjects.append(target)
+    else:
+        name = format_document_id(claim.id)
+        target = DocumentTarget(
+            id=name, tenant=claim.tenant, source=str(position), generation=claim.generation
+        )
+        receipt.documents.append(target)
     target.created_until_ms, target.missing_ok = claim.created_until_ms, True
     if response.id not in ("", name):
         raise _invalid(position, f"the receipt belongs to another id, {name}; use it unedited")
@@ -252,15 +263,23 @@ def _reset(targets: Sequence[_Target]) -> list[_Target]:
 
 
 def _without_duplicates(targets: Sequence[_Target]) -> list[_Target]:
-    """Keep only the latest erasure of each target, which covers the earlier erasures."""
-    latest: dict[tuple[str, ...], _Target] = {}
+    """Drop each erasure that a later erasure of the same target covers.
+
+    A later erasure of a key may name a lower generation, as a retry does. Both are then kept.
+    """
+    groups: dict[tuple[str, ...], list[_Target]] = {}
     for target in targets:
         key = tuple(getattr(target, name, "") for name in ("tenant", "id", "subject", "erasure"))
-        other = latest.get(key, target)
-        newer = max(other, target, key=lambda item: item.created_until_ms or 0)
-        newer.missing_ok = other.missing_ok or target.missing_ok
-        latest[key] = newer
-    return list(latest.values())
+        groups.setdefault(key, []).append(target)
+    kept = []
+    for group in groups.values():
+        missing_ok, highest = any(target.missing_ok for target in group), -inf
+        for target in sorted(group, key=lambda item: -(item.created_until_ms or 0)):
+            generation = getattr(target, "generation", None)
+            if (limit := inf if generation is None else generation) > highest:
+                target.missing_ok, highest = missing_ok, limit
+                kept.append(target)
+    return kept
 
 
 def _invalid(position: FilePosition, reason: str) -> UsageError:

@@ -180,10 +180,14 @@ export class Stele {
    * key for 30 days. With `ifMatch`, a checksum or "*", only an existing document is deleted.
    * With `erase`, the content is dropped too, so that it cannot be recovered. With `generation`, a
    * later document of the key stays. A call deletes at most one document, even if it is retried.
+   * An erasing delete appends its receipt, for `stele restore --replay`, to the array `receipts`.
    */
   async delete(name, options = {}) {
-    const allowed = ["ifMatch", "erase", "generation", ...CALL_OPTIONS];
-    const { ifMatch, erase, generation } = checkFields(options, "options", allowed);
+    const allowed = ["ifMatch", "erase", "generation", "receipts", ...CALL_OPTIONS];
+    const { ifMatch, erase, generation, receipts } = checkFields(options, "options", allowed);
+    if (receipts != null && !(erase && Array.isArray(receipts))) {
+      throw new TypeError("receipts must be an array, and needs erase: true");
+    }
     const call = this.#newCall(options);
     const flag = checkFlag("erase", erase);
     const operation = { ...flag, ...namedOperation("delete", name, "invalid-query") };
@@ -199,6 +203,8 @@ export class Stele {
     });
     const id = response.headers.get("Content-Location")?.split("/").pop();
     this.#session.record([[operation, id]], response);
+    const receipt = response.headers.get("Stele-Receipt");
+    if (receipt) receipts?.push(receipt);
   }
 
   /**

@@ -201,6 +201,15 @@ def callback(value: Callable[..., T] | None, name: str) -> Callable[..., T] | No
     return value
 
 
+def receipt_list(value: list[str] | None, erase: bool) -> list[str]:
+    """Return the list that collects the receipts of a delete. Raises TypeError."""
+    if value is None:
+        return []
+    if not erase:
+        raise TypeError("only an erasing delete has a receipt; pass erase=True, or omit receipts")
+    return instance(value, "receipts", list)
+
+
 def options(given: Iterable[str], allowed: Collection[str]) -> None:
     """Raise TypeError if ``given`` has an option name that is not in ``allowed``."""
     for name in given:

@@ -262,6 +262,7 @@ class ClientCore(ABC):
         if_match: str | None = None,
         erase: bool = False,
         generation: int | None = None,
+        receipts: list[str] | None = None,
     ) -> None:
         """Delete a document. This succeeds even if it is unknown or deleted already.
 
@@ -281,6 +282,8 @@ class ClientCore(ABC):
                 document that is already deleted.
             generation: The ``generation`` of a document that was read. If its key has a later
                 document by now, that document stays.
+            receipts: With ``erase``, a list to which the receipt is appended. Keep the receipt
+                outside the cluster, so that ``stele restore --replay`` can repeat the erasure.
 
         Raises:
             PreconditionFailed: ``if_match`` did not match, and nothing was deleted.
@@ -289,7 +292,10 @@ class ClientCore(ABC):
         operation = wire.with_erase_flag(wire.about("delete", document_id, key), erase)
         if generation is not None:
             operation["generation"] = arguments.whole(generation, "generation", low=0)
-        await self._run_single_operation(operation, how, wire.etag_in(if_match))
+        receipts = arguments.receipt_list(receipts, erase)
+        result = await self._run_single_operation(operation, how, wire.etag_in(if_match))
+        if isinstance(result, str):
+            receipts.append(result)
 
     async def take(
         self, document_id: str | UUID | None = None, *, key: str | None = None
@@ -391,10 +397,17 @@ class ClientCore(ABC):
         concurrency: int = 4,
         how: How | None = None,
         erase: bool = False,
+        receipts: list[str] | None = None,
     ) -> list[SteleError | None]:
-        """Delete documents by id or by key. Returns None or an error for each."""
+        """Delete documents by id or by key. Returns None or an error for each.
+
+        With ``erase``, the receipt of each successful delete is appended to ``receipts``.
+        """
         deletes = wire.on_documents("delete", document_ids, keys, erase)
-        return await self._run_bulk_operations(deletes, progress, concurrency, how)
+        receipts = arguments.receipt_list(receipts, erase)
+        results = await self._run_bulk_operations(deletes, progress, concurrency, how)
+        receipts.extend(result for result in results if isinstance(result, str))
+        return [None if isinstance(result, str) else result for result in results]
 
     async def _run_bulk_operations(
         self,

@@ -63,7 +63,8 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 #: The result of an operation in a bulk request.
-Result = CreatedDocument | Document | None | SteleError
+#: A string is the receipt of an erasing delete.
+Result = CreatedDocument | Document | str | None | SteleError
 #: An operation of a bulk request, as the API takes it.
 Operation = dict[str, Any]
 
@@ -188,6 +189,7 @@ class _BulkResult(msgspec.Struct, frozen=True):
     replayed: bool = False
     document: _DocumentBody | None = None
     problem: Problem | None = None
+    receipt: str | None = None
 
 
 class _BulkResponse(msgspec.Struct, frozen=True):
@@ -532,7 +534,7 @@ def result_in(answer: Answer, operation: Operation) -> tuple[Result, str]:
             )
         # This is the id of a document that was named by its key.
         located = answer.headers.get("content-location", "").rpartition("/")[2]
-        return None, located or _session_lookup_key(operation)
+        return answer.headers.get("stele-receipt"), located or _session_lookup_key(operation)
     if operation["op"] != "create":
         try:
             found = _decode_body(answer, _DocumentBody).to_document()
@@ -621,7 +623,7 @@ def _decode_result(result: _BulkResult) -> Result:
     if result.problem is not None:
         return error_of(result.problem)
     if result.created_at is None:
-        return None if result.document is None else result.document.to_document()
+        return result.receipt if result.document is None else result.document.to_document()
     return CreatedDocument(
         id=result.id,
         created_at=result.created_at,

@@ -294,6 +294,8 @@ class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
     generation: _Generation | UnsetType = UNSET
     #: True if an earlier request with the same key had created the document.
     replayed: Literal[True] | UnsetType = UNSET
+    #: Set for an erasing delete, like the header Stele-Receipt.
+    receipt: str | UnsetType = UNSET
     #: Set for a successful get (status 200).
     document: Document | UnsetType = UNSET
     #: The error, if the operation failed.

@@ -27,7 +27,13 @@ from msgspec import UNSET
 
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument, content_as_bytes
-from docservice.documents import DocumentDeleted, DocumentNotFound, DocumentService, FoundDocument
+from docservice.documents import (
+    DocumentDeleted,
+    DocumentNotFound,
+    DocumentService,
+    EraseResult,
+    FoundDocument,
+)
 from docservice.events import GetLogFields
 from docservice.http.bodies import (
     BULK_OPERATIONS_MAX,
@@ -176,7 +182,7 @@ class BulkRunner:
         request.used_slow_path = True
         documents = request.caller.document_service
         document_id = _target_document_id(first, documents)
-        await documents.delete(
+        stored = await documents.delete(
             document_id,
             request.quorums,
             request.deadline_s,
@@ -188,7 +194,9 @@ class BulkRunner:
             if isinstance(first.generation, int)
             else parse_generation(request.headers),
         )
-        return [BulkResult(status=204, id=format_document_id(document_id) if first.key else UNSET)]
+        id_text = format_document_id(document_id) if first.key else UNSET
+        receipt = stored.receipt if type(stored) is EraseResult else UNSET
+        return [BulkResult(status=204, id=id_text, receipt=receipt)]
 
     async def _execute_gets(
         self, operations: Sequence[Any], request: BulkRequestState

@@ -185,7 +185,7 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
             _ERASE_PARAMETER,
             _GENERATION_PARAMETER,
         ],
-        {"204": _build_response("Deleted.", _DOCUMENT_RESPONSE_HEADERS)},
+        {"204": _build_response("Deleted.", ("Stele-Receipt", *_DOCUMENT_RESPONSE_HEADERS))},
         [
             *(*common_codes, *_READ_ERROR_CODES, "write-timeout", "disk-low"),
             *("upgrade-not-finalized", "generation-required"),
@@ -361,7 +361,7 @@ def _build_object_endpoint_operations(common_codes: Sequence[str]) -> _JsonObjec
         "deleteObject",
         "Delete the document under a key",
         [_ERASE_PARAMETER],
-        {"204": _build_response("Deleted.", _DOCUMENT_RESPONSE_HEADERS)},
+        {"204": _build_response("Deleted.", ("Stele-Receipt", *_DOCUMENT_RESPONSE_HEADERS))},
         [*missing, "write-timeout", "disk-low", "upgrade-not-finalized"],
         description="An absent key is 404, and is not blocked.",
     )
@@ -508,6 +508,10 @@ _RESPONSE_HEADERS: Final[Mapping[str, _JsonObject]] = {
     ),
     "Idempotency-Replayed": _response_header(
         "An earlier request with this idempotency key already created the document.", "true"
+    ),
+    "Stele-Receipt": _response_header(
+        "After an erasing delete: a receipt to keep, for `stele restore --replay`.",
+        "stele-receipt-1.lQGgzwAAAa...",
     ),
     "X-Request-Id": _response_header(
         "An id for this request, which also appears in the node's log.", "89e0de94b33f-1"

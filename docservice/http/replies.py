@@ -15,7 +15,7 @@ from http import HTTPStatus
 from typing import Final
 
 from docservice.client.errors import PROBLEM_TYPE_PREFIX
-from docservice.documents import CreateSuccess, FoundDocument
+from docservice.documents import CreateSuccess, EraseResult, FoundDocument
 from docservice.http.bodies import JsonBodyEncoder, created_document_json, encode_json, erasure_json
 from docservice.http.conditions import etag_of
 from docservice.http.cors import Cors
@@ -272,6 +272,8 @@ class ReplyWriter:
             f"{replica_acks_header(stored.acked, stored.required, stored.copies, stored.hints)}"
             f"{self._session_header(session)}"
         )
+        if type(stored) is EraseResult:
+            head += f"Stele-Receipt: {stored.receipt}\r\n"
         return Reply(204, head.encode())
 
     def add_content_location(self, reply: Reply, document_id: bytes) -> Reply:

@@ -21,7 +21,7 @@ from kvnode.admin.erasure import (
 from kvnode.admin.lookup import check_tenant, selected_document_id
 from kvnode.codec import encode
 from kvnode.erasure_order import ErasureOrder
-from kvnode.erasure_receipt import InvalidReceipt, SubjectClaim
+from kvnode.erasure_receipt import Claim, InvalidReceipt, SubjectClaim
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, StoreError
 from kvnode.node import Node
 from kvnode.record import Record
@@ -139,7 +139,12 @@ async def verify_receipts(node: Node, request: VerifyReceiptsRequest) -> Verifie
 
 async def replay_erasure(node: Node, request: ReplayRequest, operator: str) -> ErasureStatus:
     """Repeat the erasure of a subject. Raises MalformedAdminRequest or AdminRequestRefused."""
-    order, by = _verify(node, request.receipt).to_order(), operator or request.requested_by
+    claim = _verify(node, request.receipt)
+    if not isinstance(claim, SubjectClaim):
+        raise MalformedAdminRequest(
+            "this is the receipt of a document, not of a subject; use `stele erase --receipt`"
+        )
+    order, by = claim.to_order(), operator or request.requested_by
     with _rejecting_store_errors():
         search = await node.erasures.search_order(order, _REQUEST_TIMEOUT_S)
         if request.dry_run:
@@ -154,7 +159,7 @@ async def erasure_status(node: Node, request: ErasureStatusRequest) -> ErasureSt
         return _report_progress(node, query, await node.erasures.poll(query, _REQUEST_TIMEOUT_S))
 
 
-def _verify(node: Node, receipt: str) -> SubjectClaim:
+def _verify(node: Node, receipt: str) -> Claim:
     try:
         claim = node.receipt_signer().verify(receipt, is_secure=node.settings.secure)
     except InvalidReceipt as error:

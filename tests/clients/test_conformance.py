@@ -627,6 +627,12 @@ def test_erase_option_is_sent_even_for_an_already_deleted_document(client, proxy
     assert json.loads(plain_bulk.body)["operations"] == [operation]
 
 
+def test_receipts_need_a_list_and_an_erasing_delete(client, proxy, key):
+    for options in ({"receipts": []}, {"receipts": "file", "erase": True}):
+        assert client.delete({"key": key}, **options).code == "argument"
+    assert proxy.requests == []
+
+
 def test_exactly_one_of_eight_concurrent_take_requests_gets_the_document(client, proxy, key):
     assert failure(client.take({"key": key})) == ("not-found", "not_applied")
     created = client.create("secret", key=key)

@@ -41,7 +41,9 @@ async def test_document_of_another_tenant_counts_as_absent(core, is_replica, key
                     ("POST", "/take", 404),
                     ("DELETE", "?erase=true", 204),
                 ):
-                    assert (await served.call(method, path + suffix, **token)).status == status
+                    response = await served.call(method, path + suffix, **token)
+                    assert response.status == status
+                    assert "stele-receipt" not in response.headers
                 operations = [{"op": op, "id": path[-36:]} for op in ("get", "delete")]
                 body = json.dumps({"operations": operations}).encode()
                 bulk = await served.call("POST", "/documents/_bulk", body, **token)

@@ -272,6 +272,14 @@ def test_receipt_of_release_0_2_is_replayed_but_is_no_evidence_of_its_document(f
     assert not fake.replay(old | {"complete": True})["complete"]
 
 
+def test_later_receipt_for_an_earlier_generation_does_not_replace_the_other(fake):
+    first = fake.receipt("--key", "k")
+    retry = first["documents"][0] | {"generation": 2, "created_until_ms": NOW_MS + 1}
+    fake.replay(first, first | {"documents": [retry]}, first)
+    sent = [(item.generation, item.created_until_ms) for item in fake.pages[-1].documents]
+    assert sorted(sent) == [(2, NOW_MS + 1), (3, NOW_MS)]
+
+
 def test_replay_of_a_subject_uses_its_latest_cutoff(fake):
     receipts = [fake.receipt("--subject", "user:42") for _ in range(2)]
     [subject] = fake.replay(*receipts, receipts[0])["subjects"]

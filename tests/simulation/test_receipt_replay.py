@@ -9,8 +9,9 @@ from kvnode.erasure_order import ErasureOrder
 from kvnode.erasure_receipt import SubjectClaim
 from kvnode.errors import AdminRequestRefused
 from kvnode.rpc.operations import Op
+from kvnode.services.membership.clocks import ClockSkewMonitor
 from kvnode.views.erasure import ReplayRequest
-from tests.simulation.run import simulated
+from tests.simulation.run import simulate, simulated
 from tests.simulation.test_erasure import erasing, keep_old_values, on
 from tests.simulation.test_erasure_orders import as_application, create, holders, states_after
 from tests.simulation.test_subjects_via_service import via_service
@@ -92,3 +93,13 @@ async def test_node_of_an_earlier_release_gets_the_order_but_no_search(cluster):
 async def test_receipt_from_the_future_is_rejected(cluster):
     with pytest.raises(AdminRequestRefused, match="in the future"):
         await replay(cluster, lost_order(cluster, "ann", ahead_ms=10**9))
+
+
+def test_only_node_replays_before_its_first_clock_check(monkeypatch):
+    async def scenario(cluster):
+        assert cluster.nodes["a1"].serving.state.clock_guard.is_unverified_after_start
+        await create(cluster, "a1", "old", "ann", quorum=1)
+        assert (await replay(cluster, lost_order(cluster, "ann"))).result == "erased"
+
+    monkeypatch.setattr(ClockSkewMonitor, "run_once", lambda _: asyncio.Event().wait())
+    simulate(scenario, 0, erasing(1))

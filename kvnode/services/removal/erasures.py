@@ -209,7 +209,9 @@ class ErasureCoordinator(ServiceBase):
                 f"{guard.jump_ms / 1000:,.0f} s: correct the clocks, or run "
                 "`stele clocks --confirm` if the time is right"
             )
-        if guard.is_unverified_after_start or (
+        # A node without peers trusts its clock, but records that only a moment after its start.
+        has_peers = len(self._rings.region_of) > 1
+        if (guard.is_unverified_after_start and has_peers) or (
             # Two clocks that are both accepted may be twice the tolerance apart.
             guard.jump_ms > 0 and search.clock_spread_ms > 2 * guard.tolerance_ms
         ):

@@ -96,11 +96,11 @@ def test_erasing_deletes_are_replayed_in_a_cluster_that_has_only_the_backup(make
         assert "Stele-Receipt" not in call("DELETE", f"{url}/objects/reused").headers
     assert len(receipts) == 7
     file.write_text("\n".join(receipts))
-    old.stele("down")
     new.stele("up", "--like", str(backup), *new.up_options)
     new.stele("restore", str(backup), "--replay", str(file))
     assert search(new.var.root, traces) == []
     assert new.stele("get", "--key", "reused").stdout.strip() == '"later"'
-    erase(new, "--receipt", file, "--backup", backup)
+    # Only a cluster with the same secret can update the backup.
+    erase(old, "--receipt", file, "--backup", backup)
     assert search(backup, traces) == []
-    assert search(backup, traces_of(b'later'))
+    assert search(backup, traces_of(b"later"))

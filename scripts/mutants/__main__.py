@@ -5,10 +5,10 @@ The exit codes are pytest's. Surviving mutants and the time limit do not make it
 
 import gc
 import os
-import random
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
+from math import inf
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -16,27 +16,14 @@ import msgspec
 import pytest
 import typer
 
-from scripts.mutants import native
+from scripts.mutants import native, selection
 from scripts.mutants.forks import run_in_forks
 from scripts.mutants.mistakes import Functions, Mutation, mutations_in
 from scripts.mutants.reach import Coverage, Suite
+from scripts.mutants.verdicts import KILLED_BY, SURVIVED, UNDECIDED, report
 
-#: The CPU time budget for the tests of one mutant.
+#: The default CPU time budget for the tests of one mutant.
 TEST_BUDGET_S: Final = 60.0
-_TOPOLOGY_MODULES: Final = "claim watching layout membership ring rings"
-#: The files and folders in which a bug could lose documents or return wrong ones.
-_MODULES: Final = (
-    *("kvnode/record.py", "kvnode/codec.py", "kvnode/coordinator", "kvnode/replica"),
-    *("kvnode/services", "docservice/session.py", "docservice/client"),
-    *(f"kvnode/topology/{name}.py" for name in _TOPOLOGY_MODULES.split()),
-)
-#: All single-process tests, except those that patch the code themselves and those that are slow
-#: enough to be mistaken for a hang.
-_TESTS: Final = (
-    *("tests/simulation", "tests/unit", "tests/http", "tests/contract"),
-    *("-m", "not cluster and not long"),
-    *("--ignore-glob=*/test_ablations*.py", "--ignore-glob=*/test_crash_points.py"),
-)
 
 
 class Run(msgspec.Struct):
@@ -47,14 +34,18 @@ class Run(msgspec.Struct):
     #: Restricts the mutants to this folder, file or FILE:LINE.
     at: str = ""
     minutes: float = 30.0
+    budget_s: float = TEST_BUDGET_S
+    #: Restricts the mutants to those with these ids.
+    only: Sequence[str] = ()
     root: Path = Path(__file__).parents[2]
-    modules: Sequence[str] = _MODULES
-    tests: Sequence[str] = _TESTS
+    modules: Sequence[str] = selection.MODULES
+    tests: Sequence[str] = selection.TEST_FOLDERS
+    coverage_file: str = "reach.json"
 
     def play(self) -> int:
         """Test the mutants, print the results, and return the exit code."""
         quiet = ("-qs", "--no-header", "--no-summary", "-p", "no:cacheprovider")
-        return int(pytest.main([*quiet, *self.tests], plugins=[self]))
+        return int(pytest.main([*quiet, *selection.TEST_OPTIONS, *self.tests], plugins=[self]))
 
     def pytest_configure(self) -> None:
         """Make property tests stop at the first failing example, without shrinking it."""
@@ -70,17 +61,12 @@ class Run(msgspec.Struct):
         """Test the mutants and print the results. If collection failed, let pytest report that."""
         if session.testsfailed:
             return None
-        tried, killed, end_s = 0, 0, time.monotonic() + self.minutes * 60
-        for mutation, killer in self._test_mutants(Suite(session.items), end_s):
-            tried, killed = tried + 1, killed + bool(killer)
-            typer.echo(f"{mutation}: {f'killed by {killer}' if killer else 'SURVIVED'}")
-            if time.monotonic() > end_s:
-                break
-        typer.echo(f"\n{killed} of {tried} mutants were killed")
+        end_s = time.monotonic() + self.minutes * 60
+        report(self._test_mutants(Suite(session.items), end_s), end_s)
         return True
 
-    def _test_mutants(self, suite: Suite, end_s: float) -> Iterator[tuple[Mutation, str]]:
-        """Yield each mutant with the test that killed it, or "" if it survived.
+    def _test_mutants(self, suite: Suite, end_s: float) -> Iterator[tuple[str, str]]:
+        """Yield each mutant with its verdict.
 
         Yields nothing if the coverage is not recorded by ``end_s``, because a mutant whose tests
         are unknown would seem to survive.
@@ -95,7 +81,7 @@ class Run(msgspec.Struct):
         sources = {
             str(file.relative_to(root)): file.read_bytes() for file in paths if file.is_file()
         }
-        coverage = Coverage(root, sources, root / "mutants" / "reach.json")
+        coverage = Coverage(root, sources, root / "mutants" / self.coverage_file)
         if not coverage.record(suite, functions, end_s):
             typer.echo(
                 f"The time limit (MINUTES={self.minutes:g}) expired while recording which tests "
@@ -103,33 +89,60 @@ class Run(msgspec.Struct):
             )
             return
 
-        def attempt(mutation: Mutation) -> bytes:
-            mutated_code = [*functions.changed_in(mutation.compiled(root))]
-            original_code = [(function, function.__code__) for function, _ in mutated_code]
-            functions.replace_code(mutated_code)
-            tests = coverage.tests_of(mutation.path, mutation.right.lineno, TEST_BUDGET_S)
-            for name, failure in suite.run(tests):
-                if failure:
-                    # A test that also fails without the mutation has not killed the mutant.
-                    functions.replace_code(original_code)
-                    if not any(error for _, error in suite.run([name])):
-                        return f"{name}: {failure}".encode()
-                    functions.replace_code(mutated_code)
-            return b""
+        def attempt(named: tuple[str, Mutation]) -> bytes:
+            return self._verdict(named[1], suite, functions, coverage).encode()
 
-        candidates = [
+        endless = f"{KILLED_BY} a test that exceeded its CPU time limit".encode()
+        sample = self._sample(sources, functions)
+        for (name, mutation), result in run_in_forks(sample, attempt, if_out_of_cpu=endless):
+            yield f"{name} {mutation}", UNDECIDED if result is None else result.decode()
+
+    def _sample(
+        self, sources: Mapping[str, bytes], functions: Functions
+    ) -> Iterator[tuple[str, Mutation]]:
+        """Return the mutants to test, with their ids."""
+        mutations = (
             mutation
             for path, source in sorted(sources.items())
+            if path.startswith(self.at.partition(":")[0])
             for mutation in mutations_in(path, source, functions)
-            if path.startswith(self.at) or self.at == f"{path}:{mutation.right.lineno}"
+        )
+        candidates = [
+            (name, mutation)
+            for name, mutation in selection.shuffled(mutations, self.seed)
+            if ":" not in self.at or self.at == f"{mutation.path}:{mutation.right.lineno}"
+            if name in self.only or not self.only
         ]
-        random.Random(self.seed).shuffle(candidates)
+        if unknown := {*self.only} - {name for name, _ in candidates}:
+            raise pytest.UsageError(
+                f"no mutant has the id {', '.join(sorted(unknown))}. Check AT, or run without ONLY "
+                "if the code has changed."
+            )
         # Skip mutants that compile to the same code as the original.
         effective = (
-            mutant for mutant in candidates if any(functions.changed_in(mutant.compiled(root)))
+            pair for pair in candidates if any(functions.changed_in(pair[1].compiled(self.root)))
         )
-        for mutation, result in run_in_forks(islice(effective, self.count), attempt):
-            yield mutation, "a test that hangs" if result is None else result.decode()
+        return islice(effective, self.count)
+
+    def _verdict(
+        self, mutation: Mutation, suite: Suite, functions: Functions, coverage: Coverage
+    ) -> str:
+        """Apply a mutation to this process, and run its tests until the first failure."""
+        mutated = [*functions.changed_in(mutation.compiled(self.root))]
+        original = [(function, function.__code__) for function, _ in mutated]
+        place = mutation.path, mutation.right.lineno
+        tests = coverage.tests_of(*place, self.budget_s)
+        functions.replace_code(mutated)
+        for name, cpu_s in tests.items():
+            if suite.run(name, cpu_s):
+                # A test can fail for other reasons, such as a timeout on a busy machine. So it
+                # must pass without the mutation, and then fail again with it.
+                functions.replace_code(original)
+                passes = not suite.run(name, cpu_s)
+                functions.replace_code(mutated)
+                if passes and (failure := suite.run(name, cpu_s)):
+                    return f"{KILLED_BY} {name}: {failure}"
+        return f"{SURVIVED} {len(tests)} of {len(coverage.tests_of(*place, inf))} tests"
 
 
 def command(
@@ -144,18 +157,37 @@ def command(
         typer.Option(
             metavar="PATH[:LINE]",
             help=f"Mutate only this folder, file or line. To mutate the C++ core, give paths in "
-            f"{native.NATIVE}, separated by commas.",
+            f"{native.NATIVE}, separated by commas. '{selection.GUARANTEES}' selects elections, "
+            "takes and erasure.",
         ),
+    ] = "",
+    budget: Annotated[
+        float | None,
+        typer.Option(
+            min=0.01,
+            help="CPU seconds for the tests of one Python mutant.",
+            show_default=f"{TEST_BUDGET_S:g}",
+        ),
+    ] = None,
+    only: Annotated[
+        str,
+        typer.Option(metavar="ID,...", help="Test only these Python mutants of an earlier run."),
     ] = "",
 ) -> None:
     """Make small changes to the code, one at a time, and list those that no test detects."""
     os.chdir(Path(__file__).parents[2])
     if at.startswith(native.NATIVE):
+        if budget or only:
+            raise typer.BadParameter("--budget and --only apply only to Python code. Omit them.")
         native.play(seed, count, at.split(","), minutes)
         return
     # Run one seed of each scenario: many scenarios kill more mutants than many seeds of one.
     os.environ.setdefault("STELE_SEEDS", "1")
-    raise typer.Exit(Run(seed, count, at, minutes).play())
+    run = Run(seed, count, at, minutes, budget or TEST_BUDGET_S, only.replace(",", " ").split())
+    if at == selection.GUARANTEES:
+        run.at, run.modules = "", selection.GUARANTEE_MODULES
+        run.tests, run.coverage_file = selection.guarantee_tests(run.root), f"{at}.json"
+    raise typer.Exit(run.play())
 
 
 if __name__ == "__main__":

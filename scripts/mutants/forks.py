@@ -25,9 +25,15 @@ _CORES: Final = len(os.sched_getaffinity(0))
 
 
 def run_in_forks(
-    jobs: Iterable[Job], work: Callable[[Job], bytes], concurrency: int = _CORES
+    jobs: Iterable[Job],
+    work: Callable[[Job], bytes],
+    concurrency: int = _CORES,
+    if_out_of_cpu: bytes | None = None,
 ) -> Iterator[tuple[Job, bytes | None]]:
-    """Run each job in a forked process, and yield it with its result, or None if it was killed."""
+    """Run each job in a forked process, and yield it with its result, or None if it was killed.
+
+    ``if_out_of_cpu`` is the result of a job that was killed by its CPU timer, ``ITIMER_PROF``.
+    """
     waiting, running = iter(jobs), dict[Connection, tuple[Job, ForkProcess]]()
     with tempfile.TemporaryDirectory(prefix="stele-forks-") as directory:
         try:
@@ -53,7 +59,7 @@ def run_in_forks(
                     _kill_group(process)
                     if error:
                         raise ChildProcessError(error)
-                    yield job, result
+                    yield job, if_out_of_cpu if process.exitcode == -signal.SIGPROF else result
         finally:
             for _, process in running.values():
                 _kill_group(process)

@@ -86,7 +86,7 @@ class Functions:
             if type(obj) is FunctionType or issubclass(type(obj), type):
                 self._by_name.setdefault(obj.__name__, []).append(obj)
             if type(obj) is _LRU_CACHE_TYPE and obj.__module__.startswith(
-                ("kvnode.", "docservice.")
+                ("kvnode.", "docservice.", "cluster.")
             ):
                 self._caches.append(obj)
 

@@ -28,10 +28,11 @@ from scripts.corebuild.options import ROOT, Options
 from scripts.corebuild.sources import find_compiler
 from scripts.corebuild.toolchain import BUNDLE
 from scripts.mutants.cxx import Mutant, mutants_in
+from scripts.mutants.verdicts import KILLED_BY, SURVIVED, UNDECIDED, report
 
 NATIVE: Final = "kvnode/native"
 _COPIED: Final = ("cluster", "docservice", "kvnode", "scripts", "tests")
-#: Tests count as hung after this multiple of their normal time, plus a minute.
+#: Tests are stopped after this multiple of their normal time, plus a minute.
 _HANG_FACTOR: Final = 3
 _BASELINE_MAX_S: Final = 1800.0
 #: This program compares the core's classes with a model. It is not a pytest file.
@@ -57,6 +58,7 @@ TESTS: Final = {
     **dict.fromkeys(("database", "readonly", "writer"), _DATABASE),
     **dict.fromkeys(("blake2b", "crc32c", "hashtree", "id_filter", "records"), _RECORDS),
     **dict.fromkeys(("bytes", "codec", "keys"), (*_RECORDS, *_REQUESTS)),
+    "manifest": ("tests/contract/test_manifest.py", "tests/contract/test_unsynced_data.py"),
     "": _REQUESTS,
 }
 
@@ -99,7 +101,7 @@ class Workspace:
         self._limits_s: dict[Sequence[str], float] = {}
 
     def test_mutants(self, mutants: Sequence[Mutant]) -> Iterator[tuple[Mutant, str]]:
-        """Yield each mutant that compiles, with the test that killed it, or "" if it survived."""
+        """Yield each mutant that compiles, with its verdict."""
         for mutant in mutants:
             tests, file = tests_of(mutant.path), self._root / mutant.path
             if tests not in self._limits_s:
@@ -112,11 +114,14 @@ class Workspace:
             try:
                 self._build()
                 failure = self._first_failure(tests)
+                verdict = f"{KILLED_BY} {failure}" if failure else SURVIVED
+            except subprocess.TimeoutExpired:
+                verdict = UNDECIDED
             except BuildError:
                 continue
             finally:
                 file.write_text(mutant.source, encoding="utf-8")
-            yield mutant, failure
+            yield mutant, verdict
 
     def _build(self) -> None:
         if (self._native / BUNDLE).exists():
@@ -125,14 +130,14 @@ class Workspace:
         self._compiler.link(objects, self._native / MODULE)
 
     def _first_failure(self, tests: Sequence[str]) -> str:
-        """Return the first test that fails; empty if all pass."""
+        """Return the first test that fails; empty if all pass. Raises TimeoutExpired."""
         pytest = ("-m", "pytest", "-x", "-q", "-n", "0", "--tb=no", "-rfE", "-k", "not plyvel")
         limit_s = self._limits_s.get(tests, _BASELINE_MAX_S)
         files = [test for test in tests if test != _MODEL]
         code, output = self._run([*pytest, *files], self._root, limit_s)
         if code:
             failed = (line for line in output.splitlines() if line.startswith(("FAILED", "ERROR")))
-            return next((line.split()[1] for line in failed), "a test that crashes or hangs")
+            return next((line.split()[1] for line in failed), "a test that crashes")
         if _MODEL in tests and self._run([_MODEL, "1"], self._native, limit_s)[0]:
             return _MODEL
         return ""
@@ -155,8 +160,6 @@ class Workspace:
         ) as process:
             try:
                 output, _ = process.communicate(timeout=limit_s)
-            except subprocess.TimeoutExpired:
-                return 1, ""
             finally:
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
@@ -165,13 +168,7 @@ class Workspace:
 
 def play(seed: int, count: int, places: Sequence[str], minutes: float) -> None:
     """Test mutants of the native core, and print the results."""
-    tried, killed, end_s = 0, 0, time.monotonic() + minutes * 60
+    end_s = time.monotonic() + minutes * 60
     with TemporaryDirectory(prefix="stele-mutants-") as root:
-        for mutant, killer in islice(
-            Workspace(Path(root)).test_mutants(shuffled_mutants(seed, places)), count
-        ):
-            tried, killed = tried + 1, killed + bool(killer)
-            typer.echo(f"{mutant}: {f'killed by {killer}' if killer else 'SURVIVED'}")
-            if time.monotonic() > end_s:
-                break
-    typer.echo(f"\n{killed} of {tried} mutants were killed")
+        verdicts = Workspace(Path(root)).test_mutants(shuffled_mutants(seed, places))
+        report(islice(verdicts, count), end_s)

@@ -11,6 +11,7 @@ import builtins
 import signal
 import time
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from hashlib import sha256
 from itertools import takewhile
@@ -26,8 +27,11 @@ from scripts.mutants.mistakes import Function, Functions, functions_of
 
 #: The name of the flag array in ``builtins``, where all modules can see it.
 _REACHED: Final = "__reached__"
-#: A test that uses more CPU time than this is considered to hang.
-_HANG_CPU_S: Final = 20.0
+#: A test is considered to loop forever after this multiple of its usual CPU time, plus a margin.
+_HANG_FACTOR: Final = 3
+_HANG_MARGIN_S: Final = 10.0
+#: The CPU time that is assumed for a test that has not been recorded.
+_UNKNOWN_CPU_S: Final = 20.0
 
 
 class Suite:
@@ -44,20 +48,20 @@ class Suite:
         if report.failed and not self._failure:
             self._failure = str(report.longrepr).rpartition("\n")[2] or str(report.when)
 
-    def run(self, names: Iterable[str]) -> Iterator[tuple[str, str]]:
-        """Run tests in sequence, and yield each name with its failure message, or "".
+    def run(self, name: str, usual_cpu_s: float = _UNKNOWN_CPU_S) -> str:
+        """Run a test, and return its failure message, or "".
 
-        Call this only in a forked child, because a timer kills the process if a test hangs.
+        Call this only in a forked child, because a timer kills the process if the test hangs.
         """
-        for name in names:
-            # The wall-clock limit is much higher, because the machine may be busy.
-            signal.setitimer(signal.ITIMER_PROF, _HANG_CPU_S)
-            signal.setitimer(signal.ITIMER_REAL, 20 * _HANG_CPU_S)
-            self._failure, item = "", self._items[name]
-            item.config.pluginmanager.register(self)
-            item.config.hook.pytest_runtest_protocol(item=item, nextitem=None)
-            item.config.pluginmanager.unregister(self)
-            yield name, self._failure
+        limit_s = _HANG_FACTOR * usual_cpu_s + _HANG_MARGIN_S
+        signal.setitimer(signal.ITIMER_PROF, limit_s)
+        # The wall-clock limit is much higher, because the machine may be busy.
+        signal.setitimer(signal.ITIMER_REAL, 20 * limit_s)
+        self._failure, item = "", self._items[name]
+        item.config.pluginmanager.register(self)
+        item.config.hook.pytest_runtest_protocol(item=item, nextitem=None)
+        item.config.pluginmanager.unregister(self)
+        return self._failure
 
 
 #: A test's CPU seconds, and the numbers of the blocks that it covers. A failing test covers none,
@@ -117,7 +121,8 @@ class Coverage:
             reached = bytearray(len(self._blocks))
             setattr(builtins, _REACHED, reached)
             tests, started_s = dict[str, _Test](), time.process_time()
-            for name, failure in suite.run(files[path]):
+            for name in files[path]:
+                failure = suite.run(name)
                 covered = (
                     [] if failure else [number for number, is_set in enumerate(reached) if is_set]
                 )
@@ -138,23 +143,30 @@ class Coverage:
             typer.echo(f"recording coverage: {left} test files are left", err=True)
         return not left
 
-    def tests_of(self, path: str, line: int, within_s: float) -> list[str]:
-        """Return the tests that cover a line, up to a total of ``within_s`` CPU seconds.
+    def tests_of(self, path: str, line: int, within_s: float) -> dict[str, float]:
+        """Return the tests that cover a line with their CPU seconds, up to ``within_s`` in total.
 
-        Fast tests that cover little else come first, because they are the most specific. If no test
-        covers the line's block, the tests that cover any part of its module are used.
+        Fast tests that reach the module's rarely covered blocks come first, because they were
+        probably written for it. If no test covers the line's block, the record may be outdated, so
+        a tenth of the time goes to the tests that cover any part of the module.
         """
         lines = self._lines[path]
         _, block = lines[max(0, bisect_right(lines, (line, len(self._blocks))) - 1)]
-        tests = [test for _, file_tests in self._known.values() for test in file_tests.items()]
-        for wanted in ({block}, {number for _, number in lines}):
-            chosen, left_s = [], within_s
-            for name, (cpu_s, covered) in sorted(
-                tests, key=lambda test: test[1][0] * len(test[1][1])
-            ):
+        module = {number for _, number in lines}
+        tests = [
+            (name, cpu_s, covered)
+            for _, file_tests in self._known.values()
+            for name, (cpu_s, blocks) in file_tests.items()
+            if (covered := module.intersection(blocks))
+        ]
+        test_counts = Counter(number for *_, covered in tests for number in covered)
+        tests.sort(key=lambda test: test[1] / sum(1 / test_counts[number] for number in test[2]))
+        for wanted, share in (({block}, 1), (module, 0.1)):
+            chosen, left_s = {}, share * within_s
+            for name, cpu_s, covered in tests:
                 if cpu_s <= left_s and not wanted.isdisjoint(covered):
                     left_s -= cpu_s
-                    chosen.append(name)
+                    chosen[name] = cpu_s
             if chosen:
                 break
         return chosen

@@ -15,6 +15,7 @@ from docservice.http.replies import replica_acks_header
 from scripts.mutants.forks import run_in_forks
 from scripts.mutants.mistakes import Functions, mutations_in
 from scripts.mutants.reach import Coverage
+from scripts.mutants.selection import GUARANTEE_MODULES, MODULES, shuffled
 
 ROOT = Path(__file__).parents[2]
 _DEADLINE_S = 60.0
@@ -214,6 +215,38 @@ def test_run_lists_surviving_mutants(started, tmp_path):
     assert told.count("SURVIVED") == 1
     assert "3 of 4 mutants were killed\n" in told
     assert (tmp_path / "shop/sums.py").read_text() == textwrap.dedent(_PROJECT["shop/sums.py"])
+
+
+@pytest.mark.parametrize(
+    ("effect", "verdict"),
+    [
+        ("signal.raise_signal(signal.SIGALRM)", "UNDECIDED"),
+        ("signal.raise_signal(signal.SIGPROF)", "killed by a test that exceeded its CPU time"),
+        ("assert os.path.exists('failed') or os.mkdir('failed')", "SURVIVED"),
+    ],
+    ids=["wall clock", "CPU time", "one failure"],
+)
+def test_busy_machine_kills_no_mutant(started, tmp_path, effect, verdict):
+    (tmp_path / "tests/test_sums.py").write_text(
+        "import os, signal\nfrom shop.sums import price\n"
+        f"def test_boundary():\n    if price(10, 1) != 10:\n        {effect}\n"
+    )
+    output, _ = started().communicate(timeout=_DEADLINE_S)
+    assert f"`pieces >= 10`: {verdict}" in output
+    assert f"{int('killed' in verdict)} of 4 mutants were killed" in output
+
+
+def test_mutants_keep_their_ids_and_order_when_other_code_changes(functions):
+    def ids(source, seed):
+        return [name for name, _ in shuffled(mutations_in("gates.py", source, functions), seed)]
+
+    before, after = ids(_MODULE, 1), ids(b"def other(a):\n    return not a\n" + _MODULE, 1)
+    assert len({*after}) == len(before) + 1
+    assert [name for name in after if name in before] == before != ids(_MODULE, 2)
+
+
+def test_all_selected_modules_exist():
+    assert [name for name in (*MODULES, *GUARANTEE_MODULES) if not (ROOT / name).exists()] == []
 
 
 def test_mutation_run_stops_at_its_time_limit_even_while_recording_coverage(started, tmp_path):

@@ -1,17 +1,20 @@
 """A replica is a correct Paxos acceptor, on the full path and on the fast path."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvnode.codec import encode, header_of
-from kvnode.errors import DiskLow, NotPartitionOwner, ReplicaFenced
+from kvnode.errors import DiskLow, NotPartitionOwner, Overloaded, ReplicaFenced
 from kvnode.generations import Proposal
 from kvnode.record import Record
 from kvnode.replica.votes import Vote, decode_vote
 from kvnode.rpc.operations import PrepareResponse
+from kvnode.services.service import RunOutcome
+from kvnode.services.vote_settler import VoteSettler
 from tests.support.owners import virtually
 from tests.unit.test_generations import ID, Voter, deletion_of, document
 
@@ -132,3 +135,28 @@ async def test_new_ballot_is_above_every_ballot_seen_even_if_the_clock_is_behind
     promises.observe(2 * high)
     promises.observe(1)
     assert promises.new_ballot() > 2 * high
+
+
+@virtually
+async def test_replica_stores_exactly_its_limit_of_votes(monkeypatch):
+    monkeypatch.setattr("kvnode.replica.votes.OPEN_VOTES_MAX", 1)
+    voter = Voter()
+    assert await voter.accept(5, document(1))
+    with pytest.raises(Overloaded):
+        voter.replica.votes.require_space(1)
+
+
+@virtually
+async def test_former_owner_drops_its_votes_even_if_one_disappears_during_the_pass():
+    voter, elections = Voter(), Mock()
+    votes, ids = voter.replica.votes, [bytes([number]) * 16 for number in range(40)]
+    for document_id in ids:
+        votes.put(document_id, Vote(5, False, Proposal(document(1))).encode(document_id))
+    voter.replica.owns = lambda _: False
+    settler = VoteSettler(Mock(replica=voter.replica, rings=Mock(partitions=1)), elections)
+    await asyncio.sleep(3)
+    assert await settler.run_once() is RunOutcome.BUSY
+    votes.drop(ids[-1])
+    while await settler.run_once() is RunOutcome.BUSY:
+        pass
+    assert (votes.open, elections.mock_calls) == ({}, [])

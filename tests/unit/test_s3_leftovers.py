@@ -144,3 +144,9 @@ def test_server_that_ignores_the_request_for_versions_is_not_clean(monkeypatch):
     bucket.get_paginator = lambda name: list_pages(name.replace("object_versions", "objects_v2"))
     (problem,) = rewrite_and_clean(monkeypatch, bucket, "Enabled").problems
     assert "they cannot be listed (the server ignores the request)" in problem
+
+
+def test_problem_names_the_error_code_if_the_server_sends_no_message(monkeypatch):
+    bucket = Bucket("Enabled", denied=["delete_version"])
+    (problem,) = rewrite_and_clean(monkeypatch, bucket, "Enabled").problems
+    assert "(AccessDenied)" in problem

@@ -1,0 +1,60 @@
+"""A take loses no document to slow votes, a suspended machine or a lack of memory."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from kvnode.errors import ShortOfMemory
+from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
+from kvnode.rpc.operations import Op
+from kvnode.topology.settings import DocumentSettings
+from tests.simulation.cluster import settings_of
+from tests.simulation.run import simulated
+from tests.simulation.test_takes import intercept, secret, take
+from tests.support.capacity import use_up_memory
+
+#: A replica uses the fast path, and a4 cannot.
+each_path = pytest.mark.parametrize("via", ["a1", "a4"])
+
+
+@each_path
+@simulated(settings_of(4))
+async def test_take_waits_for_slow_votes(cluster, via):
+    document_id = await secret(cluster, key=cluster.key_of("a1", "a2", "a3"))
+    intercept(cluster, via, Op.CONSUME, lambda send, _: cluster.loop.call_later(1, send))
+    assert await take(cluster, via, document_id) == "won"
+
+
+@each_path
+@simulated(settings_of(4))
+async def test_take_reports_its_votes_and_its_quorum(cluster, via):
+    document_id = await secret(cluster, key=cluster.key_of("a1", "a2", "a3"))
+    result = (await cluster.take(via, document_id)).read_result
+    assert (result.response_count, result.required) == (3, 2)
+
+
+@each_path
+@simulated(replace(settings_of(4), documents=DocumentSettings(content_bytes_max=90_000)))
+async def test_take_erases_nothing_that_does_not_fit_in_memory(cluster, via):
+    key = cluster.key_of("a1", "a2", "a3")
+    created = await cluster.create("a1", "x" * 90_000, key=key, write=3)
+    memory = use_up_memory(cluster.nodes[via].serving.capacity, fraction=1)
+    with pytest.raises(ShortOfMemory):
+        await cluster.take(via, created.document_id)
+    del memory
+    await asyncio.sleep(0.1)
+    assert await take(cluster, via, created.document_id) == "won"
+
+
+@simulated()
+async def test_take_starts_again_if_its_machine_was_suspended_while_it_reserved(cluster):
+    document_id, clock = await secret(cluster), cluster.nodes["a1"].serving.clock
+    now_s = clock.monotonic_with_suspend_s
+
+    def suspend_then_send(send, _):
+        clock.monotonic_with_suspend_s = lambda: now_s() + TAKE_TIMEOUT_MAX_S
+        send()
+
+    intercept(cluster, "a1", Op.RESERVE, suspend_then_send)
+    assert await take(cluster, "a1", document_id) == "won"

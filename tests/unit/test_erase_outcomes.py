@@ -1,0 +1,143 @@
+"""The receipt of ``stele erase`` keeps what the nodes reported, and claims nothing more."""
+
+import json
+from itertools import combinations
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.backup.forgetting import BackupErasure
+from cluster.erasure.driver import Erasure
+from cluster.erasure.receipt import DocumentTarget, Receipt, SubjectTarget, TenantTarget
+from cluster.errors import CommandError, UsageError
+from kvnode.views.erasure import NodeErasureReceipt, UnwipedNode
+from tests.unit import test_erase_driver
+from tests.unit.test_erase_driver import IDS
+
+fake = test_erase_driver.fake
+CONFIRMED = NodeErasureReceipt("a1", "a", "confirmed")
+ERASED = DocumentTarget(id=IDS[0], tenant="", result="erased")
+CLEAN = BackupErasure("backup", [])
+OBSTACLES = [
+    {"dry_run": True},
+    {"error": "interrupted"},
+    {"nodes": []},
+    {"nodes": [CONFIRMED, replace(CONFIRMED, state="partial")]},
+    {"unwiped_nodes": [UnwipedNode("a9", "a", "it was replaced")]},
+    {"backups": [CLEAN, replace(CLEAN, pending=["an old version"])]},
+    {"documents": [ERASED, replace(ERASED, result=None)]},
+    {"documents": [ERASED, replace(ERASED, error="no quorum")]},
+    {"subjects": [SubjectTarget(subject="ann", tenant="", result="not_found")]},
+    {"tenants": [TenantTarget(tenant="shop", result="erased", unattributed_count=1)]},
+]
+
+
+def test_any_obstacle_makes_a_receipt_incomplete():
+    receipt = Receipt(cluster="", secret_id="", requested_by="", documents=[ERASED])
+    receipt.nodes, receipt.backups = [CONFIRMED], [CLEAN]
+    assert receipt.is_complete
+    for first, second in combinations([{}, *OBSTACLES], 2):
+        assert not replace(receipt, **first | second).is_complete, (first, second)
+
+
+def change_documents(fake, *changes):
+    """Change the documents in the next responses, one response for each dictionary."""
+    respond, remaining = fake.erase_documents, iter(changes)
+
+    def changed(request):
+        response, change = respond(request), next(remaining, {})
+        return replace(response, documents=[replace(item, **change) for item in response.documents])
+
+    fake.erase_documents = changed
+
+
+def change_status(fake, change):
+    """Change each status by the fields that ``change(state of a2)`` returns."""
+    status = fake.status
+    fake.status = lambda erasure, state: replace(status(erasure, state), **change(state))
+
+
+def test_recovered_copies_of_all_attempts_are_listed_once(fake):
+    fake.states = ["interrupted", "confirmed"]
+    change_documents(fake, {"recovered_copies": IDS[1:3]}, {"recovered_copies": IDS[2:4]})
+    assert fake.receipt(IDS[0])["documents"][0]["recovered_copies"] == IDS[1:4]
+
+
+def test_failed_erasure_has_no_time_of_erasure(fake):
+    change_documents(fake, {"result": None, "error": "no quorum"})
+    receipt = fake.receipt(IDS[0])
+    assert (receipt["complete"], receipt["erased_at_ms"]) == (False, None)
+
+
+def test_key_is_not_erased_if_reading_its_generation_failed(fake):
+    change_documents(fake, {"result": None, "generation": None, "error": "no quorum"})
+    assert fake.receipt("--key", "k")["documents"][0]["error"] == "no quorum"
+    assert fake.pages == []
+
+
+def test_dry_run_of_a_subject_fails_if_a_node_was_not_searched(fake):
+    fake.order_erasure = lambda _: fake.status(None, "unreachable")
+    assert fake.run("--subject", "ann", "--dry-run").exit_code == 1
+
+
+@pytest.mark.parametrize(
+    ("found", "state", "result"),
+    [
+        ("erased", "running", "erased"),
+        ("not_found", "running", None),
+        ("not_found", "confirmed", "not_found"),
+    ],
+)
+def test_subject_is_missing_only_once_the_search_has_finished(fake, found, state, result):
+    fake.states = [state]
+    change_status(fake, lambda _: {"result": found})
+    assert fake.receipt("--subject", "ann", "--timeout-s", 1)["subjects"][0]["result"] == result
+
+
+def test_node_that_dies_late_in_a_long_erasure_is_given_time_to_restart(fake):
+    fake.states = [*["running"] * 100, *["unreachable"] * 30, "confirmed"]
+    assert fake.receipt(IDS[0])["complete"]
+
+
+def test_receipt_names_the_error_that_stopped_the_command(fake):
+    fake.states = [CommandError("the token has expired.")]
+    assert fake.receipt(IDS[0])["error"] == "the token has expired"
+
+
+def test_command_stops_if_a_repeated_order_leaves_nothing_to_poll(fake):
+    fake.states = ["interrupted"]
+    change_status(fake, lambda _: {"erasure": None} if len(fake.orders) > 1 else {})
+    assert not fake.receipt("--subject", "ann")["complete"]
+    assert len(fake.orders) == 2
+
+
+def test_progress_is_that_of_the_slowest_node_in_the_earliest_step(fake):
+    def running(*steps):
+        return [
+            NodeErasureReceipt(f"a{number}", "a", "running", is_dropped=is_dropped, progress=done)
+            for number, (is_dropped, done) in enumerate(steps)
+        ]
+
+    fake.states = [
+        running((True, 0.1), (False, 0.5), (False, 0.7)),
+        running((True, 0.4), (True, 0.2)),
+        [CONFIRMED],
+    ]
+    change_status(fake, lambda nodes: {"nodes": nodes})
+    erasure, reports = Erasure(None), []
+    erasure.receipt.documents = [DocumentTarget(id=IDS[0], tenant="")]
+    erasure.run(60, lambda *report: reports.append(report))
+    assert reports == [("sending", 0), ("searching", 0.5), ("rewriting files", 0.2)]
+
+
+@pytest.mark.parametrize("flaw", [{"created_until_ms": None}, {"id": "oops"}, "truncated"], ids=str)
+def test_one_flaw_among_valid_targets_stops_the_whole_replay(fake, flaw):
+    receipt = fake.receipt(*IDS[:2])
+    valid = json.dumps(receipt)
+    if flaw == "truncated":
+        flawed = valid[:-9]
+    else:
+        receipt["documents"][1] |= flaw
+        flawed = json.dumps(receipt)
+    assert isinstance(fake.run("--receipt", "-", stdin=f"{valid}\n{flawed}").exception, UsageError)
+    assert len(fake.pages) == 1

@@ -1,0 +1,66 @@
+"""A replica reserves a document for one take at a time, and votes for at most one."""
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+
+from kvnode.codec import encode
+from kvnode.errors import Overloaded
+from kvnode.record import Record
+from kvnode.replica import reservations
+from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S, TakeReservations
+from kvnode.rpc.operations import Op, ReserveResult
+from tests.support.owners import virtually
+from tests.unit.test_generations import ID, Voter, deletion_of, document
+
+OURS, THEIRS = b"1" * 16, b"2" * 16
+
+
+def takes_of(voter):
+    return TakeReservations(voter.replica, voter.clock, lambda: 1)
+
+
+def reserve(takes, token, document_id=ID):
+    return takes.reserve(document_id, token, 1, None, duration_s=3600)[0]
+
+
+@pytest.mark.parametrize("event", [None, "expiry", "release", "probation"])
+@virtually
+async def test_take_gets_a_vote_only_while_its_reservation_holds(event):
+    voter, record = Voter(), Record(document(1))
+    await voter.store(record)
+    takes = takes_of(voter)
+    assert reserve(takes, OURS) is ReserveResult.GRANTED
+    assert reserve(takes, THEIRS) is ReserveResult.BUSY
+    takes.release(ID, OURS if event == "release" else THEIRS)
+    if event == "expiry":
+        await asyncio.sleep(TAKE_TIMEOUT_MAX_S)
+    elif event == "probation":
+        voter.replica.probation.start(0)
+    tombstone = encode(ID, deletion_of(record, 2, erased=True))
+    votes = [
+        await voter.call(takes.store_tombstone_and_vote, ID, token, tombstone)
+        for token in (THEIRS, OURS, OURS)
+    ]
+    assert votes == [False, event is None, False]
+
+
+@virtually
+async def test_limit_counts_neither_repeated_nor_expired_reservations(monkeypatch):
+    monkeypatch.setattr(reservations, "RESERVATIONS_MAX", 1)
+    takes = takes_of(Voter())
+    assert reserve(takes, OURS) is reserve(takes, OURS) is ReserveResult.GRANTED
+    with pytest.raises(Overloaded):
+        reserve(takes, OURS, bytes(16))
+    await asyncio.sleep(TAKE_TIMEOUT_MAX_S + 1)
+    assert reserve(takes, OURS, bytes(16)) is ReserveResult.GRANTED
+
+
+@pytest.mark.parametrize("fields", [[OURS, 1, "text"], [OURS, 1.5, None], [b"short", 1, None]])
+@virtually
+async def test_malformed_request_reserves_nothing(fields):
+    takes = takes_of(Voter())
+    with pytest.raises(TypeError):
+        takes.handlers()[Op.RESERVE](Mock(), 0, 1.0, [ID, *fields])
+    assert reserve(takes, THEIRS) is ReserveResult.GRANTED

@@ -192,6 +192,7 @@ def test_nothing_that_visits_every_file_or_table_runs_in_the_event_loop(bench, m
     assert threading.current_thread() not in threads
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_disk_erasure_leaves_only_current_values_after_any_write_sequence(bench, seed):
     chance, current, dropped = Random(seed), {}, {}

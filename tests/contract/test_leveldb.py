@@ -148,6 +148,7 @@ async def test_idle_engine_syncs_pending_writes_after_fsync_interval(database, m
     await engine.close()
 
 
+@pytest.mark.slow
 def test_more_than_500_table_files_stay_open_at_once():
     """Reopening a table costs as much as several reads, and blocks the event loop."""
     with memory_directory() as name:

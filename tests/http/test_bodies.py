@@ -128,6 +128,7 @@ def object_texts(draw):
     return f"{draw(spaces)}{{{text}}}{draw(spaces)}".encode("utf-8", "surrogatepass")
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(object_texts())
 @example(b'{"content":"a","content":"a"}')

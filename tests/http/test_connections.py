@@ -62,6 +62,7 @@ async def until_answered(served, count):
 # Order.
 
 
+@pytest.mark.slow
 async def test_pipelined_requests_are_answered_in_order(served):
     """Far more requests are sent than are parsed ahead. The rest are held back, not lost."""
     count = 20 * PIPELINED_REQUESTS_MAX
@@ -338,6 +339,7 @@ async def test_client_that_does_not_read_its_response_is_disconnected(served):
 # Limits.
 
 
+@pytest.mark.slow
 async def test_connections_over_the_limit_get_an_error_response():
     """Rejected connections are closed to admit the next, so the limit is never far exceeded."""
     settings = HttpSettings(connections_max=1)
@@ -458,6 +460,7 @@ async def test_shutdown_finishes_requests_in_flight_and_closes_idle_connections(
         assert len(served.listener.connections) == 0
 
 
+@pytest.mark.slow
 async def test_shutdown_closes_a_connection_once_its_response_is_read(served):
     """The response was written before the shutdown, so it has no ``Connection: close``."""
     async with await served.connect() as wire:

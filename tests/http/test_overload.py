@@ -127,6 +127,7 @@ async def test_bulk_requests_over_the_memory_limit_are_rejected():
             assert served.capacity.reserved_bytes == 0
 
 
+@pytest.mark.slow
 async def test_pipelined_requests_use_bounded_memory_and_do_not_block_other_clients():
     """One client pipelines 2,000 requests under a tight memory limit while another is served."""
     count, size = 2_000, PIPELINED_REQUESTS_MAX * 16 * 1024 + 384 * 1024

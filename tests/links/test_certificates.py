@@ -87,6 +87,7 @@ async def seen(certificates):
     return found[0], found[1]
 
 
+@pytest.mark.slow
 async def test_changed_node_file_is_reloaded_and_invalid_one_is_ignored(files):
     """No restart is needed, and a typo can't leave the node without certificates."""
     certificates = files.read().certificates

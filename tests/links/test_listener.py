@@ -42,6 +42,7 @@ async def greeting(server):
     return heard
 
 
+@pytest.mark.slow
 async def test_burst_of_connections_is_queued_and_served(server, monkeypatch):
     """All clients reconnect at once after a node restarts. None is rejected."""
     monkeypatch.setattr(listener_module, "HANDSHAKE_EVICTABLE_AFTER_S", 60.0)

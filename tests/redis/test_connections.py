@@ -41,6 +41,7 @@ def connection_of(served):
     return connection
 
 
+@pytest.mark.slow
 async def test_pipelined_commands_get_the_same_replies_as_sequential_ones(served, wire):
     random, store = Random(1), served.http.store
     reached = store._reached

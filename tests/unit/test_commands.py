@@ -325,6 +325,7 @@ def run(*arguments, shell, out=None, var=ROOT / "var"):
     return done.returncode, done.stderr
 
 
+@pytest.mark.slow
 def test_closed_output_stream_does_not_change_the_exit_code(tmp_path):
     """Regression: `stele status | grep -q zone` failed under `pipefail`.
 

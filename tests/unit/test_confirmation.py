@@ -58,6 +58,7 @@ async def observe(held, fates, fast_path=None, *, via=A1, options=OPTIONS):
     return result, round(took_s, 4), region.wire.sent, stored, context.counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("held", [*product([LIVE, None, DELETED, FIRST], [LIVE, None])])
 @virtually
 async def test_fast_quorum_read_gives_the_same_result_as_a_normal_read(held):

@@ -27,6 +27,7 @@ def test_every_systemd_service_forbids_core_dumps():
         assert "\nLimitCORE=0\n" in unit.read_text().partition("[Service]")[2], unit
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(resource.getrlimit(resource.RLIMIT_CORE)[1] == 0, reason="already forbidden")
 @pytest.mark.parametrize(
     "module",

@@ -250,6 +250,7 @@ _fields = st.lists(
 _operations = st.sampled_from([*(int(op) for op in Op if op > Op.PULSE), 5, 99])
 
 
+@pytest.mark.slow
 @given(_operations, _fields)
 @example(int(Op.READ), [])
 @example(int(Op.READ), [ID, inf, True, None])

@@ -64,6 +64,7 @@ clusters = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(clusters)
 def test_envoy_lists_all_nodes_with_the_local_region_first(settings):
     """A missing node would sit idle, and a misplaced one would add cross-region latency.

@@ -261,6 +261,7 @@ async def test_shutdown_delivers_hints_until_its_deadline():
     assert region.handoff._target_states[A2].delivery_task.cancelled()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", [1, 2, 7])
 @pytest.mark.parametrize("seed", range(3))
 @virtually

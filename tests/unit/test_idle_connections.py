@@ -131,6 +131,7 @@ def ask_all_the_time(seed, monkeypatch):
     play(scenario, seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_no_request_is_lost_when_idle_connections_close(seed, monkeypatch):
     """Callers need not know that the connection was closed."""

@@ -151,6 +151,7 @@ def test_latest_staged_change_for_a_node_overrides_earlier_ones(said):
         }
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from("ab"), max_size=6), st.data())
 def test_adding_or_removing_nodes_preserves_the_rest_of_the_cluster_file(regions, data):
     """The operator's comments and settings must survive."""

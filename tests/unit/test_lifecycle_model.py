@@ -467,7 +467,7 @@ def _expires(record):
 
 
 Lives.TestCase.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
-TestDocumentLifecycleModel = Lives.TestCase
+TestDocumentLifecycleModel = pytest.mark.slow(Lives.TestCase)
 
 
 def _last_of(a, b):
@@ -522,6 +522,7 @@ ABLATIONS = {
 FIRST, *OTHERS = ABLATIONS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "missing", [FIRST, *(pytest.param(one, marks=pytest.mark.long) for one in OTHERS)]
 )

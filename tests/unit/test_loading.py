@@ -524,6 +524,7 @@ ENDLESS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ENDLESS)
 def test_time_and_memory_stay_bounded_on_unterminated_input(name):
     """Endless input is read only up to the limit. A quadratic cost would take minutes here."""
@@ -591,7 +592,8 @@ def test_every_directory_entry_is_read_or_reported(tmp_path, monkeypatch):
     scan = os.scandir
 
     def guarded(path):
-        if Path(path).name == "private":
+        # pytest removes tmp_path by file descriptor, possibly while this patch is in place.
+        if str(path).endswith("/private"):
             raise PermissionError(13, "Permission denied")
         return scan(path)
 

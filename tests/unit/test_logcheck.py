@@ -219,6 +219,7 @@ def test_log_check_finds_the_valid_commits_that_follow_a_lost_sector():
         assert find_invalid_batch(BytesIO(without_sector(log, sector, 100))) == (100, True, True)
 
 
+@pytest.mark.slow
 def test_every_flipped_bit_in_the_last_commit_of_a_preallocated_log_is_corruption():
     """The zeros after the commit must not be mistaken for a lost sector, with any fsync setting."""
     synced, last = log_ending_at(SECTOR_BYTES - 20), record(b"an acknowledged commit")

@@ -283,6 +283,7 @@ def test_long_inputs_take_bounded_time_and_memory(name):
         assert peak_bytes < 100 * len(long)
 
 
+@pytest.mark.slow
 def test_arbitrary_cluster_file_is_parsed_or_rejected_cleanly(tmp_path):
     file, chance = tmp_path / "cluster.toml", Random(1)
     lines = CLUSTER_FILE.splitlines(keepends=True)

@@ -51,6 +51,7 @@ def suspicious_plurals(source):
                 yield value.lineno, plural[1]
 
 
+@pytest.mark.slow
 def test_messages_use_format_count():
     found = [
         f"{name}:{line}: {noun}"

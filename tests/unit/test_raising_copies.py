@@ -78,6 +78,7 @@ def _always_overlap(one, other):
     return all({*mine} & {*theirs} for mine, theirs in pairs)
 
 
+@pytest.mark.slow
 def test_reads_overlap_the_writes_of_the_same_and_of_adjacent_phases():
     """This holds for all levels and numbers with R + W > N, both before and after the step."""
     for through in _raises():

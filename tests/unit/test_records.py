@@ -227,6 +227,7 @@ def in_pages(read):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_counts_indexes_and_digests_match_the_reference_model(seed):
     random = Random(seed)

@@ -103,6 +103,7 @@ def _join(one, other):
     return merge(one, other) if one and other else one or other
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_one_exchange_makes_both_replicas_equal(seed, page):
     """No record is sent unnecessarily, and nothing is left for the next repair."""

@@ -73,6 +73,7 @@ def cluster(tmp_path, monkeypatch):
     return Hosts(tmp_path, monkeypatch)
 
 
+@pytest.mark.slow
 def test_single_steps_change_the_files_first_and_survive_restarts(cluster):
     seen = []
     for step in ("start", "start", "finish", "finish", "finish"):
@@ -157,6 +158,7 @@ def test_force_names_the_processes_that_it_leaves_behind(cluster):
     assert cluster.stages() == [3, 3, 0, 0]
 
 
+@pytest.mark.slow
 def test_two_directories_share_one_rotation(cluster, tmp_path):
     other = ClusterDirectory(shutil.copytree(cluster.var.root, tmp_path / "other"))
     (other.root / "a1.stele").unlink()

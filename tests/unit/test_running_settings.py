@@ -37,6 +37,7 @@ def started(overrides=(), file=(), pinned=()):
     return config
 
 
+@pytest.mark.slow
 @given(st.lists(OVERRIDES, min_size=1, max_size=3))
 def test_any_overrides_give_valid_settings_that_depend_only_on_the_last(history):
     config, seen = started(), [FILE]

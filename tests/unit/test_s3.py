@@ -150,6 +150,7 @@ def rejection(status, code, operation="PutObject", skew_s=0):
         (lambda: errors.EndpointConnectionError(endpoint_url="u"), "AWS_ENDPOINT_URL"),
     ],
 )
+@pytest.mark.slow
 def test_advice_matches_the_cause(uploads, error, advice):
     storage = storage_at("s3://bucket/prod")
     with pytest.raises(OSError, match="s3://bucket/prod") as raised, storage._translate_errors(""):

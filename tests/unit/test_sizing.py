@@ -43,6 +43,7 @@ def test_planned_cluster_size_is_sufficient_and_minimal(demand):
         ).is_within_limits
 
 
+@pytest.mark.slow
 @given(demands, st.sampled_from(["reads_per_s", "writes_per_s", "documents"]))
 def test_higher_demand_never_needs_fewer_resources(demand, what):
     more = demand._replace(**{what: 2 * getattr(demand, what)})

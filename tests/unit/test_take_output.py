@@ -50,6 +50,7 @@ def test_take_writes_to_a_file(tmp_path):
     assert (tmp_path / "out").read_text() == "secret"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "how",
     [

@@ -245,6 +245,7 @@ def test_trace_list_is_ordered_by_start_time_or_by_duration_as_requested():
     assert (newest.traces[0].spans, newest.unresponsive_nodes) == ([], [])
 
 
+@pytest.mark.slow
 @given(st.recursive(st.none() | st.binary() | st.integers() | st.text(), st.lists))
 def test_malformed_spans_from_another_node_are_skipped(answer):
     """A view must not fail because one node runs another release."""

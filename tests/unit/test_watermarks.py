@@ -285,6 +285,7 @@ async def test_watermarks_from_an_older_layout_are_ignored():
     assert cluster.seen("a", "b") == {200}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 async def test_watermark_never_exceeds_delivered_writes_under_network_faults(seed):
     chance = Random(seed)

@@ -29,6 +29,15 @@ connection.request(method, path, body, {"Authorization": f"Bearer {token}", **he
 response = connection.getresponse()
 print(json.dumps([response.status, response.read().decode()]))
 """
+#: Prints the people whose content is in any layer of the backup.
+_SEARCH_BACKUP: Final = """
+import importlib, pathlib, re, sys
+package = "backports" if sys.version_info < (3, 14) else "compression"
+zstd = importlib.import_module(f"{package}.zstd")
+files = pathlib.Path("/backup").rglob("*.zst")
+text = "".join(zstd.open(file, "rt", encoding="utf-8").read() for file in files)
+print(*re.findall("about (user:[0-9]+)", text))
+"""
 
 
 def _send(
@@ -72,6 +81,14 @@ def _state(release: Release) -> Object:
         "quotas": access["quotas"],
         "revocations": access["revoked"],
     }
+
+
+def _back_up(release: Release, *people: str) -> None:
+    """Take a backup, whose files must then have the content of exactly these people."""
+    print_raw(release.run_job("backup").strip())
+    found = set(release.run_job("backup", "python", "-c", _SEARCH_BACKUP).split())
+    expect(found == set(people), f"the backup has the content of {people}, not {found}")
+    say(f"the backup's files have the content of {', '.join(people)} only")
 
 
 def _restart_nodes(release: Release) -> None:
@@ -127,8 +144,7 @@ def _restore_and_admit_clients(release: Release) -> None:
     expect_failure(connect, "ConnectionRefusedError")
     release.deploy(restore={"inPlace": False, "receiptsSecret": ""})
     until("the Service admits clients", connect)
-    print_raw(log := release.run_job("backup").strip())
-    expect("removed the erased" in log, "the next backup run removes the erased content")
+    _back_up(release, "user:7", "user:9")
     until("`stele doctor` reports no problem", partial(release.stele, "doctor"))
 
 
@@ -140,7 +156,7 @@ def restore(setup: Setup) -> bool:
         clients.start_pod(release)
         written = clients.write_ledger(release)
         erased, kept = _create(release, "user:42"), _create(release, "user:7")
-        print_raw(release.run_job("backup").strip())
+        _back_up(release, "user:7", "user:42")
         before = _state(release)
         status, receipt = _send(release, "/subjects/erase", {"subject": "user:42"})
         expect(status == 202, f"the person is erased, not {status} {receipt}")

@@ -198,10 +198,16 @@ class Release:
         until(f"{pod} is replaced", lambda: self.uids().get(pod, before) != before)
         self.kubectl("wait", "--for=condition=ready", f"pod/{pod}", f"--timeout={TIMEOUT_S}s")
 
-    def run_job(self, cronjob: str) -> str:
-        """Run one of the release's CronJobs now, and return its log."""
+    def run_job(self, cronjob: str, *command: str) -> str:
+        """Run one of the release's CronJobs now, or a command in its place, and return the log."""
         job = f"{cronjob}-{secrets.token_hex(2)}"
-        self.kubectl("create", "job", job, f"--from=cronjob/{NAME}-{cronjob}")
+        create = ("create", "job", job, f"--from=cronjob/{NAME}-{cronjob}")
+        if command:
+            manifest = json.loads(self.kubectl(*create, "--dry-run=client", "--output=json"))
+            manifest["spec"]["template"]["spec"]["containers"][0]["command"] = command
+            self.kubectl("create", "--filename=-", stdin=json.dumps(manifest))
+        else:
+            self.kubectl(*create)
 
         def outcome() -> set[str]:
             conditions = self.get("job", job)["status"].get("conditions", ())

@@ -130,14 +130,12 @@ def test_progress_is_that_of_the_slowest_node_in_the_earliest_step(fake):
     assert reports == [("sending", 0), ("searching", 0.5), ("rewriting files", 0.2)]
 
 
-@pytest.mark.parametrize("flaw", [{"created_until_ms": None}, {"id": "oops"}, "truncated"], ids=str)
+@pytest.mark.parametrize("flaw", [{"created_until_ms": None}, {"id": "oops"}, "{", "5"], ids=str)
 def test_one_flaw_among_valid_targets_stops_the_whole_replay(fake, flaw):
     receipt = fake.receipt(*IDS[:2])
     valid = json.dumps(receipt)
-    if flaw == "truncated":
-        flawed = valid[:-9]
-    else:
+    if isinstance(flaw, dict):
         receipt["documents"][1] |= flaw
-        flawed = json.dumps(receipt)
-    assert isinstance(fake.run("--receipt", "-", stdin=f"{valid}\n{flawed}").exception, UsageError)
+        flaw = json.dumps(receipt)
+    assert isinstance(fake.run("--receipt", "-", stdin=f"[{valid},\n{flaw}]").exception, UsageError)
     assert len(fake.pages) == 1

@@ -88,6 +88,13 @@ async def test_replica_that_may_lack_data_takes_no_part(step, fault):
     assert voter.replica.promises.get(ID) == (0, None)
 
 
+@virtually
+async def test_fast_path_rejects_an_outdated_layout():
+    voter = Voter()
+    with pytest.raises(NotPartitionOwner):
+        await voter.call(voter.voter.accept_for_unused_keys, EPOCH - 1, 5, first_document(1))
+
+
 @pytest.mark.parametrize("step", STEPS[1:])
 @virtually
 async def test_replica_with_a_low_disk_stores_no_vote(step):

@@ -21,7 +21,7 @@ from tests.simulation.crash_points import (
 
 #: The stride between crash points for all operations. With 0, each uses its own.
 _STRIDE = int(os.environ.get("STELE_STRIDE", "0"))
-#: ``make test`` runs one in this many of the crash points of ``make test-long``.
+#: ``make test-slow`` runs one in this many of the crash points of ``make test-long``.
 _ONE_OF = 8
 
 

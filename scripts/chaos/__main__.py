@@ -11,14 +11,18 @@ case, all started processes are stopped.
 import random
 import shutil
 import tempfile
+from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
+from uuid import UUID
 
 import msgspec
 import typer
 
+from kvnode.config.secret import read_secret
+from kvnode.topology.ids import derive_tenant_id_xor_mask, id_from_idempotency_key
 from scripts.chaos.plan import DESTRUCTIVE, BadPlan, as_text, parse, parse_kinds, random_plan
 from scripts.chaos.runner import RECOVERY_TIMEOUT_S, PlanRunner
 from scripts.command import run
@@ -30,6 +34,7 @@ from scripts.stage.load import running_load
 from scripts.stage.play import LoadMonitor
 from scripts.stage.proxied import ProxiedCluster
 from scripts.stage.report import print_raw, say
+from scripts.stage.workload.history import Document, Operation
 
 _RETENTION_S: Final = 12.0
 _ERASURE_DEADLINE_S: Final = 4.0
@@ -143,8 +148,31 @@ def _files_of(cluster: ProxiedCluster) -> Files:
     return Files(
         lambda: [*map(cluster.var.node_directory, cluster.nodes)],
         _ERASURE_DEADLINE_S,
-        lambda directory: cluster.view(directory.name, "quarantine")["orphans"],
+        partial(_on_orphans, cluster),
     )
+
+
+def _on_orphans(
+    cluster: ProxiedCluster, node: Path, history: Sequence[Operation]
+) -> list[Operation]:
+    """Select the operations whose document is orphaned in a node's quarantine."""
+    copies = cluster.view(node.name, "quarantine")["copies"]
+    orphans = [UUID(copy["id"]).int for copy in copies if copy["state"] == "orphan"]
+    secret, cluster_id = read_secret(cluster.var.secret_file), cluster.settings.cluster_id
+    # A tenant's ids are stored under its mask.
+    visible = {
+        orphan ^ derive_tenant_id_xor_mask(secret, tenant)
+        for orphan in orphans
+        for tenant in ("", *_TENANTS)
+    }
+
+    def id_of(document: Document) -> int | None:
+        if not document.has_key:
+            return UUID(document.id).int if document.id else None
+        raw_id = id_from_idempotency_key(bytes.fromhex(cluster_id), document.tenant, document.name)
+        return int.from_bytes(raw_id)
+
+    return [operation for operation in history if visible and id_of(operation.document) in visible]
 
 
 def _with_small_disk(cluster: ProxiedCluster, plan: list[Fault], stack: ExitStack) -> list[Fault]:

@@ -25,6 +25,7 @@ from itertools import combinations, islice
 from math import inf
 from typing import Final, NamedTuple
 
+from scripts.exemptions import Exemptions
 from scripts.stage.workload.history import (
     ABSENT,
     FAILED,
@@ -485,16 +486,18 @@ RULES: Final[Sequence[Rule]] = (
 )
 
 
-def check(history: Iterable[Operation], target: Target) -> list[Violation]:
+def check(
+    history: Iterable[Operation], target: Target, exempt: Exemptions | None = None
+) -> list[Violation]:
     """Return the violations in a history whose documents were read back at the end."""
-    violations = []
-    for operations in by_document(history):
+    violations, exempt = [], exempt or Exemptions()
+    for number, operations in enumerate(by_document(history)):
         document = DocumentHistory(operations, target)
         for rule in RULES:
             violations += [
                 Violation(rule.__name__, problem, culprit, document)
                 for culprit, problem in rule(document)
-                if not _is_format_5_defect(rule, culprit, document)
+                if not exempt(number, format_5=_is_format_5_defect(rule, culprit, document))
             ]
     return violations
 
@@ -546,14 +549,15 @@ def erased_marks(history: Iterable[Operation], target: Target) -> set[str]:
 
 
 def check_erasure(
-    erased: set[str], node: str, found: set[str], quarantined: int
+    erased: set[str], node: str, found: set[str], quarantined: set[str], exempt: Exemptions
 ) -> list[Violation]:
     """Judge the marks that were found in a node's files after the erasure deadline.
 
     Args:
-        quarantined: The number of stale copies that the node keeps for an operator to decide on.
+        quarantined: The marks of the stale copies that the node keeps for an operator.
     """
-    if len(left := erased & found) <= quarantined:
+    left = [mark for mark in erased & found if not exempt(mark, quarantined=mark in quarantined)]
+    if not left:
         return []
     problem = f"{node} still holds {len(left):,} erased documents, such as {min(left)}"
     return [Violation(check_erasure.__name__, problem)]

@@ -5,13 +5,20 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from scripts.exemptions import Exemptions
 from scripts.stage import checker
 from scripts.stage.checker import Violation
 from scripts.stage.load import Load
 from scripts.stage.report import print_raw, say
 from scripts.stage.search import find_in_database
 from scripts.stage.workload import kinds
-from scripts.stage.workload.history import MARK_PATTERN, Document, documents_of
+from scripts.stage.workload.history import (
+    MARK_BYTES,
+    MARK_PATTERN,
+    Document,
+    Operation,
+    documents_of,
+)
 from scripts.stage.workload.process import Probe, ReadBack
 from scripts.stage.workload.requests import new_document
 
@@ -29,8 +36,8 @@ class Files(NamedTuple):
     directories: Callable[[], Sequence[Path]]
     #: The cluster's ``lifecycle.erasure_deadline_s``.
     deadline_s: float
-    #: Returns the number of orphaned copies in a directory's quarantine, which are never erased.
-    quarantined: Callable[[Path], int] = lambda _: 0
+    #: Selects the operations whose document is orphaned in a directory's quarantine.
+    quarantined: Callable[[Path, Sequence[Operation]], list[Operation]] = lambda *_: []
 
 
 def final_checks(load: Load, files: Files | None) -> list[Violation]:
@@ -61,20 +68,31 @@ def _check_history(load: Load, probed: list[Document], spared: list[Document]) -
     load.run(ReadBack(probed + spared))
     load.run(Probe(probed))
     say(f"{len(probed):,} documents read back, {len(load.history):,} operations checked")
-    return checker.check(load.history, load.target)
+    violations = checker.check(load.history, load.target, exempt := Exemptions())
+    _report(exempt)
+    return violations
+
+
+def _report(exempt: Exemptions) -> None:
+    for name, count in exempt.counts.items():
+        say(f"{count:,} documents needed the exemption {name}")
 
 
 def _wait_for_erasure(load: Load, files: Files) -> list[Violation]:
     erased, started_s = checker.erased_marks(load.history, load.target), time.monotonic()
     while True:
         waited_s, violations = time.monotonic() - started_s, list[Violation]()
+        exempt = Exemptions()
         for node in files.directories():
-            found, quarantined = _marks_in(node), files.quarantined(node)
-            violations += checker.check_erasure(erased, str(node), found, quarantined)
+            quarantined = {op.value[:MARK_BYTES] for op in files.quarantined(node, load.history)}
+            violations += checker.check_erasure(
+                erased, str(node), _marks_in(node), quarantined, exempt
+            )
         if violations and waited_s > files.deadline_s + _ERASURE_GRACE_S:
             return violations
         if not violations:
             say(f"{len(erased):,} erased documents are gone from the files after {waited_s:.0f} s")
+            _report(exempt)
             return []
         time.sleep(_SEARCH_INTERVAL_S)
 

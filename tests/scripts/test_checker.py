@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from kvnode.topology.settings import HttpSettings
+from scripts.exemptions import Exemptions
 from scripts.stage import checker
 from scripts.stage.load import Load
 from scripts.stage.report import print_kinds
@@ -314,9 +315,11 @@ def test_only_acknowledged_erasures_and_takes_must_leave_the_files(steps, erased
 
 
 def test_erased_content_in_a_node_is_a_violation_unless_it_is_quarantined():
-    assert checker.check_erasure({"x"}, "a1", {"y"}, 0) == []
-    assert checker.check_erasure({"x"}, "a1", {"x", "y"}, 1) == []
-    (violation,) = checker.check_erasure({"x"}, "a1", {"x", "y"}, 0)
+    exempt = Exemptions()
+    assert checker.check_erasure({"x"}, "a1", {"y"}, {"y"}, exempt) == []
+    assert checker.check_erasure({"x"}, "a1", {"x", "y"}, {"x"}, exempt) == []
+    assert exempt.counts == {"quarantined": 1}
+    (violation,) = checker.check_erasure({"x"}, "a1", {"x", "y"}, {"y"}, exempt)
     assert str(violation) == "a1 still holds 1 erased documents, such as x"
 
 

@@ -1,6 +1,6 @@
 """The simulation runner: cases, runs, and shrinking of fault plans.
 
-The cases here are fakes: seed 13 fails, 66 crashes, and 77 hangs.
+The cases here are fakes: seed 13 fails, 21 hits a known fault, 66 crashes, and 77 hangs.
 """
 
 import os
@@ -12,17 +12,18 @@ import time
 from pathlib import Path
 
 import pytest
+import typer
 from hypothesis import given
 from hypothesis import strategies as st
 
 import tests.simulate.case as cases
 from tests.simulate import corpus
-from tests.simulate.__main__ import INTERRUPTED, simulate
-from tests.simulate.case import KINDS, Case, Failure, Kind, Outcome, parse, play, play_apart
+from tests.simulate.__main__ import INTERRUPTED, command, simulate
+from tests.simulate.case import KINDS, Case, Failure, Outcome, parse, play, play_apart
 from tests.simulate.corpus import CORPUS, ROOT, as_text, entries
 from tests.simulate.reduction import reduced
 from tests.simulate.tally import MANY_SEEDS, Tally
-from tests.simulation.histories import random_history
+from tests.simulation.histories import course_of
 
 _NAMES = [f"{line}.{number}" for line in ("n0", "n1", "s") for number in range(8)]
 _FAULTS = st.lists(st.sampled_from(_NAMES), unique=True).map(tuple)
@@ -38,7 +39,10 @@ def _said(case):
     if case.seed == 88 and signal.alarm(0):
         signal.raise_signal(signal.SIGALRM)
     failure = Failure("I4", ("n0.0",), "I4: it is back") if case.seed == 13 else None
-    return Outcome(case, 30.0, met={"met": 1}, failure=failure)
+    known = {"VOID_DELETE": "I3: still there"} if case.seed == 21 else {}
+    return Outcome(
+        case, 30.0, met={"met": 1}, failure=failure, known=known, exempted={"conflict": 2}
+    )
 
 
 def run(*seeds):
@@ -61,6 +65,27 @@ def test_successful_run_prints_a_summary(capsys):
     assert "1 min 30 s simulated" in told.out
     assert "        3  met" in told.out
     assert "seeds/s" in told.err
+
+
+def test_run_counts_exemptions_and_does_not_report_a_known_fault_as_passed(capsys):
+    assert run(20, 21, 22) == 0
+    told = capsys.readouterr().out
+    assert "3      6  conflict" in told
+    assert "0      0  old_disk" in told
+    assert "1  VOID_DELETE, such as histories:21" in told
+    assert "known faults: 3 of 3 seeds, 0 failed, 1 hit a known fault" in told
+    assert "passed" not in told
+
+
+def test_run_without_a_seed_picks_and_prints_new_seeds(monkeypatch, capsys):
+    played = []
+    monkeypatch.setattr("tests.simulate.__main__.simulate", lambda cases, *_: played.extend(cases))
+    monkeypatch.setattr("secrets.choice", lambda seeds: seeds[5])
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    with pytest.raises(typer.Exit):
+        command(seeds=2)
+    assert played == [Case("all", 1_000_005), Case("all", 1_000_006)]
+    assert "KIND=all SEED=1000005 SEEDS=2" in capsys.readouterr().out
 
 
 def test_failing_case_fails_the_run_and_is_saved_with_a_minimal_fault_list(capsys, tmp_path):
@@ -173,11 +198,11 @@ def test_failure_report_has_cause_faults_and_replay_command(error, monkeypatch):
     """A simulator bug is reported with its location, and a violation with its notes."""
 
     def wrong(seed, plan):
-        random_history(seed, plan)
+        course_of("histories", seed, plan)
         error.add_note("a note")
         raise error
 
-    monkeypatch.setitem(KINDS, "histories", Kind(wrong, KINDS["histories"].met))
+    monkeypatch.setitem(KINDS, "histories", wrong)
     failure = play(Case("histories", 1)).failure
     promise = isinstance(error, AssertionError)
     assert failure.broken == ("I4" if promise else "'a1'")

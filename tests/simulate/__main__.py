@@ -1,10 +1,11 @@
 """Play seeded histories of whole clusters: ``python -m tests.simulate``, ``make simulate``.
 
-Exit codes: 0 when every history kept all promises and every rare path was met; 1 otherwise; 2 bad
-arguments; 130 interrupted. Whatever the code, no process is left running.
+Exit codes: 0 when no history broke a promise, except by a known fault, and every rare path was met;
+1 otherwise; 2 bad arguments; 130 interrupted. Whatever the code, no process is left running.
 """
 
 import os
+import secrets
 import signal
 import sys
 import time
@@ -18,13 +19,8 @@ from tests.simulate.case import KINDS, Case, parse, play, play_apart
 from tests.simulate.reduction import reduced
 from tests.simulate.tally import TOLD_WHOLE, Tally, duration
 
-#: The longer the histories of a kind take, the fewer of them are played: each kind gets about the
-#: same time.
-_MIXED = (
-    *("histories", "histories", "lifetimes", "sessions", "histories", "returns", "regions"),
-    *("histories", "sessions", "lifetimes", "erasures", "histories", "sessions", "layouts"),
-    *("clocks", "keys"),
-)
+#: A run without a seed starts in this range, far from the fixed seeds of the tests.
+_NEW_SEEDS = range(1_000_000, 1_000_000_000)
 #: How often a line of progress is written where it can't overwrite the last one.
 _LINE_EVERY_S = 10.0
 INTERRUPTED = 130
@@ -110,14 +106,21 @@ def _replay(text):
     if outcome.failure is not None:
         typer.echo(outcome.failure.report)
         return 1
-    typer.echo(f"{case} passed: {duration(outcome.simulated_s)} simulated")
+    for name, violation in outcome.known.items():
+        typer.echo(f"{name}: {violation}")
+    for name, count in outcome.exempted.items():
+        typer.echo(f"documents with the exemption {name}: {count}")
+    verdict = "hit a known fault" if outcome.known else "passed"
+    typer.echo(f"{case} {verdict}: {duration(outcome.simulated_s)} simulated")
     return 0
 
 
 def command(
     seeds: Annotated[int, typer.Option(min=1, help="How many seeds.")] = 100,
-    seed: Annotated[int, typer.Option(min=0, help="The first of them.")] = 0,
-    kind: Annotated[str, typer.Option(help=f"{', '.join(KINDS)}, or all.")] = "all",
+    seed: Annotated[
+        int | None, typer.Option(min=0, help="The first of them; otherwise a new one.")
+    ] = None,
+    kind: Annotated[str, typer.Option(help=f"{', '.join(KINDS)}.")] = "all",
     workers: Annotated[
         int | None, typer.Option(min=1, help="Processes at once; otherwise one per core.")
     ] = None,
@@ -134,8 +137,8 @@ def command(
     """Play seeded histories of whole simulated clusters, and judge each."""
     if replay is not None:
         raise typer.Exit(_replay(replay))
-    if kind not in {*KINDS, "all"}:
-        raise typer.BadParameter(f"{kind!r}: there are {', '.join(KINDS)} and all.")
+    if kind not in KINDS:
+        raise typer.BadParameter(f"{kind!r}: there are {', '.join(KINDS)}.")
     if resume is not None and resume.exists():
         try:
             seed, seeds = map(int, resume.read_text().split())
@@ -143,9 +146,9 @@ def command(
             raise typer.BadParameter(f"{resume} has no run; remove it to begin one") from None
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
-    # The seed determines the kind, wherever a run begins.
-    kinds = _MIXED if kind == "all" else (kind,)
-    chosen = [Case(kinds[each % len(kinds)], each) for each in range(seed, seed + seeds)]
+    seed = secrets.choice(_NEW_SEEDS) if seed is None else seed
+    typer.echo(f"to repeat this run: make simulate KIND={kind} SEED={seed} SEEDS={seeds}")
+    chosen = [Case(kind, each) for each in range(seed, seed + seeds)]
     code = simulate(chosen, workers or len(os.sched_getaffinity(0)), resume)
     if resume is not None and code != INTERRUPTED:
         resume.unlink(missing_ok=True)

@@ -11,38 +11,22 @@ Rules
 import signal
 import time
 import traceback
-from collections import Counter
-from collections.abc import Callable
-from typing import NamedTuple
+from functools import partial
 
 import msgspec
 
 from scripts.mutants.forks import run_in_forks
-from tests.simulation.cluster import SimCluster
+from tests.simulation.checker.known import KnownFault
 from tests.simulation.histories import (
-    random_clocks,
-    random_copies,
-    random_erasures,
     random_history,
-    random_keys,
-    random_layouts,
-    random_lifetimes,
     random_many,
-    random_regions,
-    random_returns,
-    random_sessions,
 )
 from tests.simulation.plan import Plan
 from tests.simulation.run import digest
 from tests.simulation.sometimes import (
-    met_by_key,
-    met_in_erasures,
-    met_in_history,
-    met_in_layouts,
-    met_in_lifetimes,
-    met_in_regions,
-    met_in_sessions,
+    met_in,
 )
+from tests.simulation.swarm import PRESETS
 
 REPLAY = "python -m tests.simulate --replay"
 #: Most histories take seconds, and those of 100 nodes take minutes. The loop itself detects a run
@@ -50,26 +34,8 @@ REPLAY = "python -m tests.simulate --replay"
 HUNG_S = 1200
 
 
-class Kind(NamedTuple):
-    """How to play histories of a kind, and which rare paths they meet."""
-
-    play: Callable[[int, Plan], SimCluster]
-    met: Callable[[SimCluster], Counter[str]]
-
-
-KINDS = {
-    "copies": Kind(random_copies, met_in_history),
-    "clocks": Kind(random_clocks, met_in_history),
-    "erasures": Kind(random_erasures, met_in_erasures),
-    "histories": Kind(random_history, met_in_history),
-    "keys": Kind(random_keys, met_by_key),
-    "layouts": Kind(random_layouts, met_in_layouts),
-    "lifetimes": Kind(random_lifetimes, met_in_lifetimes),
-    "many": Kind(random_many, lambda _: Counter()),
-    "regions": Kind(random_regions, met_in_regions),
-    "returns": Kind(random_returns, met_in_history),
-    "sessions": Kind(random_sessions, met_in_sessions),
-}
+#: Each plays a seed with a plan, and returns the cluster.
+KINDS = {kind: partial(random_history, kind) for kind in PRESETS} | {"many": random_many}
 
 
 class Case(msgspec.Struct, frozen=True):
@@ -105,6 +71,10 @@ class Outcome(msgspec.Struct, frozen=True):
     #: A digest of all that happened (``tests.simulation.run.digest``); empty if the case failed.
     digest: str = ""
     failure: Failure | None = None
+    #: The first violation of each known fault that it hit, by the fault's name.
+    known: dict[str, str] = {}
+    #: How many documents needed each exemption.
+    exempted: dict[str, int] = {}
 
 
 def parse(text):
@@ -118,17 +88,20 @@ def parse(text):
 
 
 def play(case):
-    kind, plan = KINDS[case.kind], Plan(case.only)
+    plan, known = Plan(case.only), {}
     began_s = time.monotonic()
     try:
-        cluster = kind.play(case.seed, plan)
+        cluster = KINDS[case.kind](case.seed, plan)
+    except KnownFault as error:
+        cluster = error.cluster
+        known = {fault.name: str(violation) for fault, violation in error.faults.items()}
     # Every error is reported as a failure of the case.
     except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001
         failure = _failure(case, plan, error)
         return Outcome(case, took_s=time.monotonic() - began_s, failure=failure)
-    met = dict(kind.met(cluster))
+    met, exempted = met_in(cluster), cluster.watch.exempt.counts
     took_s = time.monotonic() - began_s
-    return Outcome(case, cluster.loop.time(), took_s, met, digest(cluster))
+    return Outcome(case, cluster.loop.time(), took_s, met, digest(cluster), None, known, exempted)
 
 
 def play_apart(cases, at_once=1):

@@ -15,7 +15,7 @@ from math import inf
 
 from kvnode.codec import decode
 from kvnode.errors import CorruptRecord
-from kvnode.record import merge, presumes_purge_of
+from kvnode.record import Record, merge, presumes_purge_of, supersedes
 from kvnode.replica.cluster_state import is_region_declared_gone
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
@@ -52,9 +52,14 @@ class Atlas:
         self._away = {}
         #: For each machine that went away with others, those machines.
         self._together = {}
+        #: When each machine last counted as absent, or lost its disk.
+        self._absent_s = {}
+        #: By machine and partition, when it was last rebuilt; infinity while it is fenced.
+        self._rebuilt_s = {}
 
     def destroys(self, machine):
         """Record that everything on a disk is about to be destroyed."""
+        self._absent_s[machine] = self._true_s()
         gone = self._together.get(machine, (machine,))
         others = [name for name in self._disks if name not in gone]
         keys = [key for key in self._disks[machine].values if key[:1] in _OF_DOCUMENTS]
@@ -73,13 +78,22 @@ class Atlas:
         self._note(machine, document_id)
         return True
 
-    def destroyed_since(self, document_id, start_s):
-        """How many copies of a document were destroyed since a time."""
-        return sum(at_s >= start_s for at_s, _ in self._destroyed.get(document_id, ()))
+    def destroyed_since(self, document_id, start_s, machines=None):
+        """How many copies of a document were destroyed since a time, on these machines or all."""
+        return sum(
+            at_s >= start_s and (machines is None or name in machines)
+            for at_s, name in self._destroyed.get(document_id, ())
+        )
 
-    def was_struck(self, machine, document_id):
-        """Whether a fault destroyed a machine's copy of a document."""
-        return any(name == machine for _, name in self._destroyed.get(document_id, ()))
+    def fences(self, machine, key, *, is_fenced):
+        """Record the purge state that a disk stores under a partition's key."""
+        if is_fenced or self._rebuilt_s.get((machine, key)) == inf:
+            self._rebuilt_s[machine, key] = inf if is_fenced else self._true_s()
+
+    def was_absent_since(self, machine, partition, start_s):
+        """Whether a replica was away or without its disk since a time, or being rebuilt then."""
+        rebuilt_s = self._rebuilt_s.get((machine, purge_state_key(partition)), 0.0)
+        return machine in self._absent_s and max(self._absent_s[machine], rebuilt_s) >= start_s
 
     def go_away(self, machines):
         """Record that the others begin to purge without a region."""
@@ -89,6 +103,7 @@ class Atlas:
 
     def goes_away(self, machine):
         """Record that the others begin to purge without a machine."""
+        self._absent_s[machine] = self._true_s()
         if self._away.get(machine, True):
             self._away[machine] = False
             self.destroys(machine)
@@ -99,10 +114,6 @@ class Atlas:
             self._away[machine] = True
             # What the machine stored meanwhile is destroyed as well.
             self.destroys(machine)
-
-    def was_ever_away(self, machine):
-        """Whether the others have ever purged without a machine."""
-        return machine in self._away
 
     def _note(self, machine, document_id):
         self._destroyed.setdefault(document_id, []).append((self._true_s(), machine))
@@ -134,6 +145,12 @@ def readable(document_id, encoded):
 def covers(held, wanted):
     """Whether ``held`` already has everything that is in ``wanted``, or wins against it."""
     return held is not None and (merge(held, wanted) is held or presumes_purge_of(wanted, held))
+
+
+def deletes(tombstone, create):
+    """Whether a replica applies a tombstone to this document."""
+    deleted, live = Record(tombstone=tombstone), Record(create)
+    return not (supersedes(deleted, live) or supersedes(live, deleted))
 
 
 class Spoken:
@@ -209,10 +226,7 @@ class Spoken:
         return [region for region, s, until_s in self._away if s <= end_s and until_s >= start_s]
 
     def unaware(self):
-        """For each region declared gone, list the nodes of other regions that don't know it yet.
-
-        Absent nodes are left out, because they are fenced when they return.
-        """
+        """For each region declared gone, list the nodes of other regions that don't know it yet."""
         return {
             region: unaware
             for region, word in self._latest.items()
@@ -223,9 +237,7 @@ class Spoken:
         return [
             name
             for name, disk in self._disks.items()
-            if self._rings.region_of[NodeId(name)] != region
-            and not self._atlas.was_ever_away(name)
-            and _word(disk.values, region) < word
+            if self._rings.region_of[NodeId(name)] != region and _word(disk.values, region) < word
         ]
 
     def _now_away(self):

@@ -19,6 +19,7 @@ _ASK_EVERY_S = 0.5
 _WEIGHTS = [0.5, 1.0, 2.0]
 #: Each step of a change ends within this time once there are no more faults.
 _STEP_S = 120.0
+_RAISED_S = 600.0
 
 
 class Changes(Trouble):
@@ -107,18 +108,29 @@ class Raises(Changes):
 
     def __init__(self, cluster, copies):
         super().__init__(cluster)
-        self._copies = copies
+        self._copies, self._raising = copies, None
 
     async def run(self):
-        await asyncio.gather(*map(self._raise, self._cluster.rings.by_region))
-        await self._wait_for(self._is_over)
+        """Start the raises, which continue after the faults until they are complete."""
+        self._raising = asyncio.gather(*map(self._raise, self._cluster.rings.by_region))
+
+    def stop(self):
+        """Do nothing, because the last checks need three copies."""
+
+    async def end(self):
+        cluster = self._cluster
+        await cluster.until(self._raising.done, _RAISED_S, lambda: progress(cluster), _ASK_EVERY_S)
+        await self._raising
+        await super().end()
+        rings = cluster.rings.by_region.values()
+        assert {len(owners) for ring in rings for owners in ring.owners} == {self._copies}
 
     async def _raise(self, region):
         cluster, chance = self._cluster, self._chance
         if joining := [node.id for node in cluster.settings.region_nodes(region) if node.joins]:
             await self._wait_for(partial(self._begin, region, joining, [], {}))
         while (copies := cluster.rings.layouts[region].copies) < self._copies:
-            await asyncio.sleep(chance.uniform(*_QUIET_S) * chance.choice([1, 1, 5]))
+            await asyncio.sleep(chance.uniform(*_QUIET_S) * chance.choice([0.3, 1]))
             wanted = chance.choice([copies + 1, self._copies])
             first = cluster.nodes[cluster.rings.layouts[region].ids[0]]
             if first.process.running and first.documents is not None:

@@ -65,6 +65,8 @@ class Clients:
     def __init__(self, loop, machines, on_success, is_old_format):
         self.loop = loop
         self.machines = machines
+        #: The machines to which the load balancer sends the random clients.
+        self.entrances = list(machines)
         self.history = []
         #: The ids of the keys that have had a request by key, and so may be reused.
         self.reused_ids = set()
@@ -155,9 +157,10 @@ class Clients:
         try:
             return await self._request_by_key(call, Kind.DELETE, via, key, quorums.write, **how)
         except KeyNotFound:
-            # The read before the delete has decided this, so only its regions count.
-            operation, everywhere = self.history[number], quorums.read.quorum_in_each_region
-            operation.options = replace(operation.options, quorum_in_each_region=everywhere)
+            # The read before the delete has decided this, so its level counts.
+            self.history[number].options = replace(
+                quorums.read, quorum=quorum_of_three(quorums.read)
+            )
             raise
 
     async def take_key(self, via, key, **how):

@@ -2,8 +2,9 @@
 
 Rules
 -----
-1. A fault moves the clocks of one machine, of most, or of all, and then moves them back. It ends
-   before monotonic time would confirm it.
+1. A fault moves the clocks of one machine, of most, or of all, and then moves them back. A single
+   clock may be wrong for longer than the retention. A jump of most clocks ends before monotonic
+   time confirms it, because the cluster then takes the new time for the truth.
 2. Disks are judged by true time: a record must not be removed before it has really expired (I5),
    and a tombstone not before its own deadline (I30).
 3. A machine whose clock is wrong may misjudge expiry only until it knows that (I31).
@@ -16,8 +17,7 @@ from math import inf
 from docservice.documents import CreateSuccess, DocumentDeleted, FoundDocument
 from kvnode.record import NEVER_EXPIRES_MS
 from tests.simulation.checker.checks import Violation
-from tests.simulation.checker.history import Kind, NoAnswer
-from tests.simulation.cluster import DOCS
+from tests.simulation.checker.history import Kind
 from tests.simulation.invariants import BOUNDS
 from tests.simulation.plan import Trouble
 from tests.simulation.ports import START_MS
@@ -29,8 +29,10 @@ RETENTION_S = 20.0
 #: Every clock is checked, and its peers are probed, within this time.
 NOTICED_S = 2.5
 _SIZES_S = (40.0, 5 * HOUR_S, YEAR_S)
-_QUIET_S = (2.0, 5.0)
+_QUIET_S = (2.0, 4.0)
 _LASTS_S = (1.0, 6.0)
+_LONG_S = (10.0, 30.0)
+_LONG_SHARE = 0.3
 #: The clocks of one fault move within this time of each other.
 _STAGGER_S = (0.0, 0.0, 0.4)
 
@@ -47,13 +49,20 @@ class ClockFaults(Trouble):
         chance, machines = self._chance, list(self._cluster.machines)
         while not self._stopped:
             await asyncio.sleep(chance.uniform(*_QUIET_S))
+            if self._stopped:
+                return
             count = chance.choice([1, len(machines) // 2 + 1, len(machines)])
             names = chance.sample(machines, count)
             seconds = chance.choice(_SIZES_S) * chance.choice([1, -1])
             lasts_s, stagger_s = chance.uniform(*_LASTS_S), chance.choice(_STAGGER_S)
+            if chance.random() < _LONG_SHARE:
+                retention_s = self._cluster.settings.lifecycle.tombstone_retention_s
+                is_outvoted = count == 1 and len(self._cluster.rings.nodes) > 2
+                lasts_s = min(chance.uniform(*_LONG_S), inf if is_outvoted else 0.7 * retention_s)
             starts_s = [chance.uniform(0, stagger_s) for _ in names]
             what = f"{count} clocks jump {seconds:+.0f} s"
             if self._line.admits(what, self._cluster.now_s()):
+                self._cluster.met["long clock fault"] += lasts_s >= _LONG_S[0]
                 each = zip(names, starts_s, strict=True)
                 await asyncio.gather(*(self._move(*one, seconds, lasts_s) for one in each))
             else:
@@ -71,9 +80,13 @@ class ClockFaults(Trouble):
         jump(cluster, -seconds, name)
         self._spans.append((name, from_s, cluster.now_s()))
 
+    async def end(self):
+        self.judge()
+        await asyncio.sleep(NOTICED_S)
+
     def judge(self):
         """Check rules 3 and 4. Call this after clients have stopped, before any other check."""
-        deletes = [op for op in self._cluster.operations() if op.kind is Kind.DELETE]
+        deletes = [op for op in self._cluster.operations() if op.may_delete]
         deleted_s = {op.document_id: op.invoked_s for op in reversed(deletes)}
         for op in self._cluster.history:
             if isinstance(op.answer, CreateSuccess) and op.ttl_s is not None:
@@ -82,23 +95,17 @@ class ClockFaults(Trouble):
                     self._violated("I32", "expires early", op)
             # A take that finds a document expired writes nothing, so it is judged like a read.
             only_read = op.kind is Kind.READ or (op.kind is Kind.TAKE and not op.won)
-            if only_read and self._is_misjudged(op):
-                if self._knew(op) and op.answered_s < deleted_s.get(op.document_id, inf):
+            if only_read and self._has_wrong_clock(op):
+                is_deleted = op.answered_s >= deleted_s.get(op.document_id, inf)
+                if self._knew(op) and not is_deleted:
                     self._violated("I31", "decided by a clock that is known to be wrong", op)
-                # The other checks would compare the response with true time.
-                op.answer, op.disturbed = NoAnswer("its clock was wrong"), True
 
-    def _is_misjudged(self, op):
+    def _has_wrong_clock(self, op):
         """Whether a wrong clock may have decided on the expiry of a request's document."""
         if not isinstance(op.answer, FoundDocument | DocumentDeleted):
             return False
         create = op.answer.stored_document
-        # A document service leaves a take, and so its check of the expiry, to some node.
-        is_delegated = op.kind is Kind.TAKE and op.via == DOCS
-        is_wrong = any(
-            (name == op.via or is_delegated) and from_s <= op.answered_s and op.invoked_s <= until_s
-            for name, from_s, until_s in self._spans
-        )
+        is_wrong = op.meets_wrong_clock(self._spans)
         return is_wrong and create is not None and create.expires_at_ms != NEVER_EXPIRES_MS
 
     def _knew(self, op):

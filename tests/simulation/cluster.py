@@ -10,10 +10,12 @@ Rules
 """
 
 import asyncio
+from collections import Counter
 from itertools import count, permutations
 
 import msgspec
 
+from kvnode.record import Create
 from kvnode.rpc.liveness import FRAME_TIMEOUT_S, HEARTBEAT_INTERVAL_S
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import fallback_nodes
@@ -116,6 +118,8 @@ class SimCluster(Clients):
         #: The newest layouts that any node knows.
         self.rings = first.copy()
         self.faults = []
+        #: The features of a random history (``swarm``), and what its operators have achieved.
+        self.features, self.met = frozenset(), Counter()
         #: The clients that erase, in a history that has them (``erasers``).
         self.erasers = None
         #: Machines that must stay down until they are repaired.
@@ -154,6 +158,13 @@ class SimCluster(Clients):
     @property
     def ring(self):
         return self.rings.by_region[REGION]
+
+    def tenant_of(self, document_id):
+        """Also know the tenant of a document whose client never learned its id."""
+        for part in self.watch.stored_s.get(document_id, ()) if self.erasers else ():
+            if isinstance(part, Create):
+                return self.labels.by_content[part.content.decode()].tenant
+        return super().tenant_of(document_id)
 
     def operations(self):
         """Return the history and the deletes that erasures imply, ordered by their starts."""

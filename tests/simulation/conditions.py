@@ -1,7 +1,7 @@
 """Conditions that apply to a whole history, drawn from their own random stream.
 
 They are the first "faults" of a plan, so a failure can be replayed without them to see whether it
-needs them. Without them, a seed produces the same history as before conditions were introduced.
+needs them.
 """
 
 from contextlib import contextmanager
@@ -15,23 +15,20 @@ from tests.simulation import sizes
 from tests.simulation.sizes import Sizes
 
 _TICKS_MS = (1, 20, 100)
-_COARSE = 0.5
+_SMALL = 0.5
+_COARSE = 0.4
 _ERASING = 0.5
 _REUSING = 0.5
 _ERASURE_DEADLINE_S = 4.0
-#: The share of histories that have each of the other conditions.
-_SHARE = 0.3
 
 
 class Conditions(msgspec.Struct, frozen=True, kw_only=True):
-    """The conditions of one history. The last three are for histories in which no disk is lost."""
+    """The conditions of one history."""
 
     sizes: Sizes = {}
     #: The tick of all wall clocks, which then agree until one of them is moved, so that writes on
     #: several nodes have the same time. With None each clock has an error of its own.
     tick_ms: int | None = None
-    #: Whether there are also clients that reuse keys, as those of ``/objects`` and Redis do.
-    key_clients: bool = False
     #: Whether a deleted or taken key is free at once.
     reuses_deleted_keys: bool = False
     #: A deadline so short that erasure passes run, and clear the erasure marks.
@@ -45,37 +42,28 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     hints_alone: bool = False
     #: Whether links count as encrypted, and nodes have certificate files issued by an operator.
     secure: bool = False
-    #: How often a cluster is disturbed and has to converge.
-    rounds: int = 1
 
 
 USUAL = Conditions()
 
 
-def conditions_of(seed, plan, *, lossless=False, erasures=False):
-    """Draw the conditions of a seed, as far as the plan admits them.
-
-    Args:
-        lossless: Whether no disk is lost.
-    """
+def conditions_of(seed, plan, features):
+    """Draw the conditions of a seed, as far as the plan admits them."""
     line = plan.line("c")
 
-    def drawn(what, share=1.0):
+    def drawn(what, share):
         """Return a random generator for a condition, or None if the condition is off."""
         chance = Random(f"{seed}/{what}")
         return chance if chance.random() < share and line.admits(what, 0.0) else None
 
-    small, ticks = drawn("small sizes"), drawn("coarse clocks", _COARSE)
-    share = _SHARE if lossless else 0.0
+    small, ticks = drawn("small sizes", _SMALL), drawn("coarse clocks", _COARSE)
     return Conditions(
         sizes=sizes.draw(small) if small else {},
         tick_ms=ticks.choice(_TICKS_MS) if ticks else None,
-        erasures=erasures,
-        # Programs have no tokens, which a cluster with tenants needs.
-        programs=drawn("programs", 0.0 if erasures else share) is not None,
-        hints_alone=drawn("hints alone", share) is not None,
-        rounds=2 if drawn("twice", share) else 1,
-        key_clients=drawn("key clients") is not None,
+        erasures="erasures" in features,
+        programs="programs" in features,
+        hints_alone="hints_alone" in features,
+        secure="returns" in features,
         erasure_deadline_s=_ERASURE_DEADLINE_S if drawn("early erasure", _ERASING) else None,
         reuses_deleted_keys=drawn("reuse of deleted keys", _REUSING) is not None,
     )

@@ -1,52 +1,52 @@
 """Operators and applications that erase sets, subjects and tenants while other clients work.
 
-They follow the protocol of ``stele erase`` and of ``POST /subjects/erase``, through any machine.
-``checker.receipts`` judges what they are told.
+Operators run the driver of ``stele erase``, and applications follow the protocol of ``POST
+/subjects/erase``, through any machine. ``checker.receipts`` judges what they are told.
 
 Rules
 -----
-1. An operator repeats an erasure that has failed or was interrupted. The repeat has the first
-   attempt's cutoff and generations.
+1. An operator replays an incomplete receipt, as ``stele erase --receipt`` does.
 2. Some orders are not polled until the end, because nodes must carry them out by themselves.
 3. An operator confirms a disk as wiped only if it has really been replaced.
-4. No request is sent while all running nodes have started with their clocks ahead. They cannot tell
-   that from downtime, which docs/deletion.md lists as a limit.
+4. Some people return right after their erasure, and store new documents.
 """
 
 import asyncio
 import contextlib
+from collections import deque
 from math import inf
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import msgspec
 
+from cluster.admin.cluster import ClusterUnreachable
+from cluster.erasure import driver, replay
+from cluster.erasure.receipt import DocumentTarget, SubjectTarget, TenantTarget
+from cluster.errors import CommandError
 from kvnode.admin import actions, erasures
-from kvnode.errors import AdminRequestRefused, StoreError
+from kvnode.admin.reports import report_backup_info
+from kvnode.errors import StoreError
 from kvnode.record import Create
-from kvnode.topology.ids import format_document_id, is_derived_from_key
-from kvnode.views.erasure import (
-    DocumentToErase,
-    EraseDocumentsRequest,
-    EraseSubjectRequest,
-    EraseTenantRequest,
-    ErasureStatusRequest,
-)
+from kvnode.topology.ids import format_document_id, is_derived_from_key, parse_document_id
 from kvnode.views.former_disks import GONE, LEFT
 from tests.simulation.checker.history import Kind, NoAnswer, Violation
 from tests.simulation.checker.receipts import ReceiptWatch
-from tests.simulation.clients import TIMEOUT_S, ignore_late_answer
+from tests.simulation.clients import TIMEOUT_S
+from tests.simulation.commands import FAILURES, run_blocking, run_on, wait_for
 from tests.simulation.labels import SUBJECTS, TENANTS, Label, hasher_of, masked
 from tests.simulation.plan import Trouble
 from tests.simulation.ports import START_MS
 
 _MIX = {"set": 4, "subject": 4, "application": 3, "tenant": 1}
-_PAUSE_S = (0.0, 2.5)
+_PAUSE_S = (0.0, 4.0)
 _POLL_S = (0.02, 0.1, 0.5)
 _RETRY_S = 1.0
-#: An operator's request has several rounds, each with its own timeout.
-_PATIENCE_S = 30.0
+#: The values of ``--timeout-s``.
+_TIMEOUTS_S = (2.0, 20.0)
+_RETURNING_SHARE = 0.5
 _UNPOLLED_SHARE = 0.25
 _SET_SIZE_MAX = 6
-_PAGE_SIZE = 3
 #: A set has the documents of this many recent requests.
 _RECENT = 60
 #: Every erasure is complete this long after the replicas have converged.
@@ -55,7 +55,6 @@ _COMPLETE_S = 40.0
 _DEADLINE_MAX_S = 30.0
 #: Every clock has passed an order's cutoff by then.
 _CUTOFF_AHEAD_S = 15.0
-_FAILURES = (StoreError, AdminRequestRefused, NoAnswer)
 
 
 class Erasure(msgspec.Struct, eq=False):
@@ -67,24 +66,25 @@ class Erasure(msgspec.Struct, eq=False):
     documents: list
     tenant: str = ""
     subject: str | None = None
-    #: Of a set, each document's selector by its stored id.
-    selectors: dict = {}
-    #: The first attempt's cutoff, and when that attempt ended.
+    #: Of a set, each document's target by its stored id.
+    targets: dict = {}
+    #: The first order's cutoff.
     created_until_ms: int | None = None
-    first_ended_s: float | None = None
-    #: The keys whose generation the first attempt did not learn. The command waits for those.
-    unpinned: set = set()
+    #: When the client first had an order's response, or the end of a set's first run.
+    responded_s: float = inf
     order_id: bytes | None = None
     #: The last status, and whether nothing more is expected of the erasure.
     status: object = None
     is_over: bool = False
+    #: Whether its person stores new documents right after the response.
+    returns: bool = False
 
     @property
     def subject_hash(self):
         return self.subject and hasher_of(self.tenant).hash(self.subject)
 
     def __str__(self):
-        whose = "" if self.selectors else f" {self.subject or 'all'} of {self.tenant!r}"
+        whose = "" if self.targets else f" {self.subject or 'all'} of {self.tenant!r}"
         until = f"cutoff {self.created_until_ms}"
         return f"{self.kind} erasure{whose}, requested at {self.requested_s:.4f} s, {until}"
 
@@ -100,15 +100,15 @@ class Erasers(Trouble):
         self.all = []
         #: The node that gets all requests. By default, each goes to a random machine.
         self.via = None
-        self._tasks = []
+        self._tasks, self._returns = [], []
         self._may_poll_all = asyncio.Event()
 
     async def run(self):
-        self._stopped = False
         self._cluster.labels.chance = self._cluster.loop.stream("labels")
         while not self._stopped:
             (kind,) = self._chance.choices(list(_MIX), list(_MIX.values()))
-            self.start(kind, is_polled=self._chance.random() > _UNPOLLED_SHARE)
+            erasure = self.start(kind, is_polled=self._chance.random() > _UNPOLLED_SHARE)
+            erasure.returns = self._chance.random() < _RETURNING_SHARE
             await asyncio.sleep(self._chance.uniform(*_PAUSE_S))
         self._cluster.labels.chance = None
 
@@ -137,6 +137,7 @@ class Erasers(Trouble):
         cluster = self._cluster
         await cluster.until_none(self._unexecuted_orders, _COMPLETE_S, _RETRY_S)
         self._may_poll_all.set()
+        await asyncio.gather(*self._returns)
         await asyncio.wait(self._tasks, timeout=_COMPLETE_S)
         for erasure, task in zip(self.all, self._tasks, strict=True):
             if task.done():
@@ -148,6 +149,7 @@ class Erasers(Trouble):
                 what = f"{erasure} does not complete: {erasure.status}"
                 cluster.watch.violations.append(Violation("I46", what))
         cluster.watch.violations += self.receipts.judge_repeats()
+        cluster.watch.violations += self.receipts.judge_removals()
         labels = (Label(one.tenant, (one.subject or SUBJECTS[0],)) for one in self.all)
         await asyncio.gather(*map(self._create_later_document, dict.fromkeys(labels)))
 
@@ -156,11 +158,25 @@ class Erasers(Trouble):
         cluster, content = self._cluster, f"a later document of {label}"
         cluster.labels.by_content[content], give_up_s = label, cluster.now_s() + _CUTOFF_AHEAD_S
         while cluster.now_s() < give_up_s:
-            with contextlib.suppress(StoreError, NoAnswer):
+            try:
                 await cluster.create(next(iter(cluster.rings.nodes)), content, write=3)
+            except (StoreError, NoAnswer) as error:
+                reason = str(error)
+            else:
                 return
             await asyncio.sleep(_RETRY_S)
-        cluster.watch.violations.append(Violation("I46", f"{content} cannot be created"))
+        cluster.watch.violations += self.receipts.judge_blocked(content, reason)
+
+    async def _return(self, erasure, via):
+        """Store a document for a subject whose erasure has just responded (rule 4)."""
+        cluster, content = self._cluster, f"back after erasure {self.all.index(erasure)} via {via}"
+        cluster.labels.by_content[content] = Label(
+            erasure.tenant, (erasure.subject or SUBJECTS[0],)
+        )
+        await asyncio.sleep(self._chance.uniform(0.0, _RETRY_S / 2))
+        # The history has recorded the failure.
+        with contextlib.suppress(StoreError, NoAnswer):
+            await cluster.create(via, content)
 
     def _unexecuted_orders(self):
         """List the copies that acknowledged orders have yet to remove."""
@@ -170,19 +186,24 @@ class Erasers(Trouble):
             # The only disks with an order may have been wiped.
             if erasure.order_id and self.receipts.orders[erasure.order_id].stored_s
             if not erasure.is_over and not self._has_reported_future_document(erasure)
-            for what, document in self.receipts.copies(
+            for _, what, document in self.receipts.copies(
                 erasure.documents, in_files=self._reaches_files(erasure)
             )
+            # Waiting would not help. Such a copy is reported when its receipt is complete.
+            if not self.receipts.known_miss(document, erasure)
         ]
 
     def _has_reported_future_document(self, erasure):
         """Whether an order has failed because a wrong clock dated a document after it."""
         cluster, issued = self._cluster, self.receipts.orders.get(erasure.order_id)
         now_ms = START_MS + 1000 * cluster.now_s()
+        labels = cluster.labels.by_content
         return bool(issued and issued.found_future_date) and any(
-            isinstance(part, Create) and part.created_at_ms > now_ms
-            for parts in cluster.watch.stored_s.values()
+            cluster.watch.exempt(document_id, future_date=part.created_at_ms > now_ms)
+            for document_id, parts in cluster.watch.stored_s.items()
             for part in parts
+            if isinstance(part, Create)
+            and labels[part.content.decode()].is_selected_by(erasure.tenant, erasure.subject_hash)
         )
 
     def _reaches_files(self, erasure):
@@ -196,125 +217,80 @@ class Erasers(Trouble):
         for stored_id in chance.sample(ids, min(len(ids), chance.randint(1, _SET_SIZE_MAX))):
             tenant = cluster.tenant_of(stored_id)
             text = format_document_id(masked(stored_id, tenant))
-            erasure.selectors[stored_id] = DocumentToErase(text, tenant=tenant)
+            erasure.targets[stored_id] = DocumentTarget(id=text, tenant=tenant)
         erasure.documents = self.receipts.documents_acknowledged(
-            lambda op: op.document_id in erasure.selectors
+            lambda op: op.document_id in erasure.targets
         )
 
     # Operators ----------------------------------------------------------------------------
 
     async def _as_operator(self, erasure, is_polled):
-        send = self._send_set if erasure.kind == "set" else self._send_order
-        while not erasure.is_over:
-            with contextlib.suppress(*_FAILURES):
-                if (request := await send(erasure)) is None:
-                    erasure.is_over = True
-                    return
-                if erasure.order_id and not is_polled:
-                    await self._may_poll_all.wait()
-                await self._poll(erasure, request)
-                if self._has_reported_future_document(erasure):
-                    return
-            await asyncio.sleep(_RETRY_S)
-
-    async def _send_order(self, erasure):
-        """Send an order. Returns the request that polls it, or None if nothing was found."""
-        until_ms = erasure.created_until_ms
-        fields = {"tenant": erasure.tenant, "created_until_ms": until_ms}
-        if erasure.subject is None:
-            status = await self._ask(erasures.erase_tenant, EraseTenantRequest(**fields), "")
-        else:
-            request = EraseSubjectRequest(erasure.subject, **fields, missing_ok=bool(until_ms))
-            status = await self._ask(erasures.erase_subject, request, "")
-        if status.erasure is None:
-            self.receipts.found_nothing(erasure, erasure.documents)
-            return None
-        self._ordered(erasure, bytes.fromhex(status.erasure))
-        return ErasureStatusRequest(status.erasure)
-
-    def _ordered(self, erasure, order_id):
-        if erasure.order_id is None:
-            erasure.documents = self.receipts.covered_by(order_id, erasure.documents)
-            erasure.created_until_ms = self.receipts.orders[order_id].created_until_ms
-        erasure.order_id = order_id
-
-    async def _send_set(self, erasure):
-        """Send a set's pages. Returns the request that polls it, or None if nothing was found."""
-        selectors, receipts = erasure.selectors, self.receipts
-        if erasure.first_ended_s is None:
-            for stored_id, found, at_ms in await self._send_pages(
-                erasure, self._new_id(), dry_run=True
-            ):
-                selectors[stored_id].generation = found.generation
-                selectors[stored_id].created_until_ms = at_ms if found.generation is None else None
-        erasure_id, page_count = self._new_id(), -(-len(selectors) // _PAGE_SIZE)
-        results = await self._send_pages(erasure, erasure_id, dry_run=False)
-        if errors := [found.error for _, found, _ in results if found.result is None]:
-            erasure.status = errors
-            raise AdminRequestRefused(errors[0])
-        for stored_id, found, _ in results:
-            if selectors[stored_id].generation is None:
-                selectors[stored_id].generation = found.generation
-        if erasure.first_ended_s is None:
-            erasure.first_ended_s = self._cluster.now_s()
-            erasure.unpinned = {id_ for id_, item in selectors.items() if item.generation is None}
-            for stored_id, found, at_ms in results:
-                until_ms = selectors[stored_id].created_until_ms or at_ms
-                selectors[stored_id].created_until_ms = erasure.created_until_ms = until_ms
-                if found.result == "not_found" and not found.unchecked_nodes:
-                    missing = [one for one in erasure.documents if one.document_id == stored_id]
-                    receipts.found_nothing(erasure, missing)
-                    erasure.documents = [one for one in erasure.documents if one not in missing]
-                    del selectors[stored_id]
-        return ErasureStatusRequest(erasure_id, page_count) if selectors else None
-
-    async def _send_pages(self, erasure, erasure_id, *, dry_run):
-        """Return each document's stored id, its result, and the time of its page."""
-        ids, results, is_repeat = list(erasure.selectors), [], erasure.first_ended_s is not None
-        for number, start in enumerate(range(0, len(ids), _PAGE_SIZE)):
-            page = ids[start : start + _PAGE_SIZE]
-            documents = [msgspec.structs.replace(erasure.selectors[one]) for one in page]
-            request = EraseDocumentsRequest(
-                erasure_id, number, documents, missing_ok=is_repeat, dry_run=dry_run
-            )
-            for stored_id in () if dry_run else page:
-                self.receipts.deleting(stored_id)
-            response = await self._ask(erasures.erase_documents, request, "")
-            for stored_id, found in zip(page, response.documents, strict=True):
-                results.append((stored_id, found, response.erased_at_ms))
-                if is_repeat and is_derived_from_key(stored_id):
-                    wait_s = (
-                        2 * response.clock_tolerance_ms / 1000 * (stored_id in erasure.unpinned)
-                    )
-                    self.receipts.repeated(
-                        stored_id,
-                        response.erased_at_ms,
-                        found.generation,
-                        erasure.first_ended_s + wait_s,
-                    )
-        return results
-
-    async def _poll(self, erasure, request):
-        """Poll until the receipt is complete, or until the erasure must be repeated."""
-        confirmed, pause_s = set(), self._chance.choice(_POLL_S)
-        while True:
-            await asyncio.sleep(pause_s)
-            pause_s = min(1.5 * pause_s, _RETRY_S)
-            try:
-                status = await self._ask(erasures.erasure_status, request)
-            except _FAILURES:
-                continue
-            confirmed |= {node.node for node in status.nodes if node.state == "confirmed"}
-            pending = [node for node in status.nodes if node.node not in confirmed]
-            erasure.status = [*pending, *status.unwiped_nodes]
-            if not erasure.status:
-                self._completed(erasure)
+        receipt, pause_s = None, _RETRY_S
+        erasure.is_over = erasure.kind == "set" and not erasure.targets
+        while not (erasure.is_over or self._has_reported_future_document(erasure)):
+            waits = is_polled or self._may_poll_all.is_set() or erasure.kind == "set"
+            timeout_s = self._chance.choice(_TIMEOUTS_S[receipt is not None :]) if waits else 0.0
+            # If no node responds at the start, there is no new receipt.
+            with contextlib.suppress(ClusterUnreachable):
+                receipt = await run_blocking(self._run_driver, erasure, receipt, timeout_s)
+            if erasure.is_over:
                 return
-            if any(node.state in ("interrupted", "failed") for node in pending):
-                self.receipts.met["erasure repeated"] += 1
-                return
-            if status.unwiped_nodes:
+            if erasure.order_id and not waits:
+                await self._may_poll_all.wait()
+            if receipt and receipt.unwiped_nodes:
                 await self._confirm_wiped_disks()
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _PAUSE_S[1])
+
+    def _run_driver(self, erasure, earlier, timeout_s):
+        """Run ``stele erase``, or replay its earlier receipt. Returns the receipt to replay."""
+        client = _AdminClient(self, self._cluster, erasure)
+        run = driver.Erasure(client) if earlier is None else _replay(client, earlier)
+        receipt, erasure.status = run.receipt, (earlier, run.receipt)
+        # The length of the real user's name would change the course of the run.
+        receipt.requested_by = "operator"
+        if earlier is not None:
+            self.receipts.met["erasure repeated"] += 1
+            for target in receipt.targets:
+                target.missing_ok = True
+        elif erasure.targets:
+            receipt.documents = list(erasure.targets.values())
+        elif erasure.subject:
+            receipt.subjects = [SubjectTarget(subject=erasure.subject, tenant=erasure.tenant)]
+        else:
+            receipt.tenants = [TenantTarget(tenant=erasure.tenant, unattributed_ok=True)]
+        error = run.run(timeout_s, lambda *_: None)
+        if erasure.targets and earlier is None:
+            self._first_run_ended(erasure, has_waited=not error and timeout_s == max(_TIMEOUTS_S))
+        if receipt.is_complete:
+            self._completed(erasure)
+        elif receipt.orders and receipt.orders[0].is_missing and not erasure.order_id:
+            self.receipts.found_nothing(erasure, erasure.documents)
+            erasure.is_over = True
+        return receipt
+
+    def _first_run_ended(self, erasure, *, has_waited):
+        erasure.responded_s = self._cluster.now_s()
+        if not has_waited and any(
+            t.has_key and t.generation is None for t in erasure.targets.values()
+        ):
+            # The replay then selects by creation time, so the operator must wait instead.
+            erasure.responded_s += 2 * self._cluster.settings.lifecycle.clock_skew_max_s
+        for stored_id, target in erasure.targets.items():
+            if target.is_left_alone:
+                missing = [one for one in erasure.documents if one.document_id == stored_id]
+                self.receipts.found_nothing(erasure, missing)
+
+    def ordered(self, erasure, order_id):
+        """Record that an erasure's client has received the response with an order."""
+        cluster, issued = self._cluster, self.receipts.orders[order_id]
+        if erasure.order_id is None:
+            erasure.created_until_ms, erasure.responded_s = issued.created_until_ms, cluster.now_s()
+            if erasure.returns and not self._may_poll_all.is_set():
+                returns = (self._return(erasure, via) for via in cluster.machines)
+                self._returns += map(cluster.loop.create_task, returns)
+        issued.responded_s = min(issued.responded_s, erasure.responded_s)
+        erasure.order_id = order_id
 
     async def _confirm_wiped_disks(self):
         """Confirm the former disks of the members whose disk was replaced (rule 3)."""
@@ -325,8 +301,9 @@ class Erasers(Trouble):
             for name in dict.fromkeys(disk.node for disk in unwiped if disk.node not in in_use):
                 await actions.confirm_wiped(node, name, "")
 
-        with contextlib.suppress(*_FAILURES):
-            await self._ask(confirm)
+        with contextlib.suppress(*FAILURES):
+            machine = self._cluster.nodes[self.members()[0]]
+            await run_on(machine, lambda: confirm(machine.serving))
 
     def _completed(self, erasure):
         erasure.is_over = True
@@ -338,15 +315,15 @@ class Erasers(Trouble):
     async def _as_application(self, erasure, is_polled):
         subject_hash, state = erasure.subject_hash, None
         while not erasure.is_over:
-            with contextlib.suppress(*_FAILURES):
+            with contextlib.suppress(*FAILURES):
                 if state is None:
                     state = await self._ask_eraser("erase_subject", erasure.tenant, subject_hash)
                     if state is None:
                         self.receipts.found_nothing(erasure, erasure.documents)
                         erasure.is_over = True
                         return
-                    self._limit_to_earlier_order(erasure, self.receipts.orders[state.erasure_id])
-                    self._ordered(erasure, state.erasure_id)
+                    self._check_earlier_order(erasure, self.receipts.orders[state.erasure_id])
+                    self.ordered(erasure, state.erasure_id)
                 elif is_polled or self._may_poll_all.is_set():
                     state = await self._ask_eraser(
                         "subject_erasure", erasure.tenant, state.erasure_id
@@ -363,53 +340,78 @@ class Erasers(Trouble):
                 return
             await asyncio.sleep(self._chance.choice(_POLL_S[1:]))
 
-    def _limit_to_earlier_order(self, erasure, issued):
-        """A response with an earlier erasure claims of later documents only that none was found."""
+    def _check_earlier_order(self, erasure, issued):
+        """A response with an earlier erasure claims that no later document was found."""
         if issued.issued_s < erasure.requested_s:
             until_ms = issued.created_until_ms
             later = [doc for doc in erasure.documents if doc.create.created_at_ms > until_ms]
             self.receipts.found_nothing(erasure, later)
-            erasure.documents = [doc for doc in erasure.documents if doc not in later]
 
     # Requests -----------------------------------------------------------------------------
 
-    def _new_id(self):
-        return self._chance.randbytes(16).hex()
-
-    def _require_detectable_clock_faults(self):
-        """Raise NoAnswer as long as rule 4 applies."""
-        since_s = self._cluster.watch.ahead_since_s
-        running = [node for node in self._cluster.nodes.values() if not node.process.dead]
-        if running and all(since_s.get(node.name, inf) < node.starts_s[-1] for node in running):
-            raise NoAnswer("all nodes have started with their clocks ahead")
-
-    async def _ask(self, route, *arguments):
-        """Send an admin request to a random member."""
-        self._require_detectable_clock_faults()
-        name = self.via or self._chance.choice(list(self._cluster.rings.nodes))
-        machine = self._cluster.nodes[name]
-        return await _run_on(machine, lambda: route(machine.serving, *arguments))
+    def members(self):
+        """Return the nodes in the order in which a command tries them."""
+        names = list(self._cluster.rings.nodes)
+        return [self.via] if self.via else self._chance.sample(names, len(names))
 
     async def _ask_eraser(self, method, *arguments):
         """Call a ``SubjectEraser`` on a random machine."""
-        self._require_detectable_clock_faults()
         machines = self._cluster.machines
         machine = machines[self.via or self._chance.choice(list(machines))]
         deadline_s = machine.clock.monotonic_s() + TIMEOUT_S
-        return await _run_on(
+        return await run_on(
             machine, lambda: getattr(machine.subject_eraser, method)(*arguments, deadline_s)
         )
 
 
-async def _run_on(machine, call):
-    """Run a coroutine in a machine's process, and return its result. Raises NoAnswer."""
-    if machine.documents is None or machine.process.dead:
-        raise NoAnswer(f"{machine.name} does not listen")
-    task = machine.loop.spawn(machine.process, call())
-    await asyncio.wait(
-        [task, machine.gone], timeout=_PATIENCE_S, return_when=asyncio.FIRST_COMPLETED
-    )
-    if task.done():
-        return task.result()
-    task.add_done_callback(ignore_late_answer)
-    raise NoAnswer(f"{machine.name} did not answer")
+def _replay(client, receipt):
+    with TemporaryDirectory() as directory:
+        path = Path(directory, "receipt.json")
+        path.write_bytes(msgspec.json.encode(receipt))
+        return replay.read_receipts(client, [path])
+
+
+class _AdminClient:
+    """Stands in for ``ErasureClient``: it calls the admin routes of simulated nodes in turn."""
+
+    def __init__(self, erasers, cluster, erasure):
+        self._erasers, self._cluster, self._erasure = erasers, cluster, erasure
+        self._nodes = deque(erasers.members())
+
+    def fetch_cluster_info(self):
+        async def report(node):
+            return report_backup_info(node)
+
+        return self._send(report)
+
+    def erase_documents(self, request):
+        receipts, first_ended_s = self._erasers.receipts, self._erasure.responded_s
+        ids = [masked(parse_document_id(one.id), one.tenant) for one in request.documents]
+        for stored_id in () if request.dry_run else ids:
+            receipts.deleting(stored_id)
+        response = self._send(erasures.erase_documents, request, "")
+        for stored_id, found in zip(ids, response.documents, strict=True):
+            if is_derived_from_key(stored_id):
+                receipts.repeated(stored_id, response.erased_at_ms, found.generation, first_ended_s)
+        return response
+
+    def order_erasure(self, request):
+        route = erasures.erase_subject if self._erasure.subject else erasures.erase_tenant
+        status = self._send(route, request, "")
+        if status.erasure:
+            self._erasers.ordered(self._erasure, bytes.fromhex(status.erasure))
+        return status
+
+    def poll(self, request):
+        return self._send(erasures.erasure_status, request)
+
+    def _send(self, route, *arguments):
+        rejections = []
+        for _ in range(len(self._nodes)):
+            machine = self._cluster.nodes[self._nodes[0]]
+            try:
+                return wait_for(run_on(machine, lambda m=machine: route(m.serving, *arguments)))
+            except FAILURES as error:
+                rejections += [] if isinstance(error, NoAnswer) else [CommandError(str(error))]
+            self._nodes.rotate(-1)
+        raise rejections[0] if rejections else ClusterUnreachable("no node responds")

@@ -1,27 +1,24 @@
 """Random histories: a random cluster, random requests and random faults, all from one seed.
 
-There are three phases. Faults strike while clients work; then every fault is undone; then the
-cluster has to converge. Some histories go through them twice. In the end every key and document
-must be usable, and the whole history is judged.
+``swarm`` selects the features of a history. Faults strike while clients work; then every fault is
+undone; then the cluster has to converge. In the end every key and document must be usable, and the
+whole history is judged.
 """
 
 import asyncio
-from math import inf
 from random import Random
 
-import msgspec
+import pytest
 
 from kvnode.node import DISK_CHECK_INTERVAL_S
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.topology.settings import (
     AntiEntropySettings,
-    GossipSettings,
     HintSettings,
-    HttpSettings,
-    LifecycleSettings,
     RegionSettings,
 )
-from tests.simulation.changes import Changes, Raises, progress, strays
+from tests.simulation.changes import Changes, Raises, strays
+from tests.simulation.checker.known import KnownFault
 from tests.simulation.checker.workload import (
     MIX,
     SHORT_LIVES,
@@ -30,497 +27,168 @@ from tests.simulation.checker.workload import (
     Sessions,
     Workload,
 )
-from tests.simulation.clocks import NOTICED_S, RETENTION_S, ClockFaults
+from tests.simulation.clocks import ClockFaults
 from tests.simulation.cluster import DOCS, REGION, settings_of
-from tests.simulation.conditions import Conditions, conditions_of
+from tests.simulation.conditions import conditions_of
 from tests.simulation.convergence import converge, delivered, ended, fenced, level
 from tests.simulation.flow import WINDOW_BYTES
 from tests.simulation.loop import TEST, Order
-from tests.simulation.nemesis import GentleNemesis, Nemesis, PhaseNemesis, RegionNemesis
+from tests.simulation.nemesis import (
+    BrokenLink,
+    Failover,
+    GentleNemesis,
+    Nemesis,
+    PhaseNemesis,
+    RegionNemesis,
+)
+from tests.simulation.operators import Backups, SettingsChanges
 from tests.simulation.plan import Plan
 from tests.simulation.programs import Programs
 from tests.simulation.progress import probe
 from tests.simulation.returning import Returns
 from tests.simulation.run import simulate
 from tests.simulation.strikes import OldDisks, Strikes, Words
+from tests.simulation.swarm import draw_settings, features_of, needs_antientropy
 from tests.simulation.test_rebalancing import begin, changed
 
 #: Nodes that were away, or whose disk was struck, are rebuilt by then.
 _REBUILT_S = 60.0
-FAULTS_S = 20.0
-LIFETIMES_S = 40.0
-REGIONS_S = 25.0
-LAYOUTS_S = 50.0
-RETURNS_S = 40.0
-#: Faults last for this long after each region has got its second copy, and at most twice as
-#: long before that.
-COPIES_S = 30.0
-_RAISED_S = 600.0
-CLOCKS_S = 45.0
-KEYS_S = 25.0
-_KEY_CLIENTS = 6
-#: What may happen in a history of keys, besides transient faults.
-_KEY_TROUBLES = ((), (), (Strikes,), (OldDisks,), (Changes,), (Changes, OldDisks), (ClockFaults,))
-#: The number of clients without a token, next to those with one.
-_BESIDE_SESSIONS = 2
+#: For how long new faults start, and how much longer if the history has a slow feature.
+_FAULTS_S = (7.0, 12.0)
+_SLOW_FEATURES, _SLOW_S = {"disks", "layouts", "copies"}, 6.0
+_LONG_S = 20.0
 _SLOW_LINK_S = (0.001, 0.08)
 _WINDOWS_BYTES = (WINDOW_BYTES, WINDOW_BYTES, 2048, 256)
 
 
-def random_history(seed, plan=None, *, erasures=False):
-    plan = plan or Plan()
-    conditions = conditions_of(seed, plan, lossless=True, erasures=erasures)
-    chance = Random(f"{seed}/configuration")
-    settings, order = random_settings(chance), random_order(chance)
-    if conditions.hints_alone:
-        settings = msgspec.structs.replace(settings, hints=HintSettings())
-    nemeses, slow_links = chance.randint(1, 3), chance.randint(0, 4)
-    window_bytes = chance.choice(_WINDOWS_BYTES)
+def random_history(kind, seed, plan=None, **shares):
+    """Run and check a seed's history, and return its cluster. Raises Violation or KnownFault.
+
+    Args:
+        kind: One of ``swarm.PRESETS``.
+        shares: Features that are switched on (1) or off (0), whatever the preset is.
+    """
+    plan, features = plan or Plan(), features_of(kind, seed, **shares)
+    chance = Random(f"{seed}/{kind}")
+    settings = draw_settings(features, chance)
+    # Usually pick a real cluster's callback order, sometimes any order. Code must work in both.
+    order = chance.choice([Order.PROCESSES, Order.PROCESSES, Order.UNIFORM])
+    faults_s = chance.uniform(*_FAULTS_S) + _SLOW_S * bool(features & _SLOW_FEATURES)
+    faults_s += _LONG_S * ("long" in features)
+    rounds = 1 + ("twice" in features)
 
     async def scenario(cluster):
-        names = list(cluster.machines)
-        for _ in range(slow_links):
-            source, target = chance.sample(names, 2)
-            cluster.loop.network.latency_s[source, target] = _SLOW_LINK_S
-        loop = cluster.loop
-        loop.network.window_bytes = window_bytes
-        kind = GentleNemesis if conditions.hints_alone else Nemesis
-        troubles = [*_clients(cluster, conditions), *_nemeses(cluster, plan, nemeses, kind)]
-        if conditions.programs:
-            troubles.append(Programs(cluster))
-        for _ in range(conditions.rounds):
-            await _live(cluster, troubles, FAULTS_S / conditions.rounds)
-            await cluster.calm()
-            await (delivered if conditions.hints_alone else converge)(cluster)
+        cluster.features, network = features, cluster.loop.network
+        network.window_bytes = chance.choice(_WINDOWS_BYTES)
+        for _ in range(chance.choice([0, 0, 2, 4])):
+            network.latency_s[tuple(chance.sample(list(cluster.machines), 2))] = _SLOW_LINK_S
+        clients, faults = _clients(cluster, plan), _faults(cluster, plan, chance)
+        for trouble in (*clients, *faults):
+            trouble.vary()
+        for _ in range(rounds):
+            await _live(cluster, clients, faults, faults_s / rounds)
+            await _converge(cluster)
             await works(cluster)
-        await probe(cluster)
+        await _use_everything(cluster, clients)
 
+    conditions = conditions_of(seed, plan, features)
     return simulate(scenario, seed, settings, order=order, conditions=conditions)
 
 
-def random_lifetimes(seed, plan=None, *, erasures=False):
-    """Run and check a seed's history in which documents expire or are purged, and disks are lost.
-
-    The cluster heals by its own background work alone. In the end every deleted document has left
-    every disk.
-    """
-    plan = plan or Plan()
-    conditions = conditions_of(seed, plan, erasures=erasures)
-    chance = Random(f"{seed}/lifetimes")
-    settings, order = short_lived(chance), random_order(chance)
-    nemeses, window_bytes = chance.randint(0, 2), chance.choice(_WINDOWS_BYTES)
-
-    async def scenario(cluster):
-        loop = cluster.loop
-        loop.network.window_bytes = window_bytes
-        troubles = [
-            *_clients(cluster, conditions, SHORT_LIVES),
-            *_nemeses(cluster, plan, nemeses),
-            Strikes(cluster, plan),
-        ]
-        await _live(cluster, troubles, LIFETIMES_S)
-        await cluster.calm()
-        await level(cluster)
-        await ended(cluster)
-        await works(cluster)
-        await probe(cluster)
-
-    return simulate(scenario, seed, settings, order=order, conditions=conditions)
+def check_history(kind, seed, **shares):
+    """Run a history as a test, which is reported as an expected failure for a known fault."""
+    try:
+        return random_history(kind, seed, **shares)
+    except KnownFault as fault:
+        pytest.xfail(str(fault))
 
 
-def random_keys(seed, plan=None, *, erasures=False):
-    """Run and check a seed's history in which many clients reuse a few keys, and do nothing else.
-
-    Other histories have such clients too. This one is small, and its requests often meet an expiry
-    or a purge. With an odd seed, deleted keys are reused as well. Some histories have several
-    regions, lost disks, layout changes or wrong clocks.
-    """
-    plan = plan or Plan()
-    conditions = msgspec.structs.replace(
-        conditions_of(seed, plan, erasures=erasures), reuses_deleted_keys=seed % 2 == 1
-    )
-    chance = Random(f"{seed}/keys")
-    settings = (far_apart if chance.random() < 0.35 else short_lived)(chance)
-    order, nemeses = random_order(chance), chance.randint(0, 1)
-    kinds = chance.choice(_KEY_TROUBLES)
-    if Changes in kinds:
-        settings = _with_spares(settings, chance)
-    if ClockFaults in kinds:
-        settings = _for_wrong_clocks(settings)
-    few = msgspec.structs.replace(settings.replication, partitions=4)
-    settings = msgspec.structs.replace(settings, replication=few)
-
-    async def scenario(cluster):
-        changes, clocks = Changes(cluster), ClockFaults in kinds and ClockFaults(cluster, plan)
-        troubles = [KeyClients(cluster, _KEY_CLIENTS), *_nemeses(cluster, plan, nemeses)]
-        troubles += [changes] * (Changes in kinds) + [clocks] * bool(clocks)
-        troubles += [kind(cluster, plan) for kind in kinds if issubclass(kind, Strikes)]
-        if len(settings.region_names) > 1:
-            troubles.append(RegionNemesis(cluster, plan))
-        await _live(cluster, troubles, KEYS_S)
-        if clocks:
-            clocks.judge()
-        await cluster.calm()
-        await asyncio.sleep(NOTICED_S)
-        await changes.end()
-        await level(cluster)
-        await works(cluster)
-        await probe(cluster)
-
-    return simulate(scenario, seed, settings, order=order, conditions=conditions)
+def course_of(kind, seed, plan=None, **shares):
+    """Return a history's cluster even after a known fault, for tests of the simulator itself."""
+    try:
+        return random_history(kind, seed, plan, **shares)
+    except KnownFault as fault:
+        return fault.cluster
 
 
-def random_regions(seed, plan=None, *, erasures=False):
-    """Run and check a seed's history with cut-off regions, expiry and purges.
-
-    It is judged like ``random_lifetimes``: in the end all regions hold the same, and nothing that
-    was deleted. In four of ten histories some requests ask for a quorum in each region. In as many,
-    operators declare a region gone, and later declare it back.
-    """
-    plan = plan or Plan()
-    conditions = conditions_of(seed, plan, erasures=erasures)
-    chance = Random(f"{seed}/regions")
-    settings, order = far_apart(chance), random_order(chance)
-    nemeses = chance.randint(0, 1)
-    everywhere = Random(f"{seed}/each region").random() < 0.4
-    striking = Words if Random(f"{seed}/words").random() < 0.4 else Strikes
-
-    async def scenario(cluster):
-        troubles = [
-            *_clients(cluster, conditions, SHORT_LIVES),
-            *_nemeses(cluster, plan, nemeses),
-            RegionNemesis(cluster, plan),
-            striking(cluster, plan),
-        ]
-        if everywhere:
-            troubles.append(EachRegion(cluster))
-        await _live(cluster, troubles, REGIONS_S)
-        await cluster.calm()
-        await level(cluster)
-        await ended(cluster)
-        await works(cluster)
-        await probe(cluster)
-
-    return simulate(scenario, seed, settings, order=order, conditions=conditions)
+def _clients(cluster, plan):
+    mix = SHORT_LIVES if cluster.features & {"purges", "clocks"} else MIX
+    builders = {
+        "erasures": lambda: cluster.erasers,
+        "documents": lambda: Workload(cluster, mix),
+        "keys": lambda: KeyClients(cluster),
+        "sessions": lambda: Sessions(cluster),
+        "each_quorum": lambda: EachRegion(cluster),
+        "programs": lambda: Programs(cluster),
+        "backups": lambda: Backups(cluster, plan),
+        "settings": lambda: SettingsChanges(cluster, plan),
+    }
+    return [build() for feature, build in builders.items() if feature in cluster.features]
 
 
-def random_returns(seed, plan=None, *, erasures=False):
-    """Run and check a seed's history in which replaced hosts come back.
-
-    No disk of a present node is lost, so every acknowledged write must survive. That includes
-    writes that a former host accepted while cut off. It keeps those as hints, so hints get enough
-    space.
-    """
-    plan = plan or Plan()
-    conditions = msgspec.structs.replace(conditions_of(seed, plan, erasures=erasures), secure=True)
-    chance = Random(f"{seed}/returns")
-    settings, order = random_settings(chance), random_order(chance)
-    settings = msgspec.structs.replace(settings, hints=HintSettings())
-    nemeses = chance.randint(0, 2)
-
-    async def scenario(cluster):
-        returns = Returns(cluster, plan)
-        troubles = [*_clients(cluster, conditions), *_nemeses(cluster, plan, nemeses), returns]
-        await _live(cluster, troubles, RETURNS_S)
-        await cluster.calm()
-        await returns.over()
-        await converge(cluster)
-        await works(cluster)
-        await probe(cluster)
-
-    return simulate(scenario, seed, settings, order=order, conditions=conditions)
-
-
-def far_apart(chance):
-    """Return random settings for two or three regions, with retention times of seconds."""
-    return _in_regions(short_lived(chance), chance)
+def _faults(cluster, plan, chance):
+    features = cluster.features
+    kinds = {
+        "clocks": ClockFaults,
+        "broken_link": BrokenLink,
+        "region_faults": RegionNemesis,
+        "failover": Failover,
+        "returns": Returns,
+        "layouts": PhaseNemesis,
+        "copies": PhaseNemesis,
+    }
+    # A single sequence destroys copies, so that each loss has healed before the next.
+    disks = chance.choice([Strikes, Strikes, OldDisks])
+    kinds |= {"gone": Words} if "gone" in features else {"disks": disks}
+    faults = [kind(cluster, plan) for feature, kind in kinds.items() if feature in features]
+    if "transient" in features:
+        kind = GentleNemesis if "hints_alone" in features else Nemesis
+        count = chance.randint(1, max(1, 3 - len(faults)))
+        faults += [kind(cluster, plan, number) for number in range(count)]
+    if "layouts" in features:
+        faults.append(Changes(cluster))
+    if "copies" in features:
+        most = min(4, len(cluster.settings.region_nodes(REGION)))
+        faults.append(Raises(cluster, chance.randint(3, most)))
+    return faults
 
 
-def _in_regions(settings, chance):
-    nodes, regions = chance.choice([(3, "ab"), (3, "ab"), (4, "ab"), (3, "abc")])
-    between = RegionSettings(
-        outbox_bytes_max=chance.choice([1 << 30, 300]),
-        ship_interval_s=chance.choice([0.1, 0.4]),
-        compare_interval_s=chance.choice([2.0, 5.0]),
-    )
-    apart = settings_of(
-        nodes, partitions=settings.replication.partitions, regions=regions, between=between
-    )
-    return msgspec.structs.replace(settings, node=apart.node, regions=apart.regions)
-
-
-def random_sessions(seed, plan=None, *, erasures=False):
-    """Run and check a seed's history in which clients use session tokens.
-
-    In every second history documents expire or are purged, and disks are lost. In the others, every
-    session can read everything it knows of at the end. In three of ten, clients move between
-    regions.
-    """
-    plan = plan or Plan()
-    conditions = conditions_of(seed, plan, erasures=erasures)
-    chance = Random(f"{seed}/sessions")
-    ending = chance.random() < 0.5
-    settings = short_lived(chance) if ending else random_settings(chance)
-    order, nemeses = random_order(chance), chance.randint(1, 3)
-    of_regions = Random(f"{seed}/roaming")
-    roaming = of_regions.random() > 0.7
-    if roaming:
-        settings = _in_regions(settings, of_regions)
-        # Faults of whole regions are added to these.
-        nemeses = min(nemeses, 1)
-        soon = AntiEntropySettings(interval_s=min(settings.antientropy.interval_s, 5.0))
-        settings = msgspec.structs.replace(settings, antientropy=soon)
-
-    async def scenario(cluster):
-        sessions = Sessions(cluster)
-        mix = SHORT_LIVES if ending else MIX
-        troubles = [
-            sessions,
-            *_clients(cluster, conditions, mix),
-            *_nemeses(cluster, plan, nemeses),
-        ]
-        if ending:
-            troubles.append(Strikes(cluster, plan))
-        if roaming:
-            troubles.append(RegionNemesis(cluster, plan))
-        await _live(cluster, troubles, FAULTS_S)
-        await cluster.calm()
-        if not ending:
-            await (level if roaming else converge)(cluster)
-            await recovered(cluster)
-            await sessions.reads_all()
-        await works(cluster)
-        await probe(cluster)
-
-    return simulate(scenario, seed, settings, order=order, conditions=conditions)
-
-
-def random_layouts(seed, plan=None, *, erasures=False):
-    """Run and check a seed's history with layout changes during faults of all kinds.
-
-    It is judged like ``random_lifetimes``, with one region or two; some clients use session tokens.
-    Clients go on until the last change has ended.
-    """
-    plan = plan or Plan()
-    conditions = conditions_of(seed, plan, erasures=erasures)
-    chance = Random(f"{seed}/layouts")
-    settings, order = _with_spares(short_lived(chance), chance), random_order(chance)
-    nemeses, struck, of_old = chance.randint(0, 2), chance.random() < 0.8, chance.random() < 0.6
-    several = len(settings.region_names) > 1
-
-    async def scenario(cluster):
-        loop = cluster.loop
-        workload, *others = _clients(cluster, conditions, SHORT_LIVES)
-        workload.clients = _BESIDE_SESSIONS
-        sessions = Sessions(cluster)
-        changes = Changes(cluster)
-        troubles = [changes, *_nemeses(cluster, plan, nemeses), PhaseNemesis(cluster, plan)]
-        if struck:
-            kind = OldDisks if of_old else Strikes
-            troubles.append(kind(cluster, plan))
-        if several:
-            troubles.append(RegionNemesis(cluster, plan))
-        clients = [workload, *others, sessions]
-        at_work = [loop.create_task(one.run()) for one in clients]
-        await _live(cluster, troubles, LAYOUTS_S)
-        await cluster.calm()
-        await changes.end()
-        for one in clients:
-            one.stop()
-        await asyncio.gather(*at_work)
-        await level(cluster)
-        await ended(cluster)
-        assert strays(cluster) == []
-        await works(cluster)
-        await probe(cluster)
-        await works_without_one(cluster)
-
-    return simulate(scenario, seed, settings, order=order, conditions=conditions)
-
-
-def random_copies(seed, plan=None, *, erasures=False):
-    """Run and check a seed's history in which the replication factor is raised during faults.
-
-    It starts with one or two copies, in some histories on as few nodes, and in one region or two.
-    Once there is a second copy, disks are lost too.
-    """
-    plan = plan or Plan()
-    conditions = conditions_of(seed, plan, erasures=erasures)
-    chance = Random(f"{seed}/copies")
-    settings, order = _with_spares(short_lived(chance), chance), random_order(chance)
-    first, last = chance.choice([(1, 3), (1, 3), (2, 3), (2, 4)])
-    regions, count = chance.choice(["a", "a", "ab"]), chance.randint(last, 4)
-    founders = first if regions == "a" and chance.random() < 0.4 else count
-    few = settings_of(
-        founders,
-        zones=chance.randint(2, 4),
-        spares=count - founders,
-        regions=regions,
-        partitions=4,
-        copies=first,
-    )
-    settings = msgspec.structs.replace(settings, node=few.node, replication=few.replication)
-    nemeses, struck = chance.randint(0, 2), chance.random() < 0.6
-
-    async def scenario(cluster):
-        loop, rings = cluster.loop, cluster.rings.by_region.values()
-        workload = Workload(cluster, SHORT_LIVES)
-        workload.clients = 1
-        clients = [workload, KeyClients(cluster, 1)]
-        faults = [*_nemeses(cluster, plan, nemeses), PhaseNemesis(cluster, plan)]
-        if len(regions) > 1:
-            clients.append(EachRegion(cluster))
-            faults.append(RegionNemesis(cluster, plan))
-        at_work = [loop.create_task(one.run()) for one in clients]
-        striking = [loop.create_task(one.run()) for one in faults]
-        raising = loop.create_task(Raises(cluster, last).run())
-        give_up_s = loop.time() + 2 * COPIES_S
-
-        def has_second_copy():
-            return all(ring.copies > 1 for ring in rings)
-
-        await cluster.until(lambda: has_second_copy() or loop.time() > give_up_s, inf, "", 0.5)
-        await _live(cluster, [Strikes(cluster, plan)] * (struck and has_second_copy()), COPIES_S)
-        for one in faults:
-            one.stop()
-        await asyncio.gather(*striking)
-        await cluster.calm()
-        await cluster.until(raising.done, _RAISED_S, lambda: progress(cluster), 0.5)
-        for one in clients:
-            one.stop()
-        await asyncio.gather(raising, *at_work)
-        assert {len(owners) for ring in rings for owners in ring.owners} == {last}
-        await level(cluster)
-        await ended(cluster)
-        assert strays(cluster) == []
-        await works(cluster)
-        await probe(cluster)
-
-    return simulate(scenario, seed, settings, order=order, conditions=conditions)
-
-
-def random_clocks(seed, plan=None, *, erasures=False):
-    """Run and check a seed's history in which clocks are wrong by seconds to years.
-
-    Documents expire and are purged meanwhile. In half of the histories owners change, in some of
-    those in two regions, and in half of all there are other faults too.
-    """
-    plan = plan or Plan()
-    chance = Random(f"{seed}/clocks")
-    settings, order = _for_wrong_clocks(short_lived(chance)), random_order(chance)
-    changing, nemeses = chance.random() < 0.5, chance.randint(0, 1)
-    if changing:
-        settings = _with_spares(settings, chance)
-
-    async def scenario(cluster):
-        clocks, changes = ClockFaults(cluster, plan), Changes(cluster)
-        troubles = [Workload(cluster, SHORT_LIVES), clocks, *_nemeses(cluster, plan, nemeses)]
-        await _live(cluster, [*troubles, changes] if changing else troubles, CLOCKS_S)
-        clocks.judge()
-        await cluster.calm()
-        await asyncio.sleep(NOTICED_S)
-        await changes.end()
-        await level(cluster)
-        await works(cluster)
-        await probe(cluster)
-
-    return simulate(scenario, seed, settings, order=order, conditions=Conditions(erasures=erasures))
-
-
-def random_erasures(seed, plan=None):
-    """Run and check a seed's history of another kind, in which clients also erase (``erasers``)."""
-    kinds = (
-        *(random_keys, random_history, random_lifetimes, random_regions),
-        *(random_keys, random_history, random_sessions, random_layouts),
-        *(random_keys, random_returns, random_clocks),
-    )
-    return kinds[seed % len(kinds)](seed, plan, erasures=True)
-
-
-def _for_wrong_clocks(settings):
-    lifecycle = msgspec.structs.replace(settings.lifecycle, tombstone_retention_s=RETENTION_S)
-    return msgspec.structs.replace(settings, lifecycle=lifecycle)
-
-
-def _with_spares(settings, chance):
-    nodes, zones = chance.randint(3, 5), chance.randint(2, 4)
-    apart = settings_of(
-        nodes,
-        zones=zones,
-        spares=chance.randint(1, 2),
-        regions=chance.choice(["a", "a", "ab"]),
-        between=RegionSettings(
-            outbox_bytes_max=chance.choice([1 << 30, 300]),
-            ship_interval_s=0.2,
-            compare_interval_s=2.0,
-        ),
-    )
-    hints = settings.hints
-    # Hints get enough space, because their targets change.
-    if chance.random() < 0.7:
-        hints = HintSettings(window_s=hints.window_s)
-    return msgspec.structs.replace(
-        settings,
-        node=apart.node,
-        regions=apart.regions,
-        hints=hints,
-        http=HttpSettings(request_timeout_ms=2000),
-        replication=msgspec.structs.replace(settings.replication, partitions=16),
-    )
-
-
-def _clients(cluster, conditions, mix=MIX):
-    workload = Workload(cluster, mix)
-    return [workload, KeyClients(cluster)] if conditions.key_clients else [workload]
-
-
-def _nemeses(cluster, plan, count, kind=Nemesis):
-    return [kind(cluster, plan, number) for number in range(count)]
-
-
-def short_lived(chance):
-    """Return random settings with retention times of seconds instead of months."""
-    settings = random_settings(chance)
-    window_s = chance.choice([3.0, 12.0, 10_800.0])
-    return msgspec.structs.replace(
-        settings,
-        hints=msgspec.structs.replace(settings.hints, window_s=window_s),
-        antientropy=AntiEntropySettings(interval_s=chance.choice([1.0, 2.0, 5.0])),
-        lifecycle=LifecycleSettings(
-            tombstone_retention_s=chance.choice([5.0, 6.0, 10.0]),
-            purge_bucket_s=chance.choice([0.5, 1.0, 3.0]),
-            sweep_interval_s=chance.choice([0.5, 1.0]),
-        ),
-    )
-
-
-def random_settings(chance):
-    """Settings for three to six nodes, in two to four zones, with or without room for hints."""
-    hints = chance.choice(
-        [HintSettings(), HintSettings(target_bytes_max=600), HintSettings(total_bytes_max=0)]
-    )
-    return settings_of(
-        chance.randint(3, 6),
-        zones=chance.randint(2, 4),
-        partitions=chance.choice([4, 16, 64]),
-        hints=hints,
-        gossip=GossipSettings(interval_s=chance.choice([1.0, 2.0])),
-    )
-
-
-def random_order(chance):
-    """Usually pick a real cluster's callback order, sometimes any order. Code must work in both."""
-    return chance.choice([Order.PROCESSES, Order.PROCESSES, Order.UNIFORM])
-
-
-async def _live(cluster, troubles, for_s):
-    """Let clients work under faults for a while. Returns when every fault is undone."""
-    troubles = troubles if cluster.erasers is None else [cluster.erasers, *troubles]
-    running = [cluster.loop.create_task(trouble.run()) for trouble in troubles]
+async def _live(cluster, clients, faults, for_s):
+    """Start faults for a while. Clients go on until the last one is undone, unless that is late."""
+    working = asyncio.gather(*(client.launch() for client in clients))
+    striking = asyncio.gather(*(fault.launch() for fault in faults))
     await asyncio.sleep(for_s)
-    for trouble in troubles:
-        trouble.stop()
-    await asyncio.gather(*running)
+    for fault in faults:
+        fault.stop()
+    await asyncio.wait([striking], timeout=_SLOW_S)
+    for client in clients:
+        client.stop()
+    await asyncio.gather(working, striking)
+    await cluster.calm()
+    for trouble in (*faults, *clients):
+        await trouble.end()
+
+
+async def _converge(cluster):
+    features = cluster.features
+    if needs_antientropy(features):
+        await level(cluster)
+    else:
+        await (delivered if "hints_alone" in features else converge)(cluster)
+    if "drain" in features:
+        await ended(cluster)
+        assert strays(cluster) == []
+
+
+async def _use_everything(cluster, clients):
+    features, cluster.watch.level_s = cluster.features, cluster.now_s()
+    for client in clients:
+        # A session gets 503 for a document that has been destroyed or purged.
+        if isinstance(client, Sessions) and not features & {"purges", "disks", "gone"}:
+            await client.reads_all()
+    await probe(cluster)
+    if "layouts" in features:
+        await works_without_one(cluster)
 
 
 async def recovered(cluster):
@@ -552,7 +220,8 @@ async def works(cluster):
 
 async def works_without_one(cluster):
     """Check that writes still succeed with fallback nodes when one member of a region fails."""
-    layout, hints = cluster.rings.layouts[REGION], cluster.settings.hints
+    layout = cluster.rings.layouts[REGION]
+    hints = cluster.nodes[layout.ids[0]].settings_in_effect.hints
     room_bytes = min(hints.target_bytes_max, hints.total_bytes_max)
     if len(layout.ids) == layout.copies or room_bytes < HintSettings().target_bytes_max:
         return

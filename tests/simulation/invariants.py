@@ -37,7 +37,7 @@ from math import inf
 
 import msgspec
 
-from kvnode.record import NEVER_EXPIRES_MS, merge, presumes_purge_of, supersedes
+from kvnode.record import NEVER_EXPIRES_MS, Record, merge, presumes_purge_of, supersedes
 from kvnode.replica.cluster_state import decode_incarnations
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
@@ -59,9 +59,10 @@ from kvnode.storage.keys import (
 )
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.layout import decode_layout
-from tests.simulation.atlas import Atlas, Spoken, covers, readable
+from scripts.exemptions import Exemptions
+from tests.simulation.atlas import Atlas, Spoken, covers, deletes, readable
 from tests.simulation.checker.checks import Bounds, Violation
-from tests.simulation.checker.generations import deletes, is_expiry
+from tests.simulation.checker.generations import is_expiry
 from tests.simulation.erasure_marks import unmarked_drops
 from tests.simulation.machine import WALL_AHEAD_S
 from tests.simulation.ports import START_MS
@@ -96,6 +97,7 @@ class DiskWatch:
 
     def __init__(self, rings, region_of, settings, disks, wall_ms, true_s):
         self.violations = []
+        self.exempt = Exemptions()
         lifecycle = settings.lifecycle
         life_s = max(lifecycle.tombstone_retention_s, lifecycle.clock_skew_max_s)
         reuses = settings.documents.reuse_deleted_keys
@@ -129,7 +131,7 @@ class DiskWatch:
         #: When keys of deleted documents became free again.
         self.purged_s = {}
         self._retention_s = lifecycle.tombstone_retention_s
-        #: Every copy is known at every moment, so nothing has to be assumed.
+        #: When the replicas had converged after the last fault.
         self.level_s = inf
         #: When documents with a time to live expire.
         self.expires_ms = {}
@@ -207,9 +209,8 @@ class DiskWatch:
                 # To erase a range, LevelDB's engine may write its first key, which is no hint.
                 case b"h" if len(key) > 1:
                     self._hint_changed(disk, key, before, changes)
-                case b"f" if value is not None and decode_purge_state(value).fenced:
-                    self.atlas.is_told(disk.name)
-                    self.undoubted.pop(disk.name, None)
+                case b"f" if value is not None:
+                    self._purge_state_changed(disk, key, decode_purge_state(value))
                 # Erasing an entry's content is no new write, and the entry may be in flight.
                 case b"w" if value is not None and before is None:
                     self._logged(disk, value, changes)
@@ -228,6 +229,12 @@ class DiskWatch:
                     document_id_of(key)
                 ):
                     self._format5_vote_changed(disk, document_id_of(key), value)
+
+    def _purge_state_changed(self, disk, key, state):
+        self.atlas.fences(disk.name, key, is_fenced=state.fenced)
+        if state.fenced:
+            self.atlas.is_told(disk.name)
+            self.undoubted.pop(disk.name, None)
 
     def _check_vote(self, disk, document_id, changes):
         vote, encoded = (
@@ -288,8 +295,14 @@ class DiskWatch:
             # It was deleted once more, or created again, in the same batch.
             self._purged(disk, document_id)
         # Otherwise it had expired, and was then deleted or created again.
-        elif not self._expired(disk, old):
+        elif not (self._expired(disk, old) or self._is_stale_copy(disk, document_id, old)):
             self._violated("I5", f"{disk.name} forgot {describe(old)}", document_id)
+
+    def _is_stale_copy(self, disk, document_id, record):
+        """Whether the others have purged a document's tombstone while this replica was away."""
+        purged = self.purged_tombstones_s.get(document_id, ())
+        is_purged = any(merge(record, Record(tombstone=one)).tombstone for one in purged)
+        return is_purged and self._excused(disk.name, document_id, record)
 
     def _owners(self, document_id):
         return self._rings.owners(partition_of(document_id, self._rings.partitions))
@@ -320,7 +333,7 @@ class DiskWatch:
         region = self._rings.region_of[NodeId(disk.name)]
         owners = self._rings.owners_in_region(region, partition)
         missing = [owner for owner in owners if not self._has_all(owner, document_id, old)]
-        if missing:
+        if not all(self._excused(owner, document_id, old) for owner in missing):
             self._violated("I23", f"{what}, and {missing} lack it", document_id)
 
     def _logged(self, disk, value, changes):
@@ -340,7 +353,7 @@ class DiskWatch:
         untold = self._untold.get((disk.name, region), [])
         self._untold[disk.name, region] = [entry for entry in untold if entry[0] >= told_ms]
         for appended_at_ms, document_id, record in untold:
-            if appended_at_ms >= told_ms or record is None or document_id in self.atlas.lost:
+            if appended_at_ms >= told_ms or record is None:
                 continue
             partition = partition_of(document_id, self._rings.partitions)
             owners = self._rings.by_region[region].replicas_serving_reads(partition)
@@ -351,12 +364,16 @@ class DiskWatch:
                 purged = self._ever_purged.get(document_id, {})
                 missing = [owner for owner in missing if owner not in purged]
             if 2 * len(missing) >= len(owners):
+                missing = [one for one in missing if not self._excused(one, document_id, record)]
+            if 2 * len(missing) >= len(owners) and not self.exempt(
+                document_id, destroyed_copies=document_id in self.atlas.lost
+            ):
                 what = f"{disk.name} says that {missing} are beyond {told_ms}, and they lack"
                 logged = f"{describe(record)}, logged at {appended_at_ms}"
                 self._violated("I20", f"{what} {logged}", document_id)
 
     def _has_all(self, owner, document_id, wanted):
-        """Whether an owner has a record, or validly lacks it (expired, purged, or disk lost)."""
+        """Whether an owner has a record, or validly lacks it (expired or purged)."""
         disk = self._disks[owner]
         held = readable(document_id, disk.values.get(record_key(document_id)))
         return (
@@ -364,7 +381,6 @@ class DiskWatch:
             or self._has_ignored(owner, document_id, wanted)
             or quarantine_key(document_id) in disk.values
             or owner in self.purged.get(document_id, ())
-            or self._excused(owner, document_id)
             or self._expired_or_displaced(disk, wanted)
             or self._is_ordered_erased(wanted)
             or self.is_purged(disk, document_id, wanted)
@@ -405,22 +421,21 @@ class DiskWatch:
         self.gone_s.setdefault(document_id, self._true_s())
         # An absent owner neither got the tombstone nor voted on the purge. If it creates a document
         # under the key when the tombstone is old enough to be purged, that is a new document.
-        away = any(self.atlas.was_ever_away(owner) for owner in self._owners(document_id))
-        self.purged_s.setdefault(document_id, self._true_s() - away * self._retention_s)
         held = readable(document_id, disk.values.get(record_key(document_id)))
+        away = any(self._was_absent(one, document_id, held) for one in self._owners(document_id))
+        self.purged_s.setdefault(document_id, self._true_s() - away * self._retention_s)
         if held is not None:
             purged_s = self.purged_tombstones_s.setdefault(document_id, {})
             purged_s.setdefault(held.tombstone, self._true_s())
         for region, unaware in self.spoken.unaware().items():
-            if held is not None and not self._promised_in(region, document_id, held):
+            if held is None or self._promised_in(region, document_id, held):
+                continue
+            if not all(self._excused(name, document_id, held) for name in unaware):
                 what = f"{disk.name} purges without region {region}, and {unaware} know nothing"
                 self._violated("I22", what, document_id)
-        if self._excused(disk.name, document_id):
-            # It adopts what the others have agreed to.
-            return
         purged = held
         for owner in self._owners(document_id):
-            if owner in self.purged[document_id] or self._excused(owner, document_id):
+            if owner in self.purged[document_id]:
                 continue
             if self._came_later(owner, document_id, purged) or self._has_reused(
                 owner, document_id, purged
@@ -433,7 +448,10 @@ class DiskWatch:
                 continue
             if None not in (held, purged) and supersedes(held, purged):
                 continue
-            if held is None or held.tombstone is None:
+            # A replica that was away adopts what the others have agreed to.
+            if (held is None or held.tombstone is None) and not any(
+                self._excused(name, document_id, purged) for name in (owner, disk.name)
+            ):
                 what = f"{disk.name} purges what is deleted, but {owner} has {describe(held)}"
                 self._violated("I6", what, document_id)
 
@@ -492,9 +510,20 @@ class DiskWatch:
         gone_s = self.gone_s.get(document_id, inf)
         return at_ms > START_MS + 1000 * (gone_s + BOUNDS.clock_error_s)
 
-    def _excused(self, owner, document_id):
-        """Whether an owner was not asked about a purge, or has lost its promise with its disk."""
-        return self.atlas.was_ever_away(owner) or self.atlas.was_struck(owner, document_id)
+    def _excused(self, owner, document_id, record):
+        return self.exempt(document_id, absent_replica=self._was_absent(owner, document_id, record))
+
+    def _was_absent(self, owner, document_id, record):
+        """Whether an owner has been away, or has lost its copy, since a record was first stored."""
+        part = record and (record.tombstone or record.create)
+        since_s = self.stored_s.get(document_id, {}).get(part, 0.0)
+        partition = partition_of(document_id, self._rings.partitions)
+        return bool(
+            owner in self.undoubted
+            or self.atlas.was_absent_since(owner, partition, since_s)
+            or self.atlas.destroyed_since(document_id, since_s, [owner])
+            or self.bounds.region_of[owner] in self.away_between(since_s, inf)
+        )
 
     def _hint_changed(self, disk, key, before, changes):
         target, document_id = hint_target_of(key), document_id_of(key)
@@ -565,9 +594,9 @@ class DiskWatch:
             held = readable(document_id, values.get(record_key(document_id)))
             if covers(held, wanted) or quarantine_key(document_id) in values:
                 return True
-            if self._excused(owner, document_id):
-                return True
-        return self._expired_or_displaced(self._disks[owner], wanted)
+        return self._expired_or_displaced(self._disks[owner], wanted) or any(
+            self._excused(owner, document_id, wanted) for owner in self._owners(document_id)
+        )
 
     def _note(self, disk, document_id, what, record):
         says = f"{what} {describe(record)}"
@@ -637,9 +666,6 @@ class DiskWatch:
         if stored is None:
             return
         assert document_id is not None
-        if operation.won and self.atlas.destroyed_since(document_id, operation.invoked_s):
-            # A disk was lost after its vote, which I34 must survive.
-            return
         deleted = operation.may_delete
         away = self.away_between(operation.invoked_s, self._true_s())
         near = {
@@ -674,6 +700,11 @@ class DiskWatch:
             sum(self.bounds.region_of.get(name) == region for name in replicas)
             for region in regions
         )
+        is_short = fewest < operation.replicas or len({*replicas, *holders}) < stored.acked
+        # A disk may be lost after its vote, which I34 must survive.
+        is_lost = operation.won and self.atlas.destroyed_since(document_id, operation.invoked_s)
+        if self.exempt(document_id, destroyed_copies=is_short and is_lost):
+            return
         if fewest < operation.replicas:
             self._violated("I18", f"fewer replicas than said, {found}", document_id)
         if len({*replicas, *holders}) < stored.acked:

@@ -84,7 +84,7 @@ class Machine:
         #: Set when clients can notice that the process has ended.
         self.gone = asyncio.Future(loop=loop)
         self.loop = loop
-        self.settings = settings
+        self.settings = self.settings_in_effect = settings
         self.rings = rings
 
     def start(self):
@@ -376,6 +376,7 @@ def follow_settings(machine, store, config, entropy, region, local_replica=None)
     """Keep a machine's ``documents`` built from the settings in effect, as ``Service`` does."""
 
     def build(settings):
+        machine.settings_in_effect = settings
         machine.documents = DocumentService(
             store,
             settings,

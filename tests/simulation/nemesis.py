@@ -18,6 +18,7 @@ from tests.simulation.processes import ProcessState
 
 _QUIET_S = (0.1, 2.0)
 _LASTS_S = (0.05, 8.0)
+_LONG_S = (8.0, 16.0)
 _SLOW_COMMIT_S = (0.05, 0.8)
 _JUMP_S = 1.0
 _FAR_S = (0.1, 0.6)
@@ -66,11 +67,19 @@ class Nemesis(Trouble):
             self._jump,
         ]
 
+    def vary(self):
+        self._faults = self._some(self._faults)
+        if "long_outages" in self._cluster.features:
+            self.lasts_s = _LONG_S
+        elif self.lasts_s == _LASTS_S:
+            self.lasts_s = (_LASTS_S[0], self._chance.choice([1.0, 4.0, _LASTS_S[1]]))
+
     async def run(self):
         """Cause faults until ``stop`` is called. Returns when the last one was undone."""
-        self._stopped = False
         while not self._stopped:
             await self._due()
+            if self._stopped:
+                return
             fault = self._chance.choice(self._faults)
             self._happens = self._line.admits(fault.__name__, self._cluster.loop.time())
             await fault()
@@ -340,6 +349,53 @@ class RegionNemesis(Nemesis):
         machines = self._cluster.machines
         mine = [name for name, machine in machines.items() if machine.region == region]
         return mine, [name for name in machines if name not in mine]
+
+
+class BrokenLink(Nemesis):
+    """Two nodes cannot reach each other for long, while all others reach both."""
+
+    stream, line = "broken link", "l"
+    lasts_s = _LONG_S
+
+    def __init__(self, cluster, plan):
+        super().__init__(cluster, plan)
+        self._faults = [self._break_link]
+
+    async def _break_link(self):
+        one, other = self._chance.sample(list(self._cluster.nodes), 2)
+        self._cluster.met["one link broken"] += self._happens
+        await self._separate([(one, other), (other, one)])
+
+
+class Failover(RegionNemesis):
+    """A region serves all clients until it fails. They move to the others, and later move back."""
+
+    stream, line = "failover", "f"
+    lasts_s = (2.0, 6.0)
+
+    def __init__(self, cluster, plan):
+        super().__init__(cluster, plan)
+        self._faults = [self._fail_over]
+
+    async def _fail_over(self):
+        mine, others = self._split()
+        links = [pair for a in mine for b in others for pair in ((a, b), (b, a))]
+        self._route(mine)
+        # If its links fail first, it takes writes with it that no other region has.
+        await (self._separate(links) if self._chance.random() < 0.7 else self._last())
+        self._route(others)
+        await asyncio.gather(
+            self._separate(links), *([self._darken(mine)] if self._chance.random() < 0.5 else [])
+        )
+        self._route(mine)
+        self._cluster.met["failover and failback"] += self._happens
+        await self._due()
+        self._route(mine + others)
+
+    def _route(self, names):
+        if self._happens:
+            self._cluster.note(f"clients are sent to {' '.join(names)}")
+            self._cluster.entrances = names
 
 
 class PhaseNemesis(Nemesis):

@@ -14,7 +14,7 @@ Rules
 import msgspec
 
 #: Every sequence but the conditions.
-FAULTS = ("b", "n0", "n1", "n2", "p", "r", "s", "t")
+FAULTS = ("b", "f", "g", "k", "l", "n0", "n1", "n2", "p", "r", "s", "t")
 
 
 class Trouble:
@@ -31,6 +31,33 @@ class Trouble:
         self._chance = cluster.loop.stream(self.stream)
         self._line = plan and plan.line(self.line)
         self._stopped = False
+
+    def vary(self):
+        """Switch some kinds of faults or requests off, and reweight the others (``swarm``)."""
+
+    def _weights(self, kinds):
+        """Draw a weight for each kind. At least one is above zero."""
+        share = self._chance.choice([0.3, 0.6, 1.0])
+        kept = self._chance.sample(range(len(kinds)), max(1, round(share * len(kinds))))
+        return [self._chance.choice([1, 1, 4]) * (index in kept) for index in range(len(kinds))]
+
+    def _some(self, kinds):
+        """Return some of the kinds, each as often as its weight."""
+        weights = zip(kinds, self._weights(kinds), strict=True)
+        return [kind for kind, weight in weights for _ in range(weight)]
+
+    def _reweighted(self, mix, *needed):
+        """Return relative frequencies of which some are zero, except those that are needed."""
+        weights = zip(mix, self._weights(mix), strict=True)
+        return {kind: mix[kind] * max(weight, kind in needed) for kind, weight in weights}
+
+    def launch(self):
+        """Return a task that runs until ``stop`` is called."""
+        self._stopped = False
+        return self._cluster.loop.create_task(self.run())
+
+    async def end(self):
+        """Finish and check this source's own work, once all faults are undone."""
 
     def stop(self):
         """Start nothing new. ``run`` returns when everything in progress has finished."""

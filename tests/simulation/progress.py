@@ -22,6 +22,7 @@ from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.storage.keys import KEY_VOTE_PREFIX, document_id_of, record_key
 from tests.simulation.atlas import readable
 from tests.simulation.checker.history import Kind, NoAnswer, Violation
+from tests.simulation.checker.known import Known
 from tests.simulation.cluster import DOCS
 from tests.simulation.invariants import BOUNDS
 from tests.simulation.ports import START_MS
@@ -33,8 +34,6 @@ _SETTLED_S = 20.0
 #: How long a failing probe is repeated. An interrupted take has lost its reservations by then.
 _RETRIED_S = TAKE_TIMEOUT_MAX_S + 1.0
 _PAUSE_S = 1.0
-#: After a power cut of all nodes, the time since their last clock checkpoint is confirmed by then.
-_DOWNTIME_CONFIRMED_S = 70.0
 
 
 async def probe(cluster):
@@ -43,10 +42,11 @@ async def probe(cluster):
         await cluster.erasers.finish()
     await cluster.until_none(lambda: _on_probation(cluster), _PROBATION_S)
     await cluster.until_none(lambda: _open_votes(cluster), _SETTLED_S)
-    vias, quorums = cycle([*cluster.rings.nodes, DOCS]), redis_quorums(cluster.settings)
+    vias = cycle([*cluster.rings.nodes, DOCS])
 
     async def use(key):
         via = next(vias)
+        quorums = redis_quorums(cluster.machines[via].settings_in_effect)
         read = await _attempt(cluster, cluster.get(via, key, quorums))
         if read.acknowledged:
             return read
@@ -82,12 +82,19 @@ async def _insist(cluster, attempt, subject):
         operation = await attempt(subject)
         if not is_stuck(operation, _statuses(cluster, operation.document_id)):
             return
-        awaits_clocks = "stele clocks --confirm" in str(operation.answer)
-        if operation.invoked_s >= give_up_s + awaits_clocks * _DOWNTIME_CONFIRMED_S:
-            what = f"still fails after {_RETRIED_S:g} s without a fault"
-            cluster.watch.violations.append(Violation.of("I36", what, operation))
+        if operation.invoked_s >= give_up_s:
+            cluster.watch.violations += _judge_stuck(cluster, operation)
             return
         await asyncio.sleep(_PAUSE_S)
+
+
+def _judge_stuck(cluster, operation):
+    reason = str(operation.answer)
+    if operation.kind is Kind.CREATE and "that erasure" in reason:
+        return cluster.erasers.receipts.judge_blocked(operation.content, reason)
+    known = Known.EXPIRED_KEY_BLOCKED if "stele clocks --confirm" in reason else None
+    what = f"still fails after {_RETRIED_S:g} s without a fault"
+    return [Violation.of("I36", what, operation, known)]
 
 
 async def _attempt(cluster, request):

@@ -158,7 +158,7 @@ class Returns(Trouble):
         await self._cluster.until(lambda: host.process.dead, _ENDS_S, f"{host.name} goes on")
         assert "was replaced and now runs on" in host.ended_for, host.ended_for
 
-    async def over(self):
+    async def end(self):
         """Check that every write acknowledged by a former host soon reaches the replicas."""
         for host in self._hosts:
             host.start()

@@ -13,8 +13,10 @@ import pytest
 from msgspec.structs import replace
 
 from kvnode.topology.ids import DocumentId
+from tests.simulation import commands
 from tests.simulation.checker import history
 from tests.simulation.checker.checks import Violation, judge
+from tests.simulation.checker.known import KnownFault
 from tests.simulation.cluster import SimCluster, settings_of
 from tests.simulation.conditions import USUAL, in_force
 from tests.simulation.erasers import Erasers
@@ -74,6 +76,7 @@ def simulate(scenario, seed, settings=None, *, order=Order.PROCESSES, conditions
 
     Raises:
         Violation: an invariant was broken; its notes hold the document's timeline.
+        KnownFault: known faults of the product explain all violations.
     """
     loop = SimLoop(seed, order=order)
     settings = settings or settings_of()
@@ -97,12 +100,12 @@ def simulate(scenario, seed, settings=None, *, order=Order.PROCESSES, conditions
         await cluster.start()
         await scenario(cluster)
 
-    with contextlib.closing(loop), in_force(conditions):
+    with commands.in_virtual_time(loop), contextlib.closing(loop), in_force(conditions):
         try:
             loop.run(main())
             name_the_unnamed(cluster)
             cluster.watch.violations += judge(cluster.operations(), cluster.watch)
-            _raise_first(cluster.watch.violations)
+            _raise_first(cluster)
         except BaseException as error:
             for note in [f"conditions: {conditions}", *report(cluster, error)]:
                 error.add_note(note)
@@ -110,9 +113,12 @@ def simulate(scenario, seed, settings=None, *, order=Order.PROCESSES, conditions
     return cluster
 
 
-def _raise_first(violations):
-    if violations:
-        raise violations[0]
+def _raise_first(cluster):
+    for violation in cluster.watch.violations:
+        if not violation.known:
+            raise violation
+    if cluster.watch.violations:
+        raise KnownFault(cluster)
 
 
 def name_the_unnamed(cluster):
@@ -127,18 +133,20 @@ def report(cluster, error):
     loop, settings = cluster.loop, cluster.settings
     configuration = [
         ", ".join(f"{node.id} in {node.zone}" for node in settings.node),
+        f"features: {', '.join(sorted(cluster.features)) or 'those of the test'}",
         f"callbacks in the order {loop.order.name}",
         *map(str, (settings.replication, settings.hints)),
         *map(str, (settings.antientropy, settings.lifecycle)),
     ]
     notes = ["\n".join(["configuration:", *configuration])]
     # The timeline tells more about these.
-    if not isinstance(error, Violation):
+    if not isinstance(error, Violation | KnownFault):
         notes.append("\n".join(["last events:", *loop.trace.recent[-_EVENTS_SHOWN:]]))
     test = os.environ.get("PYTEST_CURRENT_TEST", "").split(" ")[0].split("[")[0]
     if test:
         notes.insert(0, f"replay: STELE_SEED={loop.seed} .venv/bin/pytest '{test}'")
-    violations = cluster.watch.violations
+    is_known = isinstance(error, KnownFault)
+    violations = [found for found in cluster.watch.violations if is_known or not found.known]
     notes += [f"broken: {violation}" for violation in violations]
     for violation in [error, *violations]:
         if isinstance(violation, Violation) and violation.document_id is not None:

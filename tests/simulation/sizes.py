@@ -85,14 +85,7 @@ Sizes = Mapping[str, object]
 def draw(chance):
     """Draw a small value for three of four constants. Equal names get equal values."""
     choices = {name: values for names in SMALL.values() for name, values in names.items()}
-    # Recorded seeds depend on the order of the draws, in which this constant follows
-    # _OUTBOX_BYTES_DROPPED_PER_RUN.
-    order = [name for name in choices if name != "_BATCHES_PER_ROUND"]
-    order.insert(order.index("_OUTBOX_BYTES_DROPPED_PER_RUN") + 1, "_BATCHES_PER_ROUND")
-    drawn = {
-        name: chance.choice(choices[name]) if chance.random() < 0.75 else None for name in order
-    }
-    return {name: value for name, value in drawn.items() if value is not None}
+    return {name: chance.choice(small) for name, small in choices.items() if chance.random() < 0.75}
 
 
 @contextmanager

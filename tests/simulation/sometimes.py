@@ -71,6 +71,36 @@ _IN_ERASURES = (
 )
 
 
+_COUNTED_BY_FEATURE = {
+    "backups": ("backup taken", "backup restored"),
+    "settings": ("setting changed",),
+    "clocks": ("long clock fault",),
+    "broken_link": ("one link broken",),
+    "failover": ("failover and failback",),
+}
+
+
+def met_in(cluster):
+    """Count the rare paths that a history's features allow, including those that it missed."""
+    counters = {
+        "transient": met_in_history,
+        "keys": met_by_key,
+        "erasures": met_in_erasures,
+        "sessions": met_with_tokens,
+        "disks": met_in_lifetimes,
+        "regions": met_in_regions,
+        "gone": met_with_words,
+        "layouts": met_in_changes,
+    }
+    met = {}
+    for feature in sorted(cluster.features):
+        met |= counters[feature](cluster) if feature in counters else {}
+        met |= {name: cluster.met[name] for name in _COUNTED_BY_FEATURE.get(feature, ())}
+    if "regions" not in cluster.features:
+        met.pop("session answered from another region", None)
+    return met
+
+
 def met_in_history(cluster):
     """Count the rare paths that any history can take, including those with a count of zero."""
     answers = Counter(type(operation.answer) for operation in cluster.history)
@@ -125,13 +155,6 @@ def met_in_erasures(cluster):
     return met
 
 
-def met_in_sessions(cluster):
-    """Count the paths of ``met_in_history`` and those of ``met_with_tokens``."""
-    met = met_in_history(cluster)
-    met.update(met_with_tokens(cluster))
-    return met
-
-
 def met_with_tokens(cluster):
     """Count the rare paths that need session tokens."""
     met = Counter()
@@ -152,9 +175,8 @@ def met_with_tokens(cluster):
 
 
 def met_in_lifetimes(cluster):
-    """Count the paths of ``met_in_history``, and those that need purges, expiry or lost disks."""
-    met = met_in_history(cluster)
-    met.update(_faults(cluster, _STRIKES))
+    """Count the rare paths that need purges, expiry or lost disks."""
+    met = _faults(cluster, _STRIKES)
     for machine in cluster.nodes.values():
         background, quarantined = machine.serving.background, machine.serving.replica.quarantine
         met["purged"] += background.sweep.purged_count
@@ -174,13 +196,11 @@ def met_in_lifetimes(cluster):
 
 
 def met_in_regions(cluster):
-    """Count the paths of ``met_in_lifetimes``, and those that need several regions."""
-    met = met_in_lifetimes(cluster)
-    met.update(_faults(cluster, _APART))
+    """Count the rare paths that need several regions."""
+    met = _faults(cluster, _APART)
     everywhere = [op for op in cluster.history if op.options.quorum_in_each_region]
     met["acknowledged in each region"] = sum(op.acknowledged for op in everywhere)
     met["refused for a region"] = sum("region" in str(op.answer) for op in everywhere if op.refused)
-    met.update(met_with_words(cluster))
     for machine in cluster.nodes.values():
         background, outbox = machine.serving.background, machine.serving.replica.outbox
         met["shipped"] += sum(one.shipped_count for one in background.shipping_by_region.values())
@@ -220,14 +240,6 @@ def met_with_words(cluster):
             met["region rebuilt while clients wrote"] += any(
                 at_s is not None and since_s < at_s < line.at_s for at_s in written_s
             )
-    return met
-
-
-def met_in_layouts(cluster):
-    """Count the paths of ``met_in_lifetimes``, and those that need a layout change or a token."""
-    met = met_in_lifetimes(cluster)
-    met.update(met_in_changes(cluster))
-    met.update(met_with_tokens(cluster))
     return met
 
 

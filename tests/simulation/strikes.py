@@ -31,7 +31,7 @@ _HEALED_S = 1000.0
 #: The number of disks that are copied before everything else.
 _COPIED = 2
 #: How much longer a machine stays away than it takes to count as absent.
-_AWAY_S = (1.0, 8.0)
+_AWAY_S = (1.0, 6.0)
 
 
 class Strikes(Trouble):
@@ -53,10 +53,20 @@ class Strikes(Trouble):
             self._swap,
         ]
 
+    def vary(self):
+        self._strikes = self._some(self._strikes)
+        if "absences" in self._cluster.features:
+            self._strikes += [self._stay_away] * 2 * len(self._strikes)
+
     async def run(self):
         """Cause strikes until ``stop`` is called. Returns when the last one has healed."""
         while not self._stopped:
             await asyncio.sleep(self._chance.uniform(*_QUIET_S))
+            # The only copy of a partition cannot be rebuilt.
+            if self._stopped or any(
+                one.copies == 1 for one in self._cluster.rings.by_region.values()
+            ):
+                continue
             name = self._chance.choice(list(self._cluster.nodes))
             await self._carry_out(self._chance.choice(self._strikes), name)
 
@@ -96,6 +106,9 @@ class Strikes(Trouble):
     async def _stay_away(self, name):
         lifecycle = self._cluster.settings.lifecycle
         kept_s = lifecycle.tombstone_retention_s + 2 * lifecycle.clock_skew_max_s
+        if kept_s > _HEALED_S:
+            # Nothing is purged in this history.
+            kept_s = 0.0
         paused = self._chance.random() < 0.3
         if paused and self._cluster.nodes[name].process.running:
             if self._happens:
@@ -209,7 +222,7 @@ class OldDisks(Strikes):
 #: The time until an operator declares the region gone.
 _REGION_AWAY_S = (0.0, 5.0)
 #: The time until it is declared back, usually long enough for some purges without the region.
-_GONE_S = (2.0, 20.0)
+_GONE_S = (2.0, 14.0)
 _BACK_EARLY = 0.4
 _HEARD_S = (0.0, 3.0)
 _ASK_EVERY_S = 0.5

@@ -1,5 +1,7 @@
 """Proves that the tests find bugs: removing any one safeguard violates an invariant."""
 
+from inspect import isfunction, signature
+
 import pytest
 
 from tests.simulation import (
@@ -51,3 +53,38 @@ NAMES = [one.patch.__name__ for one in ABLATIONS]
 def test_disabling_a_safeguard_violates_an_invariant(ablated, monkeypatch):
     """The check must fail for the right reason."""
     ablated.must_be_caught(monkeypatch)
+
+
+def test_every_ablation_still_applies():
+    """Otherwise, a safeguard with a new name or new parameters would break a long test unseen."""
+    for ablated in ABLATIONS:
+        with _CheckedPatch.context() as patch:
+            ablated.patch(patch)
+            assert patch.changes, f"{ablated.patch.__name__} changes nothing"
+            for name, old, new in patch.changes:
+                assert _accepts_calls_of(new, old), f"{ablated.patch.__name__} does not fit {name}"
+
+
+class _CheckedPatch(pytest.MonkeyPatch):
+    """Records each replaced attribute with its old and its new value."""
+
+    changes = ()
+
+    def setattr(self, target, name, *value, **options):
+        old = getattr(target, name, None) if value else None
+        super().setattr(target, name, *value, **options)
+        self.changes += ((name, old, getattr(target, name) if value else None),)
+
+
+def _accepts_calls_of(new, old):
+    """Whether a replacement takes the arguments that the original function requires."""
+    if not (isfunction(old) and callable(new)):
+        return True
+    required = [one for one in signature(old).parameters.values() if one.default is one.empty]
+    positional = [one for one in required if one.kind <= one.POSITIONAL_OR_KEYWORD]
+    named = {one.name: None for one in required if one.kind is one.KEYWORD_ONLY}
+    try:
+        signature(new).bind_partial(*positional, **named)
+    except TypeError:
+        return False
+    return True

@@ -14,11 +14,9 @@ from msgspec.structs import replace
 from cluster.backup import comparing, taking, writing
 from cluster.backup.comparing import BackupComparison
 from cluster.backup.manifest import write_manifest
-from cluster.backup.nodes import NodeFailed
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError, DirectoryStorage
 from cluster.backup.taking import take_backup
-from kvnode.admin.reports import report_backup_info
 from kvnode.codec import decode, encode
 from kvnode.errors import StoreError
 from kvnode.record import merge
@@ -32,50 +30,12 @@ from tests.simulation.ablations import instead
 from tests.simulation.checker.history import Kind
 from tests.simulation.clients import NoAnswer
 from tests.simulation.cluster import DOCS, settings_of
+from tests.simulation.commands import LATENCY_S, SimNodes
 from tests.simulation.convergence import level
 from tests.simulation.run import simulated
 from tests.simulation.test_lifecycle import PURGED_WITHIN_S, ending
 from tests.simulation.test_rebalancing import FOUR, begin, changed
 from tests.simulation.test_regions import TWO
-
-PATIENCE_S = 10.0
-#: The one-way latency between the command and a node, which makes a backup take a while.
-LATENCY_S = 0.01
-
-
-class SimNodes:
-    """The nodes of a simulated cluster, with the interface that a backup uses."""
-
-    def __init__(self, cluster):
-        self._cluster = cluster
-        self._chance = cluster.loop.stream("backup")
-        self.errors_by_node = {}
-
-    @property
-    def cluster_info(self):
-        return report_backup_info(self._cluster.alive()[0].serving)
-
-    def available_nodes(self):
-        return [machine.name for machine in self._cluster.alive()]
-
-    async def query(self, node, question, _):
-        machine = self._cluster.nodes[node]
-        await asyncio.sleep(self._chance.uniform(0.0, LATENCY_S))
-        if machine.process.dead or machine.documents is None:
-            raise NodeFailed("it does not listen")
-        asked = machine.serving.background.backup_reader.handle_decoded_request(question)
-        task = self._cluster.loop.spawn(machine.process, asked)
-        await asyncio.wait(
-            [task, machine.gone], timeout=PATIENCE_S, return_when=asyncio.FIRST_COMPLETED
-        )
-        await asyncio.sleep(self._chance.uniform(0.0, LATENCY_S))
-        if not task.done():
-            self.errors_by_node[node] = "it does not answer"
-            raise NodeFailed(self.errors_by_node[node])
-        try:
-            return task.result()
-        except ValueError as error:
-            raise NodeFailed(str(error)) from error
 
 
 async def backed_up(cluster, directory):

@@ -19,9 +19,10 @@ from kvnode.services.repair.handoff import Handoff
 from kvnode.topology.ids import format_document_id
 from kvnode.views.nodes import Quota
 from tests.simulation.cluster import DOCS, settings_of
+from tests.simulation.commands import SimNodes
 from tests.simulation.convergence import hints
 from tests.simulation.run import simulate, simulated
-from tests.simulation.test_backup import SimNodes, backed_up, states
+from tests.simulation.test_backup import backed_up, states
 from tests.simulation.test_lifecycle import PURGED_WITHIN_S, ending
 
 

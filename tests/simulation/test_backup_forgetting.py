@@ -33,9 +33,10 @@ from kvnode.views.erasure import (
 from scripts.stage.search import search, traces_of
 from tests.simulation.ablations import instead
 from tests.simulation.cluster import settings_of
+from tests.simulation.commands import SimNodes
 from tests.simulation.copying.kinds import TENANTS, Client
 from tests.simulation.copying.paths import simulate_with_tokens
-from tests.simulation.test_backup import SimNodes, backed_up, states
+from tests.simulation.test_backup import backed_up, states
 from tests.simulation.test_erasure import keep_old_values, on
 from tests.simulation.test_erasure_orders import SET_ID, erase_subject, holders
 from tests.simulation.test_restore import restore

@@ -24,8 +24,9 @@ from kvnode.topology.settings import AntiEntropySettings, LifecycleSettings
 from scripts.stage.search import search, traces_of
 from tests.simulation.ablations import instead
 from tests.simulation.cluster import settings_of
+from tests.simulation.commands import SimNodes
 from tests.simulation.run import each_seed, simulate, simulated
-from tests.simulation.test_backup import SimNodes, backed_up, states
+from tests.simulation.test_backup import backed_up, states
 from tests.simulation.test_restore import restore
 
 _RETENTION_S = 3600.0

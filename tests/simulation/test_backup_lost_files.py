@@ -7,8 +7,9 @@ import pytest
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError
 from cluster.backup.taking import take_backup
+from tests.simulation.commands import SimNodes
 from tests.simulation.run import simulated
-from tests.simulation.test_backup import SimNodes, backed_up
+from tests.simulation.test_backup import backed_up
 from tests.unit.test_s3_leftovers import Bucket, storage_in
 
 

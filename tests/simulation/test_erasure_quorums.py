@@ -1,6 +1,7 @@
 """A receipt stays true if the node that plans an erasure cannot read a quorum of the replicas."""
 
 import asyncio
+from math import inf
 
 import pytest
 
@@ -12,6 +13,7 @@ from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.views.erasure import DocumentToErase, LookupRequest
+from tests.simulation.checker.history import Kind
 from tests.simulation.clocks import NOTICED_S, jump
 from tests.simulation.run import simulated
 from tests.simulation.test_erasing_generations import (
@@ -59,6 +61,9 @@ async def reuse_key(cluster):
     await cluster.take_key("a1", KEY)
     await cluster.put("a1", KEY, "<second>", QUORUMS)
     await asyncio.sleep(3)
+    # The tests erase it through admin routes, which the history does not record.
+    erasure = cluster._invoke(Kind.DELETE, "a1", QUORUMS.write, inf)
+    erasure.document_id, erasure.is_implied, erasure.disturbed = ID, True, True
     return non_owner(cluster, ID)
 
 

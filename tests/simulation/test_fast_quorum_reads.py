@@ -13,7 +13,7 @@ from kvnode.coordinator.coordinator import Coordinator
 from kvnode.store import ReadResult
 from kvnode.topology.ids import partition_of
 from kvnode.work import await_callback_result
-from tests.simulation.histories import random_history, random_layouts, random_sessions
+from tests.simulation.histories import check_history
 from tests.simulation.run import each_seed
 
 
@@ -63,10 +63,10 @@ def outcomes(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "history",
-    [random_history, random_sessions, pytest.param(random_layouts, marks=pytest.mark.long)],
+    "kind",
+    ["histories", "sessions", pytest.param("layouts", marks=pytest.mark.long)],
 )
 @each_seed(2)
-def test_invariants_hold_when_quorum_reads_take_the_fast_path(history, seed, outcomes):
-    history(seed)
+def test_invariants_hold_when_quorum_reads_take_the_fast_path(kind, seed, outcomes):
+    check_history(kind, seed, documents=1)
     assert outcomes["confirmed"]

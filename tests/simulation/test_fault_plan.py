@@ -11,22 +11,22 @@ from tests.simulation import sizes
 from tests.simulation.checker.checks import Violation
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import settings_of
-from tests.simulation.histories import random_history, random_lifetimes
+from tests.simulation.histories import course_of
 from tests.simulation.plan import FAULTS, Plan
 from tests.simulation.run import each_seed, simulate
 
-_PLAY = [(random_history, 1), pytest.param(random_lifetimes, 3, marks=pytest.mark.long)]
+_PLAY = [("histories", 1), pytest.param("lifetimes", 3, marks=pytest.mark.long)]
 
 
-@pytest.mark.parametrize(("play", "seed"), _PLAY)
-def test_skipping_planned_faults_leaves_the_history_before_them_unchanged(play, seed):
+@pytest.mark.parametrize(("kind", "seed"), _PLAY)
+def test_skipping_planned_faults_leaves_the_history_before_them_unchanged(kind, seed):
     """Otherwise skipping a fault would produce a different history."""
     whole = Plan()
-    before = play(seed, whole)
+    before = course_of(kind, seed, whole)
     names = [fault.name for fault in whole.faults]
     half = len(names) // 2
     some = Plan(names[:half])
-    after = play(seed, some)
+    after = course_of(kind, seed, some)
     assert some.faults == whole.faults[:half]
     spared_s = whole.faults[half].at_s
     assert _until(before, spared_s) == _until(after, spared_s)
@@ -36,26 +36,26 @@ def test_skipping_planned_faults_leaves_the_history_before_them_unchanged(play, 
 def test_skipping_a_fault_leaves_the_other_faults_unchanged():
     """The remaining faults happen as before, at the same times."""
     whole = Plan()
-    random_history(1, whole)
+    course_of("histories", 1, whole, settings=0, backups=0)
     conditions = [fault for fault in whole.faults if fault.name.startswith("c.")]
     left = conditions + whole.faults[len(conditions) :: 2]
     some = Plan([fault.name for fault in left])
-    random_history(1, some)
+    course_of("histories", 1, some, settings=0, backups=0)
     assert some.faults == left
 
 
 def test_plan_limited_to_named_fault_kinds_injects_only_those_kinds():
     """This lets a plan include all faults but none of the special conditions."""
     plan = Plan(FAULTS)
-    cluster = random_history(1, plan)
+    cluster = course_of("histories", 1, plan)
     assert {fault.name.partition(".")[0] for fault in plan.faults} <= set(FAULTS)
     assert len(cluster.faults) > 1
 
 
-@pytest.mark.parametrize(("play", "seed"), _PLAY)
-def test_no_fault_is_injected_if_all_are_skipped(play, seed):
+@pytest.mark.parametrize(("kind", "seed"), _PLAY)
+def test_no_fault_is_injected_if_all_are_skipped(kind, seed):
     """Every fault checks whether the plan lets it happen."""
-    cluster = play(seed, Plan(()))
+    cluster = course_of(kind, seed, Plan(()))
     assert [fault.what for fault in cluster.faults] == ["every fault is over"]
     assert all(process.epoch == 1 for process in cluster.loop.processes.values())
 

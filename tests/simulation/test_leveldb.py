@@ -15,8 +15,9 @@ from kvnode.storage.leveldb import LevelDBEngine
 from tests.simulation import conditions
 from tests.simulation.ablations import first_failing, instead
 from tests.simulation.convergence import level
-from tests.simulation.histories import random_history, random_lifetimes
+from tests.simulation.histories import check_history, course_of
 from tests.simulation.leveldb import on_leveldb
+from tests.simulation.loop import SimLoop
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.run import digest, each_seed, simulated
 from tests.simulation.test_leases import OFTEN
@@ -35,13 +36,13 @@ def _without_early_erasure(monkeypatch):
 def test_invariants_hold_on_leveldb_under_random_faults(seed):
     """The same invariants hold, and every start finds exactly what was durable."""
     with on_leveldb():
-        random_history(seed)
+        check_history("histories", seed)
 
 
 def test_no_document_is_resurrected_on_leveldb_under_disk_faults():
     """Disks are also wiped, swapped and restored, and LevelDB compacts the purged data."""
     with on_leveldb():
-        random_lifetimes(2)
+        check_history("lifetimes", 2)
 
 
 def test_simulation_gives_the_same_result_on_leveldb_and_in_memory(monkeypatch):
@@ -51,9 +52,11 @@ def test_simulation_gives_the_same_result_on_leveldb_and_in_memory(monkeypatch):
     the files.
     """
     monkeypatch.setattr(Nemesis, "_power_off", Nemesis._kill)
-    in_memory = digest(random_history(1))
+    # LevelDB's engine has more callbacks, which would change a random order of the others.
+    monkeypatch.setattr(SimLoop, "_place_of_next", lambda _: 0)
+    in_memory = digest(course_of("histories", 1, settings=0))
     with on_leveldb(full_one_in=None):
-        assert digest(random_history(1)) == in_memory
+        assert digest(course_of("histories", 1, settings=0)) == in_memory
 
 
 @on_leveldb(full_one_in=4)

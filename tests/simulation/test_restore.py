@@ -22,9 +22,10 @@ from kvnode.views.backup import BackupLine, RestoreResult
 from tests.simulation.checker.history import Kind, NoAnswer
 from tests.simulation.checker.workload import SHORT_LIVES, Workload
 from tests.simulation.cluster import settings_of
+from tests.simulation.commands import SimNodes
 from tests.simulation.convergence import differences
 from tests.simulation.run import each_seed, simulate, simulated
-from tests.simulation.test_backup import SimNodes, backed_up
+from tests.simulation.test_backup import backed_up
 from tests.simulation.test_lifecycle import PURGED_WITHIN_S, RETENTION_S, ending, holders, purged
 
 _HISTORY_S = 8.0
@@ -231,7 +232,7 @@ async def test_backup_timestamp_is_capped_at_the_node_clock_if_the_backup_host_c
         ahead = await take_backup(
             SimNodes(cluster), Path(directory), lambda: clock.wall_ms() + 3_600_000
         )
-    assert ahead.new_layer.complete_to_ms <= clock.wall_ms()
+    assert ahead.new_layer.complete_to_ms <= max(one.clock.wall_ms() for one in cluster.alive())
 
 
 @pytest.mark.parametrize("noticed", [True, False])

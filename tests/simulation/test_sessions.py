@@ -15,9 +15,8 @@ from tests.simulation.catching_up import caught_up
 from tests.simulation.clients import SimSession, id_of_key
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.convergence import level
-from tests.simulation.histories import random_sessions
+from tests.simulation.histories import check_history
 from tests.simulation.run import each_seed, simulate, simulated
-from tests.simulation.sometimes import met_in_sessions
 from tests.simulation.test_regions import TWO, A, B
 
 NODES = ("a1", "a2", "a3")
@@ -163,16 +162,7 @@ async def test_session_never_reads_the_losing_version_of_a_key_conflict(cluster)
 @each_seed(3)
 def test_session_guarantees_hold_under_random_faults(seed):
     """I13 and I14 hold for clients that carry tokens from node to node, at R=1 and W=1."""
-    random_sessions(seed)
-
-
-@pytest.mark.long
-def test_random_session_workloads_exercise_the_expected_rare_events():
-    """A checker sees only what happens, so each of these paths must sometimes be taken."""
-    met = Counter()
-    for seed in (0, 2, 4):
-        met.update(met_in_sessions(random_sessions(seed)))
-    assert [what for what, count in met.items() if what.startswith("session") and not count] == []
+    check_history("sessions", seed)
 
 
 LATE = RegionSettings(ship_interval_s=1000.0)

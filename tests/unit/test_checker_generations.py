@@ -1,17 +1,22 @@
 """Each rule for reused keys, on made-up histories that just break it and just keep it."""
 
 import hashlib
+from math import inf
 from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from docservice.documents import CreateSuccess, DocumentDeleted, FoundDocument
+from kvnode import record
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, WriteTimeout
 from kvnode.record import Create, Record, Tombstone
 from kvnode.store import ReadOptions, ReadResult, WriteOptions, WriteResult
+from scripts.exemptions import Exemptions
+from tests.simulation.checker import generations
 from tests.simulation.checker.generations import judge_converged_generations, judge_generations
 from tests.simulation.checker.history import Kind, Operation
+from tests.simulation.checker.known import Known
 from tests.simulation.invariants import BOUNDS
 
 ID = bytes(16)
@@ -69,6 +74,9 @@ def evidence_of(steps, *, reuses=True, purged=None, wrong_clocks=()):
         purged_tombstones_s={ID: purged or {}},
         wrong_clocks=wrong_clocks,
         first_fault_s=100,
+        level_s=inf,
+        exempt=Exemptions(),
+        away_between=lambda *_: [],
         atlas=SimpleNamespace(destroyed_since=lambda *_: 0, lost={}),
         is_misled=lambda *_: False,
     )
@@ -153,3 +161,38 @@ def test_no_read_returns_a_document_once_a_later_one_was_purged():
 def test_repaired_replicas_hold_the_last_document_and_no_earlier_one(steps, held, invariants):
     found = judge_converged_generations([op for op, _ in steps], [held], evidence_of(steps), 50)
     assert [violation.invariant for violation in found] == invariants
+
+
+IN_B = put(document(b"b", 20), via="b1")
+LOST_IN_B = read(40, via="b1")
+VERDICTS = {
+    "conflict": [put(X), IN_B, LOST_IN_B],
+    "unseen_delete": [put(BRIEF), delete(1, BRIEF), IN_B, LOST_IN_B],
+    Known.EXPIRED_VALUE_WINS: [put(BRIEF), put(document(b"y", 5, 1, ttl_s=1)), IN_B, LOST_IN_B],
+    Known.LATER_VALUE_WINS: [IN_B, put(document(b"y", 25, 1)), LOST_IN_B],
+    Known.VOID_DELETE: [put(BRIEF), put(Y), delete(11, BRIEF, via="b1"), read(15, Y, via="b1")],
+    # A first document that had expired explains nothing.
+    None: [put(BRIEF), IN_B, LOST_IN_B],
+}
+
+
+@pytest.mark.parametrize(("verdict", "steps"), VERDICTS.items(), ids=map(str, VERDICTS))
+def test_loss_between_regions_is_a_violation_unless_it_is_a_counted_exemption(verdict, steps):
+    evidence = evidence_of(steps)
+    found = [one.known for one in judge_generations([op for op, _ in steps], evidence)]
+    assert [*found, *evidence.exempt.counts] == [verdict]
+
+
+@pytest.mark.parametrize(
+    ("span", "invariants"), [(("a1", 5, 7), set()), (("a1", 1, 3), {"I3"}), (("b1", 6, 7), {"I3"})]
+)
+def test_session_is_judged_unless_a_wrong_clock_has_handled_its_token(span, invariants):
+    deleted = delete(5, X)
+    steps = [put(X), deleted, read(6, X, quorum=1, heard_before=(deleted[0],))]
+    assert broken(steps, wrong_clocks=[span]) == invariants
+
+
+def test_checker_imports_only_data_types_from_the_merge_rules():
+    imported = vars(generations).values()
+    shared = {one for one in imported if getattr(one, "__module__", "") == record.__name__}
+    assert shared == {Create, Tombstone}

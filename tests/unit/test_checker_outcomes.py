@@ -25,6 +25,7 @@ from kvnode.replica.quarantine import _QUARANTINE_ROW_HEADER
 from kvnode.replica.votes import encode_first_vote
 from kvnode.storage import keys
 from kvnode.store import ReadResult, WriteOptions
+from scripts.exemptions import Exemptions
 from tests.simulation.checker.history import Kind, NoAnswer, Operation
 from tests.simulation.checker.outcomes import judge_outcomes
 from tests.simulation.erasure_marks import unmarked_drops
@@ -55,6 +56,7 @@ RIVAL, READ = put(0, STORED, "theirs"), request(Kind.READ, 10, FOUND)
 
 def broken(*operations, tombstones_s=(), regions="a"):
     evidence = SimpleNamespace(
+        exempt=Exemptions(),
         bounds=replace(BOUNDS, region_of={f"{name}1": name for name in regions}),
         tombstones_s={ID: dict(enumerate(tombstones_s))},
     )
@@ -75,11 +77,12 @@ def test_rejected_put_may_be_read_if_another_attempt_may_have_stored_it(answer):
     assert broken(put(0, answer), put(2, IdempotencyKeyReused()), READ) == []
 
 
-@pytest.mark.parametrize(("quorum", "regions"), [(1, "a"), (2, "ab")])
-def test_loser_of_a_weak_or_regional_election_may_be_read(quorum, regions):
-    lost, failed = (put(2, one, quorum=quorum) for one in (IdempotencyKeyReused(), Unavailable("")))
+@pytest.mark.parametrize("regions", ["a", "ab"])
+def test_only_the_loser_of_a_write_below_a_majority_may_be_read(regions):
+    lost, failed = (put(2, one, quorum=1) for one in (IdempotencyKeyReused(), Unavailable("")))
     assert broken(RIVAL, lost, READ, regions=regions) == []
     assert broken(RIVAL, failed, READ, regions=regions) == ["I37"]
+    assert broken(RIVAL, put(2, IdempotencyKeyReused()), READ, regions=regions) == ["I37"]
 
 
 def test_detects_a_put_that_loses_without_a_rival():

@@ -1,8 +1,9 @@
 """Ablations: each removes one production safeguard, and states which failure must follow.
 
-Histories run with all faults under the default conditions, so a few seeds are enough.
+An ablation that needs a random history searches seeds in order, so it depends on no single seed.
 """
 
+import re
 from collections.abc import Callable
 from functools import partial, partialmethod, update_wrapper
 from inspect import signature
@@ -15,10 +16,12 @@ from kvnode.replica.replica import Replica
 from kvnode.services.repair.antientropy import AntiEntropy
 from kvnode.services.repair.catchup import CatchUp
 from kvnode.services.service import RunOutcome
-from tests.simulation.plan import FAULTS, Plan
+from tests.simulation.checker.known import KnownFault
+from tests.simulation.histories import random_history
+from tests.simulation.swarm import PRESETS, SHARES
 
-#: Further seeds to try, after the one that caught the ablation when it was written.
-_SEEDS = range(16)
+#: The search gives up after these seeds.
+_SEEDS = range(60)
 
 
 class Ablation(NamedTuple):
@@ -39,7 +42,7 @@ class Ablation(NamedTuple):
         """Check that the missing safeguard is caught, and for the right reason."""
         self.patch(monkeypatch)
         with pytest.raises(self.failures, match=self.caught_as):
-            self.check()
+            self.check(*[self.caught_as] * ("caught_as" in signature(self.check).parameters))
 
 
 ABLATIONS = []
@@ -74,12 +77,22 @@ def instead(target, name, caught_as, check):
     return register
 
 
-def played(play, seed, faults=FAULTS):
-    """Return a check that runs a few random histories, starting with this seed."""
+def played(kind, **shares):
+    """Return a check that runs random histories until one fails in the expected way.
 
-    def check():
-        for each in (seed, *_SEEDS):
-            play(each, Plan(faults))
+    They have transient faults, the features that the kind always has, and those in ``shares``.
+    """
+    always = {name: PRESETS[kind].get(name) == 1 for name in SHARES}
+    shares = always | {"transient": 1, "more_nodes": 0.5} | shares
+
+    def check(caught_as):
+        for seed in _SEEDS:
+            try:
+                random_history(kind, seed, **shares)
+            except (AssertionError, StoreError, KnownFault) as error:
+                report = "\n".join([str(error), *getattr(error, "__notes__", ())])
+                if not isinstance(error, KnownFault) and re.search(caught_as, report):
+                    raise
 
     return check
 

@@ -22,10 +22,9 @@ from kvnode.services.removal.sweep import Sweep
 from tests.simulation import test_clocks, test_receipts, test_reused_keys
 from tests.simulation.ablations import ablation, instead, played
 from tests.simulation.clocks import HOUR_S
-from tests.simulation.histories import random_clocks
 from tests.unit.test_subject_index import test_order_waits_while_a_clock_jump_may_hide_a_future_date
 
-_HISTORIES = played(random_clocks, 0)
+_HISTORIES = played("clocks", purges=1, transient=0)
 _LEAP = partial(test_clocks.test_forward_jump_of_all_clocks_removes_no_data, 0, restarts=True)
 _INSTANT = partial(test_clocks.test_write_during_a_backward_clock_jump_is_not_lost, 0)
 _FUTURE_MARK = partial(
@@ -53,7 +52,12 @@ def jumps_confirmed_at_once(*_):
     """The wall clock is trusted immediately after any jump."""
 
 
-@instead(write, "adjust_timestamps_after_clock_jump", "I32: |I18: ", _HISTORIES)
+@instead(
+    write,
+    "adjust_timestamps_after_clock_jump",
+    "I32: |I18: ",
+    played("clocks", purges=1, long=1, transient=0),
+)
 def writes_dated_by_a_suspect_clock(records, *_):
     """A node coordinates writes although its clock has jumped back."""
     return records

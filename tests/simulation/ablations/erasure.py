@@ -20,16 +20,11 @@ from kvnode.services.removal.erased_copy_cleaner import ErasedCopyCleaner
 from tests.simulation import test_antientropy, test_erasure
 from tests.simulation.ablations import ablation, played
 from tests.simulation.formats import in_format
-from tests.simulation.histories import random_history, random_keys, random_lifetimes
 
 
 def _unmarked(prefix, check):
     """Register an ablation that leaves a row with this key prefix unmarked."""
     return ablation(f"I39: .* in the row b.{prefix}", check)
-
-
-def _with_conditions(play, seed):
-    return played(play, seed, None)
 
 
 def _skip_marks(patch, *callers, backdated=None):
@@ -48,12 +43,12 @@ def _skip_marks(patch, *callers, backdated=None):
         patch.setattr(ErasureMarks, name, unless_skipped(getattr(ErasureMarks, name)))
 
 
-@_unmarked("r", played(random_keys, 0))
+@_unmarked("r", played("keys"))
 def erased_record_not_marked(patch):
     _skip_marks(patch, Replica._mark_dropped_content)
 
 
-@_unmarked("r", played(random_keys, 0))
+@_unmarked("r", played("lifetimes", disks=0))
 def expired_record_not_marked(patch):
     _skip_marks(patch, RecordStore.remove, backdated=True)
 
@@ -63,7 +58,7 @@ def record_without_a_ttl_not_marked(patch):
     _skip_marks(patch, RecordStore.remove, backdated=False)
 
 
-@_unmarked("r", _with_conditions(random_lifetimes, 14))
+@_unmarked("r", played("lifetimes", drain=0, transient=0))
 def repaired_corrupt_record_not_marked(patch):
     _skip_marks(patch, RecordStore.replace_corrupt)
 
@@ -73,7 +68,7 @@ def expired_corrupt_record_not_marked(patch):
     _skip_marks(patch, RecordStore.remove_corrupt)
 
 
-@_unmarked("V", played(random_keys, 0))
+@_unmarked("V", played("keys"))
 def deleted_vote_not_marked(patch):
     _skip_marks(patch, KeyVotes.drop)
 
@@ -83,7 +78,7 @@ def replaced_vote_not_marked(patch):
     _skip_marks(patch, KeyVotes.put)
 
 
-@_unmarked("v", in_format(5)(played(random_keys, 0)))
+@_unmarked("v", in_format(5)(played("keys", purges=1)))
 def deleted_format5_vote_not_marked(patch):
     _skip_marks(patch, Format5Votes.delete_vote)
 
@@ -93,17 +88,17 @@ def format5_vote_of_a_former_owner_not_marked(patch):
     _skip_marks(patch, Format5Votes.drop_for_unowned_partitions)
 
 
-@_unmarked("h", played(random_keys, 1))
+@_unmarked("h", played("keys"))
 def removed_hint_not_marked(patch):
     _skip_marks(patch, Hints.remove_hint)
 
 
-@_unmarked("h", _with_conditions(random_history, 6))
+@_unmarked("h", played("histories"))
 def erased_hint_not_marked(patch):
     _skip_marks(patch, Hints.store_hint)
 
 
-@_unmarked("w", _with_conditions(random_keys, 23))
+@_unmarked("w", played("regions", keys=1, more_nodes=1))
 def shipped_outbox_entry_not_marked(patch):
     _skip_marks(patch, Outbox.delete_acknowledged_entries)
 

@@ -17,7 +17,6 @@ from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.scrub import Scrub
 from tests.simulation import test_antientropy, test_leases, test_lifecycle
 from tests.simulation.ablations import ablation, first_failing, instead, played, trusting_replicas
-from tests.simulation.histories import random_lifetimes
 from tests.simulation.machine import COMMIT_LATENCY_S
 
 _AWAY = partial(
@@ -50,7 +49,7 @@ def purged_without_proof(patch):
     patch.setattr(Requester, "send_all", _answer_yes)
 
 
-@instead(Replica, "purge_progress", "I6: ", played(random_lifetimes, 3))
+@instead(Replica, "purge_progress", "I6: ", played("lifetimes", absences=1, no_hints=1, drain=0))
 def promises_reported_as_purges(self):
     """A peer that has agreed to a purge counts as one that has purged."""
     every = enumerate(map(self.lifecycle.purge_state, range(self._partitions)))

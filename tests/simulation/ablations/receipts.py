@@ -21,15 +21,11 @@ from kvnode.services.removal.receipts import SetEraser
 from kvnode.services.removal.rewrites import UrgentRewriter
 from tests.simulation import test_erasure_orders, test_erasure_quorums, test_receipts
 from tests.simulation.ablations import ablation, first_failing, instead, played
-from tests.simulation.histories import random_history
 
 _FALSE_RECEIPT = "I43"
 #: Any of the checks that notice a document's unexplained removal.
 _OTHER_DOCUMENT_REMOVED = "I1: |I41: |I15: "
-
-
-def _erasing(seed):
-    return played(partial(random_history, erasures=True), seed)
+_ERASING = played("histories", erasures=1)
 
 
 def _scenario(test, *arguments):
@@ -47,12 +43,12 @@ _ON_A_CUT_OFF_NODE = _scenario(
 # What an order covers ---------------------------------------------------------------------
 
 
-@instead(ErasureOrders, "covering", "I46: .* cannot be created", _erasing(0))
+@instead(ErasureOrders, "covering", "I46: .* cannot be created", _ERASING)
 def order_covers_later_documents(self, original, create):
     return original(self, create and replace(create, created_at_ms=0))
 
 
-@instead(ErasureOrders, "covers_new_document", _OTHER_DOCUMENT_REMOVED, _erasing(0))
+@instead(ErasureOrders, "covers_new_document", _OTHER_DOCUMENT_REMOVED, _ERASING)
 def create_from_a_slow_clock_is_accepted(*_):
     return False
 
@@ -94,7 +90,7 @@ async def response_precedes_the_cutoff(*_):
 # The search before an order ---------------------------------------------------------------
 
 
-@instead(SubjectIndex, "update", "I43|I44|I46", _erasing(0))
+@instead(SubjectIndex, "update", "I43|I44|I46", _ERASING)
 def records_are_not_indexed(*_):
     pass
 
@@ -113,7 +109,7 @@ def search_covers_only_records(_):
 # Spreading orders -------------------------------------------------------------------------
 
 
-@instead(OrderSync, "_is_behind", "I46", _erasing(0))
+@instead(OrderSync, "_is_behind", "I46", _ERASING)
 def orders_are_not_offered(*_):
     return False
 
@@ -266,17 +262,17 @@ def late_hint_of_an_erased_document_is_stored(*_):
 # Rewriting files --------------------------------------------------------------------------
 
 
-@instead(ErasureMarks, "slots_marked_before", _FALSE_RECEIPT, _erasing(0))
+@instead(ErasureMarks, "slots_marked_before", _FALSE_RECEIPT, _ERASING)
 def erasure_is_confirmed_before_the_rewrite(*_):
     return []
 
 
-@instead(UrgentRewriter, "start", _FALSE_RECEIPT, _erasing(0))
+@instead(UrgentRewriter, "start", _FALSE_RECEIPT, _ERASING)
 def set_rewrites_only_records(self, original, slots):
     return original(self, slots and {*slots} - {*NON_RECORD_KEY_RANGES})
 
 
-@instead(ErasureMarks, "is_marked_before", _FALSE_RECEIPT, _erasing(4))
+@instead(ErasureMarks, "is_marked_before", _FALSE_RECEIPT, _ERASING)
 def ticket_ignores_marks_from_before_an_earlier_one(self, original, slot, ticket):
     return original(self, slot, ticket) and not original(self, slot, ticket - 1)
 

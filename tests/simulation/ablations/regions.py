@@ -31,7 +31,6 @@ from tests.simulation import (
     test_undelivered_erasures,
 )
 from tests.simulation.ablations import ablation, first_failing, instead, played
-from tests.simulation.histories import random_returns
 
 _DIES = test_regions.test_crashed_coordinator_ships_acknowledged_writes_after_restart
 _HOLE = test_regions.test_batch_is_resent_if_its_receiver_crashes
@@ -239,7 +238,7 @@ def hints_of_purged_documents_served(self, _, document_id):
     BackgroundServices,
     "flush_hints",
     "which a former host has acknowledged, is nowhere",
-    played(random_returns, 0, ["b"]),
+    played("returns", transient=0),
 )
 async def replaced_host_keeps_its_hints(self, original, within_s, dismissed_by):
     """A replaced host exits without handing off the writes that it accepted while isolated."""
@@ -247,7 +246,7 @@ async def replaced_host_keeps_its_hints(self, original, within_s, dismissed_by):
         await original(self, within_s, dismissed_by)
 
 
-@ablation("former-.* goes on", played(random_returns, 0, ["b"]))
+@ablation("former-.* goes on", played("returns", transient=0))
 def replaced_hosts_not_detected(patch):
     """Peers check neither address nor process, so a replaced host passes for its replacement."""
     patch.setattr(AccessRegistry, "node_address_if_moved", lambda self, node, place: None)

@@ -58,24 +58,23 @@ from tests.simulation.ablations import (
     trusting_replicas,
     without_comparing,
 )
-from tests.simulation.histories import random_history
 from tests.support.memory import MemoryEngine
 from tests.unit import test_liveness
 
 
-@instead(Engine, "call_when_durable", "I18: ", played(random_history, 0))
+@instead(Engine, "call_when_durable", "I18: ", played("histories"))
 def acknowledged_before_it_is_durable(self, done, *, deferrable=False):
     """A write is acknowledged at the end of the tick, and not after its commit."""
     self._loop.call_soon(done)
 
 
-@instead(replacement, "truncate_torn_batches", "a power cut costs", played(random_history, 4))
+@instead(replacement, "truncate_torn_batches", "a power cut costs", played("histories"))
 def torn_writes_treated_as_corruption(*_, **__):
     """A write torn by a power loss stays in the log, so the database is set aside as corrupt."""
     return []
 
 
-@instead(handoff, "deliver_records_to_replicas", "I15: ", played(random_history, 1))
+@instead(handoff, "deliver_records_to_replicas", "I15: ", played("histories"))
 async def hint_dropped_without_acknowledgement(*to_whom):
     """A hint counts as delivered once it was sent."""
     return [None for _ in await deliver_records_to_replicas(*to_whom)]
@@ -154,7 +153,7 @@ def reads_return_uncommitted_data(self, key):
     return changes.get(key)
 
 
-@instead(ReadTally, "__init__", "I2: ", played(random_history, 0))
+@instead(ReadTally, "__init__", "I2: ", played("histories"))
 def absence_guessed_from_one_replica(self, original, required, copies, queryable_count):
     """A read returns 404 once R replicas report the document absent, even without a majority."""
     original(self, required, copies, queryable_count)
@@ -173,7 +172,7 @@ def fallback_nodes_report_absence(self, original, document_id, known):
     return (FetchResult.ABSENT if result is FetchResult.UNKNOWN else result), encoded
 
 
-@instead(WriteTally, "acknowledge", "I18: ", played(random_history, 1))
+@instead(WriteTally, "acknowledge", "I18: ", played("histories"))
 def node_counted_twice(self, node, *, hint):
     """A replica and a hint on one disk count as two acknowledgements."""
     self.pending_count -= 1
@@ -181,25 +180,25 @@ def node_counted_twice(self, node, *, hint):
     self.hint_count += hint
 
 
-@instead(WriteTally, "acknowledge", "I18: ", played(random_history, 3))
+@instead(WriteTally, "acknowledge", "I18: ", played("histories"))
 def hints_counted_as_replicas(self, original, node, *, hint):
     """The response does not report which acknowledgements were hints."""
     original(self, node, hint=False)
 
 
-@instead(kvnode.replica.replica, "merge", "I5: ", played(random_history, 3))
+@instead(kvnode.replica.replica, "merge", "I5: ", played("histories"))
 def create_beats_tombstone(a, b):
     """A create that arrives after a tombstone overwrites it."""
     return b if b.create is not None and a.create is None else merge(a, b)
 
 
-@ablation("I8: |I9: |I12: ", played(random_history, 10))
+@ablation("I8: |I9: |I12: ", played("histories"))
 def election_skipped(patch):
     """Conflicting creates of a key are merged without an election, even in strong mode."""
     patch.setattr(IdempotentCreates, "needs_election", lambda *_: False)
 
 
-@ablation("I8: |I9: |I12: ", played(random_history, 10))
+@ablation("I8: |I9: |I12: ", played("histories"))
 def keys_assumed_unused(patch):
     """A create with a key is written without a lookup of the key or an election."""
     patch.setattr(IdempotentCreates, "needs_election", lambda *_: False)
@@ -220,13 +219,13 @@ def stale_replicas_not_repaired(self, merged, *_, **__):
         self._context.loop.call_soon(self.on_replica_response, ReplicaTarget(node), {})
 
 
-@ablation("I12: ", played(random_history, 1))
+@ablation("I12: ", played("histories"))
 def unknown_outcome_reported_as_not_applied(patch):
     """A write that some replica may have stored is reported as not applied."""
     patch.setattr(kvnode.coordinator.write, "WriteTimeout", Unavailable)
 
 
-@instead(DeadlineTracker, "_sweep", "I27: ", played(random_history, 0))
+@instead(DeadlineTracker, "_sweep", "I27: ", played("histories"))
 def deadlines_not_enforced(self):
     """A request to an unresponsive node never times out."""
 

@@ -22,18 +22,17 @@ from tests.simulation.ablations import (
     trusting_replicas,
     without_comparing,
 )
-from tests.simulation.histories import random_sessions
 from tests.simulation.test_reused_keys import (
     test_document_service_does_not_guess_the_cluster_format_while_it_starts,
 )
 
 
-@instead(Session, "get_document_entry", "I13: |I14: ", played(random_sessions, 0))
+@instead(Session, "get_document_entry", "I13: |I14: ", played("sessions"))
 def token_ignored(self, document_id):
     """A read ignores the session token."""
 
 
-@instead(DocumentService, "read", "I13: |I14: ", played(random_sessions, 0))
+@instead(DocumentService, "read", "I13: |I14: ", played("sessions", regions=1, region_faults=1))
 async def token_of_another_region_ignored(
     self, original, document_id, options, deadline_s, session
 ):
@@ -44,14 +43,14 @@ async def token_of_another_region_ignored(
     return await original(self, document_id, options, deadline_s, session)
 
 
-@instead(Session, "add_entry", "I13: |I14: ", played(random_sessions, 0))
+@instead(Session, "add_entry", "I13: |I14: ", played("sessions"))
 def deletions_not_kept_in_the_token(self, original, document_id, known):
     """The session token records reads and creates, but not deletes."""
     if not known.deleted:
         original(self, document_id, known)
 
 
-@instead(VersionSeenByClient, "is_satisfied_by", "I14: ", played(random_sessions, 2))
+@instead(VersionSeenByClient, "is_satisfied_by", "I14: ", played("sessions"))
 def absence_satisfies_the_session(self, original, record):
     """A read returns 404 if a majority lacks the document, even if the session has seen it."""
     return record is None or original(self, record)

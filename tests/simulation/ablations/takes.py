@@ -18,7 +18,6 @@ from kvnode.services.repair import probation
 from kvnode.services.repair.probation import ProbationReview
 from tests.simulation import test_memory_shortage, test_takes
 from tests.simulation.ablations import ablation, first_failing, instead, played, trusting_replicas
-from tests.simulation.histories import random_history
 
 _TWO_WINNERS = "I34: |'won'"
 _RESTORED = (
@@ -90,7 +89,7 @@ def batched_takes_in_one_region(original, context, document_id, *, is_global):
     return original(context, document_id, is_global=False)
 
 
-@ablation("I34: ", played(random_history, 0))
+@ablation("I34: ", played("histories"))
 def reservations_not_exclusive(patch):
     """An owner reserves for, and votes for, every take that arrives before the tombstone."""
     patch.setattr(TakeReservations, "_reservation_token", lambda *_: None)

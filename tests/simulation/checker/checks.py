@@ -34,8 +34,7 @@ I22  A disk that was wiped, or put back to an old copy, has been fenced (``invar
 Requests by key (``Operation.by_key``) reuse keys, so one id has a series of documents. From the
 first such request on, ``generations`` replaces the rules above that assume a single document.
 
-A replica whose copy was destroyed by a fault (``atlas``) no longer counts. Of a document whose last
-copy was destroyed, only I4 is promised.
+``scripts.exemptions`` has all exceptions, such as that for copies that a fault has destroyed.
 
 With several regions, all this holds within each region, and between regions for requests that asked
 for a quorum in each. For all other requests, regions only promise that nothing acknowledged is
@@ -99,9 +98,21 @@ def judge_converged(history, stored, evidence, now_s):
     for document_id, every in _by_document(history).items():
         if _has_generations(every):
             yield from judge_converged_generations(every, stored(document_id), evidence, now_s)
+    for found in _converged_documents(history, stored, evidence, now_s):
+        if not _is_destroyed(found.document_id, evidence):
+            yield found
+
+
+def _is_destroyed(document_id, evidence, *, too_many=False):
+    """Grant the exemption for a document that has lost its last copy, or too many copies."""
+    is_lost = document_id in evidence.atlas.lost
+    return evidence.exempt(document_id, destroyed_copies=is_lost or too_many)
+
+
+def _converged_documents(history, stored, evidence, now_s):
     deleted = {op.document_id for op in history if op.may_delete}
     for op in _before_reuse(history):
-        if op.document_id is None or op.document_id in evidence.atlas.lost:
+        if op.document_id is None:
             continue
         held = stored(op.document_id)
         expired = now_s >= expired_s(op.document_id, evidence)[0]
@@ -137,8 +148,8 @@ def _by_document(history):
 
 
 def _has_generations(operations):
-    """Whether a key may have been reused, and no request for it has met the old election."""
-    return any(op.by_key for op in operations) and not any(op.is_old_format for op in operations)
+    """Whether a key may have been reused."""
+    return any(op.by_key for op in operations)
 
 
 def _before_reuse(history):
@@ -187,14 +198,13 @@ def _takes(winners, evidence):
         may_be_reused = True in lives or one.by_key or other.by_key or len(generations) > 1
         is_reused = may_be_reused and one.answer.stored_document != other.answer.stored_document
         destroyed = evidence.atlas.destroyed_since(document_id, one.invoked_s)
-        is_lost = document_id in evidence.atlas.lost or destroyed > bounds.copies // 2
-        if not (is_reused or is_lost):
+        too_many = destroyed > bounds.copies // 2
+        if not (is_reused or _is_destroyed(document_id, evidence, too_many=too_many)):
             yield "I34", f"two winners: {one}; {other}"
 
 
 def _absences(creates, deletes, operations, evidence):
     acknowledged = [op for op in creates if op.acknowledged]
-    copies = evidence.bounds.copies
     for op in operations:
         assert op.document_id is not None
         purged_s = evidence.purged_s.get(op.document_id, inf)
@@ -205,14 +215,19 @@ def _absences(creates, deletes, operations, evidence):
             continue
         if isinstance(op.answer, DocumentNotFound):
             for create in _that_meet(acknowledged, op, evidence):
-                if (
-                    op.follows(create)
-                    and _left(create, evidence, op) + op.heard(op.answer.acked) > copies
-                ):
+                if _must_see(op, op.heard(op.answer.acked), create, evidence):
                     yield "I1", f"absent: {op}, after {create}"
         gone = isinstance(op.answer, DocumentDeleted | IdempotencyKeyDeleted)
-        if gone and all(delete.follows(op) for delete in deletes):
+        if gone and all(one.follows(op) for one in deletes) and not _misjudges_expiry(op, evidence):
             yield "I1", f"nobody had deleted it: {op}"
+
+
+def _misjudges_expiry(op, evidence):
+    """Grant the exemption if a wrong clock has judged a TTL, for a request or for its session."""
+    judged = [op, *(before for before in op.heard_before if before.document_id == op.document_id)]
+    is_wrong = any(one.meets_wrong_clock(evidence.wrong_clocks) for one in judged)
+    has_ttl = op.document_id in evidence.expires_ms
+    return evidence.exempt(op.document_id, wrong_clock=is_wrong and has_ttl)
 
 
 def _expiry(operations, evidence):
@@ -220,18 +235,20 @@ def _expiry(operations, evidence):
         if (
             isinstance(op.answer, FoundDocument)
             and op.invoked_s > expired_s(op.document_id, evidence)[1]
+            and not _misjudges_expiry(op, evidence)
         ):
             yield "I17", f"read after its time had passed: {op}"
 
 
-def _left(write, evidence, later):
-    """How many replicas that had a write still have it when ``later`` begins."""
-    if write.document_id in evidence.atlas.lost:
-        return 0
-    if (write.answered_s or inf) <= evidence.level_s <= later.invoked_s:
-        return evidence.bounds.copies
-    destroyed = evidence.atlas.destroyed_since(write.document_id or b"", write.invoked_s)
-    return write.counted - destroyed
+def _must_see(op, heard, write, evidence):
+    """Whether ``heard`` replicas that responded to an operation include one that has a write."""
+    if not op.follows(write):
+        return False
+    spare = write.counted + heard - evidence.bounds.copies
+    destroyed = evidence.atlas.destroyed_since(write.document_id, write.invoked_s)
+    if write.answered_s <= evidence.level_s <= op.invoked_s:
+        spare, destroyed = heard, 0
+    return spare > 0 and not _is_destroyed(op.document_id, evidence, too_many=destroyed >= spare)
 
 
 def _guesses(document_id, operations, evidence):
@@ -254,12 +271,12 @@ def _resurrections(document_id, operations, evidence):
             continue
         purged_s = evidence.purged_s.get(document_id, gone_s)
         is_recreated = created_after(op.answer.stored_document, purged_s, evidence.bounds)
-        if not (is_recreated or evidence.is_misled(op.via, op.invoked_s)):
+        is_misled = evidence.is_misled(op.via, op.invoked_s)
+        if not (is_recreated or evidence.exempt(document_id, gone_region=is_misled)):
             yield "I4", f"back after it was purged: {op}"
 
 
 def _deletes(deletes, creates, found, evidence):
-    copies = evidence.bounds.copies
     for delete in deletes:
         if not delete.acknowledged:
             continue
@@ -269,20 +286,15 @@ def _deletes(deletes, creates, found, evidence):
             if created_after(op.answer.stored_document, purged_s, evidence.bounds):
                 # A create without a response has reused the key for a new document.
                 continue
-            left = _left(delete, evidence, op)
-            strict = (
-                not op.options.sloppy
-                and left + op.heard(op.answer.read_result.response_count) > copies
-            )
-            if strict and op.follows(delete):
+            heard = op.heard(op.answer.read_result.response_count)
+            if not op.options.sloppy and _must_see(op, heard, delete, evidence):
                 yield "I3", f"still there: {op}, after {delete}"
         for op in _that_meet(creates, delete, evidence):
             if not op.acknowledged or created_after(
                 op.answer.stored_document, purged_s, evidence.bounds
             ):
                 continue
-            left = _left(delete, evidence, op)
-            if op.follows(delete) and left + op.counted > copies:
+            if _must_see(op, op.counted, delete, evidence):
                 yield "I10", f"created again: {op}, after {delete}"
 
 
@@ -295,35 +307,35 @@ def _reported_deletions(operations, found, evidence):
         if gone.options.sloppy or gone.options.quorum_in_each_region or not is_of_replicas:
             continue
         purged_s = evidence.purged_s.get(gone.document_id, inf)
-        left = gone.options.quorum - evidence.atlas.destroyed_since(gone.document_id, 0)
+        destroyed = evidence.atlas.destroyed_since(gone.document_id, 0)
         for op in _that_meet(found, gone, evidence):
-            overlaps = (
-                left + op.heard(op.answer.read_result.response_count) > evidence.bounds.copies
-            )
+            heard = op.heard(op.answer.read_result.response_count)
+            spare = gone.options.quorum + heard - evidence.bounds.copies
             is_same_life = not created_after(op.answer.stored_document, purged_s, evidence.bounds)
-            if overlaps and is_same_life and not op.options.sloppy and op.follows(gone):
+            is_back = spare > 0 and is_same_life and not op.options.sloppy and op.follows(gone)
+            if is_back and not evidence.exempt(op.document_id, destroyed_copies=destroyed >= spare):
                 yield "I33", f"back again: {op}, after {gone}"
 
 
 def _bodies(creates, found, evidence):
-    if not creates:
-        return
-    destroyed = evidence.atlas.destroyed_since(creates[0].document_id or b"", 0)
-    bounds = evidence.bounds
-    everywhere = all(op.options.quorum_in_each_region for op in creates)
-    apart = not everywhere and not bounds.together(*(op.via for op in creates))
-    if apart or not _strong(creates, bounds.copies, destroyed):
-        return
     acknowledged = [op for op in creates if op.acknowledged]
     contents = {op.content for op in acknowledged}
+    reads = {op.answer.stored_document.content.decode(): op for op in found}
+    if not creates or len(contents | reads.keys()) < 2:
+        return
+    document_id, bounds = creates[0].document_id, evidence.bounds
+    destroyed = evidence.atlas.destroyed_since(document_id, 0)
+    apart = not set.intersection(*(op.regions(evidence) for op in creates))
+    if evidence.exempt(
+        document_id,
+        conflict=apart or not _strong(creates, bounds.copies, 0),
+        destroyed_copies=not _strong(creates, bounds.copies, destroyed),
+    ):
+        return
     if len(contents) > 1:
         yield "I9", f"several bodies: {'; '.join(map(str, acknowledged))}"
-    for op in found:
-        assert isinstance(op.answer, FoundDocument)
-        contents.add(op.answer.stored_document.content.decode())
-        if len(contents) > 1:
-            yield "I8", f"another body: {op}"
-            return
+    if reads:
+        yield "I8", f"another body: {'; '.join(map(str, reads.values()))}"
 
 
 def _strong(creates, copies, destroyed):
@@ -343,7 +355,14 @@ def _in_time(operation, bounds):
 def _refusals_without_effect(origins, history, evidence):
     for content, creates in origins.items():
         stored_as = evidence.contents.get(content.encode())
-        if stored_as is not None and not any(_may_store(op, evidence) for op in creates):
+        if stored_as is None or not all(op.refused for op in creates):
+            continue
+        if not evidence.exempt(
+            stored_as,
+            weak_loser=any(may_lose_late(op, evidence.bounds) for op in creates),
+            # There, a create that a delete overtakes is stored, and then rejected.
+            format_5=any(op.is_old_format and op.lost_its_key for op in creates),
+        ):
             refused = "; ".join(map(str, creates))
             yield Violation("I12", f"refused and stored: {refused}", stored_as)
     deletes = [op for op in history if op.kind in (Kind.DELETE, Kind.TAKE)]
@@ -351,15 +370,6 @@ def _refusals_without_effect(origins, history, evidence):
     for op in deletes:
         if op.document_id in evidence.deleted and op.document_id not in effective:
             yield Violation("I12", f"refused and deleted: {op}", op.document_id)
-
-
-def _may_store(create, evidence):
-    """Whether a create's content may be on a disk after its answer.
-
-    Below format 6, a create that a delete overtakes is stored, and then rejected.
-    """
-    was_overtaken = create.is_old_format and create.lost_its_key
-    return not create.refused or was_overtaken or may_lose_late(create, evidence.bounds)
 
 
 def _that_meet(operations, other, evidence):
@@ -420,7 +430,9 @@ def judge_sessions(history, evidence):
         for before in op.heard_before:
             if before.document_id == op.document_id is not None:
                 broken = _older(before, op, evidence)
-                if broken:
+                since = (op, *op.heard_before[op.heard_before.index(before) :])
+                is_misdated = any(one.meets_wrong_clock(evidence.wrong_clocks) for one in since)
+                if broken and not evidence.exempt(op.document_id, wrong_clock=is_misdated):
                     rule = "I13" if isinstance(before.answer, FoundDocument | StoreError) else "I14"
                     yield Violation(rule, f"{broken}: {op}, after {before}", op.document_id)
 
@@ -434,7 +446,7 @@ def _older(before, op, evidence):
     shown = _shown(before)
     if shown is not None:
         if isinstance(op.answer, DocumentNotFound):
-            excused = op.document_id in evidence.atlas.lost or (op.answered_s or 0) >= over_s
+            excused = op.answered_s >= over_s or _is_destroyed(op.document_id, evidence)
             return None if excused else "absent"
         if isinstance(op.answer, FoundDocument):
             create = op.answer.stored_document

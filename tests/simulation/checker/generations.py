@@ -1,12 +1,14 @@
-"""Checks keys that name several documents in turn. Each document is judged on its own.
+"""Checks keys that name several documents in turn, by what clients sent and received.
 
-A content identifies its request, and the disks show when each document and each tombstone was first
-durable. So a delete with an unknown outcome excuses only what its tombstone explains.
+Only a request or a TTL can explain the end of a document; which record the product prefers explains
+nothing. The disks only narrow that down: a request counts from when it had stored something, so a
+delete with an unknown outcome and no tombstone explains nothing either.
 
 Rules
 -----
 I1   An acknowledged document is not absent before it has expired or was deleted.
-I3   A document is not returned after its acknowledged delete, or after its successor.
+I3   A document is not returned after a delete that followed it, in any region, or after its
+     successor.
 I4   A document is not returned, at any level, once a later record of its key has been purged.
 I9   Two documents of a key are never live at once. So a live key is never overwritten, and each
      generation has one winner.
@@ -17,11 +19,8 @@ I38  A put is told that its key has a value only if another request's document m
 I40  A request creates at most one document. With I34, no value is taken twice.
 I41  A delete removes no document that was sent after its response, or that fails its condition.
 
-I1, I3, I9 and I41 need requests that *meet*: both use a majority, in a common region. A session
-gives I1 and I3 at any level. Documents whose elections do not meet may conflict, and the loser has
-no guarantees. Neither has a document that was destroyed (``atlas``). While some clock is wrong
-(``clocks``), a document with a TTL may seem to have expired, but it is not replaced. A tombstone
-that has not been purged also removes a later document, if the two requests do not meet.
+Until the replicas have converged, I1, I3 and I9 need requests that *meet*: both use a majority, in
+a common region. A session gives I1 and I3 at any level. ``scripts.exemptions`` has all exceptions.
 """
 
 from itertools import combinations, product
@@ -30,8 +29,9 @@ from math import inf
 from docservice.documents import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
 from docservice.keys import KeyNotFound, UnchangedPutResult
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
-from kvnode.record import Create, Record, Tombstone, merge, presumes_purge_of, supersedes
+from kvnode.record import Create, Tombstone
 from tests.simulation.checker.history import Kind, Violation
+from tests.simulation.checker.known import Known
 from tests.simulation.checker.outcomes import may_lose_late
 
 
@@ -39,8 +39,7 @@ def judge_generations(operations, evidence):
     """Return the violations among all operations on one key."""
     key = _Key(operations, evidence)
     for rule in (_creations, _overlaps, _deletions, _absences, _returns, _rejections):
-        for invariant, what in rule(key):
-            yield Violation(invariant, what, key.document_id)
+        yield from rule(key)
 
 
 def judge_converged_generations(operations, held, evidence, now_s):
@@ -48,18 +47,16 @@ def judge_converged_generations(operations, held, evidence, now_s):
     key = _Key(operations, evidence)
     for document in key.documents.values():
         copies = [record for record in held if record and record.create == document.create]
-        removals = [op for op in document.removals if not key.is_destroyed_since(op)]
-        if document.writes and now_s < document.may_end_s and len(copies) < len(held):
-            yield Violation("I1", f"lost: {document.writes[0]}", key.document_id)
-        for op in removals:
-            if now_s < document.expires_s and any(not record.tombstone for record in copies):
-                yield Violation(
-                    "I4", f"{document} is not deleted everywhere: {op}", key.document_id
-                )
+        live = [record for record in copies if not record.tombstone]
+        if document.writes and len(live) < len(held):
+            yield from key.loss("I1", f"lost: {document.writes[0]}", now_s, document)
+        for op in document.removals:
+            if live and now_s < document.expires_s:
+                what = f"{document} is not deleted everywhere: {op}"
+                yield from key.survival("I4", what, document, op)
             if op.erases and copies:
-                yield Violation(
-                    "I35", f"{document} is not erased everywhere: {op}", key.document_id
-                )
+                what = f"{document} is not erased everywhere: {op}"
+                yield from key.survival("I35", what, document, op)
 
 
 def is_expiry(tombstone):
@@ -67,17 +64,10 @@ def is_expiry(tombstone):
     return tombstone.generation > 0 and tombstone.deleted_at_ms == tombstone.expires_at_ms
 
 
-def deletes(tombstone, create):
-    """Whether a tombstone is for this document, and not for an earlier or a later one."""
-    deleted, live = Record(tombstone=tombstone), Record(create)
-    return not (supersedes(deleted, live) or supersedes(live, deleted))
-
-
-def _succeeds(document, record):
-    """Whether a document came after a record. Generations restart, so they alone can't tell."""
-    return document.create.created_at_ms > record.created_at_ms and supersedes(
-        document.record, record
-    )
+def names(tombstone, create):
+    """Whether a tombstone was written for exactly this document."""
+    fields = ("generation", "created_at_ms", "expires_at_ms")
+    return all(getattr(tombstone, field) == getattr(create, field) for field in fields)
 
 
 def _shown(operation):
@@ -90,22 +80,24 @@ class _Document:
     """A document that some disk has stored, with the operations that concern it."""
 
     def __init__(self, create, stored_s, attempts, bounds):
-        self.create, self.record, self.stored_s = create, Record(create), stored_s
+        self.create, self.generation, self.stored_s = create, create.generation, stored_s
         #: The requests that may have created it.
         stored = [op for op in attempts if not op.refused or may_lose_late(op, bounds)]
         self.origins = stored or attempts
         self.sent_s = min(op.invoked_s for op in self.origins)
-        #: When it expires by true time.
+        #: Its dates, as its clients see them, in seconds of the history.
+        self.created_s = (create.created_at_ms - bounds.start_ms) / 1000
         self.expires_s = ((create.expires_at_ms or inf) - bounds.start_ms) / 1000
+        self.is_weak = any(op.options.quorum <= bounds.copies // 2 for op in self.origins)
         #: The operations that returned or acknowledged it, and the creates among them.
         self.witnesses, self.writes = [], []
         #: The acknowledged deletes and takes after which it must be gone.
         self.removals = []
-        #: From when on it may be absent or replaced.
+        #: From when on its TTL or a delete explains that it is absent or replaced.
         self.may_end_s = inf
 
     def __str__(self):
-        return f"{self.create.content!r} (generation {self.create.generation})"
+        return f"{self.create.content!r} (generation {self.generation})"
 
 
 class _Key:
@@ -116,6 +108,8 @@ class _Key:
         self.document_id, self.bounds = operations[0].document_id, evidence.bounds
         stored = evidence.stored_s.get(self.document_id, {})
         self.tombstones = {one: at_s for one, at_s in stored.items() if isinstance(one, Tombstone)}
+        self.purged_s = evidence.purged_tombstones_s.get(self.document_id, {})
+        self.deletes = [op for op in operations if op.may_delete and not op.refused]
         self.attempts = {}
         for op in operations:
             if op.kind is Kind.CREATE:
@@ -130,74 +124,130 @@ class _Key:
             if document := self.documents.get(_shown(op)):
                 document.witnesses.append(op)
                 document.writes += [op] * (op.kind is Kind.CREATE)
-        acknowledged = [op for op in operations if op.may_delete and op.acknowledged]
         for document in self.documents.values():
-            document.may_end_s = min(self._ends_s(document))
-            document.removals = [op for op in acknowledged if self._removes(op, document)]
+            ends_s = [s for op, s in self._deletes_stored(document) if _may_remove(op, document)]
+            document.may_end_s = min([document.expires_s - self.bounds.clock_error_s, *ends_s])
+            document.removals = [op for op in self.deletes if _must_remove(op, document)]
 
-    def _ends_s(self, document):
-        """Yield the times from which a document may be absent or replaced."""
-        yield document.expires_s - self.bounds.clock_error_s
-        yield from (at_s for one, at_s in self.tombstones.items() if deletes(one, document.create))
+    def _deletes_stored(self, document):
+        """Yield each delete with the time of each tombstone by which it may affect a document."""
         for tombstone, at_s in self.tombstones.items():
-            if self.wins_until_purged(tombstone, document):
-                yield max(at_s, document.stored_s)
-        for rival in self.documents.values():
-            if merge(document.record, rival.record).create != document.create and not self.compete(
-                document, rival
-            ):
-                yield rival.stored_s
-        if any(self.is_destroyed_since(op) for op in document.origins):
-            yield document.stored_s
+            is_current = self.purged_s.get(tombstone, inf) > document.stored_s
+            if is_current and tombstone.generation >= document.generation:
+                for op in () if is_expiry(tombstone) else self.deletes:
+                    if op.invoked_s <= at_s:
+                        yield op, at_s
 
-    def wins_until_purged(self, tombstone, document):
-        """Whether a document loses to a tombstone that its create missed (lifecycle rule 12)."""
-        purged_s = self.evidence.purged_tombstones_s.get(self.document_id, {}).get(tombstone, inf)
+    # Verdicts -----------------------------------------------------------------------------
+
+    def exempt(self, **applies):
+        return self.evidence.exempt(self.document_id, **applies)
+
+    def violation(self, invariant, what, known=None):
+        if not self.exempt(format_5=any(op.is_old_format for op in self.operations)):
+            yield Violation(invariant, what, self.document_id, known=known)
+
+    def loss(self, invariant, what, at_s, *documents):
+        """Yield a violation unless one of the documents may have ended by this time."""
+        if any(document.may_end_s <= at_s for document in documents):
+            return
+        if not any(self._is_exempt_loss(document, at_s) for document in documents):
+            known = (fault for one in documents for fault in self._known_losses(one, at_s))
+            yield from self.violation(invariant, what, next(known, None))
+
+    def _is_exempt_loss(self, document, at_s):
+        rivals = [
+            rival for rival in self._rivals(document, at_s) if not self._was_gone(rival, document)
+        ]
+        return self.exempt(
+            conflict=any(one.created_s <= document.created_s < one.expires_s for one in rivals),
+            unseen_delete=any(
+                stored_s <= at_s and self._is_unseen(op, document, rivals)
+                for op, stored_s in self._deletes_stored(document)
+            ),
+            weak_write=document.is_weak and any(r.generation > document.generation for r in rivals),
+            destroyed_copies=any(map(self.is_destroyed_since, document.origins)),
+        )
+
+    def _is_unseen(self, delete, document, rivals):
+        """Whether a put could not know of a delete, or of the document that the delete was for."""
         return (
-            presumes_purge_of(document.record, Record(tombstone=tombstone))
-            and document.stored_s < purged_s
-            and any(
-                op.may_delete
-                and not op.refused
-                and op.invoked_s <= self.tombstones[tombstone]
-                and not all(self.meet(op, origin) for origin in document.origins)
-                for op in self.operations
-            )
+            not all(self.meet(delete, origin) for origin in document.origins)
+            or (delete.acknowledged and delete.counted <= self.bounds.copies // 2)
+            or self.is_destroyed_since(delete)
+            or any(r.generation == document.generation and _may_remove(delete, r) for r in rivals)
         )
 
-    def _removes(self, removal, document):
-        """Whether an acknowledged delete or take names a document, or should have."""
-        if removal.won:
-            return _shown(removal) == document.create
-        tombstone = removal.answer.record.tombstone
-        return (tombstone is not None and deletes(tombstone, document.create)) or (
-            removal.if_match is None
-            and any(self.must_see(removal, write) for write in document.writes)
+    def _known_losses(self, document, at_s):
+        for rival in self._rivals(document, at_s):
+            if rival.generation >= document.generation and self._was_gone(rival, document):
+                yield Known.RETURNING_REGION_WINS
+            elif rival.generation >= max(document.generation, 1) and any(
+                self._are_apart(*pair) for pair in product(rival.origins, document.origins)
+            ):
+                if rival.expires_s <= document.created_s:
+                    yield Known.EXPIRED_VALUE_WINS
+                elif rival.generation > document.generation:
+                    yield Known.LATER_VALUE_WINS
+
+    def _rivals(self, document, at_s):
+        """Return the documents so far whose elections did not meet that of a document."""
+        others = (one for one in self.documents.values() if one is not document)
+        return [one for one in others if one.stored_s <= at_s and not self.compete(document, one)]
+
+    def _was_gone(self, rival, document):
+        """Whether a rival is from a region that was declared gone when a document was elected."""
+        gone = self.evidence.away_between(document.sent_s, document.stored_s)
+        return all(op.options.quorum_in_each_region for op in document.origins) and all(
+            self.bounds.region_of.get(op.via) in gone for op in rival.origins
         )
+
+    def survival(self, invariant, what, document, proof):
+        """Yield a violation for a document that has outlived the proof of its end."""
+        if not self.exempt(destroyed_copies=self.is_destroyed_since(proof)):
+            yield from self.violation(invariant, what, self.known_survival(document, proof))
+
+    def known_survival(self, document, delete):
+        if delete.kind is not Kind.DELETE or not (tombstone := delete.answer.record.tombstone):
+            return None
+        writes = [write for write in document.writes if delete.follows(write)]
+        if not writes or any(self._overlaps_quorum(delete, write) for write in writes):
+            return None
+        if tombstone.generation < document.generation:
+            is_apart = all(self._are_apart(delete, write) for write in writes)
+            return Known.VOID_DELETE if is_apart else Known.VOID_WEAK_DELETE
+        has_ended = 0 < tombstone.expires_at_ms <= document.create.created_at_ms
+        return Known.DELETE_ENDS_WITH_TTL if has_ended else None
+
+    # Faults -------------------------------------------------------------------------------
 
     def is_destroyed_since(self, operation):
-        """Whether faults may have destroyed what an operation has stored or seen."""
+        """Whether faults have destroyed the last copy, or a majority where an operation ran."""
         atlas, since_s = self.evidence.atlas, operation.invoked_s
-        destroyed = atlas.destroyed_since(self.document_id, since_s)
+        near = [name for name in self.bounds.region_of if self.bounds.together(name, operation.via)]
+        destroyed = atlas.destroyed_since(self.document_id, since_s, near)
         return (
             destroyed > self.bounds.copies // 2 or atlas.lost.get(self.document_id, -1) >= since_s
         )
 
-    def has_wrong_clock(self, operation):
-        """Whether any clock was wrong during an operation."""
-        return any(
-            from_s <= (operation.answered_s or inf) and operation.invoked_s <= until_s
-            for _, from_s, until_s in self.evidence.wrong_clocks
-        )
+    def has_wrong_clock(self, *operations):
+        return any(op.meets_wrong_clock(self.evidence.wrong_clocks) for op in operations)
 
-    def may_seem_expired(self, document, op):
-        """Whether a wrong clock may have hidden a document from an operation or its session."""
-        return document.expires_s < inf and any(map(self.has_wrong_clock, (op, *op.heard_before)))
+    def has_misdated_token(self, op, earlier):
+        """Whether only a session links two operations, and a wrong clock has handled its token."""
+        if self._overlaps_quorum(op, earlier) or earlier not in op.heard_before:
+            return False
+        return self.has_wrong_clock(op, *op.heard_before[op.heard_before.index(earlier) :])
+
+    # What a request must see --------------------------------------------------------------
+
+    def _are_apart(self, one, other):
+        return one.regions(self.evidence).isdisjoint(other.regions(self.evidence))
 
     def meet(self, one, other):
         """Whether two operations use majorities in a common region."""
         is_strong = min(one.options.quorum, other.options.quorum) > self.bounds.copies // 2
-        return is_strong and not one.regions(self.evidence).isdisjoint(other.regions(self.evidence))
+        return is_strong and not self._are_apart(one, other)
 
     def compete(self, one, other):
         """Whether the elections of two documents meet, so that they can't conflict."""
@@ -211,14 +261,13 @@ class _Key:
         Args:
             reads_majority: Whether its response needs a majority, whatever its level.
         """
-        if not op.follows(earlier) or self.is_destroyed_since(earlier):
-            return False
-        if (
-            op.kind is not Kind.CREATE
-            and earlier in op.heard_before
-            and self._is_in_token(earlier, op)
-        ):
-            return True
+        return op.follows(earlier) and (
+            earlier.answered_s <= self.evidence.level_s <= op.invoked_s
+            or (op.kind is not Kind.CREATE and self._is_in_token(earlier, op))
+            or self._overlaps_quorum(op, earlier, reads_majority=reads_majority)
+        )
+
+    def _overlaps_quorum(self, op, earlier, *, reads_majority=False):
         majority, options = self.bounds.copies // 2 + 1, op.options
         is_strict = options.quorum >= majority and not (op.kind is Kind.READ and options.sloppy)
         if not op.by_key and isinstance(op.answer, CreateSuccess) and op.answer.replayed:
@@ -228,106 +277,121 @@ class _Key:
             is_durable = earlier.counted >= majority
         else:
             is_durable = earlier.options.quorum >= majority and not earlier.options.sloppy
-        shared = not op.regions(self.evidence).isdisjoint(earlier.regions(self.evidence))
-        return (is_strict or reads_majority) and is_durable and shared
+        return (is_strict or reads_majority) and is_durable and not self._are_apart(op, earlier)
 
     def _is_in_token(self, earlier, op):
         """Whether a session still knows of a response, because its document can't be purged yet."""
+        if earlier not in op.heard_before:
+            return False
         document = self.documents.get(_shown(earlier))
         since_s, expires_s = (document.sent_s, document.expires_s) if document else (0.0, 0.0)
         if earlier.may_delete:
             since_s, expires_s = earlier.invoked_s, inf
         until_s = min(since_s + self.bounds.life_s, expires_s) - self.bounds.clock_error_s
-        return op.answered_s < until_s and not self.evidence.wrong_clocks
+        return op.answered_s < until_s
 
-    def proof_of_end(self, document, op):
-        """Return the earlier operation by which ``op`` must know that a document is gone."""
+    def proofs_of_end(self, document, op):
+        """Return the earlier operations by which ``op`` must know that a document is gone."""
         successors = (
             witness
             for later in self.documents.values()
-            if _succeeds(later, document.record)
+            if later.created_s > document.created_s
+            if later.generation > document.generation
+            or (later.stored_s > document.stored_s and self.compete(document, later))
             for witness in later.witnesses
         )
-        proofs = (*document.removals, *successors)
-        return next((earlier for earlier in proofs if self.must_see(op, earlier)), None)
+        return [proof for proof in (*document.removals, *successors) if self.must_see(op, proof)]
 
     def has_expired(self, document, op):
-        """Whether a document had expired on every clock when an operation started."""
-        is_late = op.invoked_s > document.expires_s + self.bounds.clock_error_s
-        return is_late and not self.has_wrong_clock(op)
+        """Whether a document had expired on every correct clock when an operation started."""
+        return op.invoked_s > document.expires_s + self.bounds.clock_error_s
+
+
+def _may_remove(delete, document):
+    """Whether a client that sent this delete or take can have meant the document."""
+    if delete.won:
+        return _shown(delete) == document.create
+    is_over = delete.acknowledged and delete.answered_s < document.sent_s
+    return delete.if_match in (None, document.create.content.decode()) and not is_over
+
+
+def _must_remove(delete, document):
+    """Whether the response to a delete or take promises that the document is gone."""
+    if not (delete.acknowledged and _may_remove(delete, document)):
+        return False
+    if delete.won:
+        return True
+    tombstone = delete.answer.record.tombstone
+    return (tombstone is not None and names(tombstone, document.create)) or (
+        delete.if_match is None and any(map(delete.follows, document.writes))
+    )
 
 
 def _creations(key):
     for content in key.attempts:
         documents = [one for one in key.documents.values() if one.create.content == content]
         if documents and len(documents) > len(origins := documents[0].origins):
-            yield "I40", f"{', '.join(map(str, documents))} are from one request: {origins[0]}"
+            what = f"{', '.join(map(str, documents))} are from one request: {origins[0]}"
+            yield from key.violation("I40", what)
 
 
 def _overlaps(key):
     for one, other in combinations(key.documents.values(), 2):
         both_s = max(one.stored_s, other.stored_s)
         if both_s < min(one.may_end_s, other.may_end_s) and key.compete(one, other):
-            yield "I9", f"{one} and {other} are both live at {both_s:.4f} s: {other.origins[0]}"
+            what = f"{one} and {other} are both live at {both_s:.4f} s: {other.origins[0]}"
+            yield from key.loss("I9", what, both_s, one, other)
 
 
 def _deletions(key):
-    removals = [op for op in key.operations if op.may_delete and not op.refused]
-
-    def may_remove(op, document):
-        if not all(key.meet(op, origin) for origin in document.origins):
-            return True
-        if op.acknowledged and op.counted <= key.bounds.copies // 2:
-            return True
-        is_over = op.acknowledged and op.answered_s < document.sent_s
-        is_wanted = op.if_match in (None, document.create.content.decode())
-        return key.is_destroyed_since(op) or (is_wanted and not is_over)
-
     for (tombstone, at_s), document in product(key.tombstones.items(), key.documents.values()):
-        is_deleted = deletes(tombstone, document.create) and not is_expiry(tombstone)
-        if (
-            is_deleted
-            and document.writes
-            and at_s <= document.may_end_s
-            and not any(op.invoked_s <= at_s and may_remove(op, document) for op in removals)
-        ):
-            yield "I41", f"no request explains the tombstone of {document}: {document.writes[0]}"
+        if document.writes and names(tombstone, document.create) and not is_expiry(tombstone):
+            what = f"no request explains the tombstone of {document}: {document.writes[0]}"
+            yield from key.loss("I41", what, at_s, document)
 
 
 def _absences(key):
-    for op in key.operations:
-        if isinstance(op.answer, KeyNotFound | DocumentNotFound | DocumentDeleted):
-            # At any level, a node asks a majority before it reports no value, if it can.
-            reads_majority = op.answered_s < key.evidence.first_fault_s
-            for document in key.documents.values():
-                if op.answered_s < document.may_end_s and not key.may_seem_expired(document, op):
-                    for write in document.writes:
-                        if key.must_see(op, write, reads_majority=reads_majority):
-                            yield "I1", f"absent: {op}, after {write}"
+    for op, document in product(key.operations, key.documents.values()):
+        is_absent = isinstance(op.answer, KeyNotFound | DocumentNotFound | DocumentDeleted)
+        if not is_absent or op.answered_s >= document.may_end_s:
+            continue
+        # At any level, a node asks a majority before it reports no value, if it can.
+        reads_majority = op.answered_s < key.evidence.first_fault_s
+        may_seem_expired = document.expires_s < inf and key.has_wrong_clock(
+            op, *(before for before in op.heard_before if before.document_id == op.document_id)
+        )
+        for write in document.writes:
+            if key.must_see(op, write, reads_majority=reads_majority) and not key.exempt(
+                wrong_clock=may_seem_expired or key.has_misdated_token(op, write)
+            ):
+                yield from key.loss("I1", f"absent: {op}, after {write}", op.answered_s, document)
 
 
 def _returns(key):
-    purged = key.evidence.purged_tombstones_s.get(key.document_id, {})
     for document in key.documents.values():
-        gone_s = min(
-            (
-                at_s
-                for one, at_s in purged.items()
-                if merge(document.record, Record(None, one)).tombstone
-            ),
-            default=inf,
-        )
+        purges_s = [
+            at_s
+            for tombstone, at_s in key.purged_s.items()
+            if at_s > document.stored_s and tombstone.generation >= document.generation
+            if (tombstone.created_at_ms or tombstone.deleted_at_ms) >= document.create.created_at_ms
+        ]
         for op in document.witnesses:
-            if proof := key.proof_of_end(document, op):
-                # A create may be acknowledged although its document has ended in flight.
-                if op not in document.origins or op.invoked_s > document.stored_s:
-                    yield "I3", f"still there: {op}, after {proof}"
-            elif op.kind is Kind.CREATE:
+            # A create may be acknowledged although its document has ended in flight.
+            if op in document.origins and op.invoked_s <= document.stored_s:
                 continue
-            elif key.has_expired(document, op):
-                yield "I17", f"read after its time had passed: {op}"
-            elif op.invoked_s > gone_s and not key.evidence.is_misled(op.via, op.invoked_s):
-                yield "I4", f"back after it was purged: {op}"
+            for proof in key.proofs_of_end(document, op):
+                if not key.exempt(wrong_clock=key.has_misdated_token(op, proof)):
+                    what = f"still there: {op}, after {proof}"
+                    yield from key.survival("I3", what, document, proof)
+            if op.kind is Kind.CREATE:
+                continue
+            if key.has_expired(document, op):
+                if not key.exempt(wrong_clock=key.has_wrong_clock(op)):
+                    yield from key.violation("I17", f"read after its time had passed: {op}")
+            elif op.invoked_s > min(purges_s, default=inf) and not key.exempt(
+                gone_region=key.evidence.is_misled(op.via, op.invoked_s)
+            ):
+                yield from key.violation("I4", f"back after it was purged: {op}")
 
 
 def _rejections(key):
@@ -335,15 +399,27 @@ def _rejections(key):
         if op.kind is not Kind.CREATE or not op.by_key:
             continue
         if isinstance(op.answer, IdempotencyKeyDeleted) and not _is_held_by_delete(key, op):
-            yield "I36", f"the key is blocked: {op}"
-        if isinstance(op.answer, IdempotencyKeyReused) and not any(
-            document.origins != [op]
-            and document.stored_s <= op.answered_s
-            and not key.has_expired(document, op)
-            and not key.proof_of_end(document, op)
-            for document in key.documents.values()
-        ):
-            yield "I38", f"no other request's document was live: {op}"
+            yield from key.violation("I36", f"the key is blocked: {op}")
+        if isinstance(op.answer, IdempotencyKeyReused):
+            yield from _lost_put(key, op)
+
+
+def _lost_put(key, put):
+    """Check that a put has lost to a document that may have been live."""
+    what = f"no other request's document was live: {put}"
+    proofs = {
+        document: key.proofs_of_end(document, put)
+        for document in key.documents.values()
+        if document.origins != [put] and document.stored_s <= put.answered_s
+    }
+    unexpired = [document for document in proofs if not key.has_expired(document, put)]
+    if not all(proofs[document] for document in unexpired) or key.exempt(
+        wrong_clock=key.has_wrong_clock(put) and not all(proofs.values()),
+        destroyed_copies=any(all(map(key.is_destroyed_since, proofs[one])) for one in unexpired),
+    ):
+        return
+    faults = [[key.known_survival(one, proof) for proof in proofs[one]] for one in unexpired]
+    yield from key.violation("I38", what, next((each[0] for each in faults if all(each)), None))
 
 
 def _is_held_by_delete(key, put):
@@ -352,11 +428,11 @@ def _is_held_by_delete(key, put):
         at_s <= put.answered_s
         and tombstone.deleted_at_ms < (tombstone.expires_at_ms or inf)
         and not any(
-            _succeeds(later, Record(tombstone=tombstone)) and key.must_see(put, write)
+            key.must_see(put, write) and not key.is_destroyed_since(write)
             for later in key.documents.values()
-            # A fast clock may have dated a conflict's loser after the tombstone's purge time.
-            if later.stored_s > at_s or later.create.generation > tombstone.generation
-            if not key.wins_until_purged(tombstone, later)
+            if later.create.created_at_ms > tombstone.created_at_ms
+            if later.generation > tombstone.generation
+            or later.stored_s > key.purged_s.get(tombstone, inf)
             for write in later.writes
         )
         for tombstone, at_s in key.tombstones.items()

@@ -153,6 +153,14 @@ class Operation(msgspec.Struct, eq=False):
         away = evidence.away_between(self.invoked_s, self.answered_s or inf)
         return {own, *region_of.values()}.difference(away)
 
+    def meets_wrong_clock(self, spans):
+        """Whether a clock that judged it was wrong. Any node may judge a write or a take."""
+        return any(
+            from_s <= (self.answered_s or inf) and self.invoked_s <= until_s
+            for name, from_s, until_s in spans
+            if name == self.via or self.kind is not Kind.READ
+        )
+
     def heard(self, answered):
         """How many replicas of one region responded to a read."""
         if self.is_by_level and answered:
@@ -223,18 +231,20 @@ class Violation(AssertionError):
     Args:
         document_id: The document for which it does not hold.
         at_s: When that was seen, if it was seen during the run.
+        known: The known fault of the product that explains it (``known``).
     """
 
-    def __init__(self, invariant, what, document_id=None, at_s=None):
+    def __init__(self, invariant, what, document_id=None, at_s=None, known=None):
         super().__init__(f"{invariant}: {what}")
         self.invariant = invariant
         self.document_id = document_id
         self.at_s = at_s
+        self.known = known
 
     @classmethod
-    def of(cls, invariant, what, operation):
+    def of(cls, invariant, what, operation, known=None):
         """Return a violation by one operation."""
-        return cls(invariant, f"{what}: {operation}", operation.document_id)
+        return cls(invariant, f"{what}: {operation}", operation.document_id, known=known)
 
 
 def timeline(head, document_id, history, events):

@@ -3,8 +3,7 @@
 Rules
 -----
 I37  A create that was rejected as "not applied" is never read, unless another request sent the same
-     content. The exception is a create that loses its key in the weak mode, or in an election of
-     only one of several regions: its body is stored before the rival is known.
+     content.
 I38  Nobody loses to their own request. A create is rejected for its key only if another request has
      used the key, and a rejected delete or take has stored no tombstone.
 """
@@ -18,7 +17,7 @@ from tests.simulation.checker.history import Kind, Violation
 def judge_outcomes(operations, evidence):
     """Return the untrue rejections among all operations on one document."""
     creates = [op for op in operations if op.kind is Kind.CREATE]
-    yield from _rejected_creates(creates, operations, evidence.bounds)
+    yield from _rejected_creates(creates, operations, evidence)
     for op in creates:
         if op.lost_its_key and not any(_may_have_used_key(other, op) for other in operations):
             yield Violation.of("I38", "nobody else had used the key", op)
@@ -29,14 +28,16 @@ def judge_outcomes(operations, evidence):
             yield Violation.of("I38", "rejected, but the tombstone is its own", op)
 
 
-def _rejected_creates(creates, operations, bounds):
+def _rejected_creates(creates, operations, evidence):
     first_reads = {}
     for op in operations:
         if isinstance(op.answer, FoundDocument):
             first_reads.setdefault(op.answer.stored_document.content.decode(), op)
     for content, read in first_reads.items():
         sent = [op for op in creates if op.content == content and op.invoked_s <= read.answered_s]
-        if sent and all(op.refused and not may_lose_late(op, bounds) for op in sent):
+        is_weak = any(may_lose_late(op, evidence.bounds) for op in sent)
+        is_rejected = sent and all(op.refused for op in sent)
+        if is_rejected and not evidence.exempt(read.document_id, weak_loser=is_weak):
             # Of several attempts, one that lost its key is the most likely to have been stored.
             rejected = max(sent, key=lambda op: op.lost_its_key)
             yield Violation.of("I37", f"{read}, although it was rejected", rejected)
@@ -44,9 +45,7 @@ def _rejected_creates(creates, operations, bounds):
 
 def may_lose_late(create, bounds):
     """Whether a create may learn of the key's winner only after its own body is readable."""
-    options = create.options
-    is_regional = not options.quorum_in_each_region and not bounds.together(*bounds.region_of)
-    return create.lost_its_key and (is_regional or options.quorum <= bounds.copies // 2)
+    return create.lost_its_key and create.options.quorum <= bounds.copies // 2
 
 
 def _may_have_used_key(other, create):

@@ -10,18 +10,12 @@ I43  From the moment when a receipt is complete, no disk holds a document that i
      subject's hash is stored nowhere but in documents.
 I44  If an erasure reports that it certainly found nothing, no row has a document that it covers.
 I45  An erasure removes no other document. Each document that it may remove gets an *implied delete*
-     with an unknown outcome, and all other checks then apply. A repeated erasure of a key removes
-     no document that was sent after the first.
+     with an unknown outcome, and all other checks then apply. Neither an order nor a repeated
+     erasure of a key removes a document that was sent after the first response.
 I46  After the faults, every node carries out every order without a further request, every
      receipt completes, and erased subjects and tenants can store documents again (``erasers``).
 
-Exceptions
-----------
-- An order selects by creation time. So it may miss a document that a node has dated after the
-  cutoff, if that node did not respond to the search. It may remove a later document that a node has
-  dated before the cutoff, if that node did not have the order yet.
-- Removing one of two conflicting documents of a key's generation may remove both.
-- An old copy of a disk brings back what it holds, but only to that disk.
+``scripts.exemptions`` has all exceptions.
 """
 
 from collections import Counter
@@ -30,12 +24,13 @@ from math import inf
 import msgspec
 
 from kvnode.erasure_order import ErasureOrder
-from kvnode.record import Create, Record, Tombstone
+from kvnode.record import Create, Tombstone
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX
 from kvnode.store import WriteOptions
 from kvnode.topology.ids import DocumentId
-from tests.simulation.checker.generations import deletes
+from tests.simulation.checker.generations import is_expiry, names
 from tests.simulation.checker.history import Kind, Operation, Violation
+from tests.simulation.checker.known import Known
 from tests.simulation.erasure_marks import CONTENT_PREFIXES
 
 #: A conflict's row has only this much of a fingerprint.
@@ -71,6 +66,13 @@ class IssuedOrder(msgspec.Struct):
     #: The cutoff, or an earlier one that the request has specified.
     created_until_ms: int
     unresponsive: list[str]
+    #: Whether the request has specified the cutoff, as a replay does.
+    is_replay: bool
+    #: Whether its coordinator had started with its clock ahead, and whether all running nodes had.
+    has_booted_ahead: bool
+    have_all_booted_ahead: bool
+    #: When its client first had a response.
+    responded_s: float = inf
     #: Since when each node's present disk has had the order.
     stored_s: dict[str, float] = {}
     #: Whether a node has failed the order because of a document that is dated in the future.
@@ -108,10 +110,16 @@ class ReceiptWatch:
             self.orders[order.id] = IssuedOrder(
                 *(order, self._cluster.now_s(), request.tenant, request.subject_hash, until_ms),
                 [name for name in self._cluster.nodes if not _has_responded(search, name)],
+                is_replay=request.created_until_ms is not None,
+                has_booted_ahead=self._has_booted_ahead(self._cluster.nodes[node.own_settings.id]),
+                have_all_booted_ahead=all(map(self._has_booted_ahead, self._cluster.alive())),
             )
             return order
 
         node.erasures.new_order = watched
+
+    def _has_booted_ahead(self, machine):
+        return self._cluster.watch.ahead_since_s.get(machine.name, inf) < machine.starts_s[-1]
 
     def committed(self, disk, changes):
         for key, value in changes.items():
@@ -121,8 +129,7 @@ class ReceiptWatch:
                 issued.stored_s.setdefault(disk.name, self._cluster.now_s())
                 issued.found_future_date |= b"in the future" in value
             if self._forbidden and len(value) <= _ROW_BYTES_MAX:
-                windows = {value[at : at + _TRACE_BYTES] for at in range(len(value))}
-                for trace in sorted(self._forbidden.keys() & windows):
+                for trace in filter(value.__contains__, self._forbidden):
                     document, erasure = self._forbidden[trace]
                     if self._is_copy(disk.name, value, document):
                         what = f"{disk.name} stores it again in the row {key[:1]!r}"
@@ -152,26 +159,27 @@ class ReceiptWatch:
 
     # Which documents an order affects -----------------------------------------------------
 
-    def covered_by(self, order_id, documents):
-        """Return the selected documents, except those that an order's cutoff may miss."""
-        issued = self.orders[order_id]
-        return [
-            document
-            for document in documents
-            if document.create.created_at_ms <= issued.created_until_ms
-            or not any(op.via in issued.unresponsive for op in self._origins(document.create))
-        ]
+    def known_miss(self, document, erasure):
+        """Return the known fault by which an erasure misses one of its documents, if any."""
+        issued = self.orders.get(erasure.order_id)
+        if not issued or document.create.created_at_ms <= issued.created_until_ms:
+            return None
+        if issued.issued_s < erasure.requested_s:
+            return Known.STALE_RECEIPT
+        is_unseen = any(op.via in issued.unresponsive for op in self._origins(document.create))
+        return Known.RECEIPT_TRUSTS_CLOCK if is_unseen or issued.is_replay else None
 
     def may_erase(self, create):
         """Whether an order may remove a document."""
         return self._erasable_since_s(self._origins(create), [create]) < inf
 
-    def _erasable_since_s(self, requests, creates):
+    def _erasable_since_s(self, requests, creates, sent_s=0.0):
         """Return from when an order may remove a content, or infinity if none may.
 
         Args:
             requests: The creates that have sent it.
             creates: The documents that are known to have it.
+            sent_s: Orders whose client had a response by then do not count.
         """
         label = self._cluster.labels.by_content[requests[0].content]
         created_ms = min((create.created_at_ms for create in creates), default=0)
@@ -181,6 +189,7 @@ class ReceiptWatch:
                 for issued in self.orders.values()
                 if label.is_selected_by(issued.tenant, issued.subject_hash)
                 and created_ms <= issued.created_until_ms
+                and sent_s < issued.responded_s
                 and not all(self._knew(issued, op) for op in requests)
             ),
             default=inf,
@@ -220,7 +229,7 @@ class ReceiptWatch:
                 rivals = [
                     rival.content.decode()
                     for rival in known
-                    if any(_shares_tombstone(create, rival) for create in own)
+                    if any(_are_rivals(create, rival) for create in own)
                 ]
                 for removed in dict.fromkeys([content, *rivals]):
                     implied.append(self._new_delete(document_id, since_s, removed))
@@ -238,7 +247,7 @@ class ReceiptWatch:
 
     def completed(self, erasure):
         """Check a receipt at the moment when it becomes complete, and keep checking it (I43)."""
-        for what, document in self.copies(erasure.documents, in_files=True):
+        for _, what, document in self.copies(erasure.documents, in_files=True):
             self._violated("I43", f"{what} when the receipt is complete", document, erasure)
         for document in erasure.documents:
             self._forbidden |= dict.fromkeys(document.traces, (document, erasure))
@@ -253,13 +262,17 @@ class ReceiptWatch:
     def found_nothing(self, erasure, documents):
         """Check the claim that no node has any of these documents (I44)."""
         self.met["erasure found nothing"] += 1
-        for what, document in self.copies(documents, in_files=False):
-            self._violated("I44", f"{what}, but nothing was found", document, erasure)
+        watch = self._cluster.watch
+        gone = watch.away_between(erasure.requested_s, inf)
+        for name, what, document in self.copies(documents, in_files=False):
+            known = Known.GONE_REGION_NOT_SEARCHED if watch.bounds.region_of[name] in gone else None
+            self._violated("I44", f"{what}, but nothing was found", document, erasure, known)
 
     def copies(self, documents, *, in_files):
-        """Yield a description of each copy of the documents, with the document."""
+        """Yield the node, a description and the document for each copy of the documents."""
         for name, machine in self._cluster.nodes.items():
-            rows = list(_rows(machine.disk, in_files=in_files))
+            rows = _rows(machine.disk, in_files=in_files)
+            rows = [row for row in rows if len(row[1]) <= _ROW_BYTES_MAX]
             joined = b"".join(value for _, value in rows)
             for document in documents:
                 # A fingerprint alone is no document, so a search can't be expected to find it.
@@ -267,7 +280,63 @@ class ReceiptWatch:
                     for key, value in rows if trace in joined else ():
                         if trace in value and self._is_copy(name, value, document):
                             place = "row" if machine.disk.values.get(key) == value else "old value"
-                            yield f"{name} holds it in the {place} {key[:1]!r}", document
+                            yield name, f"{name} holds it in the {place} {key[:1]!r}", document
+
+    def judge_removals(self):
+        """Yield a violation for each acknowledged document that only a wrong order has removed.
+
+        Such a document has an implied delete, so that the other checks do not report it again.
+        """
+        cluster, watch = self._cluster, self._cluster.watch
+        deletes = [op for op in cluster.history if op.may_delete and not op.refused]
+        for document in self.documents_acknowledged(lambda _: True):
+            document_id, create = document.document_id, document.create
+            stored, requests = watch.stored_s.get(document_id, {}), self._origins(create)
+            erasures_s = [
+                at_s
+                for part, at_s in stored.items()
+                if isinstance(part, Tombstone) and part.erased and not is_expiry(part)
+                if _is_for(part, create) and part.deleted_at_ms < (create.expires_at_ms or inf)
+            ]
+            causes_s = [self._erasable_since_s(requests, [create], requests[0].invoked_s)]
+            causes_s += [
+                op.invoked_s for op in deletes + self._set_deletes if op.document_id == document_id
+            ]
+            if min(causes_s) <= (at_s := min(erasures_s, default=inf)):
+                continue
+            rivals = [one for one in stored if isinstance(one, Create) and one != create]
+            error_s = requests[0].invoked_s - (create.created_at_ms - watch.bounds.start_ms) / 1000
+            is_later = self._erasable_since_s(requests, [create]) <= at_s
+            blocks = self._orders_ahead(requests[0].content)
+            is_exempt = watch.exempt(
+                document_id,
+                erased_rival=any(_are_rivals(create, r) and self.may_erase(r) for r in rivals),
+                slow_clock=is_later and error_s > cluster.settings.lifecycle.clock_skew_max_s,
+                blocked_subject=is_later and any(one.have_all_booted_ahead for one in blocks),
+            )
+            if is_later and not is_exempt:
+                what = f"an erasure removes a document that followed its response: {requests[0]}"
+                known = Known.BLOCKED_BY_ONE_NODE if blocks else Known.LATER_DOCUMENT_ERASED
+                yield Violation("I45", what, document_id, at_s, known)
+
+    def _orders_ahead(self, content):
+        """Return the orders for a content whose coordinator had started with its clock ahead."""
+        label = self._cluster.labels.by_content[content]
+        return [
+            issued
+            for issued in self.orders.values()
+            if issued.has_booted_ahead and label.is_selected_by(issued.tenant, issued.subject_hash)
+        ]
+
+    def judge_blocked(self, content, reason):
+        """Yield a violation for a create that still fails after all faults and erasures (I46)."""
+        orders = self._orders_ahead(content)
+        known = Known.BLOCKED_BY_ONE_NODE if orders else None
+        if any(issued.have_all_booted_ahead for issued in orders):
+            known = Known.BLOCKED_WITHOUT_DATE
+            if self._cluster.watch.exempt(content, blocked_subject="in a moment" not in reason):
+                return
+        yield Violation("I46", f"{content} cannot be created: {reason}", known=known)
 
     def judge_repeats(self):
         """Yield a violation for each later document that a repeated erasure has removed (I45)."""
@@ -278,7 +347,7 @@ class ReceiptWatch:
                 if generation not in (None, create.generation):
                     # With coarse clocks, another request may have had the same timestamp.
                     continue
-                times_ms = {one.deleted_at_ms for one in tombstones if deletes(one, create)}
+                times_ms = {one.deleted_at_ms for one in tombstones if _is_for(one, create)}
                 is_later = all(op.invoked_s > first_ended_s for op in self._origins(create))
                 if is_later and times_ms == {erased_at_ms}:
                     what = f"a repeated erasure removes the later document {create.content!r}"
@@ -288,18 +357,29 @@ class ReceiptWatch:
         """Whether a value with a document's trace counts, and is not from a later create of it."""
         created = document.create.created_at_ms.to_bytes(8, "big")
         is_restored = document.traces[0] in self._restored.get(name, b"")
-        return not is_restored and (created in value or len(self._origins(document.create)) == 1)
+        is_copy = created in value or len(self._origins(document.create)) == 1
+        exempt = self._cluster.watch.exempt
+        return is_copy and not exempt(document.document_id, old_disk=is_restored)
 
-    def _violated(self, invariant, what, document, erasure):
+    def _violated(self, invariant, what, document, erasure, known=None):
         at_s = self._cluster.now_s()
         what = f"{at_s:.4f} s: {document}: {what}: {erasure}"
-        violation = Violation(invariant, what, document and document.document_id, at_s)
+        known = known or (document and self.known_miss(document, erasure))
+        violation = Violation(invariant, what, document and document.document_id, at_s, known)
         self._cluster.watch.violations.append(violation)
 
 
-def _shares_tombstone(create, rival):
-    """Whether the tombstone of a document also deletes another, or the same one."""
-    return deletes(Tombstone(create.created_at_ms, 1 << 47).naming(Record(create)), rival)
+def _are_rivals(one, other):
+    """Whether two documents of a key have the same generation, and can have been live at once."""
+    created_ms = max(one.created_at_ms, other.created_at_ms)
+    expires_ms = min(one.expires_at_ms or inf, other.expires_at_ms or inf)
+    return one.generation == other.generation and (one.generation > 0 or created_ms < expires_ms)
+
+
+def _is_for(tombstone, create):
+    """Whether a tombstone names a document, or a rival during the tombstone's retention."""
+    is_retained = create.created_at_ms < tombstone.purge_at_ms
+    return names(tombstone, create) or (is_retained and _are_rivals(tombstone, create))
 
 
 def _has_responded(search, name):

@@ -11,6 +11,10 @@ Rules
 
 import asyncio
 import contextlib
+from itertools import count
+from math import inf
+
+import msgspec
 
 from docservice.documents import DocumentDeleted, DocumentNotFound
 from docservice.keys import object_quorums, redis_quorums
@@ -58,8 +62,11 @@ class Workload(Trouble):
         self._mix = mix
         self._contents = 0
 
+    def vary(self):
+        self._mix = self._reweighted(self._mix, "create", "ending", "read", "delete")
+        self.clients = min(self.clients, self._chance.randint(1, 2))
+
     async def run(self):
-        self._stopped = False
         await asyncio.gather(*(self._client() for _ in range(self.clients)))
 
     async def _client(self):
@@ -82,14 +89,14 @@ class Workload(Trouble):
 
     async def _take(self, document_id):
         cluster, chance = self._cluster, self._chance
-        via, timeout_s = chance.choice(list(cluster.machines)), chance.choice(_TIMEOUTS_S)
+        via, timeout_s = chance.choice(cluster.entrances), chance.choice(_TIMEOUTS_S)
         await asyncio.sleep(chance.uniform(0.0, chance.choice(_TAKERS_LATE_S)))
         with contextlib.suppress(StoreError, NoAnswer):
             await cluster.take(via, document_id, timeout_s=timeout_s)
 
     async def _call(self, kind):
         cluster, chance = self._cluster, self._chance
-        via = chance.choice(list(cluster.machines))
+        via = chance.choice(cluster.entrances)
         level, sloppy = chance.randint(1, 3), chance.random() < 0.6
         how, mark = {"sloppy": sloppy, "timeout_s": chance.choice(_TIMEOUTS_S)}, ""
         if self.everywhere:
@@ -136,7 +143,7 @@ class EachRegion(Workload):
         super().__init__(cluster, mix)
 
 
-_CLIENTS = 3
+_CLIENTS = 2
 #: Requests of one session. Its token has room for more documents than that.
 _SESSION_REQUESTS = 25
 _THINK_S = (0.0, 0.2)
@@ -158,6 +165,10 @@ class Sessions(Trouble):
         self._contents = 0
         #: All sessions so far.
         self.all = []
+        self._mix = _IN_SESSIONS
+
+    def vary(self):
+        self._mix = self._reweighted(self._mix, "create", "again", "known", "delete")
 
     async def run(self):
         await asyncio.gather(*(self._client() for _ in range(_CLIENTS)))
@@ -184,8 +195,8 @@ class Sessions(Trouble):
 
     async def _call(self, session):
         cluster, chance = self._cluster, self._chance
-        (kind,) = chance.choices(list(_IN_SESSIONS), list(_IN_SESSIONS.values()))
-        via = chance.choice(list(cluster.machines))
+        (kind,) = chance.choices(list(self._mix), list(self._mix.values()))
+        via = chance.choice(cluster.entrances)
         timeout_s = chance.choice([0.3, 1.0])
         match kind:
             case "create" | "ending":
@@ -221,12 +232,10 @@ def _ids_in(operations, cluster):
     return [known for known in ids if known not in cluster.reused_ids] or [id_of_key("never used")]
 
 
-#: Keys that are in use at the same time, and how often a new key replaces the oldest. A key is in
-#: use for long enough to expire, be purged and be set again.
-_KEYS_IN_USE = 6
-_NEW_KEY_S = 6.0
+#: For how long a new key may get only puts with a short TTL, so that it reaches later generations.
+_WARM_UP_S = (0.0, 4.0)
 _BY_KEY = {"put": 4, "create only": 4, "post": 1, "racing puts": 1.5, "get": 3, "read by id": 1}
-_BY_KEY |= {"delete": 0.5, "delete if": 0.5, "delete by id": 0.3, "take": 1, "handover": 0.7}
+_BY_KEY |= {"delete": 0.5, "delete if": 0.5, "delete by id": 2, "take": 1, "handover": 0.7}
 _RACES = {
     "racing puts": ("create only", "create only", "put"),
     "handover": ("take", "take", "create only", "get"),
@@ -234,8 +243,17 @@ _RACES = {
 _KEY_TTLS_S = (1, 1, 2, 2, 4, None)
 #: How often a client sends a put that keeps failing.
 _PUT_ATTEMPTS = 2
-#: Of this many keys, one is written with W=1, and every second only with the quorums of Redis.
+#: Of this many keys, one is written with W=1.
 _KEYS_PER_WEAK_KEY = 7
+
+
+class _Key(msgspec.Struct):
+    """A key that clients use at present."""
+
+    index: int
+    warm_s: float
+    #: How many more requests it gets.
+    requests_left: float = inf
 
 
 class KeyClients(Trouble):
@@ -243,49 +261,77 @@ class KeyClients(Trouble):
 
     Each put has its own content. A client whose put fails reads the key, and may repeat the put.
     Some requests reach the same keys through ``/documents``. Every second client has a session.
+    A key with a permanent value or a tombstone rejects most requests, so it may soon be dropped.
     """
 
     stream = "key clients"
 
-    def __init__(self, cluster, clients=2):
+    def __init__(self, cluster):
         super().__init__(cluster)
-        self._clients = clients
+        self._clients, self._mix, self._ttls_s = 2, _BY_KEY, _KEY_TTLS_S
+        self._key_count, self._redis_share, self._same_key_share = 6, 0.5, 0.0
+        self._keys, self._indexes, self._drops_keys = {}, count(), False
         self._contents = 0
         #: The contents that were acknowledged, by key.
         self._seen = {}
 
+    def vary(self):
+        chance = self._chance
+        self._mix = self._reweighted(self._mix, "put", "get", "delete by id")
+        self._ttls_s = [1, None, None, *self._some(self._ttls_s)]
+        self._key_count = chance.choice([3, 6, 10])
+        self._same_key_share = chance.choice([0.0, 0.5])
+        # Otherwise, keys stay in use until they are purged and set again.
+        self._drops_keys = "purges" not in self._cluster.features or chance.random() < 0.5
+        self._redis_share = chance.choice([0.3, 1.0]) * ("redis" in self._cluster.features)
+
     async def run(self):
-        self._stopped = False
         await asyncio.gather(*(self._client(number) for number in range(self._clients)))
 
     async def _client(self, number):
-        cluster, chance, session = self._cluster, self._chance, None
+        cluster, chance, session, slot = self._cluster, self._chance, None, None
         while not self._stopped:
             if number % 2 and (session is None or len(session.heard) >= _SESSION_REQUESTS):
                 session = SimSession(len(cluster.history))
-            (kind,) = chance.choices(list(_BY_KEY), list(_BY_KEY.values()))
-            index = int(cluster.now_s() / _NEW_KEY_S) + chance.randrange(_KEYS_IN_USE)
+            (kind,) = chance.choices(list(self._mix), list(self._mix.values()))
+            if slot is None or chance.random() >= self._same_key_share:
+                slot = chance.randrange(self._key_count)
+            key = self._next_key(slot)
+            if cluster.now_s() < key.warm_s and kind not in ("get", "racing puts"):
+                kind = "put"
             if kind in _RACES:
-                await asyncio.gather(*(self._racer(racing, index) for racing in _RACES[kind]))
+                await asyncio.gather(*(self._racer(racing, key) for racing in _RACES[kind]))
             else:
-                await _succeeds(self._call(kind, index, session))
+                await _succeeds(self._call(kind, key, session))
             await asyncio.sleep(chance.uniform(*_PAUSE_S))
 
-    async def _racer(self, kind, index):
-        await asyncio.sleep(self._chance.uniform(0.0, self._chance.choice(_TAKERS_LATE_S[:-1])))
-        await _succeeds(self._call(kind, index))
+    def _next_key(self, slot):
+        if slot not in self._keys or self._keys[slot].requests_left <= 0:
+            warm_s = self._cluster.now_s() + self._chance.uniform(*_WARM_UP_S)
+            self._keys[slot] = _Key(next(self._indexes), warm_s)
+        self._keys[slot].requests_left -= 1
+        return self._keys[slot]
 
-    def _quorums_of(self, index):
-        settings = self._cluster.settings
+    def _spend(self, used):
+        if self._drops_keys:
+            used.requests_left = min(used.requests_left, self._chance.randint(1, 4))
+
+    async def _racer(self, kind, key):
+        await asyncio.sleep(self._chance.uniform(0.0, self._chance.choice(_TAKERS_LATE_S[:-1])))
+        await _succeeds(self._call(kind, key))
+
+    def _quorums_of(self, index, via):
+        settings = self._cluster.machines[via].settings_in_effect
         if index % _KEYS_PER_WEAK_KEY == _KEYS_PER_WEAK_KEY - 1:
             return object_quorums(settings, w=1)
-        is_redis = index % 2 or self._chance.random() < 0.5
+        is_redis = self._chance.random() < self._redis_share
         return redis_quorums(settings) if is_redis else object_quorums(settings)
 
-    async def _call(self, kind, index, session=None):
+    async def _call(self, kind, used, session=None):
         cluster, chance = self._cluster, self._chance
-        key = cluster.labels.key(f"reused {index}")
-        via, quorums = chance.choice(list(cluster.machines)), self._quorums_of(index)
+        key = cluster.labels.key(f"reused {used.index}")
+        via = chance.choice(cluster.entrances)
+        quorums = self._quorums_of(used.index, via)
         how = {"timeout_s": chance.choice(_TIMEOUTS_S), "session": session}
         write, erase = quorums.write, chance.random() < 0.5
         by_id = {"write": quorum_of_three(write), "sloppy": write.sloppy, **how}
@@ -293,9 +339,9 @@ class KeyClients(Trouble):
         # The checks recognise a reused key by its first request.
         match kind if id_of_key(key) in cluster.reused_ids else "put":
             case "put" | "create only":
-                await self._put(via, key, quorums, create_only=kind == "create only", **how)
+                await self._put(via, used, key, quorums, create_only=kind == "create only", **how)
             case "post":
-                ttl_s = chance.choice(_KEY_TTLS_S)
+                ttl_s = chance.choice(self._ttls_s)
                 await cluster.create(via, self._new_content(key), key=key, ttl_s=ttl_s, **by_id)
             case "get":
                 await cluster.get(via, key, quorums, **how)
@@ -311,16 +357,21 @@ class KeyClients(Trouble):
                 await cluster.delete(via, id_of_key(key), erase=erase, **by_id)
             case "take":
                 await cluster.take_key(via, key, **how)
+        if kind.startswith(("delete", "take")):
+            self._spend(used)
 
-    async def _put(self, via, key, quorums, *, create_only, **how):
+    async def _put(self, via, used, key, quorums, *, create_only, **how):
         cluster, chance, content = self._cluster, self._chance, self._new_content(key)
-        options = {"ttl_s": chance.choice(_KEY_TTLS_S), "create_only": create_only, **how}
+        ttl_s = 1 if cluster.now_s() < used.warm_s else chance.choice(self._ttls_s)
+        options = {"ttl_s": ttl_s, "create_only": create_only, **how}
         for _ in range(chance.randint(1, _PUT_ATTEMPTS)):
             if await _succeeds(cluster.put(via, key, content, quorums, **options)):
                 self._seen.setdefault(key, []).append(content)
+                if ttl_s is None:
+                    self._spend(used)
                 return
             await _succeeds(cluster.get(via, key, quorums, **how))
-            via = chance.choice(list(cluster.machines))
+            via = chance.choice(cluster.entrances)
 
     def _new_content(self, key):
         self._contents += 1

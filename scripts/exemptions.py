@@ -1,0 +1,128 @@
+"""The one table of results that break a guarantee, and that the checkers still accept.
+
+Rules
+-----
+1. An exemption quotes the sentence of the manual that allows it, and covers no more than that.
+2. A checker asks for an exemption only after it has found a violation. So each counted use is a
+   failure that the run would otherwise have reported.
+3. A fault of the product is no exemption (``tests.simulation.checker.known``).
+"""
+
+from collections.abc import Hashable
+from typing import Final, NamedTuple
+
+
+class Exemption(NamedTuple):
+    """A documented limit of a guarantee."""
+
+    allows: str
+    #: A page in ``docs``, and words from it.
+    page: str
+    sentence: str
+
+
+EXEMPTIONS: Final = {
+    "conflict": Exemption(
+        "a value loses to an earlier one that was live at the same time, if their quorums did not "
+        "overlap",
+        "keys.md",
+        "the earliest one wins and the others are discarded",
+    ),
+    "unseen_delete": Exemption(
+        "a delete also removes a value whose put could not see that delete or its document",
+        "keys.md",
+        "A region that has received neither the document nor the delete accepts a `PUT`, and the "
+        "delete then removes that document too.",
+    ),
+    "weak_write": Exemption(
+        "a value that no majority has elected loses to a later generation of its key",
+        "keys.md",
+        "The key stays deleted meanwhile, even if a node that could not reach its replicas has "
+        "acknowledged a create below a majority.",
+    ),
+    "weak_loser": Exemption(
+        "a create below a majority is stored before it is rejected for its key",
+        "keys.md",
+        "a write below a majority, such as `?w=1` | Several contents may be acknowledged.",
+    ),
+    "destroyed_copies": Exemption(
+        "a write is missed after faults have destroyed the copies that acknowledged it",
+        "consistency.md",
+        "W=2 means that two nodes have fsynced the write before you get the response, so the write "
+        "survives the loss of either node.",
+    ),
+    "absent_replica": Exemption(
+        "a replica that was away or lost its disk lacks a record from before its rebuild",
+        "what-happens-when.md",
+        "It proceeds without nodes that are down for more than 30 days, and those nodes are "
+        "rebuilt when they return.",
+    ),
+    "gone_region": Exemption(
+        "a node serves a purged document until it learns that its region was declared gone",
+        "lost-region.md",
+        "Until then, b's nodes may serve documents that other regions have deleted",
+    ),
+    "wrong_clock": Exemption(
+        "a wrong clock misjudges an expiry, or the age of a session's entry, while it is wrong",
+        "what-happens-when.md",
+        "Until then it may return 410 for a live document, or 200 for an expired one.",
+    ),
+    "slow_clock": Exemption(
+        "an erasure removes a later document from a clock that was wrong beyond the skew limit",
+        "deletion.md",
+        "a node that has yet to receive the erasure accepts that create, and erases the document "
+        "later",
+    ),
+    "future_date": Exemption(
+        "a receipt stays incomplete while one of its documents is dated in the future",
+        "deletion.md",
+        "has a document that a wrong clock dated in the future",
+    ),
+    "blocked_subject": Exemption(
+        "an erasure blocks its subject if all nodes had started with their clocks ahead",
+        "deletion.md",
+        "An erasure then blocks the subject's or tenant's creates until that date.",
+    ),
+    "erased_rival": Exemption(
+        "an erasure also removes the rival of a document in the same generation of its key",
+        "deletion.md",
+        "If two creates of a key conflict, erasing the subject of one may erase both.",
+    ),
+    "old_disk": Exemption(
+        "an old copy of a disk brings erased content back to that disk",
+        "deletion.md",
+        "snapshots, exports, tar files, copies of a backup | Stele cannot reach them.",
+    ),
+    "quarantined": Exemption(
+        "a real node's files hold an erased document whose own id is orphaned in its quarantine",
+        "deletion.md",
+        "The node therefore keeps the copy until the document expires or you erase the document by "
+        "its id.",
+    ),
+    "format_5": Exemption(
+        "a key breaks the rules of reuse after a request below cluster format 6",
+        "keys.md",
+        "Until then, keys behave as in release 0.2",
+    ),
+}
+
+
+class Exemptions:
+    """Grants the exemptions of one run, and counts the documents that needed each."""
+
+    def __init__(self) -> None:
+        self._documents: dict[str, set[Hashable]] = {name: set() for name in EXEMPTIONS}
+
+    def __call__(self, document: Hashable, **applies: object) -> bool:
+        """Return whether one of the named exemptions applies, and count the first that does."""
+        for name, is_met in applies.items():
+            documents = self._documents[name]
+            if is_met:
+                documents.add(document)
+                return True
+        return False
+
+    @property
+    def counts(self) -> dict[str, int]:
+        """The number of documents for each exemption that was used."""
+        return {name: len(found) for name, found in self._documents.items() if found}

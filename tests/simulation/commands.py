@@ -1,0 +1,122 @@
+"""Runs the code of ``stele`` commands in virtual time.
+
+The erasure driver blocks while it waits. It runs in a greenlet, which hands each wait to the task
+that started it, so the driver needs no thread and the run stays deterministic.
+"""
+
+import asyncio
+from contextlib import contextmanager
+from statistics import median_low
+from types import SimpleNamespace
+
+import pytest
+from greenlet import getcurrent, greenlet
+from msgspec.structs import replace
+
+from cluster.backup import restoring, taking
+from cluster.backup.nodes import NodeFailed
+from cluster.backup.storage import BackupError
+from cluster.erasure import driver, format5
+from kvnode.admin.reports import report_backup_info
+from kvnode.errors import AdminRequestRefused, StoreError
+from tests.simulation.checker.history import NoAnswer
+from tests.simulation.clients import ignore_late_answer
+
+FAILURES = (StoreError, AdminRequestRefused, NoAnswer)
+#: An operator's request has several rounds, each with its own timeout.
+_PATIENCE_S = 30.0
+_QUERY_TIMEOUT_S = 10.0
+#: The one-way latency between the command and a node, which makes a backup take a while.
+LATENCY_S = 0.01
+_PAGE_SIZE = 3
+#: Every poll reaches every node, so the real interval would take most of a history's CPU time.
+_POLL_INTERVAL_S = 0.7
+
+
+@contextmanager
+def in_virtual_time(loop):
+    """Give the commands a simulation's clock and randomness, and let them take any client."""
+    chance = loop.stream("commands")
+    time = SimpleNamespace(monotonic=loop.time, sleep=lambda for_s: wait_for(asyncio.sleep(for_s)))
+    secrets = SimpleNamespace(
+        token_hex=lambda size: chance.randbytes(size).hex(), randbelow=chance.randrange
+    )
+    with pytest.MonkeyPatch.context() as patch:
+        for module in (driver, restoring):
+            patch.setattr(module, "time", time)
+        for module in (driver, taking):
+            patch.setattr(module, "secrets", secrets)
+        patch.setattr(driver, "DOCUMENTS_PER_PAGE_MAX", _PAGE_SIZE)
+        patch.setattr(driver, "_POLL_INTERVAL_S", _POLL_INTERVAL_S)
+        patch.setattr(format5, "connect", lambda client: (client, client.fetch_cluster_info()))
+        yield
+
+
+async def run_blocking(function, *arguments):
+    """Call a function that blocks in ``wait_for``, and return its result."""
+    command = greenlet(function)
+    command.gr_context = getcurrent().gr_context
+    step = command.switch(*arguments)
+    while not command.dead:
+        try:
+            result = await step
+        # The command gets every exception, so it also unwinds when the simulation ends.
+        except BaseException as error:  # noqa: BLE001
+            step = command.throw(error)
+        else:
+            step = command.switch(result)
+    return step
+
+
+def wait_for(coroutine):
+    """Block a function that ``run_blocking`` has called until a coroutine has its result."""
+    return getcurrent().parent.switch(coroutine)
+
+
+async def run_on(machine, call):
+    """Run a coroutine in a machine's process, and return its result. Raises NoAnswer."""
+    if machine.documents is None or machine.process.dead:
+        raise NoAnswer(f"{machine.name} does not listen")
+    task = machine.loop.spawn(machine.process, call())
+    await asyncio.wait(
+        [task, machine.gone], timeout=_PATIENCE_S, return_when=asyncio.FIRST_COMPLETED
+    )
+    if task.done():
+        return task.result()
+    task.add_done_callback(ignore_late_answer)
+    raise NoAnswer(f"{machine.name} did not answer")
+
+
+class SimNodes:
+    """The nodes of a simulated cluster, with the interface that a backup uses."""
+
+    def __init__(self, cluster):
+        self._cluster = cluster
+        self._chance = cluster.loop.stream("backup")
+        self.errors_by_node = {}
+        reports = [report_backup_info(one.serving) for one in cluster.alive() if one.documents]
+        if not reports:
+            raise BackupError("no node responds")
+        self.cluster_info = replace(reports[0], now_ms=median_low(one.now_ms for one in reports))
+
+    def available_nodes(self):
+        return [machine.name for machine in self._cluster.alive()]
+
+    async def query(self, node, question, _):
+        machine = self._cluster.nodes[node]
+        await asyncio.sleep(self._chance.uniform(0.0, LATENCY_S))
+        if machine.process.dead or machine.documents is None:
+            raise NodeFailed("it does not listen")
+        asked = machine.serving.background.backup_reader.handle_decoded_request(question)
+        task = self._cluster.loop.spawn(machine.process, asked)
+        await asyncio.wait(
+            [task, machine.gone], timeout=_QUERY_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED
+        )
+        await asyncio.sleep(self._chance.uniform(0.0, LATENCY_S))
+        if not task.done():
+            self.errors_by_node[node] = "it does not answer"
+            raise NodeFailed(self.errors_by_node[node])
+        try:
+            return task.result()
+        except ValueError as error:
+            raise NodeFailed(str(error)) from error

@@ -1,0 +1,164 @@
+"""Draws which clients, faults and settings a random history has (swarm testing).
+
+A history with every feature spreads its few hundred requests thin, and one fault often undoes what
+another needs. So each seed switches most features off, and gives the rest their own weights.
+
+Rules
+-----
+1. Each feature has its own random stream, so a new feature leaves the others of a seed as they are.
+2. A kind is a preset: it only changes how likely some features are.
+3. Any features may meet, unless ``_EXCLUDED`` gives a reason.
+"""
+
+from random import Random
+
+from msgspec.structs import replace
+
+from kvnode.topology.settings import (
+    AntiEntropySettings,
+    GossipSettings,
+    HintSettings,
+    HttpSettings,
+    LifecycleSettings,
+    RegionSettings,
+)
+from tests.simulation.clocks import RETENTION_S
+from tests.simulation.cluster import settings_of
+
+#: The share of the seeds that draw each feature.
+SHARES = {
+    # Clients.
+    "documents": 0.25,
+    "keys": 0.45,
+    "redis": 0.4,
+    "sessions": 0.15,
+    "each_quorum": 0.25,
+    "programs": 0.12,
+    # Operators.
+    "erasures": 0.22,
+    "backups": 0.2,
+    "settings": 0.2,
+    "layouts": 0.1,
+    "copies": 0.03,
+    # The cluster. With "purges", retention times are seconds. With "drain", the history lasts until
+    # every deleted document has left every disk.
+    "regions": 0.22,
+    "more_nodes": 0.2,
+    "purges": 0.6,
+    "drain": 0.15,
+    "hints_alone": 0.05,
+    "no_hints": 0.25,
+    # Faults. With "twice", the cluster has to converge in between. With "long", faults go on
+    # for several retention times.
+    "transient": 0.75,
+    "long_outages": 0.12,
+    "broken_link": 0.15,
+    "disks": 0.25,
+    "absences": 0.15,
+    "clocks": 0.2,
+    "returns": 0.05,
+    "region_faults": 0.5,
+    "failover": 0.5,
+    "gone": 0.2,
+    "twice": 0.05,
+    "long": 0.1,
+}
+_CLIENTS = {"documents", "keys", "sessions"}
+_NEEDS = dict.fromkeys(("each_quorum", "region_faults", "failover", "gone"), "regions")
+_NEEDS |= {"drain": "purges", "long": "purges", "redis": "keys", "absences": "disks"}
+_LASTING = {"disks", "gone", "clocks", "returns", "layouts", "copies", "purges", "regions"}
+#: The features that each feature switches off.
+_EXCLUDED = {
+    # Hints repair everything only if no process dies, and every write comes from a client.
+    "hints_alone": {*_LASTING, "erasures", "backups", "settings"},
+    # The check of a former host's writes needs every present disk, and fixed owners.
+    "returns": _LASTING - {"returns"} | {"settings"},
+    # Only one layout change runs at a time, and it needs every region.
+    "copies": {"layouts", "gone", "programs", "twice"},
+    # Programs have no tokens, and their own checks assume that documents stay as they are.
+    **{name: {"programs"} for name in ("erasures", "disks", "clocks", "purges", "regions")},
+    "layouts": {"programs"},
+}
+_EXCLUDED["returns"] |= {"programs"}
+# A wrong clock may date a purge a year ahead.
+_EXCLUDED["clocks"] |= {"drain"}
+
+_ONLY_TRANSIENT = dict.fromkeys((*_LASTING, "erasures"), 0) | {"transient": 1}
+_NO_SPECIAL = {"hints_alone": 0, "returns": 0, "copies": 0}
+PRESETS = {
+    "all": {},
+    "histories": _ONLY_TRANSIENT | {"documents": 1, "programs": 0.25, "hints_alone": 0.2},
+    "lifetimes": _ONLY_TRANSIENT
+    | _NO_SPECIAL
+    | {"documents": 1, "purges": 1, "disks": 1, "drain": 1, "long": 1, "transient": 0.7},
+    "keys": _NO_SPECIAL | {"keys": 1, "documents": 0, "sessions": 0, "purges": 0.8, "erasures": 0},
+    "sessions": {"sessions": 1, "transient": 1, "keys": 0.1},
+    "regions": _NO_SPECIAL | {"regions": 1},
+    "returns": _NO_SPECIAL | {"returns": 1},
+    "layouts": _NO_SPECIAL | {"layouts": 1},
+    "copies": _NO_SPECIAL | {"copies": 1},
+    "clocks": _NO_SPECIAL | {"clocks": 1, "documents": 1, "purges": 0.8},
+    "erasures": {"erasures": 1, "hints_alone": 0},
+}
+
+
+def features_of(kind, seed, **shares):
+    """Return the features of a history. ``shares`` overrides the preset."""
+    assert shares.keys() <= SHARES.keys(), shares
+    shares = SHARES | PRESETS[kind] | shares
+    drawn = {name for name, share in shares.items() if Random(f"{seed}/{name}?").random() < share}
+    for name, excluded in _EXCLUDED.items():
+        if name in drawn:
+            drawn -= excluded
+    if not drawn & _CLIENTS:
+        drawn.add("documents")
+    return frozenset(name for name in drawn if _NEEDS.get(name, name) in drawn)
+
+
+def draw_settings(features, chance):
+    """Return the settings of a small cluster that suits the features."""
+    regions = chance.choice(["ab"] * 7 + ["abc"]) if "regions" in features else "a"
+    more = {"a": [4, 4, 5, 6], "ab": [4], "abc": [3]}[regions]
+    nodes = chance.choice(more if "more_nodes" in features else [3])
+    spares, copies = chance.choice([1, 1, 2]) * ("layouts" in features), 3
+    if "copies" in features:
+        copies = chance.randint(1, 2)
+        if regions == "a" and chance.random() < 0.4:
+            nodes, spares = copies, nodes - copies
+    hints, lifecycle = HintSettings(), LifecycleSettings()
+    if not features & {"hints_alone", "returns"}:
+        hints = chance.choice([hints, hints, hints, HintSettings(target_bytes_max=600)])
+        hints = HintSettings(total_bytes_max=0) if "no_hints" in features else hints
+    if "purges" in features:
+        hints = replace(hints, window_s=chance.choice([3.0, 12.0, hints.window_s]))
+        lifecycle = LifecycleSettings(
+            tombstone_retention_s=RETENTION_S
+            if "clocks" in features
+            else chance.choice([5.0, 8.0]),
+            purge_bucket_s=chance.choice([0.5, 1.0, 3.0]),
+            sweep_interval_s=chance.choice([0.5, 1.0]),
+        )
+    frequent = AntiEntropySettings(interval_s=chance.choice([2.0, 5.0, 5.0]))
+    settings = settings_of(
+        nodes,
+        zones=chance.randint(2, 4),
+        partitions=chance.choice([2, 4, 4, 16 if regions == "a" else 4]),
+        regions=regions,
+        spares=spares,
+        copies=copies,
+        hints=hints,
+        lifecycle=lifecycle,
+        antientropy=frequent if needs_antientropy(features) else None,
+        gossip=GossipSettings(interval_s=chance.choice([1.0, 2.0])),
+        between=RegionSettings(
+            outbox_bytes_max=chance.choice([1 << 30, 300]),
+            ship_interval_s=chance.choice([0.2, 0.4, 1.0]),
+            compare_interval_s=5.0,
+        ),
+    )
+    return replace(settings, http=HttpSettings(allowed_hosts=(), request_timeout_ms=2000))
+
+
+def needs_antientropy(features):
+    """Whether hints and read repair alone may leave replicas different."""
+    return bool(features & (_LASTING - {"returns"}))

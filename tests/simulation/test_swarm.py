@@ -1,0 +1,53 @@
+"""The generator reaches every combination, and the table of exemptions matches the manual."""
+
+from itertools import combinations
+from pathlib import Path
+
+import pytest
+
+from scripts.exemptions import EXEMPTIONS, Exemptions
+from tests.simulation.checker.history import Violation
+from tests.simulation.checker.known import Known, KnownFault
+from tests.simulation.run import simulate
+from tests.simulation.swarm import PRESETS, SHARES, features_of
+
+DOCS = Path(__file__).parents[2] / "docs"
+
+
+def test_default_kind_has_every_feature_and_every_pair_of_the_main_ones():
+    drawn = [features_of("all", seed) for seed in range(2000)]
+    assert set().union(*drawn) == set(SHARES)
+    main = ("keys", "erasures", "backups", "settings", "layouts", "disks", "clocks", "gone")
+    for pair in combinations((*main, "failover", "broken_link"), 2):
+        assert any(features >= set(pair) for features in drawn), pair
+
+
+@pytest.mark.parametrize("kind", PRESETS)
+def test_preset_always_has_its_features(kind):
+    wanted = {name for name, share in PRESETS[kind].items() if share == 1}
+    assert all(features_of(kind, seed) >= wanted for seed in range(50))
+
+
+@pytest.mark.parametrize("name", EXEMPTIONS)
+def test_exemption_quotes_the_manual_and_is_listed_there(name):
+    exemption = EXEMPTIONS[name]
+    assert exemption.sentence in " ".join((DOCS / exemption.page).read_text("utf-8").split())
+    row = f"| `{name}` | {exemption.allows} |"
+    assert row in (DOCS / "internals/simulation.md").read_text("utf-8")
+
+
+def test_exemption_counts_each_document_once_and_only_if_it_applies():
+    exempt = Exemptions()
+    assert not exempt("x", conflict=False)
+    assert all(exempt(name, conflict=False, old_disk=True, format_5=True) for name in "xxy")
+    assert exempt.counts == {"old_disk": 2}
+
+
+@pytest.mark.parametrize(("others", "raised"), [([], KnownFault), (["I1"], Violation)])
+def test_known_fault_neither_passes_nor_hides_another_violation(others, raised):
+    async def scenario(cluster):
+        cluster.watch.violations.append(Violation("I3", "planted", known=next(iter(Known))))
+        cluster.watch.violations += [Violation(name, "planted") for name in others]
+
+    with pytest.raises(raised):
+        simulate(scenario, 0)

@@ -10,11 +10,12 @@ from msgspec.structs import replace
 from kvnode.coordinator.ballot import Ballot
 from kvnode.errors import Unavailable
 from kvnode.generations import Proposal
-from kvnode.record import Create
+from kvnode.record import Create, Record
 from kvnode.replica.votes import Vote
 from kvnode.rpc.operations import Op
 from kvnode.storage import commit
 from kvnode.storage.keys import idempotency_vote_key
+from kvnode.store import WriteOptions
 from kvnode.topology.ids import partition_of
 from kvnode.topology.settings import DocumentSettings
 from tests.simulation.clients import id_of_key
@@ -29,6 +30,13 @@ def receivers_of(cluster, sender, op):
     receivers = []
     intercept(cluster, sender, op, lambda send, peer: (receivers.append(peer), send()))
     return receivers
+
+
+async def start_probation_of_a1(cluster, key):
+    async def start(node):
+        node.replica.probation.start(partition_of(key.id, cluster.ring.partitions))
+
+    await on(cluster, A1, start)
 
 
 def document_of(size):
@@ -86,15 +94,46 @@ async def test_replica_on_probation_settles_a_vote_that_no_other_replica_has(clu
     key = Key(cluster)
     key.lose(A1, [Op.PREPARE, Op.VOTES], A2, A3)
     await key.abandon("a4", "first", voters=[A1])
-
-    async def start_probation(node):
-        node.replica.probation.start(partition_of(key.id, cluster.ring.partitions))
-
-    await on(cluster, A1, start_probation)
+    await start_probation_of_a1(cluster, key)
     await key.release(ops=[Op.PREPARE])
     await cluster.until_none(key.voters, 5.0)
     assert is_on_probation(cluster, A1)
     assert await key.get("a5") == "first"
+
+
+@simulated(FIVE)
+async def test_each_create_of_a_forwarded_batch_gets_its_own_result(cluster):
+    partition = partition_of(Key(cluster).id, cluster.ring.partitions)
+    ids = map(id_of_key, islice(cluster.keys_in(partition), 3))
+    records = [(document_id, Record(document_of(size))) for size, document_id in enumerate(ids, 1)]
+    options = WriteOptions(2, False, has_idempotency_key=True)
+
+    async def create(node):
+        return await node.coordinator.create(records, options, node.clock.monotonic_s() + 5)
+
+    results = await on(cluster, "a4", create)
+    assert [len(result.record.create.content) for result in results] == [1, 2, 3]
+
+
+@simulated(FIVE)
+async def test_fast_path_learns_to_wait_for_peers_that_are_always_slow(cluster):
+    partition = partition_of(Key(cluster).id, cluster.ring.partitions)
+    intercept(cluster, A1, Op.ACCEPT_FIRST, lambda send, _: cluster.loop.call_later(0.05, send))
+    receivers, counts = receivers_of(cluster, A1, Op.ACCEPT_FIRST), []
+    for name in islice(cluster.keys_in(partition), 80):
+        await cluster.create(A1, name, key=name, write=2)
+        counts.append(len(receivers))
+        receivers.clear()
+    assert (counts[0], counts[-1]) == (2, 1)
+
+
+@simulated(FIVE)
+async def test_failed_election_reports_why_the_coordinators_own_replica_did_not_vote(cluster):
+    key = Key(cluster)
+    key.lose(A1, ELECTION, A3)
+    await start_probation_of_a1(cluster, key)
+    with pytest.raises(Unavailable, match=r"a1: .*probation"):
+        await cluster.create(A1, "first", key=key.name, write=2)
 
 
 # A vote of format 5 that only one replica has -----------------------------------------------------

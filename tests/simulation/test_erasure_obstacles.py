@@ -6,13 +6,14 @@ from unittest.mock import Mock, patch
 import pytest
 
 from kvnode.errors import Unavailable, UnsupportedFormat
-from kvnode.services.removal.messages import SearchRequest
+from kvnode.services.removal.messages import ProgressQuery, SearchRequest
 from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.keys import record_key
 from kvnode.views.erasure import DocumentToErase
 from scripts.stage.search import search
 from tests.simulation.run import simulated
 from tests.simulation.test_backup import backed_up
+from tests.simulation.test_backup_generations import SETTINGS, Key
 from tests.simulation.test_erasure import erasing, erasing_delete, keep_old_values, on
 from tests.simulation.test_erasure_orders import (
     SET_ID,
@@ -74,6 +75,9 @@ async def test_old_document_of_a_key_is_erased_only_by_replicas_that_serve_reads
     with patch.object(cluster.nodes["a2"].serving.replica, "serves_reads_for", return_value=False):
         erasure = await on(cluster, "a1", order_erasure_of_shop)
         assert await states_after(cluster, 0.9, "a1", erasure) == {"a2": "running"}
+        query = ProgressQuery(bytes.fromhex(erasure), None)
+        reports = await on(cluster, "a1", lambda node: node.erasures.poll(query, 2))
+        assert not reports["a2"].is_dry_run
     assert await states_after(cluster, 3, "a1", erasure) == {}
     assert holders(cluster, "secret") == []
 
@@ -121,3 +125,15 @@ async def test_backup_still_finds_a_deleted_document_after_its_index_was_rewritt
         await asyncio.sleep(0.1)
         await backed_up(cluster, tmp_path)
         assert not search(tmp_path, traces)
+
+
+@pytest.mark.parametrize("stale", ["a1", "a3"])
+@simulated(SETTINGS)
+async def test_backup_drops_an_earlier_generation_that_one_replica_keeps(cluster, tmp_path, stale):
+    await asyncio.sleep(10)
+    key = Key(cluster)
+    await key.create(ttl_s=3600)
+    await backed_up(cluster, tmp_path)
+    await key.create(nodes=[name for name in cluster.nodes if name != stale])
+    await backed_up(cluster, tmp_path)
+    assert not search(tmp_path, key.traces[0])

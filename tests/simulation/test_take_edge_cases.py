@@ -58,3 +58,14 @@ async def test_take_starts_again_if_its_machine_was_suspended_while_it_reserved(
 
     intercept(cluster, "a1", Op.RESERVE, suspend_then_send)
     assert await take(cluster, "a1", document_id) == "won"
+
+
+@simulated(settings_of(4))
+async def test_take_backs_off_while_a_rival_holds_the_reservation(cluster):
+    document_id, requests = await secret(cluster, key=cluster.key_of("a1", "a2", "a3")), []
+    for name in cluster.owners(document_id):
+        reservations = cluster.nodes[name].serving.coordinator.context.reservations
+        reservations.reserve(document_id, bytes(16), cluster.ring.epoch, None, duration_s=1)
+    intercept(cluster, "a4", Op.RESERVE, lambda send, peer: (requests.append(peer), send()))
+    assert await take(cluster, "a4", document_id) == "won"
+    assert 5 < len(requests) < 40

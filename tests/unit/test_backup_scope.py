@@ -12,6 +12,7 @@ from cluster.backup.reading import open_backup, read_lines
 from cluster.backup.scope import build_scope
 from cluster.backup.writing import write_file
 from kvnode.attributes import StoredAttributes, encode_attributes
+from kvnode.services.backup.lines import required_record_version
 from kvnode.topology.ids import format_document_id, id_from_idempotency_key, uuid7
 from kvnode.views.backup import BackupClusterInfo, BackupLine
 from kvnode.views.erasure import DocumentToErase, EraseTenantRequest
@@ -58,6 +59,24 @@ def test_erasure_of_a_tenant_covers_proven_lines_and_counts_unknown_ones(
     assert not scope.covers(replace(line, created_at_ms=NOW_MS + 1))
 
 
+def backup_with_remover(tmp_path, lines):
+    backup = open_backup(write_backup(tmp_path / "backup", lines))
+    parts = backup.manifest.layers[0].parts
+    index = write_file(backup.storage, "empty.index", IndexWriter().to_bytes())
+    parts[0] = replace(parts[0], index=index)
+    return backup, ContentRemover(backup.storage, backup.manifest, NOW_MS, CLUSTER)
+
+
+def test_erased_line_leaves_a_tombstone_whose_version_the_manifest_states(tmp_path):
+    backup, remover = backup_with_remover(tmp_path, [line_of_key()])
+    found = remover.find_content_in_scope(scope_of(DocumentToErase(key="k")))
+    assert (len(found.ids), found.unattributed_count) == (1, 0)
+    (part,) = remover.rewrite_layers()[0].parts
+    ((_, line, _),) = read_lines(backup.storage, part.data, 16)
+    assert (line.content, line.erased) == (None, True)
+    assert part.record_version == required_record_version(line) > 1
+
+
 LIFETIMES = {
     "permanent": {},
     "expired": {"expires_at_ms": NOW_MS},
@@ -71,11 +90,7 @@ def test_expired_line_is_removed_wherever_it_is_in_its_partition(tmp_path, names
         BackupLine(format_document_id(uuid7(number, bytes(10))), name, 1, **LIFETIMES[name])
         for number, name in enumerate(names)
     ]
-    backup = open_backup(write_backup(tmp_path / "backup", lines))
-    parts = backup.manifest.layers[0].parts
-    index = write_file(backup.storage, "empty.index", IndexWriter().to_bytes())
-    parts[0] = replace(parts[0], index=index)
-    remover = ContentRemover(backup.storage, backup.manifest, NOW_MS, CLUSTER)
+    backup, remover = backup_with_remover(tmp_path, lines)
     remover.find_obsolete_content()
     (part,) = remover.rewrite_layers()[0].parts
     kept = {line.content for _, line, _ in read_lines(backup.storage, part.data, 16)}

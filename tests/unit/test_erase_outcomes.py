@@ -12,7 +12,7 @@ from cluster.erasure.receipt import DocumentTarget, Receipt, SubjectTarget, Tena
 from cluster.errors import CommandError, UsageError
 from kvnode.views.erasure import NodeErasureReceipt, UnwipedNode
 from tests.unit import test_erase_driver
-from tests.unit.test_erase_driver import IDS
+from tests.unit.test_erase_driver import IDS, NOW_MS
 
 fake = test_erase_driver.fake
 CONFIRMED = NodeErasureReceipt("a1", "a", "confirmed")
@@ -63,10 +63,11 @@ def test_recovered_copies_of_all_attempts_are_listed_once(fake):
     assert fake.receipt(IDS[0])["documents"][0]["recovered_copies"] == IDS[1:4]
 
 
-def test_failed_erasure_has_no_time_of_erasure(fake):
+def test_only_a_stored_erasure_has_a_time_of_erasure(fake):
     change_documents(fake, {"result": None, "error": "no quorum"})
     receipt = fake.receipt(IDS[0])
     assert (receipt["complete"], receipt["erased_at_ms"]) == (False, None)
+    assert fake.receipt(IDS[0])["erased_at_ms"] == NOW_MS
 
 
 def test_key_is_not_erased_if_reading_its_generation_failed(fake):
@@ -130,7 +131,9 @@ def test_progress_is_that_of_the_slowest_node_in_the_earliest_step(fake):
     assert reports == [("sending", 0), ("searching", 0.5), ("rewriting files", 0.2)]
 
 
-@pytest.mark.parametrize("flaw", [{"created_until_ms": None}, {"id": "oops"}, "{", "5"], ids=str)
+@pytest.mark.parametrize(
+    "flaw", [{"created_until_ms": None}, {"id": "oops"}, "{", '{"id":1,"id":2}'], ids=str
+)
 def test_one_flaw_among_valid_targets_stops_the_whole_replay(fake, flaw):
     receipt = fake.receipt(*IDS[:2])
     valid = json.dumps(receipt)
@@ -139,3 +142,9 @@ def test_one_flaw_among_valid_targets_stops_the_whole_replay(fake, flaw):
         flaw = json.dumps(receipt)
     assert isinstance(fake.run("--receipt", "-", stdin=f"[{valid},\n{flaw}]").exception, UsageError)
     assert len(fake.pages) == 1
+
+
+def test_command_does_not_wait_until_its_timeout_for_a_node_that_stays_down(fake):
+    fake.states = ["unreachable"]
+    assert not fake.receipt(IDS[0], "--timeout-s", 60)["complete"]
+    assert fake.now_s < 15

@@ -167,3 +167,14 @@ async def test_former_owner_drops_its_votes_even_if_one_disappears_during_the_pa
     while await settler.run_once() is RunOutcome.BUSY:
         pass
     assert (votes.open, elections.mock_calls) == ({}, [])
+
+
+@virtually
+async def test_claim_times_out_although_an_earlier_claim_on_another_key_is_renewed():
+    voter = Voter()
+    await voter.prepare(1, bytes(16))
+    assert await is_promised(voter, 1, rank=4)
+    for _ in range(10):
+        await asyncio.sleep(0.1)
+        await voter.prepare(1, bytes(16))
+    assert await is_promised(voter, 2, rank=5)

@@ -57,7 +57,9 @@ async def test_limit_counts_neither_repeated_nor_expired_reservations(monkeypatc
     assert reserve(takes, OURS, bytes(16)) is ReserveResult.GRANTED
 
 
-@pytest.mark.parametrize("fields", [[OURS, 1, "text"], [OURS, 1.5, None], [b"short", 1, None]])
+@pytest.mark.parametrize(
+    "fields", [[OURS, 1, "text"], [OURS, 1.5, None], [b"short", 1, None], ["1" * 16, 1, None]]
+)
 @virtually
 async def test_malformed_request_reserves_nothing(fields):
     takes = takes_of(Voter())

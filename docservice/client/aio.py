@@ -111,7 +111,9 @@ class AsyncClient(ClientCore):
             async with asyncio.TaskGroup() as tasks:
                 for _ in range(concurrency):
                     tasks.create_task(run_remaining_batches())
-        except* Exception as errors:  # noqa: BLE001 (raised by the caller's iterable or progress)
+        except ExceptionGroup as errors:
+            # The caller's iterable or progress function has failed. In an except* clause, Python
+            # 3.11.2 would wrap this error in a new group.
             raise errors.exceptions[0] from None
 
 

@@ -101,6 +101,7 @@ VALUES = st.recursive(
 FIELDS = st.sampled_from(["op", "content", "ttl_seconds", "idempotency_key", "id", "key", "\x1b"])
 
 
+@pytest.mark.slow
 @given(st.dictionaries(FIELDS, VALUES, max_size=4))
 def test_arbitrary_request_fields_never_cause_an_internal_error_or_unprintable_error_text(
     post, fields

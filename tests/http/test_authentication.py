@@ -122,6 +122,7 @@ async def test_missing_token_gets_a_bearer_challenge(secure, value):
     assert "Authorization: Bearer TOKEN" in answer.problem.detail
 
 
+@pytest.mark.slow
 @settings(
     max_examples=50, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )

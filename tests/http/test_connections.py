@@ -323,6 +323,7 @@ async def test_connection_does_not_time_out_while_its_request_waits_for_the_stor
         assert (await wire.receive()).status == 201
 
 
+@pytest.mark.slow
 async def test_client_that_does_not_read_its_response_is_disconnected(served):
     """Otherwise unread responses would fill the memory."""
     bulk = await large_answer(served)

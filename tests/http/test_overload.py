@@ -143,6 +143,7 @@ async def test_pipelined_requests_use_bounded_memory_and_do_not_block_other_clie
         assert served.capacity.reserved_bytes == 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("is_encrypted")
 async def test_client_disconnect_frees_the_memory_buffered_for_its_connection():
     """The client leaves in mid-body, with pipelined requests, or with an unread response."""

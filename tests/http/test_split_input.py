@@ -88,6 +88,7 @@ def assert_independent_of_splits(data, random, split_count):
             assert parse(config, chunks) == expected, [(chunk[:60], len(chunk)) for chunk in chunks]
 
 
+@pytest.mark.slow
 def test_requests_near_the_limits_are_parsed_alike_however_they_arrive():
     random = Random(0)
     for raw in UNUSUAL:

@@ -23,6 +23,7 @@ async def create(served, owner, other, key=None):
     return f"/documents/{own}", f"/documents/{ids.format_document_id(converted)}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("core", [nullcontext, without_core])
 @pytest.mark.parametrize("is_replica", [True, False])
 # The last key ends with the bytes that name the tenant's field in a record.

@@ -117,6 +117,7 @@ async def test_changed_node_file_is_reloaded_and_invalid_one_is_ignored(files):
     assert await seen(certificates) == second
 
 
+@pytest.mark.slow
 async def test_custom_certificate_is_served_to_clients_while_peers_get_the_node_certificate(files):
     """Certificate and key are replaced in turn. Meanwhile the old pair is used, with a warning."""
     files.publish(credentials("a3"))

@@ -164,6 +164,7 @@ TOKENS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", TOKENS)
 async def test_invalid_token_is_rejected_with_its_reason(listening, case):
     """A valid certificate does not override an invalid token, since the caller chose to send it."""

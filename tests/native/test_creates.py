@@ -26,6 +26,7 @@ def strings(value):
     return sum(map(strings, value)) if isinstance(value, list) else isinstance(value, str)
 
 
+@pytest.mark.slow
 @given(
     value=st.recursive(
         st.text('a"\\/\n\0é😀') | st.integers() | st.none(),

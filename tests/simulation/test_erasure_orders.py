@@ -84,6 +84,7 @@ def as_application(cluster, via, method, tenant, argument):
     return on(cluster, via, call)
 
 
+@pytest.mark.slow
 @simulated(erasing(4, "ab"), seeds=3)
 async def test_subject_leaves_records_hints_and_outboxes_and_a_down_node_catches_up(cluster):
     keep_old_values(cluster)
@@ -228,6 +229,7 @@ async def test_tenant_is_erased_despite_a_crash_and_unattributed_documents_are_c
         )
 
 
+@pytest.mark.slow
 @simulated(erasing(tombstone_retention_s=40))
 async def test_order_expires_only_once_every_node_has_it(cluster):
     def order_counts():
@@ -243,6 +245,7 @@ async def test_order_expires_only_once_every_node_has_it(cluster):
     assert order_counts() == [0, 0, 0]
 
 
+@pytest.mark.slow
 @simulated(erasing(4, tombstone_retention_s=40))
 async def test_expiry_of_an_order_does_not_shut_out_an_older_one_from_a_cut_off_node(cluster):
     keep_old_values(cluster)

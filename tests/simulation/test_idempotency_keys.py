@@ -43,6 +43,7 @@ async def attempt(cluster, via, body, *, write=2, key=KEY):
     return "created"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [2, 3])
 @pytest.mark.usefixtures("each_election")
 @simulated(seeds=12)
@@ -210,6 +211,7 @@ async def test_keyed_create_has_an_unknown_outcome_if_replica_responses_are_lost
     assert await attempt(cluster, "a1", BODIES[0]) == "created"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["expires", "is deleted"])
 @pytest.mark.usefixtures("each_election")
 @simulated(ending())

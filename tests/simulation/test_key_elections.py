@@ -386,6 +386,7 @@ async def test_one_take_ends_both_documents_of_a_conflict_between_regions(cluste
     assert await key.get(A1) == "next"
 
 
+@pytest.mark.slow
 @simulated(settings_of(regions="ab", lifecycle=ending().lifecycle))
 async def test_unpurged_delete_from_another_region_removes_a_put_after_its_purge_time(cluster):
     """The cut blocks the purge, and a tombstone wins until it is purged (lifecycle rule 12)."""
@@ -538,6 +539,7 @@ async def test_replicas_finish_an_abandoned_election(cluster):
     assert await key.get("a5") == "first"
 
 
+@pytest.mark.slow
 @simulated(settings_of(spares=1, **UNREPAIRED))
 async def test_layout_change_waits_for_open_votes(cluster):
     document_id = await moving(cluster, RebalancePhase.FILL)
@@ -702,6 +704,7 @@ async def test_operator_sees_the_generation_on_each_replica(cluster):
 # Purges -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("misses_commit", [False, True])
 @in_format(5)
 @simulated(ending(hints=HintSettings(total_bytes_max=0)))
@@ -730,6 +733,7 @@ async def test_tombstone_of_format_5_does_not_hide_the_next_document(cluster, mi
     assert await key.take(A2) == "second"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("via", [A1, DOCS])
 @pytest.mark.parametrize("ttl_s", [None, 1])
 @simulated(ending())

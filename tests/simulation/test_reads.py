@@ -244,6 +244,7 @@ def slow_down(cluster):
                 cluster.loop.network.latency_s[machine.name, other] = SLOW_LINK_S
 
 
+@pytest.mark.slow
 @simulated(lambda seed: settings_of(_COUNTS[seed % 2]), seeds=8)
 async def test_next_request_sees_an_acknowledged_write(cluster):
     """This holds at the default consistency level, with and without keys."""
@@ -252,6 +253,7 @@ async def test_next_request_sees_an_acknowledged_write(cluster):
     cluster.watch.violations += judge_next(cluster.history)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strike", [SimCluster.kill, SimCluster.pause, SimCluster.cut_off])
 @simulated(lambda seed: settings_of(_COUNTS[seed % 2]), seeds=4)
 async def test_down_node_does_not_affect_clients_of_other_nodes(cluster, strike):

@@ -109,6 +109,7 @@ def cluster_of(seed):
     return [settings_of(), settings_of(5), TWO_REGIONS][seed % 3]
 
 
+@pytest.mark.slow
 @simulated(cluster_of, seeds=12)
 async def test_exactly_one_concurrent_take_request_succeeds_even_if_a_node_is_down(cluster):
     for down in (None, *cluster.nodes):
@@ -250,6 +251,7 @@ async def test_replica_that_missed_a_take_request_does_not_return_the_document_a
     assert cluster.nodes[missed].stored(document_id) == cluster.nodes[second].stored(document_id)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["disk", "record"])
 @simulated(settings_of(**UNREPAIRED), seeds=2)
 async def test_second_take_request_fails_even_if_a_replica_was_rebuilt_from_a_stale_peer(
@@ -364,6 +366,7 @@ async def test_take_request_fails_until_an_unreachable_region_is_declared_gone(c
     assert await take(cluster, "b1", document_id) == "unavailable"
 
 
+@pytest.mark.slow
 @simulated(ending())
 async def test_take_request_succeeds_on_a_new_document_that_reuses_the_key_of_a_purged_one(cluster):
     document_id = await secret(cluster, key="key")
@@ -377,6 +380,7 @@ async def test_take_request_succeeds_on_a_new_document_that_reuses_the_key_of_a_
     assert await race(cluster, document_id) == ONE_WINNER
 
 
+@pytest.mark.slow
 @simulated(settings_of(spares=1, regions="ab"), seeds=2)
 async def test_exactly_one_concurrent_take_request_succeeds_in_every_phase_of_a_layout_change(
     cluster,
@@ -404,6 +408,7 @@ async def moving(cluster, phase):
     return document_id
 
 
+@pytest.mark.slow
 @simulated(settings_of(spares=1, **UNREPAIRED), seeds=2)
 async def test_take_request_fails_if_the_network_splits_in_half_during_rebalancing(cluster):
     document_id = await moving(cluster, RebalancePhase.SWITCH)
@@ -413,6 +418,7 @@ async def test_take_request_fails_if_the_network_splits_in_half_during_rebalanci
     assert [await take(cluster, via, document_id) for via in ("a2", "a3")] == ["unavailable"] * 2
 
 
+@pytest.mark.slow
 @simulated(settings_of(spares=1, regions="ab", **UNREPAIRED))
 async def test_replicas_reject_a_take_request_if_its_coordinator_has_an_outdated_layout(cluster):
     """The coordinator would count two old replicas as a majority, and another take two new ones."""

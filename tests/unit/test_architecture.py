@@ -134,6 +134,7 @@ def find_cycle(imports):
     return []
 
 
+@pytest.mark.slow
 def test_there_are_no_import_cycles(modules):
     tools = parse(ROOT, ["scripts"]) | parse(ROOT / "deploy" / "helm", ["stele_chart"])
     assert {"scripts", "stele_chart"} <= tools.keys()
@@ -158,6 +159,7 @@ def test_cycle_detection_sees_every_kind_of_import(source):
     assert set(find_cycle(imports_in(modules))) == {"app.first", "app.second"}
 
 
+@pytest.mark.slow
 def test_no_module_imports_a_higher_layer(imports):
     @cache
     def layer(module):
@@ -227,6 +229,7 @@ def test_adapters_for_keys_reach_documents_only_through_the_key_service(modules,
     assert bypasses == []
 
 
+@pytest.mark.slow
 def test_only_the_codec_knows_record_versions(modules):
     """A new version then changes the codec, and no request path."""
     version = re.compile(r"(?i)(?:^|_)v\d+(?:_|$)|^k?V\d|kVersionAt")
@@ -247,6 +250,7 @@ def test_only_the_codec_knows_record_versions(modules):
     assert knowing == {"kvnode.codec", "codec.h"}
 
 
+@pytest.mark.slow
 def test_no_module_has_global_state_or_iterates_over_a_set(modules):
     """Simulated nodes share an interpreter, and set order would make seeds irreproducible."""
     empty = {"[]", "{}", "set()", "dict()", "list()", "deque()"}

@@ -93,6 +93,7 @@ def page_reader():
     return names["read"]
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(
     st.lists(st.lists(lines, max_size=12), min_size=1, max_size=4), st.sampled_from([1, 60, 9999])
@@ -227,6 +228,7 @@ places = st.dictionaries(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(st.lists(places, max_size=4))
 def test_latest_index_entry_wins_across_layers(layers):

@@ -111,6 +111,7 @@ class Merged:
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("condition", CONDITIONS, ids=["healthy", "disk low", "fenced", "purged"])
 @example(told=[[(FOREIGN, LASTING, None)]], sender_purged=None)
 @example(told=[[NEW], [DELETION, DELETION]], sender_purged=None)
@@ -144,6 +145,7 @@ def test_batch_merge_equals_merging_records_one_by_one(condition, told, sender_p
         assert whole.rows(*ignored) == single.rows(*ignored)
 
 
+@pytest.mark.slow
 @needs_core
 @pytest.mark.parametrize("erased", [False, True])
 @pytest.mark.parametrize(

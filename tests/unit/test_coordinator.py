@@ -224,6 +224,7 @@ def many(check, **more):
     return run
 
 
+@pytest.mark.slow
 @heres
 @many
 async def test_write_counts_an_acknowledgement_only_from_nodes_that_stored_the_record_or_a_hint(
@@ -447,6 +448,7 @@ async def test_read_finds_a_document_held_only_by_a_slow_replica(here):
             await region.settled()
 
 
+@pytest.mark.slow
 @heres
 @many
 async def test_delete_is_acknowledged_once_every_healthy_replica_has_it(region, random):
@@ -804,6 +806,7 @@ async def test_write_continues_after_the_client_cancels(region, random):
         assert region.having(LIVE) | region.owed() == {*OWNERS}
 
 
+@pytest.mark.slow
 @heres
 @many
 async def test_cancelled_read_sends_no_further_fetches(region, random):

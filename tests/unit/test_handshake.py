@@ -59,6 +59,7 @@ def refused(payload):
     return False
 
 
+@pytest.mark.slow
 @given(st.lists(batches, max_size=4), st.data())
 def test_frames_decode_the_same_for_any_chunking(sent, data):
     """TCP may split the stream anywhere, even inside the length field."""

@@ -124,6 +124,7 @@ def test_id_filter_bounds_its_memory_by_tracking_only_recent_ids_individually(ma
     assert not id_filter.surely_absent(uuid7(180, b"a" * 10))
 
 
+@pytest.mark.slow
 @both
 @given(numbers=st.sets(st.integers(0, 2000), min_size=1, max_size=300))
 def test_filter_has_few_false_positives_for_unused_keys(make, numbers):

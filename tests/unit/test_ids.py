@@ -74,6 +74,7 @@ def test_id_can_be_generated_for_any_partition(wall_ms, random, partitions, data
     assert UUID(bytes=document_id).version == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [1, 2, 256, 4096])
 def test_ids_generated_for_a_partition_have_uniformly_random_suffixes(partitions):
     """Every suffix in the partition is possible, and all are equally likely."""

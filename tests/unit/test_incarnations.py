@@ -200,7 +200,7 @@ def _say_nothing(*_):
     raise structlog.DropEvent
 
 
-TestLostDiskDetection = DisksThatAreLost.TestCase
+TestLostDiskDetection = pytest.mark.slow(DisksThatAreLost.TestCase)
 TestLostDiskDetection.settings = settings(max_examples=60, stateful_step_count=30)
 
 

@@ -103,6 +103,7 @@ def tear(draw, whole, begun, other):
     return bytes(torn)
 
 
+@pytest.mark.slow
 @given(sizes=SIZES, seed=st.integers(0, 1 << 32))
 @settings(max_examples=30, deadline=None)
 def test_torn_batch_is_truncated_and_earlier_batches_survive(sizes, seed):
@@ -124,6 +125,7 @@ def test_torn_batch_is_truncated_and_earlier_batches_survive(sizes, seed):
         assert opened(log) == b"%d" % (len(sizes) - 1)
 
 
+@pytest.mark.slow
 @given(sizes=SIZES, seed=st.integers(0, 1 << 32), damaged_bytes=st.integers(1, 9000))
 @settings(max_examples=30, deadline=None)
 def test_corruption_before_the_last_batch_is_not_truncated(sizes, seed, damaged_bytes):

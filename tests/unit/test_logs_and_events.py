@@ -30,6 +30,7 @@ NODES = SETTINGS.node
 ROTATIONS = ("rename", "rename and create", "rename and delete", "copytruncate")
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(ROTATIONS), *[st.integers(0, 3)] * 3), max_size=4))
 def test_following_logs_shows_every_line_once_across_rotations(tmp_path_factory, rotations):
     """Lines are written before the rotation, before the process reopens its log, and after."""

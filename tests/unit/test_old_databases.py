@@ -95,6 +95,7 @@ has = partial(holding, {DOCUMENT: CREATED})
 held = st.dictionaries(document_ids, records, max_size=6)
 
 
+@pytest.mark.slow
 @given(before=held, since=held, shared=st.dictionaries(document_ids, st.tuples(records, records)))
 @settings(max_examples=30, deadline=None)
 def test_recovery_merges_the_records_of_the_old_and_the_replacement_database(before, since, shared):

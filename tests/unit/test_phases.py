@@ -184,6 +184,7 @@ def _epoch_of(encoded):
     return decode_layout(encoded).epoch if encoded else 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "loss"), [(0, 0.0), (1, 0.5)])
 @virtually
 async def test_layout_change_completes_all_phases_despite_message_loss(seed, loss):

@@ -136,6 +136,7 @@ print("ready")
 """
 
 
+@pytest.mark.slow
 def test_log_rotation_signals_do_not_kill_a_starting_process(tmp_path):
     """Logs may be rotated at any time, and Python takes almost a second to start."""
     log = tmp_path / "a1.log"
@@ -158,6 +159,7 @@ with block_signals_during_startup():
 """
 
 
+@pytest.mark.slow
 def test_first_process_of_a_container_receives_sigterm_sent_during_its_start():
     """Otherwise ``podman stop`` waits for its timeout, and then kills the node."""
     as_init = ["unshare", "--map-root-user", "--pid", "--fork"]

@@ -180,6 +180,7 @@ class Deeds:
             self.replica.outbox.resume_region(region)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 async def test_restart_restores_the_same_in_memory_state(seed):
     random, disk, clock = Random(seed), MemoryDisk(), LoopClock()

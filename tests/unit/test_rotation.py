@@ -147,6 +147,7 @@ def test_a_node_may_reload_its_file_just_before_it_is_updated(cluster, monkeypat
     assert rotation.Rotation(cluster.var).start().done
 
 
+@pytest.mark.slow
 def test_force_names_the_processes_that_it_leaves_behind(cluster):
     messages = []
     forced = rotation.Rotation(

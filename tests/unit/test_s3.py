@@ -98,6 +98,7 @@ def test_every_upload_has_content_md5_even_in_fips_mode(uploads, monkeypatch):
         assert not [name for name in headers if "checksum" in name.lower()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("why", ["no MD5", "requested"])
 def test_uploads_have_the_sdks_checksum_instead_of_md5(uploads, monkeypatch, why):
     def no_md5(*_, **__):

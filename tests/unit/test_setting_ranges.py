@@ -49,6 +49,7 @@ def test_every_number_has_nested_ranges_around_its_default():
             assert limits.low <= working.low <= default <= working.high <= limits.high, key
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", SETTABLE)
 def test_command_and_node_accept_exactly_the_ranges(key, capsys, monkeypatch):
     sent = []
@@ -75,6 +76,7 @@ def test_doctor_warns_exactly_outside_the_working_range():
             assert any(f"{key} = " in str(finding) for finding in findings) != works, (key, value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["envoy", "haproxy"])
 @pytest.mark.parametrize("end", ["low", "high", "below", "above", "fraction"])
 def test_load_balancer_accepts_the_limits_and_values_stored_beyond_them(name, end, tmp_path):

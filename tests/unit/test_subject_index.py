@@ -128,6 +128,7 @@ async def test_one_tenant_cannot_use_up_the_orders_of_others(monkeypatch):
     await asyncio.sleep(0)
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(["mark", "ticket", "start", "fail", "finish"]), max_size=12))
 @settings(max_examples=200, deadline=None)
 def test_ticket_is_pending_exactly_while_an_earlier_deletion_is_on_disk(steps):

@@ -179,6 +179,7 @@ def test_status_of_a_large_cluster_fetches_only_one_full_report_per_region(monke
     assert len(whole) == 39
 
 
+@pytest.mark.slow
 def test_hints_table_keeps_the_largest_backlogs(capsys):
     """Each of a thousand nodes may hold hints for every other node."""
 

@@ -65,6 +65,7 @@ def test_nothing_is_taken_if_the_output_is_already_unusable(tmp_path, how):
     assert "was not taken" in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "output"),
     [(BROKEN_PIPE, "table"), (BROKEN_PIPE, "json"), (ROOM_FOR_3_BYTES, "table")],

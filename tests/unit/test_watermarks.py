@@ -161,6 +161,7 @@ class Cluster:
         }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [10, 60])
 async def test_all_nodes_learn_the_minimum_watermark_with_bounded_work(size):
     cluster = Cluster(a=size, b=size, c=3)

@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from cluster.admin.cluster import Cluster
 from cluster.backup.manifest import read_manifest
-from cluster.commands import restore
 from cluster.directory import ClusterDirectory
 from kvnode.codec import encode
 from kvnode.errors import AdminRequestRefused
@@ -75,7 +75,7 @@ def test_generations_are_not_restored_into_an_unfinalized_cluster(tmp_path, caps
     assert read_manifest(backup).version == 3
     info = BackupClusterInfo("a1", "a", "5e" * 16, 1, 1, 1, 0, {}, "", 0, record_version=2)
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: SETTINGS)
-    monkeypatch.setattr(restore, "first_response", lambda *_: info)
+    monkeypatch.setattr(Cluster, "send_to_any", lambda *_: info)
     _, err = stele(capsys, "restore", str(backup), exit_code=1)
     assert "nothing was restored" in err
     assert "cannot store generations of keys" in err

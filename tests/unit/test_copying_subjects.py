@@ -5,6 +5,7 @@ import json
 import pytest
 from msgspec.structs import replace
 
+from cluster.admin.cluster import Cluster
 from cluster.backup.manifest import read_manifest
 from cluster.commands import restore
 from cluster.directory import ClusterDirectory
@@ -134,7 +135,7 @@ def test_copy_with_ids_stops_if_subjects_would_not_match(
         BackupClusterInfo("a1", "a", CLUSTER_ID, 1, 1, 1, 0, {}, "old", 9, None, 3), **changes
     )
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: SETTINGS)
-    monkeypatch.setattr(restore, "first_response", lambda *_: info)
+    monkeypatch.setattr(Cluster, "send_to_any", lambda *_: info)
     monkeypatch.setattr(restore, "send_documents", lambda *_, **__: RestoreResult())
     if "record_version" in changes:
         error = " ".join(stele(capsys, *arguments, "--new-identity", exit_code=1)[1].split())

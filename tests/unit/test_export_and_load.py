@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from cluster.admin.cluster import Cluster
 from cluster.backup.exporting import ExportFormat, open_export
 from cluster.backup.manifest import write_manifest
 from cluster.backup.origin import Origin
@@ -347,7 +348,7 @@ class TestWithIds:
     def load(self, capsys, monkeypatch):
         def run(file, cluster_id, secret_id, *options, exit_code=0):
             info = BackupClusterInfo("a1", "a", cluster_id, 16, 1, 2, 0, {}, secret_id, 1, None, 2)
-            monkeypatch.setattr(restore, "first_response", lambda *_: info)
+            monkeypatch.setattr(Cluster, "send_to_any", lambda *_: info)
             arguments = "--with-ids", str(file), "--max-bytes", "2048", "-o", "json", *options
             out, err = stele(capsys, "load", *arguments, exit_code=exit_code)
             return json.loads(out) if out else err

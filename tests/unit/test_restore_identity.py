@@ -6,6 +6,7 @@ import tarfile
 import pytest
 from msgspec.structs import replace
 
+from cluster.admin.cluster import Cluster
 from cluster.backup.manifest import read_manifest, write_manifest
 from cluster.commands import restore
 from cluster.commands.like import read_identity
@@ -66,7 +67,7 @@ def test_restore_counts_lost_keys_and_tenants_before_it_sends_anything(
     info = BackupClusterInfo("a1", "a", cluster_id, 1, 1, 1, 0, {}, secret_id, NOW_MS, None, 2)
     sent = []
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: replace(SETTINGS, secure=is_secure))
-    monkeypatch.setattr(restore, "first_response", lambda *_: info)
+    monkeypatch.setattr(Cluster, "send_to_any", lambda *_: info)
     monkeypatch.setattr(
         restore, "send_documents", lambda *_, **__: sent.append(1) or RestoreResult()
     )

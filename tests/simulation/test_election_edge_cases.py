@@ -136,6 +136,19 @@ async def test_failed_election_reports_why_the_coordinators_own_replica_did_not_
         await cluster.create(A1, "first", key=key.name, write=2)
 
 
+@simulated(FIVE)
+async def test_request_does_not_propose_a_document_again_that_was_elected_and_taken(cluster):
+    key = Key(cluster)
+    key.hold("a4", [Op.ACCEPT], A2, A3)
+    request = await key.start_set("a4", "first")
+    key.lose("a5", [Op.PREPARE], A3)
+    assert await key.set("a5", "second") == "exists"
+    assert await key.take("a5") == "first"
+    receivers = receivers_of(cluster, "a4", Op.ACCEPT)
+    await key.release()
+    assert (await request, receivers) == ("unknown", [])
+
+
 # A vote of format 5 that only one replica has -----------------------------------------------------
 
 

@@ -34,7 +34,7 @@ DAY_S = 86_400.0
 def each_seed(count):
     """Run a test with seeds 0..count-1, or with those that the environment names.
 
-    ``make test`` runs a quarter of them, at least one, and ``make test-long`` the others.
+    CI runs a quarter of them, at least one, and ``make test-long`` the others.
     """
     if only := os.environ.get("STELE_SEED"):
         return pytest.mark.parametrize("seed", [int(only)])

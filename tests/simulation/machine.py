@@ -128,7 +128,7 @@ class Papers:
         issued_at_s: When the machine's certificate file was issued.
     """
 
-    contexts = None
+    contexts = trust = None
 
     def __init__(self, issued_at_s):
         self.issued_at_s = issued_at_s

@@ -72,6 +72,7 @@ class Erasure(msgspec.Struct, eq=False):
     created_until_ms: int | None = None
     #: When the client first had an order's response, or the end of a set's first run.
     responded_s: float = inf
+    first_order_id: bytes | None = None
     order_id: bytes | None = None
     #: The last status, and whether nothing more is expected of the erasure.
     status: object = None
@@ -285,6 +286,7 @@ class Erasers(Trouble):
         """Record that an erasure's client has received the response with an order."""
         cluster, issued = self._cluster, self.receipts.orders[order_id]
         if erasure.order_id is None:
+            erasure.first_order_id = order_id
             erasure.created_until_ms, erasure.responded_s = issued.created_until_ms, cluster.now_s()
             if erasure.returns and not self._may_poll_all.is_set():
                 returns = (self._return(erasure, via) for via in cluster.machines)

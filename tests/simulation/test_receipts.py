@@ -292,13 +292,15 @@ async def test_fingerprint_of_a_conflicts_loser_is_erased_with_its_subject(clust
 @with_erasers()
 async def test_order_is_carried_out_after_a_crash(cluster):
     await create(cluster, "a1", "a secret", write=3)
-    erasure, disk = start(cluster, "tenant", "a1"), cluster.nodes["a2"].disk
+    erasure = start(cluster, "tenant", "a1", is_polled=False)
+    disk = cluster.nodes["a2"].disk
     await cluster.until(
         lambda: any(key.startswith(ERASURE_ORDER_PREFIX) for key in disk.values), 1.0, "no order", 0
     )
     cluster.kill("a2")
     await cluster.restart("a2")
-    await complete(cluster, erasure)
+    await cluster.until(lambda: erasure.order_id, 20.0, "no response")
+    await cluster.erasers.finish()
 
 
 @with_erasers()

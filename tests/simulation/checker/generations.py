@@ -211,7 +211,9 @@ class _Key:
         if delete.kind is not Kind.DELETE or not (tombstone := delete.answer.record.tombstone):
             return None
         writes = [write for write in document.writes if delete.follows(write)]
-        if not writes or any(self._overlaps_quorum(delete, write) for write in writes):
+        # Hints may have made up the delete's quorum.
+        is_strong = delete.counted > self.bounds.copies // 2
+        if not writes or (is_strong and any(self._overlaps_quorum(delete, one) for one in writes)):
             return None
         if tombstone.generation < document.generation:
             is_apart = all(self._are_apart(delete, write) for write in writes)

@@ -334,7 +334,12 @@ def _creations(key):
         documents = [one for one in key.documents.values() if one.create.content == content]
         if documents and len(documents) > len(origins := documents[0].origins):
             what = f"{', '.join(map(str, documents))} are from one request: {origins[0]}"
-            yield from key.violation("I40", what)
+            is_resent = any(op.via == "docs" and not op.acknowledged for op in origins)
+            has_expired = (
+                documents[0].expires_s <= documents[-1].stored_s + key.bounds.clock_error_s
+            )
+            known = Known.PUT_STORED_TWICE if is_resent and has_expired else None
+            yield from key.violation("I40", what, known)
 
 
 def _overlaps(key):

@@ -15,6 +15,7 @@ class Known(Enum):
     VOID_DELETE = "a delete misses a reused key's value that another region has acknowledged"
     VOID_WEAK_DELETE = "a delete below a majority misses a reused key's value"
     DELETE_ENDS_WITH_TTL = "a tombstone stops working when the TTL of its first document passes"
+    PUT_STORED_TWICE = "a separate document service repeats a slow put, which follows itself"
     EXPIRED_KEY_BLOCKED = "an expired key cannot be set after all nodes were down"
     LATER_DOCUMENT_ERASED = "an erasure removes a later document, with clocks within the limit"
     RECEIPT_TRUSTS_CLOCK = "an erasure misses an earlier document that is dated after its cutoff"

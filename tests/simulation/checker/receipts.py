@@ -161,13 +161,20 @@ class ReceiptWatch:
 
     def known_miss(self, document, erasure):
         """Return the known fault by which an erasure misses one of its documents, if any."""
+        bounds = self._cluster.watch.bounds
+        if target := erasure.targets.get(document.document_id):
+            # A run that fails gives its replay a cutoff from one node's clock.
+            earliest_ms = bounds.start_ms + 1000 * (erasure.requested_s - bounds.clock_error_s)
+            is_early = (target.created_until_ms or inf) < min(
+                earliest_ms, document.create.created_at_ms
+            )
+            return Known.RECEIPT_TRUSTS_CLOCK if is_early else None
         issued = self.orders.get(erasure.first_order_id)
         if not issued or document.create.created_at_ms <= issued.created_until_ms:
             return None
         if issued.issued_s < erasure.requested_s:
             return Known.STALE_RECEIPT
         is_unseen = any(op.via in issued.unresponsive for op in self._origins(document.create))
-        bounds = self._cluster.watch.bounds
         latest_ms = bounds.start_ms + 1000 * (erasure.requested_s + bounds.clock_error_s)
         is_misdated = document.create.created_at_ms > latest_ms
         return Known.RECEIPT_TRUSTS_CLOCK if is_unseen or is_misdated or issued.is_replay else None

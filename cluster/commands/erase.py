@@ -10,7 +10,7 @@ import typer
 from cluster.backup.forgetting import BackupErasure
 from cluster.backup.scope import ErasedItem
 from cluster.commands.backup import location
-from cluster.commands.erase_backup import check_backup_target, erase_from_backup, is_tar_backup
+from cluster.commands.erase_backup import check_backup_target, erase_from_backup
 from cluster.commands.erase_selection import Selection
 from cluster.commands.options import EncodingOption, Invocation, TenantOption, path
 from cluster.commands.selection import MissingOkOption
@@ -175,25 +175,26 @@ def erase(
 
 
 def replay(
-    call: Invocation, erasure: Erasure, backup: str
+    call: Invocation, erasure: Erasure, backup: str, *, can_update: bool
 ) -> tuple[dict[str, object], Sequence[Printable], bool]:
     """Run an erasure from ``read_receipts``, after a restore from ``backup``.
 
-    Returns the receipt as JSON and as text, and whether it is complete.
+    ``can_update`` is whether this cluster can add a run to that backup. Returns the receipt as JSON
+    and as text, and whether it is complete.
     """
     _run(call, erasure, _DEFAULT_TIMEOUT_S)
     is_complete = erasure.receipt.is_complete
     repeat = "To repeat only the erasures, pass the receipts to `stele erase --receipt FILE`."
-    steps = [*[repeat] * (not is_complete), _describe_restored_backup(erasure.receipt, backup)]
-    return *_present(call, erasure.receipt, " ".join(steps)), is_complete
+    reminder = _describe_restored_backup(erasure.receipt, backup, can_update)
+    return *_present(call, erasure.receipt, "" if is_complete else repeat, reminder), is_complete
 
 
-def _describe_restored_backup(receipt: Receipt, backup: str) -> str:
+def _describe_restored_backup(receipt: Receipt, backup: str, can_update: bool) -> str:
     """Name the backup that a restore has read, which the replay did not change."""
     is_certain = any(target.result == "erased" for target in receipt.targets)
     remedy = f"Remove it there with `stele erase --receipt FILE --backup {shlex.quote(backup)}`."
-    if is_tar_backup(backup):
-        remedy = "A tar file cannot be updated, so take a new backup and delete this one."
+    if not can_update:
+        remedy = "This cluster cannot update it, so take a new backup and delete this one."
     name = "on standard input" if backup == "-" else backup
     has = "still has" if is_certain else "may still have"
     return f"The backup {name} {has} the content. {remedy}"
@@ -228,11 +229,11 @@ def _clean_backups(call: Invocation, receipt: Receipt) -> Interrupted | None:
 
 
 def _present(
-    call: Invocation, receipt: Receipt, last_step: str
+    call: Invocation, receipt: Receipt, last_step: str, backup_reminder: str = ""
 ) -> tuple[dict[str, object], Sequence[Printable]]:
     """Return a receipt as JSON and as text."""
     has_tenants = call.cluster.is_secure
-    steps = advice.list_pending_steps(receipt, has_tenants, last_step)
+    steps = advice.list_pending_steps(receipt, has_tenants, last_step, backup_reminder)
     pending = [call.var.add_cluster_option_to_commands(step) for step in steps]
     return (
         output.receipt_as_json(receipt, pending),

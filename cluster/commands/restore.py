@@ -23,7 +23,7 @@ from cluster.backup.identity import (
     loses_tenants,
 )
 from cluster.backup.locations import is_url
-from cluster.backup.manifest import Manifest
+from cluster.backup.manifest import Manifest, describe_cluster_mismatch
 from cluster.backup.nodes import BackupClient
 from cluster.backup.reading import Backup, open_backup, unpack_tar_backup
 from cluster.backup.restoring import (
@@ -43,6 +43,7 @@ from cluster.commands.backup import (
     warn_if_incomplete,
 )
 from cluster.commands.erase import replay
+from cluster.commands.erase_backup import is_tar_backup
 from cluster.commands.options import Invocation, path
 from cluster.commands.restore_configuration import restore_configuration
 from cluster.commands.tables import Printable
@@ -176,9 +177,12 @@ def restore(
         phases, count = documents_then_tombstones(backup), manifest.documents + manifest.deletions
         share = _THROTTLED_BUSY_TIME_FRACTION if gently else 1.0
         total = send_documents(call, phases, count, retry_for_s=retry_for_s, share=share)
-    receipt, receipt_text, is_erased = (
-        replay(call, erasure, source) if erasure else (None, (), True)
-    )
+    receipt, is_erased = None, True
+    receipt_text: Sequence[Printable] = ()
+    if erasure:
+        mismatch = describe_cluster_mismatch(backup.storage, manifest, cluster_info)
+        can_update = not (mismatch or is_tar_backup(source))
+        receipt, receipt_text, is_erased = replay(call, erasure, source, can_update=can_update)
     _print_result(
         call,
         total,

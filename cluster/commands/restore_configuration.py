@@ -82,8 +82,8 @@ def restore_configuration(
         return result
     if (current := _fetch_configuration(cluster)) is None:
         result.notes.append(
-            "the nodes run an older release, so settings, copies and members were neither restored "
-            "nor compared; upgrade the nodes, and restore again with --configure"
+            "no member that responds reports its settings, so none were restored or compared; "
+            "check `stele doctor` and `stele upgrade status`, and restore again with --configure"
         )
         return result
     entries: list[AccessEntry] = []

@@ -44,7 +44,9 @@ def advice_if_not_found(has_tenants: bool) -> str:
     )
 
 
-def list_pending_steps(receipt: "Receipt", has_tenants: bool, how_to_repeat: str) -> list[str]:
+def list_pending_steps(
+    receipt: "Receipt", has_tenants: bool, how_to_repeat: str, backup_reminder: str = ""
+) -> list[str]:
     """Return the problems of an erasure with their remedies, and a reminder of backups."""
     steps = [f"Stopped early: {receipt.error}."] if receipt.error else []
     steps += _describe_targets(receipt, has_tenants)
@@ -57,7 +59,9 @@ def list_pending_steps(receipt: "Receipt", has_tenants: bool, how_to_repeat: str
     steps += [sentence for backup in receipt.backups for sentence in backup.pending]
     if how_to_repeat:
         steps.append(how_to_repeat)
-    if receipt.nodes and not (receipt.dry_run or receipt.backups):
+    if backup_reminder:
+        steps.append(backup_reminder)
+    elif receipt.nodes and not (receipt.dry_run or receipt.backups):
         steps.append(_remind_of_backups(receipt))
     return steps
 

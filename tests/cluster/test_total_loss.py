@@ -181,7 +181,7 @@ def test_another_cluster_keeps_its_shape_and_one_in_use_keeps_its_settings(make_
     assert "but 2 at the backup (replication.read_quorum = 2 can never be met" in printed
     assert "members of region a: a1 here, but a1, a2 at the backup" in printed
     assert "it lacks the deletes, erasures, takes and token revocations after" in printed
-    assert f"The backup {backup} still has the content" in printed
+    assert f"The backup {backup} still has the content. This cluster cannot update it" in printed
     assert "restored-copies" in new.stele("doctor", "-o", "json", exit_code=1).stdout
     new.stele("config", "set", "replication.copies", "1")
     assert "restored-copies" not in new.stele("doctor", "-o", "json", exit_code=None).stdout

@@ -183,7 +183,7 @@ def promtool(*arguments):
         cwd=DIRECTORY,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=600,
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr

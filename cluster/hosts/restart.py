@@ -9,7 +9,8 @@ Rules
 3. A ready node is not stopped if, together with the members that are unavailable, that would leave
    a partition without a majority. A node on probation does not count toward a majority.
 4. A node on another host drains, and then executes its own command line again. It keeps its process
-   id, so its service manager notices nothing.
+   id, so its service manager notices nothing. Rule 3 applies even if that node is not ready,
+   because the command would wait in vain for it to become ready.
 """
 
 import time
@@ -41,20 +42,29 @@ def restart_in_turn(
     """
     nodes = cluster.nodes_named([name for name in names if name != LOAD_BALANCER_NAME])
     views = query_nodes(cluster, nodes)
-    ready = {view.node.id: view.node for view in views if view.state is NodeState.READY}
+    ready = [view.node.id for view in views if view.state is NodeState.READY]
     outside = [view.node.id for view in views if view.state is NodeState.NOT_MEMBER]
     steps = [
         [node.id for node in nodes if node.id not in ready and node.id not in outside],
         *([name] for name in (*ready, *outside)),
         [name for name in names if name == LOAD_BALANCER_NAME],
     ]
+    guarded = {
+        view.node.id: view.node
+        for view in views
+        if view.state is NodeState.READY
+        or (cluster.var.is_remote and view.state is NodeState.NOT_READY)
+    }
     remaining = list(names)
     for step in filter(None, steps):
-        if step[0] in ready and (missing := _wait_for_needed_peers(cluster, ready[step[0]])):
+        needed = (
+            _wait_for_needed_peers(cluster, guarded[name], step) for name in step if name in guarded
+        )
+        if missing := next(filter(None, needed), None):
             # For other hosts, this advice is rewritten into the service manager's command.
             forced = step if cluster.var.is_remote else ["--at-once", *remaining]
             raise CommandError(
-                f"restarting {step[0]} would make requests fail, because other nodes are not "
+                f"restarting {format_list(step)} is unsafe, because other nodes are not "
                 f"ready: {format_list(missing)}. Not restarted: {format_list(remaining)}. Run "
                 "`stele doctor`, or accept failed requests and use "
                 f"`stele restart {' '.join(forced)}`."
@@ -83,15 +93,15 @@ def find_needed_peers(
     return sorted(needed)
 
 
-def _wait_for_needed_peers(cluster: Cluster, node: NodeSettings) -> list[str]:
-    """Return the members without which a node cannot be stopped (rule 3)."""
+def _wait_for_needed_peers(cluster: Cluster, node: NodeSettings, step: Sequence[str]) -> list[str]:
+    """Return the members outside ``step`` without which a node cannot be stopped (rule 3)."""
     deadline_s = time.monotonic() + _PEER_TIMEOUT_S
     while True:
         cluster.refresh_periodically()
         views = query_nodes(cluster, cluster.region_nodes(node.region))
         # The node's own layout also has members that have joined since the last refresh.
         layout = cluster.send(node, routes.LAYOUT()).own_region_layout
-        available = {node.id, *(view.node.id for view in views if _is_available(view))}
+        available = {*step, *(view.node.id for view in views if _is_available(view))}
         missing = [name for name in layout.ids if name not in available]
         # While partitions move, any member may be needed.
         if missing and layout.is_stable:

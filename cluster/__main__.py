@@ -20,9 +20,9 @@ from cluster.commands.options import with_shared_options
 from cluster.commands.parsing import StrictCommand, StrictGroup
 from cluster.errors import EXIT_USAGE, CommandError, Interrupted
 from cluster.terminal import print_stderr
-from kvnode import streams
-from kvnode.coredumps import disable_core_dumps
 from kvnode.errors import ConfigError
+from kvnode.runtime import streams
+from kvnode.runtime.coredumps import disable_core_dumps
 
 
 class _CommandGroup(NamedTuple):

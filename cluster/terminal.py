@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import typer
 
-from kvnode import streams
+from kvnode.runtime import streams
 from kvnode.views.pasting import wrap_text
 
 # rich takes longer to import than `stele get` takes to run, so it is imported on demand.

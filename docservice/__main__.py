@@ -27,11 +27,11 @@ from kvnode.client import ClusterClient
 from kvnode.config.credentials import ProcessCredentials, read_credentials
 from kvnode.config.overrides import read_pinned_keys
 from kvnode.config.running import RunningSettings
-from kvnode.coredumps import disable_core_dumps
 from kvnode.errors import ConfigError
 from kvnode.process import LogAndSignals, run_program
+from kvnode.runtime.coredumps import disable_core_dumps
+from kvnode.runtime.streams import protect_standard_streams
 from kvnode.security.certificates import FILE_CHANGE_CHECK_INTERVAL_S
-from kvnode.streams import protect_standard_streams
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import is_loopback
 from kvnode.tracing import Tracer

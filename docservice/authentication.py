@@ -8,9 +8,8 @@ from typing import Final
 
 from kvnode.capacity.tokenchecks import TokenCache, TooManyInvalidTokens
 from kvnode.errors import StoreError, Unavailable
-from kvnode.log import Log, LogRateLimiter
-from kvnode.ports import Clock
-from kvnode.replica.access import AccessRegistry
+from kvnode.runtime.log import Log, LogRateLimiter
+from kvnode.runtime.ports import Clock
 from kvnode.security.tokens import (
     Grant,
     Scope,
@@ -19,6 +18,7 @@ from kvnode.security.tokens import (
     TokenUnverifiable,
     TokenVerifier,
 )
+from kvnode.state.registry import ClusterRegistry
 
 _REJECTION_LOGS_PER_S_MAX: Final = 5
 #: Labels for ``rejection_counts``, in addition to those in ``TokenRejectionReason``.
@@ -58,7 +58,7 @@ class Authenticator:
     def __init__(
         self,
         verifier: TokenVerifier,
-        access: AccessRegistry,
+        access: ClusterRegistry,
         *,
         clock: Clock,
         log: Log,

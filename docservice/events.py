@@ -13,9 +13,9 @@ Rules
 
 from collections.abc import Callable, Mapping
 
-from kvnode.log import Log, LogRateLimiter
-from kvnode.ports import Clock
-from kvnode.record import NEVER_EXPIRES_MS, Create
+from kvnode.model.record import NEVER_EXPIRES_MS, Create
+from kvnode.runtime.log import Log, LogRateLimiter
+from kvnode.runtime.ports import Clock
 from kvnode.store import ResultWithAckCounts, WriteResult
 from kvnode.topology.ids import format_document_id
 

@@ -12,7 +12,7 @@ from typing import Final
 from docservice.documents import DocumentDeleted, DocumentNotFound, DocumentService
 from docservice.session import Session
 from kvnode.errors import IdempotencyKeyDeleted, Unavailable
-from kvnode.record import Create
+from kvnode.model.record import Create
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.ids import DocumentId
 

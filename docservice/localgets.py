@@ -15,12 +15,12 @@ from docservice.keys import KeyQuorums
 from docservice.service import Caller, Service
 from kvnode import native
 from kvnode.admin.metrics.requests import DurationHistogram
-from kvnode.codec import HEADER_BYTES, encode
-from kvnode.ports import Clock
-from kvnode.record import Create, Record
+from kvnode.model.codec import HEADER_BYTES, encode
+from kvnode.model.record import Create, Record
+from kvnode.runtime.ports import Clock
+from kvnode.runtime.work import SuspendedCoroutine, start
 from kvnode.store import LocalReplica, ReadOptions
 from kvnode.topology.ids import PartitionId, xor_id_with_tenant_mask
-from kvnode.work import SuspendedCoroutine, start
 
 #: This node and one peer.
 QUORUM_OF_TWO: Final = 2

@@ -16,8 +16,8 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from kvnode.errors import StoreError
-from kvnode.ports import Clock
-from kvnode.replica.access import AccessRegistry
+from kvnode.runtime.ports import Clock
+from kvnode.state.registry import ClusterRegistry
 from kvnode.views.nodes import Quota
 
 #: The maximum number of tenants that get their own metric label.
@@ -139,7 +139,7 @@ class QuotaAccount:
 class Quotas:
     """Tracks the remaining quota and the usage of every tenant on this node."""
 
-    def __init__(self, access: AccessRegistry, clock: Clock) -> None:
+    def __init__(self, access: ClusterRegistry, clock: Clock) -> None:
         self._access, self._clock = access, clock
         #: The accounts by tenant. An account is dropped once no cached ``Caller`` refers to it.
         self._accounts: WeakValueDictionary[str, QuotaAccount] = WeakValueDictionary()

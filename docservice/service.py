@@ -27,12 +27,12 @@ from docservice.quotas import QuotaAccount, Quotas
 from docservice.session import SessionTokenCodec
 from docservice.subjects import SubjectService
 from kvnode.admin.metrics.requests import CoordinatorMetrics
-from kvnode.log import Log
-from kvnode.ports import Clock, Entropy
-from kvnode.recent import ApproximateLruCache
+from kvnode.model.subjects import SubjectHasher
+from kvnode.runtime.log import Log
+from kvnode.runtime.ports import Clock, Entropy
+from kvnode.runtime.recent import ApproximateLruCache
 from kvnode.security.tokens import Grant, Scope
 from kvnode.store import DocumentStore, LocalReplica, SubjectEraser
-from kvnode.subjects import SubjectHasher
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.credentials import TOKEN_USE_SAMPLE_INTERVAL_S
 

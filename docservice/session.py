@@ -17,7 +17,7 @@ Rules
    was created after the cutoff is new: reads return it, and it replaces the deletion in the token.
    The cutoff is at least ``clock_skew_ms`` after the delete, because clock skew can make the old
    document appear to have been created after it was deleted.
-   Before the cutoff, only a later generation of the key is new (``kvnode.record``).
+   Before the cutoff, only a later generation of the key is new (``kvnode.model.record``).
 4. A token is authenticated but not encrypted. It contains the ids that the client knows, never the
    ids under which a tenant's documents are stored.
 5. A client may use one session for several tenants, because their document ids differ.
@@ -39,7 +39,7 @@ from typing import Final, Self
 import msgspec
 
 from kvnode import native
-from kvnode.record import NEVER_EXPIRES_MS, Create, Record, VersionSeenByClient
+from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, VersionSeenByClient
 from kvnode.topology.ids import DOCUMENT_ID_BYTES
 
 #: The maximum number of documents that a session token lists.
@@ -71,7 +71,7 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     deleted: bool
     #: The region in which the client saw the document, hashed by
-    #: ``kvnode.record.region_name_hash``.
+    #: ``kvnode.model.record.region_name_hash``.
     region: bytes
     #: When the client saw the document, in seconds since 1970.
     observed_at_s: int

@@ -25,13 +25,15 @@ from kvnode.config.commands import LocalCommandRewriter
 from kvnode.config.credentials import read_credentials
 from kvnode.config.nodefile import credentials_owner_name
 from kvnode.config.overrides import read_pinned_keys
-from kvnode.coredumps import disable_core_dumps
 from kvnode.errors import AdminRequestRefused, CannotStart, ConfigError, CorruptBlock
-from kvnode.log import Log
 from kvnode.node import Node
 from kvnode.process import LogAndSignals, execute_again, run_program
 from kvnode.rpc.requests import Requester
 from kvnode.rpc.timers import COALESCING_INTERVAL_S, TimerCoalescer
+from kvnode.runtime.coredumps import disable_core_dumps
+from kvnode.runtime.log import Log
+from kvnode.runtime.streams import protect_standard_streams
+from kvnode.runtime.system import SystemClock
 from kvnode.storage.commit import WRITE_BUFFER_BYTES
 from kvnode.storage.database import error_message_of, is_corruption, is_disk_full_error
 from kvnode.storage.disk import DiskGuard
@@ -49,8 +51,6 @@ from kvnode.storage.recovery.replacement import (
     replace_if_corrupt,
     truncate_torn_writes,
 )
-from kvnode.streams import protect_standard_streams
-from kvnode.system import SystemClock
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import StorageSettings
 from kvnode.views import routes

@@ -10,8 +10,8 @@ Rules
    built. Code that sends from a timer or a response callback must save the span beforehand. Timers
    and connections are shared between requests, so ``CURRENT_SPAN`` is arbitrary there.
 2. A span never contains a document's content or an idempotency key.
-3. Ids and times come from the interfaces in ``kvnode.ports``. Untraced requests draw no random
-   numbers, so a simulation seed produces the same history with and without tracing.
+3. Ids and times come from the interfaces in ``kvnode.runtime.ports``. Untraced requests draw no
+   random numbers, so a simulation seed produces the same history with and without tracing.
 4. A span's start is reported as wall time but measured with the monotonic clock, so a process's
    spans are correctly ordered to the microsecond. If the two clocks drift apart, or the wall clock
    is set, the offset between them is corrected at the start of the next trace.
@@ -30,9 +30,9 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from kvnode.log import LogRateLimiter
-from kvnode.ports import Clock, Entropy
-from kvnode.recent import ApproximateLruCache
+from kvnode.runtime.log import LogRateLimiter
+from kvnode.runtime.ports import Clock, Entropy
+from kvnode.runtime.recent import ApproximateLruCache
 from kvnode.topology.ids import format_document_id
 from kvnode.topology.settings import TraceSettings
 

@@ -20,8 +20,8 @@ from typing import Any, Final
 
 from docservice.creation import PreparedDocument
 from docservice.http.headers import HEADER_NAMES
-from kvnode.codec import HEADER_BYTES
-from kvnode.record import Create
+from kvnode.model.codec import HEADER_BYTES
+from kvnode.model.record import Create
 from kvnode.storage.commit import KeyValueChanges
 from kvnode.storage.database import build_write_batch
 from kvnode.storage.keys import record_key

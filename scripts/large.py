@@ -16,7 +16,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from kvnode.record import CONTENT_BYTES_MAX
+from kvnode.model.record import CONTENT_BYTES_MAX
 from scripts.stage.cluster import LocalCluster, call, wait_until
 from scripts.stage.expect import expect
 from scripts.stage.report import say

@@ -73,8 +73,8 @@ from cluster.backup.manifest import describe_cluster_mismatch
 from cluster.backup.nodes import BackupClient, NodeFailed
 from cluster.backup.reading import Backup, decode_backup_line
 from cluster.backup.storage import BackupError
-from kvnode.codec import NEWEST_RECORD_VERSION
-from kvnode.record import Record
+from kvnode.model.codec import NEWEST_RECORD_VERSION
+from kvnode.model.record import Record
 from kvnode.replica.hashtree import leaf_number_of
 from kvnode.topology.ids import format_document_id, is_derived_from_key, partition_of
 from kvnode.views.backup import (

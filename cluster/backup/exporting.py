@@ -41,10 +41,10 @@ from cluster.loading.fields import Record, is_absent
 from cluster.loading.files import InputFile, read_json_records
 from cluster.loading.keys import key_for_export
 from docservice.client.arguments import TTL_SECONDS_MAX
-from kvnode.attributes import NO_ATTRIBUTES, decode_attributes
 from kvnode.config.encodings import UnreadableFileError
+from kvnode.model.attributes import NO_ATTRIBUTES, decode_attributes
+from kvnode.model.subjects import subject_key_id
 from kvnode.services.backup.lines import has_subjects
-from kvnode.subjects import subject_key_id
 from kvnode.topology.ids import is_derived_from_key, parse_document_id
 from kvnode.views.backup import BackupLine
 

@@ -14,7 +14,7 @@ from cluster.backup.reading import decode_backup_line
 from cluster.backup.scope import ErasureScope
 from cluster.backup.storage import Storage
 from cluster.backup.taking import BackupRunResult, take_backup
-from kvnode.codec import NEWEST_RECORD_VERSION
+from kvnode.model.codec import NEWEST_RECORD_VERSION
 from kvnode.views.backup import IDS_PER_REQUEST_MAX, BackupPage, RecordsByIdRequest
 from kvnode.views.formatting import format_count
 

@@ -9,9 +9,9 @@ has a *summary* of each key's newest record: the fields that order generations, 
 import struct
 from typing import Final
 
-from kvnode.codec import encode, required_version
-from kvnode.generations import tombstone_of_expired
-from kvnode.record import Create, Record, Tombstone, supersedes
+from kvnode.model.codec import encode, required_version
+from kvnode.model.generations import tombstone_of_expired
+from kvnode.model.record import Create, Record, Tombstone, supersedes
 from kvnode.services.backup.lines import record_to_line
 from kvnode.topology.ids import is_derived_from_key, parse_document_id
 from kvnode.views.backup import BackupClusterInfo, BackupLine

@@ -14,7 +14,7 @@ import msgspec
 from cluster.backup.exporting import ExportedLine, is_live_document
 from cluster.backup.reading import Backup, document_id_of
 from cluster.loading.keys import is_protected_key
-from kvnode.attributes import decode_attributes
+from kvnode.model.attributes import decode_attributes
 from kvnode.services.backup.lines import has_subjects
 from kvnode.topology.ids import is_derived_from_key
 from kvnode.views.backup import BackupClusterInfo, BackupLine

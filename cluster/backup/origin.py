@@ -15,8 +15,8 @@ import msgspec
 from cluster.backup.manifest import Manifest
 from cluster.backup.reading import document_id_of
 from cluster.loading.documents import UNKNOWN_TENANT
-from kvnode.attributes import decode_attributes
-from kvnode.replica.access import AccessRegistry
+from kvnode.model.attributes import decode_attributes
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.ids import id_from_idempotency_key
 from kvnode.views.backup import BackupLine
 
@@ -37,7 +37,7 @@ class Origin(msgspec.Struct, frozen=True):
     @classmethod
     def of_backup(cls, manifest: Manifest) -> "Origin":
         """Return the cluster of which a backup was taken."""
-        access = AccessRegistry()
+        access = ClusterRegistry()
         access.merge(manifest.access or (), now_s=0)
         tenants = {*access.quotas, *(tenant for _, tenant in access.issued_grants)} - {""}
         secure = manifest.secure

@@ -13,10 +13,10 @@ from cluster.backup.generations import CLOCK_SKEW_ALLOWANCE_MS
 from cluster.backup.origin import Origin
 from cluster.backup.reading import document_id_of
 from cluster.loading.documents import UNKNOWN_TENANT
-from kvnode.attributes import decode_attributes
-from kvnode.erasure_order import ErasureOrder
-from kvnode.erasure_receipt import SubjectClaim, read_claim
-from kvnode.subjects import SUBJECT_PREFIX_BYTES
+from kvnode.model.attributes import decode_attributes
+from kvnode.model.erasure_order import ErasureOrder
+from kvnode.model.erasure_receipt import SubjectClaim, read_claim
+from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.topology.ids import (
     format_document_id,
     id_from_idempotency_key,

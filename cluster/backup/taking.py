@@ -65,7 +65,7 @@ from cluster.backup.storage import (
     Storage,
 )
 from cluster.backup.writing import LayerWriter, PartitionGroupBuffer, layers_to_merge, merge_layers
-from kvnode.record import DEFAULT_CONTENT_BYTES_MAX
+from kvnode.model.record import DEFAULT_CONTENT_BYTES_MAX
 from kvnode.views.backup import (
     MERKLE_TREES_PER_REQUEST_MAX,
     BackupClusterInfo,

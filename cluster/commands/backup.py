@@ -125,7 +125,7 @@ def _back_up_to_stdout(cluster: Cluster, console: Console) -> tuple[Storage, Bac
         raise UsageError("standard output is a terminal. Redirect it: `stele backup - > FILE`.")
     try:
         with (
-            # ``sys.stdout`` would hide a broken pipe (``kvnode.streams``).
+            # ``sys.stdout`` would hide a broken pipe (``kvnode.runtime.streams``).
             open(sys.stdout.fileno(), "wb", closefd=False) as pipe,
             explain_write_errors(Path(gettempdir()), TEMP_FILE_WRITE_ERROR_ADVICE),
             tarfile.open(fileobj=pipe, mode="w|") as archive,

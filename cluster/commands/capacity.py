@@ -7,7 +7,7 @@ import typer
 from cluster import sizing
 from cluster.commands.options import Reporter
 from cluster.commands.tables import AutoFitTable
-from kvnode.record import CONTENT_BYTES_MAX
+from kvnode.model.record import CONTENT_BYTES_MAX
 from kvnode.topology.settings import NODES_MAX, REGIONS_MAX
 from kvnode.views.formatting import format_count
 

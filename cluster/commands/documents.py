@@ -22,7 +22,7 @@ from docservice.client.wire import (
     about,
     result_in,
 )
-from kvnode import streams
+from kvnode.runtime import streams
 from kvnode.views.formatting import format_count
 
 #: The header ``Stele-Acks`` of the document API.

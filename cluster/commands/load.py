@@ -53,9 +53,9 @@ from cluster.loading.sending import InputFileScanner
 from cluster.loading.subjects import InvalidSubjectsError, check_subject
 from cluster.terminal import escape_control_characters, print_stderr, progress_bars
 from docservice.client import Options
-from kvnode.attributes import Attributes
 from kvnode.config.encodings import UnreadableFileError
-from kvnode.record import CONTENT_BYTES_MAX
+from kvnode.model.attributes import Attributes
+from kvnode.model.record import CONTENT_BYTES_MAX
 from kvnode.views.formatting import LISTED_NAMES_MAX, format_count
 
 _SEPARATORS_BY_NAME: Final = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";"}

@@ -30,7 +30,7 @@ from cluster.terminal import print_stderr
 from docservice.client.errors import InvalidHeader
 from docservice.client.wire import creating
 from kvnode.errors import ConfigError
-from kvnode.record import DEFAULT_CONTENT_BYTES_MAX, size_limit_remedy
+from kvnode.model.record import DEFAULT_CONTENT_BYTES_MAX, size_limit_remedy
 from kvnode.views import routes
 
 _RANDOM_KEY_BYTES: Final = 16

@@ -52,8 +52,8 @@ from cluster.erasure.replay import read_receipts
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, translate_keyboard_interrupt
 from cluster.loading.files import InputFile
 from cluster.terminal import print_stderr, progress_bars
-from kvnode.codec import OLDEST_RECORD_VERSION
 from kvnode.config.encodings import UnreadableFileError
+from kvnode.model.codec import OLDEST_RECORD_VERSION
 from kvnode.services.backup.lines import has_subjects, required_record_version
 from kvnode.views import routes
 from kvnode.views.backup import (

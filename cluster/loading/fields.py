@@ -59,7 +59,7 @@ from cluster.loading.subjects import (
     parse_subjects,
 )
 from docservice.client.arguments import EXPIRES_AT_MS_MAX, TTL_SECONDS_MAX
-from kvnode.attributes import Attributes
+from kvnode.model.attributes import Attributes
 from kvnode.security.identity import VALID_NAME_HELP_TEXT, is_valid_name
 from kvnode.topology.ids import parse_document_id
 

@@ -45,8 +45,8 @@ from cluster.loading.fields import Record
 from cluster.loading.formats import InputOptions
 from cluster.zstd import zstd
 from kvnode.config.encodings import UnreadableFileError
-from kvnode.record import CONTENT_BYTES_MAX
-from kvnode.subjects import SUBJECTS_PER_DOCUMENT_MAX
+from kvnode.model.record import CONTENT_BYTES_MAX
+from kvnode.model.subjects import SUBJECTS_PER_DOCUMENT_MAX
 
 STDIN_PATH_ARGUMENT: Final = "-"
 _READ_BLOCK_BYTES: Final = 64 * 1024

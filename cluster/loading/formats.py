@@ -42,7 +42,7 @@ from cluster.loading.fields import (
 )
 from docservice.client.arguments import KEY_LENGTH_MAX, is_key
 from kvnode.config.encodings import UnreadableFileError, detect_encoding
-from kvnode.record import DEFAULT_CONTENT_BYTES_MAX
+from kvnode.model.record import DEFAULT_CONTENT_BYTES_MAX
 
 
 class InputFormat(StrEnum):

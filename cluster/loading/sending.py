@@ -54,7 +54,7 @@ from cluster.loading.keys import fetch_key_hashes, is_plain_key, protect_key
 from cluster.loading.losses import ExportLosses
 from cluster.terminal import escape_control_characters
 from docservice.client import Options
-from kvnode.record import DEFAULT_CONTENT_BYTES_MAX
+from kvnode.model.record import DEFAULT_CONTENT_BYTES_MAX
 
 #: The number of concurrent requests. More would only queue in the nodes.
 _CONCURRENT_REQUESTS: Final = 4

@@ -13,7 +13,7 @@ from typing import Final
 from warnings import catch_warnings
 
 from cluster.encodings import format_value
-from kvnode.subjects import SUBJECT_BYTES_MAX, SUBJECT_HASH_BYTES, SUBJECTS_PER_DOCUMENT_MAX
+from kvnode.model.subjects import SUBJECT_BYTES_MAX, SUBJECT_HASH_BYTES, SUBJECTS_PER_DOCUMENT_MAX
 
 SUBJECT_FIELDS: Final = ("subjects", "subject_hashes", "subject_key_id")
 _POSSIBLE_LIST_PATTERN: Final = re.compile(r"^[\[{(]|[,;|\n\t]")

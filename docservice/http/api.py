@@ -78,12 +78,12 @@ from docservice.http.server.messages import (
 )
 from docservice.service import Caller, Service
 from docservice.session import Session
-from kvnode.ports import Clock
+from kvnode.runtime.ports import Clock
+from kvnode.runtime.work import await_callback_result
 from kvnode.security.tokens import Scope
 from kvnode.store import ReadOptions
 from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import HttpSettings
-from kvnode.work import await_callback_result
 
 _ID_OFFSET_IN_PATH: Final = len("/documents/")
 _DOCUMENT_METHODS: Final = ("GET", "HEAD", "DELETE")

@@ -43,10 +43,15 @@ from docservice.http.problems import Problem, quote_safely, rejection_with_advic
 from docservice.http.server.messages import RequestRefused
 from docservice.subjects import SUBJECT_RULE, SubjectService
 from kvnode import native
-from kvnode.attributes import NO_ATTRIBUTES, Attributes, client_attributes_json
-from kvnode.record import CONTENT_BYTES_MAX, DEFAULT_CONTENT_BYTES_MAX, NEVER_EXPIRES_MS, Create
+from kvnode.model.attributes import NO_ATTRIBUTES, Attributes, client_attributes_json
+from kvnode.model.record import (
+    CONTENT_BYTES_MAX,
+    DEFAULT_CONTENT_BYTES_MAX,
+    NEVER_EXPIRES_MS,
+    Create,
+)
+from kvnode.model.subjects import SUBJECTS_PER_DOCUMENT_MAX
 from kvnode.store import SubjectErasure
-from kvnode.subjects import SUBJECTS_PER_DOCUMENT_MAX
 from kvnode.topology.ids import format_document_id
 
 T = TypeVar("T")

@@ -54,10 +54,10 @@ from docservice.http.server.messages import Headers, RequestRefused
 from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.errors import ShortOfMemory, StoreError
+from kvnode.runtime.work import run_concurrently
 from kvnode.security.tokens import Scope
 from kvnode.store import BATCH_RECORDS_MAX
 from kvnode.topology.ids import DocumentId, format_document_id, parse_document_id
-from kvnode.work import run_concurrently
 
 #: The limit on operations in flight, shared by all bulk requests. Without it, several large
 #: requests could keep the event loop busy for seconds while other clients wait.

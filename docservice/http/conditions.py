@@ -30,7 +30,7 @@ from docservice.http.headers import (
 )
 from docservice.http.problems import quote_safely
 from docservice.http.server.messages import Headers, RequestRefused
-from kvnode.record import Create
+from kvnode.model.record import Create
 
 #: Returns whether a request may proceed, given the document or None if there is none.
 PreconditionCheck = Callable[[Create | None], bool]

@@ -44,7 +44,7 @@ from docservice.http.routing import RoutingHints
 from docservice.http.server.messages import ClientGone, HttpExchange, Request, RequestRefused
 from docservice.service import Caller, Service
 from docservice.session import Session
-from kvnode.ports import Clock
+from kvnode.runtime.ports import Clock
 from kvnode.store import WriteOptions
 
 _INPUTS: Final = INPUTS[DOCUMENTS_ROUTE, "POST"]

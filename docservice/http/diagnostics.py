@@ -20,7 +20,7 @@ import msgspec
 
 from docservice.client.arguments import EXPIRES_AT_MS_MAX, KEY_RULE, TTL_SECONDS_MAX, is_key
 from docservice.http.problems import quote_safely
-from kvnode.attributes import Attributes
+from kvnode.model.attributes import Attributes
 
 #: Takes a field's value as JSON. Returns what is wrong with it, or an empty string.
 _FieldCheck = Callable[[bytes], str]

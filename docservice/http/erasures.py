@@ -20,10 +20,10 @@ from docservice.http.server.messages import HttpExchange, Request
 from docservice.service import Caller, Service
 from docservice.session import Session
 from docservice.subjects import ErasureNotFound
-from kvnode.erasure_order import ERASURE_ID_BYTES
-from kvnode.ports import Clock
+from kvnode.model.erasure_order import ERASURE_ID_BYTES
+from kvnode.runtime.ports import Clock
+from kvnode.runtime.work import await_callback_result
 from kvnode.security.tokens import Scope
-from kvnode.work import await_callback_result
 
 _ERASURE_ID_PATTERN: Final = re.compile(f"[0-9a-f]{{{2 * ERASURE_ID_BYTES}}}")
 

@@ -11,7 +11,7 @@ from docservice.http.replies import Reply, ReplyWriter
 from docservice.http.server.messages import HttpExchange
 from docservice.service import Caller
 from docservice.session import Session
-from kvnode.work import await_callback_result
+from kvnode.runtime.work import await_callback_result
 
 #: Enough for the highest number of keys of the usual length.
 _BODY_BYTES_MAX: Final = 256 * 1024

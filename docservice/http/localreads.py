@@ -46,10 +46,10 @@ from docservice.http.traces import RequestTraces
 from docservice.service import Caller, Service
 from kvnode import native
 from kvnode.admin.metrics.requests import HttpMetrics
-from kvnode.attributes import client_attributes_json
 from kvnode.errors import StoreError
+from kvnode.model.attributes import client_attributes_json
+from kvnode.runtime.work import start
 from kvnode.store import LocalReplica, ReadOptions
-from kvnode.work import start
 
 #: The read quorum of rule 3: this node and one peer.
 _QUORUM_OF_TWO: Final = 2

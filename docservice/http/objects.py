@@ -45,12 +45,12 @@ from docservice.keys import KeyQuorums, KeyService, UnchangedPutResult, object_q
 from docservice.service import Caller
 from docservice.session import Session
 from docservice.subjects import InvalidSubjects
-from kvnode.attributes import NO_ATTRIBUTES, Attributes
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
-from kvnode.ports import Clock
-from kvnode.record import NEVER_EXPIRES_MS
+from kvnode.model.attributes import NO_ATTRIBUTES, Attributes
+from kvnode.model.record import NEVER_EXPIRES_MS
+from kvnode.runtime.ports import Clock
+from kvnode.runtime.work import await_callback_result
 from kvnode.topology.settings import ClusterSettings
-from kvnode.work import await_callback_result
 
 _ALLOWED_METHODS: Final = ("GET", "HEAD", "PUT", "DELETE")
 #: How many parsed query strings are cached. Clients use only a few different ones.

@@ -24,7 +24,7 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from kvnode.log import Log
+from kvnode.runtime.log import Log
 from kvnode.security.provider import IdentityProvider, UnusableKeySet
 from kvnode.topology.settings import AuthSettings
 

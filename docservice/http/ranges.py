@@ -17,7 +17,7 @@ from typing import Final
 from docservice.http.conditions import etag_of
 from docservice.http.headers import IF_RANGE, RANGE
 from docservice.http.server.messages import Request, RequestRefused
-from kvnode.record import Create
+from kvnode.model.record import Create
 
 #: Matches ``bytes=FIRST-LAST``, ``bytes=FIRST-`` and ``bytes=-COUNT``. A list may have empty items.
 _SINGLE_RANGE_PATTERN: Final = re.compile(

@@ -26,11 +26,11 @@ from docservice.http.server.messages import Headers, Request, RequestRefused, Re
 from docservice.quotas import QuotaAccount, QuotaExceeded
 from docservice.session import Session, SessionTokenCodec
 from kvnode import native
-from kvnode.attributes import decode_attributes
 from kvnode.errors import drop_tracebacks
-from kvnode.log import Log
-from kvnode.ports import Entropy
-from kvnode.record import Create
+from kvnode.model.attributes import decode_attributes
+from kvnode.model.record import Create
+from kvnode.runtime.log import Log
+from kvnode.runtime.ports import Entropy
 from kvnode.store import ReadResult, SubjectErasure, WriteResult
 from kvnode.topology.ids import format_document_id
 

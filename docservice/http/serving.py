@@ -15,7 +15,7 @@ from docservice.http.server.listener import Listener
 from docservice.service import Service
 from kvnode.admin.metrics.requests import HttpMetrics
 from kvnode.capacity.capacity import Capacity
-from kvnode.log import Log
+from kvnode.runtime.log import Log
 from kvnode.security.listener import TLS_REQUIRED_RESPONSE
 from kvnode.topology.settings import HttpSettings
 from kvnode.tracing import Tracer

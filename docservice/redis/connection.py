@@ -43,8 +43,8 @@ from kvnode.capacity.capacity import SMALL_BYTES_MAX, MemoryReservation
 from kvnode.capacity.listener import ClientListener, ConnectionAdmission
 from kvnode.capacity.sockets import ClientSocket
 from kvnode.errors import ShortOfMemory
-from kvnode.record import size_limit_remedy
-from kvnode.work import SuspendedCoroutine, start
+from kvnode.model.record import size_limit_remedy
+from kvnode.runtime.work import SuspendedCoroutine, start
 
 BUFFERED_INPUT_BYTES_MAX: Final = 64 * 1024
 #: The limit on unparsed input while a client is not reading its replies.

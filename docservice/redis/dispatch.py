@@ -29,8 +29,8 @@ from docservice.service import Caller, Service
 from kvnode import native
 from kvnode.admin.metrics.requests import DurationHistogram
 from kvnode.errors import drop_tracebacks
-from kvnode.log import Log
-from kvnode.ports import Clock
+from kvnode.runtime.log import Log
+from kvnode.runtime.ports import Clock
 from kvnode.security.tokens import Scope
 from kvnode.topology.settings import ClusterSettings
 

@@ -30,10 +30,10 @@ from docservice.redis.replies import (
 )
 from docservice.session import Session
 from kvnode.errors import IdempotencyKeyReused, ShortOfMemory, StoreError
-from kvnode.ports import Clock
-from kvnode.record import NEVER_EXPIRES_MS
+from kvnode.model.record import NEVER_EXPIRES_MS
+from kvnode.runtime.ports import Clock
+from kvnode.runtime.work import next_iteration, run_concurrently
 from kvnode.topology.settings import ClusterSettings
-from kvnode.work import next_iteration, run_concurrently
 
 #: The reply, or a coroutine that returns it.
 ReplyOrCoroutine = bytes | Coroutine[Any, Any, bytes]

@@ -14,7 +14,7 @@ from kvnode.capacity.listener import ClientListener
 from kvnode.config.ports import PORT_MAX
 from kvnode.config.running import RunningSettings
 from kvnode.errors import CannotStart
-from kvnode.log import Log
+from kvnode.runtime.log import Log
 from kvnode.topology.settings import ClusterSettings
 
 #: The settings that determine the port.

@@ -12,7 +12,8 @@ The types of the responses, and the diagnosis of a cluster, are in ``kvnode.view
     recovery.py    the route that recovers a deleted document
     settings.py    the route that changes settings
     lookup.py      the route that searches all nodes for a document
-    erasure.py     the route that erases a document
+    document_erasure.py  the route that erases a document
+    erasure_routes.py    the routes that erase sets, subjects and tenants
     health.py      the health checks
     events.py      recent log events, in memory and as a stream
     traces.py      ``GET /admin/traces``

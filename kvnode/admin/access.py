@@ -1,6 +1,6 @@
 """The admin routes for tokens, tenant quotas, node addresses and certificate renewal.
 
-A node signs a token but never stores it. The access registry (``kvnode.replica.access``) records
+A node signs a token but never stores it. The access registry (``kvnode.state.registry``) records
 that it was issued, and also holds revocations, quotas and addresses. The registry is replicated to
 all nodes. Each change is logged as an event, without the token.
 """
@@ -15,7 +15,6 @@ import msgspec
 from kvnode.admin.listener import Route
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.node import Node
-from kvnode.replica.access import RegistryEntry
 from kvnode.security.identity import VALID_NAME_HELP_TEXT, is_valid_name
 from kvnode.security.tokens import (
     ISSUER_CLOCK_SKEW_MAX_S,
@@ -24,6 +23,7 @@ from kvnode.security.tokens import (
     Grant,
     Scope,
 )
+from kvnode.state.registry import RegistryEntry
 from kvnode.views import routes
 from kvnode.views.credentials import IssuedToken
 from kvnode.views.nodes import (

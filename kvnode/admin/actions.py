@@ -4,9 +4,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
-from kvnode.admin import erasures, reports
+from kvnode.admin import erasure_routes, reports
 from kvnode.admin.access import access_routes
-from kvnode.admin.erasure import erase
+from kvnode.admin.document_erasure import erase
 from kvnode.admin.listener import Route, RouteResult
 from kvnode.admin.lookup import serve_lookup
 from kvnode.admin.recovery import recover_deleted_document
@@ -86,14 +86,22 @@ def admin_routes(node: Node) -> Sequence[Route]:
         ),
         Route(routes.LOOKUP, partial(serve_lookup, node), LookupRequest),
         Route(routes.ERASE, partial(erase, node), EraseRequest, True),
-        erasure_route(routes.ERASE_DOCUMENTS, erasures.erase_documents, EraseDocumentsRequest),
-        erasure_route(routes.ERASE_SUBJECT, erasures.erase_subject, EraseSubjectRequest),
-        erasure_route(routes.ERASE_TENANT, erasures.erase_tenant, EraseTenantRequest),
-        erasure_route(routes.REPLAY_ERASURE, erasures.replay_erasure, ReplayRequest),
-        Route(
-            routes.VERIFY_RECEIPTS, partial(erasures.verify_receipts, node), VerifyReceiptsRequest
+        erasure_route(
+            routes.ERASE_DOCUMENTS, erasure_routes.erase_documents, EraseDocumentsRequest
         ),
-        Route(routes.ERASURE_STATUS, partial(erasures.erasure_status, node), ErasureStatusRequest),
+        erasure_route(routes.ERASE_SUBJECT, erasure_routes.erase_subject, EraseSubjectRequest),
+        erasure_route(routes.ERASE_TENANT, erasure_routes.erase_tenant, EraseTenantRequest),
+        erasure_route(routes.REPLAY_ERASURE, erasure_routes.replay_erasure, ReplayRequest),
+        Route(
+            routes.VERIFY_RECEIPTS,
+            partial(erasure_routes.verify_receipts, node),
+            VerifyReceiptsRequest,
+        ),
+        Route(
+            routes.ERASURE_STATUS,
+            partial(erasure_routes.erasure_status, node),
+            ErasureStatusRequest,
+        ),
         Route(routes.BACKUP_QUERY, background.backup_reader.handle_encoded_request, bytes),
         Route(routes.STORED_NAMES, partial(translate_to_stored_names, node), StoredNamesRequest),
         Route(routes.RESTORE, background.restorer.restore_batch, RestoreBatch),

@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from kvnode.admin.reports import report_document_replicas
 from kvnode.admin.traces import PEER_TIMEOUT_S
-from kvnode.codec import decode
+from kvnode.model.codec import decode
+from kvnode.model.record import Record, merge_oldest_first
 from kvnode.node import Node
-from kvnode.record import Record, merge_oldest_first
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.rpc.requests import Requester

@@ -26,8 +26,7 @@ from msgspec.structs import replace
 
 from kvnode.capacity.tokenchecks import TokenCache, TooManyInvalidTokens
 from kvnode.errors import Unavailable
-from kvnode.ports import Clock
-from kvnode.replica.access import AccessRegistry
+from kvnode.runtime.ports import Clock
 from kvnode.security.identity import (
     CA_KEY_HOLDER_PREFIX,
     VALID_NAME_HELP_TEXT,
@@ -45,6 +44,7 @@ from kvnode.security.tokens import (
     TokenUnverifiable,
     TokenVerifier,
 )
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views import routes
 
@@ -93,7 +93,7 @@ class OperatorAuthenticator:
         settings: ClusterSettings,
         secret: bytes,
         verifier: TokenVerifier,
-        revocations: AccessRegistry,
+        revocations: ClusterRegistry,
         clock: Clock,
         record_use: Callable[[Grant, str], None] = lambda *_: None,
     ) -> None:

@@ -23,7 +23,7 @@ from math import inf
 from typing import Final
 
 from kvnode.errors import CannotStart
-from kvnode.log import Log
+from kvnode.runtime.log import Log
 from kvnode.topology.settings import TraceSettings
 from kvnode.tracing import Span, Tracer
 

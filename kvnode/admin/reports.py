@@ -15,7 +15,7 @@ from msgspec.structs import asdict, replace
 
 from kvnode.admin import health
 from kvnode.admin.traces import PEER_TIMEOUT_S
-from kvnode.codec import DELETED, EXPIRING, LifetimeFamily, newest_version_in_format
+from kvnode.model.codec import DELETED, EXPIRING, LifetimeFamily, newest_version_in_format
 from kvnode.native import NO_CORE_WARNING
 from kvnode.node import Node
 from kvnode.replica.conflicts import conflict_to_dict

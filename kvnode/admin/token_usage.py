@@ -4,10 +4,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from kvnode.ports import Clock
-from kvnode.replica.access import AccessRegistry
+from kvnode.runtime.ports import Clock
 from kvnode.security.identity import is_valid_name, operator_revocation_key
 from kvnode.security.tokens import Grant, Scope
+from kvnode.state.registry import ClusterRegistry
 from kvnode.views.credentials import COMMAND_TOKEN_NAME, TOKEN_IN_USE_S, OperatorFileUse, TokenUse
 
 #: Beyond this limit, the least recently used token or operator file is evicted.
@@ -17,7 +17,7 @@ TRACKED_TOKENS_MAX: Final = 2_000
 class TokenUsage:
     """The latest use of each token and operator file that an operator would have to replace."""
 
-    def __init__(self, access: AccessRegistry, clock: Clock) -> None:
+    def __init__(self, access: ClusterRegistry, clock: Clock) -> None:
         self._access, self._clock = access, clock
         #: The time and the client's address, least recently used first.
         self._last_uses: dict[Grant, tuple[int, str]] = {}

@@ -29,7 +29,7 @@ import msgspec
 
 from kvnode.capacity.capacity import MEMORY_HEADROOM_BYTES, OVERFLOW_CONNECTIONS_MIN
 from kvnode.errors import CannotStart
-from kvnode.log import Log
+from kvnode.runtime.log import Log
 from kvnode.topology.settings import ClusterSettings
 
 _PROC_DIRECTORY: Final = Path("/proc")

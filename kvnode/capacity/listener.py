@@ -25,8 +25,8 @@ from typing import Final, Protocol
 from kvnode.capacity.capacity import Capacity, Resource
 from kvnode.capacity.heap import HeapTrimmer
 from kvnode.capacity.scheduler import RequestScheduler
-from kvnode.log import Log, LogRateLimiter
-from kvnode.ports import Clock
+from kvnode.runtime.log import Log, LogRateLimiter
+from kvnode.runtime.ports import Clock
 from kvnode.security.listener import TlsServer, enable_tcp_keepalive
 from kvnode.topology.settings import HttpSettings
 

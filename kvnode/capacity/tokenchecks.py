@@ -15,8 +15,8 @@ from typing import Final
 
 import msgspec
 
-from kvnode.ports import Clock
-from kvnode.recent import ApproximateLruCache
+from kvnode.runtime.ports import Clock
+from kvnode.runtime.recent import ApproximateLruCache
 from kvnode.security.tokens import Grant, TokenRejected, TokenRejectionReason, TokenVerifier
 
 #: The limits on invalid tokens verified per second, in total and per address. A verification takes

@@ -31,7 +31,7 @@ import msgspec
 
 from kvnode.clocks.jumps import ClockJump
 from kvnode.clocks.skew import ClockProbeReply, ClockSkewBounds, ClockSkewsByPeer
-from kvnode.ports import Clock
+from kvnode.runtime.ports import Clock
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import LifecycleSettings
 

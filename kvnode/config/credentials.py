@@ -17,7 +17,7 @@ from kvnode.topology.settings import ClusterSettings, is_ip_address
 # Imported on demand: every command reads these files, and cryptography and structlog are slow to
 # import.
 if TYPE_CHECKING:
-    from kvnode.log import Log
+    from kvnode.runtime.log import Log
     from kvnode.security.certificates import Certificates
 
 

@@ -5,7 +5,7 @@
     placement.py       chooses the nodes that a request is sent to, and their order
     batching.py        combines concurrent creates or deletes into one write
     backpressure.py    delays large creates while a replica's compaction is behind
-    writes.py          checks whether a write may start, and groups records by replica set
+    write_starter.py   checks whether a write may start, and groups records by replica set
     write.py           one write in flight: replication, acknowledgements and hints
     read.py            one read in flight: nearest replica first, hedging and read repair
     confirmation.py    the fast path of reads that need one request to one peer

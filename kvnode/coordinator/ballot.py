@@ -10,13 +10,13 @@ from functools import partial
 from typing import Final
 
 from kvnode.capacity.capacity import MemoryReservation
-from kvnode.codec import decode, encode, header_of
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.voters import electorate_of
 from kvnode.coordinator.waiter import Waiter
 from kvnode.errors import CorruptRecord, ShortOfMemory, StoreError, Unavailable, UnsupportedFormat
-from kvnode.generations import Proposal
-from kvnode.record import Record, merge, merge_oldest_first
+from kvnode.model.codec import decode, encode, header_of
+from kvnode.model.generations import Proposal
+from kvnode.model.record import Record, merge, merge_oldest_first
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.replica.votes import BALLOT_LIMIT, Vote, decode_vote
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure

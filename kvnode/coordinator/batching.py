@@ -26,7 +26,7 @@ from collections.abc import Callable, Hashable
 from typing import Any, Final, TypeVar
 
 from kvnode.coordinator.backpressure import UNDELAYED_BYTES_MAX
-from kvnode.ports import Clock
+from kvnode.runtime.ports import Clock
 from kvnode.store import (
     BATCH_BYTES_MAX,
     BATCH_RECORDS_MAX,

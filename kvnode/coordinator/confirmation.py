@@ -10,8 +10,8 @@ the response from those bytes.
 Rules
 -----
 1. The peer gets the same FETCH request that a full read would send first, so peers of every release
-   understand it. Equal headers mean equal records (``kvnode.codec``). A confirmation therefore
-   shows that two replicas have the record on disk, and no read repair is needed.
+   understand it. Equal headers mean equal records (``kvnode.model.codec``). A confirmation
+   therefore shows that two replicas have the record on disk, and no read repair is needed.
 2. The caller falls back to a full read if the peer lacks the expected record, adds a caveat, fails,
    or is slower than usual. At R=2, it also falls back while the partition is moving between nodes.
    The full read reuses the FETCH request (``Read.start_reusing_peer_request``), so the failed

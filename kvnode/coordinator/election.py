@@ -3,7 +3,7 @@
 ``merge`` keeps the earlier of two creates. Without an election, an unacknowledged document on one
 replica could therefore displace an acknowledged one. So a document becomes a record only after a
 majority has voted for it. There is one election for each generation of a key
-(``kvnode.generations``), and the voters' side is in ``kvnode.replica.key_voter``.
+(``kvnode.model.generations``), and the voters' side is in ``kvnode.replica.key_voter``.
 
 Rules for one winner
 --------------------
@@ -41,11 +41,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from kvnode.codec import encode, header_of, lifetime_of
 from kvnode.coordinator.ballot import Ballot
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.timestamps import adjust_timestamps_after_clock_jump
-from kvnode.coordinator.writes import WriteStarter
+from kvnode.coordinator.write_starter import WriteStarter
 from kvnode.errors import (
     IdempotencyKeyDeleted,
     IdempotencyKeyReused,
@@ -54,10 +53,16 @@ from kvnode.errors import (
     WriteTimeout,
     with_unknown_outcome,
 )
-from kvnode.generations import Proposal, is_removed_only_by_purge, is_reusable, propose_successor
-from kvnode.ports import Entropy
-from kvnode.record import Create, Record, Status, supersedes
+from kvnode.model.codec import encode, header_of, lifetime_of
+from kvnode.model.generations import (
+    Proposal,
+    is_removed_only_by_purge,
+    is_reusable,
+    propose_successor,
+)
+from kvnode.model.record import Create, Record, Status, supersedes
 from kvnode.replica.votes import BALLOT_LIMIT
+from kvnode.runtime.ports import Entropy
 from kvnode.store import (
     STRICT_MAJORITY_WRITE,
     EncodedRecords,

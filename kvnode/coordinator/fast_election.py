@@ -26,12 +26,12 @@ from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.election import KeyElection, result_of_commit
 from kvnode.coordinator.placement import PeerLatencyEstimator, WritePlan
 from kvnode.coordinator.waiter import CallbackWait
-from kvnode.coordinator.writes import WriteStarter
+from kvnode.coordinator.write_starter import WriteStarter
 from kvnode.errors import StoreError, WriteTimeout, with_unknown_outcome
-from kvnode.ports import Entropy
-from kvnode.record import Record
+from kvnode.model.record import Record
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op
+from kvnode.runtime.ports import Entropy
 from kvnode.store import (
     EncodedRecords,
     UniformWriteResults,

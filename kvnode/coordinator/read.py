@@ -42,12 +42,12 @@ from operator import attrgetter
 from typing import Final
 
 from kvnode.capacity.capacity import MemoryReservation
-from kvnode.codec import decode, encode, header_of, verify
 from kvnode.coordinator.confirmation import PeerRecordCheck
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.quorum import QuorumState, ReadTally
 from kvnode.errors import CorruptRecord, ReadTimeout, ShortOfMemory, Unavailable, UnsupportedFormat
-from kvnode.record import Record, VersionSeenByClient, merge, merge_oldest_first, supersedes
+from kvnode.model.codec import decode, encode, header_of, verify
+from kvnode.model.record import Record, VersionSeenByClient, merge, merge_oldest_first, supersedes
 from kvnode.replica.probation import describe_probation
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.merges import MergeDiscrepancies

@@ -14,9 +14,9 @@ Rules
 from msgspec.structs import replace
 
 from kvnode.clocks.guard import ClockGuard
-from kvnode.codec import DELETED, EXPIRING, encode, lifetime_of
 from kvnode.errors import ClockWrong, Unavailable
-from kvnode.record import NEVER_EXPIRES_MS, Record
+from kvnode.model.codec import DELETED, EXPIRING, encode, lifetime_of
+from kvnode.model.record import NEVER_EXPIRES_MS, Record
 from kvnode.store import EncodedRecords, ReadOptions, ReadResult
 
 

@@ -46,13 +46,13 @@ from functools import partial
 from typing import Final
 
 from kvnode.capacity.capacity import MemoryReservation
-from kvnode.codec import decode, has_tombstone
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.quorum import QuorumState, WriteTally
 from kvnode.coordinator.timestamps import adjust_timestamps_after_clock_jump
 from kvnode.errors import CorruptRecord, StaleCopy, Unavailable, UnsupportedFormat, WriteTimeout
-from kvnode.record import merge, supersedes
+from kvnode.model.codec import decode, has_tombstone
+from kvnode.model.record import merge, supersedes
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import MergeDiscrepancies
 from kvnode.store import (

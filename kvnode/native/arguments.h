@@ -16,8 +16,8 @@ struct Text {
   leveldb::Slice utf8;
 };
 
-// A kvnode.record.Create argument, without its fingerprint and attributes. The references keep the
-// slices valid.
+// A kvnode.model.record.Create argument, without its fingerprint and attributes. The references
+// keep the slices valid.
 struct CreateArgument {
   Create create;
   Reference content, checksum;
@@ -99,8 +99,9 @@ bool UnpackTuple(PyObject* tuple, Values*... to) {
   return (Convert(PyTuple_GetItem(tuple, at++), to) && ...);
 }
 
-// Builds a kvnode.record.Create, whose class is `type`. The content and the attributes are passed
-// as objects, because a caller that has them saves a copy. Returns null after it has set an error.
+// Builds a kvnode.model.record.Create, whose class is `type`. The content and the attributes are
+// passed as objects, because a caller that has them saves a copy. Returns null after it has set an
+// error.
 inline Reference NewCreate(PyObject* type, const Create& create, const Reference& content,
                            const Reference& attributes) {
   const Reference checksum(ToBytes(create.checksum)), fingerprint(ToBytes(create.fingerprint)),

@@ -1,5 +1,5 @@
-// Encodes and decodes records. kvnode/codec.py defines the format. No other file of the core knows
-// the record versions.
+// Encodes and decodes records. kvnode/model/codec.py defines the format. No other file of the core
+// knows the record versions.
 
 #ifndef STELE_NATIVE_CODEC_H_
 #define STELE_NATIVE_CODEC_H_
@@ -25,13 +25,13 @@ constexpr uint64_t kNeverMs = 0;
 // memory: see UNCOUNTED_RECORD_BYTES_MAX in kvnode/capacity/capacity.py.
 constexpr size_t kDecodedRecordBytesMax = 8 * 1024;
 
-// The fields of a record's create: kvnode.record.Create.
+// The fields of a record's create: kvnode.model.record.Create.
 struct Create {
   uint64_t created_at_ms;
   uint64_t expires_at_ms;
   leveldb::Slice checksum;
   leveldb::Slice fingerprint;
-  // Opaque to the core: see kvnode/attributes.py.
+  // Opaque to the core: see kvnode/model/attributes.py.
   leveldb::Slice attributes;
   leveldb::Slice content;
   uint64_t generation = 0;
@@ -75,7 +75,7 @@ inline bool DecodeCreate(const leveldb::Slice& encoded, Create* create) {
          create->attributes.size() <= kAttributesBytesMax && version == RequiredVersion(*create);
 }
 
-// The fields of a record's tombstone: kvnode.record.Tombstone.
+// The fields of a record's tombstone: kvnode.model.record.Tombstone.
 struct Tombstone {
   uint64_t deleted_at_ms;
   uint64_t purge_at_ms;

@@ -38,7 +38,7 @@ inline std::string RecordKey(const DocumentId& id) {
 // The number of a bucket has six bytes.
 constexpr uint64_t kBuckets = uint64_t{1} << 48;
 
-// The families of records that are eventually removed: `LifetimeFamily` in kvnode/codec.py.
+// The families of records that are eventually removed: `LifetimeFamily` in kvnode/model/codec.py.
 enum class Family : char { kExpiring = 1, kDeleted = 2 };
 
 // Returns a record's key in the index that orders records by their expiry or purge time.

@@ -149,7 +149,7 @@ void AppendIdMember(std::string* to, const DocumentId& id) {
 }
 
 // Returns whether a document's attributes, which must not be empty, start with its key or its
-// tenant. It then has none for clients: see rule 3 in kvnode/attributes.py.
+// tenant. It then has none for clients: see rule 3 in kvnode/model/attributes.py.
 bool StartsWithKeyOrTenant(leveldb::Slice attributes) {
   attributes.remove_prefix(1);  // the size of the map
   return attributes.starts_with("\xa3key") || attributes.starts_with("\xa6tenant");

@@ -18,8 +18,8 @@ void AppendId(std::string* to, const DocumentId& id);
 // change to the core.
 class AttributesJson {
  public:
-  // Calls `encoder`, which is kvnode.attributes.client_attributes_json, unless the document has no
-  // attributes for clients. Returns false after it has set an error.
+  // Calls `encoder`, which is kvnode.model.attributes.client_attributes_json, unless the document
+  // has no attributes for clients. Returns false after it has set an error.
   bool Encode(PyObject* encoder, const leveldb::Slice& attributes);
 
   const leveldb::Slice& json() const { return json_; }

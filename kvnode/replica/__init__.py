@@ -21,9 +21,6 @@
     reservations.py    reserves documents for takes (read-once requests)
     probation.py       the partitions in which this replica does not count toward a majority
     freshness.py       the partitions in which it may have missed writes; detects process pauses
-    node_state.py      holds the cluster state and the clock guard, apart from the replica
-    cluster_state.py   durable cluster state: node starts, region states, layouts, data format
-    access.py          the replicated registry of tokens, quotas and node addresses
     old_databases.py   recovers data from a database that was wrongly replaced as corrupt
     handlers.py        the handlers of MERGE, FETCH, WRITE_DELAY and INSPECT
 

@@ -2,8 +2,8 @@
 
 Rules
 -----
-1. When a replica sees two different creates for one id, ``kvnode.record.merge`` picks the winner.
-   In the same batch, the replica stores a row about the loser, without its content or key.
+1. When a replica sees two different creates for one id, ``kvnode.model.record.merge`` picks the
+   winner. In the same batch, the replica stores a row about the loser, without its content or key.
 2. Hints, read repair and anti-entropy deliver the same two bodies repeatedly. They count as one
    conflict for as long as its row exists. Only the newest STORED_CONFLICTS_MAX rows are kept.
 3. A short body could be guessed from its fingerprint (hash). Fingerprints are therefore never
@@ -15,9 +15,9 @@ from typing import Final
 
 import msgspec
 
-from kvnode.ports import Clock
-from kvnode.record import Create
+from kvnode.model.record import Create
 from kvnode.replica.erasure_marks import ErasureMarks
+from kvnode.runtime.ports import Clock
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     IDEMPOTENCY_CONFLICT_PREFIX,

@@ -8,9 +8,9 @@ store such copies.
 from collections.abc import Callable, Iterator
 from typing import Final, Literal, NamedTuple
 
-from kvnode.codec import decode, encode
 from kvnode.errors import CorruptRecord, UnsupportedFormat
-from kvnode.record import Record, Tombstone, merge
+from kvnode.model.codec import decode, encode
+from kvnode.model.record import Record, Tombstone, merge
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.outbox import OutboxEntry
 from kvnode.replica.quarantine import QuarantinedCopy

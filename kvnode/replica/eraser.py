@@ -8,9 +8,9 @@ that the services in ``kvnode.services.removal`` choose.
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from kvnode.codec import encode, lifetime_of
 from kvnode.errors import CorruptRecord
-from kvnode.record import Record, Tombstone
+from kvnode.model.codec import encode, lifetime_of
+from kvnode.model.record import Record, Tombstone
 from kvnode.replica.replica import Replica
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import MERKLE_LEAF_SNAPSHOT_PREFIX

@@ -17,11 +17,11 @@ from collections import OrderedDict
 from typing import Final
 
 from kvnode.clocks.guard import ClockGuard
-from kvnode.codec import decode, encode
 from kvnode.errors import Overloaded
-from kvnode.ports import Clock
-from kvnode.record import Record, Tombstone, merge
+from kvnode.model.codec import decode, encode
+from kvnode.model.record import Record, Tombstone, merge
 from kvnode.replica.erasure_orders import ErasureOrders
+from kvnode.runtime.ports import Clock
 from kvnode.topology.ids import is_derived_from_key
 
 #: Twice the highest value of ``http.request_timeout_ms`` (rule 1).

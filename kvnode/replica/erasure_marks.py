@@ -1,8 +1,8 @@
 """``ErasureMarks`` tracks the key ranges whose deleted content may still be on disk.
 
 LevelDB never overwrites: a deleted or replaced value stays in its log or table until that file is
-rewritten. So each deletion *marks* its key range, and ``kvnode.services.removal.erasure`` rewrites
-the marked ranges before the erasure deadline.
+rewritten. So each deletion *marks* its key range, and ``kvnode.services.removal.disk_erasure``
+rewrites the marked ranges before the erasure deadline.
 
 A key range is called a *slot*. Each partition's records form 16 slots. Each other kind of row, such
 as hints, forms one slot.
@@ -28,7 +28,7 @@ Rules
 from collections.abc import Iterable
 from typing import Final
 
-from kvnode.ports import Clock
+from kvnode.runtime.ports import Clock
 from kvnode.storage.commit import Engine
 from kvnode.storage.identity import decode_identity
 from kvnode.storage.keys import (

@@ -1,6 +1,6 @@
 """``ErasureOrders`` stores this node's erasure orders, and how far it has carried out each.
 
-``kvnode.erasure_order`` defines an order. The services that spread and execute orders are in
+``kvnode.model.erasure_order`` defines an order. The services that spread and execute orders are in
 ``kvnode.services.removal``.
 
 Rules
@@ -22,14 +22,14 @@ from typing import Final
 
 import msgspec
 
-from kvnode.attributes import decode_attributes
-from kvnode.codec import decode_without_verifying, lifetime_of
-from kvnode.erasure_order import ErasureOrder
 from kvnode.errors import CorruptRecord, Overloaded
-from kvnode.record import Create
+from kvnode.model.attributes import decode_attributes
+from kvnode.model.codec import decode_without_verifying, lifetime_of
+from kvnode.model.erasure_order import ErasureOrder
+from kvnode.model.record import Create
+from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX, scan_prefix_skipping_corruption
-from kvnode.subjects import SUBJECT_PREFIX_BYTES
 
 #: The limits on retained orders, at which requests are rejected. A tenant's applications cannot
 #: block another tenant's, and applications cannot block operators.

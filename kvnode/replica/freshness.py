@@ -17,8 +17,8 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from kvnode.ports import Clock
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S, SUSPECT_PEER_TIMEOUT_S
+from kvnode.runtime.ports import Clock
 
 #: The shortest pause in which a delete can finish without this node.
 PAUSE_MIN_S: Final = PROBE_TIMEOUT_S

@@ -12,8 +12,8 @@ Rules for the trees
    (its *tail*) select the leaf. A leaf is thus a short key range, and a partition is a range of
    leaves. Roots are kept up to date, and inner nodes are computed on demand.
 3. Records with a TTL (EXPIRING) or a tombstone (DELETED) are grouped into time buckets instead of
-   leaves (``kvnode.codec``). A repair specifies the first bucket of each kind to compare, because
-   earlier buckets are being removed.
+   leaves (``kvnode.model.codec``). A repair specifies the first bucket of each kind to compare,
+   because earlier buckets are being removed.
 4. Leaves are updated lazily, once per write batch or when they are read. ``pop_changed_digests``
    returns each changed leaf and bucket once, to be stored in the same batch as the records.
 
@@ -44,7 +44,14 @@ from typing import Final
 
 import msgspec
 
-from kvnode.codec import DELETED, EXPIRING, HEADER_BYTES, LASTING, LifetimeFamily, RecordLifetime
+from kvnode.model.codec import (
+    DELETED,
+    EXPIRING,
+    HEADER_BYTES,
+    LASTING,
+    LifetimeFamily,
+    RecordLifetime,
+)
 from kvnode.native import core
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (

@@ -36,11 +36,11 @@ from typing import Final, Literal
 import msgspec
 
 from kvnode.capacity.capacity import SMALL_BYTES_MAX
-from kvnode.codec import decode, encode
 from kvnode.errors import CorruptRecord, UnsupportedFormat
-from kvnode.ports import SCAN_PAGE_BYTES, Clock, is_last_page
-from kvnode.record import merge, merge_oldest_first
+from kvnode.model.codec import decode, encode
+from kvnode.model.record import merge, merge_oldest_first
 from kvnode.replica.erasure_marks import ErasureMarks
+from kvnode.runtime.ports import SCAN_PAGE_BYTES, Clock, is_last_page
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     HINT_PREFIX,

@@ -3,9 +3,9 @@
 A tombstone may be purged only when every replica has it. Otherwise a replica that has the document
 but not the tombstone would resurrect the document.
 
-Records are grouped into time *buckets* (``kvnode.codec``): tombstones by their purge time, and
-documents with a TTL by their expiry time. The replicas of a partition compare their tombstones one
-bucket at a time (``kvnode.services.removal.purge``). They agree on a bucket number, the *purge
+Records are grouped into time *buckets* (``kvnode.model.codec``): tombstones by their purge time,
+and documents with a TTL by their expiry time. The replicas of a partition compare their tombstones
+one bucket at a time (``kvnode.services.removal.purge``). They agree on a bucket number, the *purge
 mark*, and may then remove the tombstones in all earlier buckets.
 
 Rules for incoming records
@@ -51,9 +51,9 @@ Rules for times
 10. A deleted document keeps its content until its recovery window or its TTL has passed, whichever
     comes first. If no recovery window is set, the content is purged with the tombstone.
 11. A key's tombstone from cluster format 5 is unnamed, so ``merge`` would apply it to the key's
-    next document too (``kvnode.record``). That document can exist as soon as one replica has purged
-    the tombstone. So from format 6, a replica treats the tombstone as named once it has promised
-    that purge.
+    next document too (``kvnode.model.record``). That document can exist as soon as one replica has
+    purged the tombstone. So from format 6, a replica treats the tombstone as named once it has
+    promised that purge.
 12. A purge can be blocked long after a tombstone's purge time, and some replica may then still have
     the deleted document. A coordinator that sees neither of the two takes the key for unused. Its
     record must not replace the tombstone, or nothing would stop that document from returning. So
@@ -66,8 +66,8 @@ from typing import Final
 import msgspec
 
 from kvnode.clocks.guard import ClockGuard
-from kvnode.codec import DELETED, EXPIRING, RecordLifetime, time_bucket_of
-from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone, presumes_purge_of
+from kvnode.model.codec import DELETED, EXPIRING, RecordLifetime, time_bucket_of
+from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone, presumes_purge_of
 from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.settings import LifecycleSettings
 

@@ -34,16 +34,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from kvnode.codec import verify
 from kvnode.errors import CannotStart, CorruptRecord, StoreError, UnsupportedFormat
-from kvnode.ports import Clock
-from kvnode.replica.cluster_state import load_layouts_from_disk
+from kvnode.model.codec import verify
 from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.replica.hints import Hints, decode_hint, encode_hint
 from kvnode.replica.lifecycle import PurgeState, decode_purge_state
-from kvnode.replica.node_state import NodeState
 from kvnode.replica.quarantine import decode_quarantine_row
 from kvnode.replica.replica import Replica
+from kvnode.runtime.ports import Clock
+from kvnode.runtime.system import SystemClock
+from kvnode.state.cluster_state import load_layouts_from_disk
+from kvnode.state.node_state import NodeState
 from kvnode.storage.commit import Engine
 from kvnode.storage.database import error_message_of
 from kvnode.storage.disk import sync_directory
@@ -71,7 +72,6 @@ from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.places import SetAside
 from kvnode.storage.recovery.powercut import find_corruption_and_torn_writes, truncate_torn_batches
 from kvnode.storage.recovery.replacement import RECOVERED_MARKER_NAME
-from kvnode.system import SystemClock
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 

@@ -12,7 +12,7 @@ responses do not count toward a read quorum, until ``kvnode.services.repair.prob
 
 from collections.abc import Callable, Sequence
 
-from kvnode.ports import Clock
+from kvnode.runtime.ports import Clock
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     TAKE_VOTING_PROBATION_PREFIX,

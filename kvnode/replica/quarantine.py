@@ -14,8 +14,8 @@ from typing import Final, Literal
 import msgspec
 
 from kvnode.errors import CorruptBlock
-from kvnode.ports import SCAN_PAGE_BYTES, Clock
 from kvnode.replica.erasure_marks import ErasureMarks
+from kvnode.runtime.ports import SCAN_PAGE_BYTES, Clock
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import QUARANTINE_PREFIX, document_id_of, prefix_end_key, quarantine_key
 from kvnode.storage.rows import FixedSizeRowStruct

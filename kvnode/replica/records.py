@@ -18,8 +18,9 @@ import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
-from kvnode.attributes import subjects_in
-from kvnode.codec import (
+from kvnode.errors import CannotStart, CorruptBlock, CorruptRecord, UnsupportedFormat
+from kvnode.model.attributes import subjects_in
+from kvnode.model.codec import (
     DELETED,
     EXPIRING,
     LASTING,
@@ -29,13 +30,12 @@ from kvnode.codec import (
     lifetime_of,
     verify,
 )
-from kvnode.errors import CannotStart, CorruptBlock, CorruptRecord, UnsupportedFormat
 from kvnode.native import core
-from kvnode.ports import SCAN_PAGE_BYTES, is_last_page
 from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.replica.hashtree import LeafRange, MerkleForest, MerkleLeafStore, digest_of
 from kvnode.replica.id_filter import IdFilter
 from kvnode.replica.subject_index import SubjectIndex
+from kvnode.runtime.ports import SCAN_PAGE_BYTES, is_last_page
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     BUCKET_DIGEST_PREFIX,
@@ -70,7 +70,7 @@ class RecordStore:
     """The records in a node's database.
 
     Args:
-        bucket_ms: The duration of a time bucket (``kvnode.codec``).
+        bucket_ms: The duration of a time bucket (``kvnode.model.codec``).
     """
 
     def __init__(

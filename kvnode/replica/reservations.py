@@ -32,7 +32,6 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvnode.codec import decode_without_verifying, has_tombstone, header_of, verify
 from kvnode.errors import (
     CorruptRecord,
     NotPartitionOwner,
@@ -41,12 +40,13 @@ from kvnode.errors import (
     StoreError,
     UnsupportedFormat,
 )
-from kvnode.ports import Clock
-from kvnode.record import Record, supersedes
+from kvnode.model.codec import decode_without_verifying, has_tombstone, header_of, verify
+from kvnode.model.record import Record, supersedes
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_raw_document_id, parse_record_pairs
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import MERGE_RECORDS_MAX, FetchResult, Fields, Op, ReserveResult
+from kvnode.runtime.ports import Clock
 from kvnode.topology.ids import is_derived_from_key, partition_of
 
 #: The time limit of a take, and therefore of a reservation.

@@ -11,8 +11,9 @@ Rules
 
 from collections.abc import Iterator
 
-from kvnode.attributes import subjects_in
-from kvnode.codec import attributes_of
+from kvnode.model.attributes import subjects_in
+from kvnode.model.codec import attributes_of
+from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
@@ -21,7 +22,6 @@ from kvnode.storage.keys import (
     scan_prefix_skipping_corruption,
     subject_index_key,
 )
-from kvnode.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.topology.ids import DocumentId
 
 

@@ -6,8 +6,9 @@ Rules for votes
 ---------------
 1. A vote is durable, and contains the proposed document, so that any node can finish its election.
    A key has at most one vote: that with the highest ballot.
-2. A vote is deleted in the batch that stores a record which covers it (``kvnode.generations``).
-   From then on the record speaks for the vote, so a key without an election in flight has no vote.
+2. A vote is deleted in the batch that stores a record which covers it
+   (``kvnode.model.generations``). From then on the record speaks for the vote, so a key without an
+   election in flight has no vote.
 3. A replica that cannot read a vote has lost data, and goes on probation
    (``kvnode.replica.probation``).
 
@@ -30,11 +31,11 @@ from typing import Final
 
 import msgspec
 
-from kvnode.codec import decode, decode_without_verifying, encode, header_of
 from kvnode.errors import CorruptRecord, Overloaded
-from kvnode.generations import Proposal
-from kvnode.ports import Clock
+from kvnode.model.codec import decode, decode_without_verifying, encode, header_of
+from kvnode.model.generations import Proposal
 from kvnode.replica.erasure_marks import ErasureMarks
+from kvnode.runtime.ports import Clock
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     BALLOT_CEILING_KEY,

@@ -34,7 +34,6 @@ from typing import Final, Protocol
 
 import msgspec
 
-from kvnode.ports import Clock, Entropy
 from kvnode.rpc.connection import (
     UNSENT_BYTES_MAX,
     Connection,
@@ -45,6 +44,7 @@ from kvnode.rpc.connection import (
 from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
 from kvnode.rpc.operations import Fields, Op
 from kvnode.rpc.timers import DeadlineEntry, DeadlineTracker
+from kvnode.runtime.ports import Clock, Entropy
 from kvnode.topology.ids import NodeId
 from kvnode.tracing import CURRENT_SPAN
 

@@ -27,8 +27,8 @@ Rules
 import asyncio
 from typing import Final, Protocol
 
-from kvnode.ports import Clock
 from kvnode.rpc.timers import TimerCoalescer
+from kvnode.runtime.ports import Clock
 
 HEARTBEAT_INTERVAL_S: Final = 1.0
 #: This allows for two missed heartbeats, plus a process pause of half a second.

@@ -8,7 +8,7 @@ quickly.
 from math import inf
 from typing import Final, NamedTuple
 
-from kvnode.log import LogRateLimiter
+from kvnode.runtime.log import LogRateLimiter
 from kvnode.views.rejections import HandshakeRejection
 
 #: How long a rejection is shown to operators. If the problem persists, the peer redials and is

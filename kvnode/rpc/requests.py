@@ -11,7 +11,6 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvnode.errors import NotActiveMember
-from kvnode.ports import Clock
 from kvnode.rpc.connection import (
     ResponseCallback,
     ResponseOrFailure,
@@ -20,6 +19,7 @@ from kvnode.rpc.connection import (
 )
 from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Fields, Op, wrap_in_traced_request
 from kvnode.rpc.transport import Transport
+from kvnode.runtime.ports import Clock
 from kvnode.topology.ids import NodeId
 from kvnode.tracing import CURRENT_SPAN, OpenSpan
 

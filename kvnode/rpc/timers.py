@@ -15,7 +15,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final, Generic, Protocol, TypeVar
 
-from kvnode.ports import Clock
+from kvnode.runtime.ports import Clock
 
 #: The interval at which a node's coalesced timers fire.
 COALESCING_INTERVAL_S: Final = 0.1

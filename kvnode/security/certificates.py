@@ -19,7 +19,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.hashes import SHA256
 from msgspec.structs import replace
 
-from kvnode.log import Log
+from kvnode.runtime.log import Log
 from kvnode.security.authority import certificate_subject, expires_at_s, issued_at_s
 from kvnode.security.contexts import NodeTlsContexts
 from kvnode.security.identity import CertificateSubject, TlsCredentials

@@ -53,7 +53,7 @@ _KEY_DERIVATION_LABEL: Final = b"stele client tokens "
 #: The last second of the year 9999.
 UNIX_TIME_MAX_S: Final = 253_402_300_799
 
-#: The longest token name that the revocation list can store (``kvnode.replica.access``).
+#: The longest token name that the revocation list can store (``kvnode.state.registry``).
 _TOKEN_NAME_BYTES_MAX: Final = 128
 #: An optional prefix of scope names, for identity providers that share scopes among services.
 _SCOPE_PREFIX: Final = "stele:"

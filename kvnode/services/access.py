@@ -1,6 +1,6 @@
 """``AccessRegistrySync`` replicates token revocations, quotas and node addresses to all nodes.
 
-Each node stores these entries in its access registry (``kvnode.replica.access``).
+Each node stores these entries in its access registry (``kvnode.state.registry``).
 
 Rules
 -----
@@ -24,18 +24,18 @@ from collections.abc import Mapping, Sequence
 from math import ceil
 from typing import Final
 
-from kvnode.replica.access import (
-    ENTRIES_PER_PAGE,
-    AccessRegistry,
-    RegistryEntry,
-    is_needed_without_tokens,
-)
 from kvnode.rpc.connection import Connection, Handler, Responder
 from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
 from kvnode.rpc.operations import Fields, Op
 from kvnode.security.identity import peer_host_identity
 from kvnode.security.tokens import Grant
 from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.state.registry import (
+    ENTRIES_PER_PAGE,
+    ClusterRegistry,
+    RegistryEntry,
+    is_needed_without_tokens,
+)
 from kvnode.topology.ids import NodeId
 from kvnode.views.former_disks import FormerDisk
 from kvnode.views.nodes import NodeAddress, Quota
@@ -51,7 +51,7 @@ _ENTRY_OVERHEAD_BYTES: Final = 8
 class AccessRegistrySync(ServiceBase):
     """Stores token revocations, quotas and node addresses, and replicates them to peers."""
 
-    def __init__(self, context: ServiceContext, registry: AccessRegistry) -> None:
+    def __init__(self, context: ServiceContext, registry: ClusterRegistry) -> None:
         super().__init__(context)
         self._access_registry = registry
         self._max_clock_skew_s = ceil(context.settings.lifecycle.clock_skew_max_s)

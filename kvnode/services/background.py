@@ -31,8 +31,8 @@ from kvnode.services.regions.shipping import CrossRegionShipper
 from kvnode.services.regions.watermark_tree import WatermarkAggregator
 from kvnode.services.removal.compaction import Compaction
 from kvnode.services.removal.deleted_content_eraser import DeletedContentEraser
+from kvnode.services.removal.disk_erasure import DiskErasureService
 from kvnode.services.removal.erased_copy_cleaner import ErasedCopyCleaner
-from kvnode.services.removal.erasure import DiskErasureService
 from kvnode.services.removal.handlers import LocalErasure
 from kvnode.services.removal.purge import TombstonePurger
 from kvnode.services.removal.stale_copies import StaleCopyResolver

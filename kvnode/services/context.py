@@ -13,20 +13,20 @@ import msgspec
 
 from kvnode.config.running import RunningSettings
 from kvnode.errors import UnsupportedFormat
-from kvnode.log import Log
-from kvnode.ports import Clock, Entropy
-from kvnode.replica.cluster_state import Incarnation
 from kvnode.replica.eraser import Eraser
-from kvnode.replica.node_state import NodeState
 from kvnode.replica.replica import Replica
 from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.rpc.merges import MergeBatcher
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
 from kvnode.rpc.transport import Transport
+from kvnode.runtime.log import Log
+from kvnode.runtime.ports import Clock, Entropy
 from kvnode.services.background_throttle import BackgroundThrottle
 from kvnode.services.integrity import is_record_corrupt
 from kvnode.services.jobs import Jobs
+from kvnode.state.cluster_state import Incarnation
+from kvnode.state.node_state import NodeState
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.rings import Rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings

@@ -2,8 +2,8 @@
 
 from contextlib import suppress
 
-from kvnode.codec import verify
 from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.model.codec import verify
 
 
 def is_record_valid(document_id: bytes, encoded: bytes) -> bool:

@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from kvnode.errors import AdminRequestRefused
-from kvnode.ports import Clock
+from kvnode.runtime.ports import Clock
 
 _RETAINED_JOBS_MAX: Final = 32
 

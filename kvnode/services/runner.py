@@ -17,8 +17,8 @@ from typing import Any, Final
 
 import msgspec
 
-from kvnode.ports import Clock, Entropy
 from kvnode.rpc.timers import TimerCoalescer
+from kvnode.runtime.ports import Clock, Entropy
 from kvnode.services.background_throttle import BackgroundThrottle
 from kvnode.services.service import RunOutcome, Service, wake
 

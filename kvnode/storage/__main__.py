@@ -13,14 +13,14 @@ import sys
 from pathlib import Path
 
 from kvnode.config.clusterfile import find_node, read_cluster_file
-from kvnode.coredumps import disable_core_dumps
 from kvnode.errors import CannotStart, ConfigError
+from kvnode.runtime.coredumps import disable_core_dumps
+from kvnode.runtime.streams import protect_standard_streams
+from kvnode.runtime.system import SystemClock
 from kvnode.storage.commit import KeyValueChanges
 from kvnode.storage.database import create_database
 from kvnode.storage.identity import DatabaseIdentity, ReplacedDatabaseMarker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
-from kvnode.streams import protect_standard_streams
-from kvnode.system import SystemClock
 
 
 def _parse_arguments(argv: list[str]) -> argparse.Namespace:
@@ -127,7 +127,7 @@ def main() -> int:
     try:
         (arguments.act or _create_databases)(arguments)
     except (CannotStart, ConfigError, OSError) as error:
-        from kvnode.log import create_process_logger  # noqa: PLC0415
+        from kvnode.runtime.log import create_process_logger  # noqa: PLC0415
 
         create_process_logger(node=arguments.node).error("node.refused", detail=str(error))
         return 1

@@ -45,7 +45,7 @@ from math import exp, inf
 from typing import Final, TypeVar
 
 from kvnode.errors import CorruptBlock
-from kvnode.ports import CorruptionTolerantScanResult
+from kvnode.runtime.ports import CorruptionTolerantScanResult
 from kvnode.storage.notes import DiskFullNote
 
 #: New values by key. None deletes the key.
@@ -249,8 +249,8 @@ class Engine(ABC):
         """Return at most ``limit`` durable key-value pairs with start <= key < stop, in key order.
 
         The scan also ends once the values add up to ``bytes_max``. Callers that scan document
-        records must pass that limit (``kvnode.ports.SCAN_PAGE_BYTES``). Raises CorruptRecord if a
-        pair is unreadable.
+        records must pass that limit (``kvnode.runtime.ports.SCAN_PAGE_BYTES``). Raises
+        CorruptRecord if a pair is unreadable.
         """
         pairs, gaps = self.scan_skipping_corruption(start, stop, limit, bytes_max)
         if gaps:

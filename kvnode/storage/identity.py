@@ -4,7 +4,7 @@ The identity is checked at every start, to detect a disk that is attached to the
 
 The start count is the node's incarnation in ``kvnode.topology.membership``. It is incremented
 durably before the node contacts any peer. Each incarnation also has a random id, and the disk keeps
-the ids of all incarnations (``kvnode.replica.cluster_state``).
+the ids of all incarnations (``kvnode.state.cluster_state``).
 
 The identity row starts with the cluster's format number (``kvnode.topology.formats``). Once that
 number is raised, releases that do not support it refuse to open the database.

@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from kvnode.codec import LifetimeFamily
-from kvnode.ports import SCAN_PAGE_BYTES, is_last_page
+from kvnode.model.codec import LifetimeFamily
+from kvnode.runtime.ports import SCAN_PAGE_BYTES, is_last_page
 from kvnode.storage.commit import Engine
 from kvnode.topology.ids import DocumentId, NodeId
 
@@ -23,8 +23,8 @@ MERKLE_LEAF_COUNT: Final = 1 << 16
 class TimeBucket(msgspec.Struct, frozen=True, order=True):
     """Identifies a *bucket*: a group of a partition's records that covers one time interval.
 
-    ``family`` says whether the records are EXPIRING or DELETED (``kvnode.codec``), and ``number``
-    identifies the interval.
+    ``family`` says whether the records are EXPIRING or DELETED (``kvnode.model.codec``), and
+    ``number`` identifies the interval.
     """
 
     family: LifetimeFamily
@@ -302,7 +302,7 @@ def scan_prefix_skipping_corruption(
 
     Args:
         gaps: A list to which the skipped key ranges are appended
-            (``kvnode.ports.CorruptionTolerantScanResult``).
+            (``kvnode.runtime.ports.CorruptionTolerantScanResult``).
     """
     start, stop = prefix, prefix_end_key(prefix)
     while True:

@@ -30,7 +30,7 @@ from typing import Any, Final, TypeVar
 
 from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.native import core, leveldb
-from kvnode.ports import CorruptionTolerantScanResult
+from kvnode.runtime.ports import CorruptionTolerantScanResult
 from kvnode.storage import writer
 from kvnode.storage.backlog import CompactionBacklog
 from kvnode.storage.commit import (

@@ -64,8 +64,8 @@ class ReplicationSettings(_SettingsTable, frozen=True, kw_only=True):
 class DocumentSettings(_SettingsTable, frozen=True, kw_only=True):
     """``[documents]``: the content size limit, the default TTL of objects, and key reuse."""
 
-    #: The allowed range is from ``kvnode.record.DEFAULT_CONTENT_BYTES_MAX`` to
-    #: ``kvnode.record.CONTENT_BYTES_MAX``.
+    #: The allowed range is from ``kvnode.model.record.DEFAULT_CONTENT_BYTES_MAX`` to
+    #: ``kvnode.model.record.CONTENT_BYTES_MAX``.
     content_bytes_max: Annotated[int, Meta(ge=2048, le=1_000_000)] = 2048
     #: The default TTL of a document that is stored with ``PUT /objects/KEY``; 0 means no expiry.
     object_ttl_s: Annotated[int, Meta(ge=0, le=100 * 366 * 24 * 3600)] = 0

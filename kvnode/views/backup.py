@@ -1,15 +1,15 @@
 """The messages that backup and restore exchange with nodes, and the format of a backed-up record.
 
 A backup stores each record as one line of JSON (``BackupLine``). The fields have the meanings given
-in ``kvnode.record``. Fields that do not apply are omitted. For example, a document that was never
-deleted has no ``deleted_at_ms``.
+in ``kvnode.model.record``. Fields that do not apply are omitted. For example, a document that was
+never deleted has no ``deleted_at_ms``.
 
 The requests that read data for a backup use MessagePack, and so do their responses, because they
 consist mostly of digests and encoded records. Each response has one page of records, and the
 position at which the next page starts.
 
 A backup also holds token revocations and tenant quotas, as key-value pairs (``AccessEntry``). Only
-nodes interpret these pairs (``kvnode.replica.access``). If two pairs have the same key, the greater
+nodes interpret these pairs (``kvnode.state.registry``). If two pairs have the same key, the greater
 value wins.
 """
 
@@ -22,7 +22,8 @@ import msgspec
 from kvnode.topology.settings import DocumentSettings, NodeSettings
 from kvnode.views.former_disks import FormerDisk
 
-#: The record families of ``kvnode.codec``: documents without a TTL, with a TTL, and tombstones.
+#: The record families of ``kvnode.model.codec``: documents without a TTL, with a TTL, and
+#: tombstones.
 LASTING, EXPIRING, DELETED = range(3)
 #: The limit on partitions per request for Merkle trees.
 MERKLE_TREES_PER_REQUEST_MAX: Final = 64

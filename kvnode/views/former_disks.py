@@ -51,7 +51,7 @@ class FormerDisksView(msgspec.Struct):
 
 
 def encode_former_disk(disk: FormerDisk) -> tuple[bytes, bytes]:
-    """Return a disk's entry in the access registry (``kvnode.replica.access``)."""
+    """Return a disk's entry in the access registry (``kvnode.state.registry``)."""
     name = f"{disk.node}/{disk.region}/{disk.cause}/{disk.number}"
     # The cut may fall within a character.
     remains = disk.remains.encode(errors="replace")[:REMAINS_BYTES_MAX].decode(errors="ignore")

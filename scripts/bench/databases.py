@@ -19,13 +19,13 @@ from typing import Any, Final, NoReturn
 
 import uvloop
 
-from kvnode.codec import encode
-from kvnode.record import Create, Record
-from kvnode.replica.node_state import NodeState
+from kvnode.model.codec import encode
+from kvnode.model.record import Create, Record
 from kvnode.replica.replica import Replica
+from kvnode.runtime.system import SystemClock
+from kvnode.state.node_state import NodeState
 from kvnode.storage.database import create_database
 from kvnode.storage.leveldb import LevelDBEngine
-from kvnode.system import SystemClock
 from kvnode.topology.ids import DOCUMENT_ID_BYTES, DocumentId, uuid7
 from kvnode.topology.settings import ClusterSettings, ReplicationSettings
 from scripts.bench.requests import CONTENT_BYTES

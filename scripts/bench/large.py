@@ -20,7 +20,7 @@ from typing import Final
 import uvloop
 
 from docservice.http.bodies import BULK_OPERATIONS_MAX
-from kvnode.record import CONTENT_BYTES_MAX
+from kvnode.model.record import CONTENT_BYTES_MAX
 from kvnode.topology.settings import HttpSettings
 from scripts.bench.clusters import Stele
 from scripts.bench.load import Endpoint, connected

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import uvloop
 
-from kvnode.record import CONTENT_BYTES_MAX
+from kvnode.model.record import CONTENT_BYTES_MAX
 from scripts.bench.clusters import Stele
 from scripts.bench.load import Endpoint, Responses, connected
 from scripts.bench.requests import BARE, Material, Request, Row, contents, http, succeeds

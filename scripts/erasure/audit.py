@@ -13,12 +13,12 @@ import msgspec
 import plyvel
 
 from cluster.zstd import zstd
-from kvnode.attributes import StoredAttributes, encode_attributes
-from kvnode.codec import decode
 from kvnode.config.secret import read_secret
-from kvnode.record import FINGERPRINT_BYTES
+from kvnode.model.attributes import StoredAttributes, encode_attributes
+from kvnode.model.codec import decode
+from kvnode.model.record import FINGERPRINT_BYTES
+from kvnode.model.subjects import SubjectHasher
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of
-from kvnode.subjects import SubjectHasher
 from scripts.erasure.population import TENANTS, Document, Person, Population
 from scripts.erasure.traces import TraceIndex
 from scripts.mutants.forks import run_in_forks

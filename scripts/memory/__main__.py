@@ -17,7 +17,7 @@ from typing import Any, Final
 import uvloop
 
 from kvnode.capacity.limits import raise_open_file_limit
-from kvnode.record import CONTENT_BYTES_MAX
+from kvnode.model.record import CONTENT_BYTES_MAX
 from scripts.memory import clients
 from scripts.memory.clients import BEHAVIOURS, SHARED_KEY, Client, new_keys
 from scripts.memory.nodes import Nodes, limited_nodes

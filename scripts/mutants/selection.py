@@ -16,7 +16,7 @@ def _files(folder: str, names: str) -> list[str]:
 
 #: The files and folders in which a bug could lose documents or return wrong ones.
 MODULES: Final = (
-    *("kvnode/record.py", "kvnode/codec.py", "kvnode/coordinator", "kvnode/replica"),
+    *("kvnode/model/record.py", "kvnode/model/codec.py", "kvnode/coordinator", "kvnode/replica"),
     *("kvnode/services", "docservice/session.py", "docservice/client"),
     *("cluster/erasure", "cluster/backup"),
     *_files("kvnode/topology", "claim watching layout membership ring rings"),

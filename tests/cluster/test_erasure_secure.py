@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from kvnode.attributes import StoredAttributes, encode_attributes
+from kvnode.model.attributes import StoredAttributes, encode_attributes
 from scripts.stage.search import search, traces_of
 from tests.cluster.test_hosts import PLACES, Hosts
 

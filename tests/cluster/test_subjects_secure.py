@@ -5,8 +5,8 @@ from contextlib import closing
 import pytest
 import stele
 
+from kvnode.model.subjects import SubjectHasher
 from kvnode.security.tokens import Scope
-from kvnode.subjects import SubjectHasher
 from scripts.stage.cluster import wait_until
 from scripts.stage.search import search, traces_of
 from tests.cluster.test_hosts import PLACES, Hosts, start_document_service

@@ -8,7 +8,7 @@ import pytest
 
 from cluster.admin.cluster import Cluster
 from cluster.backup.manifest import read_manifest
-from kvnode.replica.access import ROW_FORMAT_BY_KEY_PREFIX
+from kvnode.state.registry import ROW_FORMAT_BY_KEY_PREFIX
 from kvnode.storage import keys
 from kvnode.views import routes
 from kvnode.views.former_disks import REPLACED, FormerDisk, encode_former_disk

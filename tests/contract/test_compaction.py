@@ -3,8 +3,8 @@
 from hashlib import sha256
 from random import Random
 
-from kvnode.codec import encode, lifetime_of
-from kvnode.record import Create, Record
+from kvnode.model.codec import encode, lifetime_of
+from kvnode.model.record import Create, Record
 from kvnode.services.removal.compaction import Compaction
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.service import RunOutcome

@@ -11,7 +11,7 @@ import pytest
 from kvnode.__main__ import _open_storage_engine
 from kvnode.errors import CannotStart
 from kvnode.native import leveldb
-from kvnode.replica.cluster_state import Incarnation, Incarnations
+from kvnode.state.cluster_state import Incarnation, Incarnations
 from kvnode.storage.database import create_database, open_database
 from kvnode.storage.disk import DiskGuard
 from kvnode.storage.identity import begin_incarnation

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from kvnode.errors import CorruptRecord
 from kvnode.native import leveldb
-from kvnode.ports import CorruptionTolerantScanResult
+from kvnode.runtime.ports import CorruptionTolerantScanResult
 from kvnode.storage.database import create_database
 from kvnode.storage.leveldb import LevelDBEngine
 from tests.support.torn import changed, memory_directory, write

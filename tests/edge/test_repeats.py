@@ -13,7 +13,7 @@ import pytest
 from cluster.edge import envoy
 from cluster.edge.haproxy import RETRIED_BODY_BYTES_MAX, haproxy_configuration
 from cluster.edge.policy import READY_PATH, RETRIES_MAX
-from kvnode.record import CONTENT_BYTES_MAX
+from kvnode.model.record import CONTENT_BYTES_MAX
 from kvnode.topology.settings import DocumentSettings
 from scripts.stage.balancers import ENVOY, Balancer, running_balancer
 from scripts.stage.balancers import running as running_program

@@ -20,7 +20,7 @@ from docservice.http.replies import (
 )
 from kvnode import errors
 from kvnode.errors import StoreError
-from kvnode.replica.access import AccessRegistry
+from kvnode.state.registry import ClusterRegistry
 from scripts.browser import chromium, find_chromium, open_page
 from tests.support.http import bearer, one_loop, serving
 
@@ -170,7 +170,7 @@ async def test_docs_pages_work_on_mobile_and_hide_the_token():
             page.goto(f"http://127.0.0.1:{port}/problems/{max(CATALOGUE, key=len)}")
             complaints.extend(page.evaluate(OUT_OF_VIEW))
 
-    async with serving(book=AccessRegistry()) as served:
+    async with serving(book=ClusterRegistry()) as served:
         body = b'{"content":"other"}'
         await served.call("POST", "/documents", body, Idempotency_Key="a/b c", **header)
         await asyncio.to_thread(look, served.port)
@@ -181,7 +181,7 @@ async def test_docs_pages_work_on_mobile_and_hide_the_token():
 async def test_docs_page_lists_every_error_code(served):
     """Each code links to its explanation. A cluster without authentication omits token errors."""
     plain = (await served.call("GET", "/docs")).body.decode()
-    async with serving(book=AccessRegistry()) as secure:
+    async with serving(book=ClusterRegistry()) as secure:
         text = (await secure.call("GET", "/docs")).body.decode()
         described = (await secure.call("GET", "/openapi.json")).body
     listed = re.compile(r'href="/problems/([a-z0-9-]+)"')

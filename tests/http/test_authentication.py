@@ -18,7 +18,6 @@ from docservice.http.credentials import TrustedProxies
 from docservice.process import auth_and_quota_metrics
 from kvnode.admin.metrics.families import MetricCollector
 from kvnode.capacity import tokenchecks
-from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import (
     TOKEN_LENGTH_MAX,
     Grant,
@@ -28,6 +27,7 @@ from kvnode.security.tokens import (
     TokenUnverifiable,
     TokenVerifier,
 )
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import HttpSettings, TraceSettings
 from kvnode.views.credentials import TOKEN_USE_SAMPLE_INTERVAL_S
 from kvnode.views.nodes import Quota
@@ -42,7 +42,7 @@ TARGET = "/documents/01890a5d-ac96-774b-bcce-b302099a8057"
 
 @pytest.fixture
 def book():
-    return AccessRegistry()
+    return ClusterRegistry()
 
 
 @pytest.fixture
@@ -306,7 +306,7 @@ async def test_x_forwarded_for_is_used_only_from_trusted_proxies():
     """The log has the last address in the header that is not itself a trusted proxy."""
     for proxies in ((), ("10.0.0.9", "10.1.0.0/16", "127.0.0.1")):
         async with serving(
-            book=AccessRegistry(), http=HttpSettings(trusted_proxies=proxies)
+            book=ClusterRegistry(), http=HttpSettings(trusted_proxies=proxies)
         ) as served:
             for came_from, said, client in [
                 ("10.0.0.9", ["198.51.100.1, 192.0.2.7"], "192.0.2.7"),
@@ -406,7 +406,7 @@ OTHERS = ["https://app.example.com:8443", "http://app.example.com", "https://evi
 @pytest.fixture
 async def shared():
     http = HttpSettings(cors_origins=(APP, "http://localhost:5173"), requests_max=1)
-    async with serving(http=http, book=AccessRegistry()) as running:
+    async with serving(http=http, book=ClusterRegistry()) as running:
         yield running
 
 

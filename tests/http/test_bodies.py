@@ -25,7 +25,7 @@ from docservice.http.bodies import (
     document_json,
 )
 from docservice.http.server.messages import RequestRefused
-from kvnode.record import NEVER_EXPIRES_MS, Create
+from kvnode.model.record import NEVER_EXPIRES_MS, Create
 from tests.support.http import one_loop, request
 
 READER = JsonBodyDecoder()

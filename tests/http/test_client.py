@@ -38,10 +38,10 @@ from docservice.client.retrying import Endpoints
 from docservice.client.transport import HttpTransport
 from docservice.client.wire import Request
 from kvnode.errors import Unavailable as StoreUnavailable
-from kvnode.replica.access import AccessRegistry
 from kvnode.security.authority import CertificateAuthority, new_certificate_authority
 from kvnode.security.contexts import NodeTlsContexts
 from kvnode.security.tokens import Scope
+from kvnode.state.registry import ClusterRegistry
 from tests.support.http import CLUSTER_ID, NOW_MS, PATIENCE_S, bearer, one_loop, serving
 from tests.support.names import KEYS
 from tests.support.pages import example_of_readme
@@ -360,13 +360,13 @@ async def over_tls(signer, days=1):
         "node", CLUSTER, "a1", ["127.0.0.1"], now_s=time.time(), days=days
     )
     context = NodeTlsContexts(signer.certificate, own).http_server_context
-    async with serving(book=AccessRegistry(), tls=context) as served:
+    async with serving(book=ClusterRegistry(), tls=context) as served:
         yield served, f"https://127.0.0.1:{served.port}"
 
 
 @pytest.fixture
 async def secure():
-    async with serving(book=AccessRegistry()) as running:
+    async with serving(book=ClusterRegistry()) as running:
         yield running
 
 
@@ -406,7 +406,7 @@ async def test_client_works_over_tls_with_a_token(ca):
 
 async def test_client_reloads_its_token_after_revocation(tmp_path):
     """The rejected request is retried and succeeds, so the caller sees no error."""
-    book = AccessRegistry()
+    book = ClusterRegistry()
     path = tmp_path / "token"
     path.write_text(token(*Scope, name="old"))
     async with serving(book=book) as served, AsyncClient(url(served), token=path) as client:

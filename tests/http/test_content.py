@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from docservice.http import bulk as bulks
-from kvnode.codec import encode
+from kvnode.model.codec import encode
 from kvnode.store import BATCH_BYTES_MAX
 from kvnode.topology.settings import DocumentSettings, HttpSettings
 from tests.support.capacity import use_up_memory

@@ -20,7 +20,7 @@ from kvnode.errors import (
     Unavailable,
     WriteTimeout,
 )
-from kvnode.record import DEFAULT_CONTENT_BYTES_MAX
+from kvnode.model.record import DEFAULT_CONTENT_BYTES_MAX
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.ids import id_from_idempotency_key, parse_document_id
 from kvnode.topology.settings import HttpSettings, ReplicationSettings

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from kvnode.errors import WriteTimeout
-from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope
+from kvnode.state.registry import ClusterRegistry
 from tests.support.http import bearer, serving
 
 
@@ -117,7 +117,7 @@ async def test_rejected_take_request_does_not_delete_the_document(
 
 
 async def test_take_request_needs_the_read_and_delete_scopes_and_is_limited_to_its_tenant():
-    async with serving(book=AccessRegistry()) as served:
+    async with serving(book=ClusterRegistry()) as served:
         await create(served, **bearer(tenant="shop"))
         statuses = [
             (await served.call("POST", "/documents/take?key=a+b", **token)).status

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from docservice.http import conditions
 from docservice.http import headers as parse
 from docservice.http.server.messages import REPEATED_HEADER_SEPARATOR, RequestRefused
-from kvnode.record import NEVER_EXPIRES_MS, Create, Record, merge
+from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, merge
 from kvnode.store import ReadOptions, ReadResult
 from kvnode.topology.ids import parse_document_id
 from tests.support.http import NOW_MS, one_loop

@@ -10,8 +10,8 @@ from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
 from cluster.planner import plan_cluster
 from kvnode.config.clusterfile import override_settings
 from kvnode.errors import ConfigError
-from kvnode.replica.access import AccessRegistry
 from kvnode.security.hosts import document_api_hosts, operations_port_hosts
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import HttpSettings
 from tests.support.http import bearer, one_loop, request, serving, without_core
 
@@ -137,5 +137,5 @@ async def test_any_host_is_served_if_the_setting_is_absent_or_a_wildcard(allowed
 
 @one_loop
 async def test_secure_cluster_does_not_check_the_host():
-    async with serving(http=HttpSettings(allowed_hosts=()), book=AccessRegistry()) as served:
+    async with serving(http=HttpSettings(allowed_hosts=()), book=ClusterRegistry()) as served:
         assert (await served.call("POST", "/documents", BODY, **bearer())).status == 201

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope
+from kvnode.state.registry import ClusterRegistry
 from tests.support.http import bearer, one_loop, serving
 
 pytestmark = one_loop
@@ -13,7 +13,7 @@ pytestmark = one_loop
 
 async def test_hashes_are_specific_to_the_tenant_and_need_the_scope_create():
     body, seen = b'{"keys": ["a", "b", "a"]}', set()
-    async with serving(book=AccessRegistry()) as served:
+    async with serving(book=ClusterRegistry()) as served:
         for tenant in ("", "shop"):
             token = bearer(Scope.CREATE, tenant=tenant)
             a, b, again = json.loads((await served.call("POST", "/keys/hash", body, **token)).body)[

@@ -8,8 +8,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from docservice.http.bodies import CreatedDocument, Document
-from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope
+from kvnode.state.registry import ClusterRegistry
 from tests.http.test_bulk import bulk, results_of
 from tests.support.http import NOW_MS, RETENTION_S, bearer, one_loop, request, serving
 
@@ -135,7 +135,7 @@ async def test_expired_key_error_reports_when_the_key_is_reusable(served):
 
 async def test_access_by_key_is_limited_to_the_tokens_tenant_and_scopes():
     """Two tenants use one key for two documents."""
-    async with serving(book=AccessRegistry()) as served:
+    async with serving(book=ClusterRegistry()) as served:
         ann, shop = bearer(tenant="ann"), bearer(tenant="shop")
         await create(served, "k", "of ann", **ann)
         assert (await served.call("GET", by_key("k"), **shop)).status == 404

@@ -12,12 +12,12 @@ from docservice.creation import NewDocument
 from docservice.http.replies import DOCUMENT_BY_ID_ROUTE
 from docservice.session import Session
 from kvnode.coordinator.batching import WriteBatcher
-from kvnode.record import Record, Tombstone
-from kvnode.replica.access import AccessRegistry
+from kvnode.model.record import Record, Tombstone
+from kvnode.runtime.work import await_callback_result
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.ids import partition_of
 from kvnode.topology.settings import DocumentSettings, HttpSettings, LogSettings, TraceSettings
 from kvnode.views.nodes import Quota
-from kvnode.work import await_callback_result
 from tests.native.building import needs_core
 from tests.support.http import (
     NEVER_SLOW_MS,
@@ -215,7 +215,7 @@ async def test_create_log_events_have_the_request_id_and_are_rate_limited(served
 
 
 async def test_native_path_enforces_tenant_isolation_and_token_expiry():
-    async with serving(book=AccessRegistry()) as served:
+    async with serving(book=ClusterRegistry()) as served:
         mine, theirs = bearer(), bearer(name="other", tenant="other")
         path = await create(served, **mine)
         assert await is_read_natively(served, path, **mine)
@@ -227,7 +227,7 @@ async def test_native_path_enforces_tenant_isolation_and_token_expiry():
 
 @pytest.mark.parametrize("query", ["", "?r=2"])
 async def test_every_read_counts_against_the_tenants_quota(query):
-    book, headers = AccessRegistry(), bearer()
+    book, headers = ClusterRegistry(), bearer()
     async with serving(book=book) as served:
         path = await create(served, **headers) + query
         usage = served.service.quotas.usage["_default"]
@@ -245,7 +245,7 @@ async def test_every_read_counts_against_the_tenants_quota(query):
 
 async def test_concurrent_creates_are_batched_only_within_one_tenant():
     """Each client still gets its own document, session and error."""
-    async with serving(book=AccessRegistry()) as served:
+    async with serving(book=ClusterRegistry()) as served:
         documents, sizes, store_create = served.service.documents, [], served.store.create
         documents._store.batch = WriteBatcher(
             asyncio.get_running_loop(), Mock(monotonic_s=float), lambda *_: "replicas"

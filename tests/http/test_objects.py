@@ -7,8 +7,8 @@ from urllib.parse import quote
 
 import pytest
 
-from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import DocumentSettings, HttpSettings
 from tests.support.http import NOW_MS, bearer, one_loop, request, serving
 
@@ -153,7 +153,7 @@ async def test_oversized_object_is_rejected_before_the_client_sends_its_body(ser
 
 
 async def test_object_requests_require_scopes_and_are_limited_to_their_tenant():
-    async with serving(book=AccessRegistry()) as served:
+    async with serving(book=ClusterRegistry()) as served:
         shop = bearer(tenant="shop")
         assert (await put(served, "/objects/k", b"x")).status == 401
         assert (await put(served, "/objects/k", b"x", **bearer(Scope.READ))).status == 403
@@ -212,7 +212,7 @@ async def test_token_is_accepted_as_the_basic_password_but_never_requested_as_on
     def basic(credentials):
         return {"Authorization": f"basic {b64encode(credentials.encode('latin-1')).decode()}"}
 
-    async with serving(book=AccessRegistry()) as served:
+    async with serving(book=ClusterRegistry()) as served:
         shop = bearer(Scope.CREATE, Scope.READ, tenant="shop")
         token = shop["Authorization"].split()[1]
         assert (await put(served, "/objects/k", b"x", **basic(f"Zo\xeb:{token}"))).status == 201

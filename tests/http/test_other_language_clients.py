@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.replica.access import AccessRegistry
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import HttpSettings
 from scripts.browser import chromium, find_chromium, open_page
 from tests.support.http import bearer, one_loop, serving
@@ -73,8 +73,8 @@ async def test_browser_client_works_cross_origin_with_a_token():
         mine = HttpSettings(cors_origins=(origin,))
         other = HttpSettings(cors_origins=("https://app.example.com",))
         async with (
-            serving(http=mine, book=AccessRegistry()) as allowed,
-            serving(http=other, book=AccessRegistry()) as refused,
+            serving(http=mine, book=ClusterRegistry()) as allowed,
+            serving(http=other, book=ClusterRegistry()) as refused,
         ):
             urls = [f"http://127.0.0.1:{served.port}" for served in (allowed, refused)]
             assert await asyncio.to_thread(look, origin, *urls) == ["no-response", USED]

@@ -13,8 +13,8 @@ from random import Random
 
 import pytest
 
-from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import HttpSettings, TraceSettings
 from tests.support.http import (
     NOW_MS,
@@ -158,7 +158,7 @@ async def start(stack, is_secure, *, has_core):
         listener = serving(
             http=HttpSettings(cors_origins=(ORIGIN,) if is_secure else ()),
             trace=TraceSettings(sample_ratio=0.0, per_s_max=10_000),
-            book=AccessRegistry() if is_secure else None,
+            book=ClusterRegistry() if is_secure else None,
             entropy=SeededEntropy(),
         )
         return await stack.enter_async_context(listener)

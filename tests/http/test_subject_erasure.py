@@ -7,10 +7,10 @@ import pytest
 
 from docservice.http.bodies import Erasure
 from kvnode.errors import Overloaded, Unavailable, WriteTimeout
-from kvnode.replica.access import AccessRegistry
+from kvnode.model.subjects import SubjectHasher
 from kvnode.security.tokens import Scope
+from kvnode.state.registry import ClusterRegistry
 from kvnode.store import SubjectErasure
-from kvnode.subjects import SubjectHasher
 from kvnode.topology.settings import TraceSettings
 from kvnode.views.nodes import Quota
 from tests.http.test_subjects import MARK, create
@@ -33,7 +33,7 @@ async def read_status(served, **headers):
 async def test_tenant_erases_and_polls_only_its_own_subjects():
     shop, other, default = (bearer(tenant=tenant) for tenant in ("shop", "other", ""))
     trace = TraceSettings(sample_ratio=1.0, per_s_max=100)
-    async with serving(book=AccessRegistry(), trace=trace) as served:
+    async with serving(book=ClusterRegistry(), trace=trace) as served:
         for token in (shop, other):
             await create(served, [MARK], **token)
         unknown, erased = await erase(served, **default), await erase(served, **shop)
@@ -53,7 +53,7 @@ async def test_tenant_erases_and_polls_only_its_own_subjects():
 
 
 async def test_both_requests_need_the_delete_scope_and_count_against_the_quota():
-    book = AccessRegistry()
+    book = ClusterRegistry()
     async with serving(book=book) as served:
         writer, deleter = bearer(Scope.CREATE, Scope.READ), bearer(Scope.DELETE)
         await create(served, [MARK], **writer)

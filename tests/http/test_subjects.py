@@ -7,9 +7,9 @@ from urllib.parse import quote
 
 import pytest
 
-from kvnode.attributes import decode_attributes
-from kvnode.replica.access import AccessRegistry
-from kvnode.subjects import SubjectHasher
+from kvnode.model.attributes import decode_attributes
+from kvnode.model.subjects import SubjectHasher
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import TraceSettings
 from tests.support.http import CLUSTER_ID, SECRET, bearer, one_loop, request, serving, without_core
 
@@ -59,7 +59,7 @@ async def test_stores_the_tenants_hashes_and_never_shows_a_subject(send, core):
     subjects = [f"{MARK}:42", f" {MARK}, 100% +é\n", f"{MARK}:42", MARK.ljust(255, "x")]
     trace = TraceSettings(sample_ratio=1.0, per_s_max=100)
     with core():
-        async with serving(book=AccessRegistry(), trace=trace) as served:
+        async with serving(book=ClusterRegistry(), trace=trace) as served:
             token = bearer(tenant="shop")
             responses = [await send(served, subjects, **token)]
             for target in ("/documents?key=k", "/objects/k"):

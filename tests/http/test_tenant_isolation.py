@@ -7,7 +7,7 @@ from itertools import permutations
 import pytest
 
 from kvnode.errors import ReadTimeout
-from kvnode.replica.access import AccessRegistry
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology import ids
 from tests.support.http import SECRET, bearer, one_loop, serving, without_core
 
@@ -30,7 +30,7 @@ async def create(served, owner, other, key=None):
 @pytest.mark.parametrize("key", [None, "k", "\xa6tenant"])
 async def test_document_of_another_tenant_counts_as_absent(core, is_replica, key):
     with core():
-        async with serving(book=AccessRegistry()) as served:
+        async with serving(book=ClusterRegistry()) as served:
             if served.own:
                 served.own.answers, served.own.relays = is_replica, True
             for owner, other in permutations(("", "tenant", "tenant" * 9), 2):
@@ -58,7 +58,7 @@ async def test_unresponsive_replicas_block_no_delete_and_reveal_no_content():
     async def time_out(*_):
         raise ReadTimeout("no replica has responded")
 
-    async with serving(book=AccessRegistry()) as served:
+    async with serving(book=ClusterRegistry()) as served:
         own, path = await create(served, "bank", "shop")
         served.store.read, token = time_out, bearer(tenant="shop")
         assert (await served.call("DELETE", path, Stele_Timeout_Ms="1", **token)).status == 504

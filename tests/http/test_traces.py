@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from docservice.http.bodies import CreatedDocument
 from kvnode.errors import WriteTimeout
-from kvnode.log import LogRateLimiter
-from kvnode.replica.access import AccessRegistry
+from kvnode.runtime.log import LogRateLimiter
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.topology.settings import LogSettings, TraceSettings
 from tests.support.http import bearer, serving
@@ -281,7 +281,7 @@ async def whole_life(served, **headers):
 
 async def test_internal_storage_id_never_appears_in_responses_logs_or_traces():
     """Anyone with both ids of one document could derive the ids of other tenants' documents."""
-    async with serving(book=AccessRegistry()) as served:
+    async with serving(book=ClusterRegistry()) as served:
         document_id, answers = await whole_life(
             served, traceparent=SAMPLED, **bearer(tenant="shop")
         )
@@ -300,7 +300,7 @@ async def test_internal_storage_id_never_appears_in_responses_logs_or_traces():
 
 async def test_logs_and_spans_include_the_tenant():
     """So an operator knows which tenant an id belongs to."""
-    async with serving(book=AccessRegistry()) as served:
+    async with serving(book=ClusterRegistry()) as served:
         document_id, _ = await whole_life(served, **SHOP)
         (spans,) = served.traces.traces_of_document(document_id)
     events = [line for line in served.logged if line["event"].startswith("document.")]

@@ -24,13 +24,13 @@ from kvnode.admin.operators import (
 )
 from kvnode.admin.traces import TraceEndpoints
 from kvnode.capacity import tokenchecks
-from kvnode.replica.access import AccessRegistry
+from kvnode.runtime.system import SystemClock, SystemEntropy
 from kvnode.security.contexts import client_context
 from kvnode.security.identity import operator_revocation_key
 from kvnode.security.listener import CERTIFICATE_EXPIRED_REASON, CERTIFICATE_OF_OTHER_CLUSTER
 from kvnode.security.tokens import Grant, Scope, TokenSigner, TokenVerifier
 from kvnode.services.jobs import Jobs
-from kvnode.system import SystemClock, SystemEntropy
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import AuthSettings, ClusterSettings, TraceSettings
 from kvnode.tracing import Tracer
 from kvnode.views import routes
@@ -49,7 +49,7 @@ class Listening:
     def __init__(self, auth):
         self.clock = clock = SystemClock()
         settings = ClusterSettings(cluster_id=CLUSTER, secure=True, auth=auth, node=())
-        self.book = AccessRegistry()
+        self.book = ClusterRegistry()
         verifier = TokenVerifier(SECRET, CLUSTER)
         operators = OperatorAuthenticator(settings, SECRET, verifier, self.book, clock)
         tracer = Tracer("a1", TraceSettings(), clock, SystemEntropy())

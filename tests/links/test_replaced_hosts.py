@@ -4,12 +4,12 @@ import time
 
 import pytest
 
-from kvnode.replica.access import AccessRegistry
 from kvnode.rpc import links
 from kvnode.rpc.operations import Op
+from kvnode.runtime.system import SystemClock
 from kvnode.security.contexts import NodeTlsContexts
 from kvnode.services.access import AccessRegistrySync
-from kvnode.system import SystemClock
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import NodeAddress
 from kvnode.views.rejections import HOST_REPLACED_REASON_SUFFIX, NAME_IN_USE_REASON_SUFFIX
@@ -30,7 +30,7 @@ def at(name, host, age_s=0.0):
 def replaced(peer, name):
     """Tell a node that another node has moved to the address NEW."""
     news = AccessRegistrySync(
-        context_of(transport=peer.transport, clock=SystemClock()), AccessRegistry()
+        context_of(transport=peer.transport, clock=SystemClock()), ClusterRegistry()
     )
     news.set_node_address(name, NodeAddress(NEW, 1, 2, 3))
     return news

@@ -20,10 +20,10 @@ from random import Random
 import pytest
 
 from docservice.http.bodies import document_json
-from kvnode.attributes import client_attributes_json
-from kvnode.codec import encode
+from kvnode.model.attributes import client_attributes_json
+from kvnode.model.codec import encode
+from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.native import core
-from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.storage.keys import RECORD_PREFIX, record_key
 from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.ids import id_from_idempotency_key, partition_of, uuid7

@@ -5,9 +5,9 @@ from hashlib import sha256
 import pytest
 
 from kvnode.capacity.capacity import UNCOUNTED_RECORD_BYTES_MAX
-from kvnode.codec import HEADER_BYTES, encode, required_format
+from kvnode.model.codec import HEADER_BYTES, encode, required_format
+from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.native import core
-from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from kvnode.topology.ids import uuid7

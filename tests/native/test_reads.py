@@ -18,12 +18,12 @@ from docservice.session import (
     entry_for_deleted_document,
     entry_for_live_document,
 )
-from kvnode.attributes import StoredAttributes, client_attributes_json, encode_attributes
 from kvnode.capacity.capacity import UNCOUNTED_RECORD_BYTES_MAX
-from kvnode.codec import HEADER_BYTES, decode, encode
 from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.model.attributes import StoredAttributes, client_attributes_json, encode_attributes
+from kvnode.model.codec import HEADER_BYTES, decode, encode
+from kvnode.model.record import ATTRIBUTES_BYTES_MAX, NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.native import core
-from kvnode.record import ATTRIBUTES_BYTES_MAX, NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import partition_of, xor_id_with_tenant_mask
 from tests.native.building import needs_core

@@ -7,7 +7,7 @@ from time import process_time
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.codec import HEADER_BYTES
+from kvnode.model.codec import HEADER_BYTES
 from kvnode.native import core
 from kvnode.replica.hashtree import _xor_records_into_leaves
 from kvnode.storage.keys import MERKLE_LEAF_COUNT

@@ -3,8 +3,8 @@
 import pytest
 
 from docservice.redis.client import UNAUTHENTICATED_COMMAND_BYTES_MAX
-from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope
+from kvnode.state.registry import ClusterRegistry
 from kvnode.views.nodes import Quota
 from tests.redis.support import NIL, OK, PONG, bulk, serving, token
 from tests.support.http import NOW_MS
@@ -20,7 +20,7 @@ NEEDED = {
 
 @pytest.fixture
 def book():
-    return AccessRegistry()
+    return ClusterRegistry()
 
 
 @pytest.fixture

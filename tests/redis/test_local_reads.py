@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvnode.errors import Unavailable
-from kvnode.replica.access import AccessRegistry
+from kvnode.state.registry import ClusterRegistry
 from tests.native.building import needs_core
 from tests.redis.support import NIL, OK, bulk, command, serving, token, until
 
@@ -13,7 +13,7 @@ pytestmark = needs_core
 
 @pytest.mark.parametrize("tenant", ["", "red"])
 async def test_get_has_the_same_reply_and_charges_on_every_path(tenant):
-    async with serving(book=AccessRegistry()) as served, await served.connect() as wire:
+    async with serving(book=ClusterRegistry()) as served, await served.connect() as wire:
         assert await wire.pipeline([["AUTH", token(tenant=tenant)], ["SET", "k", "v"]]) == [OK, OK]
         own, store = served.http.own, served.http.store
         usage = served.http.service.quotas.usage[tenant or "_default"]

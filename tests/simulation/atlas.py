@@ -13,12 +13,12 @@ Rules
 
 from math import inf
 
-from kvnode.codec import decode
 from kvnode.errors import CorruptRecord
-from kvnode.record import Record, merge, presumes_purge_of, supersedes
-from kvnode.replica.cluster_state import is_region_declared_gone
+from kvnode.model.codec import decode
+from kvnode.model.record import Record, merge, presumes_purge_of, supersedes
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
+from kvnode.state.cluster_state import is_region_declared_gone
 from kvnode.storage.keys import (
     document_id_of,
     hint_key,

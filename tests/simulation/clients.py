@@ -17,9 +17,9 @@ from docservice.documents import DEFAULT_TENANT, CreateSuccess
 from docservice.keys import KeyNotFound, KeyService
 from docservice.session import Session, SessionTokenCodec
 from kvnode.errors import StoreError
+from kvnode.runtime.work import await_callback_result
 from kvnode.store import ReadOptions, WriteOptions, fit_quorum
 from kvnode.topology.ids import id_from_idempotency_key
-from kvnode.work import await_callback_result
 from tests.simulation.checker.history import Kind, NoAnswer, Operation, Refused
 from tests.simulation.labels import CLUSTER_ID, Labels, masked, tenant_of_key
 from tests.simulation.machine import SECRET

@@ -15,7 +15,7 @@ import asyncio
 from math import inf
 
 from docservice.documents import CreateSuccess, DocumentDeleted, FoundDocument
-from kvnode.record import NEVER_EXPIRES_MS
+from kvnode.model.record import NEVER_EXPIRES_MS
 from tests.simulation.checker.checks import Violation
 from tests.simulation.checker.history import Kind
 from tests.simulation.invariants import BOUNDS

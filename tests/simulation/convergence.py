@@ -6,9 +6,9 @@ from itertools import islice
 
 from docservice.documents import DocumentDeleted, DocumentNotFound
 from kvnode.admin.reports import report_status
-from kvnode.codec import lifetime_of
 from kvnode.errors import Unavailable
-from kvnode.record import Status
+from kvnode.model.codec import lifetime_of
+from kvnode.model.record import Status
 from kvnode.replica.hashtree import MerkleForest
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of, record_key

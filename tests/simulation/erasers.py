@@ -24,10 +24,10 @@ from cluster.admin.cluster import ClusterUnreachable
 from cluster.erasure import driver, replay
 from cluster.erasure.receipt import DocumentTarget, SubjectTarget, TenantTarget
 from cluster.errors import CommandError
-from kvnode.admin import actions, erasures
+from kvnode.admin import actions, erasure_routes
 from kvnode.admin.reports import report_backup_info
 from kvnode.errors import StoreError
-from kvnode.record import Create
+from kvnode.model.record import Create
 from kvnode.topology.ids import format_document_id, is_derived_from_key, parse_document_id
 from kvnode.views.former_disks import GONE, LEFT
 from tests.simulation.checker.history import Kind, NoAnswer, Violation
@@ -391,21 +391,23 @@ class _AdminClient:
         ids = [masked(parse_document_id(one.id), one.tenant) for one in request.documents]
         for stored_id in () if request.dry_run else ids:
             receipts.deleting(stored_id)
-        response = self._send(erasures.erase_documents, request, "")
+        response = self._send(erasure_routes.erase_documents, request, "")
         for stored_id, found in zip(ids, response.documents, strict=True):
             if is_derived_from_key(stored_id):
                 receipts.repeated(stored_id, response.erased_at_ms, found.generation, first_ended_s)
         return response
 
     def order_erasure(self, request):
-        route = erasures.erase_subject if self._erasure.subject else erasures.erase_tenant
+        route = (
+            erasure_routes.erase_subject if self._erasure.subject else erasure_routes.erase_tenant
+        )
         status = self._send(route, request, "")
         if status.erasure:
             self._erasers.ordered(self._erasure, bytes.fromhex(status.erasure))
         return status
 
     def poll(self, request):
-        return self._send(erasures.erasure_status, request)
+        return self._send(erasure_routes.erasure_status, request)
 
     def _send(self, route, *arguments):
         rejections = []

@@ -9,8 +9,8 @@ pass has cleared the range, and some histories have a short erasure deadline (``
 
 from bisect import bisect_left
 
-from kvnode.codec import decode
 from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.model.codec import decode
 from kvnode.replica.conflicts import _CONFLICT_ROW, IdempotencyConflict
 from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.replica.hints import decode_hint

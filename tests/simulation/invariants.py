@@ -37,12 +37,12 @@ from math import inf
 
 import msgspec
 
-from kvnode.record import NEVER_EXPIRES_MS, Record, merge, presumes_purge_of, supersedes
-from kvnode.replica.cluster_state import decode_incarnations
+from kvnode.model.record import NEVER_EXPIRES_MS, Record, merge, presumes_purge_of, supersedes
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
 from kvnode.replica.outbox import CURSOR_ROW, ENTRY_ROW
 from kvnode.replica.votes import decode_vote
+from kvnode.state.cluster_state import decode_incarnations
 from kvnode.storage.keys import (
     document_id_of,
     hint_key,

@@ -21,9 +21,9 @@ from docservice.http.serving import serve_documents
 from docservice.service import Service
 from kvnode.capacity.capacity import Capacity
 from kvnode.client import ClusterClient
-from kvnode.codec import decode
 from kvnode.config.running import RunningSettings
 from kvnode.errors import CannotStart, CorruptBlock
+from kvnode.model.codec import decode
 from kvnode.node import Node
 from kvnode.security.identity import CERTIFICATE_BACKDATING_S, CertificateSubject, subject_uri
 from kvnode.storage.identity import DatabaseIdentity, ReplacedDatabaseMarker

@@ -18,7 +18,7 @@ START_MS = 1_767_225_600_000
 
 
 class SimClock:
-    """A ``kvnode.ports.Clock`` on virtual time. It belongs to a machine and survives restarts.
+    """A ``Clock`` on virtual time. It belongs to a machine and survives restarts.
 
     Args:
         true_s: Virtual seconds since the start; ``SimLoop.time``.
@@ -77,7 +77,7 @@ class SimClock:
 
 
 class SimEntropy:
-    """A ``kvnode.ports.Entropy`` that a seed determines."""
+    """A ``kvnode.runtime.ports.Entropy`` that a seed determines."""
 
     def __init__(self, seed, process):
         self._random = Random(f"{seed}/process/{process}")

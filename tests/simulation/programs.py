@@ -23,7 +23,7 @@ from docservice.client.model import CreatedDocument, Document
 from docservice.client.transport import HttpTransport
 from docservice.documents import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, Unavailable, WriteTimeout
-from kvnode.record import NEVER_EXPIRES_MS, Create, Record
+from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record
 from kvnode.store import ReadOptions, ReadResult, WriteOptions, WriteResult
 from kvnode.topology.ids import DocumentId, creation_time_ms, format_document_id
 from tests.simulation.checker.checks import Violation

@@ -17,7 +17,7 @@ from itertools import cycle
 from docservice.documents import DocumentDeleted, DocumentNotFound
 from docservice.keys import redis_quorums
 from kvnode.errors import IdempotencyKeyDeleted, StoreError
-from kvnode.record import Status
+from kvnode.model.record import Status
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.storage.keys import KEY_VOTE_PREFIX, document_id_of, record_key
 from tests.simulation.atlas import readable

@@ -17,9 +17,9 @@ from cluster.backup.manifest import write_manifest
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError, DirectoryStorage
 from cluster.backup.taking import take_backup
-from kvnode.codec import decode, encode
 from kvnode.errors import StoreError
-from kvnode.record import merge
+from kvnode.model.codec import decode, encode
+from kvnode.model.record import merge
 from kvnode.services.backup import reading
 from kvnode.services.backup.lines import record_to_line
 from kvnode.services.backup.reading import BackupReader

@@ -9,7 +9,7 @@ import pytest
 from cluster.backup import writing
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import DirectoryStorage
-from kvnode.codec import encode
+from kvnode.model.codec import encode
 from kvnode.replica.hashtree import digest_of
 from kvnode.store import ReadOptions
 from kvnode.topology.ids import format_document_id

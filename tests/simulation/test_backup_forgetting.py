@@ -19,9 +19,9 @@ from cluster.backup.reading import open_backup, read_lines
 from cluster.backup.scope import ErasureScope, build_scope
 from cluster.backup.storage import BackupError, DirectoryStorage
 from cluster.backup.taking import check_is_backup_of
-from kvnode.admin import erasures
+from kvnode.admin import erasure_routes
 from kvnode.admin.stored_names import translate_to_stored_names
-from kvnode.codec import encode
+from kvnode.model.codec import encode
 from kvnode.replica.hashtree import digest_of
 from kvnode.topology.ids import parse_document_id
 from kvnode.views.erasure import (
@@ -234,7 +234,7 @@ def test_restore_counts_the_documents_that_the_cluster_has_erased_as_deleted(tmp
         keep_old_values(cluster)
         await erase_subject(cluster, "a1", "ann", missing_ok=True)
         request = EraseDocumentsRequest(SET_ID, 0, [DocumentToErase(key="named")], missing_ok=True)
-        await on(cluster, "a1", lambda node: erasures.erase_documents(node, request, ""))
+        await on(cluster, "a1", lambda node: erasure_routes.erase_documents(node, request, ""))
         total = await restore(cluster, open_backup(tmp_path))
         assert (total.restored, total.still_deleted, total.deletions) == (1, 3, 1)
         erased = "ann", "ann with key", "ann deleted", "named"

@@ -15,8 +15,8 @@ import pytest
 from cluster.backup import comparing, erasing, writing
 from cluster.backup.comparing import compare_with_cluster
 from cluster.backup.reading import open_backup
-from kvnode.codec import decode, encode
-from kvnode.record import Create, Record, Tombstone, merge
+from kvnode.model.codec import decode, encode
+from kvnode.model.record import Create, Record, Tombstone, merge
 from kvnode.replica.hashtree import digest_of
 from kvnode.services.backup.lines import line_to_record
 from kvnode.topology.ids import format_document_id, id_from_idempotency_key

@@ -12,7 +12,7 @@ from kvnode.admin.health import findings_by_check
 from kvnode.clocks.guard import PEER_JUMP_REPORT_TIMEOUT_MS
 from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD
 from kvnode.errors import AdminRequestRefused, ClockWrong, StoreError, Unavailable, WriteTimeout
-from kvnode.record import Record, Tombstone
+from kvnode.model.record import Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import Op
 from kvnode.services.membership.gossip import Gossip

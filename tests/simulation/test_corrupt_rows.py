@@ -9,8 +9,8 @@ import contextlib
 from collections import Counter
 from random import Random
 
-from kvnode.codec import encode
-from kvnode.record import Create, Record
+from kvnode.model.codec import encode
+from kvnode.model.record import Create, Record
 from kvnode.storage.identity import ReplacedDatabaseMarker
 from kvnode.storage.keys import (
     PENDING_REGION_REPAIR_PREFIX,

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from kvnode.replica.cluster_state import Incarnations
 from kvnode.services.removal.purge import TombstonePurger
+from kvnode.state.cluster_state import Incarnations
 from tests.simulation.ablations import ablation, instead
 from tests.simulation.ablations.requests import hint_dropped_without_acknowledgement
 from tests.simulation.crash_points import (

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from kvnode.coordinator.ballot import Ballot
 from kvnode.errors import Unavailable
-from kvnode.generations import Proposal
-from kvnode.record import Create, Record
+from kvnode.model.generations import Proposal
+from kvnode.model.record import Create, Record
 from kvnode.replica.votes import Vote
 from kvnode.rpc.operations import Op
 from kvnode.storage import commit

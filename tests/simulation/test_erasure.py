@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from docservice.consistency import Quorums
 from docservice.documents import DocumentDeleted
 from kvnode.admin import recovery
-from kvnode.admin.erasure import erase
+from kvnode.admin.document_erasure import erase
 from kvnode.errors import AdminRequestRefused, StoreError
 from kvnode.rpc.operations import Op
 from kvnode.storage.commit import DiskErasureFailed

@@ -5,13 +5,13 @@ import hashlib
 
 import pytest
 
-from kvnode import work
-from kvnode.admin import erasures
+from kvnode.admin import erasure_routes
 from kvnode.admin.recovery import recover_deleted_document
-from kvnode.attributes import StoredAttributes, encode_attributes
 from kvnode.errors import Unavailable
-from kvnode.record import Create, Record
+from kvnode.model.attributes import StoredAttributes, encode_attributes
+from kvnode.model.record import Create, Record
 from kvnode.rpc.operations import Op
+from kvnode.runtime import work
 from kvnode.services.background_throttle import BackgroundThrottle
 from kvnode.services.removal.messages import ProgressQuery, SearchRequest
 from kvnode.services.removal.progress import summarize_order
@@ -65,14 +65,14 @@ def holders(cluster, needle):
 
 async def erase_subject(cluster, via, subject, **options):
     request = EraseSubjectRequest(subject, **options)
-    return await on(cluster, via, lambda node: erasures.erase_subject(node, request, "op"))
+    return await on(cluster, via, lambda node: erasure_routes.erase_subject(node, request, "op"))
 
 
 async def states_after(cluster, wait_s, via, erasure, pages=None):
     request = ErasureStatusRequest(erasure, pages)
-    await on(cluster, via, lambda node: erasures.erasure_status(node, request))
+    await on(cluster, via, lambda node: erasure_routes.erasure_status(node, request))
     await asyncio.sleep(wait_s)
-    status = await on(cluster, via, lambda node: erasures.erasure_status(node, request))
+    status = await on(cluster, via, lambda node: erasure_routes.erasure_status(node, request))
     return {node.node: node.state for node in status.nodes if node.state != "confirmed"}
 
 
@@ -266,7 +266,9 @@ async def test_expiry_of_an_order_does_not_shut_out_an_older_one_from_a_cut_off_
 
 async def erase_page(cluster, via, page, documents, **options):
     request = EraseDocumentsRequest(SET_ID, page, documents, **options)
-    response = await on(cluster, via, lambda node: erasures.erase_documents(node, request, "op"))
+    response = await on(
+        cluster, via, lambda node: erasure_routes.erase_documents(node, request, "op")
+    )
     return response.documents
 
 

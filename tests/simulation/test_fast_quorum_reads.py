@@ -8,11 +8,11 @@ from collections import Counter
 
 import pytest
 
-from kvnode.codec import decode, header_of
 from kvnode.coordinator.coordinator import Coordinator
+from kvnode.model.codec import decode, header_of
+from kvnode.runtime.work import await_callback_result
 from kvnode.store import ReadResult
 from kvnode.topology.ids import partition_of
-from kvnode.work import await_callback_result
 from tests.simulation.histories import check_history
 from tests.simulation.run import each_seed
 

@@ -17,15 +17,15 @@ from msgspec.structs import replace
 from docservice.documents import CreateSuccess
 from docservice.keys import KeyNotFound, object_quorums, redis_quorums
 from kvnode.admin.reports import report_document_replicas
-from kvnode.codec import encode
 from kvnode.errors import (
     IdempotencyKeyDeleted,
     IdempotencyKeyReused,
     Unavailable,
     WriteTimeout,
 )
-from kvnode.generations import Proposal
-from kvnode.record import Create, Record
+from kvnode.model.codec import encode
+from kvnode.model.generations import Proposal
+from kvnode.model.record import Create, Record
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.replica.votes import Vote
 from kvnode.rpc.connection import RpcFailure

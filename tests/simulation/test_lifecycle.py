@@ -6,8 +6,8 @@ import contextlib
 import pytest
 
 from docservice.documents import DocumentDeleted, DocumentNotFound
-from kvnode.codec import encode
 from kvnode.errors import StoreError, Unavailable
+from kvnode.model.codec import encode
 from kvnode.replica.hints import encode_hint
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import RpcFailure

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from kvnode.admin.erasure import erase
+from kvnode.admin.document_erasure import erase
 from kvnode.admin.lookup import look_up
 from kvnode.errors import AdminRequestRefused
 from kvnode.views.erasure import DocumentSelector, EraseRequest

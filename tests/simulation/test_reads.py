@@ -10,8 +10,8 @@ import contextlib
 import pytest
 
 from docservice.documents import DocumentDeleted, DocumentNotFound
-from kvnode.codec import HEADER_BYTES
 from kvnode.errors import StoreError, Unavailable
+from kvnode.model.codec import HEADER_BYTES
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import DocumentId

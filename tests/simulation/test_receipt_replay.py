@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from kvnode.admin import erasures
-from kvnode.erasure_order import ErasureOrder
-from kvnode.erasure_receipt import SubjectClaim
+from kvnode.admin import erasure_routes
 from kvnode.errors import AdminRequestRefused
+from kvnode.model.erasure_order import ErasureOrder
+from kvnode.model.erasure_receipt import SubjectClaim
 from kvnode.rpc.operations import Op
 from kvnode.services.membership.clocks import ClockSkewMonitor
 from kvnode.views.erasure import ReplayRequest
@@ -29,7 +29,7 @@ def lost_order(cluster, subject, ahead_ms=0):
 def replay(cluster, order, **options):
     def call(node):
         receipt = node.receipt_signer().sign(SubjectClaim.from_order(order))
-        return erasures.replay_erasure(node, ReplayRequest(receipt, **options), "op")
+        return erasure_routes.replay_erasure(node, ReplayRequest(receipt, **options), "op")
 
     return on(cluster, "a1", call)
 

@@ -6,9 +6,9 @@ from itertools import count
 import pytest
 
 from kvnode.errors import Unavailable, WriteTimeout
+from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.rpc.operations import Op
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX, key_vote_key
-from kvnode.subjects import SUBJECT_PREFIX_BYTES
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key
 from tests.simulation.clocks import HOUR_S, jump

@@ -9,7 +9,7 @@ from docservice.creation import NewDocument
 from docservice.documents import CreateSuccess
 from docservice.session import Session
 from kvnode.errors import UpgradeNotFinalized
-from kvnode.record import DEFAULT_CONTENT_BYTES_MAX
+from kvnode.model.record import DEFAULT_CONTENT_BYTES_MAX
 from kvnode.topology.formats import OLDEST_FORMAT
 from kvnode.topology.settings import DocumentSettings
 from tests.simulation.cluster import DOCS, settings_of

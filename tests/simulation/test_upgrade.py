@@ -2,9 +2,9 @@
 
 import pytest
 
-from kvnode.codec import encode
 from kvnode.errors import UpgradeNotFinalized
-from kvnode.record import Record, Tombstone
+from kvnode.model.codec import encode
+from kvnode.model.record import Record, Tombstone
 from kvnode.rpc import transport
 from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY

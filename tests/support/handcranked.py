@@ -25,7 +25,7 @@ class Timer:
 
 
 class HandCrankedLoop:
-    """A minimal event loop for code without coroutines. It is also a ``kvnode.ports.Clock``."""
+    """A minimal event loop for code without coroutines. It is also a ``Clock``."""
 
     def __init__(self):
         self.now_s = 0.0

@@ -24,10 +24,10 @@ from docservice.standin import MemorySubjectEraser
 from kvnode import native
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.capacity.capacity import Capacity
-from kvnode.codec import encode, header_of
+from kvnode.model.codec import encode, header_of
+from kvnode.runtime.system import SystemEntropy
 from kvnode.security.tokens import Grant, Scope, TokenSigner, TokenVerifier
 from kvnode.storage.keys import record_key
-from kvnode.system import SystemEntropy
 from kvnode.topology.ids import partition_of
 from kvnode.topology.settings import (
     ClusterSettings,

@@ -11,7 +11,7 @@ from itertools import islice
 from math import inf
 
 from kvnode.errors import CorruptBlock
-from kvnode.ports import CorruptionTolerantScanResult
+from kvnode.runtime.ports import CorruptionTolerantScanResult
 from kvnode.storage.commit import Engine
 
 

@@ -8,7 +8,7 @@ from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, encode_frame
 from kvnode.rpc.handshake import NONCE_BYTES, Handshake
 from kvnode.rpc.operations import Op
 from kvnode.rpc.transport import Transport
-from kvnode.system import SystemClock, SystemEntropy
+from kvnode.runtime.system import SystemClock, SystemEntropy
 from kvnode.topology.ids import NodeId
 from tests.support.trusted import contexts
 

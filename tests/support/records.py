@@ -3,7 +3,7 @@
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from kvnode.record import CHECKSUM_BYTES, FINGERPRINT_BYTES, Create, Record, Tombstone
+from kvnode.model.record import CHECKSUM_BYTES, FINGERPRINT_BYTES, Create, Record, Tombstone
 from kvnode.topology.ids import DOCUMENT_ID_BYTES
 
 U64_MAX = (1 << 64) - 1

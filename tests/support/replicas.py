@@ -4,8 +4,8 @@ import asyncio
 from types import SimpleNamespace
 
 from kvnode.replica.erasure_marks import ErasureMarks
-from kvnode.replica.node_state import NodeState
 from kvnode.replica.replica import Replica
+from kvnode.state.node_state import NodeState
 from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.settings import (
     ClusterSettings,

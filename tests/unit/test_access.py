@@ -12,14 +12,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.errors import AdminRequestRefused, CorruptBlock
-from kvnode.replica import access
-from kvnode.replica.access import NAME_BYTES_MAX, AccessRegistry
 from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
 from kvnode.rpc.operations import Op
 from kvnode.security.identity import HostIdentity
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.services import access as access_news
 from kvnode.services.access import AccessRegistrySync
+from kvnode.state import registry
+from kvnode.state.registry import NAME_BYTES_MAX, ClusterRegistry
 from kvnode.storage.keys import ACCESS_CONTROL_PREFIX
 from kvnode.topology.ids import NodeId
 from kvnode.views.backup import encode_last_backup_time
@@ -71,7 +71,7 @@ entries = st.lists(revocations | quotas | addresses | issues, max_size=8)
 
 
 def book_of(*told):
-    book = AccessRegistry()
+    book = ClusterRegistry()
     for message in told:
         book.merge(message, NOW_S)
     return book
@@ -89,7 +89,7 @@ def content(book):
 
 
 def test_access_registry_lists_issued_tokens_by_name_until_they_expire(monkeypatch):
-    book, heard = AccessRegistry(), AccessRegistry()
+    book, heard = ClusterRegistry(), ClusterRegistry()
     told = []
     book.change_callbacks.append(lambda: told.append("changed"))
     long = Grant("shop", "t1", frozenset({Scope.CREATE}), NOW_S, NOW_S + 90 * DAY_S)
@@ -107,9 +107,9 @@ def test_access_registry_lists_issued_tokens_by_name_until_they_expire(monkeypat
     book.drop_expired(after.expires_at_s)
     assert not book.issued_grants
 
-    monkeypatch.setattr(access, "TRACKED_TOKEN_NAMES_MAX", 1)
+    monkeypatch.setattr(registry, "TRACKED_TOKEN_NAMES_MAX", 1)
     assert heard.record_issued_token(Grant("new", "", short.scopes, NOW_S, NOW_S + 9), NOW_S) == []
-    monkeypatch.setattr(access, "TRACKED_TOKEN_NAMES_MAX", 2)
+    monkeypatch.setattr(registry, "TRACKED_TOKEN_NAMES_MAX", 2)
     for _ in range(2):
         assert heard.record_issued_token(Grant("new", "", short.scopes, NOW_S, NOW_S + 9), NOW_S)
 
@@ -155,7 +155,7 @@ def test_latest_quota_revocation_or_address_change_takes_effect_despite_clock_sk
 
 
 def test_revocation_is_kept_until_its_last_token_expires():
-    book = AccessRegistry()
+    book = ClusterRegistry()
     book.revoke("shop", NOW_S, SKEW_S)
     book.set_address("a1", NodeAddress("a1.example", 1, 2, 3), NOW_S)
     for quota in (Quota(5), Quota()):
@@ -176,10 +176,10 @@ def test_revocation_is_kept_until_its_last_token_expires():
 
 
 def test_full_access_registry_rejects_new_entries_from_operators_but_not_from_peers(monkeypatch):
-    monkeypatch.setattr(access, "REVOKED_TOKEN_NAMES_MAX", 2)
-    monkeypatch.setattr(access, "QUOTAS_MAX", 1)
-    monkeypatch.setattr(access, "NODE_ADDRESS_OVERRIDES_MAX", 1)
-    book = AccessRegistry()
+    monkeypatch.setattr(registry, "REVOKED_TOKEN_NAMES_MAX", 2)
+    monkeypatch.setattr(registry, "QUOTAS_MAX", 1)
+    monkeypatch.setattr(registry, "NODE_ADDRESS_OVERRIDES_MAX", 1)
+    book = ClusterRegistry()
     book.revoke("a", NOW_S, SKEW_S)
     book.revoke("b", NOW_S, SKEW_S)
     with pytest.raises(
@@ -202,7 +202,7 @@ def test_full_access_registry_rejects_new_entries_from_operators_but_not_from_pe
 def test_revoking_a_token_name_longer_than_128_bytes_is_rejected():
     """The limit counts bytes, not characters, because names are stored as bytes."""
     with pytest.raises(ValueError, match="at most 128 bytes"):
-        AccessRegistry().revoke("ä" * 64 + "x", NOW_S, SKEW_S)
+        ClusterRegistry().revoke("ä" * 64 + "x", NOW_S, SKEW_S)
 
 
 def test_accepts_entries_of_maximum_size():
@@ -211,7 +211,7 @@ def test_accepts_entries_of_maximum_size():
         (b"na1", struct.pack(">QHHH", NOW_S, 1, 2, 3) + b"x" * 253),
         (b"t" + b"x" * NAME_BYTES_MAX, struct.pack(">Q", 1 << 40)),
     ]
-    assert AccessRegistry().merge(told, NOW_S) == told
+    assert ClusterRegistry().merge(told, NOW_S) == told
 
 
 @pytest.mark.parametrize(
@@ -238,7 +238,7 @@ def test_accepts_entries_of_maximum_size():
 )
 def test_access_registry_merges_no_entry_of_a_message_if_one_entry_is_malformed(entry):
     """The sender has a bug, so the connection is closed and none of its entries are kept."""
-    book = AccessRegistry()
+    book = ClusterRegistry()
     with pytest.raises((ValueError, TypeError)):
         book.merge([(b"tgood", struct.pack(">Q", NOW_S)), entry], NOW_S)
     assert book.page_of_entries() == []
@@ -246,8 +246,8 @@ def test_access_registry_merges_no_entry_of_a_message_if_one_entry_is_malformed(
 
 def test_pagination_returns_every_entry_once(monkeypatch):
     """Entries are sorted by key, so that the next page can start after the last key."""
-    monkeypatch.setattr(access, "ENTRIES_PER_PAGE", 3)
-    book, found, after = AccessRegistry(), [], b""
+    monkeypatch.setattr(registry, "ENTRIES_PER_PAGE", 3)
+    book, found, after = ClusterRegistry(), [], b""
     for number in range(7):
         book.revoke(f"token {number}", NOW_S, SKEW_S)
     while page := book.page_of_entries(after):
@@ -260,14 +260,14 @@ def test_pagination_returns_every_entry_once(monkeypatch):
 def started(disk, now_s=NOW_S):
     """Return the registry of a node started on this disk, and the means to commit its changes."""
     loop = HandCrankedLoop()
-    book = AccessRegistry(memory_engine(loop, disk))
+    book = ClusterRegistry(memory_engine(loop, disk))
     book.load_from_disk(now_s)
     return book, loop.run_all
 
 
 def test_unknown_entries_from_a_newer_release_stay_on_disk():
     later = b"\xeeshop", b"something new"
-    book = AccessRegistry()
+    book = ClusterRegistry()
     assert (
         book.merge([later, (b"tshop", struct.pack(">Q", NOW_S))], NOW_S) == book.page_of_entries()
     )
@@ -325,7 +325,7 @@ class Nodes:
         self.links = []
         self.reviewed = set()
         self.under_way = deque()
-        self.books = {node: AccessRegistry() for node in names}
+        self.books = {node: ClusterRegistry() for node in names}
         self.news = {
             node: AccessRegistrySync(
                 context_of(
@@ -385,7 +385,7 @@ def test_registry_change_propagates_to_all_nodes(shape, monkeypatch):
         assert nodes.deliver() == 2 * 2 * len(nodes.links)
         assert len({book.digest for book in nodes.books.values()}) == 1
         assert f"token of {node}" in nodes.books[NODES[0]].revocation_cutoffs_s
-    restored = AccessRegistry()
+    restored = ClusterRegistry()
     nodes.news[NODES[0]].import_entries(restored.revoke("of a backup", 5, 1))
     nodes.deliver()
     assert "of a backup" in nodes.books[NODES[-1]].revocation_cutoffs_s
@@ -393,7 +393,7 @@ def test_registry_change_propagates_to_all_nodes(shape, monkeypatch):
 
 
 def test_newly_connected_peer_receives_all_earlier_entries(monkeypatch):
-    monkeypatch.setattr(access, "ENTRIES_PER_PAGE", 2)
+    monkeypatch.setattr(registry, "ENTRIES_PER_PAGE", 2)
     nodes = Nodes()
     for link in (LINE[0], LINE[2]):
         nodes.link(*link)
@@ -473,7 +473,7 @@ def test_host_counts_as_replaced_only_if_its_certificate_predates_the_address_ch
     host, since_s, was_replaced
 ):
     """A newer certificate may mean that the node was replaced a second time."""
-    book, now = AccessRegistry(), NodeAddress("10.0.0.7", 1, 2, 3)
+    book, now = ClusterRegistry(), NodeAddress("10.0.0.7", 1, 2, 3)
     book.set_address("a1", now, NOW_S)
     assert book.node_address_if_moved("a1", HostIdentity((host,), since_s)) == (
         now if was_replaced else None
@@ -482,7 +482,7 @@ def test_host_counts_as_replaced_only_if_its_certificate_predates_the_address_ch
 
 def test_document_service_cannot_revoke_tokens():
     nodes = Nodes()
-    (entry,) = AccessRegistry().revoke("shop", 1, 0)
+    (entry,) = ClusterRegistry().revoke("shop", 1, 0)
     hear = nodes.news[NODES[0]].handlers()[Op.ACCESS]
     with pytest.raises(ValueError, match="may not send token revocations"):
         hear(None, 0, 1.0, [f"{CLIENT_NAME_PREFIX}1", [entry], True])

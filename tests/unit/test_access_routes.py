@@ -13,14 +13,14 @@ from structlog.testing import capture_logs
 
 from cluster.admin import api
 from kvnode.admin.access import access_routes
-from kvnode.admin.erasure import erase
+from kvnode.admin.document_erasure import erase
 from kvnode.admin.events import EventRingBuffer
 from kvnode.admin.listener import AdminListener, AdminListenerConfig
 from kvnode.errors import MalformedAdminRequest
-from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope, TokenSigner, TokenVerifier
 from kvnode.services.access import AccessRegistrySync
 from kvnode.services.jobs import Jobs
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
@@ -45,7 +45,7 @@ class StubNode:
         self.certificates = None
         self.rings = SimpleNamespace(region_of={NodeId("a1"): "a", NodeId("a2"): "a"})
         self.layout_changes = SimpleNamespace(staged_changes=StagedChanges(add=(member("a9"),)))
-        self.access = AccessRegistry()
+        self.access = ClusterRegistry()
         self.access_sync = AccessRegistrySync(
             context_of(transport=TRANSPORT, clock=self.clock), self.access
         )

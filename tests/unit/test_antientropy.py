@@ -8,7 +8,7 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from kvnode.record import Create, Record
+from kvnode.model.record import Create, Record
 from kvnode.rpc.operations import Op
 from kvnode.services.background_throttle import BURST_DURATION_S, BackgroundThrottle
 from kvnode.services.jobs import Jobs, JobState

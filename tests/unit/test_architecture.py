@@ -28,12 +28,14 @@ PACKAGES = ("kvnode", "docservice", "cluster")
 #: The layers, lowest first. A module may import from its own line and from earlier lines. Entry
 #: points (``__main__``) are above all layers.
 LAYERS = """
-    kvnode.errors kvnode.log kvnode.topology
+    kvnode.errors kvnode.runtime kvnode.topology
     kvnode.security kvnode.views
+    kvnode.model
     kvnode
     kvnode.rpc
     kvnode.storage
     kvnode.config
+    kvnode.state
     kvnode.replica
     kvnode.coordinator
     kvnode.services
@@ -61,17 +63,17 @@ WORLD = """
     os random resource secrets signal socket subprocess threading time uuid uvloop
 """
 ADAPTERS = """
-    kvnode.system kvnode.log kvnode.process kvnode.capacity kvnode.storage
+    kvnode.runtime.system kvnode.runtime.log kvnode.process kvnode.capacity kvnode.storage
     kvnode.replica.old_databases kvnode.rpc.transport kvnode.security.listener docservice.standin
-    kvnode.config kvnode.coredumps kvnode.streams docservice.client cluster
+    kvnode.config kvnode.runtime.coredumps kvnode.runtime.streams docservice.client cluster
 """
 #: Pure logic, which must not import any module in IO_MODULES.
 PURE = """
-    kvnode.record kvnode.codec kvnode.generations kvnode.topology kvnode.views kvnode.tracing
+    kvnode.model kvnode.topology kvnode.views kvnode.tracing
     kvnode.security.identity kvnode.security.tokens kvnode.capacity.capacity kvnode.rpc.frames
     kvnode.storage.rows kvnode.storage.keys kvnode.replica.hashtree kvnode.replica.lifecycle
     kvnode.replica.hints kvnode.replica.outbox kvnode.replica.quarantine kvnode.replica.records
-    kvnode.replica.access kvnode.coordinator.quorum kvnode.coordinator.placement
+    kvnode.state.registry kvnode.coordinator.quorum kvnode.coordinator.placement
     kvnode.clocks kvnode.coordinator.timestamps
     kvnode.services.background_throttle docservice.session docservice.documents cluster.sizing
     cluster.edge
@@ -247,7 +249,7 @@ def test_only_the_codec_knows_record_versions(modules):
         for module, names in code.items()
         if any(version.search(name or "") and "CGROUP" not in name for name in names)
     }
-    assert knowing == {"kvnode.codec", "codec.h"}
+    assert knowing == {"kvnode.model.codec", "codec.h"}
 
 
 @pytest.mark.slow

@@ -5,14 +5,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.attributes import (
+from kvnode.errors import CorruptRecord
+from kvnode.model.attributes import (
     Attributes,
     StoredAttributes,
     client_attributes_json,
     decode_attributes,
     encode_attributes,
 )
-from kvnode.errors import CorruptRecord
 
 
 @given(

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from kvnode.record import Record
+from kvnode.model.record import Record
 from kvnode.rpc.operations import Op
 from kvnode.storage.backlog import SLOWDOWN_TABLES, STOP_TABLES, CompactionBacklog
 from kvnode.storage.database import create_database

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from cluster.admin.cluster import Cluster
 from cluster.backup.manifest import read_manifest
 from cluster.directory import ClusterDirectory
-from kvnode.codec import encode
 from kvnode.errors import AdminRequestRefused
-from kvnode.record import Create, Record, Tombstone, merge
+from kvnode.model.codec import encode
+from kvnode.model.record import Create, Record, Tombstone, merge
 from kvnode.services.backup.lines import line_to_record, record_to_line, required_record_version
 from kvnode.services.backup.reading import _reject_outdated_backup_client
 from kvnode.topology.ids import format_document_id, id_from_idempotency_key

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from cluster.admin import discovery
 from cluster.backup.nodes import BackupClient, NodeFailed
-from kvnode.codec import encode
 from kvnode.errors import MalformedAdminRequest
-from kvnode.record import Create, Record, Tombstone
+from kvnode.model.codec import encode
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.hashtree import digest_of
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.services.background_throttle import BackgroundThrottle

@@ -11,7 +11,7 @@ from cluster.backup.index import IndexWriter
 from cluster.backup.reading import open_backup, read_lines
 from cluster.backup.scope import build_scope
 from cluster.backup.writing import write_file
-from kvnode.attributes import StoredAttributes, encode_attributes
+from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.services.backup.lines import required_record_version
 from kvnode.topology.ids import format_document_id, id_from_idempotency_key, uuid7
 from kvnode.views.backup import BackupClusterInfo, BackupLine

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from kvnode.attributes import StoredAttributes, encode_attributes
-from kvnode.codec import LifetimeFamily, encode, lifetime_of, verify
 from kvnode.errors import CorruptBlock, DiskLow, StoreError
+from kvnode.model.attributes import StoredAttributes, encode_attributes
+from kvnode.model.codec import LifetimeFamily, encode, lifetime_of, verify
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.native import core
-from kvnode.record import Create, Record, Tombstone
 from kvnode.replica import hashtree, id_filter
 from kvnode.replica import records as stored
 from kvnode.replica.lifecycle import PurgeState

@@ -18,10 +18,10 @@ from cluster.commands.documents import _print_document
 from cluster.loading.documents import Document, RejectedInput
 from cluster.loading.files import InputFile, parse_input_files
 from cluster.loading.formats import InputFormat, InputOptions
-from kvnode.attributes import StoredAttributes, encode_attributes
-from kvnode.codec import encode
 from kvnode.errors import AdminRequestRefused
-from kvnode.record import CONTENT_BYTES_MAX, Create, Record, Tombstone
+from kvnode.model.attributes import StoredAttributes, encode_attributes
+from kvnode.model.codec import encode
+from kvnode.model.record import CONTENT_BYTES_MAX, Create, Record, Tombstone
 from kvnode.services.backup import reading
 from kvnode.services.backup.lines import line_to_record, record_to_line
 from kvnode.views.backup import REQUEST_BYTES_MAX, BackupPage, RecordsByIdRequest

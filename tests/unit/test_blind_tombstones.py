@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.record import Record, Tombstone, merge
+from kvnode.model.record import Record, Tombstone, merge
 
 
 @given(st.integers(0, 2**48), st.integers(0, 2**40), st.booleans())

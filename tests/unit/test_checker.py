@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from docservice.documents import DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import Unavailable, WriteTimeout
-from kvnode.record import Record, Tombstone
+from kvnode.model.record import Record, Tombstone
 from kvnode.store import ReadResult, WriteOptions
 from tests.simulation.checker.checks import judge, judge_converged
 from tests.simulation.checker.history import Kind, NoAnswer

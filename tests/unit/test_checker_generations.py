@@ -8,9 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from docservice.documents import CreateSuccess, DocumentDeleted, FoundDocument
-from kvnode import record
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, WriteTimeout
-from kvnode.record import Create, Record, Tombstone
+from kvnode.model import record
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.store import ReadOptions, ReadResult, WriteOptions, WriteResult
 from scripts.exemptions import Exemptions
 from tests.simulation.checker import generations

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from docservice.documents import DocumentDeleted, DocumentNotFound, FoundDocument
 from docservice.format5 import KeyClaimed
 from docservice.keys import UnchangedPutResult
-from kvnode.codec import encode
 from kvnode.errors import (
     IdempotencyKeyDeleted,
     IdempotencyKeyReused,
@@ -17,7 +16,8 @@ from kvnode.errors import (
     Unavailable,
     WriteTimeout,
 )
-from kvnode.record import Create, Record, Status, Tombstone
+from kvnode.model.codec import encode
+from kvnode.model.record import Create, Record, Status, Tombstone
 from kvnode.replica.conflicts import IdempotencyConflict, _encode_conflict_row, without_fingerprints
 from kvnode.replica.hints import encode_hint
 from kvnode.replica.outbox import ENTRY_ROW

@@ -11,8 +11,10 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from kvnode import codec, storage
-from kvnode.codec import (
+from kvnode import storage
+from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.model import codec
+from kvnode.model.codec import (
     HEADER_BYTES,
     NEWEST_RECORD_VERSION,
     RECORD_BYTES_MAX,
@@ -21,8 +23,7 @@ from kvnode.codec import (
     header_of,
     verify,
 )
-from kvnode.errors import CorruptRecord, UnsupportedFormat
-from kvnode.record import (
+from kvnode.model.record import (
     ATTRIBUTES_BYTES_MAX,
     CONTENT_BYTES_MAX,
     DEFAULT_CONTENT_BYTES_MAX,

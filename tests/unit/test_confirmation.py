@@ -5,12 +5,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvnode.codec import encode, header_of
 from kvnode.errors import Unavailable
+from kvnode.model.codec import encode, header_of
 from kvnode.rpc.operations import FetchCaveat
+from kvnode.runtime.work import await_callback_result
 from kvnode.store import ReadOptions, ReadResult
 from kvnode.topology.ring import ReplicaTarget
-from kvnode.work import await_callback_result
 from tests.support.owners import Fate, virtually
 from tests.unit.test_coordinator import A1, A2, A3, A4, DEADLINE_S, DELETED, FIRST, LIVE, Region
 

@@ -14,10 +14,9 @@ import uvloop
 
 from kvnode import client as client_module
 from kvnode.client import ClusterClient
-from kvnode.codec import encode
 from kvnode.config.running import RunningSettings
-from kvnode.log import create_process_logger
-from kvnode.record import Create, Record
+from kvnode.model.codec import encode
+from kvnode.model.record import Create, Record
 from kvnode.rpc import connection as connection_module
 from kvnode.rpc import links as links_module
 from kvnode.rpc import liveness
@@ -26,8 +25,9 @@ from kvnode.rpc.connection import FLUSH_THRESHOLD_BYTES, Connection
 from kvnode.rpc.frames import FRAME_BYTES_MAX, HELLO_BYTES_MAX, ProtocolError, encode_frame
 from kvnode.rpc.handshake import PROTOCOL_VERSION
 from kvnode.rpc.operations import Op
+from kvnode.runtime.log import create_process_logger
+from kvnode.runtime.system import SystemClock, SystemEntropy
 from kvnode.store import ReadOptions
-from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import start_layout_change
 from kvnode.topology.settings import ClusterSettings

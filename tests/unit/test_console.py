@@ -29,8 +29,8 @@ from kvnode.admin.console.monitor import ClusterMonitor, ParsedLogEvent
 from kvnode.admin.console.overview import build_overview
 from kvnode.admin.events import EventRingBuffer
 from kvnode.config.clusterfile import find_node
-from kvnode.replica.access import AccessRegistry
-from kvnode.system import SystemClock
+from kvnode.runtime.system import SystemClock
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.ids import NodeId, format_document_id
 from kvnode.topology.layout import next_phase_layout, start_layout_change
 from kvnode.topology.rings import build_initial_rings
@@ -267,7 +267,7 @@ async def listening():
         rings=RINGS,
         clock=SystemClock(),
         certificates=None,
-        access=AccessRegistry(),
+        access=ClusterRegistry(),
     )
     traces = SimpleNamespace(list_traces=AsyncMock(return_value=TracesView("a1", [])))
     app = web.Application()
@@ -395,7 +395,7 @@ async def test_plots_show_history_as_soon_as_the_page_opens():
 
 def test_poller_follows_membership_and_address_changes():
     """A console that is already open cannot learn of these changes from the cluster file."""
-    rings, book = build_initial_rings(SETTINGS).copy(), AccessRegistry()
+    rings, book = build_initial_rings(SETTINGS).copy(), ClusterRegistry()
     watch = ClusterMonitor(SETTINGS, rings, SystemClock(), locate=book.node_with_current_address)
     before = dict(watch._poller.nodes)
     book.set_address("a2", NodeAddress("fd00::9", 1, 2, 3), 1)

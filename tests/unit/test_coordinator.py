@@ -16,8 +16,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from kvnode.codec import encode
-from kvnode.coordinator import batching, coordinator, handlers, write, writes
+from kvnode.coordinator import batching, coordinator, handlers, write, write_starter
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.format5.voter import Format5Voter
@@ -36,9 +35,12 @@ from kvnode.errors import (
     Unavailable,
     WriteTimeout,
 )
-from kvnode.record import Create, Record, Tombstone, VersionSeenByClient, merge
+from kvnode.model.codec import encode
+from kvnode.model.record import Create, Record, Tombstone, VersionSeenByClient, merge
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S
 from kvnode.rpc.operations import FetchResult, Op
+from kvnode.runtime.system import SystemEntropy
+from kvnode.runtime.work import await_callback_result, run_concurrently, start
 from kvnode.storage.keys import hint_key, record_key
 from kvnode.store import (
     CoordinatorCounts,
@@ -49,11 +51,9 @@ from kvnode.store import (
     WriteResult,
     single_result_or_raise,
 )
-from kvnode.system import SystemEntropy
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId
 from kvnode.topology.ring import MovingPartitionOwners, Ring
 from kvnode.topology.settings import HintSettings
-from kvnode.work import await_callback_result, run_concurrently, start
 from tests.support.capacity import new_capacity
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
 from tests.support.replicas import node_state_of
@@ -1026,7 +1026,7 @@ async def test_create_is_rejected_even_if_only_other_replicas_know_that_its_key_
 @virtually
 async def test_coordinator_rejects_writes_when_overloaded_or_unhealthy(monkeypatch):
     """The error gives the reason, and another coordinator may accept the write."""
-    monkeypatch.setattr(writes, "WRITES_IN_FLIGHT_MAX", 2)
+    monkeypatch.setattr(write_starter, "WRITES_IN_FLIGHT_MAX", 2)
     region = Region(A1)
 
     async def error_of_create():

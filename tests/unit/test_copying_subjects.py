@@ -13,8 +13,8 @@ from cluster.loading.documents import RejectedInput
 from cluster.loading.files import InputFile, parse_input_files
 from cluster.loading.formats import InputOptions
 from docservice.client import Client, NotFound
-from kvnode.attributes import StoredAttributes, encode_attributes
-from kvnode.subjects import SubjectHasher
+from kvnode.model.attributes import StoredAttributes, encode_attributes
+from kvnode.model.subjects import SubjectHasher
 from kvnode.topology.ids import fingerprint_secret
 from kvnode.views.backup import BackupClusterInfo, RestoreResult
 from tests.support.backups import write_backup

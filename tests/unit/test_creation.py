@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from docservice.creation import NewDocument, new_documents, prepare_document, select_record_builder
-from kvnode.attributes import Attributes, decode_attributes, encode_attributes
+from kvnode.model.attributes import Attributes, decode_attributes, encode_attributes
 from kvnode.topology.formats import KEY_GENERATIONS_FORMAT
 
 #: The digests are those of the ids and records that release 0.2.0 builds.

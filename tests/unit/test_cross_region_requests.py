@@ -11,10 +11,17 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.codec import encode
 from kvnode.coordinator.regions import CrossRegionReader, EachQuorumCoordinator
 from kvnode.errors import ReadTimeout, Unavailable, WriteTimeout
-from kvnode.record import Create, Record, Tombstone, VersionSeenByClient, merge, region_name_hash
+from kvnode.model.codec import encode
+from kvnode.model.record import (
+    Create,
+    Record,
+    Tombstone,
+    VersionSeenByClient,
+    merge,
+    region_name_hash,
+)
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op

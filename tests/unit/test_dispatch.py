@@ -10,13 +10,17 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from kvnode.codec import encode
 from kvnode.coordinator.format5.voter import Format5Voter, Format5VoterHandlers
 from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.errors import IdempotencyKeyReused, Overloaded, StoreError, Unavailable
-from kvnode.record import DEFAULT_CONTENT_BYTES_MAX, Create, Record, Tombstone, VersionSeenByClient
-from kvnode.replica.access import AccessRegistry
-from kvnode.replica.cluster_state import INCARNATION_ID_BYTES
+from kvnode.model.codec import encode
+from kvnode.model.record import (
+    DEFAULT_CONTENT_BYTES_MAX,
+    Create,
+    Record,
+    Tombstone,
+    VersionSeenByClient,
+)
 from kvnode.replica.handlers import (
     DocumentInspection,
     RecordMetadata,
@@ -38,6 +42,7 @@ from kvnode.rpc.operations import (
     decode_write_response,
     validate_response,
 )
+from kvnode.runtime.system import SystemClock, SystemEntropy
 from kvnode.services.access import AccessRegistrySync
 from kvnode.services.layout.phases import LayoutPhaseService
 from kvnode.services.membership.gossip import Gossip
@@ -45,13 +50,15 @@ from kvnode.services.membership.lease_manager import LeaseManager
 from kvnode.services.membership.upgrade import RollingUpgrade
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
 from kvnode.services.regions.watermark_tree import WatermarkAggregator
-from kvnode.services.removal.erasure import DiskErasureService
-from kvnode.services.removal.erasures import ErasureCoordinator
+from kvnode.services.removal.disk_erasure import DiskErasureService
+from kvnode.services.removal.erasure_coordinator import ErasureCoordinator
 from kvnode.services.removal.handlers import LocalErasure
 from kvnode.services.removal.purge import TombstonePurger
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.tree_reader import MerkleTreeReader
 from kvnode.services.repair.vote_copier import VoteCopier
+from kvnode.state.cluster_state import INCARNATION_ID_BYTES
+from kvnode.state.registry import ClusterRegistry
 from kvnode.storage.commit import PENDING_BYTES_MAX
 from kvnode.store import (
     ReadOptions,
@@ -61,7 +68,6 @@ from kvnode.store import (
     WriteOptions,
     WriteResult,
 )
-from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import HintSettings, TraceSettings
 from kvnode.tracing import Tracer
@@ -208,7 +214,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             **lease_manager.handlers(),
             **RollingUpgrade(context).handlers(),
             **gone_region_tracker.handlers(),
-            **AccessRegistrySync(context, AccessRegistry(engine)).handlers(),
+            **AccessRegistrySync(context, ClusterRegistry(engine)).handlers(),
             **layouts.handlers(),
             **WatermarkAggregator(
                 context,

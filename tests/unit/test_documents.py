@@ -21,10 +21,10 @@ from docservice.documents import (
 )
 from docservice.session import Session, SessionTokenCodec
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
-from kvnode.record import FINGERPRINT_BYTES, Create, Record
+from kvnode.model.record import FINGERPRINT_BYTES, Create, Record
+from kvnode.runtime.work import await_callback_result
 from kvnode.topology.ids import DocumentId, id_from_idempotency_key, partition_of
 from kvnode.topology.settings import ClusterSettings, LifecycleSettings, ReplicationSettings
-from kvnode.work import await_callback_result
 from tests.support.http import NOW_MS, StoppedWallClock
 from tests.support.stores import MemoryStore
 

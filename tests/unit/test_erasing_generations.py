@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from kvnode.codec import decode, encode
 from kvnode.errors import IdempotencyKeyDeleted
-from kvnode.generations import Proposal
-from kvnode.record import Create, Record, Tombstone, merge
+from kvnode.model.codec import decode, encode
+from kvnode.model.generations import Proposal
+from kvnode.model.record import Create, Record, Tombstone, merge
 from kvnode.replica.copies import pages_of_pending_document_copies
 from kvnode.replica.votes import Vote
 from kvnode.store import WriteOptions, check_repeated_idempotency_key

@@ -8,22 +8,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.codec import encode
 from kvnode.coordinator.format5.voter import Format5Voter
 from kvnode.errors import Overloaded
-from kvnode.record import Create, Record, Tombstone
+from kvnode.model.codec import encode
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.erasure_marks import NON_RECORD_KEY_RANGES
 from kvnode.replica.hashtree import digest_of
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.services.removal import receipts
 from kvnode.services.removal.deleted_content_eraser import DeletedContentEraser
-from kvnode.services.removal.erased_copy_cleaner import ErasedCopyCleaner
-from kvnode.services.removal.erasure import (
+from kvnode.services.removal.disk_erasure import (
     BYTES_PER_FILE_REWRITE_MAX,
     GAP_BETWEEN_RANGES_BYTES_MAX,
     DiskErasureService,
     count_ranges_to_rewrite_together,
 )
+from kvnode.services.removal.erased_copy_cleaner import ErasedCopyCleaner
 from kvnode.services.removal.handlers import LocalErasure
 from kvnode.services.service import RunOutcome
 from kvnode.storage.identity import DatabaseIdentity

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from kvnode.erasure_order import ErasureOrder
-from kvnode.erasure_receipt import InvalidReceipt, ReceiptSigner, SubjectClaim
+from kvnode.model.erasure_order import ErasureOrder
+from kvnode.model.erasure_receipt import InvalidReceipt, ReceiptSigner, SubjectClaim
 
 SECRET, CLUSTER_ID = b"s" * 32, b"c" * 16
 SIGNER = ReceiptSigner(SECRET, CLUSTER_ID)

@@ -27,10 +27,10 @@ from cluster.loading.files import InputFile, parse_input_files
 from cluster.loading.formats import InputOptions
 from docservice import standin
 from docservice.client import Client, Deleted, InvalidDocument, NewDocument, NotFound
-from kvnode.attributes import StoredAttributes, encode_attributes
 from kvnode.config.template import render_cluster_file
-from kvnode.record import FINGERPRINT_BYTES
-from kvnode.replica.access import AccessRegistry
+from kvnode.model.attributes import StoredAttributes, encode_attributes
+from kvnode.model.record import FINGERPRINT_BYTES
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.ids import (
     derive_tenant_id_xor_mask,
     format_document_id,
@@ -294,7 +294,7 @@ class TestDocumentsOfRelease02:
         line("of a known tenant", "k", "shop", records=("key",)),
         line("of another tenant", "report", "clinic", records=("key",)),
     )
-    ACCESS = AccessRegistry().set_quota("shop", Quota(1.0), 1)
+    ACCESS = ClusterRegistry().set_quota("shop", Quota(1.0), 1)
 
     @pytest.mark.parametrize("secure", [True, None])
     def test_tenant_is_proved_by_the_key_or_else_unknown(self, export, target, secure):

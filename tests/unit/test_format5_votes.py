@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from kvnode.codec import encode
 from kvnode.coordinator.format5.voter import Format5Voter
-from kvnode.record import Create, Record
+from kvnode.model.codec import encode
+from kvnode.model.record import Create, Record
 from kvnode.storage.keys import (
     IDEMPOTENCY_VOTE_PREFIX,
     idempotency_vote_key,

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.replica.access import AccessRegistry
+from kvnode.state.registry import ClusterRegistry
 from kvnode.views.former_disks import LEFT, REPLACED, FormerDisk, last_departure, unwiped_nodes
 
 disks = st.builds(
@@ -20,7 +20,7 @@ disks = st.builds(
 
 @given(st.lists(disks, max_size=8), st.randoms())
 def test_a_disk_is_named_unless_a_record_of_that_same_disk_says_wiped(recorded, chance):
-    first, second = AccessRegistry(), AccessRegistry()
+    first, second = ClusterRegistry(), ClusterRegistry()
     entries = [entry for disk in recorded for entry in first.set_former_disk(disk, 10)]
     chance.shuffle(entries)
     second.merge(entries, 1 << 39)
@@ -34,7 +34,7 @@ def test_a_disk_is_named_unless_a_record_of_that_same_disk_says_wiped(recorded, 
 @pytest.mark.parametrize("key", [b"w", b"wa1/a/left", b"wa1/a/left/x", b"w`rm`/a/left/1"])
 def test_rejects_a_malformed_key(key):
     with pytest.raises(ValueError, match="former disk"):
-        AccessRegistry().merge([(key, bytes(8))], 0)
+        ClusterRegistry().merge([(key, bytes(8))], 0)
 
 
 def test_only_the_latest_departure_describes_a_node():

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from docservice.session import Session, entry_for_deleted_document, entry_for_live_document
-from kvnode.codec import decode, encode, required_format
 from kvnode.errors import NotPartitionOwner, Overloaded, ReplicaFenced, StaleCopy
-from kvnode.generations import Proposal, propose_successor, tombstone_of_expired
-from kvnode.record import (
+from kvnode.model.codec import decode, encode, required_format
+from kvnode.model.generations import Proposal, propose_successor, tombstone_of_expired
+from kvnode.model.record import (
     Create,
     Record,
     Tombstone,

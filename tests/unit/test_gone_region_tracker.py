@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from kvnode.errors import AdminRequestRefused
-from kvnode.replica.cluster_state import REGION_STATE_COUNTER_MAX, RegionStates
 from kvnode.rpc.operations import Op
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
+from kvnode.state.cluster_state import REGION_STATE_COUNTER_MAX, RegionStates
 from kvnode.topology.ids import NodeId
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop

@@ -10,12 +10,12 @@ import pytest
 from msgspec.structs import replace
 
 from kvnode.clocks.guard import ClockGuard
-from kvnode.replica.cluster_state import Incarnation
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.liveness import HEARTBEAT_INTERVAL_S, PROBE_TIMEOUT_S, SUSPECT_PEER_TIMEOUT_S
 from kvnode.rpc.operations import Op
 from kvnode.services.membership.clocks import ClockSkewMonitor
 from kvnode.services.membership.gossip import Gossip
+from kvnode.state.cluster_state import Incarnation
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import (
     INTERVALS_UNTIL_DEAD,

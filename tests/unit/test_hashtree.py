@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.codec import LifetimeFamily, encode, lifetime_of
-from kvnode.record import Record
+from kvnode.model.codec import LifetimeFamily, encode, lifetime_of
+from kvnode.model.record import Record
 from kvnode.replica import hashtree
 from kvnode.replica.hashtree import (
     FANOUT,

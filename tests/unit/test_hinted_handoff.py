@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from kvnode.codec import encode
-from kvnode.record import Create, Record, Tombstone
+from kvnode.model.codec import encode
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.operations import FetchResult

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.codec import encode
-from kvnode.ports import CorruptionTolerantScanResult
-from kvnode.record import Create, Record, Tombstone, merge
+from kvnode.model.codec import encode
+from kvnode.model.record import Create, Record, Tombstone, merge
 from kvnode.replica.hints import Hints, decode_hint, encode_hint
+from kvnode.runtime.ports import CorruptionTolerantScanResult
 from kvnode.storage.keys import (
     HINT_PREFIX,
     PENDING_ERASURE_PREFIX,

@@ -13,16 +13,16 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
 from kvnode.errors import CorruptBlock
-from kvnode.replica.cluster_state import (
+from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.operations import Op
+from kvnode.services.membership.lease_manager import LeaseManager
+from kvnode.state.cluster_state import (
     INCARNATION_ID_BYTES,
     Incarnation,
     Incarnations,
     decode_incarnations,
     parse_incarnation_field,
 )
-from kvnode.rpc.connection import RpcFailure
-from kvnode.rpc.operations import Op
-from kvnode.services.membership.lease_manager import LeaseManager
 from kvnode.storage.identity import DatabaseIdentity, begin_incarnation, increase_incarnation
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.topology.ids import NodeId

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.admin.reports import report_quarantine
-from kvnode.codec import encode
-from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
+from kvnode.model.codec import encode
+from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.replica.handlers import (
     DocumentInspection,
     RecordMetadata,

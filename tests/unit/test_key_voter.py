@@ -7,10 +7,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvnode.codec import encode, header_of
 from kvnode.errors import DiskLow, NotPartitionOwner, Overloaded, ReplicaFenced
-from kvnode.generations import Proposal
-from kvnode.record import Record
+from kvnode.model.codec import encode, header_of
+from kvnode.model.generations import Proposal
+from kvnode.model.record import Record
 from kvnode.replica.votes import Vote, decode_vote
 from kvnode.rpc.operations import PrepareResponse
 from kvnode.services.service import RunOutcome

@@ -5,16 +5,16 @@ from random import Random
 
 import pytest
 
-from kvnode.codec import RECORD_BYTES_MAX, decode, encode
 from kvnode.errors import StoreError
-from kvnode.ports import SCAN_PAGE_BYTES
-from kvnode.record import CONTENT_BYTES_MAX, Create, Record, Tombstone
+from kvnode.model.codec import RECORD_BYTES_MAX, decode, encode
+from kvnode.model.record import CONTENT_BYTES_MAX, Create, Record, Tombstone
 from kvnode.replica.replica import MERGE_BYTES_PER_COMMIT_MAX
 from kvnode.rpc import connection, dispatch
 from kvnode.rpc.batches import RECORDS_MAX, parse_record_pairs, unpack_batch
 from kvnode.rpc.dispatch import RequestTasks
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, encode_frame
 from kvnode.rpc.operations import Op
+from kvnode.runtime.ports import SCAN_PAGE_BYTES
 from kvnode.services.repair import exchange
 from kvnode.storage.keys import HINT_PREFIX, scan_prefix_skipping_corruption
 from kvnode.topology.ids import DocumentId

@@ -7,11 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
-from kvnode.replica.cluster_state import load_layouts_from_disk
 from kvnode.services.context import BACKGROUND_REQUEST_TIMEOUT_S
 from kvnode.services.jobs import Jobs, JobState
 from kvnode.services.layout.changes import LayoutChangeService
 from kvnode.services.layout.phases import LayoutPhaseService
+from kvnode.state.cluster_state import load_layouts_from_disk
 from kvnode.storage.keys import layout_key
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import RebalancePhase, next_phase_layout, start_layout_change

@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.replica.cluster_state import Incarnation, Incarnations
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.services.membership.lease_manager import (
@@ -17,6 +16,7 @@ from kvnode.services.membership.lease_manager import (
     LeaseManager,
     lease_expiry_s,
 )
+from kvnode.state.cluster_state import Incarnation, Incarnations
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from tests.support.context import context_of

@@ -5,8 +5,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from kvnode.clocks.guard import ClockGuard
-from kvnode.codec import LifetimeFamily, RecordLifetime, encode, lifetime_of
-from kvnode.record import Create, Record, Tombstone, merge
+from kvnode.model.codec import LifetimeFamily, RecordLifetime, encode, lifetime_of
+from kvnode.model.record import Create, Record, Tombstone, merge
 from kvnode.replica.lifecycle import (
     ExpiryAndPurgePolicy,
     IncomingRecordDecision,

@@ -20,9 +20,9 @@ from hypothesis.stateful import (
 )
 
 import kvnode.replica.replica
-from kvnode.codec import LifetimeFamily, decode, encode, lifetime_of
 from kvnode.errors import ReplicaFenced, StaleCopy
-from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Status, Tombstone, merge
+from kvnode.model.codec import LifetimeFamily, decode, encode, lifetime_of
+from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Status, Tombstone, merge
 from kvnode.replica.hashtree import (
     LeafRange,
     MerkleForest,

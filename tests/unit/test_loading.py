@@ -35,7 +35,7 @@ from cluster.loading.formats import InputFormat, InputOptions
 from cluster.terminal import create_console, print_text
 from cluster.zstd import zstd
 from docservice.client.arguments import TTL_SECONDS_MAX
-from kvnode.record import DEFAULT_CONTENT_BYTES_MAX as CONTENT_BYTES_MAX
+from kvnode.model.record import DEFAULT_CONTENT_BYTES_MAX as CONTENT_BYTES_MAX
 
 characters = st.characters(exclude_categories=["Cs"])
 contents = st.text(characters, max_size=40)

@@ -8,12 +8,12 @@ from functools import partial
 import pytest
 
 from kvnode.capacity.scheduler import LARGE_RECORDS_PER_ITERATION, RequestScheduler
-from kvnode.codec import encode
 from kvnode.errors import Overloaded, ShortOfMemory, StoreError
-from kvnode.record import Record, Tombstone
+from kvnode.model.codec import encode
+from kvnode.model.record import Record, Tombstone
+from kvnode.runtime.work import run_concurrently
 from kvnode.storage.commit import PENDING_BYTES_MAX_FOR_LARGE_VALUES
 from kvnode.store import ReadOptions, WriteOptions
-from kvnode.work import run_concurrently
 from tests.support.capacity import new_capacity, use_up_memory
 from tests.support.owners import Fate, LoopClock, Owner, virtually
 from tests.support.peers import pair

@@ -25,7 +25,7 @@ from kvnode.admin.metrics.requests import (
     merge_histograms,
 )
 from kvnode.errors import DiskLow, StoreError, WriteTimeout
-from kvnode.record import Create, Record, Tombstone
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.rpc.connection import ResponseStats
 from kvnode.rpc.operations import Op
 from kvnode.store import ReadOptions, WriteOptions

@@ -8,17 +8,17 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from kvnode.attributes import StoredAttributes, encode_attributes
-from kvnode.codec import decode, encode, lifetime_of
-from kvnode.erasure_order import ErasureOrder
-from kvnode.record import Create, Record, Tombstone, merge
-from kvnode.replica.access import AccessRegistry
-from kvnode.replica.cluster_state import Incarnation
+from kvnode.model.attributes import StoredAttributes, encode_attributes
+from kvnode.model.codec import decode, encode, lifetime_of
+from kvnode.model.erasure_order import ErasureOrder
+from kvnode.model.record import Create, Record, Tombstone, merge
 from kvnode.replica.hashtree import MerkleForest
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.old_databases import merge_databases
 from kvnode.replica.replica import Replica
+from kvnode.state.cluster_state import Incarnation
+from kvnode.state.registry import ClusterRegistry
 from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.storage.keys import (
     IDENTITY_KEY,
@@ -213,7 +213,7 @@ def test_recovery_merges_idempotency_votes_hints_and_token_revocations_of_both_d
     def told(vote, name, replica):
         engine = replica._engine
         engine.put(idempotency_vote_key(DOCUMENT), vote)
-        book = AccessRegistry(engine)
+        book = ClusterRegistry(engine)
         book.revoke(name, 5, 0)
         book.revoke("both", 5 if vote == b"old" else 7, 0)
         replica.hints.store_hint(TARGET, vote.ljust(16), encode(vote.ljust(16), CREATED), print)
@@ -221,7 +221,7 @@ def test_recovery_merges_idempotency_votes_hints_and_token_revocations_of_both_d
         replica.hints.store_hint(TARGET, DOCUMENT, encode(DOCUMENT, record), print)
 
     def check(replica):
-        engine, book = replica._engine, AccessRegistry(replica._engine)
+        engine, book = replica._engine, ClusterRegistry(replica._engine)
         assert engine.get(idempotency_vote_key(DOCUMENT)) == b"old"
         book.load_from_disk(0)
         assert book.revocation_cutoffs_s == {"before": 5, "since": 5, "both": 7}

@@ -5,8 +5,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from kvnode.replica import outbox as module
-from kvnode.replica.cluster_state import RegionStates
 from kvnode.replica.outbox import ENTRY_ROW, Outbox
+from kvnode.state.cluster_state import RegionStates
 from kvnode.storage.keys import OUTBOX_PREFIX
 from kvnode.topology.ids import partition_of
 from tests.support.handcranked import HandCrankedLoop

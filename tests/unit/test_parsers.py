@@ -27,10 +27,10 @@ from docservice.session import (
     entry_for_deleted_document,
     entry_for_live_document,
 )
-from kvnode.codec import decode, encode
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.errors import CannotStart, ConfigError, CorruptBlock, CorruptRecord, UnsupportedFormat
-from kvnode.record import Create, Record, Tombstone
+from kvnode.model.codec import decode, encode
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.rpc.batches import (
     CODEC_UNCOMPRESSED,
     CODEC_ZLIB,

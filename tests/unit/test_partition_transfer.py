@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from kvnode.codec import encode
-from kvnode.record import Create, Record
+from kvnode.model.codec import encode
+from kvnode.model.record import Create, Record
 from kvnode.services.layout import transfer
 from kvnode.services.layout.transfer import PartitionTransfer
 from kvnode.services.repair.ledger import RepairLedger

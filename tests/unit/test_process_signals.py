@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 from cluster.local import processes
 from kvnode import __main__ as node_main
 from kvnode.errors import CannotStart
-from kvnode.log import LogFile, create_process_logger
 from kvnode.process import Signals, run_program
-from kvnode.system import block_signals_during_startup
+from kvnode.runtime.log import LogFile, create_process_logger
+from kvnode.runtime.system import block_signals_during_startup
 
 LONG_S = 60.0
 SIGNALS = ["INT", "QUIT", "TERM", "HUP", "USR1", "USR2"]
@@ -127,7 +127,7 @@ def test_only_stop_signals_terminate_a_starting_process():
 
 
 STARTS = """
-from kvnode.log import LogFile, create_process_logger
+from kvnode.runtime.log import LogFile, create_process_logger
 from kvnode.process import Signals
 
 file = LogFile()
@@ -150,7 +150,7 @@ def test_log_rotation_signals_do_not_kill_a_starting_process(tmp_path):
 
 SIGNALS_ITSELF_AFTER_EXEC = f"""
 import os, sys
-from kvnode.system import block_signals_during_startup
+from kvnode.runtime.system import block_signals_during_startup
 
 assert os.getpid() == 1
 with block_signals_during_startup():

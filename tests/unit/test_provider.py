@@ -18,7 +18,6 @@ from structlog.testing import LogCapture
 
 from docservice.http import providerkeys
 from docservice.http.providerkeys import KEY_SET_BYTES_MAX, download_keys, open_identity_provider
-from kvnode.replica.access import NAME_BYTES_MAX, AccessRegistry
 from kvnode.security.provider import IdentityProvider, UnusableKeySet
 from kvnode.security.tokens import (
     TOKEN_LIFETIME_MAX_S,
@@ -29,6 +28,7 @@ from kvnode.security.tokens import (
     TokenUnverifiable,
     TokenVerifier,
 )
+from kvnode.state.registry import NAME_BYTES_MAX, ClusterRegistry
 from kvnode.topology.settings import AuthSettings
 from tests.support.names import NAMES
 
@@ -207,7 +207,7 @@ def test_scopes_are_matched_as_whole_words(words):
 @pytest.mark.parametrize("name", [*NAMES, "ä" * (NAME_BYTES_MAX // 2)])
 def test_every_accepted_subject_can_be_revoked(name):
     """Regression: a name's length was checked in characters here, but in bytes on revocation."""
-    book = AccessRegistry()
+    book = ClusterRegistry()
     book.revoke(VERIFIER.verify(token(sub=name), NOW_S).name, NOW_S, 0)
     assert book.is_revoked(name, NOW_S)
     for other in (name + "ä" * (NAME_BYTES_MAX // 2), name + "\ud800"):

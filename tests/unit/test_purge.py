@@ -7,9 +7,8 @@ import msgpack
 import msgspec
 import pytest
 
-from kvnode.codec import LifetimeFamily, encode
-from kvnode.record import Record, Tombstone
-from kvnode.replica.cluster_state import Incarnation
+from kvnode.model.codec import LifetimeFamily, encode
+from kvnode.model.record import Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
@@ -17,6 +16,7 @@ from kvnode.rpc.requests import Requester
 from kvnode.services.removal import purge
 from kvnode.services.removal.purge import PurgeVoter, TombstonePurger
 from kvnode.services.service import RunOutcome
+from kvnode.state.cluster_state import Incarnation
 from kvnode.storage.keys import TimeBucket
 from kvnode.topology.ids import DocumentId, NodeId
 from kvnode.topology.layout import RebalancePhase

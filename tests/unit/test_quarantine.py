@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from kvnode.errors import CorruptBlock
-from kvnode.record import Create
+from kvnode.model.record import Create
 from kvnode.replica import quarantine as module
 from kvnode.replica.conflicts import IdempotencyConflictLog
 from kvnode.replica.quarantine import Quarantine, QuarantinedCopy, QuarantineState

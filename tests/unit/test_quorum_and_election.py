@@ -8,7 +8,6 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvnode.codec import encode
 from kvnode.coordinator.format5.election import (
     election_verdict,
     hold_election,
@@ -16,10 +15,11 @@ from kvnode.coordinator.format5.election import (
 )
 from kvnode.coordinator.quorum import QuorumState, ReadTally, WriteTally
 from kvnode.errors import Overloaded, Unavailable
-from kvnode.record import Create, Record
+from kvnode.model.codec import encode
+from kvnode.model.record import Create, Record
 from kvnode.rpc.connection import RpcFailure
+from kvnode.runtime.system import SystemClock
 from kvnode.store import CoordinatorCounts
-from kvnode.system import SystemClock
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import MovingPartitionOwners, Ring
 from tests.support.rings import rings_with

@@ -5,7 +5,7 @@ from copy import deepcopy
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.recent import ApproximateLruCache
+from kvnode.runtime.recent import ApproximateLruCache
 
 BYTES_MAX = 20
 KEYS = [b"a", b"b", b"c", b"d", b"e"]

@@ -12,9 +12,9 @@ from random import Random
 
 import pytest
 
-from kvnode.codec import LifetimeFamily, encode, lifetime_of
 from kvnode.errors import CorruptRecord
-from kvnode.record import Create, Record, Tombstone
+from kvnode.model.codec import LifetimeFamily, encode, lifetime_of
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.hashtree import LeafRange, digest_of, leaf_number_of
 from kvnode.replica.records import RecordStore
 from kvnode.storage.keys import (

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.codec import encode
-from kvnode.record import Create, Record
+from kvnode.model.codec import encode
+from kvnode.model.record import Create, Record
 from kvnode.replica import outbox
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.codec import LifetimeFamily
-from kvnode.record import Create, Record, Tombstone, merge
+from kvnode.model.codec import LifetimeFamily
+from kvnode.model.record import Create, Record, Tombstone, merge
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import FetchResult, Op

@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from kvnode.errors import CannotStart
-from kvnode.replica.access import AccessRegistry
 from kvnode.rpc.rejections import (
     REJECTION_TTL_S,
     REPEAT_LOG_INTERVAL_S,
@@ -22,6 +21,7 @@ from kvnode.services.membership.replaced_node_shutdown import (
     REPLACED_NODE_EXIT_DELAY_S,
     ReplacedNodeShutdown,
 )
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import NodeAddress
 from kvnode.views.rejections import (
@@ -73,7 +73,7 @@ class Node:
     def __init__(self, reason, *, linked=(), is_member=True, issued_at_s=None):
         self.linked = [*linked]
         self.refused = {"a2": refusal(reason)} if reason else {}
-        self.book = AccessRegistry()
+        self.book = ClusterRegistry()
         self.now_s = 0.0
         self.distrusted = 0
         self.allowed = True

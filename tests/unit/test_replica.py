@@ -9,7 +9,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from kvnode.codec import LifetimeFamily, decode, encode, header_of, lifetime_of
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.format5.voter import Format5Voter, Format5VoterHandlers
 from kvnode.coordinator.placement import WritePlan
@@ -22,7 +21,8 @@ from kvnode.errors import (
     ReplicaFenced,
     StoreError,
 )
-from kvnode.record import Create, Record, Tombstone, merge
+from kvnode.model.codec import LifetimeFamily, decode, encode, header_of, lifetime_of
+from kvnode.model.record import Create, Record, Tombstone, merge
 from kvnode.replica.handlers import ReplicaHandlers
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import PurgeState

@@ -10,9 +10,9 @@ from random import Random
 
 import pytest
 
-from kvnode.codec import LifetimeFamily, encode
 from kvnode.errors import StoreError
-from kvnode.record import Create, Record, Tombstone
+from kvnode.model.codec import LifetimeFamily, encode
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.hashtree import MERKLE_LEAF_COUNT
 from kvnode.storage.keys import outbox_key, record_key
 from kvnode.topology.ids import DocumentId, NodeId, partition_of

@@ -12,7 +12,7 @@ from cluster.commands import restore
 from cluster.commands.like import read_identity
 from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError
-from kvnode.attributes import StoredAttributes, encode_attributes
+from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.topology.ids import format_document_id, id_from_idempotency_key, uuid7
 from kvnode.views.backup import BackupClusterInfo, BackupLine, RestoreResult
 from tests.support.backups import write_backup

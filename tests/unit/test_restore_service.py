@@ -5,9 +5,9 @@ from functools import partial
 
 import pytest
 
-from kvnode.codec import encode
 from kvnode.errors import MalformedAdminRequest
-from kvnode.record import Create, Record, Tombstone, merge
+from kvnode.model.codec import encode
+from kvnode.model.record import Create, Record, Tombstone, merge
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import Op
 from kvnode.services.backup import restoring

@@ -18,9 +18,9 @@ from kvnode.admin.credentials import CredentialsEndpoints
 from kvnode.admin.token_usage import TRACKED_TOKENS_MAX, TokenUsage
 from kvnode.config.credentials import read_credentials
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
-from kvnode.replica.access import AccessRegistry
 from kvnode.rpc.reopening import LaggingPeers
 from kvnode.security.tokens import Grant, Scope
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.formats import UpgradeView
 from kvnode.views import routes
 from kvnode.views.credentials import TOKEN_IN_USE_S, CredentialsUpdate, tokens_in_use
@@ -51,7 +51,7 @@ class Hosts:
     def start(self, name):
         file = self.deployed / f"{name[:2]}.stele"
         certificates = read_credentials(file, name, None, structlog.get_logger()).certificates
-        usage = TokenUsage(AccessRegistry(), SimpleNamespace(wall_ms=int))
+        usage = TokenUsage(ClusterRegistry(), SimpleNamespace(wall_ms=int))
         return CredentialsEndpoints(certificates, usage, lambda: self.format, LaggingPeers)
 
     def respond(self, node, request):
@@ -194,7 +194,7 @@ def test_old_keys_and_files_cannot_undo_a_rotation(cluster):
 
 
 def test_token_is_in_use_until_it_is_replaced_revoked_or_idle_for_a_day():
-    now_s, access = 80 * DAY_S, AccessRegistry()
+    now_s, access = 80 * DAY_S, ClusterRegistry()
     usage = TokenUsage(access, SimpleNamespace(wall_ms=lambda: now_s * 1000))
 
     def expiring():
@@ -216,7 +216,7 @@ def test_token_is_in_use_until_it_is_replaced_revoked_or_idle_for_a_day():
 
 
 def test_operator_file_is_in_use_until_it_is_replaced_on_its_host_revoked_or_idle_for_a_day():
-    now_s, access = 80 * DAY_S, AccessRegistry()
+    now_s, access = 80 * DAY_S, ClusterRegistry()
     usage = TokenUsage(access, SimpleNamespace(wall_ms=lambda: now_s * 1000))
 
     def use(name, host, generation):

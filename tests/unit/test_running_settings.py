@@ -16,8 +16,8 @@ from kvnode.config.clusterfile import validate_settings
 from kvnode.config.overrides import DEFAULT_BY_KEY, KIND_BY_KEY, values_by_key, with_values
 from kvnode.config.running import RunningSettings
 from kvnode.errors import ConfigError
-from kvnode.record import size_limit_remedy
-from kvnode.replica.access import AccessRegistry
+from kvnode.model.record import size_limit_remedy
+from kvnode.state.registry import ClusterRegistry
 from kvnode.views.settings import SettingsChange, settings_findings
 
 FILE = plan_cluster(cluster_id="0" * 32, nodes=3, regions=1, port_base=8000, config=None)
@@ -127,7 +127,7 @@ def test_doctor_reports_a_missing_override_and_an_overridden_file():
 
 
 def test_unset_outlives_an_old_value_and_settings_stay_out_of_backups():
-    registry = AccessRegistry()
+    registry = ClusterRegistry()
     old = registry.override_settings({SIZE: b"4000", GOSSIP: b"2"}, 100)
     registry.override_settings({SIZE: b""}, 50)
     registry.merge(old, 1 << 39)

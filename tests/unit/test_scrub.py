@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.codec import LifetimeFamily
-from kvnode.record import Create, Record, Tombstone
+from kvnode.model.codec import LifetimeFamily
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.rpc.operations import FetchResult
 from kvnode.services.repair.scrub import Scrub
 from kvnode.services.service import RunOutcome

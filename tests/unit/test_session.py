@@ -24,7 +24,7 @@ from docservice.session import (
     entry_for_live_document,
     merge_entries,
 )
-from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone, merge, region_name_hash
+from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone, merge, region_name_hash
 
 SECRET = bytes(range(32))
 TOKENS = SessionTokenCodec(SECRET)

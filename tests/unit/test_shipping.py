@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.codec import HEADER_BYTES, encode
-from kvnode.record import Create, Record, Tombstone
+from kvnode.model.codec import HEADER_BYTES, encode
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.rpc.batches import (
     CODEC_UNCOMPRESSED,
     CODEC_ZLIB,

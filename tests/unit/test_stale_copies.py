@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.clocks.guard import ClockGuard
-from kvnode.codec import LifetimeFamily, RecordLifetime, decode, encode
 from kvnode.errors import CorruptRecord, ReplicaFenced, StaleCopy
-from kvnode.record import Create, Record, Tombstone
+from kvnode.model.codec import LifetimeFamily, RecordLifetime, decode, encode
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecision, PurgeState
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import RpcFailure

@@ -2,10 +2,10 @@
 
 import pytest
 
-from kvnode.attributes import StoredAttributes, encode_attributes
-from kvnode.codec import decode, encode
-from kvnode.erasure_order import ErasureOrder
-from kvnode.record import Create, Record
+from kvnode.model.attributes import StoredAttributes, encode_attributes
+from kvnode.model.codec import decode, encode
+from kvnode.model.erasure_order import ErasureOrder
+from kvnode.model.record import Create, Record
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX
 from kvnode.topology.ids import uuid7
 from tests.support.owners import virtually

@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.attributes import StoredAttributes, encode_attributes
-from kvnode.codec import encode
-from kvnode.erasure_order import ErasureOrder
 from kvnode.errors import Overloaded
-from kvnode.record import Create, Record, Tombstone
+from kvnode.model.attributes import StoredAttributes, encode_attributes
+from kvnode.model.codec import encode
+from kvnode.model.erasure_order import ErasureOrder
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica import erasure_orders
 from kvnode.storage.keys import SUBJECT_INDEX_PREFIX, record_key, subject_index_key
 from kvnode.topology.ids import uuid7

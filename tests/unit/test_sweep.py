@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.codec import LifetimeFamily, encode
-from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
+from kvnode.model.codec import LifetimeFamily, encode
+from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import FetchResult
 from kvnode.services.removal import compaction, sweep

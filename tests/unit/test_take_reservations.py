@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvnode.codec import encode
 from kvnode.errors import Overloaded
-from kvnode.record import Record
+from kvnode.model.codec import encode
+from kvnode.model.record import Record
 from kvnode.replica import reservations
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S, TakeReservations
 from kvnode.rpc.operations import Op, ReserveResult

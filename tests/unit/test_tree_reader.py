@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.codec import LifetimeFamily, encode
-from kvnode.record import Create, Record, Tombstone
+from kvnode.model.codec import LifetimeFamily, encode
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.hashtree import LeafRange, digests_from_bytes, leaf_number_of
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import Op

@@ -3,9 +3,9 @@
 import crc32c
 import pytest
 
-from kvnode.codec import NEWEST_RECORD_VERSION, LifetimeFamily, encode
 from kvnode.errors import UnsupportedFormat
-from kvnode.record import Create, Record, Tombstone
+from kvnode.model.codec import NEWEST_RECORD_VERSION, LifetimeFamily, encode
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.rpc.operations import FetchResult
 from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import hint_key, record_key

@@ -4,7 +4,7 @@ import asyncio
 from types import SimpleNamespace
 
 from kvnode.coordinator.waiter import Waiter
-from kvnode.work import next_iteration, start
+from kvnode.runtime.work import next_iteration, start
 
 
 async def test_request_is_resumed_once_however_many_responses_arrive_before_its_quorum():

@@ -6,9 +6,9 @@ response if the client half-closes the connection, and echoes input that it coul
 Rules for serving requests
 --------------------------
 1. Requests are served in order, one at a time, as soon as they arrive. No asyncio task is created
-   for a request (``kvnode.work``). Reading pauses while PIPELINED_REQUESTS_MAX parsed requests are
-   queued. Queued requests, unread bodies and unsent responses count towards the memory limit that
-   all clients share (``kvnode.capacity.capacity``).
+   for a request (``kvnode.runtime.work``). Reading pauses while PIPELINED_REQUESTS_MAX parsed
+   requests are queued. Queued requests, unread bodies and unsent responses count towards the memory
+   limit that all clients share (``kvnode.capacity.capacity``).
 2. A request has no timer of its own. The connection records when each phase started, and the
    listener periodically calls ``check_deadlines`` to detect timeouts.
 3. A request that can't be parsed or arrives too slowly gets an error response, after the responses
@@ -50,7 +50,7 @@ from docservice.http.server.parser import HEADER_BYTES_MAX, NativeParseResult, P
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.capacity.listener import EVICT_AFTER_IDLE_S, ConnectionAdmission
 from kvnode.capacity.sockets import DISCARDED_BYTES_MAX, UNCOUNTED_TLS_MESSAGE_BYTES
-from kvnode.work import SuspendedCoroutine, start
+from kvnode.runtime.work import SuspendedCoroutine, start
 
 PIPELINED_REQUESTS_MAX: Final = 32
 #: The memory that is reserved for each queued request, in addition to its body.

@@ -12,8 +12,8 @@ from docservice.http.server.messages import Application
 from docservice.http.server.parser import ParserConfig
 from kvnode.capacity.capacity import Capacity
 from kvnode.capacity.listener import ClientListener
-from kvnode.log import Log
-from kvnode.ports import Clock
+from kvnode.runtime.log import Log
+from kvnode.runtime.ports import Clock
 from kvnode.topology.settings import HttpSettings
 
 IDLE_EVICTION_MESSAGE: Final = (

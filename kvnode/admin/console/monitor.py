@@ -26,7 +26,7 @@ import msgspec
 
 from kvnode.admin.console.history import ClusterTrafficHistory, aggregate_plot_point
 from kvnode.admin.console.overview import Overview, build_overview, console_base_url
-from kvnode.ports import Clock
+from kvnode.runtime.ports import Clock
 from kvnode.security.contexts import NodeTlsContexts
 from kvnode.topology.rings import Rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings

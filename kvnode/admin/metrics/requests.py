@@ -11,7 +11,7 @@ from prometheus_client.core import HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from kvnode.admin.metrics.families import HistogramBuckets, counter, histogram
-from kvnode.ports import Clock
+from kvnode.runtime.ports import Clock
 from kvnode.views.rates import Traffic
 
 #: The upper bounds of histogram buckets, in seconds.

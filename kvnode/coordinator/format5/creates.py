@@ -9,7 +9,7 @@ from kvnode.coordinator.fast_election import allows_fast_election
 from kvnode.coordinator.format5.election import hold_election, hold_election_in_each_region
 from kvnode.coordinator.format5.fast_election import OneRoundKeyElection
 from kvnode.coordinator.placement import WritePlan
-from kvnode.coordinator.writes import WriteStarter
+from kvnode.coordinator.write_starter import WriteStarter
 from kvnode.errors import (
     IdempotencyKeyDeleted,
     IdempotencyKeyReused,
@@ -17,7 +17,7 @@ from kvnode.errors import (
     Unavailable,
     WriteTimeout,
 )
-from kvnode.record import Record
+from kvnode.model.record import Record
 from kvnode.rpc.handshake import VOTE_AND_MERGE_RPC_FEATURE
 from kvnode.store import (
     EncodedRecords,

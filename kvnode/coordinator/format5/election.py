@@ -33,7 +33,6 @@ import asyncio
 from collections import Counter
 from typing import Final
 
-from kvnode.codec import decode
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.format5.voter import Format5Voter
 from kvnode.coordinator.quorum import QuorumState
@@ -44,7 +43,8 @@ from kvnode.errors import (
     Unavailable,
     UnsupportedFormat,
 )
-from kvnode.record import Record
+from kvnode.model.codec import decode
+from kvnode.model.record import Record
 from kvnode.rpc.connection import (
     ResponseCallback,
     ResponseOrFailure,

@@ -15,15 +15,15 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
 from kvnode.capacity.capacity import Capacity
-from kvnode.codec import fingerprint_of, is_erased, verify
 from kvnode.errors import CorruptRecord, IdempotencyVoteNotGranted, NotPartitionOwner, ReplicaFenced
-from kvnode.record import FINGERPRINT_BYTES
-from kvnode.replica.cluster_state import ClusterFormat
+from kvnode.model.codec import fingerprint_of, is_erased, verify
+from kvnode.model.record import FINGERPRINT_BYTES
 from kvnode.replica.handlers import new_merge_reply_callback
 from kvnode.replica.replica import LocalMergeDiscrepancies, MergeDoneCallback, Replica
 from kvnode.rpc.batches import check_raw_document_id, parse_record_pairs
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import MERGE_RECORDS_MAX, Fields, Op
+from kvnode.state.cluster_state import ClusterFormat
 from kvnode.topology.ids import partition_of
 
 

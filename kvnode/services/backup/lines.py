@@ -2,9 +2,9 @@
 
 import hashlib
 
-from kvnode.attributes import decode_attributes
-from kvnode.codec import decode, encode, required_version
-from kvnode.record import (
+from kvnode.model.attributes import decode_attributes
+from kvnode.model.codec import decode, encode, required_version
+from kvnode.model.record import (
     ATTRIBUTES_BYTES_MAX,
     CHECKSUM_BYTES,
     CONTENT_BYTES_MAX,

@@ -18,7 +18,8 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from kvnode.codec import (
+from kvnode.errors import AdminRequestRefused, CorruptRecord, MalformedAdminRequest
+from kvnode.model.codec import (
     NEWEST_RECORD_VERSION,
     OLDEST_RECORD_VERSION,
     LifetimeFamily,
@@ -26,8 +27,7 @@ from kvnode.codec import (
     encode,
     lifetime_of,
 )
-from kvnode.errors import AdminRequestRefused, CorruptRecord, MalformedAdminRequest
-from kvnode.record import merge, merge_oldest_first
+from kvnode.model.record import merge, merge_oldest_first
 from kvnode.replica.hashtree import LeafRange, digest_of, leaf_number_of
 from kvnode.rpc.batches import check_partition, check_raw_document_id, check_time_bucket_number
 from kvnode.rpc.connection import ResponseOrFailure

@@ -35,7 +35,6 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from kvnode.codec import decode, decode_without_verifying, lifetime_of, verify
 from kvnode.errors import (
     AdminRequestRefused,
     CorruptRecord,
@@ -45,7 +44,8 @@ from kvnode.errors import (
     StoreError,
     UpgradeNotFinalized,
 )
-from kvnode.record import Record, supersedes
+from kvnode.model.codec import decode, decode_without_verifying, lifetime_of, verify
+from kvnode.model.record import Record, supersedes
 from kvnode.replica.lifecycle import IncomingRecordDecision
 from kvnode.rpc.connection import RpcFailure
 from kvnode.services.backup.lines import line_to_record

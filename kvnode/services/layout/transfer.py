@@ -39,8 +39,8 @@ Rules for restarts and upgrades
 from collections.abc import Callable
 from typing import Final
 
-from kvnode.ports import SCAN_PAGE_BYTES
 from kvnode.replica.quarantine import QuarantinedCopy, QuarantineState
+from kvnode.runtime.ports import SCAN_PAGE_BYTES
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.integrity import is_record_from_newer_release
 from kvnode.services.repair.ledger import RepairLedger

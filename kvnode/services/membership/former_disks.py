@@ -1,7 +1,7 @@
 """``FormerDisks`` records the disks that have left the cluster, until they are known to be wiped.
 
 Erasure reaches only members, so every receipt must name such disks. The records are entries of the
-access registry (``kvnode.replica.access``), which every node stores.
+access registry (``kvnode.state.registry``), which every node stores.
 
 Rules
 -----
@@ -21,9 +21,9 @@ Rules
 from msgspec.structs import replace
 
 from kvnode.errors import AdminRequestRefused
-from kvnode.replica.access import AccessRegistry
 from kvnode.services.access import AccessRegistrySync
 from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.layout import Layout, RebalancePhase
 from kvnode.views.former_disks import COPIED, GONE, LEFT, REPLACED, FormerDisk
 
@@ -32,7 +32,7 @@ class FormerDisks(ServiceBase):
     """Records former disks, and operators' confirmations that they are wiped."""
 
     def __init__(
-        self, context: ServiceContext, registry: AccessRegistry, sync: AccessRegistrySync
+        self, context: ServiceContext, registry: ClusterRegistry, sync: AccessRegistrySync
     ) -> None:
         super().__init__(context)
         self._registry = registry

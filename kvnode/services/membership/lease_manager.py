@@ -79,12 +79,12 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from kvnode.replica.cluster_state import Incarnation, parse_incarnation_field
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.layout.courier import LAYOUT_DELIVERY_MAX_S
 from kvnode.services.service import RunOutcome
+from kvnode.state.cluster_state import Incarnation, parse_incarnation_field
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.settings import is_loopback
 from kvnode.topology.watching import is_too_large_for_full_mesh

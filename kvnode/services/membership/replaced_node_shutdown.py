@@ -3,7 +3,7 @@
 Rules
 -----
 1. When an operator replaces a lost node on another host, the node's new address is recorded in the
-   access registry (``kvnode.replica.access``). A node knows that it was replaced when it receives
+   access registry (``kvnode.state.registry``). A node knows that it was replaced when it receives
    such an entry for its own id, and the entry is newer than its certificate. It stores the entry,
    so it still knows after a restart.
 2. A replaced node stops coordinating writes and serving its partitions, and soon exits. Before it
@@ -26,10 +26,10 @@ from math import inf
 from typing import Final
 
 from kvnode.errors import CannotStart
-from kvnode.replica.access import AccessRegistry
 from kvnode.security.certificates import Certificates
 from kvnode.security.identity import HostIdentity
 from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.state.registry import ClusterRegistry
 
 #: How long a replaced node keeps running if it has reached a peer.
 REPLACED_NODE_EXIT_DELAY_S: Final = 1.0
@@ -47,7 +47,7 @@ class ReplacedNodeShutdown(ServiceBase):
     def __init__(
         self,
         context: ServiceContext,
-        registry: AccessRegistry,
+        registry: ClusterRegistry,
         certificates: Certificates | None,
         *,
         fence_all: Callable[[], None],

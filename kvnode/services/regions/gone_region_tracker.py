@@ -1,7 +1,7 @@
 """``GoneRegionTracker`` applies an operator's declaration that a region is lost or has returned.
 
 Each region has a *declared state*, which is *active* or *gone* (permanently lost). The state is
-stored as a counter, which is odd while the region is gone (``kvnode.replica.cluster_state``). Each
+stored as a counter, which is odd while the region is gone (``kvnode.state.cluster_state``). Each
 declaration increments the counter, and nodes propagate it.
 
 Rules
@@ -36,10 +36,10 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvnode.errors import AdminRequestRefused
-from kvnode.replica.cluster_state import REGION_STATE_COUNTER_MAX, is_region_declared_gone
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.state.cluster_state import REGION_STATE_COUNTER_MAX, is_region_declared_gone
 from kvnode.topology.ids import NodeId
 
 _REGION_NAME_LENGTH_MAX: Final = 32

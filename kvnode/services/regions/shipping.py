@@ -37,7 +37,6 @@ from typing import Final
 
 import msgspec
 
-from kvnode.codec import RECORD_BYTES_MAX, verify
 from kvnode.errors import (
     CorruptRecord,
     DiskLow,
@@ -45,11 +44,12 @@ from kvnode.errors import (
     UnsupportedFormat,
     UpgradeNotFinalized,
 )
-from kvnode.log import LogRateLimiter
+from kvnode.model.codec import RECORD_BYTES_MAX, verify
 from kvnode.replica.outbox import OutboxEntry
 from kvnode.rpc.batches import RECORDS_MAX, BatchPacker
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op, wrap_in_traced_request
+from kvnode.runtime.log import LogRateLimiter
 from kvnode.services.backoff import Backoff
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome, wake

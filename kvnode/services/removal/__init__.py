@@ -10,12 +10,12 @@
     erased_copy_cleaner.py      drops erased and expired content from hints, the outbox and the
                                 quarantine
     undelivered.py              finds overdue erasures that other nodes have not received
-    erasure.py                  rewrites the files that still contain dropped content, before the
+    disk_erasure.py             rewrites the files that still contain dropped content, before the
                                 deadline
 
 Erasure with a receipt, for ``stele erase`` and for applications:
 
-    erasures.py                 starts an erasure on all nodes, and collects their progress
+    erasure_coordinator.py      starts an erasure on all nodes, and collects their progress
     messages.py, progress.py    the requests and the reports that nodes exchange
     handlers.py                 serves those requests with the following
     receipts.py                 erases sets of documents

@@ -5,10 +5,10 @@ from typing import Annotated, Final, TypeVar
 import msgspec
 from msgspec import Meta
 
-from kvnode.erasure_order import ErasureOrder, RawErasureId, TenantName, UnixTimeMs
+from kvnode.model.erasure_order import ErasureOrder, RawErasureId, TenantName, UnixTimeMs
+from kvnode.model.subjects import SUBJECT_HASH_BYTES
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Fields
-from kvnode.subjects import SUBJECT_HASH_BYTES
 from kvnode.topology.ids import DOCUMENT_ID_BYTES, NodeId
 from kvnode.views.erasure import DOCUMENTS_PER_PAGE_MAX, PAGES_PER_ERASURE_MAX
 

@@ -28,10 +28,10 @@ from typing import Final
 
 import msgspec
 
-from kvnode.attributes import decode_attributes
-from kvnode.codec import decode, decode_without_verifying
-from kvnode.erasure_order import ErasureOrder
 from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
+from kvnode.model.attributes import decode_attributes
+from kvnode.model.codec import decode, decode_without_verifying
+from kvnode.model.erasure_order import ErasureOrder
 from kvnode.replica.copies import PendingDocumentCopy, pages_of_pending_document_copies
 from kvnode.replica.erasure_orders import OrderState
 from kvnode.services.context import ServiceBase, ServiceContext

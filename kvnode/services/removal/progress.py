@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.erasure_order import ErasureOrder, UnixTimeMs
+from kvnode.model.erasure_order import ErasureOrder, UnixTimeMs
 
 #: How many fields of ``NodeProgress`` form the response to ERASE, which release 0.2 sends.
 ERASE_RESPONSE_FIELD_COUNT: Final = 5

@@ -56,14 +56,14 @@ from operator import xor
 
 import msgspec
 
-from kvnode.codec import DELETED
-from kvnode.replica.cluster_state import RegionStates
+from kvnode.model.codec import DELETED
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_partition, check_time_bucket_number, check_timestamp_ms
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome
+from kvnode.state.cluster_state import RegionStates
 from kvnode.storage.keys import TimeBucket
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.rings import Rings

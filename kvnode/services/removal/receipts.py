@@ -22,9 +22,9 @@ from typing import Final
 
 import msgspec
 
-from kvnode.codec import decode_without_verifying, is_erased
 from kvnode.errors import Overloaded, StoreError
-from kvnode.record import Record, Tombstone, supersedes
+from kvnode.model.codec import decode_without_verifying, is_erased
+from kvnode.model.record import Record, Tombstone, supersedes
 from kvnode.replica.copies import PendingDocumentCopy, pages_of_pending_document_copies
 from kvnode.replica.erasure_marks import NON_RECORD_KEY_RANGES
 from kvnode.services.context import ServiceBase, ServiceContext

@@ -1,7 +1,7 @@
 """``UrgentRewriter`` rewrites marked files at once, for an erasure that an operator waits for.
 
-The regular pass (``kvnode.services.removal.erasure``) clears the same marks, so either may finish
-the work. An erasure therefore keeps no list of its steps. It keeps a *ticket* from
+The regular pass (``kvnode.services.removal.disk_erasure``) clears the same marks, so either may
+finish the work. An erasure therefore keeps no list of its steps. It keeps a *ticket* from
 ``kvnode.replica.erasure_marks``, and is complete when no mark from before the ticket is left.
 """
 
@@ -10,7 +10,7 @@ from collections.abc import Collection
 from typing import Final
 
 from kvnode.services.context import ServiceBase, ServiceContext
-from kvnode.services.removal.erasure import DiskErasureService
+from kvnode.services.removal.disk_erasure import DiskErasureService
 from kvnode.services.service import RunOutcome, Sleeper
 from kvnode.storage.commit import DiskErasureFailed
 

@@ -20,9 +20,9 @@ Rules
 from collections.abc import Sequence
 from typing import Final
 
-from kvnode.codec import decode, encode
 from kvnode.errors import StoreError
-from kvnode.record import merge_oldest_first
+from kvnode.model.codec import decode, encode
+from kvnode.model.record import merge_oldest_first
 from kvnode.replica.quarantine import QuarantinedCopy, QuarantineState
 from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.services.context import ServiceBase, ServiceContext

@@ -8,16 +8,16 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final
 
-from kvnode.attributes import StoredAttributes, decode_attributes
-from kvnode.codec import decode
-from kvnode.erasure_order import ErasureOrder
 from kvnode.errors import StoreError
-from kvnode.record import Create
+from kvnode.model.attributes import StoredAttributes, decode_attributes
+from kvnode.model.codec import decode
+from kvnode.model.erasure_order import ErasureOrder
+from kvnode.model.record import Create
+from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.replica.copies import pages_of_pending_document_copies
 from kvnode.replica.replica import Replica
+from kvnode.runtime.work import next_iteration
 from kvnode.services.removal.messages import FOUND_IDS_MAX, SearchRequest, SearchResult
-from kvnode.subjects import SUBJECT_PREFIX_BYTES
-from kvnode.work import next_iteration
 
 _ROWS_PER_SLICE: Final = 64
 #: The limit on the votes, hints, outbox entries and quarantined copies that are searched.

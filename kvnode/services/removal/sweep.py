@@ -18,9 +18,9 @@ Rules
 
 from typing import Final
 
-from kvnode.codec import DELETED, EXPIRING, LifetimeFamily
+from kvnode.model.codec import DELETED, EXPIRING, LifetimeFamily
 from kvnode.services.context import ServiceContext
-from kvnode.services.removal.erasure import DeadlineService
+from kvnode.services.removal.disk_erasure import DeadlineService
 from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import TimeBucket
 from kvnode.topology.ids import DocumentId

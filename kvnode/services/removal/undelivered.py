@@ -16,14 +16,14 @@ Rules
 from collections.abc import Iterator
 from typing import Final
 
-from kvnode.codec import generation_of, is_erased, lifetime_of
 from kvnode.errors import StoreError
+from kvnode.model.codec import generation_of, is_erased, lifetime_of
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.outbox import ENTRY_ROW
 from kvnode.services.context import ServiceContext
 from kvnode.services.integrity import is_record_valid
 from kvnode.services.removal.deleted_content_eraser import SCAN_INTERVAL_FRACTION_OF_DEADLINE
-from kvnode.services.removal.erasure import DeadlineService
+from kvnode.services.removal.disk_erasure import DeadlineService
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
 

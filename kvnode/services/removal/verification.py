@@ -7,7 +7,7 @@ not removed, because it is evidence of a bug.
 
 from typing import Final
 
-from kvnode.codec import DELETED, LASTING, LifetimeFamily, generation_of, lifetime_of
+from kvnode.model.codec import DELETED, LASTING, LifetimeFamily, generation_of, lifetime_of
 from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import record_from_response, response_confirms_record_absent

@@ -30,12 +30,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from kvnode.codec import decode
 from kvnode.errors import CorruptRecord, UnsupportedFormat
-from kvnode.ports import is_last_page
-from kvnode.record import merge
+from kvnode.model.codec import decode
+from kvnode.model.record import merge
 from kvnode.replica.hints import HintRemovalReason, decode_hint
 from kvnode.rpc.connection import RpcFailure
+from kvnode.runtime.ports import is_last_page
 from kvnode.services.backoff import Backoff
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import deliver_records_to_replicas

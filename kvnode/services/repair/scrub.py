@@ -25,10 +25,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from kvnode.codec import LASTING, lifetime_of, verify
 from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
-from kvnode.ports import SCAN_PAGE_BYTES, is_last_page
+from kvnode.model.codec import LASTING, lifetime_of, verify
 from kvnode.replica.hashtree import DIGEST_BYTES, LeafRange, digest_of, leaf_number_of
+from kvnode.runtime.ports import SCAN_PAGE_BYTES, is_last_page
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import record_from_response
 from kvnode.services.integrity import is_record_corrupt, is_record_valid

@@ -24,7 +24,8 @@ from typing import Final
 
 import msgspec
 
-from kvnode.codec import (
+from kvnode.errors import CorruptRecord
+from kvnode.model.codec import (
     DELETED,
     EXPIRING,
     LASTING,
@@ -32,13 +33,12 @@ from kvnode.codec import (
     LifetimeFamily,
     lifetime_of,
 )
-from kvnode.errors import CorruptRecord
-from kvnode.ports import SCAN_PAGE_BYTES, is_last_page
 from kvnode.replica.hashtree import LeafRange, digest_of, digests_to_bytes
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_partition, check_raw_document_id, check_time_bucket_number
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
+from kvnode.runtime.ports import SCAN_PAGE_BYTES, is_last_page
 from kvnode.services.integrity import is_record_valid
 from kvnode.storage.keys import MERKLE_LEAF_COUNT, TimeBucket, record_key
 from kvnode.topology.ids import DocumentId

@@ -20,8 +20,8 @@ from typing import Final
 
 import msgspec
 
-from kvnode.codec import RECORD_BYTES_MAX
 from kvnode.errors import StoreError
+from kvnode.model.codec import RECORD_BYTES_MAX
 from kvnode.replica.votes import decode_vote
 from kvnode.rpc.batches import check_partition
 from kvnode.rpc.connection import Handler, Responder, RpcFailure

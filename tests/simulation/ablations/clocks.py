@@ -8,15 +8,15 @@ from msgspec.structs import replace
 
 from kvnode.clocks.guard import ClockGuard
 from kvnode.clocks.jumps import ClockJump
-from kvnode.codec import DELETED, EXPIRING
 from kvnode.coordinator import coordinator, write
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.write import DocumentWrite, Write
+from kvnode.model.codec import DELETED, EXPIRING
 from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecision
 from kvnode.replica.outbox import Outbox
 from kvnode.replica.replica import Replica
 from kvnode.replica.watermarks import Watermarks
-from kvnode.services.removal.erasures import ErasureCoordinator, Search
+from kvnode.services.removal.erasure_coordinator import ErasureCoordinator, Search
 from kvnode.services.removal.order_execution import OrderExecutor, _UncertainDate
 from kvnode.services.removal.sweep import Sweep
 from tests.simulation import test_clocks, test_receipts, test_reused_keys

@@ -4,12 +4,12 @@ from functools import partial
 from math import inf
 
 from kvnode.client import ClusterClient
-from kvnode.coordinator import coordinator, regions, writes
+from kvnode.coordinator import coordinator, regions, write_starter
 from kvnode.coordinator.keyed import IdempotentCreates
-from kvnode.replica.cluster_state import ClusterFormat
 from kvnode.services.layout.courier import LayoutCourier
 from kvnode.services.layout.transfer import PartitionTransfer
 from kvnode.services.membership.lease_manager import LeaseManager
+from kvnode.state.cluster_state import ClusterFormat
 from kvnode.topology import layout
 from kvnode.topology.ring import Ring
 from tests.simulation import test_raising_copies as tests
@@ -52,7 +52,7 @@ def old_majority_counted_among_more_voters(self, partition):
     return 0
 
 
-@instead(writes, "fit_quorum", "an outdated quorum", _OUTDATED)
+@instead(write_starter, "fit_quorum", "an outdated quorum", _OUTDATED)
 def write_quorum_of_old_factor(options, copies):
     """A write uses the number that its document service has computed."""
     return options

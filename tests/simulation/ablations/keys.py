@@ -16,8 +16,8 @@ from kvnode.coordinator.ballot import Ballot
 from kvnode.coordinator.election import KeyElection
 from kvnode.coordinator.fast_election import KeyElections
 from kvnode.coordinator.placement import PeerLatencyEstimator
-from kvnode.generations import Proposal
-from kvnode.record import Record, Tombstone
+from kvnode.model.generations import Proposal
+from kvnode.model.record import Record, Tombstone
 from kvnode.replica import reservations
 from kvnode.replica.key_voter import KeyVoter
 from kvnode.replica.lifecycle import ExpiryAndPurgePolicy

@@ -4,8 +4,7 @@ from functools import partial
 from math import inf
 from unittest.mock import ANY
 
-from kvnode.codec import LifetimeFamily
-from kvnode.replica.cluster_state import Incarnations
+from kvnode.model.codec import LifetimeFamily
 from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecision, PurgeState
 from kvnode.replica.replica import Replica
 from kvnode.rpc.requests import Requester
@@ -15,6 +14,7 @@ from kvnode.services.removal.purge import PurgeProposal, PurgeVoter, TombstonePu
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.scrub import Scrub
+from kvnode.state.cluster_state import Incarnations
 from tests.simulation import test_antientropy, test_leases, test_lifecycle
 from tests.simulation.ablations import ablation, first_failing, instead, played, trusting_replicas
 from tests.simulation.machine import COMMIT_LATENCY_S

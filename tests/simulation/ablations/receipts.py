@@ -4,9 +4,9 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from kvnode.admin import erasure, newest_record
-from kvnode.coordinator.writes import WriteStarter
-from kvnode.erasure_order import ErasureOrder
+from kvnode.admin import document_erasure, newest_record
+from kvnode.coordinator.write_starter import WriteStarter
+from kvnode.model.erasure_order import ErasureOrder
 from kvnode.replica.conflicts import IdempotencyConflictLog
 from kvnode.replica.erasure_filter import ErasureFilter
 from kvnode.replica.erasure_marks import NON_RECORD_KEY_RANGES, ErasureMarks
@@ -14,7 +14,7 @@ from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.replica.replica import Replica
 from kvnode.replica.subject_index import SubjectIndex
 from kvnode.services.removal import order_execution, receipts, subject_search
-from kvnode.services.removal.erasures import ErasureCoordinator, Search
+from kvnode.services.removal.erasure_coordinator import ErasureCoordinator, Search
 from kvnode.services.removal.order_execution import OrderExecutor
 from kvnode.services.removal.order_sync import OrderSync
 from kvnode.services.removal.receipts import SetEraser
@@ -323,7 +323,7 @@ def later_generation_is_committed_at_any_quorum(*arguments):
 
 
 @instead(
-    erasure,
+    document_erasure,
     "_existed_by_ms",
     "taken for a later one",
     _scenario(test_erasure_quorums.test_cutoff_does_not_spare_a_key_that_a_fast_clock_has_dated),

@@ -5,13 +5,12 @@ from functools import partial
 
 import pytest
 
-from kvnode.codec import decode
 from kvnode.coordinator.ballot import Ballot
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.coordinator.regions import CrossRegionReader, EachQuorumCoordinator, _RegionResult
 from kvnode.coordinator.write import Write
-from kvnode.replica.access import AccessRegistry
+from kvnode.model.codec import decode
 from kvnode.replica.outbox import Outbox
 from kvnode.replica.replica import Replica
 from kvnode.rpc.handshake import Handshake
@@ -23,6 +22,7 @@ from kvnode.services.regions.repair import RegionRepair
 from kvnode.services.regions.shipping import CrossRegionShipper
 from kvnode.services.removal.purge import TombstonePurger
 from kvnode.services.repair.ledger import RepairLedger
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.rings import Rings
 from tests.simulation import (
     test_lifecycle,
@@ -249,6 +249,6 @@ async def replaced_host_keeps_its_hints(self, original, within_s, dismissed_by):
 @ablation("former-.* goes on", played("returns", transient=0))
 def replaced_hosts_not_detected(patch):
     """Peers check neither address nor process, so a replaced host passes for its replacement."""
-    patch.setattr(AccessRegistry, "node_address_if_moved", lambda self, node, place: None)
+    patch.setattr(ClusterRegistry, "node_address_if_moved", lambda self, node, place: None)
     unsaid = property(lambda self: b"", lambda self, process: None)
     patch.setattr(Handshake, "peer_process_id", unsaid, raising=False)

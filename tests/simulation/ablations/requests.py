@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 import pytest
 
-import kvnode.codec
 import kvnode.coordinator.write
+import kvnode.model.codec
 import kvnode.node
 import kvnode.replica.key_voter
 import kvnode.replica.replica
@@ -21,7 +21,7 @@ from kvnode.coordinator.quorum import ReadTally, WriteTally
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.write import DocumentWrite, Write
 from kvnode.errors import Unavailable
-from kvnode.record import merge
+from kvnode.model.record import merge
 from kvnode.replica.hints import Hints
 from kvnode.replica.replica import Replica
 from kvnode.rpc import liveness
@@ -233,7 +233,7 @@ def deadlines_not_enforced(self):
 @ablation("DID NOT RAISE Unavailable", partial(test_reads.test_corrupt_records_are_never_served, 0))
 def record_checksums_not_verified(patch):
     """Record checksums are not verified."""
-    for module in (kvnode.codec, kvnode.replica.replica, kvnode.replica.key_voter):
+    for module in (kvnode.model.codec, kvnode.replica.replica, kvnode.replica.key_voter):
         patch.setattr(module, "verify", lambda document_id, encoded: None)
 
 

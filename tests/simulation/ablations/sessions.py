@@ -9,7 +9,7 @@ from kvnode.client import ClusterClient
 from kvnode.coordinator import regions
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.regions import CrossRegionReader
-from kvnode.record import VersionSeenByClient, region_name_hash
+from kvnode.model.record import VersionSeenByClient, region_name_hash
 from kvnode.rpc.requests import request_with_failover
 from kvnode.topology.formats import OLDEST_FORMAT
 from kvnode.topology.rings import Rings

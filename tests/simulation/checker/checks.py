@@ -56,7 +56,7 @@ import msgspec
 
 from docservice.documents import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, StoreError
-from kvnode.record import Record, VersionSeenByClient
+from kvnode.model.record import Record, VersionSeenByClient
 from kvnode.store import WriteResult
 from tests.simulation.checker.generations import judge_converged_generations, judge_generations
 from tests.simulation.checker.history import Kind, NoAnswer, Refused, Violation

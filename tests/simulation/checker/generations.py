@@ -29,7 +29,7 @@ from math import inf
 from docservice.documents import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
 from docservice.keys import KeyNotFound, UnchangedPutResult
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
-from kvnode.record import Create, Tombstone
+from kvnode.model.record import Create, Tombstone
 from tests.simulation.checker.history import Kind, Violation
 from tests.simulation.checker.known import Known
 from tests.simulation.checker.outcomes import may_lose_late

@@ -16,7 +16,7 @@ import msgspec
 from docservice.documents import CreateSuccess, DocumentNotFound, FoundDocument
 from docservice.keys import UnchangedPutResult
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
-from kvnode.record import Record
+from kvnode.model.record import Record
 from kvnode.store import ReadOptions, WriteOptions, WriteResult
 from kvnode.topology.ids import DocumentId
 

@@ -23,8 +23,8 @@ from math import inf
 
 import msgspec
 
-from kvnode.erasure_order import ErasureOrder
-from kvnode.record import Create, Tombstone
+from kvnode.model.erasure_order import ErasureOrder
+from kvnode.model.record import Create, Tombstone
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX
 from kvnode.store import WriteOptions
 from kvnode.topology.ids import DocumentId

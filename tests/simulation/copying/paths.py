@@ -27,12 +27,12 @@ from cluster.loading.sending import InputFileScanner, Loader, group_by_tenant
 from docservice.authentication import Authenticator
 from docservice.client import AsyncClient, How
 from docservice.service import Service
-from kvnode.admin import erasures
+from kvnode.admin import erasure_routes
 from kvnode.admin.recovery import recover_deleted_document
 from kvnode.errors import AdminRequestRefused
-from kvnode.record import CONTENT_BYTES_MAX
-from kvnode.replica.access import AccessRegistry
+from kvnode.model.record import CONTENT_BYTES_MAX
 from kvnode.security.tokens import TokenVerifier
+from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.topology.settings import DocumentSettings
 from kvnode.views.backup import RestoreResult
@@ -113,7 +113,7 @@ class Copies:
                     EraseSubjectRequest(subject, kind.tenant, dry_run=True),
                 )
                 found = await cluster.loop.spawn(
-                    node.process, erasures.erase_subject(node.serving, request, "")
+                    node.process, erasure_routes.erase_subject(node.serving, request, "")
                 )
                 is_found = format_document_id(visible_id) in found.ids
                 self.found_by_subject.setdefault(kind.name, []).append(is_found)
@@ -126,7 +126,7 @@ class Copies:
 def _service_with_tokens(store, settings, *, clock, log, **options):
     """Only tokens select a tenant, and simulated nodes usually admit every client."""
     verifier = TokenVerifier(machine.SECRET, settings.cluster_id)
-    authenticator = Authenticator(verifier, AccessRegistry(), clock=clock, log=log)
+    authenticator = Authenticator(verifier, ClusterRegistry(), clock=clock, log=log)
     return Service(store, settings, clock=clock, log=log, authenticator=authenticator, **options)
 
 
@@ -134,7 +134,7 @@ def simulate_with_tokens(scenario, settings):
     settings = replace(settings, documents=DocumentSettings(content_bytes_max=CONTENT_BYTES_MAX))
     with (
         patch.object(machine, "Service", _service_with_tokens),
-        patch.object(erasures, "check_tenant"),
+        patch.object(erasure_routes, "check_tenant"),
     ):
         return simulate(scenario, 0, settings, conditions=Conditions(programs=True))
 

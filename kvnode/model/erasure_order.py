@@ -18,9 +18,9 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from kvnode.attributes import StoredAttributes
-from kvnode.record import Record, Tombstone
-from kvnode.subjects import SUBJECT_PREFIX_BYTES
+from kvnode.model.attributes import StoredAttributes
+from kvnode.model.record import Record, Tombstone
+from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.topology.ids import is_derived_from_key
 
 ERASURE_ID_BYTES: Final = 16

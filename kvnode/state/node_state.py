@@ -10,8 +10,8 @@ from typing import Final
 import msgspec
 
 from kvnode.clocks.guard import ClockGuard, SavedClockState
-from kvnode.ports import Clock
-from kvnode.replica.cluster_state import ClusterFormat, Incarnations, RegionStates
+from kvnode.runtime.ports import Clock
+from kvnode.state.cluster_state import ClusterFormat, Incarnations, RegionStates
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import CLOCK_CHECKPOINT_KEY, CLOCK_JUMPED_KEY, layout_key
 from kvnode.storage.rows import FixedSizeRowStruct

@@ -28,8 +28,8 @@ from typing import Final, TypeVar, cast
 import msgspec
 
 from kvnode.coordinator.timestamps import wrong_clock_error
-from kvnode.erasure_order import CUTOFF_WAIT_MS_MAX, ERASURE_ID_BYTES, ErasureOrder
 from kvnode.errors import StoreError, Unavailable, WriteTimeout
+from kvnode.model.erasure_order import CUTOFF_WAIT_MS_MAX, ERASURE_ID_BYTES, ErasureOrder
 from kvnode.rpc.connection import Handler, Responder, RpcFailure
 from kvnode.rpc.dispatch import RequestTasks, ResponseWithSize
 from kvnode.rpc.operations import Fields, Op

@@ -46,8 +46,8 @@ Rule for the data format
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from kvnode.codec import required_format
 from kvnode.errors import CorruptBlock, UpgradeNotFinalized
+from kvnode.model.codec import required_format
 from kvnode.storage.commit import Engine
 from kvnode.storage.identity import read_format_version, write_format_version
 from kvnode.storage.keys import (

@@ -29,10 +29,10 @@ import msgspec
 from kvnode.admin.lookup import has_generations, look_up, selected_document_id
 from kvnode.admin.newest_record import fetch_newest_record
 from kvnode.admin.recovery import find_recovered_copies
-from kvnode.codec import encode
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, StoreError
+from kvnode.model.codec import encode
+from kvnode.model.record import Record, Tombstone
 from kvnode.node import Node
-from kvnode.record import Record, Tombstone
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester

@@ -1,7 +1,7 @@
 """The rules by which a key passes from one document to the next.
 
-``kvnode.record`` defines generations, and how their records merge. This module decides when a key
-is free, builds its next document, and decides when a vote for such a document is settled.
+``kvnode.model.record`` defines generations, and how their records merge. This module decides when a
+key is free, builds its next document, and decides when a vote for such a document is settled.
 
 Rules
 -----
@@ -19,7 +19,7 @@ from math import inf
 import msgspec
 from msgspec.structs import replace
 
-from kvnode.record import NEVER_EXPIRES_MS, Create, Record, Status, Tombstone, supersedes
+from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Status, Tombstone, supersedes
 
 
 class Proposal(msgspec.Struct, frozen=True, gc=False):

@@ -12,7 +12,8 @@ from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.regions import EachQuorumCoordinator
 from kvnode.coordinator.write import Write
 from kvnode.errors import NotActiveMember, Overloaded, StoreError, Unavailable
-from kvnode.record import Record
+from kvnode.model.record import Record
+from kvnode.runtime.work import run_concurrently
 from kvnode.store import (
     EncodedRecords,
     WriteOptions,
@@ -23,7 +24,6 @@ from kvnode.store import (
 )
 from kvnode.topology.ids import partition_of
 from kvnode.views.formatting import format_count
-from kvnode.work import run_concurrently
 
 #: How many writes may be in flight at once. Further writes are rejected.
 WRITES_IN_FLIGHT_MAX: Final = 20_000

@@ -1,4 +1,4 @@
-"""``AccessRegistry`` replicates the tokens, quotas, addresses and settings that operators manage.
+"""``ClusterRegistry`` replicates the tokens, quotas, addresses and settings that operators manage.
 
 The registry contains the issued and revoked tokens, tenant quotas, the addresses of nodes that have
 moved, the disks that have left the cluster, the time of the latest backup, and the values of
@@ -121,7 +121,7 @@ _ENTRY_TIMESTAMP_MAX_S: Final = 1 << 40
 RegistryEntry = tuple[bytes, bytes]
 
 
-class AccessRegistry:
+class ClusterRegistry:
     """One process's copy of the cluster's token revocations, quotas and node addresses.
 
     It is stored on disk if an engine is given.

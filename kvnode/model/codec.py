@@ -44,7 +44,7 @@ import crc32c
 import msgspec
 
 from kvnode.errors import CorruptRecord, UnsupportedFormat
-from kvnode.record import (
+from kvnode.model.record import (
     ATTRIBUTES_BYTES_MAX,
     CHECKSUM_BYTES,
     CONTENT_BYTES_MAX,

@@ -20,7 +20,7 @@ _LOG_AND_CERT_RELOAD_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIG
 
 
 class SystemClock:
-    """An implementation of ``kvnode.ports.Clock`` that reads the system's clocks."""
+    """An implementation of ``kvnode.runtime.ports.Clock`` that reads the system's clocks."""
 
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000
@@ -58,7 +58,7 @@ def block_signals_during_startup() -> Iterator[None]:
 
 
 class SystemEntropy:
-    """An implementation of ``kvnode.ports.Entropy`` that uses the kernel's random numbers.
+    """An implementation of ``kvnode.runtime.ports.Entropy`` that uses the kernel's random numbers.
 
     It fetches 4 KiB at a time, because one system call per id would be most of an id's cost.
     """

@@ -22,8 +22,8 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
-from kvnode.erasure_order import ErasureOrder, RawErasureId, TenantName, UnixTimeMs
-from kvnode.subjects import SUBJECT_PREFIX_BYTES
+from kvnode.model.erasure_order import ErasureOrder, RawErasureId, TenantName, UnixTimeMs
+from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.topology.ids import DOCUMENT_ID_BYTES
 
 RECEIPT_PREFIX: Final = "stele-receipt-1."

@@ -1,8 +1,8 @@
 """``POST /admin/erasures/...`` erases a set of documents, a subject or a tenant on every node.
 
 The routes keep no state between requests, so any node can serve the next page or poll. Each
-document of a set is looked up and deleted as ``kvnode.admin.erasure`` describes. A subject or a
-tenant is erased by an order (``kvnode.services.removal.erasures``).
+document of a set is looked up and deleted as ``kvnode.admin.document_erasure`` describes. A subject
+or a tenant is erased by an order (``kvnode.services.removal.erasure_coordinator``).
 """
 
 import asyncio
@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
 
-from kvnode.admin.erasure import (
+from kvnode.admin.document_erasure import (
     DocumentErasure,
     build_node_receipt,
     erasure_time_ms,
@@ -19,15 +19,16 @@ from kvnode.admin.erasure import (
     plan_erasure,
 )
 from kvnode.admin.lookup import check_tenant, selected_document_id
-from kvnode.codec import encode
-from kvnode.erasure_order import ErasureOrder
-from kvnode.erasure_receipt import Claim, InvalidReceipt, SubjectClaim
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, StoreError
+from kvnode.model.codec import encode
+from kvnode.model.erasure_order import ErasureOrder
+from kvnode.model.erasure_receipt import Claim, InvalidReceipt, SubjectClaim
+from kvnode.model.record import Record
+from kvnode.model.subjects import SUBJECT_BYTES_MAX
 from kvnode.node import Node
-from kvnode.record import Record
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
-from kvnode.services.removal.erasures import Search
+from kvnode.services.removal.erasure_coordinator import Search
 from kvnode.services.removal.messages import (
     Done,
     ProgressQuery,
@@ -36,7 +37,6 @@ from kvnode.services.removal.messages import (
     SetPage,
 )
 from kvnode.services.removal.progress import NodeProgress, summarize_order
-from kvnode.subjects import SUBJECT_BYTES_MAX
 from kvnode.topology.formats import ERASURE_ORDERS_FORMAT
 from kvnode.topology.ids import DocumentId, NodeId, format_document_id
 from kvnode.views.erasure import (

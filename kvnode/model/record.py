@@ -81,8 +81,8 @@ class Create(msgspec.Struct, frozen=True, gc=False):
     #: BLAKE2b of the checksum, the TTL and the attributes as cluster format 5 stores them. All
     #: zero if the document has neither a key nor such attributes.
     fingerprint: bytes = bytes(FINGERPRINT_BYTES)
-    #: The encoded ``kvnode.attributes.Attributes``, which replication never interprets. If this
-    #: field is empty, the content is UTF-8 text.
+    #: The encoded ``kvnode.model.attributes.Attributes``, which replication never interprets. If
+    #: this field is empty, the content is UTF-8 text.
     attributes: bytes = b""
     #: The position of this document among those that its key has named, from 0.
     generation: int = 0

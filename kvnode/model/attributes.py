@@ -55,7 +55,7 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
     #: The document's tenant, which is "" for the default tenant. None if it was not recorded:
     #: before cluster format 6, or in a cluster that is not secure and so has no tenants.
     tenant: str | None = None
-    #: The hashes of the document's subjects, sorted (``kvnode.subjects``).
+    #: The hashes of the document's subjects, sorted (``kvnode.model.subjects``).
     subjects: tuple[bytes, ...] = ()
 
     @property

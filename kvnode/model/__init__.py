@@ -1,0 +1,10 @@
+"""The values that a cluster stores. Nothing here does IO.
+
+record.py           a replica's state of a document, and ``merge``: start here
+codec.py            a record's encoding, in every version
+generations.py      when a key is free for its next document
+attributes.py       a document's metadata, such as its media type
+subjects.py         the keyed hashes of the people whose data a document holds
+erasure_order.py    the instruction to erase a subject or a tenant
+erasure_receipt.py  the signed receipt that an application keeps of an erasure
+"""

@@ -1,0 +1,10 @@
+"""The support that a process needs to run. Nothing here knows about documents or clusters.
+
+ports.py      the interfaces to the clock, randomness and disk space
+system.py     the real implementations, which the simulation replaces
+log.py        structured events
+streams.py    standard output and standard error
+coredumps.py  keeps documents out of core dumps
+work.py       runs a coroutine without a task
+recent.py     a cache of recently used entries
+"""

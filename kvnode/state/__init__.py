@@ -1,0 +1,8 @@
+"""The durable state of the cluster that each node keeps beside its records.
+
+node_state.py     holds the cluster state and the clock guard
+cluster_state.py  node starts, region states, layouts and the cluster format, each of which
+                  has its own rule for ordering
+registry.py       last-writer-wins entries: tokens, quotas, addresses and settings. New
+                  cluster state goes there
+"""

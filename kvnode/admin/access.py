@@ -214,7 +214,7 @@ async def _commit_and_log_access_change(
 
     Returns the node's current tokens, quotas and addresses.
     """
-    await node.replica.wait_until_durable()
+    await node.replica.disk.wait_until_durable()
     node.log.info(event, **fields)
     return report_tokens_and_quotas(node)
 
@@ -229,7 +229,7 @@ async def restore_tokens_and_quotas(node: Node, entries: list[RegistryEntry]) ->
         new_count = node.access_sync.import_entries(entries)
     except (ValueError, TypeError) as error:
         raise MalformedAdminRequest(str(error)) from error
-    await node.replica.wait_until_durable()
+    await node.replica.disk.wait_until_durable()
     node.log.info("access.restored", news=new_count)
     return {"news": new_count}
 

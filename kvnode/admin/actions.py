@@ -156,10 +156,10 @@ async def confirm_wiped(node: Node, name: str, operator: str) -> FormerDisksView
 
     Raises AdminRequestRefused if there is no such disk, or if this node's disk is full.
     """
-    if node.replica.out_of_space:
+    if node.replica.disk.out_of_space:
         raise AdminRequestRefused(f"the disk of {node.own_settings.id} is full: free space first")
     disks = node.former_disks.confirm_wiped(name)
-    await node.replica.wait_until_durable()
+    await node.replica.disk.wait_until_durable()
     node.log.info("disk.wiped", of=name, by=operator)
     return FormerDisksView(disks)
 
@@ -172,5 +172,5 @@ async def declare_region_gone_or_back(node: Node, region: str, *, gone: bool) ->
     declare another region lost while its own region is declared lost.
     """
     node.gone_region_tracker.declare_region_state(region, gone=gone)
-    await node.replica.wait_until_durable()
+    await node.replica.disk.wait_until_durable()
     return reports.report_regions(node)

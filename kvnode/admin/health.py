@@ -190,8 +190,8 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
         "removals": finding_if("removals", contradicted, count=contradicted),
         "commits": finding_if(
             "commits",
-            replica.commit_latency_s >= _SLOW_DISK_WRITE_S,
-            commit_s=replica.commit_latency_s,
+            replica.disk.average_commit_duration_s() >= _SLOW_DISK_WRITE_S,
+            commit_s=replica.disk.average_commit_duration_s(),
         ),
         "conflicts": finding_if("conflicts", conflict_count, count=conflict_count),
         "clock": list(_clock_findings(node)),
@@ -387,7 +387,9 @@ def _clock_findings(node: Node) -> Iterator[Finding]:
 def _probation_findings(node: Node) -> Iterator[Finding]:
     """Report the partitions on probation, except those that are still being rebuilt."""
     replica, own = node.replica, node.own_settings.id
-    count = sum(not replica.fenced[partition] for partition in replica.probation.started_at_s)
+    count = sum(
+        not replica.states.fenced[partition] for partition in replica.states.probation.started_at_s
+    )
     if not count:
         return
     awaited = node.background.probation_review.awaited_peers

@@ -76,7 +76,7 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         identity_provider_warning=problems["provider"],
         findings=[finding for check in checks for finding in check.findings],
         fenced_partitions=[*node.background.ledger.fenced_partitions()],
-        catching_up_partitions=len(node.replica.freshness.behind),
+        catching_up_partitions=len(node.replica.states.behind),
         disconnected_s_by_peer={
             peer: round(health.seconds_since_disconnect(node, peer), 3)
             for peer in node.all_peers()
@@ -117,7 +117,7 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         storage=nodes.StorageState(
             disk_free_bytes=node.disk.free_bytes,
             disk_low=node.replica.disk_low,
-            commit_latency_s=round(node.replica.commit_latency_s, 4),
+            commit_latency_s=round(node.replica.disk.average_commit_duration_s(), 4),
         ),
     )
 

@@ -164,7 +164,7 @@ class KeyElections:
         until_s = context.straggler_deadline_s(deadline_s)
         if ballot > context.replica.promises.durable_ceiling:
             wait = CallbackWait(context, until_s)
-            context.replica.when_durable(wait.finish, deferrable=False)
+            context.replica.disk.call_when_durable(wait.finish, deferrable=False)
             if await wait.result is None:
                 return range(len(records)), False
         peers = [target.node for target in plan.peer_targets]

@@ -21,9 +21,9 @@ Rules
    replicas. It returns the older state only if all replicas have responded.
 6. A large record counts towards the memory limit from the moment it arrives. If it does not fit,
    the read fails. Ignoring that one response could turn the result into "absent".
-7. A replica that is *behind* may have missed a delete (``kvnode.replica.freshness``). The read
-   returns its document only once an up-to-date replica has responded too, or all other replicas
-   have responded, failed, or used up one attempt's share of the deadline. While this node
+7. A replica that is *behind* may have missed a delete (``kvnode.replica.partition_states``). The
+   read returns its document only once an up-to-date replica has responded too, or all other
+   replicas have responded, failed, or used up one attempt's share of the deadline. While this node
    reconnects after a pause, a failure does not show that a replica is down, so the read fails too,
    and the coordinator repeats it.
 8. A replica on probation may have lost writes (``kvnode.replica.probation``). Its record is merged
@@ -211,7 +211,9 @@ class Read:
             return verdict
         if more and self._awaits_confirmation():
             return QuorumState.PENDING
-        return QuorumState.LOST if self._context.replica.freshness.is_reconnecting() else verdict
+        return (
+            QuorumState.LOST if self._context.replica.states.pauses.is_reconnecting() else verdict
+        )
 
     def _depends_on_probation(self) -> bool:
         """Whether the read lacks its quorum without the replicas on probation (rule 8)."""
@@ -353,7 +355,7 @@ class Read:
             self._stop_timer()
         context = self._context
         if target.node == context.node:
-            caveat = context.replica.read_caveat_for_document(self._document_id)
+            caveat = context.replica.states.read_caveat_for_document(self._document_id)
             outcome = [*context.replica.fetch(self._document_id, None), caveat]
             context.loop.call_soon(self._on_fetch_response, target, 0.0, outcome)
             return

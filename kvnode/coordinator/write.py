@@ -222,7 +222,7 @@ class Write:
                         outbox.last_sequence, span.context, len(span.context)
                     )
         self.is_in_outbox = True
-        self.context.replica.when_durable(self._on_outbox_durable, deferrable=False)
+        self.context.replica.disk.call_when_durable(self._on_outbox_durable, deferrable=False)
 
     def _on_outbox_durable(self) -> None:
         self.is_outbox_durable = True

@@ -1,6 +1,7 @@
 """This node's replica: its records, and all state that is kept consistent with them.
 
     replica.py         the entry point for every read and change of a record
+    partition_states.py  decides whether a partition may be written, read, or vote
     records.py         records on disk             hashtree.py   a Merkle tree for each partition
     lifecycle.py       decides when records expire and tombstones are purged
     id_filter.py       proves without a disk read that a new id is absent
@@ -20,7 +21,7 @@
     conflicts.py       idempotency keys that were used with two bodies
     reservations.py    reserves documents for takes (read-once requests)
     probation.py       the partitions in which this replica does not count toward a majority
-    freshness.py       the partitions in which it may have missed writes; detects process pauses
+    pauses.py          detects process pauses, during which it may have missed writes
     old_databases.py   recovers data from a database that was wrongly replaced as corrupt
     handlers.py        the handlers of MERGE, FETCH, WRITE_DELAY and INSPECT
 

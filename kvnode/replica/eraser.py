@@ -35,7 +35,7 @@ class Eraser:
         """
         replica = self._replica
         encoded = encode(document_id, Record(tombstone=tombstone))
-        is_owner = replica.owns(partition_of(document_id, replica.records.forest.partitions))
+        is_owner = replica.states.owns(partition_of(document_id, replica.records.forest.partitions))
         had_vote = replica.format5_votes.delete_vote(
             document_id, replica.lifecycle.earliest_key_reuse_time_ms(lifetime_of(encoded))
         )

@@ -212,7 +212,7 @@ async def merge_databases(
     # Delete the replacement marker in the same batch as the fencing flags that supersede it.
     new.delete(REPLACED_DATABASE_MARKER_KEY)
     for partition, state in enumerate(states):
-        replica.set_purge_state(partition, state)
+        replica.states.set_purge_state(partition, state)
     for layout in rings.layouts.values():
         if layout.epoch > 1:
             node_state.put_layout(layout)
@@ -221,7 +221,7 @@ async def merge_databases(
     incarnation = max(known.incarnation, identity.incarnation)
     identity = replace(identity, incarnation=incarnation, format_version=node_state.format.number)
     new.put(IDENTITY_KEY, identity.encode())
-    await replica.wait_until_durable()
+    await replica.disk.wait_until_durable()
 
 
 async def _merge_records(
@@ -241,14 +241,15 @@ async def _merge_records(
     if purged:
         # This state applies only during the merge, and is not stored.
         kept = PurgeState(0, current.purge_agreed_up_to_bucket, current.newest_purged_deletion_ms)
-        replica.lifecycle.set_purge_state(partition, kept)
-        replica.fenced[partition] = False
-    for key, encoded in scan_range(old, *partition_key_range(partition, len(replica.fenced))):
+        replica.states.set_purge_state_in_memory(partition, kept)
+    for key, encoded in scan_range(
+        old, *partition_key_range(partition, len(replica.states.fenced))
+    ):
         document_id = document_id_of(key)
         try:
             verify(document_id, encoded)
             while new.is_overloaded():
-                await replica.wait_until_durable()
+                await replica.disk.wait_until_durable()
             replica.merge_verified(document_id, encoded, vouched=not purged)
         except UnsupportedFormat as error:
             raise CannotStart(f"cannot recover the old database: {error}") from error

@@ -16,7 +16,7 @@ Rules
 3. Reservations are kept in memory and expire with their request. If a reservation is lost, a take
    may miss this replica's vote, but the replica never votes twice.
 4. A replica reserves or votes only if it may serve reads from the partition
-   (``Replica.serves_reads_for``), and the partition is not on probation after a data loss
+   (``PartitionStates.may_vote``), and the partition is not on probation after a data loss
    (``kvnode.replica.probation``).
 5. A replica rejects a reservation if the coordinator's layout is older than its own. This check is
    needed because a layout change waits only for requests from its own region, and a take's
@@ -93,7 +93,7 @@ class TakeReservations:
         replica, partition = self._replica, self._partition_of(document_id)
         if epoch < self._get_layout_epoch():
             return ReserveResult.BUSY, None
-        if not replica.owns(partition):
+        if not replica.states.owns(partition):
             raise NotPartitionOwner("this node is not a replica of the partition")
         result, encoded = replica.fetch(document_id, None)
         if result is FetchResult.UNKNOWN:
@@ -106,12 +106,14 @@ class TakeReservations:
             if is_derived_from_key(document_id) or has_tombstone(encoded):
                 record = _without_content(decode_without_verifying(encoded))
             encoded = None if header_of(encoded) == header else encoded
-        if replica.is_finally_deleted(document_id, record) or not self._may_vote(partition):
+        if replica.is_finally_deleted(document_id, record) or not replica.states.may_vote(
+            partition
+        ):
             return ReserveResult.REFUSED, encoded
         if self._reservation_token(document_id) not in (None, token):
             return ReserveResult.BUSY, None
         # A replica that could not store the tombstone must fail now, before anything is lost.
-        replica.require_disk_space()
+        replica.disk.require_disk_space()
         replica.require_write_capacity()
         expires_at_s = self._now_s() + min(duration_s, TAKE_TIMEOUT_MAX_S)
         self._add(document_id, _Reservation(token, expires_at_s, record))
@@ -151,7 +153,7 @@ class TakeReservations:
         before = self._reservations.pop(document_id).record
         return (
             (before is None or not _has_ended(decode_without_verifying(tombstone), before))
-            and self._may_vote(self._partition_of(document_id))
+            and self._replica.states.may_vote(self._partition_of(document_id))
             and self._is_deleted(document_id, tombstone)
         )
 
@@ -168,11 +170,6 @@ class TakeReservations:
         except (CorruptRecord, UnsupportedFormat):
             return False
         return held is not None and _has_ended(decode_without_verifying(tombstone), held[0])
-
-    def _may_vote(self, partition: int) -> bool:
-        return (
-            self._replica.serves_reads_for(partition) and partition not in self._replica.probation
-        )
 
     def _partition_of(self, document_id: bytes) -> int:
         return partition_of(document_id, self._replica.records.forest.partitions)

@@ -14,6 +14,7 @@ import msgspec
 from kvnode.config.running import RunningSettings
 from kvnode.errors import UnsupportedFormat
 from kvnode.replica.eraser import Eraser
+from kvnode.replica.partition_states import PartitionStates
 from kvnode.replica.replica import Replica
 from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.rpc.merges import MergeBatcher
@@ -27,6 +28,7 @@ from kvnode.services.integrity import is_record_corrupt
 from kvnode.services.jobs import Jobs
 from kvnode.state.cluster_state import Incarnation
 from kvnode.state.node_state import NodeState
+from kvnode.storage.commit import Durability
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.rings import Rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings
@@ -104,6 +106,14 @@ class ServiceBase:
     def _settings(self) -> ClusterSettings:
         return self._context.config.settings
 
+    @property
+    def _states(self) -> PartitionStates:
+        return self._replica.states
+
+    @property
+    def _disk(self) -> Durability:
+        return self._replica.disk
+
     def _active_members(self) -> list[NodeId]:
         """Return the nodes of all regions, except those of regions that are declared gone."""
         region_of, is_gone = self._rings.region_of, self._node_state.region_states.is_gone
@@ -153,7 +163,7 @@ class ServiceBase:
         gone.
         """
         region_changes = self._node_state.region_states.change_count
-        return region_changes, self._replica.purged_up_to_bucket(document_id)
+        return region_changes, self._states.purged_up_to_bucket(document_id)
 
     def _request_deadline_s(self) -> float:
         return self._clock.monotonic_s() + BACKGROUND_REQUEST_TIMEOUT_S

@@ -33,7 +33,7 @@ class IdFilterBuilder(ServiceBase):
         now_ms = guard.wall_ms()
         horizon_ms = now_ms + guard.tolerance_ms + _ID_CLOCK_SKEW_MARGIN_MS
         if guard.is_reliable and records.set_horizon(now_ms, horizon_ms):
-            await self._replica.wait_until_durable()
+            await self._disk.wait_until_durable()
         if records.load_next_page_into_id_filter(_RECORDS_PER_RUN):
             return RunOutcome.BUSY
         self.interval_s = (

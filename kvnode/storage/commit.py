@@ -42,9 +42,9 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from math import exp, inf
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
-from kvnode.errors import CorruptBlock
+from kvnode.errors import CorruptBlock, Overloaded
 from kvnode.runtime.ports import CorruptionTolerantScanResult
 from kvnode.storage.notes import DiskFullNote
 
@@ -82,6 +82,18 @@ _T = TypeVar("_T")
 
 class DiskErasureFailed(Exception):
     """Deleted values could not be removed from the database's files. The message says why."""
+
+
+class Durability(Protocol):
+    """The part of ``Engine`` that tells whether changes can be made durable, and when they are."""
+
+    out_of_space: bool
+
+    def call_when_durable(self, done: Callable[[], None], *, deferrable: bool = False) -> None: ...
+    async def wait_until_durable(self) -> None: ...
+    def require_disk_space(self) -> None: ...
+    def write_delay_s(self) -> float: ...
+    def average_commit_duration_s(self) -> float: ...
 
 
 class Engine(ABC):
@@ -279,6 +291,11 @@ class Engine(ABC):
     def is_overloaded(self) -> bool:
         """Return whether the disk is so slow, or so full, that new writes should be rejected."""
         return self._pending_bytes > PENDING_BYTES_MAX or self.out_of_space
+
+    def require_disk_space(self) -> None:
+        """Raise Overloaded if the disk is full, so that requests do not queue up behind it."""
+        if self.out_of_space:
+            raise Overloaded("the disk of this replica is full: free up some space")
 
     def is_overloaded_for_large_values(self) -> bool:
         return self._pending_bytes > PENDING_BYTES_MAX_FOR_LARGE_VALUES

@@ -143,7 +143,7 @@ async def _create(replica: Replica, pairs: list[tuple[bytes, bytes]], batch_size
     """Store records, ``batch_size`` per commit."""
     for at in range(0, len(pairs), batch_size):
         replica.merge_all(pairs[at : at + batch_size], lambda _: None)
-        await replica.wait_until_durable()
+        await replica.disk.wait_until_durable()
 
 
 async def _wait_until_idle() -> float:

@@ -126,5 +126,5 @@ def _on_probation(cluster):
     return [
         f"{machine.name} is on probation"
         for machine in cluster.alive()
-        if machine.serving.replica.probation.started_at_s
+        if machine.serving.replica.states.probation.started_at_s
     ]

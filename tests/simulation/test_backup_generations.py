@@ -88,7 +88,7 @@ class Key:
 
         async def merge_into(replica):
             replica.merge_verified(self.id, encoded)
-            await replica.wait_until_durable()
+            await replica.disk.wait_until_durable()
 
         for name in nodes or self._cluster.nodes:
             machine = self._cluster.nodes[name]

@@ -232,7 +232,7 @@ async def test_forward_jump_of_all_clocks_removes_no_data(cluster, restarts):
     assert (unready(cluster), codes(cluster, "a1")) == ([], [])
     await cluster.read("a2", expiring.document_id, read=3)
     await is_deleted(cluster, deleted.document_id)
-    assert cluster.nodes["a1"].serving.replica.purge_progress() == []
+    assert cluster.nodes["a1"].serving.replica.states.purge_progress() == []
 
 
 @simulated(brief())
@@ -344,7 +344,7 @@ def mark_ahead(cluster, newest_deleted_ms):
     for machine in cluster.alive():
         replica = machine.serving.replica
         bucket = int(machine.clock.wall_ms() + 1000 * YEAR_S) // replica.lifecycle.bucket_ms
-        replica.set_purge_state(0, PurgeState(bucket, bucket, newest_deleted_ms))
+        replica.states.set_purge_state(0, PurgeState(bucket, bucket, newest_deleted_ms))
 
 
 @pytest.mark.parametrize("deleted_ago_s", [60.0, -YEAR_S / 2])
@@ -374,7 +374,7 @@ async def test_no_tombstone_is_purged_early_while_the_purge_timestamp_is_in_the_
     await settled(cluster)
     created = await cluster.create("a1", "deleted", write=3)
     for machine in cluster.alive():
-        machine.serving.replica.reset_future_purge_progress = lambda: 0
+        machine.serving.replica.states.reset_future_purge_progress = lambda: 0
     mark_ahead(cluster, 0)
     unknown = uuid7(created.stored_document.created_at_ms, bytes(10))
     for document_id in (created.document_id, unknown):

@@ -79,7 +79,7 @@ def hint_released_when_it_was_sent(patch):
 async def purged_before_promises(self, original, proposal):
     """The proposer purges before it has collected the promises of the other replicas."""
     self._voter.commit(proposal)
-    await self._replica.wait_until_durable()
+    await self._replica.disk.wait_until_durable()
     await original(self, proposal)
 
 

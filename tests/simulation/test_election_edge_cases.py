@@ -34,7 +34,7 @@ def receivers_of(cluster, sender, op):
 
 async def start_probation_of_a1(cluster, key):
     async def start(node):
-        node.replica.probation.start(partition_of(key.id, cluster.ring.partitions))
+        node.replica.states.probation.start(partition_of(key.id, cluster.ring.partitions))
 
     await on(cluster, A1, start)
 
@@ -204,7 +204,7 @@ async def copy_votes(cluster, sizes):
             node.replica.votes.put(document_id, encoded)
 
     async def copy(node):
-        node.replica.probation.start(0)
+        node.replica.states.probation.start(0)
         copier = node.background.probation_review.vote_copier
         return await asyncio.wait_for(copier.copy(A1, [0]), 1) == {0}, len(node.replica.votes.open)
 

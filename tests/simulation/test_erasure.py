@@ -196,7 +196,7 @@ async def test_quarantined_copy_is_erased_once_it_is_merged(cluster):
     async def quarantine(node):
         encoded = machine.disk.values[record_key(created.document_id)]
         node.replica.quarantine.add(created.document_id, encoded)
-        await node.replica.wait_until_durable()
+        await node.replica.disk.wait_until_durable()
 
     await on(cluster, "a1", quarantine)
     assert traces([machine], created) == [("a1", "q"), ("a1", "r")]

@@ -72,7 +72,7 @@ async def test_old_document_of_a_key_is_erased_only_by_replicas_that_serve_reads
     keep_old_values(cluster)
     await create(cluster, "a1", "secret", tenant="shop", key="k", quorum=3)
     await asyncio.sleep(20)
-    with patch.object(cluster.nodes["a2"].serving.replica, "serves_reads_for", return_value=False):
+    with patch.object(cluster.nodes["a2"].serving.replica.states, "may_read", return_value=False):
         erasure = await on(cluster, "a1", order_erasure_of_shop)
         assert await states_after(cluster, 0.9, "a1", erasure) == {"a2": "running"}
         query = ProgressQuery(bytes.fromhex(erasure), None)

@@ -272,7 +272,9 @@ async def test_rebuilt_replica_does_not_vote_on_probation(cluster):
     await cluster.lose(A1)
     cluster.wipe(A2)
     await cluster.restart(A2, A3)
-    await cluster.until(lambda: not any(cluster.nodes[A2].serving.replica.fenced), 60, "fenced")
+    await cluster.until(
+        lambda: not any(cluster.nodes[A2].serving.replica.states.fenced), 60, "fenced"
+    )
     assert await key.set("a4", "second") == "unavailable"
     await cluster.restart(A1)
     await cluster.until(lambda: not is_on_probation(cluster, A2), 60.0, "a2 is on probation")
@@ -315,14 +317,14 @@ async def test_replica_copies_the_highest_votes_of_readable_partitions(cluster, 
 
     async def copy(node):
         for partition in partitions:
-            node.replica.probation.start(partition)
+            node.replica.states.probation.start(partition)
         copied = await node.background.probation_review.vote_copier.copy(A1, partitions)
         votes = {each: node.replica.votes.get(each).ballot for each in node.replica.votes.open}
         return copied, votes, node.replica.promises.get(ids[1])[0]
 
     await on(cluster, A1, partial(vote, ballots=dict.fromkeys(ids, 5)))
     await on(cluster, A2, partial(vote, ballots={ids[0]: 6, ids[1]: 4}))
-    cluster.nodes[A1].serving.replica.fenced[unreadable] = True
+    cluster.nodes[A1].serving.replica.states.fenced[unreadable] = True
     expected = {
         each: 5 for each in ids if partition_of(each, cluster.ring.partitions) != unreadable
     }

@@ -193,7 +193,7 @@ async def test_node_is_not_rebuilt_from_a_peer_whose_disk_may_be_an_old_copy(clu
     partitions = cluster.ring.partitions
     cluster.wipe("a1")
     in_doubt, machine = cluster.nodes["a3"].serving, cluster.nodes["a1"]
-    in_doubt.replica.leased_until_s = [-inf] * partitions
+    in_doubt.replica.states.leased_until_s = [-inf] * partitions
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(in_doubt.lease_manager, "_renew_lease", lambda partition: None)
         machine.start()

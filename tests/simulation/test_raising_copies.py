@@ -86,7 +86,7 @@ async def test_takes_work_as_soon_as_they_need_the_new_replica(cluster):
     await asyncio.sleep(5.0)
     # As after copying a large partition.
     for partition in cluster.rings.layouts[REGION].partitions_gained_by("a2"):
-        cluster.nodes["a2"].serving.replica.probation._start_in_memory(partition)
+        cluster.nodes["a2"].serving.replica.states.probation._start_in_memory(partition)
     await _reach(cluster, RebalancePhase.LEVEL)
     await cluster.take("a1", created.document_id)
 
@@ -123,7 +123,7 @@ async def test_a_lease_expires_once_two_other_replicas_could_purge_without_the_n
     """The raise ends before the next regular renewal, after which the node may be cut off."""
     await _raise_to(cluster, 3)
     for machine in cluster.nodes.values():
-        left_s = max(machine.serving.replica.leased_until_s)
+        left_s = max(machine.serving.replica.states.leased_until_s)
         assert 0 < left_s - machine.clock.monotonic_with_suspend_s() < 1000, "an unlimited lease"
 
 

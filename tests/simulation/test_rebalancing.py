@@ -283,7 +283,7 @@ async def test_write_stored_only_on_the_old_replica_reaches_the_new_one(cluster)
     await cluster.until(lambda: not any(_fenced(cluster)), 60, lambda: phases(cluster))
     assert cluster.rings.layouts[REGION].phase is RebalancePhase.FILL
     # The repair that ends a probation would bring the writes too, if it came late enough.
-    probation = cluster.nodes["a4"].serving.replica.probation
+    probation = cluster.nodes["a4"].serving.replica.states.probation
     for partition in list(probation.started_at_s):
         probation.end(partition)
     old = next(
@@ -371,7 +371,7 @@ def _fenced(cluster):
     if newcomer.layouts.own_region_layout.phase is RebalancePhase.STABLE:
         return [True]
     return [
-        newcomer.replica.fenced[one]
+        newcomer.replica.states.fenced[one]
         for one in newcomer.layouts.own_region_layout.partitions_gained_by(NodeId("a4"))
     ]
 

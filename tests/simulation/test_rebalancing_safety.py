@@ -218,7 +218,7 @@ async def test_wiped_node_is_not_rebuilt_from_a_new_replica_that_is_still_empty(
     missing = [
         one
         for one in way.of(documents)
-        if replica.is_readable(partition_of(one, _PARTITIONS)) and not lost.stored(one)
+        if replica.states.is_trusted(partition_of(one, _PARTITIONS)) and not lost.stored(one)
     ]
     assert missing == [], f"{lost.name} believes that there is nothing"
     cluster.loop.network.heal_all()

@@ -395,7 +395,7 @@ def fence_all(cluster, name):
     """Fence all partitions, as for an old copy of the disk."""
     replica = cluster.nodes[name].serving.replica
     for partition in range(cluster.ring.partitions):
-        replica.set_fenced(partition, True)
+        replica.states.set_fenced(partition, True)
 
 
 @simulated(TWO, seeds=2)

@@ -8,8 +8,8 @@ import pytest
 from docservice.documents import DocumentDeleted, DocumentNotFound
 from kvnode.admin.health import findings_by_check
 from kvnode.errors import StoreError, Unavailable
-from kvnode.replica.freshness import PAUSE_MIN_S, RECONNECT_WINDOW_S
 from kvnode.replica.hints import Hints
+from kvnode.replica.pauses import PAUSE_MIN_S, RECONNECT_WINDOW_S
 from kvnode.rpc import transport
 from kvnode.rpc.handshake import FETCH_CAVEAT_FEATURE
 from kvnode.services.repair.catchup import CatchUp

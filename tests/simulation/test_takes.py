@@ -102,7 +102,7 @@ async def test_failed_take_counts_only_the_regions_that_lack_a_majority(cluster)
 
 
 def is_on_probation(cluster, name):
-    return bool(cluster.nodes[name].serving.replica.probation.started_at_s)
+    return bool(cluster.nodes[name].serving.replica.states.probation.started_at_s)
 
 
 def cluster_of(seed):
@@ -168,7 +168,7 @@ async def test_take_leaves_a_hint_for_a_replica_that_did_not_store_the_tombstone
         if peer == "a3" and is_killed:
             cluster.kill(peer)
         elif peer == "a3":
-            is_fenced = cluster.nodes[peer].serving.replica.fenced
+            is_fenced = cluster.nodes[peer].serving.replica.states.fenced
             is_fenced[:] = [True] * len(is_fenced)
         send()
 

@@ -74,7 +74,7 @@ class Region:
         ids = [DocumentId(bytes(13) + bytes([n, n, 0])) for n in range(first, first + count)]
         for one in ids:
             self.nodes[A1].join(one, Record(Create(b"x", 1, 0, b"c" * 32, b"f" * 16)))
-        await self.replica.wait_until_durable()
+        await self.replica.disk.wait_until_durable()
         return ids
 
 
@@ -223,7 +223,7 @@ async def test_repair_makes_progress_under_a_tiny_bandwidth_limit():
 async def test_requested_partitions_are_repaired_ahead_of_schedule():
     """A peer whose replica is still fenced is retried periodically."""
     region = Region()
-    region.nodes[A2].replica.set_fenced(5, True)
+    region.nodes[A2].replica.states.set_fenced(5, True)
     for peer in (A2, A3):
         region.ledger.request_repair(5, peer)
     await region.run(5.0)
@@ -234,7 +234,7 @@ async def test_requested_partitions_are_repaired_ahead_of_schedule():
     asked = [node for node, op in region.wire.sent if op is Op.COMPARE]
     assert 5 <= asked.count(A2) <= 10
     assert asked.count(A3) == 1
-    region.nodes[A2].replica.set_fenced(5, False)
+    region.nodes[A2].replica.states.set_fenced(5, False)
     await region.run(1.0)
     assert region.ledger.was_repaired_since(5, A2, 0)
 
@@ -258,7 +258,7 @@ async def test_untrusted_partition_is_rebuilt_from_all_peers_before_scheduled_re
     await region.run(2.0)
     assert region.ledger.fenced_partitions() == []
     assert region.service.totals.compared_partition_count == 4
-    region.nodes[A2].replica.set_fenced(7, True)
+    region.nodes[A2].replica.states.set_fenced(7, True)
     region.ledger.fence([PartitionId(7)])
     await region.run(3.0)
     assert region.ledger.fenced_partitions() == []
@@ -333,7 +333,7 @@ async def test_repair_round_is_not_complete_while_a_partition_still_differs():
     order = region.ledger.in_repair_order(range(PARTITIONS))
     ids = await region.fill(3, order[0] * 256 // PARTITIONS)
     await region.service.run_once()
-    region.nodes[A2].replica.set_fenced(order[0], True)
+    region.nodes[A2].replica.states.set_fenced(order[0], True)
     job = region.service.repair_now()
     await region.service.run_once()
     assert [*region.service.rounds[A2].remaining_partitions] == [*order[16:], order[0]], (
@@ -349,7 +349,7 @@ async def test_repair_round_is_not_complete_while_a_partition_still_differs():
     assert all(region.nodes[A2].stored(one) for one in ids), "it was repaired all the same"
     repaired = [event for event, _ in region.events]
     assert repaired == ["replica.repaired"] * 2
-    region.nodes[A2].replica.set_fenced(order[0], False)
+    region.nodes[A2].replica.states.set_fenced(order[0], False)
     began_ms = region.clock.wall_ms()
     await region.run(1.5 * INTERVAL_S)
     assert region.service.rounds[A2].last_complete_round_start_ms > began_ms

@@ -67,7 +67,7 @@ async def test_engine_reports_its_backlog_until_compaction_has_caught_up(tmp_pat
 
 async def region_with_delay(here, behind, delay_s):
     region = Region(here)
-    region.nodes[behind].replica.write_delay_s = lambda: delay_s
+    region.nodes[behind].replica.disk.write_delay_s = lambda: delay_s
     await region.create(3, LARGE, sloppy=True)
     region.begin()
     return region

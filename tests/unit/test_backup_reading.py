@@ -85,7 +85,7 @@ class Cluster:
         kept = []
         store = self.asked.replica.hints
         store.store_hint(target, document_id, encode(document_id, record), kept.append)
-        await self.asked.replica.wait_until_durable()
+        await self.asked.replica.disk.wait_until_durable()
         assert kept == [True]
 
     async def hinted(self):
@@ -113,7 +113,7 @@ async def test_each_hint_is_listed_once_at_any_page_size(page, monkeypatch):
     assert found == [one for _, one in hints if one != DOCUMENTS[-1]]
     for one in DOCUMENTS:
         cluster.asked.join(one, ALIVE)
-    await cluster.asked.replica.wait_until_durable()
+    await cluster.asked.replica.disk.wait_until_durable()
     found, left = (
         [],
         BackupPageRequest(
@@ -170,7 +170,7 @@ async def test_hint_paging_skips_nothing_if_hints_are_delivered_between_pages(mo
     answer = await cluster.reading.handle_decoded_request(HintedWritesRequest(0))
     for one, value in store.page_for_target(A2, b"", 9):
         assert store.remove_hint(A2, one, value, "delivered")
-    await cluster.asked.replica.wait_until_durable()
+    await cluster.asked.replica.disk.wait_until_durable()
     then = await cluster.reading.handle_decoded_request(
         HintedWritesRequest(0, answer.target, answer.after)
     )
@@ -183,7 +183,7 @@ async def test_missing_document_is_classified_as_purged_or_lost(spare_ms):
     """The delete may have been in flight during the backup, and dated by a clock that is ahead."""
     cluster = Cluster()
     for owner in cluster.owners.values():
-        owner.replica.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=5_000))
+        owner.replica.states.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=5_000))
     sure_ms = 5_000 + cluster.asked.replica.lifecycle.clock_skew_max_ms + REQUEST_MS
     answer = await cluster.reading.handle_decoded_request(
         RecordsByIdRequest(DOCUMENTS[:1], sure_ms + spare_ms)
@@ -206,7 +206,7 @@ async def test_backup_treats_a_document_as_absent_only_if_a_majority_of_replicas
     if not is_sure:
         cluster.asked.join(DOCUMENTS[0], ALIVE)
         await cluster.hint(A2, DOCUMENTS[0], ALIVE)
-    cluster.asked.replica.fenced[0] = not is_sure
+    cluster.asked.replica.states.fenced[0] = not is_sure
     asked = [DOCUMENTS[0], DOCUMENTS[-1]]
     answer = await cluster.reading.handle_decoded_request(RecordsByIdRequest(asked))
     assert (answer.rows, answer.absent_ids, answer.lost_document_ids) == ([], asked[:absent], [])
@@ -223,7 +223,7 @@ async def test_merkle_tree_response_reports_whether_the_node_serves_the_partitio
     if hinted:
         await cluster.hint(A2, DOCUMENTS[0], ALIVE)
     replica = cluster.asked.replica
-    replica.fenced[0], replica._owns_partition = not is_readable, lambda _: owns
+    replica.states.fenced[0], replica.states.owns = not is_readable, lambda _: owns
     (tree,) = (
         await cluster.reading.handle_decoded_request(MerkleTreesRequest([0], include_leaves=False))
     ).trees
@@ -245,7 +245,7 @@ async def test_merkle_tree_response_has_bucket_digests_and_purge_progress(leaves
     replica._clock.began_ms = 9 * replica.lifecycle.bucket_ms
     node_state_of(replica).clock_guard.accept_current_time()
     cluster.asked.join(DOCUMENTS[0], GONE)
-    replica.set_purge_state(0, PurgeState(3, 3, 1))
+    replica.states.set_purge_state(0, PurgeState(3, 3, 1))
     digest = digest_of(DOCUMENTS[0], encode(DOCUMENTS[0], GONE))
     buckets = [(DELETED, 10**9 // replica.lifecycle.bucket_ms, digest)]
     tree = MerkleTreeDigests(0, True, False, False, bytes(leaves << 18), buckets, 9, 3)

@@ -61,8 +61,10 @@ damaged = st.lists(
 CONDITIONS = [
     lambda _: None,
     lambda replica: setattr(replica, "disk_low", True),
-    lambda replica: replica.set_fenced(0, True),
-    lambda replica: replica.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=1)),
+    lambda replica: replica.states.set_fenced(0, True),
+    lambda replica: replica.states.set_purge_state(
+        0, PurgeState(1, 1, newest_purged_deletion_ms=1)
+    ),
 ]
 
 
@@ -92,14 +94,14 @@ class Merged:
         for index, (document_id, encoded) in enumerate(pairs):
             try:
                 verify(document_id, encoded)
-                vouched = sender_purged == self.replica.purged_up_to_bucket(document_id)
+                vouched = sender_purged == self.replica.states.purged_up_to_bucket(document_id)
                 held = self.replica.merge_verified(document_id, encoded, vouched=vouched)
             except StoreError as error:
                 discrepancies[index] = error
             else:
                 if held is not None:
                     discrepancies[index] = held
-        self.replica.when_durable(lambda: self.answered(discrepancies), deferrable=False)
+        self.replica.disk.call_when_durable(lambda: self.answered(discrepancies), deferrable=False)
 
     def answered(self, discrepancies):
         """Errors are compared by their text."""

@@ -75,7 +75,7 @@ async def test_record_is_not_relayed_from_a_stale_replica_or_with_a_wrong_clock(
     await region.hold(LIVE, LIVE, LIVE)
     region.context.clock_guard.is_wrong = obstacle == "wrong clock"
     for node in (A1, A2, A3) if obstacle == "behind" else ():
-        region.nodes[node].replica.read_caveat_for_document = lambda _: FetchCaveat.BEHIND
+        region.nodes[node].replica.states.read_caveat_for_document = lambda _: FetchCaveat.BEHIND
     retry = await relay(region, region.clock.monotonic_s() + DEADLINE_S)
     assert (retry is None) == (obstacle is None)
 

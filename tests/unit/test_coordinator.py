@@ -882,7 +882,7 @@ async def test_replicas_on_probation_count_once_all_replicas_have_responded(here
     """No replica is left that could know better, as with a single copy."""
     region = Region(here)
     for owner in OWNERS:
-        region.nodes[owner].replica.probation.start(0)
+        region.nodes[owner].replica.states.probation.start(0)
     await region.hold(held, held, held)
     found, _, _ = await region.read(quorum, sloppy=False)
     assert (found.record, found.response_count) == (held, 3)
@@ -1013,7 +1013,7 @@ async def test_create_is_rejected_even_if_only_other_replicas_know_that_its_key_
     for slow in OWNERS[:1] if is_sure else OWNERS[1:]:
         region.nodes[slow].commit_s = 0.05
     if not is_sure:
-        region.nodes[A1].replica.leased_until_s[0] = -inf
+        region.nodes[A1].replica.states.leased_until_s[0] = -inf
     creating = region.create(quorum, sloppy=False, has_idempotency_key=True)
     if is_sure and quorum == 1:
         # Without an election, the local replica has stored the document by then.
@@ -1104,8 +1104,8 @@ async def test_node_reads_locally_only_if_it_owns_the_partition_and_holds_its_le
     for sure in (True, False):
         for partition, owners in enumerate(PARTITIONS):
             assert region.coordinator.can_read_locally(partition) == (here in owners and sure)
-        replica.leased_until_s[:] = [-inf] * len(PARTITIONS)
-        replica.freshness.invalidate()
+        replica.states.leased_until_s[:] = [-inf] * len(PARTITIONS)
+        replica.states.invalidate()
 
 
 @pytest.mark.parametrize("here", [None, LIVE])

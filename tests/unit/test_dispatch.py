@@ -611,7 +611,7 @@ def test_untrusted_replica_accepts_records_only_from_peers_with_equal_tombstone_
     loop, answers = HandCrankedLoop(), Answers()
     engine = memory_engine(loop)
     replica = new_replica(engine, loop)
-    replica.set_purge_state(0, PurgeState(3, 3, fenced=True))
+    replica.states.set_purge_state(0, PurgeState(3, 3, fenced=True))
     merge = ReplicaHandlers(replica, node_state_of(replica).format, new_capacity()).handlers()[
         Op.MERGE
     ]

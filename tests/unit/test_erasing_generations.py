@@ -28,7 +28,7 @@ async def node_with_copies(record, **lifecycle):
     await node.hint(record.create, record.tombstone)
     node.replica.outbox.append(ID, encode(ID, record))
     node.replica.quarantine.add(ID, encode(ID, record))
-    await node.replica.wait_until_durable()
+    await node.replica.disk.wait_until_durable()
     assert node.holds(record.create.content) == "hqw"
     return node
 
@@ -123,7 +123,7 @@ async def test_copy_whose_content_is_due_still_replaces_earlier_generations(endi
 async def test_erase_request_removes_open_votes_up_to_its_generation(voted, is_owner):
     node, create = Node(), document(voted)
     node.replica.votes.put(ID, Vote(1, False, Proposal(create)).encode(ID))
-    await node.replica.wait_until_durable()
+    await node.replica.disk.wait_until_durable()
     node.is_owner = is_owner
     progress = await node.erase_now(erased(2))
     assert (progress.error_message, progress.locations_with_content) == ("", ["vote"] * (voted < 3))
@@ -134,7 +134,7 @@ async def test_erase_request_removes_a_quarantined_generation_that_no_replica_re
     """The generations have restarted since the purge, so the tombstone names generation 0."""
     node = Node()
     node.replica.quarantine.add(ID, encode(ID, Record(document(3))))
-    await node.replica.wait_until_durable()
+    await node.replica.disk.wait_until_durable()
     progress = await node.erase_now(ERASED.naming(None))
     assert (progress.locations_with_content, node.holds(document(3).content)) == (
         ["quarantine"],
@@ -146,7 +146,7 @@ async def test_fenced_replica_with_a_higher_generation_does_not_confirm():
     """It could not report that generation, which may also be from before a purge."""
     node = Node()
     await node.merge(document(3))
-    node.replica.set_fenced(0, True)
+    node.replica.states.set_fenced(0, True)
     progress = await node.erase_now(ERASED.naming(None))
     assert "being rebuilt" in progress.error_message
 
@@ -154,7 +154,7 @@ async def test_fenced_replica_with_a_higher_generation_does_not_confirm():
 async def test_later_page_does_not_turn_a_failed_set_into_one_that_runs_forever():
     node = Node()
     await node.merge(document(3))
-    node.replica.set_fenced(0, True)
+    node.replica.states.set_fenced(0, True)
     for page, document_id in enumerate([ID, ID[::-1]]):
         node.requests.sets.add_page("set", page, [(document_id, ERASED.naming(None))])
         await node.run_erasures()

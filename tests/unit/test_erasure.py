@@ -77,11 +77,11 @@ class Node:
 
     async def merge(self, create=None, tombstone=None):
         self.replica.merge_verified(ID, encode(ID, Record(create, tombstone)))
-        await self.replica.wait_until_durable()
+        await self.replica.disk.wait_until_durable()
 
     async def hint(self, create=None, tombstone=None):
         self.replica.hints.store_hint(A2, ID, encode(ID, Record(create, tombstone)), lambda _: None)
-        await self.replica.wait_until_durable()
+        await self.replica.disk.wait_until_durable()
 
     async def vote(self):
         """Vote as in format 5. Such votes stay on disk after the upgrade is finalized."""
@@ -89,14 +89,14 @@ class Node:
         Format5Voter(self.replica, format_5).vote_on_idempotency_key(
             ID, SECRET.fingerprint, lambda *_: None
         )
-        await self.replica.wait_until_durable()
+        await self.replica.disk.wait_until_durable()
 
     async def work(self, after_s=DAY_S / 2):
         self.passed_s += after_s
         for service in (self.deleted_content_eraser, self.erased_copy_cleaner, self.erasure):
             while await service.run_once() is RunOutcome.BUSY:
                 pass
-        await self.replica.wait_until_durable()
+        await self.replica.disk.wait_until_durable()
 
     async def run_erasures(self):
         local = self.requests
@@ -219,13 +219,13 @@ async def test_key_range_still_needs_erasure_after_a_crash_or_a_new_delete_durin
     erasure_marks.mark_ranges_being_rewritten([HINT_PREFIX])
     node.passed_s = 5
     erasure_marks.mark_range_for_rewrite(HINT_PREFIX)
-    await node.replica.wait_until_durable()
+    await node.replica.disk.wait_until_durable()
     crashed = dict(node.disk.values)
     erasure_marks.mark_ranges_rewritten([HINT_PREFIX])
-    await node.replica.wait_until_durable()
+    await node.replica.disk.wait_until_durable()
     node.start(2)
     assert node.replica.erasure_marks.oldest_unerased_deletion_ms() == NOW_MS + 5000
-    await node.replica.wait_until_durable()
+    await node.replica.disk.wait_until_durable()
     node.disk.apply(crashed)
     node.start(2)
     assert node.replica.erasure_marks.oldest_unerased_deletion_ms() == NOW_MS
@@ -233,9 +233,9 @@ async def test_key_range_still_needs_erasure_after_a_crash_or_a_new_delete_durin
 
 async def test_whole_database_is_marked_for_erasure_compaction_after_an_older_release_used_it():
     node = Node()
-    await node.replica.wait_until_durable()
+    await node.replica.disk.wait_until_durable()
     node.start(2)
-    await node.replica.wait_until_durable()
+    await node.replica.disk.wait_until_durable()
     assert node.replica.erasure_marks.ranges_to_rewrite() == []
     node.start(4)
     erasure_marks = node.replica.erasure_marks
@@ -258,8 +258,8 @@ async def test_erase_removes_all_local_copies_even_if_the_partition_is_untrusted
         await node.merge(create)
     await node.hint(SECRET)
     node.replica.quarantine.add(ID, encode(ID, Record(SECRET)))
-    node.replica.set_fenced(0, True)
-    await node.replica.wait_until_durable()
+    node.replica.states.set_fenced(0, True)
+    await node.replica.disk.wait_until_durable()
     node.disk.values[record_key(ID)] += b"!" * is_corrupt
     node.is_owner = is_owner
     assert node.holds(SECRET.fingerprint[:8]) == "chqrv"

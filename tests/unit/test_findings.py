@@ -67,11 +67,11 @@ def node():
         ),
         replica=Fake(
             disk_low=False,
-            commit_latency_s=0.1,
+            disk=Fake(average_commit_duration_s=lambda: 0.1),
             conflicts=[],
             quarantine=Fake(counts=dict.fromkeys(QuarantineState, 0)),
             hints=Fake(pending_repairs=list),
-            probation=Fake(started_at_s={}),
+            states=Fake(probation=Fake(started_at_s={})),
         ),
         background_throttle=Fake(lag_s=0.0),
         background=Fake(
@@ -108,7 +108,12 @@ def test_healthy_node_has_no_findings():
     [
         ({"replica.disk_low": True}, "disk", "critical", {}),
         ({"background.own_erasure_overdue_s": 9.0}, "erasure-overdue", "warning", {"for_s": 9.0}),
-        ({"replica.commit_latency_s": 0.42}, "commits", "warning", {"commit_s": 0.42}),
+        (
+            {"replica.disk.average_commit_duration_s": lambda: 0.42},
+            "commits",
+            "warning",
+            {"commit_s": 0.42},
+        ),
         ({"state.incarnations.copy_detected_ms": 7}, "copy", "warning", {"at_ms": 7}),
         ({"replica.conflicts": [1, 2]}, "conflicts", "note", {"count": 2}),
         ({"background_throttle.lag_s": 2.0}, "lag", "warning", {"lag_s": 2.0}),

@@ -45,7 +45,7 @@ class Voter:
         self.replica.remove_if_expired_or_purged(
             ID, self.replica.records.find_bucket_in_expiry_index(ID), expiring=1, deleted=0
         )
-        await self.replica.wait_until_durable()
+        await self.replica.disk.wait_until_durable()
 
 
 @pytest.mark.parametrize("older_release", [False, True])
@@ -93,5 +93,5 @@ async def test_expired_copy_does_not_replace_a_new_document_with_the_same_key(or
     voter.receive(order[0])
     voter.clock.now_s = 2.0 * HOUR_S
     voter.receive(order[1])
-    await voter.replica.wait_until_durable()
+    await voter.replica.disk.wait_until_durable()
     assert voter.replica.get(ID)[0] == REUSED

@@ -173,7 +173,7 @@ class Voter:
 
     async def store(self, record):
         self.replica.merge_verified(ID, encode(ID, record))
-        await self.replica.wait_until_durable()
+        await self.replica.disk.wait_until_durable()
 
 
 @virtually
@@ -224,8 +224,8 @@ async def test_fast_path_votes_once_for_a_key_that_a_request_repeats():
 async def test_fenced_replica_drops_its_votes():
     voter = Voter()
     await voter.accept(5, document(1))
-    voter.replica.set_fenced(0, True)
-    await voter.replica.wait_until_durable()
+    voter.replica.states.set_fenced(0, True)
+    await voter.replica.disk.wait_until_durable()
     assert key_vote_key(ID) not in voter.disk.values, "kept its vote"
 
 
@@ -256,7 +256,7 @@ async def test_open_votes_are_limited(monkeypatch):
 async def test_copy_of_a_purged_document_does_not_replace_the_next_document_of_its_key(generation):
     voter = Voter()
     reused = Record(document(voter.replica.lifecycle.retention_ms + 10**6))
-    voter.replica.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=5))
+    voter.replica.states.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=5))
     await voter.store(reused)
     await voter.store(Record(document(1, generation=generation)))
     assert voter.replica.get(ID)[0] == reused, "the purged document is back"
@@ -292,15 +292,15 @@ def test_deleted_document_loses_in_whatever_order_the_replicas_respond(generatio
 async def test_tombstone_blocks_its_key_until_it_is_purged_and_not_only_promised(is_named):
     voter, new = Voter(), document(2 * RETENTION_MS)
     deleted = deletion_of(Record(document(1)), 2) if is_named else Record(None, Tombstone(2, 102))
-    partition = partition_of(ID, len(voter.replica.fenced))
+    partition = partition_of(ID, len(voter.replica.states.fenced))
     await voter.store(deleted)
-    voter.replica.set_purge_state(partition, PurgeState(0, 1))
+    voter.replica.states.set_purge_state(partition, PurgeState(0, 1))
     await voter.accept(1, new)
     with pytest.raises(StaleCopy):
         await voter.store(Record(new))
     assert voter.replica.get(ID)[0].create is None
     assert ID not in voter.replica.votes.open
-    voter.replica.set_purge_state(partition, PurgeState(1, 1, 2))
+    voter.replica.states.set_purge_state(partition, PurgeState(1, 1, 2))
     await voter.store(Record(new))
     assert voter.replica.get(ID)[0] == Record(new)
 
@@ -313,5 +313,5 @@ async def test_replicas_converge_on_an_unpurged_tombstone_and_keep_a_later_erasu
         replica = Voter().replica
         for record in records:
             replica.merge_verified(ID, encode(ID, record), vouched=True)
-        await replica.wait_until_durable()
+        await replica.disk.wait_until_durable()
         assert replica.get(ID)[0] == deletion_of(old, 2, erased=True)

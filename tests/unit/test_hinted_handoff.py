@@ -80,7 +80,7 @@ class Region:
             self._count += 1
             ids.append(DocumentId(self._count.to_bytes(14, "big") + tail))
             self.replica.hints.store_hint(target, ids[-1], encode(ids[-1], MISSED), lambda _: None)
-        await self.replica.wait_until_durable()
+        await self.replica.disk.wait_until_durable()
         return ids
 
     def having(self, node, ids):
@@ -170,7 +170,7 @@ async def test_hint_is_redirected_when_its_target_is_no_longer_a_replica(monkeyp
     here, lost = await region.miss(A2, 5, SECOND), await region.miss(A2, 3, SECOND)
     for one in here:
         region.nodes[A1].join(one, MISSED)
-    await region.replica.wait_until_durable()
+    await region.replica.disk.wait_until_durable()
     region.wire.fates = {A4: Fate.DOWN}
     await region.handoff.flush(3.0)
     assert region.having(A2, moved) + region.having(A3, moved) == 3
@@ -222,7 +222,7 @@ async def test_hint_counts_as_delivered_even_if_the_receiving_node_puts_it_in_qu
     """A quarantined copy is durable on the target."""
     region = Region()
     target = region.nodes[A2].replica
-    target.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=10**7))
+    target.states.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=10**7))
     await region.miss(A2, 3)
     await region.run(1.0)
     assert target.quarantine.counts[QuarantineState.AWAITING_CHECK] == 3
@@ -386,11 +386,11 @@ async def test_hinted_record_counts_as_stored_locally_only_if_the_copy_is_intact
     hint = encode(document_id, hinted)
     if held is not None:
         region.nodes[A1].join(document_id, held)
-    await region.replica.wait_until_durable()
+    await region.replica.disk.wait_until_durable()
     assert region.handoff._is_stored_locally(document_id, hint) is is_here
-    region.replica.set_fenced(1, True)
+    region.replica.states.set_fenced(1, True)
     assert not region.handoff._is_stored_locally(document_id, hint)
-    region.replica.set_fenced(1, False)
+    region.replica.states.set_fenced(1, False)
     region.nodes[A1].disk.values[record_key(document_id)] = b"damaged"
     assert not region.handoff._is_stored_locally(document_id, hint)
     assert not region.handoff._is_stored_locally(DocumentId(bytes(16)), hint)

@@ -144,7 +144,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
         )
         there.loop.run_all()  # durable before it responds
         if not remembered:
-            if not self.replica.fenced[0]:
+            if not self.replica.states.fenced[0]:
                 missing = self.seen[peer] - self.disk.writes()
                 assert not missing, f"{peer} believes a disk that lacks {missing}"
             self.seen[peer] = self.disk.writes()
@@ -162,7 +162,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
         self.messages_left -= 1
         return self.messages_left >= 0
 
-    @precondition(lambda self: self.replica.is_readable(0))
+    @precondition(lambda self: self.replica.states.is_trusted(0))
     @rule()
     def is_written_to(self):
         """Store a write that other nodes also have, so that it can be rebuilt."""
@@ -174,13 +174,15 @@ class DisksThatAreLost(RuleBasedStateMachine):
         self.disk.loop.run_all()
 
     @precondition(
-        lambda self: not self.lease_manager.partitions_without_lease and self.replica.fenced[0]
+        lambda self: (
+            not self.lease_manager.partitions_without_lease and self.replica.states.fenced[0]
+        )
     )
     @rule()
     def is_rebuilt(self):
         for key in sorted(self.written):
             self.disk.engine.put(key, b"")
-        self.replica.set_fenced(0, False)
+        self.replica.states.set_fenced(0, False)
         self.disk.loop.run_all()
 
     @rule()

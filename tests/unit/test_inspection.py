@@ -35,7 +35,7 @@ async def replica_with(record, *, owner=True):
     replica = new_replica(engine, StoppedWallClock(), owned=lambda _: owner)
     if record is not None:
         replica.merge_verified(ID, encode(ID, record))
-    await replica.wait_until_durable()
+    await replica.disk.wait_until_durable()
     return replica, disk
 
 
@@ -61,13 +61,13 @@ async def test_inspection_shows_hints_and_quarantined_copies():
     replica.hints.store_hint(NodeId("a3"), ID, encode(ID, LIVE), lambda _: None)
     replica.hints.store_hint(NodeId("a2"), OTHER, encode(ID, LIVE), lambda _: None)
     replica.quarantine.add(ID, encode(ID, LIVE))
-    await replica.wait_until_durable()
+    await replica.disk.wait_until_durable()
     seen = inspect_document(replica, ID, 0)
     assert (seen.is_owner, seen.record, seen.hint_target_nodes) == (False, None, ("a3",))
     assert seen.quarantine_state == "asked"
     (copy,) = replica.quarantine.copies(b"", 1)
     replica.quarantine.mark_orphan(copy)
-    await replica.wait_until_durable()
+    await replica.disk.wait_until_durable()
     assert inspect_document(replica, ID, 0).quarantine_state == "orphan"
     assert inspect_document(replica, OTHER, 0).quarantine_state is None
 
@@ -77,9 +77,9 @@ async def test_quarantine_report_names_the_state_of_each_copy():
     replica, _ = await replica_with(None)
     for document_id in (ID, OTHER):
         replica.quarantine.add(document_id, encode(document_id, LIVE))
-    await replica.wait_until_durable()
+    await replica.disk.wait_until_durable()
     replica.quarantine.mark_orphan(replica.quarantine.copies(ID, 1)[0])
-    await replica.wait_until_durable()
+    await replica.disk.wait_until_durable()
     report = report_quarantine(SimpleNamespace(replica=replica))
     assert [copy["state"] for copy in report.copies] == ["asked", "orphan"]
 
@@ -87,9 +87,9 @@ async def test_quarantine_report_names_the_state_of_each_copy():
 async def test_inspection_shows_whether_the_replica_is_joining_fenced_or_corrupt():
     """Operators inspect a document when something is wrong, so these states must be visible."""
     replica, disk = await replica_with(LIVE)
-    replica.leased_until_s[0] = float("-inf")
+    replica.states.leased_until_s[0] = float("-inf")
     assert inspect_document(replica, ID, 0).not_serving_reason == "joining"
-    replica.set_fenced(0, True)
+    replica.states.set_fenced(0, True)
     seen = inspect_document(replica, ID, 0)
     assert (seen.not_serving_reason, seen.record is not None) == ("fenced", True)
     disk.values[record_key(ID)] = disk.values[record_key(ID)][:-1] + b"?"

@@ -75,11 +75,11 @@ async def test_voter_follows_the_rules_of_paxos_in_any_order_of_requests(request
 async def test_replica_that_may_lack_data_takes_no_part(step, fault):
     voter = Voter()
     if fault == "fenced":
-        voter.replica.set_fenced(0, True)
+        voter.replica.states.set_fenced(0, True)
     elif fault == "probation":
-        voter.replica.probation.start(0)
+        voter.replica.states.probation.start(0)
     else:
-        voter.replica.owns = lambda _: False
+        voter.replica.states.owns = lambda _: False
     error = NotPartitionOwner if fault == "not an owner" else ReplicaFenced
     with pytest.raises(error):
         await is_granted(voter, step, 5)
@@ -159,7 +159,7 @@ async def test_former_owner_drops_its_votes_even_if_one_disappears_during_the_pa
     votes, ids = voter.replica.votes, [bytes([number]) * 16 for number in range(40)]
     for document_id in ids:
         votes.put(document_id, Vote(5, False, Proposal(document(1))).encode(document_id))
-    voter.replica.owns = lambda _: False
+    voter.replica.states.owns = lambda _: False
     settler = VoteSettler(Mock(replica=voter.replica, rings=Mock(partitions=1)), elections)
     await asyncio.sleep(3)
     assert await settler.run_once() is RunOutcome.BUSY

@@ -119,7 +119,7 @@ async def test_batch_delete_of_large_documents_is_split_into_several_commits():
     owner, commits = Owner(LoopClock(), 1), []
     for document_id in ids(12):
         owner.join(document_id, large())
-    await owner.replica.wait_until_durable()
+    await owner.replica.disk.wait_until_durable()
     apply = owner.disk.apply
 
     def measured(changes):
@@ -180,7 +180,7 @@ async def test_each_shipped_batch_fits_in_a_frame():
     medium = Record(Create(CONTENT[:400_000], 1, 0, b"c" * 32))
     for document_id, record in zip(ids(8), [medium, large()] * 4, strict=True):
         regions.outbox.append(document_id, encode(document_id, record))
-    await regions.replica.wait_until_durable()
+    await regions.replica.disk.wait_until_durable()
     scans = watch_scans(regions.replica)
     for batch in regions.shipping._build_batches():
         codec, packed = regions.shipping._batch_packer.pack(batch.records)
@@ -200,7 +200,7 @@ async def test_scrub_checks_a_bucket_of_large_records_in_several_steps(monkeypat
     (bucket,) = records.forest.all_buckets()
     right = records.forest.digest_of_bucket(bucket)
     records.forest.xor_into_bucket_digest(bucket, 1)
-    await disks.here.replica.wait_until_durable()
+    await disks.here.replica.disk.wait_until_durable()
     units, durable, run_once = [], records.get_durable, disks.scrub.run_once
     records.get_durable = lambda one: units[-1].append(one) or durable(one)
     disks.scrub.run_once = lambda: units.append([]) or run_once()

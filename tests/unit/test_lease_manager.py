@@ -161,7 +161,7 @@ async def test_node_serves_a_partition_only_while_enough_replicas_have_renewed_i
                 if until_s <= node.clock.now_s:
                     model.grant(partition)
         times += [node.clock.now_s] * (len(node.sent) - len(times))
-        until_s = node.replica.leased_until_s
+        until_s = node.replica.states.leased_until_s
         assert {one: until_s[one] for one in model.until_s} == model.until_s
         joining = [one for one, end_s in model.until_s.items() if end_s <= node.clock.now_s]
         assert node.lease_manager.partitions_without_lease == joining
@@ -180,7 +180,7 @@ def test_node_computes_a_lease_for_a_newly_assigned_partition_and_keeps_its_othe
         node.up.add(peer)
         node.lease_manager.peer_connected(peer)
         node.sent.pop()[2]([[], [], []])
-    before = list(node.replica.leased_until_s)
+    before = list(node.replica.states.leased_until_s)
     assert min(before[:2]) > node.clock.now_s
     node.clock.now_s += 1
     layout = node.rings.layouts["a"]
@@ -190,8 +190,8 @@ def test_node_computes_a_lease_for_a_newly_assigned_partition_and_keeps_its_othe
     )
     node.lease_manager.layout_changed()
     assert node.lease_manager.partitions_without_lease == []
-    assert node.replica.leased_until_s[1] == before[1]
-    assert node.replica.leased_until_s[3] == lease_expiry_s([50.0], LEASE_S)
+    assert node.replica.states.leased_until_s[1] == before[1]
+    assert node.replica.states.leased_until_s[3] == lease_expiry_s([50.0], LEASE_S)
 
 
 @pytest.mark.parametrize("is_known", [True, False])
@@ -224,7 +224,7 @@ def test_node_distrusts_its_disk_if_peers_remember_a_restart_that_the_disk_has_n
     assert node_state_of(node.replica).incarnations.newest_peer_incarnations() == [
         (A3, Incarnation(4, b"the 4th."))
     ]
-    assert node.replica.fenced == ([False] * 4 if is_known else [True, True, True, False])
+    assert node.replica.states.fenced == ([False] * 4 if is_known else [True, True, True, False])
     assert fields[0] == (OWN if is_known else Incarnation(10, OWN.incarnation_id))
     assert node.counts == ([] if is_known else [10])
     assert node.incarnations.has_own_incarnation(OTHER)
@@ -244,8 +244,8 @@ def test_node_distrusts_its_copy_of_a_partition_if_it_missed_a_tombstone_purge()
         assert node.lease_manager.peers_yet_to_confirm_our_disk == [A2]
     node.lease_manager.peer_connected(A2)
     node.sent.pop()[2]([[], [[1, 5, 100], [3, 5, 100]], []])
-    assert node.replica.fenced == [False, True, False, False]
-    assert node.replica.purge_progress() == [[1, 5, 100]]
+    assert node.replica.states.fenced == [False, True, False, False]
+    assert node.replica.states.purge_progress() == [[1, 5, 100]]
     ((event, fields),) = node.events
     assert (event, fields["partitions"]) == ("node.fenced", 1)
     node.lease_manager.peer_connected(A2)
@@ -297,7 +297,7 @@ def test_node_in_a_large_cluster_lists_all_node_incarnations_only_to_peers_shari
 def test_checkin_reply_lists_known_node_incarnations_and_tombstone_purge_progress():
     node, replies = Node(), []
     connection = SimpleNamespace(reply=lambda _, fields, __: replies.append(fields))
-    node.replica.merge_peer_purge_progress(0, 5, 100)
+    node.replica.states.merge_peer_purge_progress(0, 5, 100)
     for count, (incarnation, known) in enumerate([(OWN, []), (OTHER, []), (OTHER, [list(OWN)])]):
         meet = node.lease_manager.handlers()[Op.CHECKIN]
         meet(connection, 1, 1.0, ["a2", list(incarnation), known])

@@ -98,11 +98,11 @@ class Owner:
 
     @property
     def is_fenced(self):
-        return self.replica.fenced[0]
+        return self.replica.states.fenced[0]
 
     def learn_purge_of(self, other):
         state = other.replica.lifecycle.purge_state(0)
-        self.replica.merge_peer_purge_progress(
+        self.replica.states.merge_peer_purge_progress(
             0, state.purged_up_to_bucket, state.newest_purged_deletion_ms
         )
 
@@ -326,7 +326,7 @@ class Lives(RuleBasedStateMachine):
             if self.owners[one].is_fenced and one not in self.away and sound:
                 for other in sound:
                     self.level(one, other)
-                self.owners[one].replica.set_fenced(0, False)
+                self.owners[one].replica.states.set_fenced(0, False)
                 self.loop.run_all()
                 self.left_out.pop(one, None)
 
@@ -428,7 +428,7 @@ class Lives(RuleBasedStateMachine):
 
 def _exchange(here, there):
     """Run the first replica's side of a repair of the entire partition."""
-    push, pull = not here.fenced[0], not there.fenced[0]
+    push, pull = not here.states.fenced[0], not there.states.fenced[0]
     if not (push or pull):
         return
     ours, theirs = MerkleTreeReader(here), MerkleTreeReader(there)

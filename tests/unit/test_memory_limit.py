@@ -116,7 +116,7 @@ async def test_failed_requests_free_their_memory_without_a_garbage_collection(
 async def test_commit_queue_that_is_full_of_large_records_accepts_small_ones():
     owner, (stored, new, small) = Owner(LoopClock(), 1, lambda _: True), ids(3)
     owner.join(stored, LARGE)
-    await owner.replica.wait_until_durable()
+    await owner.replica.disk.wait_until_durable()
     owner.replica._engine.put(b"much", bytes(PENDING_BYTES_MAX_FOR_LARGE_VALUES))
 
     def merge(document_id, record):

@@ -134,7 +134,10 @@ class Node:
         entropy = SimpleNamespace(random_bytes=Random(name).randbytes)
         self.is_reconnecting = False
         replica = SimpleNamespace(
-            freshness=SimpleNamespace(is_reconnecting=lambda: self.is_reconnecting)
+            states=SimpleNamespace(
+                pauses=SimpleNamespace(is_reconnecting=lambda: self.is_reconnecting)
+            ),
+            disk=None,
         )
         context = context_of(
             name, rings=RINGS, transport=self, clock=clock, entropy=entropy, replica=replica

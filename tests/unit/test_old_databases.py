@@ -66,7 +66,7 @@ async def merged_databases(before, since, check):
         if not number:
             engine.put(record_key(b"\xff" * 16), b"damaged")  # which must be ignored
         change(one.replica)
-        await one.replica.wait_until_durable()
+        await one.replica.disk.wait_until_durable()
     old, new = (one.replica._engine for one in databases)
     layout = new.get(layout_key("a")) or old.get(layout_key("a"))
     for _ in range(2):
@@ -131,14 +131,14 @@ PURGED = PurgeState(9, 9, 60_000)
 def test_possibly_purged_record_from_the_old_database_is_quarantined(before, since, *, is_held):
     def old(replica):
         has(replica)
-        replica.set_purge_state(0, before)
+        replica.states.set_purge_state(0, before)
 
     def check(replica):
         assert (replica.get(DOCUMENT) is not None) == is_held
         assert (replica.quarantine.state_of(DOCUMENT) is None) == is_held
         assert replica.lifecycle.purge_state(0) == since
 
-    merged_databases(old, lambda new: new.set_purge_state(0, since), check)
+    merged_databases(old, lambda new: new.states.set_purge_state(0, since), check)
 
 
 @pytest.mark.parametrize(("deleted_at_ms", "is_deleted"), [(60_000, True), (1000, False)])
@@ -152,18 +152,18 @@ def test_tombstone_from_the_old_database_deletes_the_document_unless_its_key_was
     def new(replica):
         if not fenced:
             has(replica)
-        replica.set_purge_state(0, PurgeState(9, 9, 0, fenced))
+        replica.states.set_purge_state(0, PurgeState(9, 9, 0, fenced))
 
     def check(replica):
         found = replica.get(DOCUMENT)
         assert (found[0].tombstone is not None) == (is_deleted or fenced)
-        assert replica.fenced[0] == fenced, "until it was compared, nothing is removed"
+        assert replica.states.fenced[0] == fenced, "until it was compared, nothing is removed"
 
     merged_databases(partial(holding, deletion), new, check)
 
 
 def _fence(replica):
-    replica.set_fenced(0, True)
+    replica.states.set_fenced(0, True)
 
 
 def _begin_empty(replica):
@@ -204,7 +204,7 @@ def test_recovered_partition_is_served_if_either_database_served_it_under_the_sa
     """Otherwise all nodes would wait for one another."""
 
     def check(replica):
-        assert replica.fenced[0] != is_trusted
+        assert replica.states.fenced[0] != is_trusted
 
     merged_databases(before, since, check)
 

@@ -65,9 +65,9 @@ class Leaver:
 
     def put(self, partition, number):
         document_id = DocumentId(number.to_bytes(14, "big") + bytes([partition << 5, 0]))
-        self.replica._owns_partition, owned = lambda _: True, self.replica._owns_partition
+        self.replica.states.owns, owned = lambda _: True, self.replica.states.owns
         self.owner.join(document_id, Record(CREATE))
-        self.replica._owns_partition = owned
+        self.replica.states.owns = owned
         return document_id
 
     def left(self, ids):
@@ -90,11 +90,11 @@ async def test_reassigned_partitions_are_handed_over_without_data_loss(seed, uni
     ids = {one: [leaver.put(one, n) for n in range(5)] for one in range(PARTITIONS)}
     fenced = [random.choice(LOST), FOREIGN[0]]
     # Partitions that are to be rebuilt here stay, and so do those that were never fenced.
-    replica.set_fenced(KEPT[1], True)
+    replica.states.set_fenced(KEPT[1], True)
     kept = [*ids[0], *ids[1], *ids[FOREIGN[1]]]
     for one in fenced:
-        replica.set_fenced(one, True)
-    await replica.wait_until_durable()
+        replica.states.set_fenced(one, True)
+    await replica.disk.wait_until_durable()
     damaged = ids[fenced[0]][2]
     leaver.owner.disk.values[record_key(damaged)] = b"damaged"
     doubted = [one for partition in fenced for one in ids[partition] if one != damaged]
@@ -143,11 +143,11 @@ async def test_quarantined_copies_are_handed_to_the_new_replicas(unit, monkeypat
         partition = (0, 7, 6, 1)[number % 4]
         held.append(DocumentId(number.to_bytes(14, "big") + bytes([partition << 5, 0])))
         quarantine.add(held[-1], encode(held[-1], Record(CREATE)))
-    await leaver.replica.wait_until_durable()
+    await leaver.replica.disk.wait_until_durable()
     decided = [one for one in quarantine.copies(b"", 99) if one.document_id in held[1:4]]
     for copy in decided:
         quarantine.mark_orphan(copy)
-    await leaver.replica.wait_until_durable()
+    await leaver.replica.disk.wait_until_durable()
     orphans = [one.document_id for one in decided]
     others = [one for n, one in enumerate(held) if n % 4 in {1, 2} and one not in orphans]
     (told,) = leaver.transfer.describe_pending_handover()
@@ -169,12 +169,12 @@ async def test_leaving_node_stores_records_of_a_fenced_partition_as_hints_before
     """The record is kept while its hints are unreadable. A corrupt record can be dropped."""
     leaver, partition = Leaver(), FOREIGN[0]
     ids = [leaver.put(partition, number) for number in range(3)]
-    leaver.replica.set_fenced(partition, True)
+    leaver.replica.states.set_fenced(partition, True)
     hold, values = leaver.replica.hints.store_hint, leaver.owner.disk.values
     for one, owners in zip(ids, ((A2, A3), (A2,), (A2,)), strict=True):
         for owner in owners:
             hold(owner, one, encode(one, Record(CREATE)), lambda _: None)
-    await leaver.replica.wait_until_durable()
+    await leaver.replica.disk.wait_until_durable()
     damaged = [hint_key(A2, ids[0]), hint_key(A3, ids[0]), hint_key(A2, ids[1])]
     leaver.owner.disk.damaged.update(damaged)
     values[record_key(ids[2])] = b"damaged"
@@ -222,17 +222,17 @@ async def test_new_replica_finishes_its_transfer_only_after_it_is_rebuilt_and_re
     leaver.rings.install_layout(layout)
     gained = [PartitionId(one) for one in LOST]
     for one in gained:
-        leaver.replica.set_fenced(one, True)
+        leaver.replica.states.set_fenced(one, True)
     leaver.transfer.layout_changed()
     for number, one in enumerate(gained):
         assert (leaver.transfer.transfer_progress(), leaver.transfer.is_done()) == (
             (number, 4),
             False,
         )
-        leaver.replica.set_fenced(one, False)
+        leaver.replica.states.set_fenced(one, False)
     assert not leaver.transfer.is_done(), "with fewer than three copies, probation must end first"
     for one in gained:
-        leaver.replica.probation.end(one)
+        leaver.replica.states.probation.end(one)
     assert leaver.transfer.is_done()
     leaver.rings.install_layout(msgspec.structs.replace(layout, phase=RebalancePhase.LEVEL))
     leaver.transfer.layout_changed()
@@ -249,20 +249,21 @@ async def test_new_replica_finishes_its_transfer_only_after_it_is_rebuilt_and_re
             (number, 4),
             False,
         )
-        leaver.replica.set_fenced(one, True)
+        leaver.replica.states.set_fenced(one, True)
         for peer in NEW[one]:
             assert (
-                one in leaver.ledger.partitions_awaiting_repair(peer) or leaver.replica.fenced[one]
+                one in leaver.ledger.partitions_awaiting_repair(peer)
+                or leaver.replica.states.fenced[one]
             )
-            leaver.replica.set_fenced(one, False)
+            leaver.replica.states.set_fenced(one, False)
             leaver.ledger.finish_attempt(leaver.ledger.start_attempt(peer), [one])
     assert leaver.transfer.is_done()
     document_id = leaver.put(gained[0], 1)
-    await leaver.replica.wait_until_durable()
+    await leaver.replica.disk.wait_until_durable()
     for _ in range(3):
         await leaver.transfer.run_once()
     assert leaver.left([document_id]), "it was taken over, and stays"
-    leaver.replica.set_fenced(gained[0], True)
+    leaver.replica.states.set_fenced(gained[0], True)
     assert not leaver.transfer.is_done()
 
 
@@ -274,13 +275,13 @@ async def test_handover_progress_does_not_carry_over_to_the_next_phase():
     await leaver.transfer.run_once()
     for node in A[1:]:
         leaver.ledger.finish_attempt(leaver.ledger.start_attempt(node), LOST)
-    durable, layout = leaver.replica.wait_until_durable, leaver.rings.layouts["a"]
+    durable, layout = leaver.replica.disk.wait_until_durable, leaver.rings.layouts["a"]
 
     async def overtaken():
         leaver.rings.install_layout(msgspec.structs.replace(layout, epoch=layout.epoch + 1))
         leaver.transfer.layout_changed()
         await durable()
 
-    leaver.replica.wait_until_durable = overtaken
+    leaver.replica.disk.wait_until_durable = overtaken
     await leaver.transfer.run_once()
     assert leaver.transfer.transfer_progress() == (0, len(LOST))

@@ -67,11 +67,11 @@ class Node:
 
     async def delete(self, partition, number, delete_at_ms=1_002_000, deleted_ms=None):
         document_id = DocumentId(number.to_bytes(14, "big") + bytes([partition << 6, 0]))
-        if self.replica.owns(partition):
+        if self.replica.states.owns(partition):
             deleted_ms = deleted_ms or DELETED_MS + number - 10 * partition
             record = Record(None, Tombstone(deleted_ms, delete_at_ms))
             self.replica.merge_verified(document_id, encode(document_id, record))
-        await self.replica.wait_until_durable()
+        await self.replica.disk.wait_until_durable()
 
     def purges(self):
         return [
@@ -156,7 +156,7 @@ async def test_tombstones_are_purged_once_all_replicas_agree():
     for name, node in net.nodes.items():
         reached = [DUE, DUE, 0, 0] if name != A4 else [0] * 4
         assert node.purges() == reached, name
-        assert not any(node.replica.fenced)
+        assert not any(node.replica.states.fenced)
         newest_ms = [
             node.replica.lifecycle.purge_state(one).newest_purged_deletion_ms for one in (0, 1)
         ]
@@ -212,12 +212,15 @@ def _late(net, behind_ms):
 
 REFUSALS = {
     "an owner is untrusted": (
-        lambda net: net.nodes[A2].replica.set_fenced(0, True),
+        lambda net: net.nodes[A2].replica.states.set_fenced(0, True),
         (A2, "fenced"),
     ),
-    "this one is untrusted": (lambda net: net.first.replica.set_fenced(0, True), (A1, "fenced")),
+    "this one is untrusted": (
+        lambda net: net.first.replica.states.set_fenced(0, True),
+        (A1, "fenced"),
+    ),
     "purged further": (
-        lambda net: net.nodes[B2].replica.set_purge_state(0, PurgeState(7, 7)),
+        lambda net: net.nodes[B2].replica.states.set_purge_state(0, PurgeState(7, 7)),
         (B2, "floor"),
     ),
     "a hint of one that is no owner": (_hint, (A4, "hints")),
@@ -234,7 +237,7 @@ REFUSALS = {
     "one is absent": (lambda net: net.away.add(A3), None),
     "two are absent": (lambda net: net.away.update({A2, A3}), (A1, "minority")),
     "two are absent, and this one is untrusted": (
-        lambda net: (net.away.update({A2, A3}), net.first.replica.set_fenced(0, True)),
+        lambda net: (net.away.update({A2, A3}), net.first.replica.states.set_fenced(0, True)),
         (A1, "fenced"),
     ),
     "it has not heard from itself": (lambda net: net.away.update({A1, A3}), None),
@@ -271,7 +274,7 @@ async def test_one_node_can_veto_a_purge(case):
     await net.fill()
     happens(net)
     for node in net.nodes.values():
-        await node.replica.wait_until_durable()
+        await node.replica.disk.wait_until_durable()
     await net.one_pass()
     if refusal is None:
         assert 0 not in net.purge.vetoes
@@ -391,7 +394,7 @@ async def test_purge_is_proposed_only_after_tombstone_retention_plus_the_allowed
     voter.commit(proposal)
     assert node.replica.lifecycle.purge_state(0) == PurgeState(1006, 1006, DELETED_MS + 1)
     assert voter.propose(0) is None
-    node.replica.set_purge_state(0, PurgeState(1005, 1005))
+    node.replica.states.set_purge_state(0, PurgeState(1005, 1005))
     assert voter.propose(0).already_purged_up_to_bucket == 1005
 
 

@@ -235,7 +235,7 @@ async def test_outbox_overflow_drops_the_oldest_writes(seed, monkeypatch):
         written[document_id] = record
         if record is not None and number > 15 and random.random() < 0.1:
             regions.refused.add(document_id)
-    await regions.replica.wait_until_durable()
+    await regions.replica.disk.wait_until_durable()
     first = next((n for n, one in enumerate(written) if one in regions.refused), 60)
     while regions.outbox.exceeds_size_limit:
         before = regions.outbox.dropped_count
@@ -271,14 +271,14 @@ async def test_acknowledged_writes_are_removed_from_the_outbox_in_chunks(monkeyp
     regions = Regions()
     for _ in range(9):
         regions.outbox.append(bytes(16), None)
-    await regions.replica.wait_until_durable()
+    await regions.replica.disk.wait_until_durable()
     newest = regions.outbox.oldest_entries(1 << 20)[-1]
     left = []
     for region in "bc":
         regions.outbox.acknowledge(region, newest)
     for _ in range(5):
         await regions.service.run_once()
-        await regions.replica.wait_until_durable()
+        await regions.replica.disk.wait_until_durable()
         left.append(sum(key.startswith(OUTBOX_PREFIX) for key in regions.disk.values))
     assert left == [5, 3, 1, 0, 0]
 

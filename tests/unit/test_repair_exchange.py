@@ -69,7 +69,8 @@ class Two:
 
     async def compare(self, allowance=lambda: 1, spend=lambda _: None, first_expiring=0):
         await asyncio.gather(
-            self.here.replica.wait_until_durable(), self.there.replica.wait_until_durable()
+            self.here.replica.disk.wait_until_durable(),
+            self.there.replica.disk.wait_until_durable(),
         )
         found = RepairSession(
             context_of(
@@ -146,7 +147,7 @@ async def test_live_documents_older_than_the_last_tombstone_purge_are_still_repa
     """Both nodes are replicas, so a record on either was not purged and is not a stale copy."""
     two = Two(drawn(Random(3), 200))
     for owner in (two.here, two.there):
-        owner.replica.set_purge_state(1, PurgeState(1, 1, newest_purged_deletion_ms=10**7))
+        owner.replica.states.set_purge_state(1, PurgeState(1, 1, newest_purged_deletion_ms=10**7))
     found = await two.compare()
     assert (two.wrong(), found.repaired_partitions) == ([], [0, 1])
     assert not any(two.there.replica.quarantine.counts.values())
@@ -155,8 +156,8 @@ async def test_live_documents_older_than_the_last_tombstone_purge_are_still_repa
 async def test_replica_learns_of_a_missed_tombstone_purge_from_the_first_repair_response():
     """No other message is needed. The replica had promised the purge, so it is not fenced."""
     two = Two({})
-    two.there.replica.set_purge_state(0, PurgeState(5, 5, 99))
-    two.here.replica.set_purge_state(0, PurgeState(0, 5, 0))
+    two.there.replica.states.set_purge_state(0, PurgeState(5, 5, 99))
+    two.here.replica.states.set_purge_state(0, PurgeState(0, 5, 0))
     found = await two.compare()
     assert two.here.replica.lifecycle.purge_state(0) == PurgeState(5, 5, 99)
     assert found.repaired_partitions == [0, 1]
@@ -168,7 +169,7 @@ async def test_replica_learns_of_a_missed_tombstone_purge_from_the_first_repair_
 
 async def test_former_replica_pushes_records_and_pulls_none():
     two = Two({ID: (ALONE, None), DocumentId(b"\x01" * 16): (None, ALONE)})
-    two.here.replica._owns_partition = lambda _: False
+    two.here.replica.states.owns = lambda _: False
     found = await two.compare()
     assert (found.stats.pushed, found.repaired_partitions) == (1, [0, 1])
 
@@ -230,11 +231,11 @@ async def test_records_held_only_by_a_fenced_replica_are_quarantined():
     new = Record(Create(b"", 10**8, 0, b"c" * 32, b"f" * 16))
     late, later = DocumentId(bytes(16)), DocumentId(b"\x01" * 16)
     two = Two({late: (ALONE, None), later: (new, None)})
-    await two.here.replica.wait_until_durable()
-    two.here.replica.set_purge_state(
+    await two.here.replica.disk.wait_until_durable()
+    two.here.replica.states.set_purge_state(
         0, PurgeState(1, 1, newest_purged_deletion_ms=10**7, fenced=True)
     )
-    two.there.replica.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=10**7))
+    two.there.replica.states.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=10**7))
     found = await two.compare()
     assert (found.stats.quarantined, found.stats.pushed) == (1, 0)
     assert [two.here.stored(one) for one in (late, later)] == [None, new]
@@ -249,7 +250,7 @@ async def test_concurrent_purge_or_fencing_aborts_the_repair(what):
 
     def overtaken(*request):
         if what == "purge":
-            replica.set_purge_state(0, PurgeState(9, 9, 99))
+            replica.states.set_purge_state(0, PurgeState(9, 9, 99))
         fetch(*request)
 
     two.there._handlers[Op.FETCH] = overtaken
@@ -257,7 +258,7 @@ async def test_concurrent_purge_or_fencing_aborts_the_repair(what):
         two.documents |= {DocumentId(bytes(15) + b"\x01"): (ALONE, None)}
         two.here.join(DocumentId(bytes(15) + b"\x01"), ALONE)
         page = two.there._handlers[Op.PAGE]
-        two.there._handlers[Op.PAGE] = lambda *one: (replica.set_fenced(0, True), page(*one))
+        two.there._handlers[Op.PAGE] = lambda *one: (replica.states.set_fenced(0, True), page(*one))
         with pytest.raises(RepairAborted, match="possibly outdated"):
             await two.compare()
         assert two.there.stored(bytes(15) + b"\x01") is None
@@ -365,7 +366,7 @@ async def test_fenced_replica_receives_records_but_sends_none(fenced):
     doubted = two.here if fenced is HERE else two.there
     sound = two.there if fenced is HERE else two.here
     for partition in range(PARTITIONS):
-        doubted.replica.set_fenced(partition, True)
+        doubted.replica.states.set_fenced(partition, True)
     found = await two.compare()
     number = 1 if fenced is HERE else 0
     for document_id, records in documents.items():
@@ -376,7 +377,7 @@ async def test_fenced_replica_receives_records_but_sends_none(fenced):
     assert found.partitions_fenced_on_peer == ([] if fenced is HERE else [0, 1])
     assert found.repaired_partitions == ([0, 1] if fenced is HERE else [])
     for partition in range(PARTITIONS):
-        sound.replica.set_fenced(partition, True)
+        sound.replica.states.set_fenced(partition, True)
     two.wire.sent.clear()
     await two.compare()
     assert two.wire.sent == [(THERE, Op.COMPARE)], "neither has anything to believe"
@@ -389,7 +390,7 @@ def test_repair_pauses_for_clients_unless_it_rebuilds_the_partition(is_fenced):
         leaves = 200
         ids = [DocumentId(bytes(14) + leaf.to_bytes(2, "big")) for leaf in range(leaves)]
         two = Two(dict.fromkeys(ids, (None, ALONE)))
-        two.here.replica.set_fenced(0, is_fenced)
+        two.here.replica.states.set_fenced(0, is_fenced)
         started_s = two.clock.monotonic_s()
         await two.compare()
         took_s = two.clock.monotonic_s() - started_s

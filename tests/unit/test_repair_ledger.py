@@ -49,13 +49,13 @@ def test_fenced_partition_is_neither_queued_for_repair_nor_counted_as_repaired(r
     """A fenced replica has no trusted records to give to its peer."""
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     ledger.request_repair(P, A2)
-    replica.set_fenced(P, True)
+    replica.states.set_fenced(P, True)
     assert ledger.partitions_awaiting_repair(A2) == []
     ledger.finish_attempt(ledger.start_attempt(A2), [P])
     assert not ledger.was_repaired_since(P, A2, 0)
     for peer in (B1, B2):
         ledger.finish_attempt(ledger.start_attempt(peer), [P])
-    assert not replica.fenced[P], "it was doubted before the first comparison"
+    assert not replica.states.fenced[P], "it was doubted before the first comparison"
     assert ledger.partitions_awaiting_repair(A2) == [P]
 
 
@@ -88,7 +88,7 @@ def test_dropping_hints_for_a_node_that_is_no_longer_a_replica_triggers_no_repai
     assert [debt.target_node for debt in replica.hints.pending_repairs()] == [A2], (
         "it would be owed for ever"
     )
-    replica._owns_partition = lambda _: False
+    replica.states.owns = lambda _: False
     assert ledger.partitions_awaiting_repair(A2) == [], (
         "nor if it is this node that has nothing to do with it now"
     )
@@ -211,7 +211,7 @@ def test_fenced_partition_is_served_again_once_it_is_repaired_against_enough_rep
                 if one in fenced and number > raised_at:
                     asked[one][peer] = compared
                     conclude(one)
-        assert {one for one in range(8) if replica.fenced[one]} == fenced
+        assert {one for one in range(8) if replica.states.fenced[one]} == fenced
         assert ledger.fenced_partitions() == sorted(fenced)
         assert events == ["node.rebuilt"] * rebuilt
     assert rebuilt > 3

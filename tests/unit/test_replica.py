@@ -321,7 +321,9 @@ def test_deferrable_write_is_committed_after_a_longer_batching_delay(
         )
     else:
         life.replica.merge_verified(*pair)
-        life.replica.when_durable(lambda: called_s.append(life.loop.now_s), deferrable=deferrable)
+        life.replica.disk.call_when_durable(
+            lambda: called_s.append(life.loop.now_s), deferrable=deferrable
+        )
     life.loop.run_all()
     pause_s = BACKGROUND_COMMIT_INTERVAL_S if deferrable else COMMIT_INTERVAL_S
     assert called_s == [pytest.approx(ended_s + pause_s)]
@@ -436,7 +438,7 @@ def test_hint_of_a_possibly_purged_document_is_not_served(life):
     life.loop.run_all()
     assert life.replica.fetch(ID, None)[0] is FetchResult.FOUND
     partition = partition_of(ID, life.replica.records.forest.partitions)
-    life.replica.set_purge_state(
+    life.replica.states.set_purge_state(
         partition, PurgeState(1, 1, newest_purged_deletion_ms=LIVE.create.created_at_ms)
     )
     assert life.replica.fetch(ID, None) == (FetchResult.ABSENT, None)
@@ -461,14 +463,14 @@ def test_replica_neither_serves_reads_nor_votes_while_it_is_fenced_or_has_no_lea
     life.merge(ID, LIVE)
     life.loop.run_all()
     if doubt == "fenced":
-        life.replica.set_fenced(0, True)
+        life.replica.states.set_fenced(0, True)
     elif doubt == "without a lease":
-        life.replica.leased_until_s[0] = life.loop.now_s
+        life.replica.states.leased_until_s[0] = life.loop.now_s
     elif doubt == "no owner":
-        life.replica._owns_partition = lambda _: False
+        life.replica.states.owns = lambda _: False
     sure = doubt == "none"
-    assert life.replica.serves_reads_for(0) == sure
-    assert life.replica.is_readable(0) == (doubt in {"none", "no owner"})
+    assert life.replica.states.may_read(0) == sure
+    assert life.replica.states.is_trusted(0) == (doubt in {"none", "no owner"})
     assert life.replica.fetch(ID, None)[0] is (FetchResult.FOUND if sure else FetchResult.UNKNOWN)
     encoded = encode(ID, DELETED)
     if doubt == "fenced":
@@ -602,7 +604,7 @@ async def test_cancelled_durability_wait_does_not_affect_other_waiters():
 
     async def put_and_wait():
         engine.put(b"key", b"value")
-        await replica.wait_until_durable()
+        await replica.disk.wait_until_durable()
 
     waiting = loop.create_task(put_and_wait())
     await asyncio.sleep(0)

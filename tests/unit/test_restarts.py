@@ -76,8 +76,8 @@ def known_to(replica):
             )
             for one in REGIONS
         ],
-        "purges": replica.purge_progress(),
-        "fenced": replica.fenced,
+        "purges": replica.states.purge_progress(),
+        "fenced": replica.states.fenced,
         "gone": node_state_of(replica).region_states.gone_regions,
     }
 
@@ -142,10 +142,12 @@ class Deeds:
         self.replica.records.remove_transferred_records(self.random.sample(self.ids, 2))
 
     def fence(self):
-        self.replica.set_fenced(self.random.randrange(PARTITIONS), self.random.random() < 0.3)
+        self.replica.states.set_fenced(
+            self.random.randrange(PARTITIONS), self.random.random() < 0.3
+        )
 
     def purge(self):
-        self.replica.merge_peer_purge_progress(
+        self.replica.states.merge_peer_purge_progress(
             self.random.randrange(PARTITIONS), self.random.randrange(9), 1
         )
 
@@ -194,7 +196,7 @@ async def test_restart_restores_the_same_in_memory_state(seed):
         except StoreError:
             # The operation was rejected, so it must have changed nothing.
             assert deed == deeds.join
-        await replica.wait_until_durable()
+        await replica.disk.wait_until_durable()
         if step % 10:
             continue
         known = known_to(replica)
@@ -223,11 +225,11 @@ async def test_corrupt_records_can_be_removed_like_intact_ones(family):
     ids = [DocumentId(bytes([number]) * 16) for number in range(6)]
     for one in ids:
         replica.merge_verified(one, encode(one, Record(create, deleted)))
-    await replica.wait_until_durable()
+    await replica.disk.wait_until_durable()
     for one in ids[1:3]:
         disk.values[record_key(one)] = b"damaged"
     replica.records.remove_transferred_records(ids[:5])
-    await replica.wait_until_durable()
+    await replica.disk.wait_until_durable()
     left = [one for one in ids if record_key(one) in disk.values]
     assert left == ids[5:]
     assert replica.records.count == 1
@@ -243,7 +245,7 @@ async def test_all_partitions_are_scheduled_for_repair_if_the_end_of_the_outbox_
     replica = started(disk, clock)
     for number in range(3):
         replica.outbox.append(bytes(15) + bytes([number]), None)
-    await replica.wait_until_durable()
+    await replica.disk.wait_until_durable()
     disk.damaged.add(outbox_key(1))
     for look in (lambda log: log.watermark_ms("b"), lambda log: log.read(0, 1)):
         look(log := started(deepcopy(disk), clock).outbox)

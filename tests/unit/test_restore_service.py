@@ -148,10 +148,10 @@ async def test_restore_does_not_wait_for_a_region_declared_gone(after_s):
 async def test_node_that_is_fenced_or_low_on_disk_space_accepts_no_restored_documents():
     """It may have lost deletes, so the documents must go to another replica."""
     cluster = Cluster()
-    cluster.replica.set_fenced(0, True)
+    cluster.replica.states.set_fenced(0, True)
     why = "a1 is not a replica of these documents, or is still joining or fenced"
     assert await cluster.take(ALIVE, GONE) == RestoreResult(failed=2, reason=why)
-    cluster.replica.serves_reads_for = [True, False].__getitem__
+    cluster.replica.states.may_read = [True, False].__getitem__
     assert cluster.restoring._unavailable_reason({0, 1}) == why, "it must be sure of all"
     cluster.replica.disk_low = True  # other nodes would send it the same documents
     full = RestoreResult(failed=1, reason="a1 is low on disk", is_disk_full=True)
@@ -169,7 +169,7 @@ async def test_document_is_not_counted_as_restored_if_the_replica_becomes_fenced
 ):
     cluster = Cluster()
     cluster.owners[A1].join(DOCUMENT, ALIVE)
-    fence = partial(cluster.replica.set_fenced, 0)
+    fence = partial(cluster.replica.states.set_fenced, 0)
     cluster.replica.require_write_capacity = lambda: fence(True)
     asyncio.get_running_loop().call_later(trusted_again_s, fence, False)
     found = await cluster.take(ALIVE, ALIVE)
@@ -208,7 +208,9 @@ async def test_restore_skips_a_document_that_may_have_been_deleted_and_purged_si
     if here is not None:
         cluster.owners[A1].join(DOCUMENT, here)
     for owner in cluster.owners.values():
-        owner.replica.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=EARLY_MS))
+        owner.replica.states.set_purge_state(
+            0, PurgeState(1, 1, newest_purged_deletion_ms=EARLY_MS)
+        )
     sure_ms = EARLY_MS + cluster.replica.lifecycle.clock_skew_max_ms + REQUEST_MS
     found = await cluster.take(brought, complete_to_ms=sure_ms + spare_ms)
     assert found == RestoreResult(**{outcome: 1})
@@ -227,7 +229,9 @@ async def test_restore_never_changes_the_later_document_of_a_reused_key(brought,
     for owner in cluster.owners.values():
         owner.join(DOCUMENT, here)
         if is_purged:
-            owner.replica.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=EARLY_MS))
+            owner.replica.states.set_purge_state(
+                0, PurgeState(1, 1, newest_purged_deletion_ms=EARLY_MS)
+            )
     assert await cluster.take(brought) == RestoreResult(superseded=1)
     assert [owner.stored(DOCUMENT) for owner in cluster.owners.values()] == [here] * len(NODES)
 
@@ -237,7 +241,7 @@ async def test_restore_adds_no_purged_content_to_the_tombstone_of_a_later_docume
     """Otherwise ``stele recover`` would return the purged content."""
     cluster = Cluster()
     cluster.owners[A1].join(DOCUMENT, GONE_LATER)
-    cluster.replica.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=EARLY_MS))
+    cluster.replica.states.set_purge_state(0, PurgeState(1, 1, newest_purged_deletion_ms=EARLY_MS))
     assert await cluster.take(ALIVE) == RestoreResult(still_deleted=1)
     assert cluster.owners[A1].stored(DOCUMENT) == GONE_LATER
 
@@ -247,7 +251,7 @@ async def test_replicas_quarantine_a_restored_document_that_predates_their_last_
     """The document is in their quarantine, so resending it would change nothing."""
     cluster = Cluster()
     for node in (A2, A3):
-        cluster.owners[node].replica.set_purge_state(
+        cluster.owners[node].replica.states.set_purge_state(
             0, PurgeState(1, 1, newest_purged_deletion_ms=EARLY_MS)
         )
     assert await cluster.take(ALIVE) == RestoreResult(restored=1)
@@ -281,7 +285,7 @@ async def test_restore_replaces_a_record_that_is_corrupt_on_all_replicas(how):
     cluster, key = Cluster(), record_key(DOCUMENT)
     for owner in cluster.owners.values():
         owner.join(DOCUMENT, ALIVE)
-        await owner.replica.wait_until_durable()
+        await owner.replica.disk.wait_until_durable()
         if how == "block":
             owner.disk.damaged.add(key)
         else:

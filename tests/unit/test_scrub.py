@@ -67,7 +67,7 @@ class Disks:
             assert self.scrub.completed_pass_count == passes
             assert 0.0 <= self.scrub.progress <= 1.0
         assert self.scrub.completed_pass_count == passes + 1
-        await self.here.replica.wait_until_durable()
+        await self.here.replica.disk.wait_until_durable()
 
     def damage(self, document_id):
         values, key = self.here.disk.values, record_key(document_id)
@@ -81,8 +81,8 @@ class Disks:
 @pytest.fixture
 async def disks():
     made = Disks()
-    await made.here.replica.wait_until_durable()
-    await made.there.replica.wait_until_durable()
+    await made.here.replica.disk.wait_until_durable()
+    await made.there.replica.disk.wait_until_durable()
     return made
 
 
@@ -135,7 +135,7 @@ async def test_scrub_repairs_the_record_with_the_lowest_id_each_time_it_is_corru
     first = DocumentId(bytes(16))
     for owner in (disks.here, disks.there):
         owner.join(first, Record(Create(b"", 1, 0, b"c" * 32, b"f" * 16)))
-        await owner.replica.wait_until_durable()
+        await owner.replica.disk.wait_until_durable()
     for healed in (1, 2, 3):
         disks.damage(first)
         await disks.one_pass()
@@ -149,7 +149,7 @@ async def test_corrupt_record_without_an_intact_copy_is_kept_and_counted(disks, 
     disks.damage(lone)
     damaged = disks.here.disk.values[record_key(lone)]
     disks.there.replica.records.remove_transferred_records([lone])
-    await disks.there.replica.wait_until_durable()
+    await disks.there.replica.disk.wait_until_durable()
     await disks.one_pass()
     assert disks.here.disk.values[record_key(lone)] == damaged
     assert (disks.scrub.corrupt_count, disks.scrub.healed_count) == (1, 0)
@@ -184,7 +184,7 @@ async def test_corrupt_record_is_replaced_from_the_first_replica_with_an_intact_
     for name in ("a1", "a3", "a5", "a6"):
         for one in ids:
             nodes[NodeId(name)].join(one, Record(Create(b"x", 1, 0, b"c" * 32, b"f" * 16)))
-        await nodes[NodeId(name)].replica.wait_until_durable()
+        await nodes[NodeId(name)].replica.disk.wait_until_durable()
     for one in ids:
         for name in ("a1", "a3"):
             nodes[NodeId(name)].disk.values[record_key(one)] = b"damaged"

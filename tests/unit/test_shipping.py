@@ -179,7 +179,7 @@ class Regions:
                 self.replica.merge_verified(document_id, encoded)
             self.outbox.append(document_id, None if here else encoded)
             written.append((document_id, encoded))
-        await self.replica.wait_until_durable()
+        await self.replica.disk.wait_until_durable()
         return written
 
 
@@ -207,7 +207,7 @@ async def test_shipping_prefers_the_record_in_the_outbox_entry_to_the_local_repl
     ((document_id, _),) = await regions.write(1)
     deleted = encode(document_id, Record(tombstone=Tombstone(2, 9)))
     regions.outbox.append(document_id, deleted)
-    await regions.replica.wait_until_durable()
+    await regions.replica.disk.wait_until_durable()
     await regions.shipping.run_once()
     assert regions.arrived[-1] == (document_id, deleted)
 
@@ -281,7 +281,7 @@ async def test_shipping_skips_missing_records_and_schedules_a_repair_for_corrupt
     damaged, gone = written[1][0], written[3][0]
     regions.disk.values[record_key(damaged)] = b"damaged"
     regions.replica.records.remove_transferred_records([DocumentId(gone)])
-    await regions.replica.wait_until_durable()
+    await regions.replica.disk.wait_until_durable()
     await regions.shipping.run_once()
     assert regions.arrived == [written[0], written[2], written[4]]
     assert regions.outbox.backlog_count("b") == 0
@@ -349,7 +349,7 @@ async def test_each_shipping_step_sends_a_limited_number_of_batches(monkeypatch)
     assert regions.clock.monotonic_s() - began_s == pytest.approx(0.05)
     (last, _), asked = (await regions.write(1))[0], len(regions.asked)
     regions.replica.records.remove_transferred_records([DocumentId(last)])
-    await regions.replica.wait_until_durable()
+    await regions.replica.disk.wait_until_durable()
     await regions.shipping.run_once()
     assert (regions.outbox.backlog_count("b"), len(regions.asked)) == (0, asked)
     assert regions.arrived == written

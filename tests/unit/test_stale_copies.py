@@ -84,8 +84,8 @@ class Owners:
 
 async def test_quarantined_copy_is_not_restored_if_a_purge_happens_while_replicas_are_queried():
     replica = _with_a_stale_copy(BEFORE)
-    await replica.wait_until_durable()
-    owners = Owners({ID: ["live"]}, lambda: replica.set_purge_state(0, PURGED))
+    await replica.disk.wait_until_durable()
+    owners = Owners({ID: ["live"]}, lambda: replica.states.set_purge_state(0, PURGED))
     await owners.asked_by(StaleCopyResolver(context_of(replica=replica))).run_once()
     assert replica.records.get_durable(ID) is None
     assert replica.quarantine.counts[QuarantineState.AWAITING_CHECK]
@@ -94,17 +94,17 @@ async def test_quarantined_copy_is_not_restored_if_a_purge_happens_while_replica
 async def test_scrub_discards_a_peers_copy_if_the_document_is_purged_during_the_fetch():
     replica, disk = _replica(BEFORE)
     replica.merge_verified(ID, encode(ID, Record(CREATE)), vouched=True)
-    await replica.wait_until_durable()
+    await replica.disk.wait_until_durable()
     disk.apply({record_key(ID): disk.values[record_key(ID)][:-1] + b"?"})
 
     def delete():
         replica.merge_verified(ID, encode(ID, Record(CREATE, TOMBSTONE)), vouched=True)
-        replica.set_purge_state(0, PURGED)
+        replica.states.set_purge_state(0, PURGED)
         replica.records.remove_transferred_records([ID])
 
     scrub = Scrub(context_of(replica=replica, clock=HandCrankedLoop()))
     await Owners({ID: ["live"]}, delete).asked_by(scrub).run_once()
-    await replica.wait_until_durable()
+    await replica.disk.wait_until_durable()
     assert (scrub.corrupt_count, scrub.healed_count) == (1, 0)
     assert replica.records.get_durable(ID) is None
 
@@ -112,7 +112,7 @@ async def test_scrub_discards_a_peers_copy_if_the_document_is_purged_during_the_
 async def test_quarantined_copy_is_discarded_if_a_peer_is_about_to_purge_its_tombstone():
     """The peer's tombstone is already purged here, so the copy would become a live document."""
     replica = _with_a_stale_copy(PURGED)
-    await replica.wait_until_durable()
+    await replica.disk.wait_until_durable()
     await Owners({ID: ["over"]}).asked_by(StaleCopyResolver(context_of(replica=replica))).run_once()
     assert replica.records.get_durable(ID) is None
     assert not replica.quarantine.counts[QuarantineState.AWAITING_CHECK], "it is decided"
@@ -129,7 +129,7 @@ async def test_quarantined_copy_is_resolved_by_querying_all_other_replicas(unit,
     for one in said:
         with pytest.raises(StaleCopy):
             replica.merge_verified(one, encode(one, Record(CREATE)))
-    await replica.wait_until_durable()
+    await replica.disk.wait_until_durable()
     owners, events = Owners(said), []
     log = SimpleNamespace(warning=lambda _, orphans: events.append(orphans))
     service = owners.asked_by(StaleCopyResolver(context_of(replica=replica, log=log)))
@@ -159,7 +159,7 @@ async def test_quarantined_copy_is_resolved_by_querying_all_other_replicas(unit,
 async def test_copy_stays_quarantined_if_a_region_is_declared_gone_while_replicas_are_queried():
     """The set of replicas to query may have changed. With no replicas, the copy stays too."""
     replica = _with_a_stale_copy(BEFORE)
-    await replica.wait_until_durable()
+    await replica.disk.wait_until_durable()
 
     def speak():
         node_state_of(replica).region_states.merge(
@@ -179,7 +179,7 @@ def _replica(state):
     engine = memory_engine(disk=disk)
     life = LifecycleSettings(purge_bucket_s=1.0)
     replica = new_replica(engine, HandCrankedLoop(), lifecycle=life)
-    replica.set_purge_state(0, state)
+    replica.states.set_purge_state(0, state)
     return replica, disk
 
 
@@ -244,7 +244,9 @@ def test_removal_of_a_tombstone_is_postponed_only_if_a_replica_still_has_the_liv
     deletion = Tombstone(_DELETED_MS, _DELETED_MS)
     replica.merge_verified(_ID, encode(_ID, Record(create, deletion)))
     bucket = 1 + _DELETED_MS // replica.lifecycle.bucket_ms
-    replica.set_purge_state(0, PurgeState(bucket, bucket, newest_purged_deletion_ms=_DELETED_MS))
+    replica.states.set_purge_state(
+        0, PurgeState(bucket, bucket, newest_purged_deletion_ms=_DELETED_MS)
+    )
     theirs = encode(_ID, Record(create, deletion if knows else None))
     # Some senders have only the tombstone.
     for one in (theirs, encode(_ID, Record(None, deletion))):
@@ -264,7 +266,7 @@ def test_fenced_replica_does_not_quarantine_a_record_whose_tombstone_has_just_ar
     live = encode(_ID, Record(Create(b"x", 1, 0, b"c" * 32, b"f" * 16)))
     replica.merge_verified(_ID, live, vouched=True)
     bucket = 1 + _DELETED_MS // replica.lifecycle.bucket_ms
-    replica.set_purge_state(
+    replica.states.set_purge_state(
         0,
         PurgeState(purged_up_to_bucket=bucket, newest_purged_deletion_ms=_DELETED_MS, fenced=True),
     )
@@ -284,7 +286,7 @@ def test_receiving_a_live_copy_extends_a_tombstones_retention_only_if_its_purge_
     clock, life = HandCrankedLoop(), LifecycleSettings(purge_bucket_s=0.001, clock_skew_max_s=1)
     replica = new_replica(memory_engine(clock), clock, lifecycle=life)
     replica.merge_verified(_ID, encode(_ID, Record(tombstone=Tombstone(2, bucket))))
-    replica.set_purge_state(0, PurgeState(5, 9))
+    replica.states.set_purge_state(0, PurgeState(5, 9))
     live = encode(_ID, Record(Create(b"x", 1, 0, b"c" * 32)))
     replica.merge_verified(_ID, live, vouched=True)
     found = decode(_ID, replica.records.get_including_uncommitted(_ID))

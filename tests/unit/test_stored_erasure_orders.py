@@ -23,7 +23,7 @@ async def test_restart_loses_only_the_unreadable_order_and_revives_no_expired_on
     for order in (expired, corrupt, intact):
         node.replica.erasure_orders.add(order)
     node.replica.erasure_orders.expire([expired.id])
-    await node.replica.wait_until_durable()
+    await node.replica.disk.wait_until_durable()
     node.disk.values[ERASURE_ORDER_PREFIX + corrupt.id] = b"?"
     node.restart()
     node.replica.erasure_orders.add(expired)

@@ -34,7 +34,7 @@ def order_for(subject_hash, number=0, tenant=""):
 
 async def merge(node, document_id, record):
     node.replica.merge_all([(document_id, encode(document_id, record))], lambda _: None)
-    await node.replica.wait_until_durable()
+    await node.replica.disk.wait_until_durable()
 
 
 async def carry_out(node, order):
@@ -157,15 +157,15 @@ def test_ticket_is_pending_exactly_while_an_earlier_deletion_is_on_disk(steps):
 
 async def test_order_that_arrives_during_a_commit_finds_a_record_of_the_next_commit():
     node = Node()
-    replica, wait = node.replica, node.replica.wait_until_durable
+    replica, wait = node.replica, node.replica.disk.wait_until_durable
 
     async def wait_and_receive():
-        del replica.wait_until_durable
+        del replica.disk.wait_until_durable
         await wait()
         replica.merge_verified(IDS[0], encode(IDS[0], document(BOB)))
         replica.erasure_orders.add(order_for(BOB, 1))
 
-    replica.wait_until_durable = wait_and_receive
+    replica.disk.wait_until_durable = wait_and_receive
     await carry_out(node, order_for(ANN))
     assert node.requests.executor.poll(order_for(BOB, 1).id).is_clean
     assert node.holds(BOB) == ""

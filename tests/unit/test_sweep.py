@@ -81,8 +81,8 @@ class Disk:
 
     async def purge(self, *, fenced=False):
         for partition in range(PARTITIONS):
-            self.replica.set_purge_state(partition, PurgeState(PURGED, PURGED, 2, fenced))
-        await self.replica.wait_until_durable()
+            self.replica.states.set_purge_state(partition, PurgeState(PURGED, PURGED, 2, fenced))
+        await self.replica.disk.wait_until_durable()
 
     async def all_units(self):
         """Sweep until there is nothing to do, and return the number of steps."""
@@ -125,7 +125,7 @@ async def test_record_that_expires_before_its_commit_is_still_removed():
     disk.owner.join(one, Record(Create(b"x", 1, 2000, b"c" * 32, b"f" * 16)))
     disk.clock.began_ms = NOW_MS
     await disk.sweep.run_once()
-    await disk.replica.wait_until_durable()
+    await disk.replica.disk.wait_until_durable()
     assert disk.held([one]) == 1
     await disk.all_units()
     assert disk.held([one]) == 0
@@ -362,7 +362,7 @@ async def test_each_sampled_removal_is_verified_once_against_peers_and_the_local
     node.replica.merge_verified(ids[7], encode(ids[7], record))
     node.remove(LifetimeFamily.DELETED, ids[1::2])
     node.remove(LifetimeFamily.EXPIRING, ids[::2])
-    await node.replica.wait_until_durable()
+    await node.replica.disk.wait_until_durable()
     counts = []
     for _ in range(3):
         await node.verify.run_once()
@@ -384,6 +384,6 @@ async def test_node_that_no_longer_owns_a_partition_verifies_removals_on_its_cur
     """It cannot confirm the removal itself, and would otherwise query them forever."""
     node = Removed()
     node.remove(LifetimeFamily.DELETED, IDS[:9])
-    node.replica._owns_partition = lambda _: False
+    node.replica.states.owns = lambda _: False
     await node.verify.run_once()
     assert node.counts() == (9, 0)

@@ -37,7 +37,7 @@ async def test_take_gets_a_vote_only_while_its_reservation_holds(event):
     if event == "expiry":
         await asyncio.sleep(TAKE_TIMEOUT_MAX_S)
     elif event == "probation":
-        voter.replica.probation.start(0)
+        voter.replica.states.probation.start(0)
     tombstone = encode(ID, deletion_of(record, 2, erased=True))
     votes = [
         await voter.call(takes.store_tombstone_and_vote, ID, token, tombstone)

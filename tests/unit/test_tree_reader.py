@@ -43,7 +43,7 @@ async def _filled(seed):
         )
         owner.join(document_id, record)
         sound[document_id] = encode(document_id, record)
-    await owner.replica.wait_until_durable()
+    await owner.replica.disk.wait_until_durable()
     for document_id in random.sample([*sound], 6):
         owner.disk.values[record_key(document_id)] = b"damaged"
         del sound[document_id]
@@ -97,8 +97,8 @@ async def test_paginated_listing_for_anti_entropy_returns_intact_records_in_key_
 async def _ask(owner, op, *fields):
     heard = []
     owner.serve(op, list(fields), heard.append)
-    await owner.replica.wait_until_durable()
-    await owner.replica.wait_until_durable()
+    await owner.replica.disk.wait_until_durable()
+    await owner.replica.disk.wait_until_durable()
     (answer,) = heard
     return answer
 
@@ -106,7 +106,7 @@ async def _ask(owner, op, *fields):
 async def test_merkle_root_comparison_reports_the_partitions_that_differ_or_are_fenced():
     owner, _ = await _filled(1)
     replica, reader = owner.replica, MerkleTreeReader(owner.replica)
-    replica.set_purge_state(2, PurgeState(5, 5, 99))
+    replica.states.set_purge_state(2, PurgeState(5, 5, 99))
 
     def rows(first=0):
         purges = [replica.lifecycle.purge_state(one) for one in range(PARTITIONS)]
@@ -126,13 +126,13 @@ async def test_merkle_root_comparison_reports_the_partitions_that_differ_or_are_
     asked = rows()
     asked[1][3] ^= 1
     assert await _ask(owner, Op.COMPARE, 0, asked) == [[[*rows()[1], False]]]
-    replica.set_fenced(3, True)
-    replica.leased_until_s[0] = 0.0
+    replica.states.set_fenced(3, True)
+    replica.states.leased_until_s[0] = 0.0
     asked = rows()
     doubted = [[*rows()[0], True], [*rows()[3], True]]
     assert await _ask(owner, Op.COMPARE, 0, asked) == [doubted]
     # The peer's purge progress is behind or ahead.
-    replica.leased_until_s[0] = 1e9
+    replica.states.leased_until_s[0] = 1e9
     asked = rows()
     asked[2][1] = 4
     asked[1][1:3] = 6, 77
@@ -159,7 +159,7 @@ async def test_replica_returns_digests_of_merkle_subtrees_and_unexpired_buckets(
     with pytest.raises(ValueError, match="Merkle tree ranges, but the limit is"):
         await _ask(owner, Op.TREE, [*most, [0, 1]])
     for partition in range(PARTITIONS):
-        owner.replica.set_purge_state(partition, PurgeState(partition + 4, 9, 1))
+        owner.replica.states.set_purge_state(partition, PurgeState(partition + 4, 9, 1))
         for first in (5, 6, 7):
             (rows,) = await _ask(owner, Op.BUCKETS, partition, first)
             firsts = {LifetimeFamily.EXPIRING: first, LifetimeFamily.DELETED: partition + 4}

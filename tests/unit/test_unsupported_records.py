@@ -31,7 +31,7 @@ def later(document_id, record=DELETED):
 
 async def plant(owner, document_id):
     """Replace a stored record by one of a later release. Returns a check that it is still there."""
-    await owner.replica.wait_until_durable()
+    await owner.replica.disk.wait_until_durable()
     owner.disk.apply({record_key(document_id): later(document_id)})
     return lambda: owner.disk.values.get(record_key(document_id)) == later(document_id)
 
@@ -48,7 +48,7 @@ async def test_replica_does_not_merge_serve_or_remove_an_unsupported_record():
     (bucket,) = replica.records.forest.all_buckets()
     assert not replica.remove_if_expired_or_purged(ID, bucket, expiring=1 << 40, deleted=1 << 40)
     replica.records.remove_transferred_records([ID])
-    await replica.wait_until_durable()
+    await replica.disk.wait_until_durable()
     assert replica.records.expiry_entries_in_bucket(bucket, b"", 9) == [], (
         "or the sweep would never get past it"
     )
@@ -97,9 +97,9 @@ async def test_unsupported_outbox_record_is_quarantined_and_the_others_are_shipp
     regions.shipping._log.warning = regions.shipping._log.info
     regions.outbox.append(ID, later(ID))
     regions.outbox.append(other, encode(other, LIVE))
-    await regions.replica.wait_until_durable()
+    await regions.replica.disk.wait_until_durable()
     (batch,) = regions.shipping._build_batches()
-    await regions.replica.wait_until_durable()
+    await regions.replica.disk.wait_until_durable()
     assert [one for one, _ in batch.records] == [other]
     assert [copy.encoded_record for copy in regions.replica.quarantine.copies(b"", 9)] == [
         later(ID)

@@ -125,7 +125,9 @@ class Cluster:
         return WatermarkAggregator(
             context_of(
                 node,
-                replica=SimpleNamespace(outbox=outbox, wait_until_durable=durable),
+                replica=SimpleNamespace(
+                    outbox=outbox, disk=SimpleNamespace(wait_until_durable=durable)
+                ),
                 rings=rings,
                 regions=RegionSettings(ship_interval_s=INTERVAL_S / 10),
                 transport=SimpleNamespace(

@@ -115,18 +115,18 @@ def _storage_metrics(node: Node) -> Iterator[Metric]:
     yield gauge(
         "stele_probation_partitions",
         "Partitions in which this node does not vote, because it may have lost writes.",
-        len(replica.probation.started_at_s),
+        len(replica.states.probation.started_at_s),
     )
     yield gauge(
         "stele_catching_up_partitions",
         "Partitions whose reads this node confirms with a peer, because it may have missed writes.",
-        len(replica.freshness.behind),
+        len(replica.states.behind),
     )
     yield gauge("stele_disk_free_bytes", "Free space on the data disk.", node.disk.free_bytes)
     yield gauge(
         "stele_disk_commit_seconds",
         "Recent average duration of a durable write (0 = nothing was written).",
-        replica.commit_latency_s,
+        replica.disk.average_commit_duration_s(),
     )
     yield gauge(
         "stele_last_backup_timestamp_seconds",

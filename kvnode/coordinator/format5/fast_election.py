@@ -91,7 +91,7 @@ class OneRoundKeyElection:
         if is_contested:
             self._finish(None)
         else:
-            replica.when_durable(self._send_records_to_peers, deferrable=False)
+            replica.disk.call_when_durable(self._send_records_to_peers, deferrable=False)
 
     def expire(self) -> None:
         """Fall back to separate voting and writing, because the disk or the peers are too slow."""

@@ -52,9 +52,9 @@ class Format5Voter:
         self._require_format_5()
         replica.require_write_capacity()
         partition = partition_of(document_id, self._partitions)
-        if not replica.owns(partition):
+        if not replica.states.owns(partition):
             raise NotPartitionOwner("this node is not a replica of the partition")
-        if not replica.is_readable(partition):
+        if not replica.states.is_trusted(partition):
             raise ReplicaFenced(
                 "this replica is being rebuilt, or the other replicas have not yet confirmed that "
                 "its data is up to date"
@@ -67,7 +67,7 @@ class Format5Voter:
             voted = bytes(FINGERPRINT_BYTES)
         else:
             voted = replica.format5_votes.cast(document_id, fingerprint, counts=stored is None)
-        replica.when_durable(partial(done, voted, stored), deferrable=False)
+        replica.disk.call_when_durable(partial(done, voted, stored), deferrable=False)
 
     def vote_for_new_records(self, pairs: Iterable[tuple[bytes, bytes]]) -> list[int]:
         """Cast this replica's votes in the idempotency key elections of several new documents.
@@ -86,7 +86,7 @@ class Format5Voter:
             fingerprint = fingerprint_of(encoded)
             try:
                 has_vote = (
-                    replica.serves_reads_for(partition_of(document_id, self._partitions))
+                    replica.states.may_read(partition_of(document_id, self._partitions))
                     and replica.records.get_including_uncommitted(document_id) is None
                     and replica.format5_votes.cast(document_id, fingerprint, counts=True)
                     == fingerprint

@@ -130,11 +130,11 @@ class BackupReader(ServiceBase):
         check_partition(partition, self._tree_reader.partition_count)
         replica, forest = self._replica, self._replica.records.forest
         is_readable, hinted = (
-            replica.is_readable(partition),
+            replica.states.is_trusted(partition),
             replica.hints.has_hints_in_partition(partition),
         )
-        if not replica.serves_reads_for(partition):
-            fenced = not is_readable and (hinted or replica.owns(partition))
+        if not replica.states.may_read(partition):
+            fenced = not is_readable and (hinted or replica.states.owns(partition))
             return MerkleTreeDigests(
                 partition,
                 is_serving=False,
@@ -188,7 +188,7 @@ class BackupReader(ServiceBase):
         """Validate a requested tree range, and convert it to a ``LeafRange`` or ``TimeBucket``."""
         partition = tree_range.partition
         check_partition(partition, self._tree_reader.partition_count)
-        if not self._replica.serves_reads_for(partition):
+        if not self._states.may_read(partition):
             raise ValueError(f"this node does not serve partition {partition}")
         if tree_range.family != LASTING:
             check_time_bucket_number(tree_range.first_leaf_or_bucket)
@@ -247,12 +247,12 @@ class BackupReader(ServiceBase):
         # A corrupt copy is skipped, because other replicas have the record.
         with contextlib.suppress(CorruptRecord):
             if (
-                replica.serves_reads_for(partition)
+                replica.states.may_read(partition)
                 and (found := replica.get(document_id)) is not None
             ):
                 copies.append(found[1])
         with contextlib.suppress(CorruptRecord):
-            if replica.is_readable(partition) and (
+            if replica.states.is_trusted(partition) and (
                 hint := replica.record_from_hints(partition, document_id)
             ):
                 copies.append(hint)
@@ -335,7 +335,7 @@ class BackupReader(ServiceBase):
             for node, response in responses.items()
             if response_confirms_record_absent(response)
         ]
-        if self._replica.serves_reads_for(partition):
+        if self._states.may_read(partition):
             confirming.append(self._node)
         for region in self._rings.by_region:
             owners = self._rings.owners_in_region(region, partition)

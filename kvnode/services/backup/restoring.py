@@ -118,7 +118,7 @@ class Restorer(ServiceBase):
         counts: Counter[str] = Counter()
         for start in range(0, len(records), _RECORDS_PER_EVENT_LOOP_TURN):
             while self._is_overloaded():
-                await self._replica.wait_until_durable()
+                await self._disk.wait_until_durable()
             for document_id, encoded in records[start : start + _RECORDS_PER_EVENT_LOOP_TURN]:
                 try:
                     result = self._merge_locally(document_id, encoded, existed_at_ms)
@@ -160,7 +160,7 @@ class Restorer(ServiceBase):
 
     def _unavailable_reason(self, partitions: set[PartitionId]) -> str:
         """Return why this node can't restore into the given partitions, or "" if it can."""
-        serves = all(map(self._replica.serves_reads_for, partitions))
+        serves = all(map(self._states.may_read, partitions))
         return (
             ""
             if serves
@@ -250,7 +250,7 @@ class Restorer(ServiceBase):
                     failure for failure in failed_replicas if region_of[failure[0]] == region
                 )
                 reason = f"too few replicas in region {region} stored them ({owner}: {lost.detail})"
-        await self._replica.wait_until_durable()
+        await self._disk.wait_until_durable()
         return reason
 
     async def _deliver_with_retries(

@@ -78,7 +78,7 @@ class Departure(ServiceBase):
             return self._layout_changed
         epoch, marks = self._rings.layouts[self._region].epoch, self._replica.erasure_marks
         if not self._has_handed_over() or self._drop_leftover_rows():
-            await self._replica.wait_until_durable()
+            await self._disk.wait_until_durable()
             return RunOutcome.IDLE
         if marks.ranges_to_rewrite():
             try:
@@ -104,7 +104,7 @@ class Departure(ServiceBase):
             # ``VoteSettler`` drops the votes of partitions that the node does not own.
             or bool(replica.votes.open)
             or replica.format5_votes.drop_for_unowned_partitions(
-                self._rings.partitions, replica.owns
+                self._rings.partitions, replica.states.owns
             )
             or replica.conflicts.erase_fingerprints(lambda _: True) > 0
         )
@@ -123,5 +123,5 @@ class Departure(ServiceBase):
 
     async def _finish(self, epoch: int, remains: str) -> None:
         self._report(epoch, remains)
-        await self._replica.wait_until_durable()
+        await self._disk.wait_until_durable()
         self._finished_epoch = epoch

@@ -358,8 +358,8 @@ class LayoutPhaseService(ServiceBase):
         )
         # The response announces this node's versions, so they must be durable first.
         reply = partial(connection.reply, request_id, *self._encode_message(now))
-        self._replica.require_disk_space()
-        self._replica.when_durable(reply, deferrable=False)
+        self._disk.require_disk_space()
+        self._disk.call_when_durable(reply, deferrable=False)
 
     def _send_layout_message(self, peer: NodeId, layouts: Sequence[Layout]) -> None:
         now, unsent_layouts = _split_by_message_size(layouts)
@@ -449,7 +449,7 @@ class LayoutPhaseService(ServiceBase):
         self._on_layout_adopted(before, layout)
         self._context.set_writes_allowed(self.may_coordinate_writes)
         self._transport.apply_peer_bans()
-        self._replica.when_durable(self._on_layout_durable, deferrable=False)
+        self._disk.call_when_durable(self._on_layout_durable, deferrable=False)
 
     def _on_layout_durable(self) -> None:
         self.versions = self._rings.layout_versions

@@ -136,7 +136,7 @@ class PartitionTransfer(ServiceBase):
 
     def transfer_progress(self) -> tuple[int, int]:
         """Return how many partitions this node has moved in this layout phase, and the total."""
-        layout, fenced = self._layout, self._replica.fenced
+        layout, fenced = self._layout, self._states.fenced
         gained = layout.partitions_gained_by(self._node)
         if layout.phase is RebalancePhase.FILL:
             return sum(not fenced[partition] for partition in gained), len(gained)
@@ -158,7 +158,7 @@ class PartitionTransfer(ServiceBase):
 
     def _lacks_needed_vote(self) -> bool:
         """Return whether a probation of this node would block the next phase's takes (rule 1)."""
-        layout, probation = self._layout, self._replica.probation
+        layout, probation = self._layout, self._states.probation
         return (
             layout.phase is RebalancePhase.FILL
             and layout.copies_in_effect < _COPIES_WITH_SPARE_VOTE
@@ -211,7 +211,7 @@ class PartitionTransfer(ServiceBase):
                 copy
                 for copy in copies
                 if copy.state in states
-                and not self._replica.owns(partition_of(copy.document_id, partitions))
+                and not self._states.owns(partition_of(copy.document_id, partitions))
             ]
             size_bytes = sum(len(copy.encoded_record) for copy in found)
         return found
@@ -252,14 +252,14 @@ class PartitionTransfer(ServiceBase):
             for copy in copies:
                 if self._store_as_hint(copy.document_id, copy.encoded_record):
                     self._replica.quarantine.remove(copy)
-            await self._replica.wait_until_durable()
+            await self._disk.wait_until_durable()
         if (
             self._layout.phase is not RebalancePhase.RETIRE
             or self._ignore_repairs_up_to_sequence is None
         ):
             return RunOutcome.IDLE
         for partition in self._repair_peers_by_partition:
-            fenced = self._replica.fenced[partition]
+            fenced = self._states.fenced[partition]
             if partition not in self._handed_over_partitions and (
                 fenced or not self._peers_left_to_repair_with(partition)
             ):
@@ -276,8 +276,8 @@ class PartitionTransfer(ServiceBase):
         return [
             partition
             for partition in map(PartitionId, range(self._layout.partitions))
-            if replica.fenced[partition]
-            and not replica.owns(partition)
+            if replica.states.fenced[partition]
+            and not replica.states.owns(partition)
             and partition not in self._repair_peers_by_partition
             and replica.records.first_page_of_partition(partition, 1)
         ]
@@ -314,7 +314,7 @@ class PartitionTransfer(ServiceBase):
             self._log.warning("record.unsupported", partition=partition, records=len(unsupported))
         records.remove_transferred_records(removable)
         self._on_records_removed(partition, len(removable))
-        await self._replica.wait_until_durable()
+        await self._disk.wait_until_durable()
         if found:
             return RunOutcome.BUSY
         self._last_skipped_id_by_partition.pop(partition, None)

@@ -117,7 +117,7 @@ class ClockSkewMonitor(ServiceBase):
             )
         self._clock_guard.accept_current_time()
         if self._node_state.store_clock_checkpoint(disk_low=self._replica.disk_low):
-            await self._replica.wait_until_durable()
+            await self._disk.wait_until_durable()
         if before.jump_s:
             self._log.warning("clock.confirmed", jump_s=before.jump_s)
         return before
@@ -144,7 +144,7 @@ class ClockSkewMonitor(ServiceBase):
         self._log_skew(peer)
 
     def _on_clock_trust_change(self) -> None:
-        self._replica.freshness.invalidate()
+        self._states.invalidate()
         if self._clock_guard.is_wrong:
             self._log.error("clock.distrusted", reason=self._clock_guard.wrong_clock_message)
             # The peers may have jumped as well, and then this node need not stop serving.
@@ -187,7 +187,7 @@ class ClockSkewMonitor(ServiceBase):
 
         These timestamps record the progress of tombstone purges and cross-region replication.
         """
-        if partitions := self._replica.reset_future_purge_progress():
+        if partitions := self._states.reset_future_purge_progress():
             self._log.warning("purge.rewound", partitions=partitions)
         # Two clocks that are both accepted may be twice the tolerance apart.
         limit_ms = self._clock_guard.wall_ms() + 2 * self._clock_guard.tolerance_ms

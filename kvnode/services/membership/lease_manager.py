@@ -170,7 +170,7 @@ class LeaseManager(ServiceBase):
             self._node_state.is_layout_unconfirmed = False
             for partition, others in self._same_region_replicas.items():
                 if not others:
-                    self._replica.leased_until_s[partition] = inf
+                    self._states.set_lease(partition, inf)
 
     def layout_changed(self) -> None:
         """Recompute each partition's replicas after a layout change.
@@ -195,14 +195,14 @@ class LeaseManager(ServiceBase):
         for partition, others in self._same_region_replicas.items():
             if partition not in before or self._has_outgrown_lease(partition, before[partition]):
                 must_wait = others or self._node_state.is_layout_unconfirmed
-                self._replica.leased_until_s[partition] = -inf if must_wait else inf
+                self._states.set_lease(partition, -inf if must_wait else inf)
                 if self._confirmed_checkin_sent_at_s:
                     self._renew_lease(partition)
 
     def _has_outgrown_lease(self, partition: PartitionId, others_before: Sequence[NodeId]) -> bool:
         """Return whether a partition with an unlimited lease has gained a replica (rule 10)."""
         has_grown = len(self._same_region_replicas[partition]) > len(others_before)
-        return has_grown and self._replica.leased_until_s[partition] == inf
+        return has_grown and self._states.leased_until_s[partition] == inf
 
     @property
     def peers_yet_to_confirm_our_disk(self) -> list[NodeId]:
@@ -212,7 +212,7 @@ class LeaseManager(ServiceBase):
     @property
     def partitions_without_lease(self) -> list[PartitionId]:
         """The partitions that this node may not serve, because it has no valid lease for them."""
-        now_s, leased_until_s = self._clock.monotonic_with_suspend_s(), self._replica.leased_until_s
+        now_s, leased_until_s = self._clock.monotonic_with_suspend_s(), self._states.leased_until_s
         # This is polled, and usually no lease has expired.
         if min(leased_until_s) > now_s:
             return []
@@ -239,7 +239,7 @@ class LeaseManager(ServiceBase):
             list(map(parse_incarnation_field, known)),
         )
         purges, incarnations = (
-            self._replica.purge_progress(),
+            self._states.purge_progress(),
             self._incarnations_to_report(NodeId(peer)),
         )
         size_bytes = 32 * (len(purges) + len(incarnations))
@@ -368,17 +368,14 @@ class LeaseManager(ServiceBase):
             self._clock.monotonic_with_suspend_s(),
             self._same_region_replicas[partition],
         )
-        joining = self._replica.leased_until_s[partition] <= now_s
+        joining = self._states.leased_until_s[partition] <= now_s
         if joining and any(
             self._must_wait_for_peer_confirmation(peer, now_s)
             for peer in self._replicas_in_all_regions[partition]
         ):
             return
-        self._replica.leased_until_s[partition] = lease_expiry_s(
-            map(self._confirmed_checkin_sent_at_s.get, others), self._lease_duration_s
-        )
-        # After a layout change, the new lease may be the shorter one.
-        self._replica.freshness.invalidate()
+        checkin_times_s = map(self._confirmed_checkin_sent_at_s.get, others)
+        self._states.set_lease(partition, lease_expiry_s(checkin_times_s, self._lease_duration_s))
 
     def _must_wait_for_peer_confirmation(self, peer: NodeId, now_s: float) -> bool:
         """Return whether a new lease must wait until ``peer`` has confirmed this node's disk.
@@ -395,11 +392,11 @@ class LeaseManager(ServiceBase):
         If this node missed a purge, the partition is fenced until it has been rebuilt (module rule
         3).
         """
-        fenced_before = sum(self._replica.fenced)
+        fenced_before = sum(self._states.fenced)
         for partition, bucket, newest_deleted_ms in purges:
-            if self._replica.owns(partition):
-                self._replica.merge_peer_purge_progress(partition, bucket, newest_deleted_ms)
-        if fenced := sum(self._replica.fenced) - fenced_before:
+            if self._states.owns(partition):
+                self._states.merge_peer_purge_progress(partition, bucket, newest_deleted_ms)
+        if fenced := sum(self._states.fenced) - fenced_before:
             self._log.warning(
                 "node.fenced",
                 peer=peer,
@@ -423,7 +420,7 @@ class LeaseManager(ServiceBase):
         )
         self._store_incarnation_number(self._incarnation.number)
         for partition in self._same_region_replicas:
-            self._replica.set_fenced(partition, True)
+            self._states.set_fenced(partition, True)
         self._replica.outbox.schedule_full_repair()
         self._on_stale_disk(number)
 

@@ -205,7 +205,7 @@ class NeighbourMonitor(ServiceBase):
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         (subscriber,) = fields
-        if self._replica.freshness.is_reconnecting():
+        if self._states.pauses.is_reconnecting():
             # The subscriber keeps its last list, and retries.
             raise Unavailable("this node was paused, and is still reconnecting to its region")
         self._liveness_subscribers[NodeId(subscriber)] = None
@@ -241,7 +241,7 @@ class NeighbourMonitor(ServiceBase):
 
     def _send_live_nodes_to_subscribers(self) -> None:
         self._notification_scheduled = False
-        if self._replica.freshness.is_reconnecting():
+        if self._states.pauses.is_reconnecting():
             self._schedule_notification()
             return
         live = self._connected_nodes_in_region()

@@ -61,7 +61,7 @@ class RegionRepair(OutboxReader):
             return RunOutcome.BUSY
         if any(map(self._outbox.pending_repairs, self._outbox.regions)):
             # A repair covers only the writes that were durable when it started.
-            await self._replica.wait_until_durable()
+            await self._replica.disk.wait_until_durable()
         for region in self._outbox.regions:
             repairs = self._outbox.pending_repairs(region)
             for first in range(0, len(repairs), _PARTITIONS_PER_REQUEST_MAX):
@@ -108,7 +108,7 @@ class RegionRepair(OutboxReader):
         if not entries:
             return False
         self._outbox.drop_entries_and_schedule_repair(entries)
-        await self._replica.wait_until_durable()
+        await self._replica.disk.wait_until_durable()
         self._log.warning("outbox.overflowed", dropped=len(entries))
         return True
 

@@ -227,7 +227,7 @@ class CrossRegionShipper(OutboxReader):
             if record is not None:
                 verify(entry.document_id, record)
                 return record
-            has_expired = self._replica.serves_reads_for(partition)
+            has_expired = self._states.may_read(partition)
         except CorruptRecord:
             has_expired = False
         except UnsupportedFormat:

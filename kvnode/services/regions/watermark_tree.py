@@ -150,7 +150,7 @@ class WatermarkAggregator(ServiceBase):
                 SlowestNodeWatermark(region, self._outbox.advance_sent_watermark(region), node)
                 for region in regions
             )
-            await self._replica.wait_until_durable()
+            await self._disk.wait_until_durable()
         report = self._combine_subtree_watermarks(own)
         region_of, peers = self._rings.region_of, self._transport.connected_peers()
         parent = parent_in_watermark_tree(
@@ -181,7 +181,7 @@ class WatermarkAggregator(ServiceBase):
             for region in self._outbox.regions
             for peer in self._filter_checked_in_peers(self._rings.nodes_of(region))
         }
-        await self._replica.wait_until_durable()
+        await self._disk.wait_until_durable()
         for peer, watermark_ms in watermarks.items():
             # A peer that misses this message gets a later watermark the next time.
             on_response = partial(self._on_watermark_response, peer, self._clock.wall_ms())

@@ -154,13 +154,13 @@ class OrderExecutor(ServiceBase):
             self._is_searching_copies = True
             self._scans.append(self._erase_copies(self._waiting_for_copies))
             self._waiting_for_copies = []
-        if self._replica.out_of_space or not (self._subject_searches or self._scans):
+        if self._disk.out_of_space or not (self._subject_searches or self._scans):
             is_waiting = self._jobs_by_id or self._waiting_for_retry or self._scans
             return self._sleeper.sleep(_RECHECK_INTERVAL_S if is_waiting else None)
         # A search sees only durable rows, so it needs a commit that started after its order
         # arrived. The replica's filter checks all later rows.
         searches, self._subject_searches = self._subject_searches, deque()
-        await self._replica.wait_until_durable()
+        await self._disk.wait_until_durable()
         # The throttle pauses a busy service for up to seconds, during which callers would wait. So
         # only an unfinished scan counts as busy.
         outcome = RunOutcome.IDLE
@@ -172,7 +172,7 @@ class OrderExecutor(ServiceBase):
         else:
             self._scans.rotate(-1)
             outcome = RunOutcome.BUSY
-        await self._replica.wait_until_durable()
+        await self._disk.wait_until_durable()
         return outcome
 
     def _start(self, state: OrderState) -> None:
@@ -216,7 +216,7 @@ class OrderExecutor(ServiceBase):
             obstacles.add(obstacle)
             yield
         job.obstacle = _UNREADABLE if _UNREADABLE in obstacles else max(obstacles)
-        self._replica.when_durable(partial(setattr, job, "is_dropped", True), deferrable=False)
+        self._disk.call_when_durable(partial(setattr, job, "is_dropped", True), deferrable=False)
         if job.is_dry_run:
             job.state.failure, job.obstacle = job.obstacle, ""
             job.state.confirmed_at_ms = self._clock.wall_ms()
@@ -283,7 +283,7 @@ class OrderExecutor(ServiceBase):
             if not job.is_dry_run:
                 record = decode_without_verifying(stored)
                 may_be_stale = replica.erasure_filter.may_predate_key_reuse(document_id, record)
-                if may_be_stale and not replica.serves_reads_for(partition):
+                if may_be_stale and not replica.states.may_read(partition):
                     return _REBUILDING
                 self._context.eraser.erase_covered_record(document_id, record)
         except StoreError:

@@ -167,7 +167,7 @@ class PurgeVoter:
         veto = self.replica_veto_reason(proposal)
         if veto is None:
             state = self._lifecycle.purge_state(proposal.partition)
-            self._replica.set_purge_state(
+            self._replica.states.set_purge_state(
                 proposal.partition, state.with_purge_agreed_up_to(proposal.purge_up_to_bucket)
             )
         return veto
@@ -175,7 +175,7 @@ class PurgeVoter:
     def commit(self, proposal: PurgeProposal) -> None:
         """Record that all nodes have agreed to a purge."""
         state = self._lifecycle.purge_state(proposal.partition)
-        self._replica.set_purge_state(
+        self._replica.states.set_purge_state(
             proposal.partition,
             state.with_purged_up_to(proposal.purge_up_to_bucket, proposal.newest_tombstone_time_ms),
         )
@@ -248,7 +248,7 @@ class TombstonePurger(ServiceBase):
 
     async def _run_proposal(self, proposal: PurgeProposal) -> None:
         """Collect all nodes' votes on a proposed purge, and then commit it or record the veto."""
-        await self._replica.wait_until_durable()
+        await self._replica.disk.wait_until_durable()
         layouts = self._voter.stable_layout_versions()
         veto = "layout" if layouts is None else self._voter.replica_veto_reason(proposal)
         absent = self.long_absent_nodes()
@@ -283,7 +283,7 @@ class TombstonePurger(ServiceBase):
             return
         self.vetoes.pop(proposal.partition, None)
         self._voter.commit(proposal)
-        await self._replica.wait_until_durable()
+        await self._replica.disk.wait_until_durable()
         fields = [
             proposal.partition,
             proposal.purge_up_to_bucket,
@@ -365,19 +365,19 @@ class TombstonePurger(ServiceBase):
         veto: str | None
         if not self._voter.has_same_stable_layouts(layouts):
             veto = "layout"
-        elif self._replica.owns(proposal.partition):
+        elif self._replica.states.owns(proposal.partition):
             veto = self._voter.vote_on_proposal(proposal)
         else:
             veto = self._voter.pending_writes_veto_reason(proposal)
         promised = partial(connection.reply, request_id, [veto, self.long_absent_nodes()], 0)
-        self._replica.require_disk_space()
-        self._replica.when_durable(promised, deferrable=False)
+        self._replica.disk.require_disk_space()
+        self._replica.disk.call_when_durable(promised, deferrable=False)
 
     def _handle_purge_commit(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         partition, bucket, newest_deleted_ms = fields
         check_partition(partition, self._rings.partitions)
-        if self._replica.owns(partition):
-            self._replica.merge_peer_purge_progress(partition, bucket, newest_deleted_ms)
+        if self._replica.states.owns(partition):
+            self._replica.states.merge_peer_purge_progress(partition, bucket, newest_deleted_ms)
         connection.reply(request_id, [], 0)

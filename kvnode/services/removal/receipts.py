@@ -132,11 +132,11 @@ class SetEraser(ServiceBase):
             self._slices = self._erase_rows(self._current_batch)
         failure = ""
         try:
-            self._replica.require_disk_space()
+            self._disk.require_disk_space()
             # The search for copies sees only durable rows.
-            await self._replica.wait_until_durable()
+            await self._disk.wait_until_durable()
             is_finished = await run_slices(self._slices)
-            await self._replica.wait_until_durable()
+            await self._disk.wait_until_durable()
         except StoreError as error:
             is_finished, failure = True, str(error)
         if is_finished:
@@ -189,7 +189,7 @@ class SetEraser(ServiceBase):
         The sender could not learn of that generation, which may even be from before a purge.
         """
         replica = self._replica
-        if not replica.fenced[partition_of(document_id, self._rings.partitions)]:
+        if not replica.states.fenced[partition_of(document_id, self._rings.partitions)]:
             return False
         stored = replica.records.get_including_uncommitted(document_id)
         return stored is not None and replica.decode_stored(document_id, stored).create is not None

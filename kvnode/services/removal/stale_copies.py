@@ -61,7 +61,7 @@ class StaleCopyResolver(ServiceBase):
             responses = [await outcome for outcome in outcomes.values()]
             if self._staleness_counters(copy.document_id) == before:
                 self._merge_or_mark_orphan(copy, responses)
-        await self._replica.wait_until_durable()
+        await self._disk.wait_until_durable()
         if orphans := self._replica.quarantine.counts[QuarantineState.ORPHAN] - orphans_before:
             self._log.warning("orphan.quarantined", orphans=orphans)
         return RunOutcome.BUSY if self._resume_after_id else RunOutcome.IDLE

@@ -65,12 +65,12 @@ class Sweep(DeadlineService):
             )
             for bucket in self._removable_buckets(self._next_partition, first_kept_buckets):
                 if left <= 0:
-                    await self._replica.wait_until_durable()
+                    await self._replica.disk.wait_until_durable()
                     return RunOutcome.BUSY
                 left -= self._remove_from_bucket(bucket, first_kept_buckets, left)
             self._next_partition = (self._next_partition + 1) % self._rings.partitions
         if left < _RECORDS_PER_RUN:
-            await self._replica.wait_until_durable()
+            await self._replica.disk.wait_until_durable()
             return RunOutcome.BUSY
         self._log_removal_counts()
         return RunOutcome.IDLE

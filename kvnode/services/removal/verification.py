@@ -44,7 +44,7 @@ class RemovalVerifier(ServiceBase):
         pending = [self._fetch_from_replicas(document_id) for _, document_id, _ in taken]
         for (family, document_id, removal_time_ms), outcomes in zip(taken, pending, strict=True):
             responses = {node: await response for node, response in outcomes.items()}
-            if self._replica.owns(partition_of(document_id, self._rings.partitions)):
+            if self._states.owns(partition_of(document_id, self._rings.partitions)):
                 responses[self._node] = list(self._replica.fetch(document_id, None))
             live = [
                 node

@@ -5,7 +5,7 @@ Reads of a partition that is *behind* are confirmed with a peer (``kvnode.coordi
 Rules
 -----
 1. A replica may have missed writes if its process has just started, or was paused
-   (``kvnode.replica.freshness``). The same holds once it has lost its connections to half of a
+   (``kvnode.replica.pauses``). The same holds once it has lost its connections to half of a
    partition's replicas. Losing fewer does not count, or one node's restart would slow down the
    reads of all the others.
 2. The replica has caught up with a peer once a later anti-entropy repair with that peer is
@@ -22,7 +22,7 @@ from collections.abc import Iterable
 from itertools import chain
 from typing import Final
 
-from kvnode.replica.freshness import RECONNECT_WINDOW_S
+from kvnode.replica.pauses import RECONNECT_WINDOW_S
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import RunOutcome
@@ -41,7 +41,7 @@ class CatchUp(ServiceBase):
     def __init__(self, context: ServiceContext, ledger: RepairLedger) -> None:
         super().__init__(context)
         self._ledger = ledger
-        self._freshness = self._replica.freshness
+        self._pauses = self._states.pauses
         #: For each peer and partition that awaits a repair, the sequence number of the last repair
         #: that is too early to count.
         self._awaited: dict[NodeId, dict[PartitionId, int]] = {}
@@ -49,7 +49,7 @@ class CatchUp(ServiceBase):
 
     def start(self) -> None:
         """Assume that writes were missed. Call this just before the node connects to its peers."""
-        self._freshness.watch_for_pauses(self._on_pause)
+        self._pauses.watch_for_pauses(self._on_pause)
         self._rejoin()
 
     def _on_pause(self, paused_s: float) -> None:
@@ -88,21 +88,21 @@ class CatchUp(ServiceBase):
         self._update_behind()
 
     def _update_behind(self) -> None:
-        is_reconnecting = self._freshness.is_reconnecting()
+        is_reconnecting = self._pauses.is_reconnecting()
         by_peer = (
             partitions
             for peer, partitions in self._awaited.items()
             if is_reconnecting or self._transport.connected(peer)
         )
-        self._freshness.set_behind(frozenset(chain.from_iterable(by_peer)))
+        self._states.set_behind(frozenset(chain.from_iterable(by_peer)))
 
     async def run_once(self) -> RunOutcome:
-        self._freshness.check_for_pause()
+        self._pauses.check_for_pause()
         for peer in filter(self._transport.connected, self._awaited):
             self._request_missing_repairs(peer)
-        was_behind = bool(self._freshness.behind)
+        was_behind = bool(self._states.behind)
         self._update_behind()
-        if was_behind and not self._freshness.behind:
+        if was_behind and not self._states.behind:
             self._log.info("node.caught_up")
         return RunOutcome.IDLE
 
@@ -111,7 +111,7 @@ class CatchUp(ServiceBase):
         awaited, ring = self._awaited[peer], self._rings.by_region[self._region]
         for partition, since in list(awaited.items()):
             replicas = ring.replicas_counted_in_quorum(partition)
-            is_shared = peer in replicas and self._replica.owns(partition)
+            is_shared = peer in replicas and self._states.owns(partition)
             if is_shared and not self._ledger.was_repaired_since(partition, peer, since):
                 self._ledger.request_repair(partition, peer)
             else:

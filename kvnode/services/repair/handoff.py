@@ -263,7 +263,7 @@ class Handoff(ServiceBase):
 
     def _is_stored_locally(self, document_id: DocumentId, record: bytes) -> bool:
         """Return whether this node stores the hinted record, or a record that supersedes it."""
-        if not self._replica.serves_reads_for(partition_of(document_id, self._rings.partitions)):
+        if not self._states.may_read(partition_of(document_id, self._rings.partitions)):
             return False
         try:
             held = self._replica.get(document_id)
@@ -294,7 +294,7 @@ class Handoff(ServiceBase):
                     delivery.encoded_hint,
                     delivery.hint_removal_reason,
                 )
-        await self._replica.wait_until_durable()
+        await self._disk.wait_until_durable()
         state.must_rescan_all_hints = state.must_rescan_all_hints or any(
             delivery.receiver != target for delivery, _ in lost
         )

@@ -112,7 +112,7 @@ class RepairLedger(ServiceBase):
 
     def _both_nodes_own_partition(self, repair: PendingRepair) -> bool:
         owners = self._rings.owners(repair.partition)
-        return self._replica.owns(repair.partition) and repair.target_node in owners
+        return self._states.owns(repair.partition) and repair.target_node in owners
 
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.COMPARED_SINCE: self._handle_repair_status_poll}
@@ -158,7 +158,7 @@ class RepairLedger(ServiceBase):
         """Return whether a partition was repaired with a region, and request missing repairs."""
         owners = self._rings.owners_in_region(region, partition)
         missing = [peer for peer in owners if not self.was_repaired_since(partition, peer, since)]
-        if self._replica.owns(partition):
+        if self._states.owns(partition):
             for peer in missing:
                 self.request_repair(partition, peer)
         return not missing
@@ -166,7 +166,7 @@ class RepairLedger(ServiceBase):
     @property
     def has_urgent_repairs(self) -> bool:
         """Whether any partition must be rebuilt, or needs a repair ahead of schedule."""
-        fenced = any(self._replica.fenced)
+        fenced = any(self._states.fenced)
         return bool(
             fenced
             or self._replica.hints.pending_repairs()
@@ -209,7 +209,7 @@ class RepairLedger(ServiceBase):
     def partitions_awaiting_repair(self, peer: NodeId) -> list[PartitionId]:
         """Return the sorted partitions that are waiting for a priority repair with a peer."""
         # A fenced partition must be rebuilt first (rule 2).
-        fenced = self._replica.fenced
+        fenced = self._states.fenced
         found = {*self._repairs_for_lost_hints(peer), *self._requested_partitions.get(peer, ())}
         return [PartitionId(partition) for partition in sorted(found) if not fenced[partition]]
 
@@ -239,7 +239,7 @@ class RepairLedger(ServiceBase):
         """
         peer = attempt.peer
         for partition in (*fenced_on_peer, *complete):
-            if self._replica.fenced[partition]:
+            if self._states.fenced[partition]:
                 if attempt.sequence_number > self._repair_sequence_at_last_fencing:
                     self._rebuild_results_by_partition.setdefault(partition, {})[peer] = (
                         partition in complete
@@ -254,7 +254,7 @@ class RepairLedger(ServiceBase):
     def fenced_partitions(self) -> list[PartitionId]:
         """Return this node's partitions that serve no reads until they have been rebuilt."""
         owned = self._rings.partitions_of(self._node)
-        return [partition for partition in owned if self._replica.fenced[partition]]
+        return [partition for partition in owned if self._states.fenced[partition]]
 
     def fence_all(self) -> None:
         """Stop serving all of this node's partitions until they have been rebuilt."""
@@ -266,14 +266,14 @@ class RepairLedger(ServiceBase):
         Repairs that started before this call don't count toward the rebuild.
         """
         for partition in partitions:
-            self._replica.set_fenced(partition, True)
+            self._states.set_fenced(partition, True)
             self._rebuild_results_by_partition.pop(partition, None)
         self._repair_sequence_at_last_fencing = self.latest_attempt_number
 
     def _unfence_if_rebuilt(self, partition: int) -> None:
         """Resume serving a partition if its rebuild from the other replicas is done."""
         # The partition may have moved to another node in the meantime.
-        if not self._replica.owns(partition):
+        if not self._states.owns(partition):
             del self._rebuild_results_by_partition[partition]
             return
         sources = self._rebuild_results_by_partition[partition]
@@ -307,4 +307,4 @@ class RepairLedger(ServiceBase):
 
     def _unfence(self, partition: int) -> None:
         self._rebuild_results_by_partition.pop(partition, None)
-        self._replica.set_fenced(partition, False)
+        self._states.set_fenced(partition, False)

@@ -119,7 +119,7 @@ class Scrub(ServiceBase):
             self._unfinished_bucket_check = replace(
                 self._unfinished_bucket_check, recomputed_digest=0, resume_after_id=b""
             )
-            await self._replica.wait_until_durable()
+            await self._disk.wait_until_durable()
 
     def _check_bucket(self, check: _BucketDigestCheck) -> int:
         """Recompute a time bucket's digest from its records, and correct it if needed.
@@ -224,7 +224,7 @@ class Scrub(ServiceBase):
                 self._replica.merge_verified(document_id, encoded, vouched=True)
             except StoreError:
                 continue
-            await self._replica.wait_until_durable()
+            await self._disk.wait_until_durable()
             self.healed_count += 1
             self._log.warning("record.healed", document=document, source=owner)
             return

@@ -90,10 +90,10 @@ class MerkleTreeReader:
         differing = []
         for partition, bucket, newest_deleted_ms, root in rows:
             check_partition(partition, self.partition_count)
-            self._replica.merge_peer_purge_progress(partition, bucket, newest_deleted_ms)
+            self._replica.states.merge_peer_purge_progress(partition, bucket, newest_deleted_ms)
             state = self._replica.lifecycle.purge_state(partition)
             ours = self.root_digest(partition, first_unexpired_bucket)
-            is_unreadable = not self._replica.is_readable(partition)
+            is_unreadable = not self._replica.states.is_trusted(partition)
             if is_unreadable or state.purged_up_to_bucket != bucket or root != ours:
                 differing.append(
                     [
@@ -106,8 +106,8 @@ class MerkleTreeReader:
                 )
         # Respond only once all records that were reported as matching are durable.
         reply = partial(connection.reply, request_id, [differing], 32 * len(differing))
-        self._replica.require_disk_space()
-        self._replica.when_durable(reply, deferrable=True)
+        self._replica.disk.require_disk_space()
+        self._replica.disk.call_when_durable(reply, deferrable=True)
 
     def _handle_child_digests_request(
         self, connection: Responder, request_id: int, _: float, fields: Fields

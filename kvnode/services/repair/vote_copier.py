@@ -58,7 +58,7 @@ class VoteCopier(ServiceBase):
     def _adopt(self, partition: int, document_id: bytes, encoded: bytes) -> bool:
         """Apply rule 1 to a peer's vote. Returns False if this must be tried again later."""
         replica = self._replica
-        if not replica.serves_reads_for(partition) or partition not in replica.probation:
+        if not replica.states.may_read(partition) or partition not in replica.states.probation:
             return False
         try:
             vote, own = decode_vote(document_id, encoded), replica.votes.get(document_id)
@@ -66,7 +66,7 @@ class VoteCopier(ServiceBase):
             record = None if stored is None else replica.decode_stored(document_id, stored)
             if vote.proposal.is_covered_by(record) or (own and own.ballot >= vote.ballot):
                 return True
-            replica.require_disk_space()
+            replica.disk.require_disk_space()
             replica.require_write_capacity([(document_id, encoded)])
             replica.votes.require_space(1)
         except StoreError:
@@ -89,7 +89,7 @@ class VoteCopier(ServiceBase):
         for partition in partitions:
             check_partition(partition, self._rings.partitions)
         replica = self._replica
-        readable = set(filter(replica.serves_reads_for, partitions))
+        readable = set(filter(replica.states.may_read, partitions))
         ids = sorted(
             document_id
             for document_id in replica.votes.open

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from kvnode.errors import StoreError
-from kvnode.replica.replica import Replica
+from kvnode.replica.partition_states import PartitionStates
 from kvnode.services.repair.antientropy import AntiEntropy
 from kvnode.services.repair.catchup import CatchUp
 from kvnode.services.service import RunOutcome
@@ -115,7 +115,7 @@ def trusting_replicas(check):
     def without_them():
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(CatchUp, "_await_repairs", lambda *_: None)
-            patch.setattr(Replica, "read_caveat", lambda *_: None)
+            patch.setattr(PartitionStates, "read_caveat", lambda *_: None)
             check()
 
     return without_them

@@ -14,7 +14,7 @@ from kvnode.coordinator.write import DocumentWrite, Write
 from kvnode.model.codec import DELETED, EXPIRING
 from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecision
 from kvnode.replica.outbox import Outbox
-from kvnode.replica.replica import Replica
+from kvnode.replica.partition_states import PartitionStates
 from kvnode.replica.watermarks import Watermarks
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator, Search
 from kvnode.services.removal.order_execution import OrderExecutor, _UncertainDate
@@ -108,7 +108,7 @@ def disregarded_writes_acknowledged(*_):
     return False
 
 
-@instead(Replica, "reset_future_purge_progress", "after .* s still", _FUTURE_MARK)
+@instead(PartitionStates, "reset_future_purge_progress", "after .* s still", _FUTURE_MARK)
 def future_purge_marks_kept(_):
     """A purge mark in the future stays there."""
     return 0

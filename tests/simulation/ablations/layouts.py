@@ -72,11 +72,11 @@ async def read_write_back_skipped(self, *_):
 @instead(Replica, "merge_verified", "I19", first_failing(_UNHEARD))
 def non_replica_accepts_writes(self, original, *args, **named):
     """A node stores every record that it receives, even for partitions that it does not own."""
-    owned, self._owns_partition = self._owns_partition, lambda _: True
+    owned, self.states.owns = self.states.owns, lambda _: True
     try:
         return original(self, *args, **named)
     finally:
-        self._owns_partition = owned
+        self.states.owns = owned
 
 
 @instead(

@@ -6,7 +6,7 @@ from unittest.mock import ANY
 
 from kvnode.model.codec import LifetimeFamily
 from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecision, PurgeState
-from kvnode.replica.replica import Replica
+from kvnode.replica.partition_states import PartitionStates
 from kvnode.rpc.requests import Requester
 from kvnode.services.membership import lease_manager
 from kvnode.services.membership.lease_manager import LeaseManager
@@ -49,10 +49,12 @@ def purged_without_proof(patch):
     patch.setattr(Requester, "send_all", _answer_yes)
 
 
-@instead(Replica, "purge_progress", "I6: ", played("lifetimes", absences=1, no_hints=1, drain=0))
+@instead(
+    PartitionStates, "purge_progress", "I6: ", played("lifetimes", absences=1, no_hints=1, drain=0)
+)
 def promises_reported_as_purges(self):
     """A peer that has agreed to a purge counts as one that has purged."""
-    every = enumerate(map(self.lifecycle.purge_state, range(self._partitions)))
+    every = enumerate(map(self._lifecycle.purge_state, range(self._partitions)))
     return [
         [one, state.purge_agreed_up_to_bucket, state.newest_purged_deletion_ms]
         for one, state in every
@@ -125,7 +127,7 @@ def later_incarnations_not_remembered(self, peer, incarnation, known):
 def reads_served_without_a_lease(patch):
     """A node serves reads from its disk before its peers have confirmed that it is current."""
     always = property(lambda self: [inf] * 16, lambda self, _: None)
-    patch.setattr(Replica, "leased_until_s", always, raising=False)
+    patch.setattr(PartitionStates, "leased_until_s", always, raising=False)
 
 
 @instead(
@@ -169,7 +171,7 @@ def purged_by_a_minority(self, region, partition, missing):
     return True
 
 
-@instead(Replica, "purged_up_to_bucket", r"\['a\d'\] == \[\]", first_failing(_PUSHED))
+@instead(PartitionStates, "purged_up_to_bucket", r"\['a\d'\] == \[\]", first_failing(_PUSHED))
 def purge_in_transit_ignored(self, document_id):
     """A record from another replica is accepted even if it was purged while in transit."""
     return ANY

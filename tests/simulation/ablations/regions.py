@@ -12,6 +12,7 @@ from kvnode.coordinator.regions import CrossRegionReader, EachQuorumCoordinator,
 from kvnode.coordinator.write import Write
 from kvnode.model.codec import decode
 from kvnode.replica.outbox import Outbox
+from kvnode.replica.partition_states import PartitionStates
 from kvnode.replica.replica import Replica
 from kvnode.rpc.handshake import Handshake
 from kvnode.rpc.operations import Op
@@ -186,7 +187,7 @@ def elected_in_one_region_only(self, original, *args, is_global):
     original(self, *args, is_global=False)
 
 
-@instead(Replica, "is_readable", "DID NOT RAISE", first_failing(_UNTRUSTED))
+@instead(PartitionStates, "is_trusted", "DID NOT RAISE", first_failing(_UNTRUSTED))
 def fenced_replicas_serve_remote_reads(self, partition):
     """A replica that is being rebuilt serves reads from other regions."""
     return True

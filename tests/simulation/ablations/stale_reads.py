@@ -5,8 +5,9 @@ from math import inf
 
 from kvnode.coordinator import read
 from kvnode.coordinator.read import Read
-from kvnode.replica import freshness, handlers
-from kvnode.replica.freshness import Freshness
+from kvnode.replica import handlers, pauses
+from kvnode.replica.partition_states import PartitionStates
+from kvnode.replica.pauses import PauseDetector
 from kvnode.services.repair import catchup
 from kvnode.services.repair.catchup import CatchUp
 from kvnode.services.repair.ledger import RepairLedger
@@ -41,13 +42,13 @@ def pauses_ignored(self, paused_s):
 @ablation(_FAST_PATH, _returns("paused briefly"))
 def pauses_noticed_only_by_the_timer(patch):
     """A read that runs before the first timer after a pause is answered alone."""
-    patch.setattr(freshness, "_AWAKE_FOR_S", inf)
+    patch.setattr(pauses, "_AWAKE_FOR_S", inf)
 
 
-@instead(Freshness, "__init__", _FAST_PATH, _returns("suspended"))
-def suspension_not_counted_as_a_pause(self, original, clock, partitions):
+@instead(PauseDetector, "__init__", _FAST_PATH, _returns("suspended"))
+def suspension_not_counted_as_a_pause(self, original, clock):
     """Pauses are measured with a clock that stops while the machine is suspended."""
-    original(self, clock, partitions)
+    original(self, clock)
     self._now_s = clock.monotonic_s
 
 
@@ -57,7 +58,7 @@ def network_partitions_ignored(self, partition):
     return False
 
 
-@instead(Freshness, "is_reconnecting", f"{_FAST_PATH}|{_SERVED}", _returns("paused"))
+@instead(PauseDetector, "is_reconnecting", f"{_FAST_PATH}|{_SERVED}", _returns("paused"))
 def dropped_connections_mean_dead_peers(self):
     """A resumed node answers alone until its peers have connected again."""
     return False
@@ -88,11 +89,11 @@ def caveats_ignored(self, node, caveat):
 )
 def busy_node_counts_as_paused(patch):
     """Reads check for a pause so rarely that the time between two checks looks like a pause."""
-    patch.setattr(freshness, "_AWAKE_FOR_S", freshness.PAUSE_MIN_S)
+    patch.setattr(pauses, "_AWAKE_FOR_S", pauses.PAUSE_MIN_S)
 
 
 @instead(
-    Freshness,
+    PartitionStates,
     "invalidate",
     "assert not True",
     partial(tests.test_node_stops_answering_alone_at_once, 0, cause="fence"),
@@ -127,8 +128,8 @@ def probation_hidden_from_older_coordinators(patch):
 def reads_wait_for_all_regions(self, original, partition):
     """A replica counts for reads only once it may vote again."""
     original(self, partition)
-    if partition in self._replica.probation:
-        self._replica.probation.excluded_from_reads.add(partition)
+    if partition in self._replica.states.probation:
+        self._replica.states.probation.excluded_from_reads.add(partition)
 
 
 @ablation(

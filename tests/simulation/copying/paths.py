@@ -267,7 +267,7 @@ def _on_probation(cluster):
     return [
         node.name
         for node in cluster.alive()
-        if any(partition in node.serving.replica.probation for partition in partitions)
+        if any(partition in node.serving.replica.states.probation for partition in partitions)
     ]
 
 

@@ -1,8 +1,8 @@
-"""Tracks whether this replica may have missed writes, so that its reads need a peer's confirmation.
+"""Detects that this process was paused, and may therefore have missed writes.
 
 A delete waits for a slow replica only briefly (``kvnode.coordinator.write``, rule 7). So a replica
-that was stopped, paused or cut off may hold documents that clients know to be deleted. Such a
-replica is *behind* until ``kvnode.services.repair.catchup`` has repaired it.
+that was paused may hold documents that clients know to be deleted. Such a replica is *behind* until
+``kvnode.services.repair.catchup`` has repaired it.
 
 Rules
 -----
@@ -30,20 +30,14 @@ _AWAKE_FOR_S: Final = 0.4
 RECONNECT_WINDOW_S: Final = 3.0
 
 
-class Freshness:
-    """The partitions in which this replica is behind, and the detector of process pauses.
+class PauseDetector:
+    """Notices gaps between the moments at which this process is seen running.
 
     All times are readings of ``Clock.monotonic_with_suspend_s``.
     """
 
-    def __init__(self, clock: Clock, partitions: int) -> None:
+    def __init__(self, clock: Clock) -> None:
         self._now_s = clock.monotonic_with_suspend_s
-        #: The partitions for which a reachable peer may have writes that this replica lacks.
-        self.behind: frozenset[int] = frozenset()
-        #: A cache for ``Coordinator.can_read_locally``: for each partition, the time until which
-        #: this node may answer reads alone. Whatever withdraws that right must call ``invalidate``.
-        self.answers_alone_until_s = [-inf] * partitions
-        self._is_cache_empty = True
         #: After this time, a read must call ``check_for_pause`` (rule 1).
         self.awake_until_s = -inf
         self._last_running_at_s = inf
@@ -71,18 +65,3 @@ class Freshness:
         """Return whether peers may be unreachable only because they dropped this paused node."""
         self.check_for_pause()
         return self._last_running_at_s < self._reconnecting_until_s
-
-    def set_behind(self, partitions: frozenset[int]) -> None:
-        if not partitions <= self.behind:
-            self.invalidate()
-        self.behind = partitions
-
-    def allow_answering_alone(self, partition: int, until_s: float) -> None:
-        self.answers_alone_until_s[partition] = until_s
-        self._is_cache_empty = False
-
-    def invalidate(self) -> None:
-        """Make the next read of each partition check again whether it may be answered alone."""
-        if not self._is_cache_empty:
-            self.answers_alone_until_s = [-inf] * len(self.answers_alone_until_s)
-            self._is_cache_empty = True

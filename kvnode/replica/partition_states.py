@@ -1,0 +1,254 @@
+"""``PartitionStates`` decides what this node may do with its replica of each partition.
+
+Four independent facts restrict a replica. Each row shows what remains allowed, and a replica in
+several states has the restrictions of them all.
+
+    state          the replica may have ...    write    read     answer alone   vote
+    -------------  --------------------------  -------  -------  -------------  ----
+    current                                    yes      yes      yes            yes
+    behind         missed recent writes        yes      yes      no             yes
+    on probation   lost acknowledged writes    yes      yes (1)  no             no
+    without lease  an outdated disk            yes      no       no             no
+    fenced         documents that were purged  (2)      no       no             no
+
+(1) Its response does not count toward a read quorum. (2) Only *vouched* records, which come from an
+owner that has compared the partition with this node.
+
+    state          starts                           ends
+    -------------  -------------------------------  --------------------------------------------
+    behind         at a start, pause or lost link   ``kvnode.services.repair.catchup``
+    on probation   with a fence, or a lost record   ``kvnode.services.repair.probation``
+    without lease  at a start, or when it expires   ``kvnode.services.membership.lease_manager``
+    fenced         on an old disk, or a new owner   ``kvnode.services.repair.ledger``
+
+Fences and probations are stored on disk. A node that does not own a partition may do nothing.
+"""
+
+from collections.abc import Callable
+from math import inf
+
+import msgspec
+
+from kvnode.clocks.guard import ClockGuard
+from kvnode.errors import NotPartitionOwner, ReplicaFenced, StoreError
+from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, PurgeState, decode_purge_state
+from kvnode.replica.pauses import PauseDetector
+from kvnode.replica.probation import Probation, describe_probation
+from kvnode.rpc.batches import check_time_bucket_number, check_timestamp_ms
+from kvnode.rpc.operations import FetchCaveat
+from kvnode.runtime.ports import Clock
+from kvnode.storage.commit import Engine
+from kvnode.storage.keys import (
+    PURGE_STATE_PREFIX,
+    number_after_key_prefix,
+    purge_state_key,
+    scan_prefix,
+)
+from kvnode.topology.ids import partition_of
+
+
+class PartitionStates:
+    """The state of this node's replica of every partition, and the rights that follow from it.
+
+    Times are readings of ``Clock.monotonic_with_suspend_s``.
+
+    Args:
+        owns: Returns whether this node is an owner of a partition.
+        on_fenced: Called with a partition whenever its fence is stored, in the same batch.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        clock: Clock,
+        clock_guard: ClockGuard,
+        lifecycle: ExpiryAndPurgePolicy,
+        partitions: int,
+        *,
+        owns: Callable[[int], bool],
+        on_fenced: Callable[[int], None],
+    ) -> None:
+        self._engine = engine
+        self._now_s = clock.monotonic_with_suspend_s
+        self._clock_guard = clock_guard
+        self._lifecycle = lifecycle
+        self._partitions = partitions
+        self._on_fenced = on_fenced
+        self.owns = owns
+        #: Returns whether reads of a partition go to this node. During a layout change, that is
+        #: true of only some owners. The coordinator sets this.
+        self.is_read_target = owns
+        #: For each partition, whether it is out of service until it is rebuilt.
+        self.fenced = [False] * partitions
+        #: For each partition, when its lease expires.
+        self.leased_until_s = [inf] * partitions
+        #: The partitions for which a peer may have writes that this replica lacks.
+        self.behind: frozenset[int] = frozenset()
+        self.probation = Probation(engine, clock, self.invalidate)
+        self.pauses = PauseDetector(clock)
+        #: Caches ``may_answer_alone``: for each partition, until when it is true.
+        self._answers_alone_until_s = [-inf] * partitions
+        self._is_cache_empty = True
+
+    def load_from_disk(self) -> None:
+        """Load the purge states, fences and probations from the database."""
+        for key, value in scan_prefix(self._engine, PURGE_STATE_PREFIX):
+            self.set_purge_state_in_memory(number_after_key_prefix(key), decode_purge_state(value))
+        self.probation.load_from_disk()
+
+    # What a replica may do.
+
+    def accepts_writes(self, partition: int) -> bool:
+        """Return whether this node stores a partition's records even if nobody vouches for them."""
+        return not self.fenced[partition] and self.owns(partition)
+
+    def is_trusted(self, partition: int) -> bool:
+        """Return whether a partition has a lease and no fence, whether or not this node owns it."""
+        return self._now_s() < self.leased_until_s[partition] and not self.fenced[partition]
+
+    def may_read(self, partition: int) -> bool:
+        """Return whether this node is a replica of a partition and may serve reads from it."""
+        return self.owns(partition) and self.is_trusted(partition)
+
+    def may_read_for_clients(self, partition: int) -> bool:
+        """Return whether a coordinator may read from its own disk, if need be with a peer."""
+        return (
+            self.is_read_target(partition)
+            and self.is_trusted(partition)
+            and not self._clock_guard.is_wrong
+        )
+
+    def may_answer_alone(self, partition: int) -> bool:
+        """Return whether this node may answer reads of a partition without consulting a peer."""
+        # Every read gets here, so the usual case calls no Python function.
+        now_s = self._now_s
+        if self._answers_alone_until_s[partition] > now_s() < self.pauses.awake_until_s:
+            return True
+        if not self.may_read_for_clients(partition) or self.read_caveat(partition):
+            return False
+        self._answers_alone_until_s[partition] = self.leased_until_s[partition]
+        self._is_cache_empty = False
+        return True
+
+    def may_vote(self, partition: int) -> bool:
+        """Return whether this replica counts toward the majority of a take or a key's election."""
+        return self.may_read(partition) and partition not in self.probation
+
+    def why_no_vote(self, partition: int) -> StoreError:
+        """Return the error for a partition in which this replica may not vote."""
+        if not self.owns(partition):
+            return NotPartitionOwner("this node is not a replica of the partition")
+        if not self.is_trusted(partition):
+            return ReplicaFenced(
+                "this replica is being rebuilt, or the other replicas have not yet confirmed "
+                "that its data is up to date"
+            )
+        return ReplicaFenced(describe_probation(["this replica"]))
+
+    def read_caveat(self, partition: int) -> FetchCaveat | None:
+        """Return why a read may not rely on this replica's records of a partition, or None."""
+        if self._now_s() >= self.pauses.awake_until_s:
+            self.pauses.check_for_pause()
+        if partition in self.probation.excluded_from_reads:
+            return FetchCaveat.ON_PROBATION
+        return FetchCaveat.BEHIND if partition in self.behind else None
+
+    def read_caveat_for_document(self, document_id: bytes) -> FetchCaveat | None:
+        """Return ``read_caveat`` for a document, usually without computing its partition."""
+        now_s = self._now_s
+        if (
+            self.behind
+            or self.probation.excluded_from_reads
+            or now_s() >= self.pauses.awake_until_s
+        ):
+            return self.read_caveat(partition_of(document_id, self._partitions))
+        return None
+
+    # Changes of state.
+
+    def set_behind(self, partitions: frozenset[int]) -> None:
+        if not partitions <= self.behind:
+            self.invalidate()
+        self.behind = partitions
+
+    def set_lease(self, partition: int, until_s: float) -> None:
+        if until_s < self.leased_until_s[partition]:
+            self.invalidate()
+        self.leased_until_s[partition] = until_s
+
+    def set_fenced(self, partition: int, fenced: bool) -> None:
+        """Take a partition out of service, or return it to service, in the current batch."""
+        state = self._lifecycle.purge_state(partition)
+        self.set_purge_state(partition, msgspec.structs.replace(state, fenced=fenced))
+
+    def invalidate(self) -> None:
+        """Make the next read of each partition check again whether it may be answered alone.
+
+        Only a new layout and a wrong clock need a call from outside this class.
+        """
+        if not self._is_cache_empty:
+            self._answers_alone_until_s = [-inf] * self._partitions
+            self._is_cache_empty = True
+
+    # How far tombstones have been purged.
+
+    def set_purge_state(self, partition: int, state: PurgeState) -> None:
+        """Store a partition's purge progress, and whether it is fenced, in the current batch."""
+        if state != self._lifecycle.purge_state(partition):
+            self.set_purge_state_in_memory(partition, state)
+            self._engine.put(purge_state_key(partition), state.encode())
+            if state.fenced:
+                self.probation.start(partition)
+                self._on_fenced(partition)
+
+    def set_purge_state_in_memory(self, partition: int, state: PurgeState) -> None:
+        self._lifecycle.set_purge_state(partition, state)
+        self.fenced[partition] = state.fenced
+
+    def purged_up_to_bucket(self, document_id: bytes) -> int:
+        """Return the time bucket up to which tombstones are purged in a document's partition."""
+        return self._lifecycle.purge_state(
+            partition_of(document_id, self._partitions)
+        ).purged_up_to_bucket
+
+    def purge_progress(self) -> list[list[int]]:
+        """Return how far each partition's tombstones have been purged.
+
+        Each item is [partition, first unpurged time bucket, time of the newest purged delete].
+        Purges that have only been agreed to, but not carried out, do not count.
+        """
+        return [
+            [partition, state.purged_up_to_bucket, state.newest_purged_deletion_ms]
+            for partition, state in self._lifecycle.purged_partitions()
+        ]
+
+    def merge_peer_purge_progress(
+        self, partition: int, bucket: int, newest_deleted_ms: int
+    ) -> None:
+        """Record that another replica has purged a partition's tombstones up to ``bucket``.
+
+        Raises ValueError if a number is out of range.
+        """
+        check_time_bucket_number(bucket)
+        check_timestamp_ms(newest_deleted_ms)
+        lifecycle = self._lifecycle
+        theirs = lifecycle.rewind_future_purge_state(PurgeState(bucket, bucket, newest_deleted_ms))
+        ours = lifecycle.purge_state(partition)
+        self.set_purge_state(
+            partition,
+            ours.merge_peer_purge(theirs.purged_up_to_bucket, theirs.newest_purged_deletion_ms),
+        )
+
+    def reset_future_purge_progress(self) -> int:
+        """Reset the tombstone purge progress wherever fast clocks have moved it into the future.
+
+        Returns how many partitions were changed.
+        """
+        lifecycle, repaired = self._lifecycle, 0
+        if lifecycle.is_future_bucket(lifecycle.max_agreed_purge_bucket):
+            for partition in range(self._partitions):
+                state = lifecycle.purge_state(partition)
+                rewound = lifecycle.rewind_future_purge_state(state)
+                repaired += rewound != state
+                self.set_purge_state(partition, rewound)
+        return repaired

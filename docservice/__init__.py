@@ -6,6 +6,7 @@
     keys.py            the rules for write-once keys, for /objects and Redis
     localgets.py       the fast path of a get at a quorum of two
     generations.py     limits a delete to one generation of a key
+    elections.py       creates that prefer an election, and their fallback
     subjects.py        the people whose data a document holds
     key_hashes.py      hashes keys with the cluster secret, so that ids do not reveal them
     format5.py         finishes a put that has lost, until the upgrade is finalized

@@ -56,7 +56,8 @@ def client_options(retry_for_s: float) -> Options:
     retrying = Retrying(try_timeout_s=_ATTEMPT_TIMEOUT_S, budget_max=math.inf)
     # The command reports failures itself.
     logging.getLogger("stele.client").addHandler(logging.NullHandler())
-    return {"deadline_s": retry_for_s, "retrying": retrying, "session": False}
+    # Commands generate most of their keys, and report how many replicas a level has required.
+    return {"deadline_s": retry_for_s, "retrying": retrying, "session": False, "elect_keys": False}
 
 
 def find_usable_nodes(

@@ -28,7 +28,7 @@ from cluster.loading.files import (
 from cluster.loading.formats import InputFormat, InputOptions
 from cluster.terminal import print_stderr
 from docservice.client.errors import InvalidHeader
-from docservice.client.wire import creating
+from docservice.client.wire import creating, putting
 from kvnode.errors import ConfigError
 from kvnode.model.record import DEFAULT_CONTENT_BYTES_MAX, size_limit_remedy
 from kvnode.views import routes
@@ -100,12 +100,31 @@ def put(
             "--subject`. May be repeated.",
         ),
     ] = None,
+    reuse: Annotated[
+        bool,
+        typer.Option(
+            "--reuse",
+            help="Set --key even if it had a document that has expired, or that was deleted or "
+            "taken (with documents.reuse_deleted_keys). A live document is never replaced.",
+        ),
+    ] = False,
+    create_only: Annotated[
+        bool,
+        typer.Option(
+            "--create-only",
+            help="Like --reuse, but fail if the key has a live document, even one with the same "
+            "content. At most one of several racing commands succeeds.",
+        ),
+    ] = False,
 ) -> None:
     """Create a document, and print its id.
 
     After some errors, such as a timeout, the document may or may not have been created. The error
     message then gives a value for --key, with which you can retry without creating a duplicate.
     """
+    is_put = reuse or create_only
+    if is_put and not key:
+        raise UsageError(f"{'--reuse' if reuse else '--create-only'} needs a key. Add --key KEY.")
     key = key or secrets.token_hex(_RANDOM_KEY_BYTES)
     if binary and encoding:
         raise UsageError(
@@ -118,21 +137,28 @@ def put(
         content,
         ttl,
         key,
-        attributes=attributes_for_media_type(media_type),
+        media_type,
         subjects=[decode_as_utf_8(subject, "--subject") for subject in subjects or ()],
     )
+    quoted_key = _shell_quote_key(key)
     with explain_client_errors(
-        f"retrying with --key {_shell_quote_key(key)} cannot create a duplicate"
+        f"`stele get --key {quoted_key}` shows the key's document"
+        if is_put
+        else f"retrying with --key {quoted_key} cannot create a duplicate"
     ):
-        create = creating(document, InvalidHeader)
-        [(node, response)] = call.send_operations([create])
+        operation = putting(document, create_only) if is_put else creating(document, InvalidHeader)
+        [(node, response)] = call.send_operations([operation])
     created: dict[str, Any] = msgspec.json.decode(response.body)
     replayed = response.headers.get("idempotency-replayed") == "true"
-    call.write(
-        created | {"key": key, "acks": parse_acks(response), "replayed": replayed}, created["id"]
-    )
+    is_unchanged = is_put and replayed
+    acks = None if is_unchanged else parse_acks(response)
+    call.write(created | {"key": key, "acks": acks, "replayed": replayed}, created["id"])
     if not call.is_json:
-        print_stderr(f"created by {node}: {describe_acks(response)}")
+        print_stderr(
+            "the key already has this content, and keeps its TTL and media type"
+            if is_unchanged
+            else f"created by {node}: {describe_acks(response)}"
+        )
 
 
 def _shell_quote_key(key: str) -> str:

@@ -7,13 +7,14 @@
 //     await stele.delete({ id }, { ifMatch: "*" }); // erase: true drops the content too
 //     await stele.create(bytes, { key: "logo", mediaType: "image/png" }); // a Uint8Array
 //     const { data } = await stele.take({ key: "logo" }); // at most one caller gets it
+//     await stele.put("493817", { key: "otp:ann", ttlSeconds: 300 }); // can use a key again
 //     await stele.create("address", { subjects: ["user:42"] });
 //     const { unreadable } = await stele.eraseSubject("user:42"); // all of that user's documents
 //
 // It follows the rules of the Python client. A wrong type or an unknown option throws a TypeError,
 // and nothing is sent. Every other failure throws a SteleError. Retries are safe, because every
 // create has an idempotency key, and every delete is limited to one generation of its key. They
-// stop at the deadline. A take or a subject's erasure is retried only if it was not applied.
+// stop at the deadline. A put, a take or a subject's erasure is retried only if it was not applied.
 //
 // With a secure cluster, Node needs the cluster's CA certificate: NODE_EXTRA_CA_CERTS=ca.crt. A web
 // page from another origin needs the server setting http.cors_origins.
@@ -42,6 +43,9 @@ const BULK_CREATE_FIELDS = [
   ...["op", "content", "encoding", "idempotency_key", "ttl_seconds", "attributes", "subjects"],
   ...["expires_at_ms", "reuse_expired_key", "subject_hashes", "subject_key_id"],
 ];
+// Racing creates of a key that the caller chose then have one winner, if a majority is reachable.
+const PREFER_ELECTION = { Prefer: "election" };
+const hasChosenKey = Symbol("hasChosenKey");
 // A server rejects a delete with "generation-required" if it needs the number.
 const UNKNOWN_GENERATION = "unknown";
 // A write can get these errors because its own earlier attempt has succeeded.
@@ -117,8 +121,9 @@ export class Stele {
    * Create a document from a string, a Uint8Array or an ArrayBuffer. The same `key` gives the same
    * document, however often it is created. `mediaType` is short for `attributes: { media_type }`.
    * `subjects` lists the people whose data it holds, for `eraseSubject`. Every method takes
-   * `signal` (an AbortSignal). `create`, `get`, `delete` and `bulk` also take `consistency` and
-   * `sloppy`.
+   * `signal` (an AbortSignal). `create`, `put`, `get`, `delete` and `bulk` also take `consistency`
+   * and `sloppy`. With a key and no `consistency`, racing creates have one winner, unless no
+   * majority of the key's replicas is reachable.
    */
   async create(content, options = {}) {
     const { key, ttlSeconds, mediaType, attributes, subjects } = checkFields(options, "options", [
@@ -132,7 +137,7 @@ export class Stele {
     };
     const operation = createOperation(content, key, ttlSeconds, fields, "invalid-header");
     const { op, idempotency_key, ...body } = operation;
-    const headers = {};
+    const headers = electionHeaders([operation], call);
     // Load balancers retry a create only with the header, and older nodes require it.
     if (PRINTABLE_ASCII.test(idempotency_key)) {
       headers["Idempotency-Key"] = `"${idempotency_key.replace(/["\\]/g, "\\$&")}"`;
@@ -140,8 +145,40 @@ export class Stele {
       body.idempotency_key = idempotency_key;
     }
     const request = { method: "POST", path: "/documents", headers, body, operation };
+    return this.#store(call, request);
+  }
+
+  /**
+   * Set a key that has no live document. Unlike `create`, this can use a key again: at once after
+   * its expiry, and with documents.reuse_deleted_keys also after a delete or a take. Other content
+   * under the key throws "object-conflict". With `createOnly`, any live document throws
+   * "precondition-failed", and at most one of several racing calls succeeds in the whole cluster.
+   * After an error whose `outcome` is "unknown", read the key.
+   */
+  async put(content, options = {}) {
+    const { key, ttlSeconds, mediaType, subjects, createOnly } = checkFields(options, "options", [
+      ...["key", "ttlSeconds", "mediaType", "subjects", "createOnly"],
+      ...CALL_OPTIONS,
+    ]);
+    const call = this.#newCall(options);
+    // If the first attempt's document was taken meanwhile, a repeat would bring it back.
+    call.tryTimeoutMs = TIMER_MS_MAX;
+    // The caller may change its array between attempts.
+    const bytes = new Uint8Array(bytesOf(content));
+    const headers = putHeaders(ttlSeconds, mediaType, subjects, createOnly);
+    const operation = { op: "put", key: checkKey(key, "invalid-id") };
+    if (key === "." || key === "..") {
+      const detail = "HTTP libraries and proxies remove it from a path; use another key";
+      throw rejection("invalid-id", detail, "A put cannot have a key of one or two dots");
+    }
+    checkContentSize(bytes);
+    const request = { method: "PUT", path: `/objects/${encodeURIComponent(key)}`, headers, bytes };
+    return this.#store(call, { ...request, operation, operations: [operation], isSentOnce: true });
+  }
+
+  async #store(call, request) {
     const response = await this.#request(call, { ...request, accepts: isCreated });
-    this.#session.record([[operation, response.value.id]], response);
+    this.#session.record([[request.operation, response.value.id]], response);
     return { ...response.value, replayed: response.headers.get("Idempotency-Replayed") === "true" };
   }
 
@@ -259,7 +296,7 @@ export class Stele {
       const sent = pending.map((index) => checked[index]);
       let response;
       try {
-        response = await this.#request(call, bulkRequest(sent));
+        response = await this.#request(call, bulkRequest(sent, call));
       } catch (error) {
         if (!(error instanceof SteleError)) throw error;
         if (error.code === "body-too-large" && isFirst && sent.length > 1) {
@@ -327,7 +364,7 @@ export class Stele {
     }
     // Unlike Date.now, this clock does not jump.
     const deadline = performance.now() + this.#deadlineMs;
-    return { query, signal, deadline, tryTimeoutMs: this.#tryTimeoutMs };
+    return { query, consistency, signal, deadline, tryTimeoutMs: this.#tryTimeoutMs };
   }
 
   /** Send a request until it succeeds, fails permanently, or runs out of time or retries. */
@@ -425,7 +462,7 @@ export class Stele {
     if (sessionTokens.length) headers["Stele-Session"] = sessionTokens.join();
     const query = [...(request.query ?? []), ...call.query].join("&");
     const url = `${server.url}${request.path}${query && "?"}${query}`;
-    const body = JSON.stringify(request.body);
+    const body = request.bytes ?? JSON.stringify(request.body);
     // A redirect would turn a POST into a GET, and a cache could return a deleted document.
     const init = { method: request.method, headers, body, redirect: "manual", cache: "no-store" };
     let response, text;
@@ -761,15 +798,48 @@ function parseServer(given) {
 
 function createOperation(content, key, ttlSeconds, checkedFields, keyCode) {
   const bytes = bytesOf(content);
-  if (ttlSeconds != null && !Number.isInteger(ttlSeconds)) {
-    throw wrongType(ttlSeconds, "the TTL", "a whole number of seconds");
+  const isChosen = key != null && key !== "";
+  const ttl_seconds = checkTtl(ttlSeconds);
+  const idempotency_key = isChosen ? checkKey(key, keyCode) : randomKey();
+  checkContentSize(bytes);
+  const fields = { idempotency_key, ttl_seconds, ...checkedFields, [hasChosenKey]: isChosen };
+  return { op: "create", ...contentField(content, bytes), ...fields };
+}
+
+function putHeaders(ttlSeconds, mediaType, subjects, createOnly) {
+  const headers = checkFlag("createOnly", createOnly).createOnly ? { "If-None-Match": "*" } : {};
+  // Without the header, documents.object_ttl_s would apply, which a create does not have.
+  headers["Stele-TTL"] = `${checkTtl(ttlSeconds) ?? 0}`;
+  if (mediaType != null) {
+    if (!PRINTABLE_ASCII.test(checkText(mediaType, "mediaType")) || !mediaType.trim()) {
+      throw rejection("invalid-header", "the media type must be ASCII text such as image/png");
+    }
+    headers["Content-Type"] = mediaType;
   }
-  const idempotency_key = key == null || key === "" ? randomKey() : checkKey(key, keyCode);
+  const encoded = checkTexts(subjects, "subjects")?.map(encodeURIComponent);
+  if (encoded?.includes("")) {
+    throw rejection("invalid-header", "a subject is empty; pass text such as user:42");
+  }
+  return encoded ? { ...headers, "Stele-Subject": encoded.join() } : headers;
+}
+
+function electionHeaders(operations, { consistency }) {
+  const prefers = consistency == null && operations.some((operation) => operation[hasChosenKey]);
+  return prefers ? { ...PREFER_ELECTION } : {};
+}
+
+function checkContentSize(bytes) {
   if (bytes.length > CONTENT_BYTES_MAX) {
     throw rejection(
       "content-too-large",
       `content is ${bytes.length} bytes; no cluster accepts more than ${CONTENT_BYTES_MAX}`,
     );
+  }
+}
+
+function checkTtl(ttlSeconds) {
+  if (ttlSeconds != null && !Number.isInteger(ttlSeconds)) {
+    throw wrongType(ttlSeconds, "the TTL", "a whole number of seconds");
   }
   if (ttlSeconds != null && (ttlSeconds < 1 || ttlSeconds > TTL_SECONDS_MAX)) {
     throw rejection(
@@ -777,8 +847,7 @@ function createOperation(content, key, ttlSeconds, checkedFields, keyCode) {
       `the TTL is ${ttlSeconds}; it must be from 1 to ${TTL_SECONDS_MAX} seconds`,
     );
   }
-  const fields = { idempotency_key, ttl_seconds: ttlSeconds ?? undefined, ...checkedFields };
-  return { op: "create", ...contentField(content, bytes), ...fields };
+  return ttlSeconds ?? undefined;
 }
 
 function bytesOf(content) {
@@ -908,13 +977,13 @@ function requestFor(operation) {
   return { method: op.toUpperCase(), path, query, operation, operations: [operation] };
 }
 
-function bulkRequest(operations) {
+function bulkRequest(operations, call) {
   const accepts = (value) =>
     Array.isArray(value?.results) &&
     value.results.length === operations.length &&
     value.results.every((result) => Number.isInteger(result?.status));
-  const hasDelete = operations.some(({ op }) => op === "delete");
-  const headers = hasDelete ? { "Stele-Generation": UNKNOWN_GENERATION } : {};
+  const headers = electionHeaders(operations, call);
+  if (operations.some(({ op }) => op === "delete")) headers["Stele-Generation"] = UNKNOWN_GENERATION;
   const path = "/documents/_bulk";
   return { method: "POST", path, body: { operations }, headers, operations, accepts };
 }

@@ -129,7 +129,7 @@ class _ServerConnectionPool:
                 "'endpoints' argument, which are sent in a header"
             )
         body = request.body or b""
-        if request.method == "POST":
+        if request.method in ("POST", "PUT"):
             lines += f"Content-Length: {len(body)}\r\n"
         start = f"{request.method} {self.path_prefix}{request.target} HTTP/1.1\r\n"
         return f"{start}{self.header_lines}{lines}\r\n".encode() + body

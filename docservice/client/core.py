@@ -101,6 +101,9 @@ class Options(TypedDict, total=False):
     deadline_s: float
     #: The consistency of requests that specify none. The default is the cluster's.
     how: How
+    #: Whether racing creates of a key that the caller has chosen have one winner, if they specify
+    #: no consistency level and a majority of the replicas is reachable. The default is True.
+    elect_keys: bool
     #: Timeouts, backoff and the retry budget.
     retrying: Retrying
     #: Whether the client reads its own writes and never reads an older state than before. The
@@ -130,6 +133,7 @@ class ClientCore(ABC):
         self._routing: Routing | None = None
         self._deadline_s = arguments.number(options.get("deadline_s", 10.0), "deadline_s")
         self._default_how = _consistency_or_default(options.get("how"), How())
+        self._elects_keys = arguments.instance(options.get("elect_keys", True), "elect_keys", bool)
         self._retrying = arguments.instance(
             options.get("retrying", Retrying()), "retrying", Retrying
         )
@@ -226,14 +230,51 @@ class ClientCore(ABC):
             attributes: A JSON object that is stored beside the content.
             subjects: The people whose data the document holds, such as ``["user:42"]``.
                 ``erase_subject`` finds the document by any of them. Reads never return them.
-            how: The consistency of the request.
+            how: The consistency of the request. With a key and no level, racing creates have one
+                winner, unless no majority of the key's replicas is reachable.
 
         Raises:
-            KeyReused, Deleted: The key belongs to another document, or to a deleted document.
+            KeyReused, Deleted: The key belongs to another document, or to a deleted document. To
+                use a key again, call ``put``.
             SteleError: Any other error of ``docservice.client.errors``.
         """
         document = NewDocument(content, ttl_seconds, key, media_type, attributes, subjects=subjects)
         operation = wire.creating(document, InvalidHeader)
+        return cast("CreatedDocument", await self._run_single_operation(operation, how))
+
+    async def put(
+        self,
+        content: str | bytes,
+        *,
+        key: str,
+        ttl_seconds: int | None = None,
+        media_type: str | None = None,
+        subjects: Iterable[str] | None = None,
+        create_only: bool = False,
+        how: How | None = None,
+    ) -> CreatedDocument:
+        """Set a key that has no live document. Unlike ``create``, this can use a key again.
+
+        An expired key is free at once. A deleted or taken key is free at once if the cluster has
+        ``documents.reuse_deleted_keys``. If the key already has the same content, the result is
+        that document, with ``replayed`` set. By default, a put needs a majority of the replicas.
+
+        A failed attempt is retried only if it is certain that it stored nothing.
+
+        Args:
+            content, key, ttl_seconds, media_type, subjects, how: As in ``create``.
+            create_only: Fail on any live document, even one with the same content. At most one of
+                several racing calls succeeds in the whole cluster. This needs a majority of the
+                replicas in every region.
+
+        Raises:
+            ObjectConflict: The key has other content, or is deleted and not yet free.
+            PreconditionFailed: With ``create_only``, the key has a live document.
+            SteleError: Any other error. If its ``outcome`` is "unknown", read the key.
+        """
+        checked_key = arguments.text(key, "key")
+        document = NewDocument(content, ttl_seconds, checked_key, media_type, subjects=subjects)
+        operation = wire.putting(document, create_only)
         return cast("CreatedDocument", await self._run_single_operation(operation, how))
 
     async def get(
@@ -339,11 +380,11 @@ class ClientCore(ABC):
     async def _run_single_operation(
         self, operation: Operation, how: How | None, if_match: str | None = None
     ) -> Result:
-        response = await self._send_single(
-            wire.single_request(
-                operation, _consistency_or_default(how, self._default_how), if_match
-            )
-        )
+        how = _consistency_or_default(how, self._default_how)
+        request = wire.single_request(operation, how, if_match)
+        if self._elects_keys:
+            request = wire.preferring_election(request, (operation,), how)
+        response = await self._send_single(request)
         found = wire.result_in(response, operation)
         if (session := self._session.get()) is not None and found[1]:
             if key := wire.key_of(operation):
@@ -471,8 +512,11 @@ class ClientCore(ABC):
         retries = 0
         while pending:
             sent = list(pending.values())
+            request = wire.bulk_request(sent, how)
+            if self._elects_keys:
+                request = wire.preferring_election(request, sent, how)
             try:
-                response = await self._send_with_retries(wire.bulk_request(sent, how), deadline_s)
+                response = await self._send_with_retries(request, deadline_s)
                 found = [
                     (self._reject_stale_read(result, name), name)
                     for result, name in wire.results_in(response, sent)

@@ -4,8 +4,8 @@ Rules
 -----
 1. A request is retried only after a transient error (``SteleError.is_transient``). Retries are
    safe, because a create keeps its idempotency key, and a delete is limited to one generation of
-   its key. A take (read and erase) or a subject's erasure is retried only if it was not applied.
-   All attempts of a request share one deadline.
+   its key. A put, a take (read and erase) or a subject's erasure is retried only if it was not
+   applied. All attempts of a request share one deadline.
 2. Backoff is exponential with full jitter, so clients that failed together do not retry together.
 3. The retry budget allows one retry for every ten requests. A failing cluster therefore gets 10 %
    more requests instead of several times as many.

@@ -194,6 +194,7 @@ class Client:
     """
 
     create = _as_blocking_method(ClientCore.create)
+    put = _as_blocking_method(ClientCore.put)
     get = _as_blocking_method(ClientCore.get)
     delete = _as_blocking_method(ClientCore.delete)
     take = _as_blocking_method(ClientCore.take)

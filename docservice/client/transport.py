@@ -33,6 +33,8 @@ class HttpTransport:
             ),
             cookie_jar=aiohttp.DummyCookieJar(),
             trace_configs=[tracing],
+            # The header of a put becomes the media type of its document.
+            skip_auto_headers=["Content-Type"],
         )
 
     async def send(
@@ -50,7 +52,7 @@ class HttpTransport:
                 timeout=aiohttp.ClientTimeout(total=timeout_s, connect=request.connect_timeout_s),
                 ssl=self.tls_context or True,
                 allow_redirects=False,
-                trace_request_ctx=sent,
+                trace_request_ctx=(request, sent),
             ) as response:
                 body = await response.read()
                 response_headers = {name.lower(): value for name, value in response.headers.items()}
@@ -85,4 +87,8 @@ def _keepalive_arguments() -> dict[str, Any]:
 async def _on_request_headers_sent(
     _: aiohttp.ClientSession, context: SimpleNamespace, __: aiohttp.TraceRequestHeadersSentParams
 ) -> None:
-    context.trace_request_ctx.append(True)
+    request, sent = context.trace_request_ctx
+    if sent and not request.is_idempotent:
+        # aiohttp considers every PUT idempotent, and is about to repeat this one.
+        raise aiohttp.ServerDisconnectedError
+    sent.append(True)

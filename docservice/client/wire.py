@@ -1,7 +1,7 @@
 """Builds operations from the caller's arguments, encodes requests and decodes responses.
 
-An operation is one create, get, delete or take (read and erase). It is a dict in the format of the
-bulk API.
+An operation is one create, put, get, delete or take (read and erase). It is a dict in the format of
+the bulk API, which has no puts and takes.
 
 In a bulk call, an item that a server would reject, such as an invalid key, is not sent. Its result
 is the error that the server would have returned. An item of the wrong type raises TypeError
@@ -31,6 +31,7 @@ from docservice.client.errors import (
     Deleted,
     GenerationRequired,
     InvalidDocument,
+    InvalidHeader,
     InvalidId,
     InvalidQuery,
     InvalidSession,
@@ -107,6 +108,10 @@ class Batch(list[Operation | SteleError]):
     is_last = False
 
 
+class _CreateWithChosenKey(Operation):
+    """A create whose key comes from the caller, so that another caller may use it too."""
+
+
 class Request(msgspec.Struct, frozen=True, kw_only=True):
     """An encoded HTTP request. Retries send it again unchanged."""
 
@@ -120,7 +125,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     #: The id or the key of a single request's document, by which the request is routed.
     document_id: str | None = None
     key: str | None = None
-    #: False for a take or a subject's erasure, which is not sent again if it may take effect.
+    #: False for a put, a take or a subject's erasure, which is not resent if it may take effect.
     is_idempotent: bool = True
     is_take: bool = False
     #: The connect timeout, if it is shorter than the timeout of the attempt.
@@ -215,11 +220,7 @@ def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocumen
     elif document.media_type is not None:
         operation["attributes"] = {"media_type": document.media_type}
     if ttl_seconds is not None:
-        if not 1 <= ttl_seconds <= arguments.TTL_SECONDS_MAX:
-            longest = f"{arguments.TTL_SECONDS_MAX:,}"
-            detail = f"ttl_seconds is {ttl_seconds}, but must be from 1 to {longest}"
-            raise refusal(InvalidDocument, detail)
-        operation["ttl_seconds"] = ttl_seconds
+        operation["ttl_seconds"] = _checked_ttl(ttl_seconds)
     if document.expires_at_ms is not None:
         operation["expires_at_ms"] = document.expires_at_ms
     if document.reuse_expired_key:
@@ -229,13 +230,42 @@ def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocumen
     if document.subject_hashes:
         operation["subject_hashes"] = document.subject_hashes
         operation["subject_key_id"] = document.subject_key_id
-    return operation
+    return _CreateWithChosenKey(operation) if document.key else operation
 
 
-def _content_as_json_fields(content: str | bytes) -> dict[str, str]:
-    """Encode content as JSON fields: text if possible, else base64. Raises ContentTooLarge."""
-    if isinstance(content, str) and len(content) <= CONTENT_BYTES_MAX:
-        return {"content": content}
+def putting(document: NewDocument, create_only: object) -> Operation:
+    """Build the operation that sets a key on ``/objects``. Raises ProblemError or TypeError."""
+    content, media_type, ttl_seconds = document.content, document.media_type, document.ttl_seconds
+    is_create_only = arguments.instance(create_only, "create_only", bool)
+    _check_key(document.key or "", InvalidId)
+    if document.key in (".", ".."):
+        detail = "HTTP libraries and proxies remove it from a path; use another key"
+        raise refusal(InvalidId, detail, title="A put cannot have a key of one or two dots")
+    # Without the header, documents.object_ttl_s would apply, which a create does not have.
+    headers = {"Stele-TTL": str(0 if ttl_seconds is None else _checked_ttl(ttl_seconds))}
+    if media_type is not None:
+        if not (media_type.strip() and arguments.is_header(media_type)):
+            raise refusal(InvalidHeader, "the media type must be ASCII text such as image/png")
+        headers["Content-Type"] = media_type
+    if subjects := [quote(subject, safe="") for subject in document.subjects or ()]:
+        if not all(subjects):
+            raise refusal(InvalidHeader, "a subject is empty; pass text such as user:42")
+        headers["Stele-Subject"] = ",".join(subjects)
+    if is_create_only:
+        headers["If-None-Match"] = "*"
+    data = _checked_content(content)
+    return {"op": "put", "key": document.key, "content": data, "headers": headers}
+
+
+def _checked_ttl(ttl_seconds: int) -> int:
+    if not 1 <= ttl_seconds <= arguments.TTL_SECONDS_MAX:
+        longest = f"{arguments.TTL_SECONDS_MAX:,}"
+        detail = f"ttl_seconds is {ttl_seconds}, but must be from 1 to {longest}"
+        raise refusal(InvalidDocument, detail)
+    return ttl_seconds
+
+
+def _checked_content(content: str | bytes) -> bytes:
     data = content.encode() if isinstance(content, str) else content
     if len(data) > arguments.CONTENT_BYTES_MAX:
         raise refusal(
@@ -243,6 +273,14 @@ def _content_as_json_fields(content: str | bytes) -> dict[str, str]:
             f"content is {len(data):,} bytes; "
             f"no cluster accepts more than {arguments.CONTENT_BYTES_MAX:,}",
         )
+    return data
+
+
+def _content_as_json_fields(content: str | bytes) -> dict[str, str]:
+    """Encode content as JSON fields: text if possible, else base64. Raises ContentTooLarge."""
+    if isinstance(content, str) and len(content) <= CONTENT_BYTES_MAX:
+        return {"content": content}
+    data = _checked_content(content)
     if isinstance(content, str):
         if len(msgspec.json.encode(content)) <= _BASE64_THRESHOLD_BYTES:
             return {"content": content}
@@ -425,6 +463,17 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
             headers=headers,
             key=key,
         )
+    if name == "put":
+        return Request(
+            method="PUT",
+            target=f"/objects/{quote(operation['key'], safe='')}{_query_string(how)}",
+            body=operation["content"],
+            document_ids=(_session_lookup_key(operation),),
+            headers=operation["headers"],
+            key=key,
+            # If the first attempt's document was taken meanwhile, a repeat would bring it back.
+            is_idempotent=False,
+        )
     path = "/documents" if key else f"/documents/{document_id}"
     parameters = ["key=" + quote(key, safe="")] if key else []
     if "erase" in operation:
@@ -448,6 +497,16 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
     return (
         for_generation(request, operation["generation"]) if "generation" in operation else request
     )
+
+
+def preferring_election(request: Request, operations: Iterable[Operation], how: How) -> Request:
+    """Return a request that prefers an election if its caller has chosen a key and no level.
+
+    Racing creates then have one winner (``docservice.elections``).
+    """
+    if how.consistency is not None or _CreateWithChosenKey not in map(type, operations):
+        return request
+    return msgspec.structs.replace(request, headers=request.headers | {"Prefer": "election"})
 
 
 def for_generation(delete: Request, generation: int) -> Request:
@@ -535,7 +594,7 @@ def result_in(answer: Answer, operation: Operation) -> tuple[Result, str]:
         # This is the id of a document that was named by its key.
         located = answer.headers.get("content-location", "").rpartition("/")[2]
         return answer.headers.get("stele-receipt"), located or _session_lookup_key(operation)
-    if operation["op"] != "create":
+    if operation["op"] not in ("create", "put"):
         try:
             found = _decode_body(answer, _DocumentBody).to_document()
         except NotStele as error:

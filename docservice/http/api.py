@@ -122,7 +122,7 @@ class DocumentApi:
         self.routing_hints = RoutingHints(
             service.local_replica, service.settings, clock.monotonic_s
         )
-        self._bulk_runner = BulkRunner(service, replies)
+        self._bulk_runner = BulkRunner(service, replies, clock.monotonic_s)
         content_bytes_max = service.documents.content_bytes_max
         self._pages = DocsPages(
             replies, secure=service.anonymous_caller is None, content_bytes_max=content_bytes_max

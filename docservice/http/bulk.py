@@ -19,6 +19,7 @@ Rules
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Sequence
+from functools import partial
 from itertools import takewhile
 from typing import Any, Final
 
@@ -34,6 +35,7 @@ from docservice.documents import (
     EraseResult,
     FoundDocument,
 )
+from docservice.elections import create_preferring_election
 from docservice.events import GetLogFields
 from docservice.http.bodies import (
     BULK_OPERATIONS_MAX,
@@ -47,7 +49,12 @@ from docservice.http.bodies import (
     to_new_document,
     with_subjects,
 )
-from docservice.http.headers import TTL_HEADER, parse_generation, ttl_of_json_create
+from docservice.http.headers import (
+    TTL_HEADER,
+    parse_generation,
+    prefers_election,
+    ttl_of_json_create,
+)
 from docservice.http.problems import quote_safely, rejection_with_advice
 from docservice.http.replies import ReplyWriter
 from docservice.http.server.messages import Headers, RequestRefused
@@ -110,7 +117,8 @@ class BulkRequestState(msgspec.Struct):
 class BulkRunner:
     """Executes bulk requests, and limits the total number of their operations in flight."""
 
-    def __init__(self, service: Service, replies: ReplyWriter) -> None:
+    def __init__(self, service: Service, replies: ReplyWriter, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
         self._service = service
         self._replies = replies
         #: How many bulk requests are being executed.
@@ -272,12 +280,16 @@ class BulkRunner:
                 invalid.append((at, error))
         encode = self._replies.body_writer.encode_bulk_create_result
         results: list[_OperationResult] = []
-        for created in await request.caller.document_service.create_all(
-            wanted,
-            options,
-            request.deadline_s,
-            request.session,
-            request.get_log_fields,
+        documents = request.caller.document_service
+        create_all = partial(
+            documents.create_all, session=request.session, get_log_fields=request.get_log_fields
+        )
+        for created in await (
+            create_preferring_election(
+                create_all, wanted, options, documents.copies, self._now_s(), request.deadline_s
+            )
+            if prefers_election(request.headers)
+            else create_all(wanted, options, request.deadline_s)
         ):
             if isinstance(created, StoreError):
                 results.append(created)

@@ -4,15 +4,16 @@ A create passes through callbacks, which cost less CPU than a coroutine: ``Creat
 checks the headers, ``on_body`` passes the document to the service, and ``on_result`` responds.
 """
 
-from collections.abc import Callable
-from functools import lru_cache
+from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
 from typing import Final
 
 import msgspec
 
 from docservice.consistency import Quorums
-from docservice.creation import CREATE_BYTES_PER_CONTENT_BYTE
+from docservice.creation import CREATE_BYTES_PER_CONTENT_BYTE, NewDocument
 from docservice.documents import CreateSuccess
+from docservice.elections import create_preferring_election
 from docservice.http.bodies import (
     SMALL_CREATE_BODY_BYTES_MAX,
     CreateRequest,
@@ -32,6 +33,7 @@ from docservice.http.headers import (
     idempotency_key,
     parse_session,
     parse_timeout_ms,
+    prefers_election,
     request_log_fields,
     require_json_accepted,
     require_json_body,
@@ -44,7 +46,9 @@ from docservice.http.routing import RoutingHints
 from docservice.http.server.messages import ClientGone, HttpExchange, Request, RequestRefused
 from docservice.service import Caller, Service
 from docservice.session import Session
+from kvnode.errors import StoreError
 from kvnode.runtime.ports import Clock
+from kvnode.runtime.work import await_callback_result, start
 from kvnode.store import WriteOptions
 
 _INPUTS: Final = INPUTS[DOCUMENTS_ROUTE, "POST"]
@@ -164,9 +168,35 @@ class _CreateRequestState(msgspec.Struct):
             self.on_result(error)
             return
         deadline_s = api.now_s() + self.timeout_ms / 1000
+        if key is not None and prefers_election(self.request.headers):
+            start(self._create_preferring_election(new, deadline_s), lambda _: None)
+            return
         caller.document_service.create(
             new, self.options, deadline_s, self.session, self.log_fields, self.on_result
         )
+
+    async def _create_preferring_election(self, new: NewDocument, deadline_s: float) -> None:
+        copies, now_s = self.caller.document_service.copies, self.api.now_s()
+        result: CreateSuccess | Exception
+        try:
+            [result] = await create_preferring_election(
+                self._create_only_document, [new], self.options, copies, now_s, deadline_s
+            )
+        except Exception as error:  # noqa: BLE001 (every exception becomes a response)
+            self.on_result(error)
+        else:
+            self.on_result(result)
+
+    async def _create_only_document(
+        self, wanted: Sequence[NewDocument], options: WriteOptions, deadline_s: float
+    ) -> Sequence[CreateSuccess | StoreError]:
+        """Like ``create_all``, but batched with the creates of other requests."""
+        [new], create = wanted, self.caller.document_service.create
+        try:
+            begin = partial(create, new, options, deadline_s, self.session, self.log_fields)
+            return [await await_callback_result(begin)]
+        except StoreError as error:
+            return [error.with_traceback(None)]
 
     def _decode_with_rare_headers(self, body: bytes) -> CreateRequest:
         headers = self.request.headers

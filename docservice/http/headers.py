@@ -315,13 +315,18 @@ def prefers_html(headers: Headers) -> bool:
 
 def wants_content_in_response(headers: Headers) -> bool:
     """Whether the client sent ``Prefer: return=representation``, to get the content back."""
-    if PREFER not in headers:
-        return False
-    for item in joined_header_values(headers, PREFER).split(","):
-        preference = item.split(";")[0].replace(" ", "").replace('"', "").lower()
-        if preference.startswith("return="):
-            return preference == "return=representation"
-    return False
+    returns = (item for item in _preferences(headers) if item.startswith("return="))
+    return next(returns, "") == "return=representation"
+
+
+def prefers_election(headers: Headers) -> bool:
+    """Whether the client sent ``Prefer: election`` (``docservice.elections``)."""
+    return PREFER in headers and "election" in _preferences(headers)
+
+
+def _preferences(headers: Headers) -> list[str]:
+    items = joined_header_values(headers, PREFER).split(",")
+    return [item.split(";")[0].replace(" ", "").replace('"', "").lower() for item in items]
 
 
 class TraceParent(NamedTuple):

@@ -199,7 +199,12 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
     bulk = _build_operation(
         "bulk",
         "Create, read and delete many documents",
-        [*_DIGEST_PARAMETERS, _GENERATION_PARAMETER, _TTL_PARAMETER],
+        [
+            *_DIGEST_PARAMETERS,
+            _GENERATION_PARAMETER,
+            _TTL_PARAMETER,
+            _header_parameter("Prefer", _PREFER_ELECTION_DESCRIPTION),
+        ],
         {
             "200": _build_response(
                 "One result per operation.", _COMMON_RESPONSE_HEADERS, BulkResponse
@@ -610,8 +615,13 @@ _ERASE_PARAMETER: Final = _query_parameter(
     "already deleted.",
     {"type": "boolean"},
 )
+_PREFER_ELECTION_DESCRIPTION: Final = (
+    "With `election`, a create with a key needs a majority of the replicas, so that racing creates "
+    "have one winner. If no majority is reachable, the request's own level applies."
+)
 _PREFER_PARAMETER: Final = _header_parameter(
-    "Prefer", "return=representation includes the content in the response."
+    "Prefer",
+    f"return=representation includes the content in the response. {_PREFER_ELECTION_DESCRIPTION}",
 )
 _DIGEST_PARAMETERS: Final = [
     _header_parameter(

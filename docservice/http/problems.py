@@ -19,7 +19,12 @@ from msgspec import UNSET, UnsetType
 from docservice.authentication import TokenMissing
 from docservice.client.errors import CATALOGUE, PROBLEM_TYPE_PREFIX
 from docservice.http.server.messages import RequestRefused
-from kvnode.errors import FailedWriteOutcome, StoreError
+from kvnode.errors import (
+    FailedWriteOutcome,
+    IdempotencyKeyDeleted,
+    IdempotencyKeyReused,
+    StoreError,
+)
 
 #: The Content-Type of error responses.
 MEDIA_TYPE: Final = "application/problem+json"
@@ -30,6 +35,12 @@ SECURE_CLUSTER_ERROR_CODES: Final = (
     "scope-missing",
     "quota-exceeded",
     "too-many-tokens",
+)
+#: The way out for a create whose key is taken. A put reports its conflicts as other errors.
+_ADVICE_FOR_USED_KEY: Final = (
+    ". A create never reuses a key. Use another key, or a put (PUT /objects/KEY, `put` in the "
+    "clients, `stele put --reuse`), which sets an expired key again, and with "
+    "documents.reuse_deleted_keys also a deleted or taken key"
 )
 
 
@@ -92,6 +103,8 @@ def problem_from_exception(error: Exception, *, instance: str, trace_id: str) ->
             "The request has no token; send the header Authorization: Bearer TOKEN, or use the "
             "token as the password of Basic authentication."
         )
+    elif isinstance(error, IdempotencyKeyDeleted | IdempotencyKeyReused) and detail:
+        detail += _ADVICE_FOR_USED_KEY
     return Problem(
         type=PROBLEM_TYPE_PREFIX + kind.code,
         title=kind.title,

@@ -45,6 +45,9 @@ class Driver:
     def create(self, content, **options):
         return self.concurrently(("create", content, options))[0]
 
+    def put(self, content, **options):
+        return self.concurrently(("put", content, options))[0]
+
     def get(self, name, **options):
         return self.concurrently(("get", name, options))[0]
 
@@ -108,11 +111,9 @@ class PythonDriver(Driver):
             options["how"] = stele.How(
                 options.pop("consistency", None), options.pop("sloppy", None)
             )
-        if method == "create":
-            return self._client.create(argument, **options)
         if method == "create_many":
             return self._client.create_many([stele.NewDocument(**fields) for fields in argument])
-        if method.endswith("_many") or method in ("erase_subject", "get_erasure"):
+        if method not in ("get", "delete", "take"):
             return getattr(self._client, method)(argument, **options)
         name = {"document_id" if field == "id" else field: v for field, v in argument.items()}
         return getattr(self._client, method)(**name, **options)
@@ -213,6 +214,7 @@ _JAVASCRIPT_NAMES = {
     "erase_subject": "eraseSubject",
     "get_erasure": "getErasure",
     "if_match": "ifMatch",
+    "create_only": "createOnly",
     "media_type": "mediaType",
     "deadline_s": "deadlineMs",
     "try_timeout_s": "tryTimeoutMs",

@@ -15,6 +15,7 @@ from tests.simulation import (
 )
 from tests.simulation.ablations import (
     ABLATIONS,
+    applications,
     clocks,
     copies,
     erasure,
@@ -35,7 +36,7 @@ from tests.simulation.ablations import (
 #: The modules that register ablations when they are imported.
 REGISTERED = (
     *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
-    *(exports, subject_api, format5, keys, receipts, copies),
+    *(exports, applications, subject_api, format5, keys, receipts, copies),
     *(stale_reads, test_backup, test_backup_generations, test_crash_points, test_leveldb),
     *(test_erasing_generations, test_client_deletes, test_backup_forgetting),
 )

@@ -111,7 +111,7 @@ test-slow: $(INSTALLED_TEST) ## Run the tests that CI runs in addition to `make 
 
 # The files whose Hypothesis tests check merging, quorums, elections, sessions, repair and purging.
 CONSISTENCY := batch_merge blind_tombstones codec generations hashtree hints incarnations key_voter \
-  lease_manager lifecycle lifecycle_model membership outbox placement quorum_and_election replica \
+  lease_manager lifecycle lifecycle_model membership outbox placement quorum replica \
   session shipping stale_copies watermarks
 
 .PHONY: consistency

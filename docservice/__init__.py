@@ -9,7 +9,6 @@
     elections.py       creates that prefer an election, and their fallback
     subjects.py        the people whose data a document holds
     key_hashes.py      hashes keys with the cluster secret, so that ids do not reveal them
-    format5.py         finishes a put that has lost, until the upgrade is finalized
     creation.py        the ids and the records of new documents
     consistency.py     how many replicas a request needs
     session.py         read-your-writes session tokens

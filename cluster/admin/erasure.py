@@ -24,7 +24,7 @@ _STATES_BY_RANK: Final = ("failed", "interrupted", "unreachable", "running", "pa
 
 
 class ErasureClient:
-    """The requests of an erasure. The subclass for cluster format 5 sends other ones.
+    """The requests of an erasure.
 
     If no node accepts a request, a method raises the first RequestRejected, or ClusterUnreachable
     if no node responded.

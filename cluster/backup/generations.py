@@ -9,7 +9,7 @@ has a *summary* of each key's newest record: the fields that order generations, 
 import struct
 from typing import Final
 
-from kvnode.model.codec import encode, required_version
+from kvnode.model.codec import encode
 from kvnode.model.generations import tombstone_of_expired
 from kvnode.model.record import Create, Record, Tombstone, supersedes
 from kvnode.services.backup.lines import record_to_line
@@ -71,7 +71,6 @@ def line_of_erased(line: BackupLine, now_ms: int, cluster_info: BackupClusterInf
     document_id = parse_document_id(line.id)
     assert document_id is not None
     tombstone = Tombstone(now_ms, now_ms + cluster_info.retention_ms, erased=True)
-    named_version = required_version(0, 0, erased=True, has_generation=True)
-    if is_derived_from_key(document_id) and cluster_info.record_version >= named_version:
+    if is_derived_from_key(document_id):
         tombstone = tombstone.naming(record_from_summary(summarise(line)))
     return record_to_line(document_id, encode(document_id, Record(None, tombstone)))

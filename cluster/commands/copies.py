@@ -91,11 +91,6 @@ def _check_region(cluster: Cluster, region: str, copies: int) -> LayoutView:
     views = jobs.fetch_layout_views(cluster, region)
     view = jobs.newest_layout_view(views)
     layout = view.own_region_layout
-    if old := [other.node for other in views if not other.own_region_layout.copies]:
-        raise CommandError(
-            f"the release on {format_list(old)} cannot change the replication factor. Upgrade "
-            "every node, then run `stele upgrade finalize`."
-        )
     if problem := find_copies_problem(region, layout.target_copies, len(layout.members), copies):
         raise UsageError(f"{problem}.")
     if layout.target_copies == copies:

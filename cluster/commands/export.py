@@ -132,9 +132,6 @@ def export(
     counts = _ExportCounts()
     with _open_given_or_temporary_backup(call, source) as backup:
         origin = Origin.of_backup(backup.manifest)
-        if source is None:
-            # Nodes of release 0.2 do not report it.
-            origin = msgspec.structs.replace(origin, secure=call.cluster.is_secure)
         with open_export(
             target, export_format, at_ms, origin, with_ids=with_ids, for_excel=excel
         ) as write:

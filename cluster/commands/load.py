@@ -75,7 +75,6 @@ _RESULT_COUNTER_EXPLANATIONS: Final = {
     "tenants_lost": "the export does not name their tenants",
     "expiry_times_lost": "their TTLs count from --ttl-from",
     "subjects_lost": "no erasure of a subject finds them",
-    "guessable_ids": "before format 6, an id can reveal short content",
 }
 _COUNT_END_COLUMN: Final = 23
 #: The other counts are printed only if they are not 0.
@@ -435,13 +434,6 @@ def _check_subjects(
             actual_key_id = asyncio.run(loader.fetch_subject_key_id(clients, tenant))
         except sending.LoadError as error:
             raise CommandError(f"{str(error).rstrip('.')}.", error.exit_code) from error
-        if actual_key_id is None:
-            total = format_count(scan.count_with_subjects.total(), "document")
-            raise UsageError(
-                "nothing was stored, because this cluster's format is too old for the subjects of "
-                f"{total}. Upgrade every node, and run `stele upgrade finalize`. To load them "
-                "without subjects, pass --ignore subjects, and omit --subject."
-            )
         lost += count * (key_id not in ("", actual_key_id))
     if lost and not new_identity:
         raise UsageError(
@@ -688,12 +680,13 @@ def _print_result(
         "tenants_lost": scan.losses.tenants_lost + scan.count_by_tenant[UNKNOWN_TENANT],
         "expiry_times_lost": scan.losses.expiry_times_lost,
         "subjects_lost": loader.subjects_lost_count,
-        "guessable_ids": loader.plain_key_count,
     }
     rejections = {"refused": scan.rejections, "refused_by_cluster": loader.rejections}
     if call.is_json:
         value = {
             **counts,
+            # Scripts written for release 0.3 read this. No load stores such ids any more.
+            "guessable_ids": 0,
             "seconds": round(seconds, 3),
             **_rejected_input_as_json(**rejections, lost=loader.read_back_failures),
         }

@@ -101,7 +101,7 @@ def up(
         authority = None if settings.tls.certificate else credentials.authority_file(call.var)
         access = ClientAccess(token, authority)
     edge = balancer.fetch_load_balancer_state(call.var, settings)
-    # Nodes of release 0.1 report no settings, and use only their file.
+    # If no node responds, the file is the best guess.
     with suppress(ClusterUnreachable):
         settings = fetch_settings(call.cluster)
     print_start_or_stop_result(

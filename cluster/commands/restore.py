@@ -53,14 +53,12 @@ from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, translate_ke
 from cluster.loading.files import InputFile
 from cluster.terminal import print_stderr, progress_bars
 from kvnode.config.encodings import UnreadableFileError
-from kvnode.model.codec import OLDEST_RECORD_VERSION
-from kvnode.services.backup.lines import has_subjects, required_record_version
+from kvnode.services.backup.lines import required_record_version
 from kvnode.views import routes
 from kvnode.views.backup import (
     RESTORE_TOKEN_QUOTA_ENTRIES_MAX,
     AccessEntry,
     BackupClusterInfo,
-    BackupLine,
     RestoreResult,
 )
 from kvnode.views.formatting import format_count, format_time
@@ -163,7 +161,7 @@ def restore(
     started_s = time.monotonic()
     with open_backup_source(source) as backup:
         manifest = backup.manifest
-        _check_record_version_supported(cluster_info, manifest.version, backup.newest_records())
+        _check_record_version_supported(cluster_info, manifest.version)
         check_backup_intact(backup)
         losses = count_identity_losses(backup, cluster_info)
         if not new_identity:
@@ -250,9 +248,7 @@ def load_exported_documents_with_ids(
     except UnreadableFileError as error:
         raise UsageError(f"{error}.") from error
     cluster_info = call.cluster.send_to_any(routes.BACKUP_INFO())
-    _check_record_version_supported(
-        cluster_info, max(versions, default=1), read_exported_lines(sources)
-    )
+    _check_record_version_supported(cluster_info, max(versions, default=1))
     losses = count_export_identity_losses(read_exported_lines_with_origin(sources), cluster_info)
     may_lose_tenants = losses.documents_of_unknown_tenant and call.cluster.is_secure
     loses_documents = losses.tenant_documents_lost or may_lose_tenants
@@ -303,27 +299,17 @@ def check_backup_intact(backup: Backup) -> None:
             )
 
 
-def _check_record_version_supported(
-    cluster_info: BackupClusterInfo, record_version: int, lines: Iterable[BackupLine]
-) -> None:
+def _check_record_version_supported(cluster_info: BackupClusterInfo, record_version: int) -> None:
     """Raise CommandError if the cluster cannot store records of version ``record_version``.
 
     The command must check this before it sends any record. Nodes of older releases do not reject a
-    record that is too new, but silently drop its unknown fields. ``lines`` are read only for the
-    error message.
+    record that is too new, but silently drop its unknown fields.
     """
     if record_version > cluster_info.record_version:
-        features = (
-            "erased, binary or large documents, or attributes"
-            if cluster_info.record_version == OLDEST_RECORD_VERSION
-            else "generations of keys"
-        )
-        if count := sum(map(has_subjects, lines)):
-            features += f", or the subjects of {format_count(count, 'document')}"
         raise CommandError(
-            "nothing was restored, because this cluster's storage format is too old for some of "
-            f"the documents. That format cannot store {features}. Upgrade every node, run `stele "
-            "upgrade finalize`, and try again."
+            f"nothing was restored, because some documents need record version {record_version}, "
+            f"and this cluster's format allows only {cluster_info.record_version}. Upgrade every "
+            "node, run `stele upgrade finalize`, and try again."
         )
 
 

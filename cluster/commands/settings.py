@@ -16,7 +16,7 @@ from cluster.commands.copies import accept_restored_copies, raise_replication_fa
 from cluster.commands.options import Invocation
 from cluster.commands.tables import AutoFitTable, Printable
 from cluster.edge.policy import LOAD_BALANCER_KEYS
-from cluster.errors import EXIT_DEGRADED, CommandError, UsageError
+from cluster.errors import EXIT_DEGRADED, UsageError
 from cluster.local import balancer_settings
 from kvnode.config.overrides import KIND_BY_KEY, require_known_key, require_overridable
 from kvnode.config.running import pinned_key_message
@@ -29,10 +29,6 @@ from kvnode.views.settings import SettingsChange, SettingsView
 
 #: The settings whose value is a list of strings.
 _LIST_KEYS: Final = ("http.allowed_hosts", "http.cors_origins", "http.trusted_proxies")
-_OLD_RELEASE_MESSAGE: Final = (
-    "the nodes run an older release, and use only their files. Upgrade every node, then run "
-    "`stele upgrade finalize`."
-)
 
 
 def _complete_key(incomplete: str) -> list[str]:
@@ -67,11 +63,8 @@ def _format_value(value: object) -> str:
 
 
 def _fetch_views(call: Invocation) -> dict[str, SettingsView]:
-    """Return the settings of each node that responds and supports overrides."""
-    received = call.cluster.send_to_all(routes.SETTINGS()).received
-    if not (views := {name: view for name, view in received.items() if view.settings}):
-        raise CommandError(_OLD_RELEASE_MESSAGE)
-    return views
+    """Return the settings of each node that responds."""
+    return call.cluster.send_to_all(routes.SETTINGS()).received
 
 
 def get_setting(

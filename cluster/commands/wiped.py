@@ -4,11 +4,9 @@ from typing import Annotated
 
 import typer
 
-from cluster.admin import api
 from cluster.admin.cluster import Cluster
 from cluster.commands.options import Invocation
 from cluster.errors import UsageError
-from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
 from kvnode.views.formatting import format_list
 from kvnode.views.former_disks import FormerDisk
@@ -47,12 +45,5 @@ def wiped(
 
 def fetch_former_disks(cluster: Cluster) -> dict[str, list[FormerDisk]]:
     """Fetch the former disks that each responding node knows. Raises ClusterUnreachable."""
-
-    def fetch(node: NodeSettings) -> list[FormerDisk]:
-        try:
-            return api.send(node, routes.FORMER_DISKS()).disks
-        except api.NotFound:
-            # Release 0.2 lacks the route, and records no disks.
-            return []
-
-    return cluster.query_each(fetch).received
+    received = cluster.send_to_all(routes.FORMER_DISKS()).received
+    return {name: view.disks for name, view in received.items()}

@@ -323,8 +323,7 @@ def _retry_settings_by_request(
     for write in policy.repeatable_writes(settings):
         yield request_matchers(write), repeatable
     unsent = "connect-failure,reset-before-request"
-    # A write that got 503 has stored no document. Until the upgrade is finalized, a conditional PUT
-    # may have left a vote for its key, to which a second attempt would lose.
+    # A write that got 503 has stored no document.
     rejected = _retry_policy(f"{unsent},retriable-status-codes", **on_503)
     yield [header_matcher(":method", "DELETE")], {"retry_policy": rejected}
     yield request_matchers(policy.UNCONDITIONAL_PUT), {"retry_policy": rejected}

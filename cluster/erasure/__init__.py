@@ -3,7 +3,6 @@
     lists.py     reads lists of ids or keys      replay.py    reads earlier receipts
     receipt.py   what is known about an erasure, and whether it is complete
     driver.py    sends an erasure to the cluster, and waits for the nodes
-    format5.py   erases one document in a cluster whose upgrade is not finalized
     advice.py    the steps that remain           output.py    a receipt as text and as JSON
 
 Invariant: a receipt records only what nodes have reported, and is true at every moment of an

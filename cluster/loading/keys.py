@@ -7,7 +7,7 @@ Rules
 -----
 1. Such a *plain* key only identifies a document within the input. The cluster gets a *protected*
    key, in which a hash under the cluster secret (``POST /keys/hash``) replaces the SHA-256.
-2. Loads before cluster format 6 store plain keys. So a load first looks for each plain key, and
+2. Loads before cluster format 6 stored plain keys. So a load first looks for each plain key, and
    keeps it if the cluster has a document or a tombstone for it.
 3. An export has plain keys again, because it has the content anyway. Another cluster then
    recognises the exported documents when it loads their original file.
@@ -30,8 +30,6 @@ _PROTECTED_KEY_PREFIX: Final = "load-hmac-"
 _OPAQUE_KEY_PREFIX: Final = "load-opaque-"
 _PROTECTED_START_PATTERN: Final = re.compile(f"{_PROTECTED_KEY_PREFIX}[0-9a-f]{{32}}")
 _PLAIN_START_PATTERN: Final = re.compile(f"{DERIVED_KEY_PREFIX}[0-9a-f]{{64}}")
-#: The responses of a node of release 0.2, and of a cluster below format 6.
-_UNSUPPORTED_CODES: Final = ("no-such-page", "upgrade-not-finalized")
 
 
 class KeyHashes(msgspec.Struct, frozen=True):
@@ -41,16 +39,11 @@ class KeyHashes(msgspec.Struct, frozen=True):
     subject_key_id: str
 
 
-async def fetch_key_hashes(client: stele.AsyncClient, keys: Sequence[str]) -> KeyHashes | None:
-    """Hash keys with the cluster secret. Returns None below cluster format 6. Raises SteleError."""
+async def fetch_key_hashes(client: stele.AsyncClient, keys: Sequence[str]) -> KeyHashes:
+    """Hash keys with the cluster secret. Raises SteleError."""
     body, headers = msgspec.json.encode({"keys": keys}), {"Content-Type": "application/json"}
     request = Request(method="POST", target="/keys/hash", body=body, headers=headers)
-    try:
-        response = await client._send_single(request)  # noqa: SLF001 (only this command needs it)
-    except stele.ProblemError as error:
-        if error.problem.code in _UNSUPPORTED_CODES:
-            return None
-        raise
+    response = await client._send_single(request)  # noqa: SLF001 (only this command needs it)
     return msgspec.json.decode(response.body, type=KeyHashes)
 
 

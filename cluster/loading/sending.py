@@ -20,7 +20,7 @@ Rules
 7. The nodes apply a document's expiry time, so neither a retry nor this machine's clock can extend
    it.
 8. A key whose document has expired is free, but a deleted key is not. A create requests that only
-   after it has been rejected, because nodes of release 0.2 do not know the field.
+   after it has been rejected, because a create that may reuse a key needs an election.
 """
 
 import asyncio
@@ -229,22 +229,18 @@ class Loader:
     read_back_failures: RejectedInputs = field(default_factory=RejectedInputs)
     #: Documents that were stored without their hashed subjects, which no erasure would match.
     subjects_lost_count: int = 0
-    #: Documents that were created with plain keys, because the cluster is below format 6.
-    plain_key_count: int = 0
     #: By tenant, the id of the key with which the cluster hashes subjects.
     subject_key_ids: dict[str, str] = field(default_factory=dict)
     #: By the digest of its key in the input, a stored document's id followed by any protected key.
     _id_by_key_digest: dict[bytes, str] = field(default_factory=dict)
 
-    async def fetch_subject_key_id(self, clients: Clients, tenant: str) -> str | None:
-        """Fetch and keep a tenant's key id. Returns None if the cluster cannot store subjects."""
+    async def fetch_subject_key_id(self, clients: Clients, tenant: str) -> str:
+        """Fetch and keep the id of the key with which a tenant's subjects are hashed."""
         async with clients[0] as client:
             try:
                 response = await fetch_key_hashes(client, [])
             except stele.SteleError as error:
                 raise self._to_load_error(error) from error
-        if response is None:
-            return None
         self.subject_key_ids[tenant] = response.subject_key_id
         return response.subject_key_id
 
@@ -307,8 +303,7 @@ class Loader:
         }
         retried = await client.create_many(retries.values(), concurrency=1, how=self.consistency)
         for at, result in zip(retries, retried, strict=True):
-            if _api_error_code(result) != "invalid-document":
-                results[at] = result
+            results[at] = result
         return results
 
     def _loses_subjects(self, document: Document) -> bool:
@@ -329,9 +324,6 @@ class Loader:
             stored[result.id] = document, result
             self._id_by_key_digest[_key_digest_of(document)] = result.id + document.protected_key
             self.subjects_lost_count += self._loses_subjects(document)
-            self.plain_key_count += not result.replayed and is_plain_key(
-                document.stored_key, document.content_as_bytes
-            )
             self.already_stored_count += result.replayed
             self.created_count += not result.replayed
         for document_id, found in (await self._read_back(client, [*stored])).items():
@@ -354,18 +346,20 @@ class Loader:
     async def _protect_keys(
         self, client: stele.AsyncClient, batch: Sequence[Document]
     ) -> dict[str, str]:
-        """Return the protected form of each plain key, if the cluster has one. Raises LoadError."""
+        """Return the protected form of each plain key. Raises LoadError."""
         keys = [
             key
             for document in batch
             for key in (document.idempotency_key, document.key_of_incomplete_copy)
             if is_plain_key(key, document.content_as_bytes)
         ]
+        if not keys:
+            return {}
         try:
-            response = await fetch_key_hashes(client, keys) if keys else None
+            response = await fetch_key_hashes(client, keys)
         except stele.SteleError as error:
             raise self._to_load_error(error) from error
-        hashed = zip(keys, response.hashes, strict=True) if response else ()
+        hashed = zip(keys, response.hashes, strict=True)
         return {key: protect_key(key, keyed_hash) for key, keyed_hash in hashed}
 
     async def _choose_keys(

@@ -27,7 +27,7 @@ class KeyHashApi:
     async def respond(
         self, exchange: HttpExchange, caller: Caller, session: Session, _path: str, _query: str
     ) -> Reply:
-        """Raises RequestRefused, ClientGone or UpgradeNotFinalized."""
+        """Raises RequestRefused or ClientGone."""
         method, headers = exchange.request.method, exchange.request.headers
         if method != "POST":
             raise method_not_allowed(method, "POST")

@@ -233,7 +233,7 @@ def _attributes_from_headers(headers: Headers) -> Attributes:
 
 
 def _hash_subjects(headers: Headers, caller: Caller) -> tuple[bytes, ...]:
-    """Return the hashes of a PUT's subjects. Raises RequestRefused or UpgradeNotFinalized."""
+    """Return the hashes of a PUT's subjects. Raises RequestRefused."""
     try:
         return caller.subject_service.hashes_to_store(parse_subjects(headers))
     except InvalidSubjects as error:

@@ -11,7 +11,7 @@ Rules
    request does not take it for proof that the document was erased.
 2. A key's tombstone names the newest generation that any node has, unless the caller specifies one.
 3. The copies that ``stele recover`` has created are erased too.
-4. ``POST /admin/erase`` also works with nodes of release 0.2. Its caller repeats the request to
+4. The caller of ``POST /admin/erase`` repeats the request to
    poll. A poll includes the erasure's timestamp and generation, from which any node can rebuild the
    tombstone, even if the key has its next document by then.
 5. Replicas that could not be read (``kvnode.admin.newest_record``) may have a later generation or a
@@ -26,7 +26,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.admin.lookup import has_generations, look_up, selected_document_id
+from kvnode.admin.lookup import look_up, selected_document_id
 from kvnode.admin.newest_record import fetch_newest_record
 from kvnode.admin.recovery import find_recovered_copies
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, StoreError
@@ -39,8 +39,7 @@ from kvnode.rpc.requests import Requester
 from kvnode.services.removal.messages import decode_message
 from kvnode.services.removal.progress import NodeProgress
 from kvnode.store import WriteOptions
-from kvnode.topology.formats import ERASURE_FORMAT
-from kvnode.topology.ids import DocumentId, NodeId, format_document_id
+from kvnode.topology.ids import DocumentId, NodeId, format_document_id, is_derived_from_key
 from kvnode.views.erasure import (
     ERASURE_RESULTS,
     DocumentToErase,
@@ -92,7 +91,7 @@ async def plan_erasure(
     unnamed = Tombstone(erased_ms, erased_ms + node.replica.lifecycle.retention_ms, erased=True)
     report = ErasedDocument(format_document_id(document_id), tenant, None)
     plan, newest = DocumentErasure(selector, report, {stored_id: unnamed}, stored_id), Record()
-    if has_generations(node, stored_id):
+    if is_derived_from_key(stored_id):
         newest, plan.unread_nodes = await fetch_newest_record(node, stored_id)
         generation = selector.generation
         if (until_ms := selector.created_until_ms) is not None:
@@ -115,7 +114,7 @@ async def plan_erasure(
     plan.unread_nodes |= unread_nodes
     for copy_id, copy in copies:
         stored_copy_id = node.tenant_scoped_document_id(copy_id, tenant)
-        is_named = has_generations(node, stored_copy_id)
+        is_named = is_derived_from_key(stored_copy_id)
         plan.tombstones[stored_copy_id] = unnamed.naming(copy) if is_named else unnamed
         plan.has_copy_with_content |= copy.create is not None
         report.recovered_copies.append(format_document_id(copy_id))
@@ -165,7 +164,6 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureRece
         )
     plan = await plan_erasure(node, selector, erased_ms, is_poll=request.erased_at_ms is not None)
     try:
-        node.state.format.require(ERASURE_FORMAT, "erasure")
         if request.erased_at_ms is None:
             await look_up_and_delete(
                 node, plan, by, missing_ok=request.missing_ok, dry_run=False, set_size=1

@@ -37,7 +37,6 @@ from kvnode.services.removal.messages import (
     SetPage,
 )
 from kvnode.services.removal.progress import NodeProgress, summarize_order
-from kvnode.topology.formats import ERASURE_ORDERS_FORMAT
 from kvnode.topology.ids import DocumentId, NodeId, format_document_id
 from kvnode.views.erasure import (
     DocumentToErase,
@@ -71,7 +70,6 @@ async def erase_documents(
     page = SetPage(bytes.fromhex(request.erasure), request.page, [])
     unread_nodes: set[NodeId] = set()
     with _rejecting_store_errors():
-        node.state.format.require(ERASURE_ORDERS_FORMAT, "erasing a set of documents")
         for start in range(0, len(request.documents), _CONCURRENT_DOCUMENTS):
             batch = request.documents[start : start + _CONCURRENT_DOCUMENTS]
             for plan in await asyncio.gather(

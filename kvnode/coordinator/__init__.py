@@ -17,7 +17,6 @@
     fast_election.py   one election for a batch of unused keys, with one peer
     voters.py          the replicas that vote in an election or on a take
     waiter.py          waits for their responses, until a deadline
-    format5/           the election of a cluster whose upgrade is not finalized
     take.py            read-once: reserves a document on its replicas, then erases it
     fast_take.py       the same for a batch of documents that no other request contests
     regions.py         requests that involve other regions

@@ -48,7 +48,7 @@ def to_store_error(lost: RpcFailure) -> StoreError:
 
 
 def _tombstone_fields(lost: RpcFailure) -> tuple[int, ...]:
-    """Return the tombstone that follows a failure's counts. Nodes of release 0.2 send none."""
+    """Return the tombstone that follows a failure's counts."""
     try:
         fields = lost.acked_and_required_counts[2:]
         return msgspec.convert(fields, tuple[int, int, bool, int, int, int])

@@ -43,17 +43,19 @@ NODE_ONLY_PROTOCOL_FEATURES: Final = ("quiet", "rest", "reports")
 _CLUSTER_FORMAT_BY_FEATURE: Final = {
     f"format{number}": number for number in range(OLDEST_FORMAT + 1, NEWEST_FORMAT + 1)
 }
-#: The feature of nodes that accept the operation VOTE_MERGE.
-VOTE_AND_MERGE_RPC_FEATURE: Final = "vote-merge"
-#: The feature of nodes that accept a third field in the response to FETCH.
-FETCH_CAVEAT_FEATURE: Final = "fetch-caveat"
+#: Features that every peer has. They are advertised because release 0.3 looks for them.
+_VOTE_MERGE_FEATURE: Final = "vote-merge"
+_FETCH_CAVEAT_FEATURE: Final = "fetch-caveat"
+#: The feature of processes that accept the operations and fields that release 0.4 has added.
+RELEASE_0_4_FEATURE: Final = "0.4"
 #: The optional protocol features that this release supports.
 SUPPORTED_PROTOCOL_FEATURES: Final = (
     "access",
     *NODE_ONLY_PROTOCOL_FEATURES,
     *_CLUSTER_FORMAT_BY_FEATURE,
-    VOTE_AND_MERGE_RPC_FEATURE,
-    FETCH_CAVEAT_FEATURE,
+    _VOTE_MERGE_FEATURE,
+    _FETCH_CAVEAT_FEATURE,
+    RELEASE_0_4_FEATURE,
 )
 NONCE_BYTES: Final = 16
 #: The prefix of every document service's name. It is not valid in a node id.
@@ -62,16 +64,18 @@ CLIENT_NAME_PREFIX: Final = "client/"
 #: bytes remain, because a nonce only needs to be unique.
 NONCE_WITH_FEATURES_PREFIX: Final = b"stele+"
 #: Each feature's bit in the nonce's byte of feature flags. Features that require TLS have no bit,
-#: because with TLS the features are listed in HELLO.
+#: because with TLS the features are listed in HELLO. The byte is full, so list a new feature in
+#: HELLO also without TLS, which release 0.3 accepts.
 _FEATURE_BITS: Final = {
     feature: 1 << index
     for index, feature in enumerate(
         (
             *NODE_ONLY_PROTOCOL_FEATURES,
             "format5",
-            VOTE_AND_MERGE_RPC_FEATURE,
+            _VOTE_MERGE_FEATURE,
             "format6",
-            FETCH_CAVEAT_FEATURE,
+            _FETCH_CAVEAT_FEATURE,
+            RELEASE_0_4_FEATURE,
         )
     )
 }

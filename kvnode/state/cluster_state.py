@@ -63,7 +63,7 @@ from kvnode.storage.keys import (
 )
 from kvnode.storage.notes import DiskFullNote
 from kvnode.storage.rows import FixedSizeRowStruct
-from kvnode.topology.formats import ERASURE_FORMAT, KEY_GENERATIONS_FORMAT, NEWEST_FORMAT
+from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_SERVED_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
 
@@ -341,14 +341,7 @@ class ClusterFormat:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self.number = read_format_version(engine)
-
-    @property
-    def allows_erasure(self) -> bool:
-        return self.number >= ERASURE_FORMAT
-
-    @property
-    def allows_generations(self) -> bool:
-        return self.number >= KEY_GENERATIONS_FORMAT
+        self.upgrade_to(OLDEST_SERVED_FORMAT)
 
     def require(self, number: int, feature: str) -> None:
         """Raise UpgradeNotFinalized unless the cluster has at least the format ``number``.
@@ -365,8 +358,7 @@ class ClusterFormat:
         """Raise UpgradeNotFinalized if a verified record needs a newer cluster format."""
         if self.number < NEWEST_FORMAT:
             needed = required_format(encoded)
-            feature = "an erased, binary or large document, or one with attributes,"
-            self.require(needed, feature if needed <= ERASURE_FORMAT else "a key's generation")
+            self.require(needed, "this record")
 
     def upgrade_to(self, number: int) -> bool:
         """Increase the stored format to ``number``. Returns False if it is already that high."""

@@ -69,8 +69,7 @@ class NodeState:
             return False
         *times_ms, has_jumped = msgspec.structs.astuple(checkpoint)
         self._engine.put(CLOCK_CHECKPOINT_KEY, _CLOCK_CHECKPOINT_ROW.pack(*times_ms))
-        # After a rollback, release 0.2 would never delete the row.
-        if has_jumped != self._is_jump_stored and self.format.allows_generations:
+        if has_jumped != self._is_jump_stored:
             if has_jumped:
                 self._engine.put(CLOCK_JUMPED_KEY, b"")
             else:

@@ -7,7 +7,6 @@ from uuid import uuid4
 import pytest
 
 from cluster.admin import api
-from cluster.erasure import format5
 from docservice.client import Client
 from kvnode.security.tokens import Scope
 from scripts.stage.cluster import call
@@ -102,27 +101,6 @@ def test_node_that_is_down_is_named_and_gets_the_erasure_later(cluster):
         url = f"{cluster.http_url('a3')}/documents/{document}?consistency=all"
         assert call("GET", url).status == 410
         assert outcome(cluster, "erase", document) == (1, "not_found")
-
-
-@pytest.mark.parametrize("command", ERASING_COMMANDS, ids=" ".join)
-def test_nodes_without_the_lookup_route_give_no_false_success(single, command, monkeypatch):
-    open_response = api.open_response
-
-    def as_release_0_2(node, path, timeout_s, **request):
-        assert b"missing_ok" not in (request.get("body") or b"")
-        assert "erasures" not in path
-        return open_response(node, path.replace("lookup", "no-such-route"), timeout_s, **request)
-
-    monkeypatch.setattr(api, "open_response", as_release_0_2)
-    monkeypatch.setattr(format5, "_RECORD_VERSION_OF_FORMAT_6", 4)
-    key = str(uuid4())
-    for _ in range(2):
-        assert outcome(single, *command, "--key", key) == (1, "not_found")
-    single.stele("put", "--key", key, content=b"a secret")
-    assert outcome(single, *command, "--key", key) == (0, "erased")
-    assert_recovered_copy_is_erased(single, command)
-    rejected = single.stele("erase", "--subject", "user:42", exit_code=1)
-    assert "upgrade finalize" in rejected.stderr
 
 
 def test_wrong_tenant_is_not_found_even_after_an_erasing_delete_in_that_tenant(tmp_path):

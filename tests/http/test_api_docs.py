@@ -211,7 +211,6 @@ def test_http_error_catalogue_matches_the_store_error_classes():
     by_code = {one.code: one for one in known if issubclass(one, StoreError)}
     assert by_code.keys() - CATALOGUE.keys() == {
         "cannot-start",
-        "contested",
         "fenced",
         "late-copy",
         "not-owner",

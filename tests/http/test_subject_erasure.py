@@ -144,9 +144,3 @@ async def test_invalid_request_erases_nothing(served, code, request_parts):
 async def test_unknown_erasure_is_not_mistaken_for_an_unknown_subject(served, erasure_id):
     response = await served.call("GET", f"/subjects/erasures/{erasure_id}")
     assert response.problem.code == "no-such-erasure"
-
-
-async def test_erasure_waits_for_the_upgrade(served, monkeypatch):
-    monkeypatch.setattr("docservice.standin.NEWEST_FORMAT", 5)
-    for response in await erase(served), await served.call("GET", UNKNOWN):
-        assert response.problem.code == "upgrade-not-finalized"

@@ -2,7 +2,6 @@
 
 import json
 from contextlib import nullcontext
-from unittest.mock import patch
 from urllib.parse import quote
 
 import pytest
@@ -119,14 +118,6 @@ async def test_header_may_be_repeated(served):
 async def test_json_create_does_not_ignore_the_header(served, send):
     response = await send(served, None, Stele_Subject="a")
     assert (result_of(response), served.store.records) == ((400, "invalid-header"), {})
-
-
-@every_create
-async def test_subjects_wait_for_the_upgrade(served, send):
-    with patch("docservice.standin.NEWEST_FORMAT", 5):
-        assert result_of(await send(served, ["a"])) == (409, "upgrade-not-finalized")
-        assert served.store.records == {}
-        assert result_of(await send(served, [])) == (201, None)
 
 
 @every_create

@@ -58,14 +58,12 @@ async def test_busy_link_is_reopened_without_failing_a_request(new_peer, monkeyp
     assert all(connected for _, connected, _ in dialler.changes + acceptor.changes)
 
 
-async def test_peer_keeps_its_format_and_features_while_its_link_is_reopened(new_peer):
+async def test_peer_keeps_its_features_while_its_link_is_reopened(new_peer):
     """Regression: a document service found no node for a tenant's create, and returned 503."""
     dialler, _ = await connect(new_peer, "a1", enter(FIRST, "a1"), enter(FIRST, "a2"))
     transport = dialler.transport
-    before = transport.newest_data_format_of_peer("a2")
     transport.reopener.on_notice(dialler.connection("a2"), is_peer_drained=False)
     assert not transport.has_open_connection("a2")
-    assert transport.newest_data_format_of_peer("a2") == before
     assert transport.peer_supports_feature("a2", "access")
 
 

@@ -1,16 +1,12 @@
 """The same histories of a key have the same outcomes over HTTP and over Redis."""
 
-import asyncio
 import json
 from itertools import cycle
 
 import pytest
 
-from kvnode.errors import IdempotencyKeyReused, Unavailable
-from kvnode.topology.settings import HttpSettings
-from tests.redis.support import NIL, OK, serving, until
+from tests.redis.support import NIL, OK
 from tests.support.http import request
-from tests.support.stores import MemoryStore
 
 #: Each step is ``OPERATION [VALUE [TTL]] -> OUTCOME``. ``add`` is a create-only put.
 HISTORIES = {
@@ -109,76 +105,3 @@ async def test_history_has_the_same_outcomes_over_every_protocol(served, history
             seen.append(f"{sent} -> {await send(served, operation, *arguments)}")
             served.http.clock.now_ms += 1
     assert "; ".join(seen) == history
-
-
-@pytest.fixture
-def format5(monkeypatch):
-    """A cluster whose upgrade is not finalized. A test must request this before its server."""
-    monkeypatch.setattr(MemoryStore, "cluster_format", lambda _: 5)
-
-
-def lose_next_vote(store):
-    """Reject the next create as the replicas do if they have voted for another body."""
-
-    async def create(records, *_):
-        del store.create
-        return [IdempotencyKeyReused("this key was used with another body")] * len(records)
-
-    store.create = create
-
-
-@each_protocol
-@pytest.mark.parametrize(("loser", "winner", "outcome"), RACES)
-async def test_put_that_lost_a_race_waits_until_the_winner_is_readable(
-    format5, served, send, loser, winner, outcome
-):
-    store = served.http.store
-    lose_next_vote(store)
-    losing = asyncio.create_task(send(served, *loser.split()))
-    await until(lambda: store.arrived >= 2 or losing.done())
-    assert not losing.done(), losing.result()
-    assert await send(served, "put", *winner.split()) == "ok"
-    assert await losing == outcome
-    # The winner may have reached one replica only, so a loser that succeeds stores it again.
-    assert len(store.writes) == 1 + (outcome == "ok")
-
-
-@each_protocol
-@pytest.mark.parametrize("operation", ["put", "add"])
-async def test_put_may_be_retried_if_the_winner_never_becomes_readable(format5, send, operation):
-    async with serving(http=HttpSettings(request_timeout_ms=20)) as served:
-        lose_next_vote(served.http.store)
-        assert await send(served, operation, "a") == "try again"
-
-
-async def test_error_for_a_used_key_advises_finalizing_the_upgrade(format5, served):
-    await served.call("SET", "k", "v")
-    await served.call("DEL", "k")
-    assert b"stele upgrade finalize" in await served.call("SET", "k", "v")
-
-
-@pytest.fixture
-def unknown_format(monkeypatch):
-    """A document service that has reached no node. A test must request this before its server."""
-
-    def cluster_format(_):
-        raise Unavailable("it is starting")
-
-    monkeypatch.setattr(MemoryStore, "cluster_format", cluster_format)
-
-
-async def test_service_that_lacks_the_cluster_format_rejects_requests(unknown_format, served):
-    for method, path, body in (
-        ("POST", "/documents", b'{"content":"text"}'),
-        ("PUT", "/objects/k", b"text"),
-        ("DELETE", "/documents?key=k", b""),
-        ("POST", "/keys/hash", b'{"keys":["k"]}'),
-        ("POST", "/subjects/erase", b'{"subject":"s"}'),
-    ):
-        headers = {"Idempotency_Key": "k"} if path == "/documents" else {}
-        response = await served.http.call(method, path, body, **headers)
-        assert (path, response.status) == (path, 503)
-    operations = b'{"operations":[{"op":"create","content":"text","idempotency_key":"k"}]}'
-    response = await served.http.call("POST", "/documents/_bulk", operations)
-    assert (response.status, b"t is starting" in response.body) == (200, True)
-    assert "t is starting" in str(await served.call("SET", "k", "text"))

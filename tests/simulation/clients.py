@@ -59,10 +59,9 @@ class Clients:
         loop: The world.
         machines: The machines that take requests, by name.
         on_success: Called at the moment when a client learns that its operation succeeded.
-        is_old_format: Returns whether some node uses a format in which keys have no generations.
     """
 
-    def __init__(self, loop, machines, on_success, is_old_format):
+    def __init__(self, loop, machines, on_success):
         self.loop = loop
         self.machines = machines
         #: The machines to which the load balancer sends the random clients.
@@ -77,7 +76,6 @@ class Clients:
         #: The tenants of the stored ids that clients know. The history has only stored ids.
         self._tenant_by_id = {}
         self._on_success = on_success
-        self._is_old_format = is_old_format
 
     def now_s(self):
         return self.loop.time()
@@ -250,7 +248,6 @@ class Clients:
         if machine.documents is None or machine.process.dead:
             raise Refused(f"{operation.via} does not listen")
         operation.disturbed = not machine.process.running
-        operation.is_old_format = self._is_old_format()
         timeout_s = operation.deadline_s - operation.invoked_s
         deadline_s = machine.clock.monotonic_s() + timeout_s
         process, documents = machine.process, machine.documents.for_tenant(tenant)

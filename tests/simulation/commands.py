@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from cluster.backup import restoring, taking
 from cluster.backup.nodes import NodeFailed
 from cluster.backup.storage import BackupError
-from cluster.erasure import driver, format5
+from cluster.erasure import driver
 from kvnode.admin.reports import report_backup_info
 from kvnode.errors import AdminRequestRefused, StoreError
 from tests.simulation.checker.history import NoAnswer
@@ -48,7 +48,7 @@ def in_virtual_time(loop):
             patch.setattr(module, "secrets", secrets)
         patch.setattr(driver, "DOCUMENTS_PER_PAGE_MAX", _PAGE_SIZE)
         patch.setattr(driver, "_POLL_INTERVAL_S", _POLL_INTERVAL_S)
-        patch.setattr(format5, "connect", lambda client: (client, client.fetch_cluster_info()))
+        patch.setattr(driver, "ErasureClient", lambda client: client)
         yield
 
 

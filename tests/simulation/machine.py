@@ -28,7 +28,6 @@ from kvnode.node import Node
 from kvnode.security.identity import CERTIFICATE_BACKDATING_S, CertificateSubject, subject_uri
 from kvnode.storage.identity import DatabaseIdentity, ReplacedDatabaseMarker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY, record_key
-from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.ids import NodeId
 from tests.simulation.disk import SimDisk, SimSpace
 from tests.simulation.ports import SimClock, SimEntropy
@@ -161,8 +160,6 @@ class NodeMachine(Machine):
 
     #: The factory for its disk.
     new_disk = SimDisk
-    #: The cluster format of its empty disk.
-    initial_format = NEWEST_FORMAT
 
     def __init__(self, loop, settings, rings, own, on_commit, on_absent):
         super().__init__(loop, settings, rings, own.host, own.region)
@@ -194,7 +191,6 @@ class NodeMachine(Machine):
             settings.cluster_id,
             own.id,
             settings.replication.partitions,
-            format_version=self.initial_format,
         )
         self._identity = identity.encode()
         #: The initial contents of the machine's own disk.

@@ -20,7 +20,6 @@ from tests.simulation.ablations import (
     copies,
     erasure,
     exports,
-    format5,
     keys,
     layouts,
     lifetimes,
@@ -36,7 +35,7 @@ from tests.simulation.ablations import (
 #: The modules that register ablations when they are imported.
 REGISTERED = (
     *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
-    *(exports, applications, subject_api, format5, keys, receipts, copies),
+    *(exports, applications, subject_api, keys, receipts, copies),
     *(stale_reads, test_backup, test_backup_generations, test_crash_points, test_leveldb),
     *(test_erasing_generations, test_client_deletes, test_backup_forgetting),
 )

@@ -34,11 +34,11 @@ from tests.simulation.checker.history import Kind, NoAnswer
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import converge
-from tests.simulation.formats import in_format
 from tests.simulation.forwarding import not_forwarding
 from tests.simulation.run import simulated
 from tests.simulation.test_rebalancing import begin, changed
 from tests.simulation.test_takes import intercept
+from tests.support.replicas import format5_vote_rows
 
 DEADLINE_S = 24.0
 LIFECYCLE = LifecycleSettings(erasure_deadline_s=DEADLINE_S, purge_bucket_s=1)
@@ -175,14 +175,30 @@ async def test_vote_is_erased_when_another_replaces_it(cluster):
     await cluster.until_none(lambda: disk.old_values.get(row), 2 * DEADLINE_S)
 
 
-@in_format(5)
+async def leave_format5_vote(cluster, node, created):
+    cluster.kill(node)
+    machine = cluster.nodes[node]
+    machine.disk.apply(format5_vote_rows(created.document_id, created.stored_document.fingerprint))
+    await cluster.restart(node)
+    assert (node, "v") in traces([machine], created)
+
+
+@simulated(erasing())
+async def test_vote_of_format_5_is_erased_with_its_document(cluster):
+    keep_old_values(cluster)
+    created = await cluster.create("a1", "a secret", key="key", write=3)
+    await leave_format5_vote(cluster, "a1", created)
+    await cluster.delete("a2", created.document_id, write=3, erase=True)
+    await cluster.until_none(lambda: traces([cluster.nodes["a1"]], created), 2 * DEADLINE_S)
+
+
 @simulated(erasing(4))
 async def test_former_owner_erases_its_vote(cluster):
     """Only the votes of format 5 outlive their election."""
     keep_old_values(cluster)
     key, machine = cluster.key_of("a2", "a3", "a4"), cluster.nodes["a4"]
     created = await cluster.create("a4", "a secret", key=key, write=3)
-    assert ("a4", "v") in traces([machine], created)
+    await leave_format5_vote(cluster, "a4", created)
     begin(cluster, remove=("a4",))
     await changed(cluster)
     await cluster.until_none(lambda: traces([machine], created), 2 * DEADLINE_S)

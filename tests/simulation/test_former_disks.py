@@ -15,7 +15,6 @@ from kvnode.storage.keys import REPLACED_DATABASE_MARKER_KEY, record_key
 from kvnode.topology.settings import AntiEntropySettings, LifecycleSettings
 from kvnode.views.findings import describe_finding
 from tests.simulation.cluster import settings_of
-from tests.simulation.formats import in_format
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
 from tests.simulation.test_erasure import keep_old_values, traces
@@ -122,7 +121,6 @@ async def test_a_node_that_leaves_without_erasing_is_named(cluster):
     await until_all_name(cluster, "a4")
 
 
-@in_format(5)
 @simulated(THREE, seeds=1)
 async def test_a_replaced_disk_is_named_until_it_is_confirmed_as_wiped(cluster):
     with pytest.raises(AdminRequestRefused, match="no former disk"):

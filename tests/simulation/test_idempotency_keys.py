@@ -15,13 +15,12 @@ from docservice.keys import redis_quorums
 from kvnode.errors import IdempotencyKeyReused, StoreError, Unavailable, WriteTimeout
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.rpc.operations import Op
-from kvnode.storage.keys import idempotency_vote_key, key_vote_key
+from kvnode.storage.keys import key_vote_key
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import converge
-from tests.simulation.formats import in_format
 from tests.simulation.forwarding import not_forwarding
 from tests.simulation.run import simulated
 from tests.simulation.test_lifecycle import ending, purged
@@ -45,7 +44,6 @@ async def attempt(cluster, via, body, *, write=2, key=KEY):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("write", [2, 3])
-@pytest.mark.usefixtures("each_election")
 @simulated(seeds=12)
 async def test_at_most_one_of_two_racing_creates_is_acknowledged(cluster, write):
     """Every later quorum read returns that body, and the other client gets an error (scenario 50).
@@ -68,7 +66,6 @@ async def test_at_most_one_of_two_racing_creates_is_acknowledged(cluster, write)
 
 
 @pytest.mark.parametrize("down", [None, *NODES])
-@pytest.mark.usefixtures("each_election")
 @simulated(seeds=4)
 async def test_exactly_one_of_many_racing_creates_wins_with_a_node_down(cluster, down):
     """Regression: with two voters left, two bodies got one vote each, and neither was stored."""
@@ -80,7 +77,6 @@ async def test_exactly_one_of_many_racing_creates_wins_with_a_node_down(cluster,
         assert sorted(await asyncio.gather(*racers)) == ["created"] + ["refused"] * (len(vias) - 1)
 
 
-@pytest.mark.usefixtures("each_election")
 @simulated(seeds=2)
 async def test_create_that_failed_without_a_majority_does_not_block_its_key(cluster):
     first, *others = cluster.owners(id_of_key(KEY))
@@ -109,7 +105,6 @@ async def test_key_is_usable_after_a_set_nx_that_never_finishes(cluster):
     await cluster.get("a1", key, quorums)
 
 
-@pytest.mark.usefixtures("each_election")
 @simulated(settings_of(5), seeds=4, conditions=Conditions(tick_ms=100))
 async def test_concurrent_creates_of_a_key_on_one_node_are_serialized(cluster):
     """Regression: at W=1 and within one clock tick, the contents a, a and b were all created."""
@@ -125,7 +120,6 @@ async def test_concurrent_creates_of_a_key_on_one_node_are_serialized(cluster):
         assert sum(not one.replayed for one in created) == 1
 
 
-@pytest.mark.usefixtures("each_election")
 @simulated(seeds=6)
 async def test_conflicting_creates_with_write_quorum_one_converge_and_are_counted(cluster):
     """Both may be acknowledged during a partition. The earlier create then wins everywhere."""
@@ -148,7 +142,6 @@ async def test_conflicting_creates_with_write_quorum_one_converge_and_are_counte
     assert sum(node.serving.replica.conflicts.detected_count for node in cluster.nodes.values()) > 0
 
 
-@pytest.mark.usefixtures("each_election")
 @simulated(settings_of(5), seeds=2)
 async def test_keyed_create_is_unavailable_while_a_majority_of_its_replicas_is_down(cluster):
     """Fallback nodes don't vote, because they could elect another body while replicas are down."""
@@ -162,7 +155,6 @@ async def test_keyed_create_is_unavailable_while_a_majority_of_its_replicas_is_d
     await cluster.create("a3", BODIES[0], key=key, write=2)
 
 
-@pytest.mark.usefixtures("each_election")
 @simulated(seeds=2)
 async def test_create_reports_a_timeout_if_a_replica_stored_it_but_the_response_was_lost(cluster):
     """The first replica stores the write, but its response is lost. The second stores nothing.
@@ -183,21 +175,6 @@ async def test_create_reports_a_timeout_if_a_replica_stored_it_but_the_response_
     assert again.replayed
 
 
-@in_format(5)
-@simulated(seeds=2)
-async def test_coordinator_fsyncs_its_own_vote_before_sending_a_keyed_create(cluster):
-    had_vote = []
-
-    def check(send, _peer):
-        had_vote.append(idempotency_vote_key(id_of_key(KEY)) in cluster.nodes["a1"].disk.values)
-        send()
-
-    intercept(cluster, "a1", Op.VOTE_MERGE, check)
-    assert await attempt(cluster, "a1", BODIES[0]) == "created"
-    assert had_vote == [True, True], "no durable vote"
-
-
-@pytest.mark.usefixtures("each_election")
 @simulated(seeds=2)
 async def test_keyed_create_has_an_unknown_outcome_if_replica_responses_are_lost(cluster):
     for peer in ("a2", "a3"):
@@ -213,7 +190,6 @@ async def test_keyed_create_has_an_unknown_outcome_if_replica_responses_are_lost
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["expires", "is deleted"])
-@pytest.mark.usefixtures("each_election")
 @simulated(ending())
 async def test_key_is_reusable_after_its_document_is_removed(cluster, end):
     ttl_s = 2 if end == "expires" else None

@@ -25,7 +25,7 @@ from kvnode.errors import (
 )
 from kvnode.model.codec import encode
 from kvnode.model.generations import Proposal
-from kvnode.model.record import Create, Record
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.replica.votes import Vote
 from kvnode.rpc.connection import RpcFailure
@@ -40,7 +40,6 @@ from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import SimSession, id_of_key
 from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
 from tests.simulation.cluster import DOCS, settings_of
-from tests.simulation.formats import in_format
 from tests.simulation.run import simulated
 from tests.simulation.test_erasure import on
 from tests.simulation.test_lifecycle import RETENTION_S, ending, holders, purged
@@ -564,8 +563,6 @@ async def test_key_that_format_5_has_blocked_gets_generation_1(cluster):
     for owner in OWNERS:
         cluster.nodes[owner].disk.apply({idempotency_vote_key(key.id): bytes(range(16))})
     await cluster.restart(*OWNERS)
-    assert await key.set("a4", "early") == "unavailable", "an old election may still be running"
-    await asyncio.sleep(cluster.settings.http.request_timeout_ms / 1000)
     assert await key.set("a4", "later") == "created"
     hidden = Record(Create(b"hidden", 1, 0, bytes(32), bytes(range(16))))
     assert cluster.nodes[A1].serving.replica.merge_verified(key.id, encode(key.id, hidden))
@@ -708,21 +705,17 @@ async def test_operator_sees_the_generation_on_each_replica(cluster):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("misses_commit", [False, True])
-@in_format(5)
 @simulated(ending(hints=HintSettings(total_bytes_max=0)))
 async def test_tombstone_of_format_5_does_not_hide_the_next_document(cluster, misses_commit):
     key = Key(cluster, "key")
     await cluster.create(A1, "first", key=key.name, write=3)
-    await cluster.delete(A1, key.id, write=3)
-
-    async def finalize(node):
-        node.state.format.upgrade_to(6)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Tombstone, "naming", lambda unnamed, _: unnamed)
+        await cluster.delete(A1, key.id, write=3)
 
     async def stall():
         return RunOutcome.IDLE
 
-    for owner in OWNERS:
-        await on(cluster, owner, finalize)
     cluster.nodes[A2].serving.background.sweep.run_once = stall
     await cluster.until(lambda: holders(cluster, key.id) == [A2], 60.0, "not purged")
     key.lose(A1, ELECTION if misses_commit else [Op.PREPARE, Op.ACCEPT_FIRST], A2)

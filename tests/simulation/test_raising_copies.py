@@ -73,13 +73,6 @@ async def test_an_interrupted_raise_resumes_and_outlasts_a_restart(cluster):
 
 
 @simulated(_settings(2, 1))
-async def test_a_raise_needs_a_finalized_upgrade(cluster):
-    cluster.nodes["a1"].serving.state.format.number = 5
-    with pytest.raises(AdminRequestRefused, match="stele upgrade finalize"):
-        await _request(cluster, 2)
-
-
-@simulated(_settings(2, 1))
 async def test_takes_work_as_soon_as_they_need_the_new_replica(cluster):
     created = await cluster.create("a1", "once", key=cluster.key_of("a1"))
     await _request(cluster, 2)

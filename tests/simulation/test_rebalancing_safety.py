@@ -225,7 +225,6 @@ async def test_wiped_node_is_not_rebuilt_from_a_new_replica_that_is_still_empty(
     await changed(cluster)
 
 
-@pytest.mark.usefixtures("each_election")
 @simulated(settings_of(nodes=4, spares=1, hints=_NO_HINTS))
 async def test_only_one_conflicting_create_succeeds_while_a_replica_is_added(cluster):
     """Another body was elected without the newcomer, and its coordinator has been paused since."""

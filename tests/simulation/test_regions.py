@@ -366,7 +366,6 @@ async def test_failed_request_at_level_each_quorum_reports_the_acks_of_every_reg
     await level(cluster)
 
 
-@pytest.mark.usefixtures("each_election")
 @simulated(TWO, seeds=3)
 async def test_conflicting_creates_never_both_succeed_if_one_coordinator_is_paused(cluster):
     """The paused create is the earlier one, so it would replace a create that was acknowledged."""

@@ -6,14 +6,13 @@ from contextlib import suppress
 import pytest
 
 from docservice.keys import object_quorums, redis_quorums
-from kvnode.errors import StoreError, Unavailable
+from kvnode.errors import StoreError
 from kvnode.rpc.operations import Op
 from kvnode.topology.settings import HintSettings
 from tests.simulation.ablations import without_comparing
 from tests.simulation.catching_up import caught_up
 from tests.simulation.clients import SimSession, id_of_key
 from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
-from tests.simulation.cluster import DOCS
 from tests.simulation.conditions import Conditions
 from tests.simulation.run import simulate, simulated
 from tests.simulation.test_key_elections import Key
@@ -122,23 +121,3 @@ async def test_downtime_delays_only_the_reuse_of_keys_that_were_set_before_it(cl
         await cluster.put("a1", "earlier", "too soon", quorums)
     await asyncio.sleep(100 + 60)
     await cluster.put("a1", "earlier", "after", quorums)
-
-
-@simulated(conditions=REUSING)
-async def test_document_service_does_not_guess_the_cluster_format_while_it_starts(cluster):
-    quorums, session = redis_quorums(cluster.settings), SimSession()
-    await cluster.put(DOCS, KEY, "first", quorums)
-    await cluster.take_key(DOCS, KEY, session=session)
-    await cluster.put("a1", KEY, "second", quorums)
-    cluster.kill(DOCS)
-    cluster.cut_off(DOCS)
-    cluster.docs.start()
-    await asyncio.sleep(1)
-    with pytest.raises(Unavailable, match="is starting"):
-        await cluster.get(DOCS, KEY, quorums, session=session)
-    with pytest.raises(Unavailable, match="is starting"):
-        await cluster.put(DOCS, KEY, "third", quorums, session=session)
-    await cluster.heal()
-    await asyncio.sleep(1)
-    found = await cluster.get(DOCS, KEY, quorums, session=session)
-    assert found.stored_document.content == b"second"

@@ -3,13 +3,9 @@
 import asyncio
 from functools import partial
 
-import pytest
-
 from kvnode.admin.settings import change_settings
-from kvnode.errors import AdminRequestRefused
 from kvnode.views.settings import SettingsChange
 from tests.simulation.cluster import DOCS, settings_of
-from tests.simulation.formats import in_format
 from tests.simulation.run import simulated
 from tests.simulation.test_erasure import keep_old_values, on, traces
 from tests.simulation.test_regions import TWO
@@ -83,11 +79,3 @@ async def test_shorter_window_and_deadline_apply_to_earlier_deletes(cluster):
     values = {"lifecycle.recovery_window_s": 1, "lifecycle.erasure_deadline_s": 16}
     await change(cluster, "a1", values)
     await cluster.until_none(lambda: traces(cluster.alive(), created), 16)
-
-
-@in_format(5)
-@simulated(seeds=1)
-async def test_change_waits_for_the_upgrade_to_be_finalized(cluster):
-    with pytest.raises(AdminRequestRefused, match="stele upgrade finalize"):
-        await change(cluster, "a1", {SIZE: 5000})
-    assert limits(cluster) == {2048}

@@ -10,8 +10,6 @@ from kvnode.admin.health import findings_by_check
 from kvnode.errors import StoreError, Unavailable
 from kvnode.replica.hints import Hints
 from kvnode.replica.pauses import PAUSE_MIN_S, RECONNECT_WINDOW_S
-from kvnode.rpc import transport
-from kvnode.rpc.handshake import FETCH_CAVEAT_FEATURE
 from kvnode.services.repair.catchup import CatchUp
 from kvnode.topology.ids import partition_of
 from kvnode.views.findings import Severity, describe_finding
@@ -217,19 +215,6 @@ async def test_node_on_probation_reports_which_peer_it_needs(cluster):
     await cluster.restart("a2")
     assert [finding.severity for finding in findings()] == [Severity.NOTE]
     await cluster.until_none(findings, 10.0)
-
-
-@simulated(settings_of(**UNREPAIRED))
-async def test_coordinator_of_the_previous_release_does_not_count_a_replica_on_probation(cluster):
-    features = transport.advertised_features
-
-    def without_caveats(name):
-        return [each for each in features(name) if (name, each) != ("a3", FETCH_CAVEAT_FEATURE)]
-
-    with patch.object(transport, "advertised_features", without_caveats):
-        _, taken, missed = await rebuild_from_a_stale_replica(cluster)
-        assert await read(cluster, "a3", taken, 2) == "unavailable"
-        assert await read(cluster, "a3", missed) == "unavailable"
 
 
 @simulated(settings_of(regions="ab"))

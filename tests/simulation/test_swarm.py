@@ -39,7 +39,7 @@ def test_exemption_quotes_the_manual_and_is_listed_there(name):
 def test_exemption_counts_each_document_once_and_only_if_it_applies():
     exempt = Exemptions()
     assert not exempt("x", conflict=False)
-    assert all(exempt(name, conflict=False, old_disk=True, format_5=True) for name in "xxy")
+    assert all(exempt(name, conflict=False, old_disk=True, quarantined=True) for name in "xxy")
     assert exempt.counts == {"old_disk": 2}
 
 

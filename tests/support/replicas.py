@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.replica.replica import Replica
 from kvnode.state.node_state import NodeState
-from kvnode.topology.formats import NEWEST_FORMAT
+from kvnode.storage.keys import idempotency_vote_key, idempotency_vote_time_key
 from kvnode.topology.settings import (
     ClusterSettings,
     HintSettings,
@@ -27,7 +27,6 @@ def new_replica(
     lifecycle=None,
     region="",
     regions=(),
-    cluster_format=NEWEST_FORMAT,
 ):
     """A replica, put together as in ``kvnode.node``. Its node's state is already loaded."""
     settings = ClusterSettings(
@@ -40,7 +39,6 @@ def new_replica(
     )
     node_state = NodeState(engine, clock, settings.lifecycle, region=region, regions=regions)
     node_state.load_from_disk()
-    node_state.format.number = min(node_state.format.number, cluster_format)
     return Replica(engine, clock, settings, node_state, owned, regions=regions)
 
 
@@ -67,3 +65,11 @@ def disk_failed(error):
 def erasure_marks_of(engine):
     """Return a ``ErasureMarks`` for testing a replica part that marks the data it drops."""
     return ErasureMarks(engine, SimpleNamespace(wall_ms=int), partitions=1, deadline_s=1.0)
+
+
+def format5_vote_rows(document_id, fingerprint=bytes(range(16)), counted_ms=None):
+    """The rows that an election of cluster format 5 has left on a disk."""
+    rows = {idempotency_vote_key(document_id): fingerprint}
+    if counted_ms is not None:
+        rows[idempotency_vote_time_key(document_id)] = counted_ms.to_bytes(8, "big")
+    return rows

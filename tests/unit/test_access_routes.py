@@ -51,7 +51,7 @@ class StubNode:
         )
         self.token_signer = TokenSigner(SECRET, CLUSTER)
         self.log = structlog.get_logger()
-        self.replica = self
+        self.replica = self.disk = self
         #: Number of waits for all changes to become durable.
         self.waits = 0
 

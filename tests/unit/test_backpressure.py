@@ -113,11 +113,3 @@ async def test_delay_of_a_hung_peer_expires():
     await region.settled()
     _, failed, took_s = await region.create(2, LARGE, sloppy=True)
     assert (failed, took_s < SOON_S) == (None, True)
-
-
-@virtually
-async def test_peers_are_not_polled_before_the_upgrade_is_finalized():
-    region = Region(A1)
-    region.context.node_state.format.number = 5
-    await region.create(3, LARGE, sloppy=True)
-    assert {op for _, op in region.wire.sent} == {Op.MERGE}

@@ -78,5 +78,5 @@ def test_generations_are_not_restored_into_an_unfinalized_cluster(tmp_path, caps
     monkeypatch.setattr(Cluster, "send_to_any", lambda *_: info)
     _, err = stele(capsys, "restore", str(backup), exit_code=1)
     assert "nothing was restored" in err
-    assert "cannot store generations of keys" in err
+    assert "need record version 3" in err
     assert "stele upgrade finalize" in err

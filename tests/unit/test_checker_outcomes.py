@@ -7,7 +7,6 @@ import pytest
 from msgspec.structs import replace
 
 from docservice.documents import DocumentDeleted, DocumentNotFound, FoundDocument
-from docservice.format5 import KeyClaimed
 from docservice.keys import UnchangedPutResult
 from kvnode.errors import (
     IdempotencyKeyDeleted,
@@ -64,7 +63,7 @@ def broken(*operations, tombstones_s=(), regions="a"):
 
 
 @pytest.mark.parametrize(
-    "error", [IdempotencyKeyReused(), IdempotencyKeyDeleted(), KeyClaimed(""), ShortOfMemory()]
+    "error", [IdempotencyKeyReused(), IdempotencyKeyDeleted(), ShortOfMemory()]
 )
 def test_detects_a_read_of_a_rejected_put(error):
     assert broken(RIVAL, put(2, error)) == []
@@ -112,7 +111,6 @@ def test_retried_delete_explains_several_tombstones_but_none_from_before_it_was_
         (Kind.CREATE, IdempotencyKeyDeleted(), Status.DELETED, False),
         (Kind.CREATE, IdempotencyKeyDeleted(), None, True),
         (Kind.CREATE, IdempotencyKeyReused(), Status.ACTIVE, True),
-        (Kind.CREATE, KeyClaimed(""), None, True),
         (Kind.TAKE, FOUND, Status.DELETED, False),
         (Kind.TAKE, DocumentDeleted(), Status.DELETED, False),
         (Kind.TAKE, ABSENT, None, False),

@@ -19,7 +19,6 @@ import pytest
 from kvnode.coordinator import batching, coordinator, handlers, write, write_starter
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.coordinator import Coordinator
-from kvnode.coordinator.format5.voter import Format5Voter
 from kvnode.coordinator.placement import PeerLatencyEstimator, Placement
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.write import DocumentWrite, Write
@@ -54,6 +53,7 @@ from kvnode.store import (
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId
 from kvnode.topology.ring import MovingPartitionOwners, Ring
 from kvnode.topology.settings import HintSettings
+from tests.simulation.forwarding import not_forwarding
 from tests.support.capacity import new_capacity
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
 from tests.support.replicas import node_state_of
@@ -116,7 +116,6 @@ class Region:
             clock=self.clock,
             capacity=new_capacity(),
             copies=3,
-            request_timeout_s=5.0,
         )
         self.coordinator = Coordinator(self.context, SystemEntropy())
         self._last = 0
@@ -953,11 +952,12 @@ async def test_read_repair_rejected_for_low_disk_space_does_not_count_toward_the
 
 @heres
 @pytest.mark.parametrize("quorum", [1, 2, 3])
+@not_forwarding
 @virtually
 async def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_content(here, quorum):
     """Only creates at a quorum level need votes."""
     other = Record(Create(b"z", 4, 0, b"e" * 32, b"h" * 16))
-    region = Region(here, cluster_format=5)
+    region = Region(here)
     counts = region.context.counts
 
     async def create(record):
@@ -972,8 +972,7 @@ async def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_co
         return stored.record
 
     assert await create(LIVE) == LIVE
-    votes = [node for node, op in region.wire.sent if op in {Op.VOTE, Op.VOTE_MERGE}]
-    assert votes == ([owner for owner in OWNERS if owner != here] if quorum > 1 else [])
+    assert any(op in {Op.PREPARE, Op.ACCEPT_FIRST} for _, op in region.wire.sent) == (quorum > 1)
     assert (counts.idempotency_key_replays, counts.idempotency_key_conflicts) == (0, 0)
     later = Record(msgspec.structs.replace(LIVE.create, created_at_ms=9))
     assert await create(later) == LIVE
@@ -983,17 +982,6 @@ async def test_create_with_a_repeated_key_is_idempotent_and_rejects_different_co
     await region.hold(DELETED, DELETED, DELETED)
     assert await create(LIVE) is IdempotencyKeyDeleted
     assert (counts.idempotency_key_replays, counts.idempotency_key_conflicts) == (1, 1)
-
-    # Replicas have voted for this content, and its coordinator has died.
-    region.begin()
-    for owner in OWNERS:
-        replica = region.nodes[owner].replica
-        Format5Voter(replica, node_state_of(replica).format).vote_on_idempotency_key(
-            region.id, LIVE.create.fingerprint, lambda *_: None
-        )
-    await region.settled()
-    assert await create(other) == (IdempotencyKeyReused if quorum > 1 else other)
-    assert counts.idempotency_key_conflicts == (2 if quorum > 1 else 1)
 
 
 @pytest.mark.parametrize(

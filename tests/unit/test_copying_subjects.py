@@ -26,7 +26,6 @@ from tests.unit.test_export_and_load import (  # noqa: F401
     target,
     write_lines,
 )
-from tests.unit.test_load_keys import before_format_6  # noqa: F401
 
 _SECRET = b"s" * 32
 
@@ -74,12 +73,6 @@ def test_loaded_documents_are_erased_by_subject(target, tmp_path):  # noqa: F811
         result = target.load(file, "--subject", "all")
         assert (result["created"], result["duplicates"]) == (created, 1)
     assert [erased_count(target, name) for name in ("ann", "all")] == [1, 2]
-
-
-def test_load_below_format_6_stops(target, tmp_path, before_format_6):  # noqa: F811
-    file = write_lines(tmp_path / "a.jsonl", {"content": "a", "subjects": "ann"}, {"content": "b"})
-    assert "subjects of 1 document. Upgrade" in target.load(file, exit_code=2)
-    assert target.load(file, "--ignore", "subjects")["created"] == 2
 
 
 @pytest.mark.parametrize("name", ["all.jsonl", "all.csv"])
@@ -139,7 +132,7 @@ def test_copy_with_ids_stops_if_subjects_would_not_match(
     monkeypatch.setattr(restore, "send_documents", lambda *_, **__: RestoreResult())
     if "record_version" in changes:
         error = " ".join(stele(capsys, *arguments, "--new-identity", exit_code=1)[1].split())
-        assert "the subjects of 2 documents" in error
+        assert "need record version 3" in error
         return
     error = stele(capsys, *arguments, exit_code=2 if lost else 0)[1]
     assert (f"{lost}  documents cannot be erased by subject" in error) == bool(lost)

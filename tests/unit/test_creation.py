@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from docservice.creation import NewDocument, new_documents, prepare_document, select_record_builder
 from kvnode.model.attributes import Attributes, decode_attributes, encode_attributes
-from kvnode.topology.formats import KEY_GENERATIONS_FORMAT
+from kvnode.model.codec import decode, encode
+from kvnode.model.record import Record
 
 #: The digests are those of the ids and records that release 0.2.0 builds.
 RELEASED = {
@@ -29,31 +30,25 @@ every_builder = pytest.mark.parametrize(
 )
 
 
-def built(build, new, cluster_format, tenant):
+def built(build, new, tenant):
     entropy = SimpleNamespace(random_bytes=bytes)
-    prepared = prepare_document(new, entropy, lambda: cluster_format, tenant)
+    prepared = prepare_document(new, entropy, tenant)
     return build([prepared], 5, bytes(10), 0, 8, bytes(16), "", bytes(16))
 
 
 @every_builder
 @pytest.mark.parametrize("kind", RELEASED)
 @pytest.mark.parametrize("tenant", TENANTS)
-def test_new_record_equals_the_released_one_until_the_upgrade_is_finalized(kind, build, tenant):
+def test_new_record_is_the_released_one_with_its_key_and_tenant(kind, build, tenant):
+    """With another fingerprint, a repeat of a create of that release would conflict with itself."""
     new, digest = RELEASED[kind]
-    flat, _ = built(build, new, KEY_GENERATIONS_FORMAT - 1, tenant)
-    assert sha256(b"".join(flat)).hexdigest()[:16] == digest
-
-
-@every_builder
-@pytest.mark.parametrize("tenant", TENANTS)
-def test_new_record_gains_its_key_and_tenant_but_keeps_its_fingerprint(build, tenant):
-    """Otherwise a create that is retried across an upgrade would conflict with itself."""
-    for new in NewDocument("text"), *(new for new, _ in RELEASED.values()):
-        old, named = (
-            built(build, new, KEY_GENERATIONS_FORMAT - age, tenant)[1][0][1] for age in (1, 0)
-        )
-        expected = replace(decode_attributes(old.attributes), key=new.key, tenant=tenant)
-        assert named == replace(old, attributes=encode_attributes(expected))
+    (stored_id, encoded), _ = built(build, new, tenant)
+    create = decode(stored_id, encoded).create
+    attributes = decode_attributes(create.attributes)
+    assert (attributes.key, attributes.tenant) == (new.key, tenant)
+    unnamed = b"" if "plain" in kind else encode_attributes(replace(attributes, tenant=None))
+    released = encode(stored_id, Record(replace(create, attributes=unnamed)))
+    assert sha256(stored_id + released).hexdigest()[:16] == digest
 
 
 @every_builder
@@ -66,7 +61,7 @@ def test_expiry_time_can_shorten_the_ttl_and_keeps_the_fingerprint(
 ):
     original = NewDocument("text", ttl_s, "k")
     first, copy = (
-        built(build, new, KEY_GENERATIONS_FORMAT, None)[1][0][1]
+        built(build, new, None)[1][0][1]
         for new in (original, replace(original, expires_at_ms=requested_ms))
     )
     assert copy == replace(first, expires_at_ms=expires_at_ms)

@@ -10,7 +10,6 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from kvnode.coordinator.format5.voter import Format5Voter, Format5VoterHandlers
 from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.errors import IdempotencyKeyReused, Overloaded, StoreError, Unavailable
 from kvnode.model.codec import encode
@@ -202,12 +201,10 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
         )
         tracer = Tracer("a1", TraceSettings(), clock, SystemEntropy())
         requests = RequestTasks()
-        voter = KeyVoter(replica, node_state_of(replica).format, clock, lambda: 1, 5.0)
-        format5_voter = Format5Voter(replica, SimpleNamespace(allows_generations=False))
+        voter = KeyVoter(replica, clock, lambda: 1)
         handlers = {
             **ReplicaHandlers(replica, node_state_of(replica).format, new_capacity()).handlers(),
             **KeyVoterHandlers(voter, new_capacity()).handlers(),
-            **Format5VoterHandlers(format5_voter, new_capacity()).handlers(),
             **CoordinatorHandlers(coordinator, watermarks, requests).handlers(),
             **VoteCopier(context).handlers(),
             **gossip.handlers(),
@@ -299,8 +296,6 @@ RECORDED = {
     Op.NEWS: ([[["a2", 1, 3, 0, 1]]], []),
     Op.SUMMARY: ([bytes(8)], [SUMMARY, NOW_MS]),
     Op.DOUBT: ([[["a1", 1, 3], ["a2", 0, 0]]], [[["a1", 1, 4, 0, 0]]]),
-    Op.VOTE: ([ID, FINGERPRINT], [FINGERPRINT, None]),
-    Op.VOTE_MERGE: ([None, False, None, [ID, ENCODED]], [None]),
     Op.PREPARE: ([ID, 1, 9, 5, None], [0, None, False, None, None, False]),
     Op.ACCEPT: ([ID, 1, (9).to_bytes(8, "big") + bytes(9) + ENCODED], [True]),
     Op.ACCEPT_FIRST: ([1, 9, [ID, ENCODED]], [[]]),
@@ -372,8 +367,6 @@ def test_responses_are_byte_identical_to_those_recorded_from_other_releases(op, 
 CHECKED = {
     Op.MERGE: {0: (str,), 1: (object,), 2: (int,)},
     Op.FETCH: {1: (object,)},
-    Op.VOTE: {},
-    Op.VOTE_MERGE: {1: (object,)},
     Op.PREPARE: {4: (bytes,)},
     Op.ACCEPT: {},
     Op.ACCEPT_FIRST: {},
@@ -464,7 +457,7 @@ def test_client_parses_responses_of_other_releases():
 
 
 #: Response fields that may be nil.
-OPTIONAL = {Op.FETCH: [1], Op.VOTE: [1], Op.PROMISE: [0], Op.READ: [0], Op.READ_HERE: [0]}
+OPTIONAL = {Op.FETCH: [1], Op.PROMISE: [0], Op.READ: [0], Op.READ_HERE: [0]}
 OPTIONAL |= {Op.PREPARE: [1, 3, 4], Op.RESERVE: [1], Op.TAKE: [0, 1]}
 
 

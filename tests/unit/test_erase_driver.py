@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from cluster.__main__ import build_app
 from cluster.admin.cluster import ClusterUnreachable
 from cluster.directory import ClusterDirectory
-from cluster.erasure import driver, format5
+from cluster.erasure import driver
 from cluster.errors import CommandError, Interrupted, UsageError
 from cluster.planner import plan_cluster
 from kvnode.config.template import render_cluster_file
@@ -98,11 +98,9 @@ def fake(tmp_path, monkeypatch):
     (tmp_path / "cluster.toml").write_text(render_cluster_file(settings))
     fake = FakeCluster(tmp_path)
 
-    def connect(_):
-        info = {"node": "a2", "cluster_id": CLUSTER_ID, "secret_id": "secret", "now_ms": NOW_MS}
-        return fake, SimpleNamespace(**info)
-
-    monkeypatch.setattr(format5, "connect", connect)
+    info = {"node": "a2", "cluster_id": CLUSTER_ID, "secret_id": "secret", "now_ms": NOW_MS}
+    fake.fetch_cluster_info = lambda: SimpleNamespace(**info)
+    monkeypatch.setattr(driver, "ErasureClient", lambda _: fake)
     clock = SimpleNamespace(sleep=fake.sleep, monotonic=lambda: fake.now_s)
     monkeypatch.setattr(driver, "time", clock)
     return fake

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.coordinator.format5.voter import Format5Voter
 from kvnode.errors import Overloaded
 from kvnode.model.codec import encode
 from kvnode.model.record import Create, Record, Tombstone
@@ -32,7 +31,7 @@ from kvnode.topology.ids import NodeId, id_from_idempotency_key
 from kvnode.topology.settings import HintSettings, LifecycleSettings
 from tests.support.context import context_of
 from tests.support.memory import MemoryDisk
-from tests.support.replicas import memory_engine, new_replica, node_state_of
+from tests.support.replicas import format5_vote_rows, memory_engine, new_replica, node_state_of
 
 NOW_MS = 1_800_000_000_000
 DAY_S = 86_400
@@ -84,11 +83,9 @@ class Node:
         await self.replica.disk.wait_until_durable()
 
     async def vote(self):
-        """Vote as in format 5. Such votes stay on disk after the upgrade is finalized."""
-        format_5 = SimpleNamespace(allows_generations=False)
-        Format5Voter(self.replica, format_5).vote_on_idempotency_key(
-            ID, SECRET.fingerprint, lambda *_: None
-        )
+        """Leave a vote of format 5, as on a disk of that time."""
+        self.disk.apply(format5_vote_rows(ID, SECRET.fingerprint))
+        self.replica.format5_votes.load_from_disk()
         await self.replica.disk.wait_until_durable()
 
     async def work(self, after_s=DAY_S / 2):
@@ -140,7 +137,6 @@ async def test_retrying_a_create_after_erasure_leaves_no_hash_of_the_content_on_
     await node.vote()
     await node.merge(tombstone=ERASED)
     assert idempotency_vote_key(ID) not in node.disk.values
-    await node.vote()
     await node.merge(SECRET)
     await node.work()
     assert node.holds(SECRET.fingerprint) == ""

@@ -1,24 +1,21 @@
-"""A key can be reused after its document is gone, and never has two winners at a time."""
+"""The votes that cluster format 5 has left on a disk last as long as their documents."""
 
 import asyncio
 
 import pytest
 
-from kvnode.coordinator.format5.voter import Format5Voter
 from kvnode.model.codec import encode
 from kvnode.model.record import Create, Record
 from kvnode.storage.keys import (
     IDEMPOTENCY_VOTE_PREFIX,
-    idempotency_vote_key,
-    idempotency_vote_time_key,
 )
 from kvnode.topology.ids import id_from_idempotency_key
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk, MemoryEngine
-from tests.support.replicas import disk_failed, new_replica, node_state_of
+from tests.support.replicas import disk_failed, format5_vote_rows, new_replica
 
 ID = id_from_idempotency_key(bytes(16), "", "key")
-FIRST, SECOND, THIRD = (bytes([number]) * 16 for number in (1, 2, 3))
+FIRST, SECOND = (bytes([number]) * 16 for number in (1, 2))
 HOUR_S = 3600
 EXPIRED = Record(Create(b"first", 1000, 2000, bytes(32), FIRST))
 REUSED = Record(Create(b"second", 2000 * HOUR_S, 0, bytes(32), SECOND))
@@ -29,14 +26,15 @@ class Voter:
         self.clock, self.disk = HandCrankedLoop(), MemoryDisk()
         self.clock.now_s = 1.0
         self.engine = MemoryEngine(self.disk, asyncio.get_running_loop(), failed=disk_failed)
-        self.replica = new_replica(self.engine, self.clock, partitions=1, cluster_format=5)
+        self.replica = new_replica(self.engine, self.clock, partitions=1)
 
-    async def vote(self, fingerprint):
-        voted = asyncio.get_running_loop().create_future()
-        Format5Voter(self.replica, node_state_of(self.replica).format).vote_on_idempotency_key(
-            ID, fingerprint, lambda vote, _: voted.set_result(vote)
-        )
-        return await voted
+    def leave_vote(self, fingerprint, counted_ms=None):
+        self.disk.apply(format5_vote_rows(ID, fingerprint, counted_ms))
+        self.replica.format5_votes.load_from_disk()
+        assert self.has_vote()
+
+    def has_vote(self):
+        return self.replica.format5_votes.has_vote(ID)
 
     def receive(self, record):
         return self.replica.merge_verified(ID, encode(ID, record))
@@ -48,43 +46,32 @@ class Voter:
         await self.replica.disk.wait_until_durable()
 
 
-@pytest.mark.parametrize("older_release", [False, True])
-async def test_replica_forgets_its_vote_for_an_idempotency_key_when_it_removes_the_expired_document(
-    older_release,
-):
+@pytest.mark.parametrize("counted_ms", [None, 1000])
+async def test_vote_is_removed_with_the_expired_document(counted_ms):
     voter = Voter()
-    await voter.vote(FIRST)
-    if older_release:
-        voter.engine.delete(idempotency_vote_time_key(ID))
+    voter.leave_vote(FIRST, counted_ms)
     voter.receive(EXPIRED)
     voter.clock.now_s = 2.0 * HOUR_S
-    assert await voter.vote(SECOND) == FIRST
+    assert voter.has_vote()
     await voter.sweep()
     assert not [key for key in voter.disk.values if key.startswith(IDEMPOTENCY_VOTE_PREFIX)]
-    assert await voter.vote(SECOND) == SECOND
 
 
-async def test_replica_forgets_its_vote_for_an_idempotency_key_if_the_document_arrives_expired():
+async def test_vote_is_removed_if_its_document_arrives_expired():
     voter = Voter()
-    await voter.vote(FIRST)
+    voter.leave_vote(FIRST, 1000)
     voter.clock.now_s = 2.0 * HOUR_S
     voter.receive(EXPIRED)
-    assert await voter.vote(SECOND) == SECOND
+    assert not voter.has_vote()
 
 
-@pytest.mark.parametrize("voted_before_the_end", [False, True])
-async def test_replica_keeps_its_vote_for_a_reused_key_when_the_expired_document_arrives_late(
-    voted_before_the_end,
-):
-    """If the vote were cleared, the replica could help to elect a second create for the key."""
+async def test_vote_for_a_reused_key_is_kept_when_the_expired_document_arrives_late():
+    """Without the vote, a new document could get the generation of the one that was voted for."""
     voter = Voter()
-    if voted_before_the_end:
-        await voter.vote(SECOND)
     voter.clock.now_s = 2.0 * HOUR_S
-    assert await voter.vote(SECOND) == SECOND
+    voter.leave_vote(SECOND, voter.clock.wall_ms())
     voter.receive(EXPIRED)
-    assert await voter.vote(THIRD) == SECOND
-    assert voter.disk.values[idempotency_vote_key(ID)] == SECOND
+    assert voter.has_vote()
 
 
 @pytest.mark.parametrize("order", [(EXPIRED, REUSED), (REUSED, EXPIRED)])

@@ -32,7 +32,7 @@ from kvnode.storage.keys import key_vote_key
 from kvnode.topology.ids import id_from_idempotency_key, partition_of
 from tests.support.memory import MemoryDisk
 from tests.support.owners import LoopClock, virtually
-from tests.support.replicas import memory_engine, new_replica, node_state_of
+from tests.support.replicas import memory_engine, new_replica
 
 ID = id_from_idempotency_key(bytes(16), "", "key")
 RETENTION_MS = 100
@@ -155,8 +155,7 @@ class Voter:
     def restart(self):
         self.replica = new_replica(memory_engine(disk=self.disk), self.clock)
         self.replica.load_from_disk()
-        cluster_format = node_state_of(self.replica).format
-        self.voter = KeyVoter(self.replica, cluster_format, self.clock, lambda: 1, 5.0)
+        self.voter = KeyVoter(self.replica, self.clock, lambda: 1)
 
     async def call(self, method, *arguments):
         done = asyncio.get_running_loop().create_future()

@@ -7,8 +7,6 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from kvnode.coordinator.format5.election import election_verdict
-from kvnode.coordinator.quorum import QuorumState
 from kvnode.rpc.frames import FRAME_BYTES_MAX
 from kvnode.topology.claim import assign_owners
 from kvnode.topology.ids import NodeId, PartitionId
@@ -269,10 +267,3 @@ def test_the_largest_layout_that_settings_allow_fits_into_a_frame():
     )
     assert decode_layout(largest.encoded) == largest
     assert len(largest.encoded) < FRAME_BYTES_MAX - 64 * 1024
-
-
-def test_tied_vote_between_creates_stays_undecided_while_the_partition_is_rebalancing():
-    """A replica that became a voter during the move was not asked when the others voted."""
-    bodies = [b"x" * 16, b"y" * 16]
-    assert election_verdict(bodies[0], [*bodies, *bodies], 4) is not QuorumState.PENDING
-    assert election_verdict(bodies[0], [*bodies, *bodies], 4, moving=True) is QuorumState.PENDING

@@ -2,13 +2,14 @@
 
 import hashlib
 import json
+from unittest.mock import patch
 
 import pytest
 
+from cluster.loading import sending
 from cluster.loading.documents import derive_idempotency_key
 from cluster.loading.keys import is_plain_key, key_for_export, protect_key
 from cluster.loading.sending import create_clients
-from docservice import standin
 from docservice.client import Client, NewDocument
 from docservice.client.wire import Request
 from tests.unit.test_export_and_load import export, line, target, write_lines  # noqa: F401
@@ -31,14 +32,6 @@ def erase(cluster, document_id):
         client.delete(document_id, erase=True)
 
 
-@pytest.fixture
-def before_format_6(monkeypatch):
-    """Returns the patch, whose ``undo`` finalizes the upgrade."""
-    with monkeypatch.context() as patch:
-        patch.setattr(standin.MemoryStore, "cluster_format", lambda _: 5)
-        yield patch
-
-
 def test_stored_keys_depend_on_the_secret_and_stay_the_same(target, tmp_path):  # noqa: F811
     file = write_lines(tmp_path / "a.jsonl", *_RECORDS, _RECORDS[0])
     first = target.load(file, "--keep-equal")
@@ -53,12 +46,11 @@ def test_stored_keys_depend_on_the_secret_and_stay_the_same(target, tmp_path):  
     assert counts(target.load(file, "--keep-equal", exit_code=1)) == (0, 4, 1)
 
 
-def test_load_after_the_upgrade_recognises_plain_keys(target, tmp_path, before_format_6):  # noqa: F811
+def test_load_recognises_the_plain_keys_of_an_earlier_release(target, tmp_path):  # noqa: F811
     file = write_lines(tmp_path / "a.jsonl", *_RECORDS[:3])
-    first = target.load(file)
-    assert first["guessable_ids"] == 3
+    with patch.object(sending, "is_plain_key", return_value=False):
+        first = target.load(file)
     assert first["stored"][0]["idempotency_key"] == f"load-{_SHA_256}"
-    before_format_6.undo()
     erase(target, first["stored"][0]["id"])
     again = target.load(file, exit_code=1)
     assert (counts(again), again["stored"]) == ((0, 2, 1), first["stored"][1:])

@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from kvnode.coordinator.context import CoordinatorContext
-from kvnode.coordinator.format5.voter import Format5Voter, Format5VoterHandlers
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.write import Write
 from kvnode.errors import (
@@ -25,6 +24,7 @@ from kvnode.model.codec import LifetimeFamily, decode, encode, header_of, lifeti
 from kvnode.model.record import Create, Record, Tombstone, merge
 from kvnode.replica.handlers import ReplicaHandlers
 from kvnode.replica.hints import decode_hint
+from kvnode.replica.key_voter import KeyVoter, KeyVoterHandlers
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.rpc.timers import DeadlineTracker
@@ -37,7 +37,6 @@ from kvnode.storage.keys import (
     document_id_of,
     expiry_index_key,
     hint_key,
-    idempotency_vote_key,
     pending_repair_key,
     prefix_end_key,
     record_key,
@@ -94,7 +93,6 @@ class Life:
             hints=self.hint_settings,
             owned=lambda partition: partition == 0,
             partitions=PARTITIONS,
-            cluster_format=5,
         )
         assert self.replica.load_from_disk(), "the hash trees belong to the records"
 
@@ -115,11 +113,9 @@ class Life:
         )
         return calls
 
-    def vote(self, document_id, body):
-        calls = []
-        Format5Voter(self.replica, node_state_of(self.replica).format).vote_on_idempotency_key(
-            document_id, body, lambda voted, held: calls.append((voted, held))
-        )
+    def vote(self, document_id):
+        calls, voter = [], KeyVoter(self.replica, self.loop, lambda: 1)
+        voter.prepare(document_id, 1, 1, 1, None, calls.append)
         return calls
 
     def stored(self, document_id):
@@ -146,7 +142,7 @@ def contains(whole, part):
 
 
 class ReplicaLife(RuleBasedStateMachine):
-    """Merges, hints, votes, commits and crashes in any order, checked against dictionaries."""
+    """Merges, hints, commits and crashes in any order, checked against dictionaries."""
 
     def __init__(self):
         super().__init__()
@@ -157,7 +153,6 @@ class ReplicaLife(RuleBasedStateMachine):
         self.hints_acked = {}
         #: The hints that each target has received so far.
         self.delivered = {}
-        self.voted = {}
 
     @rule(document_id=st.sampled_from(OWN_IDS), record=records)
     def merge(self, document_id, record):
@@ -201,20 +196,6 @@ class ReplicaLife(RuleBasedStateMachine):
         if (node, document_id) in self.delivered:
             held.append(self.delivered[node, document_id])
         return reduce(merge, held)
-
-    @rule(document_id=st.sampled_from(OWN_IDS), body=st.sampled_from(BODIES))
-    def vote(self, document_id, body):
-        """Request a vote. Once given, a vote must never change."""
-
-        def answered(voted, held):
-            assert self.voted.setdefault(document_id, voted) == voted
-            assert self.life.disk.values[idempotency_vote_key(document_id)] == voted, "not durable"
-            if held is not None:
-                assert self.life.stored(document_id) is not None
-
-        Format5Voter(
-            self.life.replica, node_state_of(self.life.replica).format
-        ).vote_on_idempotency_key(document_id, body, answered)
 
     @rule(steps=st.integers(1, 4))
     def run(self, steps):
@@ -279,7 +260,7 @@ class ReplicaLife(RuleBasedStateMachine):
 
 
 ReplicaLife.TestCase.settings = settings(max_examples=60, stateful_step_count=25, deadline=None)
-test_acknowledged_writes_hints_and_votes_survive_crashes = ReplicaLife.TestCase
+test_acknowledged_writes_and_hints_survive_crashes = ReplicaLife.TestCase
 
 
 @given(records, records, st.booleans())
@@ -365,8 +346,6 @@ def test_overloaded_replica_rejects_writes_and_schedules_a_repair_for_each_rejec
     life.engine.put(b"much", bytes(PENDING_BYTES_MAX))
     with pytest.raises(Overloaded):
         life.merge(ID, LIVE)
-    with pytest.raises(Overloaded):
-        life.vote(ID, BODIES[0])
     assert life.hold(A2, ID, LIVE) == [False]
     life.loop.run_all()
     assert list(life.disk.values) == [b"much", pending_repair_key(A2, 0)]
@@ -413,7 +392,7 @@ def test_corrupt_record_is_counted_and_cannot_be_read_merged_or_voted_on(damaged
     for attempt in (
         partial(life.replica.get, ID),
         partial(life.merge, ID, record),
-        partial(life.vote, ID, BODIES[0]),
+        partial(life.vote, ID),
     ):
         with pytest.raises(CorruptRecord):
             attempt()
@@ -483,10 +462,10 @@ def test_replica_neither_serves_reads_nor_votes_while_it_is_fenced_or_has_no_lea
     else:
         life.replica.merge_verified(ID, encoded)
     if sure:
-        life.vote(ID, BODIES[0])
+        life.vote(ID)
     else:
         with pytest.raises(NotPartitionOwner if doubt == "no owner" else ReplicaFenced):
-            life.vote(ID, BODIES[0])
+            life.vote(ID)
 
 
 @given(
@@ -566,11 +545,11 @@ def test_all_hints_are_recovered_after_a_restart():
 def test_vote_request_for_an_existing_document_returns_its_record_once_that_is_durable(life):
     """The key's document already exists, so it won an earlier election."""
     life.merge(ID, LIVE)
-    calls = life.vote(ID, BODIES[1])
+    calls = life.vote(ID)
     life.loop.run_until(COMMIT_S / 2)
     assert calls == []
     life.loop.run_all()
-    assert calls == [(BODIES[1], encode(ID, LIVE))]
+    assert [fields[1] for fields in calls] == [encode(ID, LIVE)]
 
 
 def test_rpc_handlers_report_the_size_of_each_response(life):
@@ -580,11 +559,9 @@ def test_rpc_handlers_report_the_size_of_each_response(life):
     replica, capacity = life.replica, new_capacity()
     handlers = {
         **ReplicaHandlers(replica, node_state_of(replica).format, capacity).handlers(),
-        **Format5VoterHandlers(
-            Format5Voter(replica, node_state_of(replica).format), capacity
-        ).handlers(),
+        **KeyVoterHandlers(KeyVoter(replica, life.loop, lambda: 1), capacity).handlers(),
     }
-    questions = [(Op.FETCH, [ID, None]), (Op.VOTE, [ID, BODIES[0]])]
+    questions = [(Op.FETCH, [ID, None]), (Op.PREPARE, [ID, 1, 1, 1, None])]
     for op, fields in (
         *questions,
         (Op.MERGE, [None, False, None, [ID, encoded]]),

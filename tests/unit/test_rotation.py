@@ -21,7 +21,6 @@ from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.rpc.reopening import LaggingPeers
 from kvnode.security.tokens import Grant, Scope
 from kvnode.state.registry import ClusterRegistry
-from kvnode.topology.formats import UpgradeView
 from kvnode.views import routes
 from kvnode.views.credentials import TOKEN_IN_USE_S, CredentialsUpdate, tokens_in_use
 from kvnode.views.members import RegionMembers
@@ -42,7 +41,7 @@ class Hosts:
         )
         create_cluster_directory(root / "prod", settings, hosts, "cd" * 32)
         self.deployed = shutil.copytree(root / "prod", root / "deployed")
-        self.var, self.format = ClusterDirectory(root / "prod"), 6
+        self.var = ClusterDirectory(root / "prod")
         self.files = ClusterFiles(self.var)
         self.nodes = {node.id: self.start(node.id) for node in settings.node}
         monkeypatch.setattr(rotation, "_POLL_INTERVAL_S", 0)
@@ -52,11 +51,9 @@ class Hosts:
         file = self.deployed / f"{name[:2]}.stele"
         certificates = read_credentials(file, name, None, structlog.get_logger()).certificates
         usage = TokenUsage(ClusterRegistry(), SimpleNamespace(wall_ms=int))
-        return CredentialsEndpoints(certificates, usage, lambda: self.format, LaggingPeers)
+        return CredentialsEndpoints(certificates, usage, LaggingPeers)
 
     def respond(self, node, request):
-        if request.route is routes.UPGRADE:
-            return UpgradeView(self.format, 6, True, [])
         endpoints = self.nodes[node.id]
         if request.route is routes.CREDENTIALS:
             return endpoints.report()
@@ -82,16 +79,6 @@ def test_single_steps_change_the_files_first_and_survive_restarts(cluster):
         seen.append((cluster.files.read_ca_key_file().stage.number, *set(cluster.stages()), done))
     assert seen == [(1, 0, False), (1, 1, True), (2, 1, False), (3, 2, False), (3, 3, True)]
     assert "signing_secret" not in cluster.var.cluster_file.read_text()
-
-
-def test_files_stay_readable_by_older_releases_until_the_upgrade_is_finalized(cluster):
-    cluster.format = 5
-    with pytest.raises(CommandError, match="upgrade finalize"):
-        rotation.Rotation(cluster.var).start()
-    for path in cluster.var.root.iterdir():
-        assert not {"generation", "phase", "signing_secrets"} & {
-            line.partition(" =")[0] for line in path.read_text().splitlines()
-        }
 
 
 def test_no_secret_goes_to_an_address_that_the_node_file_does_not_name(cluster):

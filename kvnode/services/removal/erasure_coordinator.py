@@ -49,7 +49,6 @@ from kvnode.services.removal.messages import (
 )
 from kvnode.services.removal.progress import NodeProgress, summarize_order
 from kvnode.store import SubjectErasure
-from kvnode.topology.formats import ERASURE_ORDERS_FORMAT
 from kvnode.topology.ids import NodeId
 
 _Response = TypeVar("_Response", bound=msgspec.Struct)
@@ -123,9 +122,8 @@ class ErasureCoordinator(ServiceBase):
     ) -> dict[NodeId, _Response | RpcFailure]:
         """Send a request to this node and all members, except in regions that are declared gone.
 
-        The ``skipped`` nodes count as unreachable. Raises UpgradeNotFinalized.
+        The ``skipped`` nodes count as unreachable.
         """
-        self._node_state.format.require(ERASURE_ORDERS_FORMAT, "this erasure")
         requester, message = (
             Requester(self._transport, self._clock, timeout_s),
             encode_message(request),

@@ -9,7 +9,6 @@ from kvnode.coordinator.keyed import IdempotentCreates
 from kvnode.services.layout.courier import LayoutCourier
 from kvnode.services.layout.transfer import PartitionTransfer
 from kvnode.services.membership.lease_manager import LeaseManager
-from kvnode.state.cluster_state import ClusterFormat
 from kvnode.topology import layout
 from kvnode.topology.ring import Ring
 from tests.simulation import test_raising_copies as tests
@@ -22,7 +21,6 @@ _OUTDATED = first_failing(tests.test_an_outdated_document_service_gets_the_curre
 _REGIONS = first_failing(tests.test_each_quorum_needs_each_regions_own_majority)
 _TAKES = first_failing(tests.test_takes_work_as_soon_as_they_need_the_new_replica)
 _OLD_DISK = first_failing(tests.test_a_disk_from_before_the_raise_does_not_serve_alone)
-_FORMAT = first_failing(tests.test_a_raise_needs_a_finalized_upgrade)
 _LEASE = first_failing(
     tests.test_a_lease_expires_once_two_other_replicas_could_purge_without_the_node
 )
@@ -109,8 +107,3 @@ def empty_founder_serves_at_once(self, original):
 @instead(LayoutCourier, "deliver_if_disconnected", "a1 is alone", _FOUNDER)
 async def layout_not_delivered_to_founder(self):
     """A node that rejects all its peers as unknown never learns of them."""
-
-
-@instead(ClusterFormat, "require", "DID NOT RAISE", _FORMAT)
-def copies_raised_before_finalizing(self, number, feature):
-    """A raise starts while nodes of the previous release may be members."""

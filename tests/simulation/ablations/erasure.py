@@ -19,7 +19,6 @@ from kvnode.replica.votes import KeyVotes
 from kvnode.services.removal.erased_copy_cleaner import ErasedCopyCleaner
 from tests.simulation import test_antientropy, test_erasure
 from tests.simulation.ablations import ablation, played
-from tests.simulation.formats import in_format
 
 
 def _unmarked(prefix, check):
@@ -78,7 +77,7 @@ def replaced_vote_not_marked(patch):
     _skip_marks(patch, KeyVotes.put)
 
 
-@_unmarked("v", in_format(5)(played("keys", purges=1)))
+@_unmarked("v", partial(test_erasure.test_vote_of_format_5_is_erased_with_its_document, 0))
 def deleted_format5_vote_not_marked(patch):
     _skip_marks(patch, Format5Votes.delete_vote)
 

@@ -31,8 +31,8 @@ def export_names_no_tenant(*_):
 
 
 @instead(documents, "prepare_document", "a key is lost", exported_and_loaded)
-def document_does_not_record_its_key(original, new, entropy, cluster_format, tenant):
-    return replace(original(replace(new, key=None), entropy, cluster_format, tenant), key=new.key)
+def document_does_not_record_its_key(original, new, entropy, tenant):
+    return replace(original(replace(new, key=None), entropy, tenant), key=new.key)
 
 
 @instead(bulk, "to_new_document", "a TTL is extended", exported_and_loaded)

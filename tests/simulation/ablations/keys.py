@@ -273,11 +273,6 @@ def fenced_replicas_keep_votes(*_):
 _BLOCKED = _scenario("key_that_format_5_has_blocked_gets_generation_1")
 
 
-@instead(KeyVoter, "_require_format5_elections_ended", "may still be running", _BLOCKED)
-def format_5_elections_not_awaited(self):
-    """A new document could replace one that an election of format 5 is about to acknowledge."""
-
-
 @instead(Ballot, "prepare", "assert None", _BLOCKED)
 async def format_5_votes_ignored(self, original, rank, **how):
     await original(self, rank, **how)

@@ -393,11 +393,11 @@ def watermark_sent_before_it_is_durable(patch):
         pass
 
     async def tell(self):
-        replica, self._replica = self._replica, SimpleNamespace(wait_until_durable=at_once)
+        disk, self._disk = self._disk, SimpleNamespace(wait_until_durable=at_once)
         try:
             await original(self)
         finally:
-            self._replica = replica
+            self._disk = disk
 
     patch.setattr(WatermarkAggregator, "_send_watermarks_directly", tell)
 

@@ -5,13 +5,11 @@ from itertools import islice
 
 from docservice.documents import DocumentService
 from docservice.session import Session
-from kvnode.client import ClusterClient
 from kvnode.coordinator import regions
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.regions import CrossRegionReader
 from kvnode.model.record import VersionSeenByClient, region_name_hash
 from kvnode.rpc.requests import request_with_failover
-from kvnode.topology.formats import OLDEST_FORMAT
 from kvnode.topology.rings import Rings
 from tests.simulation import test_sessions
 from tests.simulation.ablations import (
@@ -21,9 +19,6 @@ from tests.simulation.ablations import (
     played,
     trusting_replicas,
     without_comparing,
-)
-from tests.simulation.test_reused_keys import (
-    test_document_service_does_not_guess_the_cluster_format_while_it_starts,
 )
 
 
@@ -156,14 +151,3 @@ async def one_node_of_the_other_region_asked(transport, clock, nodes, *rest):
 def no_time_left_for_other_regions(now_s, deadline_s):
     """The read waits for this region until the request's deadline."""
     return deadline_s
-
-
-@instead(
-    ClusterClient,
-    "cluster_format",
-    "was deleted or has expired",
-    partial(test_document_service_does_not_guess_the_cluster_format_while_it_starts, 0),
-)
-def starting_service_assumes_the_oldest_format(self):
-    """A session's delete then hides the later document of a reused key."""
-    return self._cluster_format or OLDEST_FORMAT

@@ -5,7 +5,7 @@ from math import inf
 
 from kvnode.coordinator import read
 from kvnode.coordinator.read import Read
-from kvnode.replica import handlers, pauses
+from kvnode.replica import pauses
 from kvnode.replica.partition_states import PartitionStates
 from kvnode.replica.pauses import PauseDetector
 from kvnode.services.repair import catchup
@@ -106,17 +106,6 @@ def right_to_answer_alone_never_withdrawn(self):
 def probation_counts_toward_read_quorums(self):
     """A rebuilt replica and the stale replica that it was rebuilt from form a read quorum."""
     return False
-
-
-@ablation(
-    _SERVED,
-    partial(
-        tests.test_coordinator_of_the_previous_release_does_not_count_a_replica_on_probation, 0
-    ),
-)
-def probation_hidden_from_older_coordinators(patch):
-    """A coordinator that accepts no caveat gets the ordinary response."""
-    patch.setattr(handlers, "FetchCaveat", type("Hidden", (), {"ON_PROBATION": None}))
 
 
 @instead(

@@ -24,7 +24,6 @@ _REPEAT = served(
     tests.test_repeat_succeeds_only_if_the_document_has_its_subjects, tests.put, "a", "c"
 )
 _HEADER = served(tests.test_json_create_does_not_ignore_the_header, tests.create)
-_FORMAT = served(tests.test_subjects_wait_for_the_upgrade, tests.create)
 _KEY_ID = served(
     tests.test_rejects_exported_hashes_that_no_erasure_would_find, {"subject_key_id": "0"}
 )
@@ -38,11 +37,6 @@ def repeated_put_drops_its_subjects(held, wanted):
 @instead(inputs, "_reject_header_unless_foreign", "201", _HEADER)
 def json_create_ignores_the_subject_header(_):
     """The document is stored without the subjects in the header."""
-
-
-@instead(SubjectService, "_require_format", "201", _FORMAT)
-def subjects_are_stored_before_the_upgrade(_):
-    """Nodes of the previous release store the document without indexing it."""
 
 
 @instead(SubjectService, "hashes_to_store", "201", _KEY_ID)

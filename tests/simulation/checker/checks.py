@@ -360,8 +360,6 @@ def _refusals_without_effect(origins, history, evidence):
         if not evidence.exempt(
             stored_as,
             weak_loser=any(may_lose_late(op, evidence.bounds) for op in creates),
-            # There, a create that a delete overtakes is stored, and then rejected.
-            format_5=any(op.is_old_format and op.lost_its_key for op in creates),
         ):
             refused = "; ".join(map(str, creates))
             yield Violation("I12", f"refused and stored: {refused}", stored_as)

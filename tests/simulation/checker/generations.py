@@ -144,8 +144,7 @@ class _Key:
         return self.evidence.exempt(self.document_id, **applies)
 
     def violation(self, invariant, what, known=None):
-        if not self.exempt(format_5=any(op.is_old_format for op in self.operations)):
-            yield Violation(invariant, what, self.document_id, known=known)
+        yield Violation(invariant, what, self.document_id, known=known)
 
     def loss(self, invariant, what, at_s, *documents):
         """Yield a violation unless one of the documents may have ended by this time."""

@@ -69,8 +69,6 @@ class Operation(msgspec.Struct, eq=False):
     answer: Answer = None
     #: Whether a client library has sent it, and may have repeated it on several nodes.
     may_be_retried: bool = False
-    #: Whether some node used a cluster format in which keys have no generations.
-    is_old_format: bool = False
     #: Whether the quorum 1, 2 or 3 was sent as "one", "quorum" or "all". A level must keep the
     #: promises that it has with three copies, whatever the replication factor is at the time.
     is_by_level: bool = False

@@ -2,9 +2,10 @@
 
     service.py         the entry point of every protocol: authentication and quotas
     authentication.py  checks tokens                   quotas.py   per-tenant rate limits
-    documents.py       creates, reads, deletes and takes documents
+    documents.py       one tenant's documents; it assembles the next three
+    creates.py         reads.py        deletes.py, which also takes documents
+    outcomes.py        their results and errors
     keys.py            the rules for write-once keys, for /objects and Redis
-    localgets.py       the fast path of a get at a quorum of two
     generations.py     limits a delete to one generation of a key
     elections.py       creates that prefer an election, and their fallback
     subjects.py        the people whose data a document holds
@@ -12,6 +13,7 @@
     creation.py        the ids and the records of new documents
     consistency.py     how many replicas a request needs
     session.py         read-your-writes session tokens
+    session_rules.py   what a session proves about a document
     events.py          logs creates and deletes
     tenants.py         a tenant's view of the store, which counts and traces calls
     http/              serves the API                  client/     the Python client
@@ -20,6 +22,6 @@
     process.py         start-up code shared by nodes and standalone document services
     standin.py         runs the API in memory, for application tests
 
-All decisions about a document are made in ``documents.py``, and those about a key in ``keys.py``.
+The adapters make no decision about a document or a key.
 ``client/`` imports nothing from the other modules.
 """

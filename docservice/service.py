@@ -19,13 +19,14 @@ from typing import Final
 import msgspec
 
 from docservice.authentication import Authenticator
-from docservice.documents import DEFAULT_TENANT, DocumentService
+from docservice.documents import DocumentService
 from docservice.events import DocumentEventLogger
 from docservice.key_hashes import KeyHasher
 from docservice.keys import KeyService
 from docservice.quotas import QuotaAccount, Quotas
 from docservice.session import SessionTokenCodec
 from docservice.subjects import SubjectService
+from docservice.tenants import DEFAULT_TENANT
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.model.subjects import SubjectHasher
 from kvnode.runtime.log import Log
@@ -183,7 +184,7 @@ class Service:
             self._store, self._eraser, hasher, documents.receipt_signer, tenant
         )
         keys, key_hasher = (
-            KeyService(documents, self._clock),
+            KeyService(documents),
             KeyHasher(self._store, self._secret, tenant),
         )
         return Caller(documents, keys, subjects, key_hasher, grant, account)

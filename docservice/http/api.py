@@ -235,19 +235,17 @@ class DocumentApi:
             options = self.parse_quorums(query).read
             deadline_s = self._now_s() + parse_timeout_ms(headers, self.timeout_ms_max) / 1000
             require_json_accepted(headers)
-            found = documents.read_local(document_id, options, session)
-        else:
-            options, deadline_s, found = fast_path_miss.options, fast_path_miss.deadline_s, None
-        is_local = found is not None
-        if found is None:
             found = await documents.read(document_id, options, deadline_s, session)
+        else:
+            options, deadline_s = fast_path_miss.options, fast_path_miss.deadline_s
+            found = await documents.read_from_replicas(document_id, options, deadline_s, session)
         if not CONDITIONAL_HEADERS.isdisjoint(headers) and is_not_modified(
             headers, found.stored_document
         ):
             reply = replies.not_modified_response(found, session, by_key=by_key)
         else:
             reply = replies.document_response(document_id, found, session, by_key=by_key)
-        reply.used_native_core = is_local
+        reply.used_native_core = found.used_native_core
         if by_key:
             replies.add_content_location(reply, document_id)
         reply.head += self.routing_hints.routing_header_line(document_id, documents.tenant)

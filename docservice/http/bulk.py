@@ -28,13 +28,7 @@ from msgspec import UNSET
 
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument, content_as_bytes
-from docservice.documents import (
-    DocumentDeleted,
-    DocumentNotFound,
-    DocumentService,
-    EraseResult,
-    FoundDocument,
-)
+from docservice.documents import DocumentService
 from docservice.elections import create_preferring_election
 from docservice.events import GetLogFields
 from docservice.http.bodies import (
@@ -58,6 +52,8 @@ from docservice.http.headers import (
 from docservice.http.problems import quote_safely, rejection_with_advice
 from docservice.http.replies import ReplyWriter
 from docservice.http.server.messages import Headers, RequestRefused
+from docservice.outcomes import DocumentDeleted, DocumentNotFound, EraseResult, FoundDocument
+from docservice.reads import PendingRead
 from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.errors import ShortOfMemory, StoreError
@@ -222,10 +218,9 @@ class BulkRunner:
             _raise_if_response_full(request)
             return result
 
-        async def read(document_id: DocumentId) -> _OperationResult:
+        async def finish(read: PendingRead) -> _OperationResult:
             try:
-                found = await documents.read(document_id, options, request.deadline_s, session)
-                return encode_found(document_id, found)
+                return encode_found(read.document_id, await read.finish())
             except Exception as error:  # noqa: BLE001 (see rule 2)
                 return error
 
@@ -242,16 +237,16 @@ class BulkRunner:
                 try:
                     document_id = _target_document_id(operation, documents)
                     _raise_if_response_full(request)
-                    found = documents.read_local(document_id, options, session)
-                    results.append(
-                        _PENDING_RESULT if found is None else encode_found(document_id, found)
-                    )
+                    begun = documents.begin_read(document_id, options, request.deadline_s, session)
+                    if isinstance(begun, FoundDocument):
+                        results.append(encode_found(document_id, begun))
+                        continue
                 except Exception as error:  # noqa: BLE001 (see rule 2)
                     results.append(error)
                     continue
-                if found is None:
-                    request.used_slow_path = True
-                    yield read(document_id)
+                results.append(_PENDING_RESULT)
+                request.used_slow_path = True
+                yield finish(begun)
 
         remote_results = iter(await run_concurrently(read_locally_or_yield()))
         return [next(remote_results) if result is _PENDING_RESULT else result for result in results]

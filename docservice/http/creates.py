@@ -12,7 +12,6 @@ import msgspec
 
 from docservice.consistency import Quorums
 from docservice.creation import CREATE_BYTES_PER_CONTENT_BYTE, NewDocument
-from docservice.documents import CreateSuccess
 from docservice.elections import create_preferring_election
 from docservice.http.bodies import (
     SMALL_CREATE_BODY_BYTES_MAX,
@@ -44,6 +43,7 @@ from docservice.http.inputs import INPUTS
 from docservice.http.replies import DOCUMENTS_ROUTE, Reply, ReplyWriter
 from docservice.http.routing import RoutingHints
 from docservice.http.server.messages import ClientGone, HttpExchange, Request, RequestRefused
+from docservice.outcomes import CreateSuccess
 from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.errors import StoreError

@@ -3,7 +3,7 @@
 Each step of a read costs about a microsecond in Python, and together the steps would double the
 cost of the request. The native core therefore runs three of them in one call: it decodes the
 session, looks up the document, and formats the response. For a conditional read or a HEAD,
-``DocumentApi`` calls the same native steps one at a time.
+``docservice.reads`` takes the same native steps one at a time.
 
 Rules
 -----
@@ -43,6 +43,7 @@ from docservice.http.replies import (
 )
 from docservice.http.server.messages import HandlerResult, HttpExchange, RequestRefused
 from docservice.http.traces import RequestTraces
+from docservice.reads import QUORUM_OF_TWO
 from docservice.service import Caller, Service
 from kvnode import native
 from kvnode.admin.metrics.requests import HttpMetrics
@@ -51,8 +52,6 @@ from kvnode.model.attributes import client_attributes_json
 from kvnode.runtime.work import start
 from kvnode.store import LocalReplica, ReadOptions
 
-#: The read quorum of rule 3: this node and one peer.
-_QUORUM_OF_TWO: Final = 2
 #: A read that only has a token has none of these headers, so one test covers them all.
 _READ_OPTION_HEADERS: Final = CONDITIONAL_HEADERS | {SESSION_HEADER, ACCEPT, TIMEOUT_HEADER}
 #: The exchange, route, path, query and caller, as ``DocumentApi.respond`` takes them.
@@ -84,13 +83,13 @@ class LocalReadFastPath:
         )
         self._native_responder = native.core.ReadResponder(
             service.session_tokens.key,
-            documents.region_tag,
-            documents.purge_delay_min_ms,
+            documents.sessions.region_tag,
+            documents.sessions.purge_delay_min_ms,
             documents.partitions,
             client_attributes_json,
             *api.replies.native_response_template(),
             replica_acks_header(1, 1, documents.copies),
-            replica_acks_header(_QUORUM_OF_TWO, _QUORUM_OF_TWO, documents.copies),
+            replica_acks_header(QUORUM_OF_TWO, QUORUM_OF_TWO, documents.copies),
         )
         #: The durations of reads at R=1 that the metrics don't have yet, by route.
         self._unflushed_durations_s: dict[str, list[float]] = {
@@ -170,7 +169,7 @@ class LocalReadFastPath:
                 deadline_s = started_s + effective_timeout_ms / 1000
                 wanted = *located, name, session
                 return partial(self._relay_read, read, wanted, options, started_s, deadline_s)
-        elif options.quorum == _QUORUM_OF_TWO:
+        elif options.quorum == QUORUM_OF_TWO:
             found = self._native_responder.prepare(database, tenant, now_ms, name, session)
             if found is not None and self._local_replica.can_read_locally(found[0]):
                 read = exchange, route, path, query, caller

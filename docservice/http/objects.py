@@ -19,7 +19,6 @@ import msgspec
 
 from docservice.client.arguments import KEY_RULE
 from docservice.creation import CREATE_BYTES_PER_CONTENT_BYTE, NewDocument
-from docservice.documents import ContentTooLarge
 from docservice.http.conditions import CONDITIONAL_HEADERS, is_not_modified, parse_delete_condition
 from docservice.http.digests import DIGEST_HEADERS, verify_digests
 from docservice.http.headers import (
@@ -42,6 +41,7 @@ from docservice.http.ranges import requested_range
 from docservice.http.replies import OBJECTS_PREFIX, Reply, ReplyWriter
 from docservice.http.server.messages import Headers, HttpExchange, Request, RequestRefused
 from docservice.keys import KeyQuorums, KeyService, UnchangedPutResult, object_quorums
+from docservice.outcomes import ContentTooLarge
 from docservice.service import Caller
 from docservice.session import Session
 from docservice.subjects import InvalidSubjects
@@ -99,8 +99,7 @@ class ObjectApi:
     ) -> Reply:
         headers = request.headers
         deadline_s = self._now_s() + self._request_timeout_s(headers)
-        local = keys.get_local(key, quorums, session)
-        found = local or await keys.get(key, quorums, deadline_s, session)
+        found = await keys.get(key, quorums, deadline_s, session)
         if not CONDITIONAL_HEADERS.isdisjoint(headers) and is_not_modified(
             headers, found.stored_document
         ):
@@ -108,7 +107,7 @@ class ObjectApi:
         else:
             part = requested_range(request, found.stored_document)
             reply = self._replies.raw_content_response(found, session, part)
-        reply.used_native_core = local is not None
+        reply.used_native_core = found.used_native_core
         return reply
 
     async def _put(

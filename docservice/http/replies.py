@@ -15,7 +15,6 @@ from http import HTTPStatus
 from typing import Final
 
 from docservice.client.errors import PROBLEM_TYPE_PREFIX
-from docservice.documents import CreateSuccess, EraseResult, FoundDocument
 from docservice.http.bodies import JsonBodyEncoder, created_document_json, encode_json, erasure_json
 from docservice.http.conditions import etag_of
 from docservice.http.cors import Cors
@@ -23,6 +22,7 @@ from docservice.http.credentials import www_authenticate_header
 from docservice.http.headers import trace_id
 from docservice.http.problems import MEDIA_TYPE, Problem, problem_from_exception
 from docservice.http.server.messages import Headers, Request, RequestRefused, Response
+from docservice.outcomes import CreateSuccess, EraseResult, FoundDocument
 from docservice.quotas import QuotaAccount, QuotaExceeded
 from docservice.session import Session, SessionTokenCodec
 from kvnode import native

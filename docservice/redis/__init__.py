@@ -5,6 +5,7 @@
     parser.py       parses commands                 replies.py     encodes values and errors
     dispatch.py     the table of commands; admits, runs and counts each
     keyspace.py     the commands that read, write and delete keys
+    prepared_get.py a GET that waits for one peer
     arguments.py    parses their keys and options
     client.py       the state of a connection, and commands such as AUTH and HELLO
     metrics.py      counts of commands and connections

@@ -28,7 +28,6 @@ from typing import Final
 import msgspec
 
 from docservice.creation import CREATE_BYTES_PER_CONTENT_BYTE
-from docservice.localgets import PreparedGet
 from docservice.redis.client import UNAUTHENTICATED_COMMAND_BYTES_MAX, Client
 from docservice.redis.dispatch import Command, CommandOutcome, Dispatcher, KeyCommand
 from docservice.redis.parser import (
@@ -38,6 +37,7 @@ from docservice.redis.parser import (
     ProtocolError,
     parse_single_argument_command,
 )
+from docservice.redis.prepared_get import PreparedGet
 from docservice.redis.replies import CommandError
 from kvnode.capacity.capacity import SMALL_BYTES_MAX, MemoryReservation
 from kvnode.capacity.listener import ClientListener, ConnectionAdmission

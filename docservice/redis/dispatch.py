@@ -16,17 +16,16 @@ from typing import Any, Final
 import msgspec
 
 from docservice.authentication import TokenMissing
-from docservice.keys import KeyQuorums, KeyService, redis_quorums
-from docservice.localgets import QUORUM_OF_TWO, LocalGetFastPath, PreparedGet
+from docservice.keys import KeyService
 from docservice.quotas import QuotaAccount
+from docservice.reads import PendingRead
 from docservice.redis import replies
-from docservice.redis.arguments import to_idempotency_key
 from docservice.redis.client import NO_TRANSACTIONS_MESSAGE, Client, ClientCommands
-from docservice.redis.keyspace import KeyCommands, ReplyOrCoroutine, resume_get
+from docservice.redis.keyspace import KeyCommands, ReplyOrCoroutine, finish_get
 from docservice.redis.metrics import UNKNOWN_COMMAND_LABEL, RedisMetrics
 from docservice.redis.parser import ARGUMENTS_MAX
+from docservice.redis.prepared_get import PreparedGet
 from docservice.service import Caller, Service
-from kvnode import native
 from kvnode.admin.metrics.requests import DurationHistogram
 from kvnode.errors import drop_tracebacks
 from kvnode.runtime.log import Log
@@ -66,7 +65,7 @@ class KeyCommand(msgspec.Struct, frozen=True):
     name: str
     arity: range
     latency_histogram: DurationHistogram
-    run: Callable[[Client, KeyService, list[bytes]], ReplyOrCoroutine]
+    run: Callable[[Client, KeyService, list[bytes]], ReplyOrCoroutine | PendingRead]
     scopes: tuple[Scope, ...]
     takes_many_keys: bool
 
@@ -111,13 +110,6 @@ class Dispatcher:
             _reject_unknown_command,
         )
         self._get = self._commands[b"GET"]
-        self._local_gets: LocalGetFastPath | None = None
-        replica, quorums = service.local_replica, redis_quorums(settings)
-        if native.core is not None and replica is not None and quorums.read.quorum == QUORUM_OF_TWO:
-            histogram = self._get.latency_histogram
-            self._local_gets = LocalGetFastPath(
-                service, replica, quorums, clock, replies.bulk_string, histogram, self._resume_get
-            )
 
     def find_command(self, name: bytes) -> Command:
         return self._commands.get(name) or self._commands.get(name.upper(), self._unknown_command)
@@ -134,18 +126,16 @@ class Dispatcher:
                 caller = self._service.anonymous_caller or self._authorize_and_charge_quota(
                     client, command, arguments
                 )
-                if command is self._get and (gets := self._local_gets) is not None:
-                    null = replies.NULL_REPLY_BY_PROTOCOL[client.resp_version]
-                    key = to_idempotency_key(arguments[1])
-                    prepared = gets.prepare(caller, key, null, started_s)
-                    if prepared is not None:
-                        return prepared
                 account = caller.quota_account
                 outcome = command.run(client, caller.key_service, arguments)
             else:
                 outcome = command.run(client, arguments)
         except Exception as error:  # noqa: BLE001 (see rule 3)
             return self.reject(error, command, self._now_s() - started_s)
+        if isinstance(outcome, PendingRead):
+            null = replies.NULL_REPLY_BY_PROTOCOL[client.resp_version]
+            get = PreparedGet(outcome, null, account, started_s, self._count_get, self._resume_get)
+            return self._resume_get(get) if outcome.unconfirmed is None else get
         if not isinstance(outcome, bytes):
             return self._await_reply(command, outcome, account, started_s)
         if account is not None:
@@ -177,9 +167,14 @@ class Dispatcher:
             caller.quota_account.charge(sum(map(len, arguments)), requests=more_keys)
         return caller
 
-    def _resume_get(self, get: PreparedGet, quorums: KeyQuorums) -> Coroutine[Any, Any, bytes]:
-        account = get.caller.quota_account
-        return self._await_reply(self._get, resume_get(get, quorums), account, get.started_s)
+    def _count_get(self, get: PreparedGet, reply: bytes) -> None:
+        if get.quota_account is not None:
+            get.quota_account.charge(len(reply))
+        self._get.latency_histogram.add(self._now_s() - get.started_s)
+
+    def _resume_get(self, get: PreparedGet) -> Coroutine[Any, Any, bytes]:
+        reading = finish_get(get.read, get.missing_reply)
+        return self._await_reply(self._get, reading, get.quota_account, get.started_s)
 
     async def _await_reply(
         self,
@@ -232,7 +227,7 @@ def _key_commands(commands: KeyCommands, metrics: RedisMetrics) -> list[Command]
         name: str,
         arity_min: int,
         arity_max: int,
-        run: Callable[[Client, KeyService, list[bytes]], ReplyOrCoroutine],
+        run: Callable[[Client, KeyService, list[bytes]], ReplyOrCoroutine | PendingRead],
         *scopes: Scope,
         takes_many_keys: bool = False,
     ) -> KeyCommand:

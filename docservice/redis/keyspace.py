@@ -15,9 +15,15 @@ from contextlib import aclosing
 from typing import Any, Final
 
 from docservice.creation import NewDocument
-from docservice.documents import FoundDocument
-from docservice.keys import KeyNotFound, KeyQuorums, KeyService, UnchangedPutResult, redis_quorums
-from docservice.localgets import PreparedGet
+from docservice.keys import (
+    KeyNotFound,
+    KeyService,
+    UnchangedPutResult,
+    finish_key_read,
+    redis_quorums,
+)
+from docservice.outcomes import FoundDocument
+from docservice.reads import PendingRead
 from docservice.redis.arguments import parse_set_options, to_idempotency_key, ttl_seconds
 from docservice.redis.client import Client
 from docservice.redis.replies import (
@@ -62,14 +68,12 @@ class KeyCommands:
 
     # Reading.
 
-    def get(self, client: Client, keys: KeyService, arguments: list[bytes]) -> ReplyOrCoroutine:
-        key = to_idempotency_key(arguments[1])
-        found = keys.get_local(key, self._quorums, Session())
-        if found is not None:
-            return bulk_string(found.stored_document.content)
-        return self._fetch_and_encode_value(
-            self._read, keys, key, NULL_REPLY_BY_PROTOCOL[client.resp_version]
-        )
+    def get(self, _: Client, keys: KeyService, arguments: list[bytes]) -> bytes | PendingRead:
+        key, deadline_s = to_idempotency_key(arguments[1]), self._now_s() + self._timeout_s
+        begun = keys.begin_get(key, self._quorums, deadline_s, Session())
+        if isinstance(begun, PendingRead):
+            return begun
+        return bulk_string(begun.stored_document.content)
 
     def mget(self, client: Client, keys: KeyService, arguments: list[bytes]) -> ReplyOrCoroutine:
         return self._fetch_and_encode_values(
@@ -266,12 +270,12 @@ class KeyCommands:
                 await next_iteration()
 
 
-async def resume_get(get: PreparedGet, quorums: KeyQuorums) -> bytes:
-    """Finish a GET whose local record no peer has confirmed."""
+async def finish_get(read: PendingRead, missing_reply: bytes) -> bytes:
+    """Finish a GET that needs other nodes."""
     try:
-        found = await get.caller.key_service.get(get.key, quorums, get.deadline_s, Session())
+        found = await finish_key_read(read)
     except KeyNotFound:
-        return get.missing_reply
+        return missing_reply
     return bulk_string(found.stored_document.content)
 
 

@@ -20,7 +20,7 @@ Rules: tenant isolation
    such an id is a hash that already includes the tenant's name.
 6. Anyone who knows an id both masked and unmasked can compute the mask, and can address other
    tenants' documents. Only those that record their tenant are then still protected
-   (``docservice.documents``), so clients must never see stored ids.
+   (``docservice.tenants``), so clients must never see stored ids.
 
 Source: RFC 9562 (text section 4, UUIDv7 section 5.7, UUIDv8 section 5.8).
 """

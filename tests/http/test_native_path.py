@@ -190,13 +190,13 @@ async def test_slow_read_on_the_native_path_records_a_trace_span(served, monkeyp
     assert (span.name, span.document_id) == (f"GET {DOCUMENT_BY_ID_ROUTE}", path.rpartition("/")[2])
 
 
-async def test_bulk_reads_use_the_native_path_unless_they_need_a_quorum_or_are_traced(served):
+async def test_bulk_reads_use_the_native_path_unless_they_need_three_replicas_or_are_traced(served):
     name = (await create(served)).rpartition("/")[2]
     body = json.dumps({"operations": [{"op": "get", "id": name}]}).encode()
     responses = []
     for query, headers, is_native in (
         ("", {}, True),
-        ("?r=2", {}, False),
+        ("?r=3", {}, False),
         ("", {"traceparent": UNSAMPLED[:-1] + "1"}, False),
     ):
         before = served.store.arrived
@@ -204,6 +204,19 @@ async def test_bulk_reads_use_the_native_path_unless_they_need_a_quorum_or_are_t
         assert served.metrics.native[-1] == (served.store.arrived == before) == is_native
     assert len({(one.body, one.headers["stele-session"]) for one in responses}) == 1
     assert served.calls.local_quorum_histograms["read"][1].count_by_outcome["ok"] == 2
+
+
+@pytest.mark.parametrize("path", ["/objects/k?r=2", "/documents?key=k&r=2"])
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+async def test_every_route_reads_at_a_quorum_of_two_with_one_confirmation(served, path, method):
+    await served.call("PUT", "/objects/k", b"text")
+    responses = []
+    for served.own.confirms in (True, False):
+        before = served.store.arrived
+        responses.append(await served.call(method, path))
+        assert served.store.arrived - before == (not served.own.confirms)
+    assert len({(r.status, r.body, r.headers["stele-session"]) for r in responses}) == 1
+    assert responses[0].status == 200
 
 
 async def test_create_log_events_have_the_request_id_and_are_rate_limited(served):

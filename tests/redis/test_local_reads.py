@@ -32,6 +32,7 @@ async def start_get(served, wire):
     served.http.own.confirm_with_peer = lambda *arguments: pending.extend(arguments)
     wire.send(command("GET", "k"))
     await until(lambda: pending)
+    del served.http.own.confirm_with_peer
     *_, options, _, done = pending
     return options, done
 

@@ -13,9 +13,10 @@ from msgspec.structs import replace
 
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument, content_as_bytes
-from docservice.documents import DEFAULT_TENANT, CreateSuccess
 from docservice.keys import KeyNotFound, KeyService
+from docservice.outcomes import CreateSuccess
 from docservice.session import Session, SessionTokenCodec
+from docservice.tenants import DEFAULT_TENANT
 from kvnode.errors import StoreError
 from kvnode.runtime.work import await_callback_result
 from kvnode.store import ReadOptions, WriteOptions, fit_quorum
@@ -183,7 +184,7 @@ class Clients:
 
     async def _request_by_key(self, call, kind, via, key, options, **how):
         def with_keys(documents, _, *rest):
-            return call(KeyService(documents, self.machines[via].clock), *rest)
+            return call(KeyService(documents), *rest)
 
         self.reused_ids.add(id_of_key(key))
         how |= {"key": key, "sloppy": options.sloppy, "each_region": options.quorum_in_each_region}

@@ -14,7 +14,7 @@ Rules
 import asyncio
 from math import inf
 
-from docservice.documents import CreateSuccess, DocumentDeleted, FoundDocument
+from docservice.outcomes import CreateSuccess, DocumentDeleted, FoundDocument
 from kvnode.model.record import NEVER_EXPIRES_MS
 from tests.simulation.checker.checks import Violation
 from tests.simulation.checker.history import Kind

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 from itertools import islice
 
-from docservice.documents import DocumentDeleted, DocumentNotFound
+from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.admin.reports import report_status
 from kvnode.errors import Unavailable
 from kvnode.model.codec import lifetime_of

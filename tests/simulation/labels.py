@@ -8,7 +8,7 @@ from functools import cache
 
 import msgspec
 
-from docservice.documents import DEFAULT_TENANT
+from docservice.tenants import DEFAULT_TENANT
 from kvnode.model.subjects import SubjectHasher
 from kvnode.topology.ids import derive_tenant_id_xor_mask, xor_id_with_tenant_mask
 from tests.simulation.machine import SECRET

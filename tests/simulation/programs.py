@@ -21,7 +21,7 @@ import pytest
 from docservice.client import AsyncClient, How, NewDocument, SteleError, errors, wire
 from docservice.client.model import CreatedDocument, Document
 from docservice.client.transport import HttpTransport
-from docservice.documents import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
+from docservice.outcomes import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, Unavailable, WriteTimeout
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record
 from kvnode.store import ReadOptions, ReadResult, WriteOptions, WriteResult

@@ -14,8 +14,8 @@ import asyncio
 from contextlib import suppress
 from itertools import cycle
 
-from docservice.documents import DocumentDeleted, DocumentNotFound
 from docservice.keys import redis_quorums
+from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.errors import IdempotencyKeyDeleted, StoreError
 from kvnode.model.record import Status
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S

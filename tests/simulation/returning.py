@@ -19,8 +19,9 @@ import asyncio
 import msgspec
 
 from docservice.creation import NewDocument
-from docservice.documents import DEFAULT_TENANT, CreateSuccess
+from docservice.outcomes import CreateSuccess
 from docservice.session import Session
+from docservice.tenants import DEFAULT_TENANT
 from kvnode.errors import CannotStart
 from kvnode.storage.keys import ACCESS_CONTROL_PREFIX
 from kvnode.store import WriteOptions

@@ -5,7 +5,7 @@ If a count is zero over many seeds, the checks of that path no longer check anyt
 
 from collections import Counter
 
-from docservice.documents import (
+from docservice.outcomes import (
     ConditionFailed,
     CreateSuccess,
     DocumentDeleted,

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from docservice import documents
+from docservice import deletes
 from docservice.client import How, Retrying, SteleError
 from docservice.keys import redis_quorums
 from kvnode.topology.settings import DocumentSettings
@@ -74,12 +74,12 @@ _LATE = partial(test_attempt_that_waited_on_a_paused_node_spares_the_next_genera
 _ISOLATED = partial(test_isolated_node_does_not_report_its_outdated_generation, 0)
 
 
-@instead(documents, "require_generation", "was deleted", _LATE)
+@instead(deletes, "require_generation", "was deleted", _LATE)
 def deletes_need_no_generation(*_, **__):
     """A delete of an unknown generation removes whichever document it finds."""
 
 
-@instead(documents, "require_generation", "DID NOT RAISE", _ISOLATED)
+@instead(deletes, "require_generation", "DID NOT RAISE", _ISOLATED)
 def one_replica_reports_the_generation(original, *arguments, **options):
     """A node reports a key's generation without a majority."""
     original(*arguments, **options | {"is_confirmed": True})

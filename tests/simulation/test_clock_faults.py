@@ -1,6 +1,6 @@
 """The checker tolerates a wrong expiry verdict only from a node whose clock is wrong."""
 
-from docservice.documents import DocumentDeleted
+from docservice.outcomes import DocumentDeleted
 from tests.simulation.checker.checks import judge
 from tests.simulation.run import simulate
 

@@ -6,8 +6,8 @@ from functools import partial
 import msgspec
 import pytest
 
-from docservice.documents import DocumentDeleted
 from docservice.keys import object_quorums
+from docservice.outcomes import DocumentDeleted
 from kvnode.admin.health import findings_by_check
 from kvnode.clocks.guard import PEER_JUMP_REPORT_TIMEOUT_MS
 from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from docservice.consistency import Quorums
-from docservice.documents import DocumentDeleted
+from docservice.outcomes import DocumentDeleted
 from kvnode.admin import recovery
 from kvnode.admin.document_erasure import erase
 from kvnode.errors import AdminRequestRefused, StoreError

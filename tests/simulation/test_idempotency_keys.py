@@ -10,8 +10,8 @@ from itertools import product
 
 import pytest
 
-from docservice.documents import CreateSuccess
 from docservice.keys import redis_quorums
+from docservice.outcomes import CreateSuccess
 from kvnode.errors import IdempotencyKeyReused, StoreError, Unavailable, WriteTimeout
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.rpc.operations import Op

@@ -14,8 +14,8 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from docservice.documents import CreateSuccess
 from docservice.keys import KeyNotFound, object_quorums, redis_quorums
+from docservice.outcomes import CreateSuccess
 from kvnode.admin.reports import report_document_replicas
 from kvnode.errors import (
     IdempotencyKeyDeleted,

@@ -5,7 +5,7 @@ from math import inf
 
 import pytest
 
-from docservice.documents import DocumentNotFound, FoundDocument
+from docservice.outcomes import DocumentNotFound, FoundDocument
 from kvnode.admin.reports import report_status
 from kvnode.errors import StoreError
 from kvnode.rpc.operations import FetchResult

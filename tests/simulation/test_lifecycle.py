@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from docservice.documents import DocumentDeleted, DocumentNotFound
+from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.errors import StoreError, Unavailable
 from kvnode.model.codec import encode
 from kvnode.replica.hints import encode_hint

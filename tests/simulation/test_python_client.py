@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from docservice.client import How, NewDocument, Retrying, SteleError, errors
-from docservice.documents import DocumentDeleted, DocumentNotFound
+from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.topology.ids import format_document_id
 from tests.simulation.clients import id_of_key

@@ -6,7 +6,7 @@ import contextlib
 import pytest
 from msgspec.structs import replace
 
-from docservice.documents import DocumentDeleted
+from docservice.outcomes import DocumentDeleted
 from kvnode.errors import AdminRequestRefused, IdempotencyKeyReused, StoreError, Unavailable
 from kvnode.services.layout.courier import LAYOUT_DELIVERY_MAX_S
 from kvnode.topology.layout import RebalancePhase

@@ -9,7 +9,7 @@ import contextlib
 
 import pytest
 
-from docservice.documents import DocumentDeleted, DocumentNotFound
+from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.errors import StoreError, Unavailable
 from kvnode.model.codec import HEADER_BYTES
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S

@@ -11,7 +11,7 @@ from itertools import product
 
 import pytest
 
-from docservice.documents import DocumentDeleted, DocumentNotFound, FoundDocument
+from docservice.outcomes import DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import StoreError
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.layout import RebalancePhase

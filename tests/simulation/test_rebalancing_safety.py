@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import pytest
 
-from docservice.documents import DocumentDeleted
+from docservice.outcomes import DocumentDeleted
 from kvnode.errors import IdempotencyKeyReused, Unavailable
 from kvnode.storage.keys import idempotency_vote_key, key_vote_key, record_key
 from kvnode.topology.ids import NodeId, partition_of

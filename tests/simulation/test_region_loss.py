@@ -10,7 +10,7 @@ import contextlib
 
 import pytest
 
-from docservice.documents import DocumentDeleted, DocumentNotFound, SessionUnreachable
+from docservice.outcomes import DocumentDeleted, DocumentNotFound, SessionUnreachable
 from kvnode.admin.metrics.node import node_metrics
 from kvnode.errors import AdminRequestRefused, StoreError, Unavailable
 from kvnode.storage.keys import region_state_key

@@ -8,7 +8,7 @@ import asyncio
 
 import pytest
 
-from docservice.documents import DocumentDeleted, DocumentNotFound
+from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.errors import IdempotencyKeyReused, StoreError, Unavailable, WriteTimeout
 from kvnode.replica.outbox import CURSOR_ROW
 from kvnode.storage.keys import OUTBOX_PREFIX, outbox_cursor_key

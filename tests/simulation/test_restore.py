@@ -14,7 +14,7 @@ from cluster.backup.manifest import Manifest
 from cluster.backup.reading import open_backup
 from cluster.backup.restoring import batch_by_replicas, documents_then_tombstones
 from cluster.backup.taking import take_backup
-from docservice.documents import CreateSuccess, FoundDocument
+from docservice.outcomes import CreateSuccess, FoundDocument
 from kvnode.errors import StoreError
 from kvnode.storage.keys import record_key
 from kvnode.store import WriteResult

@@ -6,7 +6,7 @@ from itertools import islice
 
 import pytest
 
-from docservice.documents import DocumentDeleted, DocumentNotFound, SessionUnreachable
+from docservice.outcomes import DocumentDeleted, DocumentNotFound, SessionUnreachable
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.errors import Unavailable
 from kvnode.replica.replica import Replica

@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from docservice.documents import DocumentDeleted, DocumentNotFound
+from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.admin.health import findings_by_check
 from kvnode.errors import StoreError, Unavailable
 from kvnode.replica.hints import Hints

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from docservice.documents import DocumentDeleted, DocumentNotFound
+from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.errors import IdempotencyKeyDeleted, StoreError, Unavailable, WriteTimeout
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S

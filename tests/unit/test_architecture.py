@@ -76,6 +76,7 @@ PURE = """
     kvnode.state.registry kvnode.coordinator.quorum kvnode.coordinator.placement
     kvnode.clocks kvnode.coordinator.timestamps
     kvnode.services.background_throttle docservice.session docservice.documents cluster.sizing
+    docservice.creates docservice.reads docservice.deletes docservice.session_rules
     cluster.edge
 """
 #: Run in one worker, so that the source is parsed only once.

@@ -9,7 +9,7 @@ from copy import copy
 import pytest
 from msgspec.structs import replace
 
-from docservice.documents import DocumentDeleted, DocumentNotFound, FoundDocument
+from docservice.outcomes import DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import Unavailable, WriteTimeout
 from kvnode.model.record import Record, Tombstone
 from kvnode.store import ReadResult, WriteOptions

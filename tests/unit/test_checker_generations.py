@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from docservice.documents import CreateSuccess, DocumentDeleted, FoundDocument
+from docservice.outcomes import CreateSuccess, DocumentDeleted, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, WriteTimeout
 from kvnode.model import record
 from kvnode.model.record import Create, Record, Tombstone

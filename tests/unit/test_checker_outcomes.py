@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from docservice.documents import DocumentDeleted, DocumentNotFound, FoundDocument
 from docservice.keys import UnchangedPutResult
+from docservice.outcomes import DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import (
     IdempotencyKeyDeleted,
     IdempotencyKeyReused,

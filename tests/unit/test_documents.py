@@ -13,12 +13,8 @@ from hypothesis import strategies as st
 
 from docservice.client.arguments import TTL_SECONDS_MAX
 from docservice.creation import NewDocument
-from docservice.documents import (
-    ContentTooLarge,
-    CreateSuccess,
-    DocumentDeleted,
-    DocumentService,
-)
+from docservice.documents import DocumentService
+from docservice.outcomes import ContentTooLarge, CreateSuccess, DocumentDeleted
 from docservice.session import Session, SessionTokenCodec
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.model.record import FINGERPRINT_BYTES, Create, Record

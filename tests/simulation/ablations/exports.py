@@ -6,7 +6,7 @@ from tempfile import TemporaryDirectory
 from msgspec.structs import replace
 
 from cluster.backup.origin import Origin
-from docservice import documents
+from docservice import creates
 from docservice.http import bulk
 from tests.simulation.ablations import instead
 from tests.simulation.copying import paths
@@ -30,7 +30,7 @@ def export_names_no_tenant(*_):
     return ""
 
 
-@instead(documents, "prepare_document", "a key is lost", exported_and_loaded)
+@instead(creates, "prepare_document", "a key is lost", exported_and_loaded)
 def document_does_not_record_its_key(original, new, entropy, tenant):
     return replace(original(replace(new, key=None), entropy, tenant), key=new.key)
 

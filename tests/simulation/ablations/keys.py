@@ -9,8 +9,10 @@ from msgspec.structs import replace
 import kvnode.client
 import kvnode.replica.replica
 from docservice import keys
-from docservice.documents import DocumentDeleted, DocumentService
+from docservice.outcomes import DocumentDeleted
+from docservice.reads import Reads
 from docservice.session import SessionEntry
+from docservice.session_rules import SessionRules
 from kvnode.coordinator import election, forwarding
 from kvnode.coordinator.ballot import Ballot
 from kvnode.coordinator.election import KeyElection
@@ -305,12 +307,12 @@ def any_tombstone_ends_a_take(self, document_id, record):
     return record is not None and record.tombstone is not None
 
 
-@instead(DocumentService, "_may_be_stale", "None == 'third'", _MISSED)
+@instead(Reads, "_may_be_stale", "None == 'third'", _MISSED)
 def one_replica_proves_that_a_key_has_no_value(*_):
     return False
 
 
-@instead(DocumentService, "_raise_if_finally_deleted", "None == 'third'", _MISSED)
+@instead(SessionRules, "raise_if_finally_deleted", "None == 'third'", _MISSED)
 def a_session_proves_that_a_key_has_no_value(self, document_id, entry):
     if entry.deleted:
         raise DocumentDeleted

@@ -3,7 +3,7 @@
 from functools import partial
 from itertools import islice
 
-from docservice.documents import DocumentService
+from docservice.reads import Reads
 from docservice.session import Session
 from kvnode.coordinator import regions
 from kvnode.coordinator.read import Read
@@ -27,13 +27,13 @@ def token_ignored(self, document_id):
     """A read ignores the session token."""
 
 
-@instead(DocumentService, "read", "I13: |I14: ", played("sessions", regions=1, region_faults=1))
+@instead(Reads, "read_from_replicas", "I13: |I14: ", played("sessions", regions=1, region_faults=1))
 async def token_of_another_region_ignored(
     self, original, document_id, options, deadline_s, session
 ):
     """A read ignores what its client has seen in another region."""
     known = session.get_document_entry(document_id)
-    if known is not None and known.region != self.region_tag:
+    if known is not None and known.region != self._sessions.region_tag:
         session = Session()
     return await original(self, document_id, options, deadline_s, session)
 

@@ -54,7 +54,7 @@ from math import inf
 
 import msgspec
 
-from docservice.documents import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
+from docservice.outcomes import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, StoreError
 from kvnode.model.record import Record, VersionSeenByClient
 from kvnode.store import WriteResult

@@ -26,8 +26,8 @@ a common region. A session gives I1 and I3 at any level. ``scripts.exemptions`` 
 from itertools import combinations, product
 from math import inf
 
-from docservice.documents import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
 from docservice.keys import KeyNotFound, UnchangedPutResult
+from docservice.outcomes import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
 from kvnode.model.record import Create, Tombstone
 from tests.simulation.checker.history import Kind, Violation

@@ -13,8 +13,8 @@ from math import inf
 
 import msgspec
 
-from docservice.documents import CreateSuccess, DocumentNotFound, FoundDocument
 from docservice.keys import UnchangedPutResult
+from docservice.outcomes import CreateSuccess, DocumentNotFound, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.model.record import Record
 from kvnode.store import ReadOptions, WriteOptions, WriteResult

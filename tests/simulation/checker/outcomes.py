@@ -10,7 +10,7 @@ I38  Nobody loses to their own request. A create is rejected for its key only if
 
 from math import inf
 
-from docservice.documents import FoundDocument
+from docservice.outcomes import FoundDocument
 from tests.simulation.checker.history import Kind, Violation
 
 

@@ -16,8 +16,8 @@ from math import inf
 
 import msgspec
 
-from docservice.documents import DocumentDeleted, DocumentNotFound
 from docservice.keys import object_quorums, redis_quorums
+from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.errors import StoreError
 from kvnode.topology.ids import DocumentId
 from tests.simulation.checker.history import NoAnswer

@@ -1,0 +1,103 @@
+"""``SessionRules`` records in a session what a client has seen, and decides what that proves.
+
+``docservice.session`` defines the entries and their encoding. An entry proves a delete only until
+the tombstone may have been purged, and never proves that a key has no later document.
+"""
+
+from functools import partial
+from typing import Any
+
+from docservice.outcomes import DELETED_OR_EXPIRED_REASON, DocumentDeleted
+from docservice.session import (
+    Session,
+    SessionEntry,
+    entry_for_deleted_document,
+    entry_for_live_document,
+)
+from kvnode import native
+from kvnode.model.record import (
+    Create,
+    Record,
+    region_name_hash,
+)
+from kvnode.runtime.ports import Clock
+from kvnode.store import (
+    deleted_or_expired_message,
+)
+from kvnode.topology.ids import (
+    DocumentId,
+    is_derived_from_key,
+)
+from kvnode.topology.settings import LifecycleSettings
+
+
+class SessionRules:
+    """Writes and interprets session entries for one region. All tenants share it."""
+
+    def __init__(self, lifecycle: LifecycleSettings, region: str, clock: Clock) -> None:
+        self._wall_ms = clock.wall_ms
+        self._tombstone_retention_ms = int(lifecycle.tombstone_retention_s * 1000)
+        self._clock_skew_ms = int(lifecycle.clock_skew_max_s * 1000)
+        #: The minimum time from a document's creation to its purge, unless it has a TTL.
+        self.purge_delay_min_ms = max(self._tombstone_retention_ms, self._clock_skew_ms)
+        #: The two-byte hash of this region's name.
+        self.region_tag = region_name_hash(region)
+        self._native_record_in_session: Any = None
+        if native.core is not None:
+            terms = self.region_tag, self.purge_delay_min_ms
+            self._native_record_in_session = partial(native.core.note_shown, *terms)
+
+    def record_live(
+        self, session: Session, document_id: DocumentId, create: Create, now_ms: int
+    ) -> None:
+        """Record in the session that the client has seen this document as live."""
+        if self._native_record_in_session is not None:
+            added_rows = self._native_record_in_session(
+                document_id,
+                create,
+                session.encoded_new_entries,
+                session.encoded_client_entries,
+                now_ms,
+            )
+            if added_rows is not None:
+                session.encoded_new_entries = added_rows
+                return
+        limits = {
+            "retention_ms": self._tombstone_retention_ms,
+            "clock_skew_ms": self._clock_skew_ms,
+        }
+        session.add_entry(
+            document_id,
+            entry_for_live_document(create, region=self.region_tag, now_ms=now_ms, **limits),
+        )
+
+    def entry_for_deletion(self, record: Record | None) -> SessionEntry:
+        return entry_for_deleted_document(
+            record,
+            region=self.region_tag,
+            now_ms=self._wall_ms(),
+            retention_ms=self._tombstone_retention_ms,
+            clock_skew_ms=self._clock_skew_ms,
+        )
+
+    def raise_if_finally_deleted(self, document_id: DocumentId, entry: SessionEntry) -> None:
+        # A key may have a later document, even if deleted keys are not reused: a put that missed
+        # the delete may have found the document expired.
+        may_be_reused = is_derived_from_key(document_id)
+        if entry.deleted and not (may_be_reused or self.may_have_been_purged(entry)):
+            raise DocumentDeleted(self.deleted_message(document_id, entry))
+
+    def deleted_message(self, document_id: DocumentId, entry: SessionEntry) -> str:
+        """Return the error message for a request for a deleted document.
+
+        If the document has an idempotency key, the message says when the key can be reused.
+        """
+        if not is_derived_from_key(document_id):
+            return DELETED_OR_EXPIRED_REASON
+        return deleted_or_expired_message(
+            entry.id_reuse_cutoff_ms, self._wall_ms(), entry.generation
+        )
+
+    def may_have_been_purged(self, entry: SessionEntry) -> bool:
+        """Whether the document in a session entry may have been purged from the replicas by now."""
+        return self._wall_ms() > entry.id_reuse_cutoff_ms + self._clock_skew_ms

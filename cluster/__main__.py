@@ -102,8 +102,12 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
         "forget": "layout.forget",
         "wiped": "wiped.wiped",
         "upgrade": _CommandGroup(
-            help="Show the progress of a rolling upgrade, or finalize it.",
-            commands={"status": "upgrade.status", "finalize": "upgrade.finalize"},
+            help="Show or finalize a rolling upgrade, or migrate a stopped cluster.",
+            commands={
+                "status": "upgrade.status",
+                "finalize": "upgrade.finalize",
+                "migrate": "service.migrate",
+            },
         ),
         "region": _CommandGroup(
             help="Declare a region permanently lost, or readmit it.",

@@ -32,6 +32,7 @@ from kvnode.process import LogAndSignals, run_program
 from kvnode.runtime.coredumps import disable_core_dumps
 from kvnode.runtime.streams import protect_standard_streams
 from kvnode.security.certificates import FILE_CHANGE_CHECK_INTERVAL_S
+from kvnode.topology.formats import OLDEST_SERVED_FORMAT
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import is_loopback
 from kvnode.tracing import Tracer
@@ -75,17 +76,10 @@ def _validated_listen_host(arguments: argparse.Namespace, credentials: ProcessCr
     return host
 
 
-def _create_cluster_client(
-    process: DocumentServiceProcess, region: str, file: Path
-) -> ClusterClient:
-    """Create the client through which this process forwards requests to a region's nodes.
-
-    Raises ConfigError if the cluster file has no such region.
-    """
+def _create_cluster_client(process: DocumentServiceProcess, region: str) -> ClusterClient:
+    """Create the client through which this process forwards requests to a region's nodes."""
     settings, certificates = process.settings, process.certificates
     nodes = settings.region_nodes(region)
-    if not nodes:
-        raise ConfigError(f"{file}: there is no region {region!r}; check --region.")
     return ClusterClient(
         cluster_id=settings.cluster_id,
         secret=process.secret,
@@ -145,7 +139,11 @@ async def _serve_until_stopped(arguments: argparse.Namespace, program: LogAndSig
     )
     settings = process.settings
     region = arguments.region or settings.node[0].region
-    client = _create_cluster_client(process, region, file)
+    if not settings.region_nodes(region):
+        raise ConfigError(f"{file}: there is no region {region!r}; check --region.")
+    if settings.initial_format < OLDEST_SERVED_FORMAT:
+        await process.new_format_check().require_for_document_service()
+    client = _create_cluster_client(process, region)
     draining, stop = asyncio.Event(), asyncio.Event()
 
     def health_checks() -> list[HealthCheckResult]:

@@ -37,8 +37,10 @@ from kvnode.runtime.system import SystemClock
 from kvnode.storage.commit import WRITE_BUFFER_BYTES
 from kvnode.storage.database import error_message_of, is_corruption, is_disk_full_error
 from kvnode.storage.disk import DiskGuard
-from kvnode.storage.identity import DatabaseIdentity
+from kvnode.storage.identity import DatabaseIdentity, decode_identity, write_format_version
+from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.storage.leveldb import ClosedWhileDiskFull, LevelDBEngine
+from kvnode.storage.migration import read_identity
 from kvnode.storage.recovery.mapped import (
     SIGBUS_MESSAGE,
     describe_unreadable_table,
@@ -51,8 +53,9 @@ from kvnode.storage.recovery.replacement import (
     replace_if_corrupt,
     truncate_torn_writes,
 )
+from kvnode.topology.formats import OLDEST_SERVED_FORMAT
 from kvnode.topology.rings import build_initial_rings
-from kvnode.topology.settings import StorageSettings
+from kvnode.topology.settings import NodeSettings, StorageSettings
 from kvnode.views import routes
 from kvnode.views.nodes import DrainState
 from kvnode.views.pasting import RemoteCommandRewriter
@@ -219,14 +222,57 @@ async def _start_node(node: Node, directory: Path, log: Log) -> None:
         ) from error
 
 
-def _build_node(
+async def _require_served_format(
+    process: DocumentServiceProcess, own: NodeSettings, listen: str, stored: DatabaseIdentity
+) -> None:
+    """Check that the cluster has left the older format of a database. Raises CannotStart."""
+    stored.require_same_node_and_cluster(DatabaseIdentity.new(process.settings, own.id))
+    if stored.incarnation:
+        await process.new_format_check().require_for_old_database(own, stored.format_version)
+    else:
+        await process.new_format_check().require_for_unused_database(own, listen or own.host)
+
+
+async def _open_served_database(
+    directory: Path,
+    process: DocumentServiceProcess,
+    own: NodeSettings,
+    listen: str,
+    disk: DiskGuard,
+) -> LevelDBEngine:
+    """Open the node's database, and raise an older format to the cluster's. Raises CannotStart."""
+    settings, log, found = process.settings, process.log, None
+    # Opening a database for writing changes its files, so the format is checked first if possible.
+    if settings.initial_format < OLDEST_SERVED_FORMAT:
+        # Opening the engine recovers a database that is unreadable, or reports the cause.
+        with suppress(CannotStart):
+            found = read_identity(directory)
+    if found is not None and found.format_version < OLDEST_SERVED_FORMAT:
+        await _require_served_format(process, own, listen, found)
+    identity = DatabaseIdentity.new(settings, own.id)
+    engine = _open_storage_engine(
+        directory, identity, settings.storage, disk, log, process.write_buffer_bytes
+    )
+    try:
+        stored = decode_identity(engine.get(IDENTITY_KEY))
+        if stored.format_version < OLDEST_SERVED_FORMAT:
+            if stored != found:
+                await _require_served_format(process, own, listen, stored)
+            write_format_version(engine, OLDEST_SERVED_FORMAT)
+            log.info("upgrade.finalized", format=OLDEST_SERVED_FORMAT, source="its peers")
+    except (CannotStart, OSError):
+        await engine.close()
+        raise
+    return engine
+
+
+async def _build_node(
     arguments: argparse.Namespace, process: DocumentServiceProcess, listen: str
 ) -> Node:
     """Open the node's database, and build the node on it. Raises CannotStart or ConfigError."""
     settings, log = process.settings, process.log
     own = find_node(settings, arguments.node)
     directory, storage = arguments.directory, settings.storage
-    identity = DatabaseIdentity.new(settings, own.id)
     disk = DiskGuard(
         directory, ballast_bytes=storage.ballast_bytes, low_bytes=storage.disk_low_bytes
     )
@@ -235,9 +281,7 @@ def _build_node(
         own,
         build_initial_rings(settings),
         process.secret,
-        engine=_open_storage_engine(
-            directory, identity, storage, disk, log, process.write_buffer_bytes
-        ),
+        engine=await _open_served_database(directory, process, own, listen, disk),
         disk=disk,
         clock=process.clock,
         entropy=process.entropy,
@@ -279,8 +323,8 @@ async def _run_node(arguments: argparse.Namespace, program: LogAndSignals) -> No
     process = DocumentServiceProcess(
         program, given.settings, given.secret, given.certificates, tables=True
     )
-    node, home = _build_node(arguments, process, given.listen_host), arguments.cluster_file.parent
-    settings = node.settings
+    node = await _build_node(arguments, process, given.listen_host)
+    settings, home = node.settings, arguments.cluster_file.parent
     try:
         await _start_node(node, arguments.directory, program.log)
         requester = Requester(node.transport, node.clock, PEER_TIMEOUT_S)

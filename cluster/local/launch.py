@@ -9,6 +9,8 @@ Rules
 3. The load balancer starts with the nodes, and runs its own health checks. Without Envoy the
    cluster has no load balancer, and the command reports that.
 4. If only the load balancer fails, the nodes keep running: the fix may be a change of settings.
+5. A cluster of an older format is migrated when all of its nodes are started together, which shows
+   that no node of an older release is running.
 """
 
 import signal
@@ -36,6 +38,8 @@ from kvnode.config.clusterfile import apply_config_file, read_cluster_file
 from kvnode.config.commands import quote_path
 from kvnode.config.ports import load_balancer_ports, node_ports, redis_ports
 from kvnode.config.secret import ClusterIdentity, read_secret
+from kvnode.errors import CannotStart
+from kvnode.topology.formats import OLDEST_SERVED_FORMAT
 from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSettings
 from kvnode.views import routes
 from kvnode.views.formatting import format_count
@@ -169,6 +173,7 @@ def run_cluster_in_foreground(var: ClusterDirectory, console: Console) -> int:
         stopped = [name for name in names if not processes.find(var, name)]
         check_databases_exist(Cluster(var), stopped)
         _check_and_prepare_start(var, settings, stopped)
+        _migrate_if_all_stopped(var, settings, stopped, console)
         for name in names:
             var.pid_file(name).touch()
     return supervise(var, keeps_running_when_idle=True)
@@ -349,6 +354,7 @@ def start_with_rollback(
     settings = var.settings()
     check_databases_exist(Cluster(var), stopped)
     _check_and_prepare_start(var, settings, stopped)
+    _migrate_if_all_stopped(var, settings, stopped, console)
     if running:
         print_text(console, f"{', '.join(running)} already running; starting the rest")
     logged = {name: startup.log_size(var.log_file(name)) for name in stopped}
@@ -401,6 +407,23 @@ def _check_and_prepare_start(
     tls_files = credentials.prepare_load_balancer_files(var) if settings.secure else None
     balancer_settings.refresh_overrides(var)
     balancer.write_load_balancer_config(var, settings, tls_files)
+
+
+def _migrate_if_all_stopped(
+    var: ClusterDirectory, settings: ClusterSettings, stopped: Sequence[str], console: Console
+) -> None:
+    """Migrate databases of an older format (rule 5). A node reports its unreadable database."""
+    directories = {node.id: var.node_directory(node.id) for node in settings.node}
+    if settings.initial_format >= OLDEST_SERVED_FORMAT or directories.keys() - stopped:
+        return
+    from kvnode.storage.migration import migrate  # noqa: PLC0415 (slow to import)
+
+    try:
+        migration = migrate(settings, directories)
+    except CannotStart as error:
+        raise CommandError(f"{error}.") from error
+    if migration.migrated:
+        print_text(console, " ".join(migration.describe()))
 
 
 def _settings_of_named_nodes(var: ClusterDirectory, names: Sequence[str]) -> list[NodeSettings]:

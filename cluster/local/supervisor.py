@@ -38,11 +38,11 @@ from cluster.directory import ClusterDirectory, has_database
 from cluster.errors import CommandError, UsageError
 from cluster.local import processes
 from kvnode.config.clusterfile import apply_config_file, read_cluster_file
-from kvnode.config.nodefile import read_trust_bundle
+from kvnode.config.nodefile import TrustBundle, read_trust_bundle
 from kvnode.config.writing import write_credentials_file
 from kvnode.errors import ConfigError
 from kvnode.runtime.system import TERMINATION_SIGNALS, block_signals_during_startup
-from kvnode.topology.settings import LOAD_BALANCER_NAME
+from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings
 
 #: The first restart delay. It doubles up to the maximum, and is reset once the process has run for
 #: longer than that maximum.
@@ -235,17 +235,23 @@ def supervise(var: ClusterDirectory, *, keeps_running_when_idle: bool) -> int:
         )
 
 
-def supervise_host_nodes(file: Path, directory: Path, config: Path | None = None) -> int:
-    """Supervise a host's nodes, and return the exit code.
-
-    If the host has only one node, that node replaces this process (``exec``).
-    """
+def read_node_file(file: Path) -> tuple[ClusterSettings, TrustBundle]:
+    """Return the settings in a host's node file, and the credentials of its nodes."""
     settings, bundle = read_cluster_file(file), read_trust_bundle(file)
     if bundle is None or bundle.credentials[0].kind != "node":
         raise UsageError(
             f"{file} is not a node file. `stele cluster new` creates one for each host; to run a "
             "whole cluster on this machine, use `stele up`."
         )
+    return settings, bundle
+
+
+def supervise_host_nodes(file: Path, directory: Path, config: Path | None = None) -> int:
+    """Supervise a host's nodes, and return the exit code.
+
+    If the host has only one node, that node replaces this process (``exec``).
+    """
+    settings, bundle = read_node_file(file)
     if config is not None:
         write_credentials_file(file, apply_config_file(settings, config), bundle)
     nodes = {

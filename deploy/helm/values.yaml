@@ -84,6 +84,7 @@ redis:
 upgrade:
   # Set this to the new cluster format (see docs/upgrade.md) to enable the new release's features.
   # It runs `stele upgrade finalize`, after which you cannot roll back to the previous image.
+  # If the volumes are too old for the image, it also lets them be migrated once all pods restart.
   finalizeFormat: 0
 
 # Replaces the CA, all certificates and the secret that signs tokens. Rotations are numbered from 1.

@@ -13,6 +13,7 @@
     merges.py       sends records to replicas, batched into one request per peer
     batches.py      packs records into a message
     dispatch.py     routes an incoming request to the handler of its operation
+    format_check.py keeps a starting process out of a cluster that has an older format
     rejections.py   recent handshake failures and their reasons
 
 Invariant: a failed request returns a value (``kvnode.rpc.connection.RpcFailure``) and never raises,

@@ -63,7 +63,7 @@ from kvnode.storage.keys import (
 )
 from kvnode.storage.notes import DiskFullNote
 from kvnode.storage.rows import FixedSizeRowStruct
-from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_SERVED_FORMAT
+from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
 
@@ -341,7 +341,6 @@ class ClusterFormat:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self.number = read_format_version(engine)
-        self.upgrade_to(OLDEST_SERVED_FORMAT)
 
     def require(self, number: int, feature: str) -> None:
         """Raise UpgradeNotFinalized unless the cluster has at least the format ``number``.

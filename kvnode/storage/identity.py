@@ -19,7 +19,12 @@ from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY, own_incarnation_key
 from kvnode.storage.notes import DiskFullNote
-from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
+from kvnode.topology.formats import (
+    NEWEST_FORMAT,
+    OLDEST_FORMAT,
+    OLDEST_SERVED_FORMAT,
+    describe_unserved_format,
+)
 from kvnode.topology.settings import ClusterSettings
 
 #: The kind of note that records a start on a full disk: number(8) id(8).
@@ -117,10 +122,12 @@ def begin_incarnation(
     """Check the database's identity, and increment the node's start count (incarnation).
 
     ``done`` is called once the new count is durable. The node must not serve before then. Raises
-    CannotStart.
+    CannotStart, and has changed nothing then.
     """
-    stored = decode_identity(engine.get(IDENTITY_KEY))
+    stored = decode_identity(engine.get_including_uncommitted(IDENTITY_KEY))
     stored.require_same_node_and_cluster(expected)
+    if stored.format_version < OLDEST_SERVED_FORMAT:
+        raise CannotStart(describe_unserved_format("the database", stored.format_version))
     numbers = [stored.incarnation]
 
     def replay_start(start: bytes) -> None:

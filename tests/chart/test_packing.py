@@ -11,7 +11,7 @@ from cluster.hosts.files import create_cluster_directory
 from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
 from deploy.helm.stele_chart.packing import SECRET_BYTES_MAX, pack, size_of, unpack
 from deploy.helm.stele_chart.release import Release
-from deploy.helm.stele_chart.state import Cluster, State
+from deploy.helm.stele_chart.state import FORMAT_FILE, Cluster, State
 from scripts.package import ROOT
 
 SCHEMA = json.loads((ROOT / "deploy" / "helm" / "values.schema.json").read_text())
@@ -50,7 +50,7 @@ def test_secrets_of_the_previous_chart_are_packed_only_once_the_upgrade_is_final
     assert "node-2.stele" not in finalized.to_secret()
     reloaded = Cluster.from_secret(finalized.to_secret())
     assert reloaded == replace(finalized, unpacked=False)
-    assert unpack(reloaded.for_pods(RELEASE)) == cluster.for_pods(RELEASE)
+    assert unpack(reloaded.for_pods(RELEASE)) == cluster.for_pods(RELEASE) | {FORMAT_FILE: "6"}
 
 
 @given(

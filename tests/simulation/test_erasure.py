@@ -18,16 +18,13 @@ from kvnode.admin.document_erasure import erase
 from kvnode.errors import AdminRequestRefused, StoreError
 from kvnode.rpc.operations import Op
 from kvnode.storage.commit import DiskErasureFailed
-from kvnode.storage.identity import decode_identity
 from kvnode.storage.keys import (
-    IDENTITY_KEY,
     PENDING_ERASURE_PREFIX,
     idempotency_conflict_key,
     key_vote_key,
     record_key,
 )
 from kvnode.store import ReadOptions
-from kvnode.topology.ids import format_document_id
 from kvnode.topology.settings import AntiEntropySettings, LifecycleSettings
 from kvnode.views.erasure import EraseRequest
 from tests.simulation.checker.history import Kind, NoAnswer
@@ -363,31 +360,15 @@ async def test_content_of_a_deleted_document_is_erased_when_its_ttl_expires(clus
 
 
 @simulated(erasing())
-async def test_shorter_recovery_window_applies_to_earlier_deletes_after_the_upgrade_is_finalized(
-    cluster,
-):
+async def test_shorter_recovery_window_applies_to_earlier_deletes(cluster):
     keep_old_values(cluster)
     created = await cluster.create("a1", "a secret", write=3)
     await cluster.delete("a1", created.document_id, write=3)
     cluster.kill(*cluster.nodes)
     for machine in cluster.nodes.values():
         machine.settings = erasing(recovery_window_s=0.0)
-        identity = decode_identity(machine.disk.values[IDENTITY_KEY])
-        machine.disk.values[IDENTITY_KEY] = replace(identity, format_version=4).encode()
     await cluster.restart(*cluster.nodes)
     await asyncio.sleep(2 * DEADLINE_S)
-    assert all(machine.stored(created.document_id).create for machine in cluster.alive())
-    assert overdue_s(cluster) == 0
-    request = EraseRequest(format_document_id(created.document_id))
-    with pytest.raises(AdminRequestRefused, match="stele upgrade finalize"):
-        await on(cluster, "a1", lambda node: erase(node, request, ""))
-
-    async def finalize(node):
-        node.state.format.upgrade_to(5)
-
-    for name in cluster.nodes:
-        await on(cluster, name, finalize)
-    await asyncio.sleep(DEADLINE_S)
     assert traces(cluster.alive(), created) == []
     assert len({one.disk.values[record_key(created.document_id)] for one in cluster.alive()}) == 1
 

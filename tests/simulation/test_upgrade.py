@@ -6,11 +6,18 @@ from kvnode.errors import UpgradeNotFinalized
 from kvnode.model.codec import encode
 from kvnode.model.record import Record, Tombstone
 from kvnode.rpc import transport
+from kvnode.storage import identity
 from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY
-from kvnode.topology.formats import NEWEST_FORMAT
+from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
+
+
+@pytest.fixture(autouse=True)
+def _serve_older_formats(monkeypatch):
+    """Stand in for the next release, which serves this one's format until it is finalized."""
+    monkeypatch.setattr(identity, "OLDEST_SERVED_FORMAT", OLDEST_FORMAT)
 
 
 def stored_format(machine):

@@ -205,7 +205,7 @@ class NotYetDurable:
         self.gathered = {}
         self.barriers = []
 
-    def get(self, key):
+    def get_including_uncommitted(self, key):
         assert key == IDENTITY_KEY
         return self.stored
 

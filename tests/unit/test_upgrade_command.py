@@ -38,7 +38,8 @@ def run(monkeypatch, command, upgraded):
 
 @pytest.mark.parametrize(("upgraded", "outdated"), [([], "a1, a2, a3"), (["a2"], "a1, a3")])
 def test_older_nodes_do_not_report_the_upgrade_as_finalized(monkeypatch, upgraded, outdated):
-    advice = f"Older release on {outdated}: upgrade and restart each."
+    advice = f"Older release on {outdated}: install release 0.3 on each, or stop all nodes and "
+    advice += "migrate (see docs/upgrade.md)."
     assert run(monkeypatch, upgrade.finalize, upgraded) == (
         upgraded,
         f"Not finalized: the cluster stays at format {PREVIOUS}. {advice}",

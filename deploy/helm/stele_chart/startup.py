@@ -3,6 +3,9 @@
 The settings come from the pod's own spec, so a later change of the values cannot affect this pod.
 If they are invalid, the node starts with the last settings that all nodes ran with. A typo thus
 stops no node, however many pods restart. The controller reports it and stays unready.
+
+It also migrates a volume of an earlier release, once `upgrade.finalizeFormat` permits that and all
+nodes are stopped.
 """
 
 import json
@@ -20,10 +23,13 @@ from . import cli
 from .packing import unpack
 from .release import Release
 from .settings import Tables, configured, keys_of, pinned, to_toml
-from .state import ACCEPTED_FILE, OWNER_FILE
+from .state import ACCEPTED_FILE, FORMAT_FILE, OWNER_FILE
 
 _MOUNTED: Final = Path("/files")
 _OWN: Final = Path("/etc/stele")
+_DATA: Final = Path("/var/lib/stele")
+#: The oldest cluster format that the chart's image serves.
+_MIGRATED_FORMAT: Final = 6
 _TERMINATION_LOG: Final = Path("/dev/termination-log")
 _POLL_S: Final = 0.2
 
@@ -66,7 +72,21 @@ def _validate(file: Tables, path: Path) -> None:
             raise ValueError(f"{table}.{key} names the file {name}, which the pod does not mount")
 
 
-def _wait_for_files(release: Release, name: str) -> tuple[str, list[str] | None]:
+def migrate_if_agreed(agreed_format: int, node_file: Path, data: Path) -> str:
+    """Migrate the node's volume if it may need that, and return a message for the pod's log.
+
+    A failure does not stop the pod. The node may adopt the format from its peers, and otherwise
+    reports the remedy. The image of release 0.3 lacks the command, and needs no migration.
+    """
+    initial_format = tomllib.loads(node_file.read_text(encoding="utf-8")).get("initial_format", 0)
+    if not initial_format < _MIGRATED_FORMAT <= agreed_format:
+        return ""
+    words = ("upgrade", "migrate", str(node_file), f"--directory={data}")
+    output, error = cli.stele(words, str(node_file))
+    return f"Not migrated: {error}" if error else output.strip()
+
+
+def _wait_for_files(release: Release, name: str) -> dict[str, str]:
     print(f"Waiting for the controller to put {name} into the Secret {release.name}-nodes.")
     while True:
         # The kubelet swaps this link atomically, so its target holds one version of the Secret.
@@ -78,7 +98,7 @@ def _wait_for_files(release: Release, name: str) -> tuple[str, list[str] | None]
         files = unpack(files)
         # A copy of another release's Secret would make this pod impersonate that release's node.
         if name in files and files.get(OWNER_FILE) == release.owner:
-            return files[name], json.loads(files.get(ACCEPTED_FILE, "null"))
+            return files
         time.sleep(_POLL_S)
 
 
@@ -93,10 +113,14 @@ def main() -> None:
     (_OWN / package.name).mkdir(exist_ok=True)
     for module in package.glob("*.py"):
         shutil.copyfile(module, _OWN / package.name / module.name)
-    base, accepted = _wait_for_files(release, f"{os.environ['POD_NAME']}.stele")
-    if problem := write_node_file(release, base, accepted, _OWN / "node.stele"):
+    name, node_file = f"{os.environ['POD_NAME']}.stele", _OWN / "node.stele"
+    files = _wait_for_files(release, name)
+    accepted = json.loads(files.get(ACCEPTED_FILE, "null"))
+    if problem := write_node_file(release, files[name], accepted, node_file):
         print(f"Starting with the previous settings, because the new ones are invalid: {problem}")
         _TERMINATION_LOG.write_text(problem, encoding="utf-8")
+    if outcome := migrate_if_agreed(int(files.get(FORMAT_FILE, "0")), node_file, _DATA):
+        print(outcome)
 
 
 if __name__ == "__main__":

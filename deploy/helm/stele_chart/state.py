@@ -20,6 +20,8 @@ IDENTITY_FILES: Final = ("ca.key", OPERATOR_FILE)
 #: Two keys of the pods' Secret: the release that owns it, and the names of the accepted settings.
 OWNER_FILE: Final = "owner"
 ACCEPTED_FILE: Final = "accepted-keys.json"
+#: A key of the pods' Secret: the cluster format that the operator has agreed to, if any.
+FORMAT_FILE: Final = "finalize-format"
 _STATE_FILE: Final = "state.json"
 _CHECKSUM_KEY: Final = "files_sha256"
 _SUFFIX: Final = ".stele"
@@ -123,6 +125,8 @@ class Cluster:
         data |= {OPERATOR_FILE: self.files[OPERATOR_FILE], OWNER_FILE: release.owner}
         if self.state.accepted is not None:
             data[ACCEPTED_FILE] = json.dumps(keys_of(self.state.accepted))
+        if agreed := max(release.finalize_format, self.state.finalized_format):
+            data[FORMAT_FILE] = str(agreed)
         return self._stored(data)
 
     def accepting(self, tables: Tables) -> "Cluster":

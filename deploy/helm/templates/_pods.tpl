@@ -255,6 +255,7 @@ spec:
       resources: {{ toJson $v.resources }}
       volumeMounts:
         - {name: files, mountPath: /files}
+        - {name: data, mountPath: /var/lib/stele}
         - {name: scripts, mountPath: /chart/stele_chart}
         {{- include "stele.nodeMounts" . | nindent 8 }}
   containers:

@@ -99,11 +99,6 @@ EXEMPTIONS: Final = {
         "The node therefore keeps the copy until the document expires or you erase the document by "
         "its id.",
     ),
-    "format_5": Exemption(
-        "a key breaks the rules of reuse after a request below cluster format 6",
-        "keys.md",
-        "Until then, keys behave as in release 0.2",
-    ),
 }
 
 

@@ -72,9 +72,16 @@ def build_wheels(
 ) -> dict[str, Path]:
     """Build a wheel of each distribution, with the installed build tools."""
     offline = ("--no-build-isolation", "--no-deps", "--no-index")
-    projects = [tree / project for project in PROJECTS.values()]
-    run([sys.executable, *PIP, "wheel", *offline, "--wheel-dir", to, *projects], tree, variables)
-    return {name: next(to.glob(f"{name.replace('-', '_')}-[0-9]*.whl")) for name in PROJECTS}
+    # The first release had no separate client.
+    projects = {
+        n: tree / at for n, at in PROJECTS.items() if (tree / at / "pyproject.toml").exists()
+    }
+    run(
+        [sys.executable, *PIP, "wheel", *offline, "--wheel-dir", to, *projects.values()],
+        tree,
+        variables,
+    )
+    return {name: next(to.glob(f"{name.replace('-', '_')}-[0-9]*.whl")) for name in projects}
 
 
 def pythons() -> list[str]:

@@ -18,7 +18,7 @@ from msgspec import structs
 from scripts.hosts.deployment import Hosts, run_on_hosts, target_at
 from scripts.hosts.network import Network
 from scripts.stage.final import Files
-from scripts.stage.load import Load, running_load
+from scripts.stage.load import running_load
 from scripts.stage.play import LoadMonitor
 from scripts.stage.releases import LAST_RELEASE, Environment, install_release, install_tree
 
@@ -53,7 +53,7 @@ def _run_under_load(net: Network, directory: Path) -> bool:
         )
         with running_load(target, hosts.launcher) as load:
             monitor = LoadMonitor({"clients": load})
-            for name, action in _steps(hosts, net, upgraded, load):
+            for name, action in _steps(hosts, net, upgraded):
                 monitor.run_step(name, action)
             hosts.run_as_operator("stele --cluster prod status")
             # The final checks send thousands of requests. An empty host at the lost address rejects
@@ -64,7 +64,7 @@ def _run_under_load(net: Network, directory: Path) -> bool:
 
 
 def _steps(
-    hosts: Hosts, net: Network, upgraded: Environment, load: Load
+    hosts: Hosts, net: Network, upgraded: Environment
 ) -> list[tuple[str, Callable[[], None]]]:
     """Return the name and the action of each step, in order."""
 
@@ -99,7 +99,6 @@ def _steps(
             hosts.run(node)
             hosts.wait_until_ready()
         hosts.run_as_operator("stele --cluster prod upgrade finalize")
-        load.note_finalized()
 
     return [
         ("a node is killed", kill),

@@ -12,6 +12,7 @@ from typing import Annotated, Final
 
 import typer
 
+from kvnode.topology.formats import OLDEST_SERVED_FORMAT
 from scripts.command import run
 from scripts.kubernetes import changes, lifecycle, loss, monitoring, recovery
 from scripts.kubernetes.release import Setup
@@ -19,6 +20,9 @@ from scripts.stage.cluster import ClusterError
 from scripts.stage.releases import LAST_RELEASE, RELEASES
 from scripts.stage.report import say
 
+_ROLLING_RELEASES: Final = [
+    commit for commit, release in RELEASES.items() if release.format >= OLDEST_SERVED_FORMAT
+]
 #: Each scenario, and the option without which it cannot run.
 _SCENARIOS: Final[dict[str, tuple[Callable[[Setup], bool], str]]] = {
     "helm": (partial(lifecycle.lifecycle, gitops=False), ""),
@@ -59,7 +63,7 @@ def main(
     later: Annotated[str, typer.Option(help="Second image for the rolling update.")] = "",
     previous: Annotated[str, typer.Option(help="The previous release's image.")] = "",
     previous_commit: Annotated[
-        str, typer.Option(help=f"The previous release's commit: {', '.join(RELEASES)}.")
+        str, typer.Option(help=f"The previous release's commit: {', '.join(_ROLLING_RELEASES)}.")
     ] = LAST_RELEASE.commit,
     address: Annotated[
         str, typer.Option(help="The address of a Kubernetes machine, for node ports.")
@@ -75,8 +79,8 @@ def main(
     """Test the chart on the Kubernetes cluster of KUBECONFIG."""
     if unknown := [name for name in names or () if name not in _SCENARIOS]:
         raise typer.BadParameter(f"there is no scenario {unknown[0]}; see --help.")
-    if previous_commit not in RELEASES:
-        raise typer.BadParameter(f"there is no release {previous_commit}; see --help.")
+    if previous_commit not in _ROLLING_RELEASES:
+        raise typer.BadParameter(f"there is no rolling upgrade from {previous_commit}; see --help.")
     try:
         subprocess.run(["kubectl", "get", "--raw=/readyz"], check=True, capture_output=True)
     except (OSError, subprocess.SubprocessError) as error:

@@ -21,7 +21,6 @@ from scripts.kubernetes.release import (
 )
 from scripts.stage.cluster import ClusterError
 from scripts.stage.expect import expect
-from scripts.stage.load import Load
 from scripts.stage.play import LoadMonitor
 from scripts.stage.report import say
 from scripts.stage.workload.history import documents_of
@@ -215,16 +214,7 @@ def _install_previous(release: Release, directory: Path) -> None:
     current, release.chart = release.chart, directory / "deploy" / "helm"
     tokens = TOKENS | {"retired": {"allow": ["read"]}}
     values = {"image": {"name": release.setup.previous}, "tokens": tokens, "config": _VALID_CONFIG}
-    values |= {"nodes": 4, "backup": {"size": "1Gi"}}
-    if previous.version >= (0, 2):
-        release.deploy(**values)
-    else:
-        # Chart 0.1.0 has no Redis port, and a Job instead of the controller.
-        del release.values["redis"]
-        release.submit(values)
-        job = f"job/{NAME}-members-1"
-        release.kubectl("wait", "--for=condition=complete", job, f"--timeout={TIMEOUT_S}s")
-        release.kubectl("rollout", "status", f"statefulset/{NAME}", f"--timeout={TIMEOUT_S}s")
+    release.deploy(**values, nodes=4, backup={"size": "1Gi"})
     release.chart = current
 
 
@@ -247,17 +237,12 @@ def _cluster_formats(release: Release) -> tuple[int, int]:
     return status["format"], status["newest_format"]
 
 
-def _finalize(release: Release, load: Load) -> None:
+def _finalize(release: Release) -> None:
     before, newest = _cluster_formats(release)
     previous = release.setup.previous_release.format
     expect(before == previous, f"the format stays {previous} until the values change it")
-    published = partial(release.secret, f"{NAME}-nodes")
-    if release.setup.previous_release.version < (0, 3):
-        expect(f"{NAME}-0.stele" in published(), "the previous chart can still read the node files")
     release.deploy(upgrade={"finalizeFormat": newest})
-    expect(f"{NAME}-0.stele" not in published(), "the node files are packed")
     expect(_cluster_formats(release)[0] == newest, "the upgrade is finalized")
-    load.note_finalized()
     release.restart(f"{NAME}-1")
 
 
@@ -289,6 +274,6 @@ def upgrade(setup: Setup, *, gitops: bool) -> bool:
             else:
                 monitor.run_step("old chart and image", partial(_roll_back_chart, release))
             monitor.run_step("new chart and image", partial(release.deploy, image=new))
-            monitor.run_step("finalize", partial(_finalize, release, load))
+            monitor.run_step("finalize", partial(_finalize, release))
             monitor.run_step("4 to 3 nodes", partial(_retire_and_shrink, release))
             return succeeded(monitor)

@@ -13,9 +13,7 @@ Rules
 4. A key holds a series of values, and each is judged on its own. A value gives way to the next only
    after it may have expired or may have been removed, and a request removes at most one of the
    values that were elected in a region.
-5. Before a cluster has finalized format 6, its election has defects, which ``_is_format_5_defect``
-   describes. They are tolerated for the requests of that time only.
-6. The erasure of a subject removes only values that name the subject, and all of those that were
+5. The erasure of a subject removes only values that name the subject, and all of those that were
    stored before it started, whatever their consistency level.
 """
 
@@ -486,41 +484,15 @@ RULES: Final[Sequence[Rule]] = (
 )
 
 
-def check(
-    history: Iterable[Operation], target: Target, exempt: Exemptions | None = None
-) -> list[Violation]:
+def check(history: Iterable[Operation], target: Target) -> list[Violation]:
     """Return the violations in a history whose documents were read back at the end."""
-    violations, exempt = [], exempt or Exemptions()
-    for number, operations in enumerate(by_document(history)):
-        document = DocumentHistory(operations, target)
-        for rule in RULES:
-            violations += [
-                Violation(rule.__name__, problem, culprit, document)
-                for culprit, problem in rule(document)
-                if not exempt(number, format_5=_is_format_5_defect(rule, culprit, document))
-            ]
-    return violations
-
-
-def _is_format_5_defect(rule: Rule, request: Operation, history: DocumentHistory) -> bool:
-    """Whether the election of a cluster below format 6 explains a violation.
-
-    It frees a key only with the purge. The vote for a failed create blocks its key. While replicas
-    purge a key, a rejected create may take effect, and a read may miss an acknowledged create.
-    """
-    target = history.target
-    if target.has_generations_at(request.started_s):
-        return False
-    if rule is free_keys_can_be_set:
-        return request.result is Result.KEY_IN_USE and any(
-            not create.is_final and create.result is not Result.OK for create in history.creates
-        )
-    if rule in (rejected_creates_have_no_effect, writes_survive):
-        purges_s = [create.started_s + create.ttl_s for create in history.creates if create.ttl_s]
-        purges_s += [removal.started_s + target.retention_s for removal in history.removals]
-        found_a_record = request.result in (*_REJECTED_FOR_KEY, Result.NO_VALUE)
-        return found_a_record and any(due_s < request.ended_s for due_s in purges_s)
-    return rule is ended_keys_are_free
+    documents = (DocumentHistory(operations, target) for operations in by_document(history))
+    return [
+        Violation(rule.__name__, problem, culprit, document)
+        for document in documents
+        for rule in RULES
+        for culprit, problem in rule(document)
+    ]
 
 
 # The history as a whole ---------------------------------------------------------------------------

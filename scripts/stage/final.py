@@ -68,9 +68,7 @@ def _check_history(load: Load, probed: list[Document], spared: list[Document]) -
     load.run(ReadBack(probed + spared))
     load.run(Probe(probed))
     say(f"{len(probed):,} documents read back, {len(load.history):,} operations checked")
-    violations = checker.check(load.history, load.target, exempt := Exemptions())
-    _report(exempt)
-    return violations
+    return checker.check(load.history, load.target)
 
 
 def _report(exempt: Exemptions) -> None:

@@ -3,7 +3,6 @@
 import base64
 import subprocess
 import sys
-import time
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -12,7 +11,6 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from kvnode.topology.settings import HttpSettings
 from scripts.stage import checker, workload
 from scripts.stage.checker import Violation
 from scripts.stage.cluster import ClusterError
@@ -21,7 +19,6 @@ from scripts.stage.workload.kinds import CLIENT_DELETE, Kind
 from scripts.stage.workload.process import (
     Command,
     Fill,
-    Finalized,
     ReadBack,
     Retarget,
     SendEach,
@@ -30,7 +27,6 @@ from scripts.stage.workload.process import (
 from scripts.stage.workload.target import Target
 
 HISTORY_FILE: Final = "history.json"
-_DEFAULT_HTTP: Final = HttpSettings()
 _LEDGER_DOCUMENTS: Final = 1_000
 _LEDGER_DELETE_EVERY: Final = 5
 #: Imports the workload from the sources in its last argument, and runs it. A container has neither
@@ -94,16 +90,6 @@ class Load:
         operations = msgspec.json.decode(line, type=list[Operation])
         self.history += operations
         return operations
-
-    def note_finalized(self, http: HttpSettings = _DEFAULT_HTTP) -> None:
-        """Record that the cluster has just finalized its upgrade.
-
-        From then on, the clients use subjects, and no defect of the old format is excused.
-        """
-        # The elections of the old format have ended after one request timeout.
-        finalized_s = time.time() + http.request_timeout_ms / 1000
-        self.target = msgspec.structs.replace(self.target, finalized_s=finalized_s)
-        self.run(Finalized(finalized_s))
 
     def retarget(self, target: Target) -> None:
         """Restart the running clients with other addresses."""

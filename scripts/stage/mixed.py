@@ -1,19 +1,13 @@
 """A local cluster in which each node can run a different release."""
 
 import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from cluster.hosts.files import CREDENTIALS_FILE_SUFFIX
 from cluster.local import processes
-from kvnode.config.clusterfile import apply_config_file, read_cluster_file
-from kvnode.config.nodefile import read_trust_bundle
-from kvnode.config.template import render_cluster_file
-from kvnode.config.writing import write_credentials_file
-from scripts.stage.cluster import Answer, LocalCluster, call, wait_until
+from scripts.stage.cluster import LocalCluster, wait_until
 from scripts.stage.releases import Environment
 
 #: This timeout is generous: only a failing check reaches it.
@@ -31,7 +25,6 @@ class MixedCluster(LocalCluster):
     def __init__(self, directory: Path, *, regions: int, config: str) -> None:
         super().__init__(directory, regions=regions, config=config)
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._headers: dict[str, str] = {}
 
     def create(self, release: Environment, *, secure: bool) -> None:
         """Create and start the cluster with a release."""
@@ -42,13 +35,10 @@ class MixedCluster(LocalCluster):
             self._run_with(release, processes.python_command("cluster", *convert))
             self.use_credentials()
         self.start_all(release)
-        if secure:
-            token = self._run_with(release, self.command("token", "new", "script"))
-            self._headers["Authorization"] = f"Bearer {token.strip()}"
 
-    def request(self, node: str, method: str, path: str, body: object = None) -> Answer:
-        """Send a request to a node's HTTP port, with a token if the cluster is secure."""
-        return call(method, self.http_url(node) + path, body, self._headers, tls=self._tls)
+    def stele_of(self, release: Environment, *arguments: str) -> str:
+        """Run a release's ``stele`` on this cluster, and return its output."""
+        return self._run_with(release, self.command(*arguments))
 
     def _run_with(self, release: Environment, command: list[str]) -> str:
         return self._run(_with(release, command), 0).stdout
@@ -75,6 +65,20 @@ class MixedCluster(LocalCluster):
         for node in nodes:
             self._processes.pop(node).wait(TIMEOUT_S)
 
+    def kill(self, *nodes: str) -> None:
+        """Send SIGKILL to nodes, and wait until they have exited."""
+        for node in nodes:
+            self._processes[node].kill()
+        for node in nodes:
+            self._processes.pop(node).wait(TIMEOUT_S)
+
+    def document_service_command(self) -> list[str]:
+        """Return the command line of a separate document service of this tree."""
+        ports = ("--port", str(self.port_base + 110), "--ops-port", str(self.port_base + 2110))
+        files = ("--cluster-file", str(self._cluster_file_of("a1")))
+        secret = ("--secret-file", str(self.var.secret_file))
+        return processes.python_command("docservice", *files, *secret, *ports)
+
     def roll(self, release: Environment, *nodes: str) -> None:
         """Restart nodes one at a time with a release."""
         for node in nodes:
@@ -91,39 +95,18 @@ class MixedCluster(LocalCluster):
 
     # Files --------------------------------------------------------------------------------------
 
-    def replace_disk(self, node: str, release: Environment) -> None:
-        """Give a stopped node an empty database that a release has created."""
-        self.var.node_directory(node).rename(self.directory / f"{node}-lost")
+    def replace_disk(self, node: str, release: Environment) -> Path:
+        """Give a stopped node an empty database of a release. Returns the old database's path."""
+        lost = self.var.node_directory(node).rename(self.directory / f"{node}-lost")
         file = self._cluster_file_of(node)
         self._run_with(release, processes.storage_tool_command_line(self.var, [node], file))
+        return lost
 
-    def wait_for_log(self, node: str, text: str, start: int) -> str:
-        """Return the first line with ``text`` that a node logs after the byte offset ``start``."""
-
-        def find() -> str:
-            logged = self.var.log_file(node).read_bytes()[start:].decode(errors="replace")
-            return next((line for line in logged.splitlines() if text in line), "")
-
-        wait_until(find, TIMEOUT_S)
-        return find()
-
-    @contextmanager
-    def additional_settings(self, config: str) -> Iterator[None]:
-        """Add settings for the nodes that start within the block, which must run this tree."""
-        (changes := self.directory / "changes.toml").write_text(config, encoding="utf-8")
-        files = {self.var.cluster_file, *map(self._cluster_file_of, self.nodes)}
-        originals = {file: file.read_bytes() for file in files}
-        for file in files:
-            settings = apply_config_file(read_cluster_file(file), changes)
-            if bundle := read_trust_bundle(file):
-                write_credentials_file(file, settings, bundle)
-            else:
-                file.write_text(render_cluster_file(settings), encoding="utf-8")
-        try:
-            yield
-        finally:
-            for file, original in originals.items():
-                file.write_bytes(original)
+    def migrate_disk(self, node: str, *, exit_code: int) -> str:
+        """Migrate one node's database with this tree, and return the command's messages."""
+        file = self._cluster_file_of(node)
+        command = processes.storage_tool_command_line(self.var, [node], file, "--migrate")
+        return self._run(command, exit_code).stderr
 
     def _cluster_file_of(self, node: str) -> Path:
         node_file = self.credentials / f"{node}{CREDENTIALS_FILE_SUFFIX}"

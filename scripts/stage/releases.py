@@ -21,16 +21,18 @@ class Release(NamedTuple):
     version: tuple[int, int]
     #: The format of the clusters that this release creates.
     format: int
+    has_backups: bool = True
 
 
 LAST_RELEASE: Final = Release("398e5d28", (0, 3), format=6)
-#: The releases from which this tree can be upgraded, by commit.
+#: The releases whose data this tree opens, by commit.
 RELEASES: Final = {
     release.commit: release
     for release in (
         LAST_RELEASE,
         Release("823ab657", (0, 2), format=5),
         Release("8609ff15", (0, 1), format=4),
+        Release("95abbc4", (0, 1), format=4, has_backups=False),
     )
 }
 

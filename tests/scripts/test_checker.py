@@ -1,16 +1,13 @@
 """Each rule of the workload's checker, on made-up histories that just break it and just keep it."""
 
 import random
-import time
 from functools import partial
 
 import msgspec
 import pytest
 
-from kvnode.topology.settings import HttpSettings
 from scripts.exemptions import Exemptions
 from scripts.stage import checker
-from scripts.stage.load import Load
 from scripts.stage.report import print_kinds
 from scripts.stage.workload.history import Document, Effect, Operation, Quorum, Result
 from scripts.stage.workload.kinds import expected_of
@@ -257,15 +254,6 @@ def test_one_value_rule_accepts_conflicts_between_regions_and_finds_a_second_win
     assert rule in broken_rules(REUSE, *steps, put(OK, "second", region=rng.choice("ab")))
 
 
-def test_old_election_is_excused_until_its_requests_have_timed_out(monkeypatch):
-    monkeypatch.setattr(time, "time", lambda: 100.0)
-    load = Load(msgspec.structs.replace(TARGET, release=(0, 2)), None)
-    monkeypatch.setattr(load, "run", (commands := []).append)
-    load.note_finalized(HttpSettings(request_timeout_ms=2000))
-    assert [command.at_s for command in commands] == [102]
-    assert [load.target.has_generations_at(at_s) for at_s in (101, 103)] == [False, True]
-
-
 def test_every_rule_has_a_bad_history():
     assert {*BAD, checker.documents_are_readable} == set(checker.RULES)
 
@@ -327,25 +315,3 @@ def test_search_that_finds_no_live_content_is_a_violation():
     reads = history(read(OK, "x"), read(GONE))
     assert checker.check_search(reads, {"x"}) == []
     assert len(checker.check_search(reads, {"y"})) == 1
-
-
-@pytest.mark.parametrize(
-    ("steps", "is_tolerated"),
-    [
-        ([create(NOT_APPLIED, "x"), *BLOCKED], True),
-        ([BRIEF, 5, put(IN_USE, "y")], True),
-        ([BRIEF, 5, *BLOCKED], False),
-        ([create(UNKNOWN, "x"), final(take(NOT_FOUND)), final(create(NOT_APPLIED, "z"))], False),
-        ([BRIEF, 5, create(IN_USE, "y"), read(OK, "y")], True),
-        ([X, delete(), 100, create(GONE, "y"), read(OK, "y")], True),
-        ([BRIEF, 5, Y, read(NO_VALUE)], True),
-        ([BRIEF, 5, Y, read(NOT_FOUND)], False),
-        ([X, read(GONE)], False),
-        ([X, delete(), create(GONE, "y"), read(OK, "y")], False),
-        ([BRIEF, 5, create(NOT_APPLIED, "y"), read(OK, "y")], False),
-    ],
-)
-def test_old_election_excuses_only_its_own_defects_before_finalizing(steps, is_tolerated):
-    assert len(rules := broken_rules(*steps)) == 1
-    assert broken_rules(*steps, release=(0, 2)) == (set() if is_tolerated else rules)
-    assert broken_rules(*steps, release=(0, 2), finalized_s=0.5) == rules

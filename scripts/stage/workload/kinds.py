@@ -24,7 +24,7 @@ from scripts.stage.workload.connections import (
     Response,
 )
 from scripts.stage.workload.history import Document, Effect, Quorum, Result
-from scripts.stage.workload.target import GENERATIONS_RELEASE, Needs, Target
+from scripts.stage.workload.target import Needs, Target
 
 MEDIA_TYPES: Final = ("image/png", "application/x-stage")
 _JSON: Final = {"Content-Type": "application/json"}
@@ -305,7 +305,7 @@ _QUORUM: Final = "consistency=quorum&sloppy=false"
 _EACH_QUORUM: Final = "consistency=each_quorum&sloppy=false"
 _RELEASE_0_2: Final = Needs(release=(0, 2))
 _REDIS: Final = Needs(release=(0, 2), redis=True)
-_SUBJECTS: Final = Needs(subjects=True)
+_SUBJECTS: Final = Needs(release=(0, 3), subjects=True)
 _keyed = partial(Kind, by_key=True)
 _retried = partial(Kind, is_retried=True)
 _put = partial(Kind, by_key=True, is_put=True)
@@ -370,7 +370,7 @@ KINDS: Final = (
     _put("PUT /objects, If-None-Match", _CREATE, _CREATE_ONLY_PUT, _WEAK, _RELEASE_0_2,
          is_exclusive=True),
     _put("create-only PUT, any region", _CREATE, _CREATE_ONLY_PUT, _EVERY_REGION,
-         Needs(release=GENERATIONS_RELEASE), is_exclusive=True),
+         Needs(release=(0, 3)), is_exclusive=True),
     _put("Redis SET", _CREATE, _single(_redis, "SET"), _EVERY_REGION, _REDIS),
     SET_NX,
 

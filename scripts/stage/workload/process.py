@@ -35,12 +35,6 @@ class Stop(msgspec.Struct, tag=True):
     """Stop the clients, once every kind of request has had time to succeed."""
 
 
-class Finalized(msgspec.Struct, tag=True):
-    """Use subjects from now on, because the cluster's upgrade has been finalized."""
-
-    at_s: float
-
-
 class Retarget(msgspec.Struct, tag=True):
     """Restart the running clients with other addresses, as an application's rollout does."""
 
@@ -90,17 +84,7 @@ class Probe(msgspec.Struct, tag=True):
 
 
 Command = (
-    Start
-    | Poll
-    | Stop
-    | Finalized
-    | Retarget
-    | Fill
-    | SendEach
-    | RaceTakes
-    | CycleKeys
-    | ReadBack
-    | Probe
+    Start | Poll | Stop | Retarget | Fill | SendEach | RaceTakes | CycleKeys | ReadBack | Probe
 )
 
 
@@ -115,8 +99,6 @@ async def _serve(target: Target) -> None:
                     await _wait_for_all_kinds(requests)
                     clients.stop()
                     await running
-                case Finalized(at_s):
-                    requests.target = msgspec.structs.replace(target, finalized_s=at_s)
                 case Retarget(target) if running is not None:
                     clients.stop()
                     await running

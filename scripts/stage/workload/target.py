@@ -1,13 +1,6 @@
 """Describes the cluster under test, and what a kind of request needs from it."""
 
-from math import inf
-from typing import Final
-
 import msgspec
-
-#: The first release with cluster format 6. Its keys have generations, so that they can be reused
-#: and are never blocked, and its documents can have subjects.
-GENERATIONS_RELEASE: Final = (0, 3)
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,8 +20,6 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     pause_s: float = 0.05
     #: The oldest release that a node runs during the workload. None is this checkout.
     release: tuple[int, int] | None = None
-    #: The time from which a cluster that ran an older release uses the newest format, if it does.
-    finalized_s: float | None = None
     #: Whether the URLs belong to a load balancer that repeats requests.
     load_balancer: bool = False
     #: The cluster's ``lifecycle.tombstone_retention_s`` and ``lifecycle.clock_skew_max_s``.
@@ -40,11 +31,6 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def tenants(self) -> list[str]:
         return list(self.tokens) or [""]
-
-    def has_generations_at(self, at_s: float) -> bool:
-        """Whether the cluster's keys have generations at a time of the history."""
-        is_finalized = self.finalized_s is not None and self.finalized_s < at_s
-        return is_finalized or self.release is None or self.release >= GENERATIONS_RELEASE
 
 
 class Needs(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,8 +46,6 @@ class Needs(msgspec.Struct, frozen=True, kw_only=True):
         """Return the reason why a target cannot serve the request, or "" if it can."""
         if target.release is not None and target.release < self.release:
             return "needs release {}.{}".format(*self.release)
-        if self.subjects and not target.has_generations_at(inf):
-            return "needs a finalized upgrade"
         if self.redis and not target.redis:
             return "no Redis port"
         if len(target.tenants) < self.tenants:

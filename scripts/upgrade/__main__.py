@@ -1,0 +1,61 @@
+"""Runs the upgrade checks: ``make upgrade-check``."""
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated, Final
+
+import typer
+
+from scripts.command import run
+from scripts.stage.cluster import ClusterError
+from scripts.stage.releases import LAST_RELEASE, RELEASES
+from scripts.stage.report import say
+from scripts.upgrade.rolling import check_rolling_upgrade
+from scripts.upgrade.stopped import check_migration
+
+_RELEASE_0_2: Final = RELEASES["823ab657"]
+#: Each check gets the release that creates its cluster, and the release that then runs it.
+_CHECKS: Final[dict[str, Callable[[Path, Path, int], bool]]] = {
+    LAST_RELEASE.commit: partial(check_rolling_upgrade, LAST_RELEASE, LAST_RELEASE),
+    "finalized": partial(check_rolling_upgrade, _RELEASE_0_2, LAST_RELEASE),
+    "unfinalized": partial(check_migration, _RELEASE_0_2, LAST_RELEASE),
+    **{
+        commit: partial(check_migration, release, release)
+        for commit, release in RELEASES.items()
+        if release is not LAST_RELEASE
+    },
+}
+
+
+def main(
+    names: Annotated[
+        list[str] | None,
+        typer.Argument(help=f"Clusters to upgrade (default: all): {', '.join(_CHECKS)}."),
+    ] = None,
+    regions: Annotated[int, typer.Option(min=1, max=2, help="Number of regions.")] = 2,
+    releases: Annotated[
+        Path | None, typer.Option(help="Directory that caches the built releases.")
+    ] = None,
+) -> None:
+    """Test a rolling upgrade and a rollback, and the migration of older clusters."""
+    if unknown := [name for name in names or () if name not in _CHECKS]:
+        raise typer.BadParameter(f"there is no check {unknown[0]}; see --help.")
+    with TemporaryDirectory(prefix="stele-upgrade-") as scratch:
+        for name in names or _CHECKS:
+            say(f"upgrade from {name}")
+            directory = Path(scratch, name)
+            directory.mkdir(exist_ok=True)
+            try:
+                passed = _CHECKS[name](directory, releases or Path(scratch), regions)
+            except ClusterError as error:
+                typer.echo(f"upgrade-check: {error}", err=True)
+                passed = False
+            say(f"upgrade from {name}: {'passed' if passed else 'FAILED'}")
+            if not passed:
+                raise typer.Exit(1)
+
+
+if __name__ == "__main__":
+    run("upgrade-check", main)

@@ -1,0 +1,73 @@
+"""Upgrades a finalized cluster under load, rolls it back, and upgrades it again."""
+
+import os
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from scripts.stage.cluster import redis_config
+from scripts.stage.final import Files
+from scripts.stage.load import running_load
+from scripts.stage.mixed import TIMEOUT_S, MixedCluster
+from scripts.stage.play import LoadMonitor
+from scripts.stage.releases import Release, install_release
+from scripts.stage.report import print_raw
+from scripts.upgrade.refusal import check_refusals
+
+_NEW: Final = os.environ
+#: The clients' pause between rounds leaves CPU time for the nodes that restart.
+_PAUSE_S: Final = 1.0
+_ERASURE_DEADLINE_S: Final = 5
+_CONFIG: Final = f"{redis_config(3)}[lifecycle]\nerasure_deadline_s = {_ERASURE_DEADLINE_S}\n"
+_TENANTS: Final = ("shop", "bank")
+
+
+def check_rolling_upgrade(
+    founder: Release, release: Release, directory: Path, builds: Path, regions: int
+) -> bool:
+    """Return True if no retryable request and no check failed.
+
+    Args:
+        founder: The release that creates the cluster. If it is older than ``release``, the cluster
+            is finalized under ``release``, and its files keep the older ``initial_format``.
+    """
+    old = install_release(release, builds)
+    with closing(MixedCluster(directory, regions=regions, config=_CONFIG)) as cluster:
+        cluster.create(install_release(founder, builds), secure=True)
+        steps: dict[str, Callable[[], object]] = {
+            "upgrade": partial(cluster.roll, _NEW, *cluster.nodes),
+            "rollback": partial(cluster.roll, old, *cluster.nodes),
+            "second upgrade": partial(cluster.roll, _NEW, *cluster.nodes),
+        }
+        if founder != release:
+            cluster.stop(*cluster.nodes)
+            cluster.start_all(old)
+            check_refusals(cluster, old)
+            print_raw(cluster.stele_of(old, "upgrade", "finalize").rstrip())
+            steps["a disk is replaced"] = partial(_replace_disk, cluster, cluster.nodes[-1])
+        target = replace(
+            cluster.target(_TENANTS),
+            release=release.version,
+            consistency="quorum",
+            pause_s=_PAUSE_S,
+        )
+        with running_load(target) as load:
+            monitor = LoadMonitor({"clients": load})
+            for name, action in steps.items():
+                monitor.run_step(name, action)
+            directories = [*map(cluster.var.node_directory, cluster.nodes)]
+            files = Files(lambda: directories, _ERASURE_DEADLINE_S)
+            passed = monitor.end(partial(cluster.wait_converged, TIMEOUT_S), files)
+            return passed and not monitor.failures
+
+
+def _replace_disk(cluster: MixedCluster, node: str) -> None:
+    """Give a node an empty database, which has the format of the cluster's files."""
+    cluster.stop(node)
+    cluster.replace_disk(node, _NEW)
+    cluster.spawn(node, _NEW)
+    cluster.wait_settled(TIMEOUT_S)

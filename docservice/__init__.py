@@ -9,6 +9,7 @@
     generations.py     limits a delete to one generation of a key
     elections.py       creates that prefer an election, and their fallback
     subjects.py        the people whose data a document holds
+    subject_documents.py  returns a subject's documents in pages
     key_hashes.py      hashes keys with the cluster secret, so that ids do not reveal them
     creation.py        the ids and the records of new documents
     consistency.py     how many replicas a request needs

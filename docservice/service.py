@@ -25,6 +25,7 @@ from docservice.key_hashes import KeyHasher
 from docservice.keys import KeyService
 from docservice.quotas import QuotaAccount, Quotas
 from docservice.session import SessionTokenCodec
+from docservice.subject_documents import SubjectReader
 from docservice.subjects import SubjectService
 from docservice.tenants import DEFAULT_TENANT
 from kvnode.admin.metrics.requests import CoordinatorMetrics
@@ -98,6 +99,7 @@ class Service:
         #: Encodes and decodes session tokens.
         self.session_tokens = SessionTokenCodec(secret)
         self.authenticator = authenticator
+        self.subject_reader = SubjectReader(store, clock)
         self.quotas: Quotas | None = None
         self._store, self._eraser, self._secret = store, eraser, secret
         self._clock, self._wall_ms = clock, clock.wall_ms

@@ -50,7 +50,8 @@ def new_token(
     allow: Annotated[
         str,
         typer.Option(
-            help="Comma-separated scopes: create, read, delete, operate, metrics.", metavar="LIST"
+            help="Comma-separated scopes: create, read, delete, read-subjects, operate, metrics.",
+            metavar="LIST",
         ),
     ] = "create,read,delete",
     tenant: Annotated[str, typer.Option(help="Tenant whose documents the token can access.")] = "",

@@ -154,6 +154,8 @@ def repeatable_writes(settings: ClusterSettings) -> Iterator[RequestPattern]:
     is safe by default.
     """
     yield RequestPattern("POST", "^/documents([?].*)?$", required_headers=(IDEMPOTENCY_KEY_HEADER,))
+    # This only reads, and is a POST to keep the subject out of logs.
+    yield RequestPattern("POST", "^/subjects/documents$")
     # A PUT would store its value again if the key had become free since its first attempt.
     documents = settings.documents
     if not documents.reuse_deleted_keys and not 0 < documents.object_ttl_s < _LONG_TTL_S:

@@ -9,6 +9,7 @@
 //     const { data } = await stele.take({ key: "logo" }); // at most one caller gets it
 //     await stele.put("493817", { key: "otp:ann", ttlSeconds: 300 }); // can use a key again
 //     await stele.create("address", { subjects: ["user:42"] });
+//     const { documents, complete } = await stele.getSubjectDocuments("user:42");
 //     const { unreadable } = await stele.eraseSubject("user:42"); // all of that user's documents
 //
 // It follows the rules of the Python client. A wrong type or an unknown option throws a TypeError,
@@ -245,19 +246,46 @@ export class Stele {
   }
 
   /**
+   * Return the live `documents` that were created with a subject, each with its `key`. Check
+   * `complete`: while a node is down, a document may be missing. With `limit` (1 to 500), the
+   * result is one page, and its `cursor` continues after it. Otherwise all pages are fetched, each
+   * with its own deadline. This needs the scope read-subjects; without authentication, it does not
+   * work in a browser.
+   */
+  async getSubjectDocuments(subject, options = {}) {
+    const { limit, cursor } = checkFields(options, "options", ["limit", "cursor", "signal"]);
+    if (limit != null && !Number.isInteger(limit)) throw wrongType(limit, "limit", "an integer");
+    const body = { subject: checkText(subject, "subject"), limit };
+    if (cursor != null) body.cursor = checkText(cursor, "cursor");
+    const request = { method: "POST", path: "/subjects/documents", body, accepts: isSubjectPage };
+    for (const documents = []; ; ) {
+      const { value: page } = await this.#request(this.#newCall(options), request);
+      documents.push(...page.documents.map(withAccessors));
+      if (limit != null || page.cursor == null) return { ...page, documents };
+      body.cursor = page.cursor;
+    }
+  }
+
+  /**
    * Erase all documents that were created with a subject, in every region. In the result,
    * `unreadable` reports whether every node has dropped them, and `complete` whether they have
-   * left the nodes' files too. An unknown subject throws "not-found". Repeat the call after an
-   * error whose `outcome` is "unknown". Keep the result's `receipt` outside the cluster, so that
-   * `stele restore --replay` can repeat the erasure.
+   * left the nodes' files too. An unknown subject throws "not-found", or gives null with
+   * `missingOk`. Repeat the call after an error whose `outcome` is "unknown". Keep the result's
+   * `receipt` outside the cluster, so that `stele restore --replay` can repeat the erasure.
    */
   async eraseSubject(subject, options = {}) {
-    const call = this.#newCall(checkFields(options, "options", ["signal"]));
+    const call = this.#newCall(checkFields(options, "options", ["missingOk", "signal"]));
+    const { missingOk } = checkFlag("missingOk", options.missingOk);
     // A stalled attempt could run after a retry has succeeded, and erase later documents.
     call.tryTimeoutMs = TIMER_MS_MAX;
     const body = { subject: checkText(subject, "subject") };
     const request = { method: "POST", path: "/subjects/erase", body, accepts: isErasure };
-    return (await this.#request(call, { ...request, isSentOnce: true })).value;
+    try {
+      return (await this.#request(call, { ...request, isSentOnce: true })).value;
+    } catch (error) {
+      if (missingOk && error?.code === "not-found") return null;
+      throw error;
+    }
   }
 
   /** Return the current state of an erasure, given the `id` that `eraseSubject` returned. */
@@ -994,6 +1022,11 @@ function isCreated(value) {
 
 function isDocument(value) {
   return isCreated(value) && typeof value.content === "string";
+}
+
+function isSubjectPage(value) {
+  const { documents, complete } = value ?? {};
+  return typeof complete === "boolean" && Array.isArray(documents) && documents.every(isDocument);
 }
 
 function isErasure(value) {

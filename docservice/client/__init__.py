@@ -25,6 +25,8 @@ from docservice.client.model import (
     Erasure,
     How,
     NewDocument,
+    SubjectDocument,
+    SubjectDocuments,
 )
 from docservice.client.retrying import Retrying
 from docservice.client.session import Session
@@ -55,5 +57,7 @@ __all__ = [
     "Options",
     "Retrying",
     "Session",
+    "SubjectDocument",
+    "SubjectDocuments",
 ]
 __all__ += errors.__all__

@@ -21,7 +21,18 @@ from itertools import chain, count
 from math import inf
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypedDict, TypeVar, Unpack, cast
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Literal,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    cast,
+    overload,
+)
 from uuid import UUID
 
 import msgspec
@@ -45,7 +56,14 @@ from docservice.client.errors import (
     Unauthorized,
     Untrusted,
 )
-from docservice.client.model import CreatedDocument, Document, Erasure, How, NewDocument
+from docservice.client.model import (
+    CreatedDocument,
+    Document,
+    Erasure,
+    How,
+    NewDocument,
+    SubjectDocuments,
+)
 from docservice.client.retrying import Budget, Endpoint, Endpoints, Retrying
 from docservice.client.routing import Routing, parse_routing
 from docservice.client.session import BULK_KNOWN, Session
@@ -355,18 +373,63 @@ class ClientCore(ABC):
             "Document", await self._run_single_operation(wire.about("take", document_id, key), None)
         )
 
-    async def erase_subject(self, subject: str) -> Erasure:
+    async def get_subject_documents(
+        self, subject: str, *, limit: int | None = None, cursor: str | None = None
+    ) -> SubjectDocuments:
+        """Return the live documents that were created with a subject, with their keys.
+
+        Check the result's ``complete``: while a node is down, a document may be missing. In a
+        secure cluster, the token needs the scope ``read-subjects``.
+
+        Args:
+            subject: Exactly as in the documents' ``subjects``.
+            limit: Return only one page, with at most this many documents (1 to 500). By default,
+                the call fetches all pages, each with its own deadline.
+            cursor: Continue after the page that has returned this ``cursor``.
+
+        Raises:
+            NoSuchPage: The server has release 0.3.0 or an earlier one.
+            SteleError: Any other error of ``docservice.client.errors``.
+        """
+        subject = arguments.text(subject, "subject")
+        cursor = None if cursor is None else arguments.text(cursor, "cursor")
+        limit = None if limit is None else arguments.whole(limit, "limit")
+        documents = []
+        while True:
+            request = wire.subject_documents_request(subject, cursor, limit)
+            page = wire.subject_documents_in(await self._send_single(request))
+            documents += page.documents
+            if limit is not None or (cursor := page.cursor) is None:
+                return replace(page, documents=documents)
+
+    @overload
+    async def erase_subject(self, subject: str, *, missing_ok: Literal[False] = ...) -> Erasure: ...
+
+    @overload
+    async def erase_subject(self, subject: str, *, missing_ok: bool) -> Erasure | None: ...
+
+    async def erase_subject(self, subject: str, *, missing_ok: bool = False) -> Erasure | None:
         """Erase all documents that were created with a subject, in every region.
 
         The call returns once the reachable nodes have dropped the documents. The result reports
         whether that includes every node. Their files are rewritten later; poll ``get_erasure``.
+
+        Args:
+            subject: Exactly as in the documents' ``subjects``.
+            missing_ok: Return None instead of raising NotFound, for a person without documents.
 
         Raises:
             NotFound: No node has a document or an earlier erasure of this subject.
             SteleError: Any other error. If its ``outcome`` is "unknown", repeat the call. The
                 failed attempt may still run, and then erases the subject's later documents too.
         """
-        return wire.erasure_in(await self._send_single(wire.erase_subject_request(subject)))
+        arguments.instance(missing_ok, "missing_ok", bool)
+        try:
+            return wire.erasure_in(await self._send_single(wire.erase_subject_request(subject)))
+        except NotFound:
+            if missing_ok:
+                return None
+            raise
 
     async def get_erasure(self, erasure_id: str) -> Erasure:
         """Return the current state of an erasure, given the ``id`` that ``erase_subject`` returned.

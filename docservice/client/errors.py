@@ -142,8 +142,9 @@ _ERROR_CATALOGUE_TEXT: Final = """
     revoked or for another cluster. Nothing was done. An operator can issue a new one with
     `stele token new`.
 403 scope-missing: The token does not permit this
-    The token is valid, but lacks a scope that the request needs: create, read or delete. Nothing
-    was done.
+    The token is valid, but lacks a scope that the request needs: create, read, delete or
+    read-subjects. Nothing was done. Without authentication, a web page cannot read a subject's
+    documents.
 403 host-not-allowed: The host name is not allowed
     A cluster without authentication rejects unknown names in the Host header, to prevent DNS
     rebinding. Use an IP address, or add the name to http.allowed_hosts in the cluster file and

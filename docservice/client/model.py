@@ -108,6 +108,29 @@ class ReusedKeyDocument(ExtendedDocument, frozen=True, kw_only=True):  # type: i
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)
+class SubjectDocument(ReusedKeyDocument, frozen=True, kw_only=True):  # type: ignore[misc]
+    """A document with its key, as ``get_subject_documents`` returns it."""
+
+    #: A create without a key has the random one that its client has generated, or None.
+    key: str | None = None
+
+
+@dataclass(init=False, repr=False, eq=False, match_args=False)
+class SubjectDocuments(msgspec.Struct, frozen=True, kw_only=True):
+    """A subject's live documents, in no particular order, and what was searched to find them."""
+
+    documents: list[SubjectDocument]
+    #: Whether the search has ended, and has covered every replica in every active region. No
+    #: acknowledged document is then missing.
+    complete: bool
+    #: How many partitions were not searched on a majority of their replicas in every active region.
+    #: With 0, no document that a strict majority has acknowledged is missing.
+    unsearched_partitions: int
+    #: With ``limit``, the ``cursor`` for the next call, or None after the last page.
+    cursor: str | None = None
+
+
+@dataclass(init=False, repr=False, eq=False, match_args=False)
 class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a create: the document's metadata, without its content."""
 
@@ -144,6 +167,9 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     #: Keep this outside the cluster: ``stele restore --replay`` repeats the erasure from it. None
     #: if a server of an earlier release handled the request.
     receipt: str | None = None
+    #: How many documents of the subject a final search of all nodes has found, including any that
+    #: were created after the erasure. None while a node has not been searched.
+    remaining: int | None = None
 
 
 class NewDocument(msgspec.Struct, frozen=True):

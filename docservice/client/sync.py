@@ -13,12 +13,24 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractContextManager
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, cast
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Literal,
+    ParamSpec,
+    Self,
+    TypeVar,
+    Unpack,
+    cast,
+    overload,
+)
 
 from docservice.client.bearer import Bearer, TokenSource
 from docservice.client.blocking import BlockingTransport, TransportClosed
 from docservice.client.core import BatchRunner, ClientCore, Options, Progress, Urls
 from docservice.client.errors import NoAnswer, TakeOutcomeUnknown
+from docservice.client.model import Erasure
 from docservice.client.session import Session
 from docservice.client.threads import STATE_LOCK, BackgroundCall
 from docservice.client.wire import Answer, Batch, Request
@@ -198,11 +210,21 @@ class Client:
     get = _as_blocking_method(ClientCore.get)
     delete = _as_blocking_method(ClientCore.delete)
     take = _as_blocking_method(ClientCore.take)
-    erase_subject = _as_blocking_method(ClientCore.erase_subject)
+    get_subject_documents = _as_blocking_method(ClientCore.get_subject_documents)
     get_erasure = _as_blocking_method(ClientCore.get_erasure)
     create_many = _as_blocking_method(ClientCore.create_many)
     get_many = _as_blocking_method(ClientCore.get_many)
     delete_many = _as_blocking_method(ClientCore.delete_many)
+
+    if TYPE_CHECKING:
+        # The wrapper would keep only the first overload.
+        @overload
+        def erase_subject(self, subject: str, *, missing_ok: Literal[False] = ...) -> Erasure: ...
+        @overload
+        def erase_subject(self, subject: str, *, missing_ok: bool) -> Erasure | None: ...
+        def erase_subject(self, subject: str, *, missing_ok: bool = False) -> Erasure | None: ...
+    else:
+        erase_subject = _as_blocking_method(ClientCore.erase_subject)
 
     def __init__(self, endpoints: Urls | Mapping[str, Urls], **options: Unpack[Options]) -> None:
         self._core = BlockingCore(endpoints, **options)

@@ -57,6 +57,8 @@ from docservice.client.model import (
     How,
     NewDocument,
     ReusedKeyDocument,
+    SubjectDocument,
+    SubjectDocuments,
 )
 from docservice.client.session import Session, name_of
 
@@ -183,6 +185,29 @@ class _DocumentBody(msgspec.Struct):
         if self.generation:
             return ReusedKeyDocument(**msgspec.structs.asdict(document), generation=self.generation)
         return document
+
+
+class _SubjectDocumentBody(_DocumentBody):
+    key: str | None = None
+
+    def to_document(self) -> SubjectDocument:
+        return SubjectDocument(
+            id=self.id,
+            content=self.content if self.encoding is None else self.data,
+            created_at=self.created_at,
+            delete_at=self.delete_at,
+            checksum=self.checksum,
+            attributes=self.attributes or {},
+            generation=self.generation,
+            key=self.key,
+        )
+
+
+class _SubjectPage(msgspec.Struct, frozen=True):
+    documents: list[_SubjectDocumentBody]
+    cursor: str | None
+    complete: bool
+    unsearched_partitions: int
 
 
 class _BulkResult(msgspec.Struct, frozen=True):
@@ -533,6 +558,23 @@ def bulk_request(operations: Sequence[Operation], how: How) -> Request:
         body=msgspec.json.encode({"operations": operations}),
         document_ids=ids_of(operations),
         headers=headers,
+    )
+
+
+def subject_documents_request(subject: str, cursor: str | None, limit: int | None) -> Request:
+    """Encode the request for one page of a subject's documents."""
+    body = msgspec.json.encode({"subject": subject, "cursor": cursor, "limit": limit})
+    return Request(method="POST", target="/subjects/documents", body=body, headers=_JSON_HEADERS)
+
+
+def subject_documents_in(answer: Answer) -> SubjectDocuments:
+    """Decode one page of a subject's documents."""
+    page = _decode_body(answer, _SubjectPage)
+    return SubjectDocuments(
+        documents=[body.to_document() for body in page.documents],
+        complete=page.complete,
+        unsearched_partitions=page.unsearched_partitions,
+        cursor=page.cursor,
     )
 
 

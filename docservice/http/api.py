@@ -63,6 +63,7 @@ from docservice.http.replies import (
     ERASURE_ROUTE,
     HASH_KEYS_ROUTE,
     OBJECT_ROUTE,
+    SUBJECT_DOCUMENTS_ROUTE,
     TAKE_BY_ID_ROUTE,
     TAKE_BY_KEY_ROUTE,
     TAKE_PATH_SUFFIX,
@@ -76,6 +77,7 @@ from docservice.http.server.messages import (
     HttpExchange,
     Request,
 )
+from docservice.http.subject_documents import SubjectDocumentsApi
 from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.runtime.ports import Clock
@@ -137,6 +139,9 @@ class DocumentApi:
             TAKE_BY_KEY_ROUTE: self._serve_take,
             ERASE_SUBJECT_ROUTE: erasures.erase,
             ERASURE_ROUTE: erasures.poll,
+            SUBJECT_DOCUMENTS_ROUTE: SubjectDocumentsApi(
+                service, replies, self._body_reader, self.timeout_ms_max, clock
+            ).respond,
             HASH_KEYS_ROUTE: KeyHashApi(replies, self._body_reader).respond,
         }
         self.create_api = CreateApi(

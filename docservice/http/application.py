@@ -25,6 +25,7 @@ from docservice.http.replies import (
     METHODS,
     OBJECT_ROUTE,
     OTHER_METHOD_LABEL,
+    SUBJECT_DOCUMENTS_ROUTE,
     TAKE_BY_ID_ROUTE,
     TAKE_BY_KEY_ROUTE,
     UNMATCHED_ROUTE,
@@ -65,12 +66,16 @@ _DOCUMENT_ROUTES: Final = (
     TAKE_BY_KEY_ROUTE,
     ERASE_SUBJECT_ROUTE,
     ERASURE_ROUTE,
+    SUBJECT_DOCUMENTS_ROUTE,
     HASH_KEYS_ROUTE,
 )
 #: ``DocumentApi`` checks the scopes here: a take needs two, each bulk operation has its own, and
-#: erasures need ``delete`` whatever their method.
+#: the method of a request about a subject does not show its scope.
 _ROUTES_WITH_OWN_SCOPES: Final = frozenset(
-    (BULK_ROUTE, TAKE_BY_ID_ROUTE, TAKE_BY_KEY_ROUTE, ERASE_SUBJECT_ROUTE, ERASURE_ROUTE)
+    (
+        *(BULK_ROUTE, TAKE_BY_ID_ROUTE, TAKE_BY_KEY_ROUTE),
+        *(ERASE_SUBJECT_ROUTE, ERASURE_ROUTE, SUBJECT_DOCUMENTS_ROUTE),
+    )
 )
 #: How many checked Host headers are cached. Clients use only a few different ones.
 _HOST_CACHE_SIZE: Final = 64

@@ -504,6 +504,16 @@ class JsonBodyDecoder:
             raise rejection_with_advice("malformed-json", "The field subject appears twice")
         return request.subject
 
+    def decode_flat_object(self, decoder: msgspec.json.Decoder[T], body: bytes) -> T:
+        """Decode an object without nested values, whose omitted fields are UNSET.
+
+        Raises RequestRefused.
+        """
+        request = _decode_or_reject(decoder, body, len(body), lambda _: "")
+        if self._count_json_strings(body) != count_json_strings(encode_json(request)):
+            raise rejection_with_advice("malformed-json", _DUPLICATE_FIELD_MESSAGE)
+        return request
+
     def decode_keys_to_hash(self, body: bytes) -> list[str]:
         """Decode the body of POST /keys/hash. Raises RequestRefused."""
         keys = _decode_or_reject(self._key_hash_decoder, body, len(body), lambda _: "").keys

@@ -39,6 +39,7 @@ from docservice.http.replies import (
     ERASURE_ROUTE,
     HASH_KEYS_ROUTE,
     OBJECT_ROUTE,
+    SUBJECT_DOCUMENTS_ROUTE,
     TAKE_BY_ID_ROUTE,
     TAKE_BY_KEY_ROUTE,
 )
@@ -48,7 +49,7 @@ _PRECONDITIONS: Final = (IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFI
 #: The headers that only some writes accept, with the advice for the others.
 _HEADER_ADVICE: Final = {
     SUBJECT_HEADER: "name subjects in the header Stele-Subject of a PUT, in the 'subjects' field "
-    "of a JSON create, or in the 'subject' field of POST /subjects/erase",
+    "of a JSON create, or in the 'subject' field of a request to /subjects",
     GENERATION_HEADER: "the header Stele-Generation limits only deletes on /documents; on "
     "/objects, send the ETag in If-Match",
     IDEMPOTENCY_KEY: "a take can't be repeated, and a bulk request has the 'idempotency_key' field "
@@ -191,6 +192,7 @@ INPUTS: Final[dict[tuple[str, str], Inputs]] = {
         guarded=(*_DELETE_PARAMETERS, "tenant", "generation"),
     ),
     (ERASE_SUBJECT_ROUTE, "POST"): Inputs((), _POST_HEADERS),
+    (SUBJECT_DOCUMENTS_ROUTE, "POST"): Inputs((), _POST_HEADERS),
     (HASH_KEYS_ROUTE, "POST"): Inputs((), _POST_HEADERS),
     **{(OBJECT_ROUTE, read): Inputs(_QUORUMS, None, guarded=_DELETE_PARAMETERS) for read in _READS},
     **{(ERASURE_ROUTE, read): Inputs((), None) for read in _READS},

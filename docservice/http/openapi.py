@@ -28,6 +28,7 @@ from docservice.http.bodies import (
     KeyHashRequest,
 )
 from docservice.http.problems import MEDIA_TYPE, SECURE_CLUSTER_ERROR_CODES, Problem
+from docservice.http.subject_documents import SubjectDocuments, SubjectDocumentsRequest
 
 _JSON_MEDIA_TYPE: Final = "application/json"
 _BINARY_MEDIA_TYPE: Final = "application/octet-stream"
@@ -68,6 +69,8 @@ def openapi_json(*, secure: bool) -> bytes:
             Problem,
             EraseSubjectRequest,
             Erasure,
+            SubjectDocumentsRequest,
+            SubjectDocuments,
             KeyHashRequest,
             KeyHashes,
         ],
@@ -227,7 +230,7 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
             "parameters": [_KEY_PARAMETER | {"in": "path"}],
             **_build_object_endpoint_operations(common_codes),
         },
-        **_build_erasure_paths(common_codes),
+        **_build_subject_paths(common_codes),
         "/keys/hash": {
             "post": _build_operation(
                 "hashKeys",
@@ -244,7 +247,7 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
     }
 
 
-def _build_erasure_paths(common_codes: Sequence[str]) -> _JsonObject:
+def _build_subject_paths(common_codes: Sequence[str]) -> _JsonObject:
     codes = [*common_codes, "upgrade-not-finalized", "read-timeout"]
     erase = _build_operation(
         "eraseSubject",
@@ -266,7 +269,20 @@ def _build_erasure_paths(common_codes: Sequence[str]) -> _JsonObject:
         description="Needs the scope delete.",
         has_quorum=False,
     )
+    read = _build_operation(
+        "getSubjectDocuments",
+        "Read all documents of a subject",
+        _DIGEST_PARAMETERS,
+        {"200": _build_response("One page.", _COMMON_RESPONSE_HEADERS, SubjectDocuments)},
+        [*dict.fromkeys((*codes, *_BODY_ERROR_CODES, "scope-missing", "short-of-memory"))],
+        body=SubjectDocumentsRequest,
+        description="Returns the tenant's live documents that have the subject. Repeat it with "
+        "each page's cursor until that is null, and then check `complete`. Needs the scope "
+        "read-subjects. Without authentication, requests from web pages are rejected.",
+        has_quorum=False,
+    )
     return {
+        "/subjects/documents": {"post": read},
         "/subjects/erase": {"post": erase},
         "/subjects/erasures/{id}": {
             "parameters": [_ERASURE_ID_PARAMETER],
@@ -646,8 +662,8 @@ _BEARER_SCHEME: Final = {
     "scheme": "bearer",
     "bearerFormat": "JWT",
     "description": "A token of the cluster, or of its identity provider. It permits some of "
-    "create, read and delete, for the documents of one tenant. The token is also accepted as "
-    "the password of Basic authentication, with any user name.",
+    "create, read, delete and read-subjects, for the documents of one tenant. The token is also "
+    "accepted as the password of Basic authentication, with any user name.",
 }
 _IF_UNMODIFIED_DESCRIPTION: Final = (
     "Fail if the document was created after this HTTP date. Ignored if If-Match is present."

@@ -43,6 +43,7 @@ TAKE_BY_KEY_ROUTE: Final = "/documents/take"
 OBJECT_ROUTE: Final = "/objects/{key}"
 ERASE_SUBJECT_ROUTE: Final = "/subjects/erase"
 ERASURE_ROUTE: Final = "/subjects/erasures/{id}"
+SUBJECT_DOCUMENTS_ROUTE: Final = "/subjects/documents"
 HASH_KEYS_ROUTE: Final = "/keys/hash"
 ROOT_ROUTE: Final = "/"
 DOCS_ROUTE: Final = "/docs"
@@ -76,7 +77,10 @@ _NO_CACHE_HEADER: Final = "Cache-Control: private, no-cache\r\n"
 _NO_STORE_HEADER: Final = "Cache-Control: no-store\r\n"
 _REQUEST_ID_HEADER_PREFIX: Final = "X-Request-Id: "
 #: The rarely used routes: those without parameters, and those that end with one.
-_FIXED_ROUTES: Final = (ROOT_ROUTE, DOCS_ROUTE, OPENAPI_ROUTE, ERASE_SUBJECT_ROUTE, HASH_KEYS_ROUTE)
+_FIXED_ROUTES: Final = (
+    *(ROOT_ROUTE, DOCS_ROUTE, OPENAPI_ROUTE),
+    *(ERASE_SUBJECT_ROUTE, SUBJECT_DOCUMENTS_ROUTE, HASH_KEYS_ROUTE),
+)
 _ROUTE_BY_PREFIX: Final = {ERASURES_PREFIX: ERASURE_ROUTE, PROBLEM_TYPE_PREFIX: PROBLEM_PAGE_ROUTE}
 _IDEMPOTENCY_REPLAYED_HEADER: Final = "Idempotency-Replayed: true\r\n"
 _PREFERENCE_APPLIED_HEADER: Final = "Preference-Applied: return=representation\r\n"
@@ -284,6 +288,10 @@ class ReplyWriter:
     def bulk_response(self, body: bytes, session: Session) -> Reply:
         """Build the 200 response to a bulk request from its encoded results."""
         return self.ok(body, "application/json", self._session_header(session))
+
+    def private_json_response(self, body: bytes, session: Session) -> Reply:
+        """Build a 200 response with JSON that no cache may store."""
+        return self.ok(body, "application/json", _NO_STORE_HEADER + self._session_header(session))
 
     def erasure_response(
         self, erasure: SubjectErasure, receipt: str | None, session: Session, *, is_new: bool

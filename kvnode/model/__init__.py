@@ -5,6 +5,7 @@ codec.py            a record's encoding, in every version
 generations.py      when a key is free for its next document
 attributes.py       a document's metadata, such as its media type
 subjects.py         the keyed hashes of the people whose data a document holds
+subject_lookup.py   the pages in which a subject's documents are found
 erasure_order.py    the instruction to erase a subject or a tenant
 erasure_receipt.py  the signed receipt that an application keeps of an erasure
 """

@@ -58,6 +58,10 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
     #: The hashes of the document's subjects, sorted (``kvnode.model.subjects``).
     subjects: tuple[bytes, ...] = ()
 
+    def belongs_to(self, tenant: str, subject_hash: bytes) -> bool:
+        """Return whether the document has this tenant and this subject."""
+        return subject_hash in self.subjects and (self.tenant or "") == tenant
+
     @property
     def client_attributes(self) -> Attributes:
         """The attributes that clients see."""

@@ -13,6 +13,7 @@
     erasure_marks.py   the key ranges whose files may still contain deleted content
     eraser.py          erases a document for an operator, and rewrites the marked files
     subject_index.py   finds the records of a subject
+    subject_listing.py lists a page of them, for an application
     erasure_orders.py  the instructions to erase a subject or a tenant, and their progress
     erasure_filter.py  keeps erased content from being stored again
     key_voter.py       takes part in the elections of keys: PREPARE, ACCEPT and ACCEPT_FIRST

@@ -47,9 +47,15 @@ class SubjectIndex:
         self._engine.delete(subject_index_key(prefix, document_id))
         self._erasure_marks.mark_range_for_rewrite(SUBJECT_INDEX_PREFIX)
 
-    def candidates(self, prefix: bytes, gaps: list[tuple[bytes, bytes]]) -> Iterator[DocumentId]:
-        """Yield the ids in a prefix's durable rows. Unreadable ranges are added to ``gaps``."""
+    def candidates(
+        self, prefix: bytes, gaps: list[tuple[bytes, bytes]], after: bytes | None = None
+    ) -> Iterator[DocumentId]:
+        """Yield the ids in a prefix's durable rows. Unreadable ranges are added to ``gaps``.
+
+        With the id ``after``, the scan starts behind that id's row.
+        """
+        start = None if after is None else subject_index_key(prefix, after) + b"\x00"
         for key, _ in scan_prefix_skipping_corruption(
-            self._engine, SUBJECT_INDEX_PREFIX + prefix, gaps
+            self._engine, SUBJECT_INDEX_PREFIX + prefix, gaps, start
         ):
             yield document_id_of(key)

@@ -67,6 +67,9 @@ class Scope(StrEnum):
     CREATE = "create"
     READ = "read"
     DELETE = "delete"
+    #: Reading all documents of a subject, which unlike an id can be guessed. An identity provider
+    #: is unlikely to use this name for anything else.
+    READ_SUBJECTS = "read-subjects"
     #: Full access to the admin API, and so to all tenants. It is void in a token with a tenant.
     OPERATE = "operate"
     #: Access to ``/metrics`` only.

@@ -113,7 +113,10 @@ _TEXT_BYTES_MAX_BY_KEY_PREFIX: Final = {
 }
 _KINDS_THAT_NO_CACHE_DEPENDS_ON: Final = _ISSUED_TOKENS_KEY_PREFIX, FORMER_DISK_KEY_PREFIX
 #: The scopes in the order of their bits. Add new ones only at the end.
-_SCOPES_IN_BIT_ORDER: Final = (Scope.CREATE, Scope.READ, Scope.DELETE, Scope.OPERATE, Scope.METRICS)
+_SCOPES_IN_BIT_ORDER: Final = (
+    *(Scope.CREATE, Scope.READ, Scope.DELETE, Scope.OPERATE, Scope.METRICS),
+    Scope.READ_SUBJECTS,
+)
 #: No real clock is this far ahead. An entry with a later timestamp could never be overwritten.
 _ENTRY_TIMESTAMP_MAX_S: Final = 1 << 40
 

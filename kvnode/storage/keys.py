@@ -296,15 +296,19 @@ def scan_range(engine: Engine, start: bytes, stop: bytes) -> Iterator[tuple[byte
 
 
 def scan_prefix_skipping_corruption(
-    engine: Engine, prefix: bytes, gaps: list[tuple[bytes, bytes]] | None = None
+    engine: Engine,
+    prefix: bytes,
+    gaps: list[tuple[bytes, bytes]] | None = None,
+    start: bytes | None = None,
 ) -> Iterator[tuple[bytes, bytes]]:
     """Like ``scan_prefix``, but skip corrupt blocks instead of raising an error.
 
     Args:
         gaps: A list to which the skipped key ranges are appended
             (``kvnode.runtime.ports.CorruptionTolerantScanResult``).
+        start: The first key to read, if not the prefix itself.
     """
-    start, stop = prefix, prefix_end_key(prefix)
+    start, stop = start or prefix, prefix_end_key(prefix)
     while True:
         page = engine.scan_skipping_corruption(start, stop, _ROWS_PER_SCAN_PAGE, SCAN_PAGE_BYTES)
         if gaps is not None:

@@ -57,8 +57,11 @@ class Driver:
     def take(self, name, **options):
         return self.concurrently(("take", name, options))[0]
 
-    def erase_subject(self, subject):
-        return self.concurrently(("erase_subject", subject, {}))[0]
+    def get_subject_documents(self, subject, **options):
+        return self.concurrently(("get_subject_documents", subject, options))[0]
+
+    def erase_subject(self, subject, **options):
+        return self.concurrently(("erase_subject", subject, options))[0]
 
     def get_erasure(self, erasure_id):
         return self.concurrently(("get_erasure", erasure_id, {}))[0]
@@ -213,6 +216,8 @@ _JAVASCRIPT_NAMES = {
     "ttl_seconds": "ttlSeconds",
     "erase_subject": "eraseSubject",
     "get_erasure": "getErasure",
+    "get_subject_documents": "getSubjectDocuments",
+    "missing_ok": "missingOk",
     "if_match": "ifMatch",
     "create_only": "createOnly",
     "media_type": "mediaType",

@@ -61,6 +61,7 @@ SENT_ONCE = [
 REPEATED = [
     ("GET", "/objects/k", {"If-None-Match": "*"}),
     ("GET", "/subjects/erasures/0", {}),
+    ("POST", "/subjects/documents", {}),
     ("PUT", "/objects/k", {}),
     ("DELETE", f"{UNKEYED}?erase=true", {}),
     ("DELETE", KEYED, GENERATION),

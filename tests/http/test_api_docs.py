@@ -69,7 +69,7 @@ def test_every_openapi_reference_resolves():
 def test_openapi_operations_have_unique_ids_and_error_responses():
     """Operation ids become function names in generated clients."""
     names = [operation["operationId"] for _, _, operation in operations()]
-    assert len(set(names)) == len(names) == 18
+    assert len(set(names)) == len(names) == 19
     assert {path for _, path, _ in operations()} == {
         DOCUMENTS_ROUTE,
         DOCUMENT_BY_ID_ROUTE,
@@ -79,6 +79,7 @@ def test_openapi_operations_have_unique_ids_and_error_responses():
         OBJECT_ROUTE,
         ERASE_SUBJECT_ROUTE,
         ERASURE_ROUTE,
+        "/subjects/documents",
         "/keys/hash",
     }
     for _, _, operation in operations():

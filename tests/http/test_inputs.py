@@ -22,6 +22,7 @@ BODIES = {
         ]
     },
     "/subjects/erase": {"subject": "ann"},
+    "/subjects/documents": {"subject": "ann"},
     "/keys/hash": {"keys": ["old"]},
 }
 
@@ -165,7 +166,9 @@ async def test_foreign_headers_and_parameters_are_accepted(served):
     for write in WRITES:
         for headers in (*REAL_HEADERS.values(), {"X-Stele-Backend": "a"}):
             parameter = foreign if write[0] == "/objects/{key}" else ""
-            assert (await send(served, write, parameter, **headers)).status < 300, write
+            status = (await send(served, write, parameter, **headers)).status
+            is_web_page = "origin" in map(str.lower, headers)
+            assert status < 300 or (is_web_page and write[0] == "/subjects/documents"), write
 
 
 @one_loop

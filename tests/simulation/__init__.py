@@ -14,10 +14,11 @@ The cluster: ``machine.py`` runs production code on one machine, ``cluster.py`` 
 older cluster format.
 
 Requests and faults: ``clients.py`` and ``checker`` send requests, and ``programs.py`` does so with
-the Python client; ``nemesis.py``, ``strikes.py`` and ``changes.py`` inject faults and layout
-changes; ``conditions.py`` and ``sizes.py`` vary the settings of a whole run; ``plan.py`` selects
-faults; ``erasers.py`` and ``operators.py`` run commands, through ``commands.py``; ``swarm.py``
-draws all that from a seed, and ``histories.py`` plays it.
+the Python client; ``subject_readers.py`` fetches subjects; ``nemesis.py``, ``strikes.py`` and
+``changes.py`` inject faults and layout changes; ``conditions.py`` and ``sizes.py`` vary the
+settings of a whole run; ``plan.py`` selects faults; ``erasers.py`` and ``operators.py`` run
+commands, through ``commands.py``; ``swarm.py`` draws all that from a seed, and ``histories.py``
+plays it.
 
 Checks: ``invariants.py`` watches every commit, with ``atlas.py`` and ``erasure_marks.py``;
 ``convergence.py`` waits until replicas agree, and ``progress.py`` then uses every key and document;

@@ -48,6 +48,7 @@ from tests.simulation.progress import probe
 from tests.simulation.returning import Returns
 from tests.simulation.run import simulate
 from tests.simulation.strikes import OldDisks, Strikes, Words
+from tests.simulation.subject_readers import SubjectReaders
 from tests.simulation.swarm import draw_settings, features_of, needs_antientropy
 from tests.simulation.test_rebalancing import begin, changed
 
@@ -120,6 +121,7 @@ def _clients(cluster, plan):
         "sessions": lambda: Sessions(cluster),
         "each_quorum": lambda: EachRegion(cluster),
         "programs": lambda: Programs(cluster),
+        "subject_reads": lambda: SubjectReaders(cluster),
         "backups": lambda: Backups(cluster, plan),
         "settings": lambda: SettingsChanges(cluster, plan),
     }

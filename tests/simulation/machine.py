@@ -372,7 +372,7 @@ def follow_settings(machine, store, config, entropy, region, local_replica=None)
     """Keep a machine's ``documents`` built from the settings in effect, as ``Service`` does."""
 
     def build(settings):
-        machine.settings_in_effect = settings
+        machine.settings_in_effect, machine.store = settings, store
         machine.documents = DocumentService(
             store,
             settings,

@@ -74,6 +74,7 @@ _IN_ERASURES = (
 _COUNTED_BY_FEATURE = {
     "backups": ("backup taken", "backup restored"),
     "settings": ("setting changed",),
+    "subject_reads": ("subject read completely", "subject read incompletely"),
     "clocks": ("long clock fault",),
     "broken_link": ("one link broken",),
     "failover": ("failover and failback",),

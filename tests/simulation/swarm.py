@@ -34,6 +34,7 @@ SHARES = {
     "sessions": 0.15,
     "each_quorum": 0.25,
     "programs": 0.12,
+    "subject_reads": 0.4,
     # Operators.
     "erasures": 0.22,
     "backups": 0.2,
@@ -66,6 +67,7 @@ SHARES = {
 _CLIENTS = {"documents", "keys", "sessions"}
 _NEEDS = dict.fromkeys(("each_quorum", "region_faults", "failover", "gone"), "regions")
 _NEEDS |= {"drain": "purges", "long": "purges", "redis": "keys", "absences": "disks"}
+_NEEDS["subject_reads"] = "erasures"
 _LASTING = {"disks", "gone", "clocks", "returns", "layouts", "copies", "purges", "regions"}
 #: The features that each feature switches off.
 _EXCLUDED = {

@@ -2,8 +2,11 @@
 
 from functools import partial
 
-from docservice import elections
+from docservice import elections, subject_documents
+from kvnode.model import subject_lookup
+from kvnode.replica import subject_listing
 from tests.simulation import test_preferred_elections as races
+from tests.simulation import test_subject_documents as subjects
 from tests.simulation.ablations import instead
 
 _RACE = partial(races.test_racing_creates_with_default_options_have_one_winner, 0, races.create_one)
@@ -20,3 +23,49 @@ def chosen_key_is_created_without_an_election(options, _):
 @instead(elections, "_lacked_majority", "Unavailable", _NO_MAJORITY)
 def create_fails_without_a_majority(_):
     return False
+
+
+_ONLY_COPY = partial(subjects.test_is_incomplete_while_the_only_copy_is_unreachable, 0)
+_ONE_TOMBSTONE = partial(subjects.test_delete_on_a_single_replica_counts, 0)
+_EARLIER_PAGE = partial(subjects.test_last_page_reports_what_an_earlier_page_has_missed, 0)
+_SHARED_PREFIX = partial(subjects.test_subjects_that_share_an_index_prefix_stay_apart, 0)
+
+
+@instead(subject_documents, "SubjectPage", "True", _ONLY_COPY)
+def majority_counts_as_complete(original, found, cursor, _, unsearched, read_count):
+    return original(found, cursor, cursor is None and not unsearched, unsearched, read_count)
+
+
+@instead(subject_documents, "_read_options", "gone", _ONE_TOMBSTONE)
+def candidates_are_read_from_a_majority_only(original, _, copies):
+    return original(subject_lookup.Coverage.PARTIAL, copies)
+
+
+@instead(subject_documents, "_parse_cursor", "forgotten", _EARLIER_PAGE)
+def cursor_forgets_unsearched_replicas(original, *arguments):
+    return original(*arguments)[0], subject_documents._Misses()
+
+
+@instead(subject_listing, "_record_of_subject", "stranger", _SHARED_PREFIX)
+def index_prefix_counts_as_the_subject(replica, stored_id, _):
+    return replica.get(stored_id)[0]
+
+
+@instead(
+    subject_listing,
+    "_has_foreign_hints",
+    "hinted write",
+    subjects.test_is_incomplete_while_a_write_is_only_a_hint,
+)
+def hints_do_not_limit_completeness(*_):
+    return False
+
+
+@instead(
+    subject_listing,
+    "ListedDocument",
+    "erased",
+    subjects.test_omits_documents_that_an_order_has_yet_to_drop,
+)
+def listing_ignores_erasure_orders(original, *fields):
+    return original(*fields[:-1], is_erased=False)

@@ -1,0 +1,167 @@
+"""Serves ``POST /subjects/documents`` (``docservice.subject_documents``), and defines its bodies.
+
+Rules
+-----
+1. The subject is in the body, because proxies log paths and query strings.
+2. A subject can be guessed, unlike an id. So the request needs its own scope, ``read-subjects``.
+3. Without authentication there are no scopes, and so no web page may send the request, whatever
+   ``http.cors_origins`` allows. Browsers add an Origin header to every POST.
+4. Each document that is read counts as a request against the tenant's quota, as in a bulk request.
+"""
+
+from functools import partial
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+
+from docservice.http.bodies import (
+    SMALL_CREATE_BODY_BYTES_MAX,
+    Document,
+    JsonBodyDecoder,
+    encode_json,
+)
+from docservice.http.digests import verify_digests
+from docservice.http.headers import (
+    ORIGIN,
+    parse_timeout_ms,
+    require_json_accepted,
+    require_json_body,
+)
+from docservice.http.problems import method_not_allowed
+from docservice.http.replies import Reply, ReplyWriter
+from docservice.http.server.messages import HttpExchange, RequestRefused
+from docservice.service import Caller, Service
+from docservice.session import Session
+from docservice.subject_documents import DOCUMENTS_PER_PAGE_DEFAULT, SubjectPage
+from kvnode.errors import ShortOfMemory
+from kvnode.model.attributes import decode_attributes
+from kvnode.model.subject_lookup import CANDIDATES_PER_PAGE_MAX
+from kvnode.runtime.ports import Clock
+from kvnode.runtime.work import await_callback_result
+from kvnode.security.tokens import Scope
+
+_Limit = Annotated[
+    int,
+    Meta(
+        ge=1,
+        le=CANDIDATES_PER_PAGE_MAX,
+        description=f"The most documents in this page; {DOCUMENTS_PER_PAGE_DEFAULT} by default.",
+    ),
+]
+_Cursor = Annotated[str, Meta(description="From the previous page. Omit it for the first page.")]
+_WEB_PAGE_MESSAGE: Final = (
+    "A web page cannot read a subject's documents from a cluster without authentication, because "
+    "subjects can be guessed; send the request from a server, or use a secure cluster"
+)
+
+
+class SubjectDocumentsRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The body of POST /subjects/documents."""
+
+    subject: Annotated[str, Meta(description="Exactly as in the documents' subjects.")]
+    cursor: _Cursor | UnsetType | None = UNSET
+    limit: _Limit | UnsetType | None = UNSET
+
+
+class SubjectDocument(Document, frozen=True, kw_only=True):
+    """A live document of the subject, with its key."""
+
+    key: Annotated[str | None, Meta(description="Null if the document was created without one.")]
+
+
+class SubjectDocuments(msgspec.Struct, frozen=True, kw_only=True):
+    """One page of a subject's live documents, in no particular order."""
+
+    documents: list[SubjectDocument]
+    cursor: Annotated[
+        str | None,
+        Meta(description="Null on the last page. Any page may be short, or even empty."),
+    ]
+    complete: Annotated[
+        bool,
+        Meta(
+            description="This is the last page, and all pages have searched every partition on "
+            "every replica in every active region. No acknowledged document is missing."
+        ),
+    ]
+    unsearched_partitions: Annotated[
+        int,
+        Meta(
+            description="Partitions that were not searched on a majority of their replicas in "
+            "every active region; the highest number of the pages so far. With 0, no document "
+            "that a strict majority has acknowledged is missing."
+        ),
+    ]
+
+
+class SubjectDocumentsApi:
+    """Serves the request for a page of a subject's documents."""
+
+    def __init__(
+        self,
+        service: Service,
+        replies: ReplyWriter,
+        body_reader: JsonBodyDecoder,
+        timeout_ms_max: int,
+        clock: Clock,
+    ) -> None:
+        self._service = service
+        self._replies = replies
+        self._decode = partial(
+            body_reader.decode_flat_object, msgspec.json.Decoder(SubjectDocumentsRequest)
+        )
+        self._timeout_ms_max = timeout_ms_max
+        self._now_s = clock.monotonic_s
+
+    async def respond(
+        self, exchange: HttpExchange, caller: Caller, session: Session, _path: str, _query: str
+    ) -> Reply:
+        """Serve a request. Raises RequestRefused, ClientGone or an error of the service."""
+        method, headers = exchange.request.method, exchange.request.headers
+        if method != "POST":
+            raise method_not_allowed(method, "POST")
+        self._service.require_scope(caller, Scope.READ_SUBJECTS)
+        if caller.permissions is None and ORIGIN in headers:
+            raise RequestRefused("scope-missing", _WEB_PAGE_MESSAGE)
+        require_json_body(headers)
+        require_json_accepted(headers)
+        timeout_s = parse_timeout_ms(headers, self._timeout_ms_max) / 1000
+        body: bytes = await await_callback_result(
+            partial(exchange.read_body, SMALL_CREATE_BODY_BYTES_MAX)
+        )
+        if caller.quota_account is not None:
+            caller.quota_account.charge(len(body))
+        verify_digests(headers, body)
+        request = self._decode(body)
+        [subject_hash] = caller.subject_service.hashes_to_store([request.subject])
+        page = await self._service.subject_reader.read_page(
+            caller.document_service,
+            subject_hash,
+            request.cursor if isinstance(request.cursor, str) else None,
+            request.limit or DOCUMENTS_PER_PAGE_DEFAULT,
+            self._now_s() + timeout_s,
+            session,
+        )
+        if caller.quota_account is not None:
+            caller.quota_account.charge(0, requests=max(0, page.read_count - 1))
+        response = self._encode(page)
+        if not exchange.reserve_memory(len(response)):
+            raise ShortOfMemory
+        return self._replies.private_json_response(response, session)
+
+    def _encode(self, page: SubjectPage) -> bytes:
+        documents = []
+        for document_id, found in page.documents:
+            create = found.stored_document
+            as_read = self._replies.body_writer.encode_document(document_id, create)
+            key = encode_json(decode_attributes(create.attributes).key)
+            documents.append(msgspec.Raw(b'%b,"key":%b}' % (as_read[:-1], key)))
+        return encode_json(
+            SubjectDocuments(
+                documents=documents,  # type: ignore[arg-type]
+                cursor=page.cursor,
+                complete=page.is_complete,
+                unsearched_partitions=page.unsearched_partition_count,
+            )
+        )

@@ -1,0 +1,112 @@
+"""Lists one page of this node's documents of a subject (``kvnode.model.subject_lookup``).
+
+It reads only the subject's index rows and their records, so its cost follows the subject. Expiry is
+left to the read that follows, because this node's clock may be wrong.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.model.attributes import decode_attributes
+from kvnode.model.record import Record, Status
+from kvnode.model.subject_lookup import (
+    PAGE_BYTES_MAX,
+    ListedDocument,
+    NodeListing,
+    ReplicaTrust,
+    SubjectQuery,
+)
+from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
+from kvnode.replica.replica import Replica
+from kvnode.rpc.operations import FetchCaveat
+from kvnode.runtime.work import next_iteration
+from kvnode.topology.ids import partition_of
+
+#: The limit on the subject's records that one page examines, including deleted ones.
+_RECORDS_PER_PAGE_MAX: Final = 1000
+_ROWS_PER_SLICE: Final = 64
+
+
+async def list_subject(
+    replica: Replica, query: SubjectQuery, partitions: int, layout_epoch: Callable[[], int]
+) -> NodeListing:
+    """Return this node's part of a page. Raises StoreError if the database fails."""
+    epoch, trust_before = layout_epoch(), _trust_by_partition(replica, partitions)
+    unreadable: set[int] = set()
+    gaps: list[tuple[bytes, bytes]] = []
+    documents: list[ListedDocument] = []
+    resume_after = None
+    if query.limit:
+        documents, resume_after = await _scan(replica, query, gaps, unreadable, partitions)
+    # A partition may have been fenced or rebuilt during the scan.
+    trust = bytearray(map(min, trust_before, _trust_by_partition(replica, partitions)))
+    for partition in range(partitions) if gaps or epoch != layout_epoch() else unreadable:
+        trust[partition] = ReplicaTrust.NOTHING
+    has_hints = _has_foreign_hints(replica, partitions)
+    return NodeListing(documents, resume_after, epoch, bytes(trust), has_hints)
+
+
+async def _scan(
+    replica: Replica,
+    query: SubjectQuery,
+    gaps: list[tuple[bytes, bytes]],
+    unreadable: set[int],
+    partitions: int,
+) -> tuple[list[ListedDocument], bytes | None]:
+    """Return the documents, and the id after which there are more.
+
+    Unreadable parts of the index are added to ``gaps``, and the partitions of unreadable records to
+    ``unreadable``.
+    """
+    prefix = query.subject_hash[:SUBJECT_PREFIX_BYTES]
+    documents: list[ListedDocument] = []
+    last_id, record_count, page_bytes = None, 0, 0
+    rows = replica.records.subjects.candidates(prefix, gaps, query.after)
+    for number, stored_id in enumerate(rows, 1):
+        if number % _ROWS_PER_SLICE == 0:
+            await next_iteration()
+        try:
+            record = _record_of_subject(replica, stored_id, query)
+        except (CorruptRecord, UnsupportedFormat):
+            unreadable.add(partition_of(stored_id, partitions))
+            continue
+        if record is None or (create := record.create) is None:
+            continue
+        is_full = len(documents) == query.limit or record_count == _RECORDS_PER_PAGE_MAX
+        if is_full or page_bytes >= PAGE_BYTES_MAX:
+            return documents, last_id
+        size_bytes = len(create.content)
+        last_id, record_count, page_bytes = stored_id, record_count + 1, page_bytes + size_bytes
+        if record.status(create.created_at_ms) is Status.ACTIVE:
+            is_erased = replica.erasure_orders.covering(create) is not None
+            documents.append(ListedDocument(stored_id, create.created_at_ms, size_bytes, is_erased))
+    return documents, None
+
+
+def _record_of_subject(replica: Replica, stored_id: bytes, query: SubjectQuery) -> Record | None:
+    """Return the record of an index row, unless it only shares the prefix of the subject's hash."""
+    found = replica.get(stored_id)
+    if found is None or found[0].create is None:
+        return None
+    attributes = decode_attributes(found[0].create.attributes)
+    return found[0] if attributes.belongs_to(query.tenant, query.subject_hash) else None
+
+
+def _trust_by_partition(replica: Replica, partitions: int) -> list[ReplicaTrust]:
+    states = replica.states
+
+    def trust(partition: int) -> ReplicaTrust:
+        if not states.may_read(partition):
+            return ReplicaTrust.NOTHING
+        is_on_probation = states.read_caveat(partition) is FetchCaveat.ON_PROBATION
+        return ReplicaTrust.ON_PROBATION if is_on_probation else ReplicaTrust.TRUSTED
+
+    return [*map(trust, range(partitions))]
+
+
+def _has_foreign_hints(replica: Replica, partitions: int) -> bool:
+    return replica.hints.stored_count > 0 and any(
+        not replica.states.owns(partition) and replica.hints.has_hints_in_partition(partition)
+        for partition in range(partitions)
+    )

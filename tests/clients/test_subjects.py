@@ -1,0 +1,54 @@
+"""Every client returns a person's documents, and can erase a person who has none."""
+
+import pytest
+
+from tests.clients import proxy as faults
+from tests.clients.test_conformance import driver, failure  # noqa: F401 (a fixture)
+from tests.clients.test_generations import client, name, proxy, reusing  # noqa: F401 (fixtures)
+
+# ruff: noqa: F811
+
+pytestmark = pytest.mark.xdist_group("client conformance")
+
+
+def test_fetches_all_pages_and_repeats_a_lost_one(client, proxy, name):
+    keys = [f"{name} {number}" for number in range(150)]
+    client.create_many([{"content": b"\xff", "key": key, "subjects": [name]} for key in keys])
+    proxy.script.extend([faults.Request.forward, faults.hang_up])
+    found = client.get_subject_documents(name)
+    assert sorted(document["key"] for document in found["documents"]) == sorted(keys)
+    assert (found["complete"], found["unsearched_partitions"], found["cursor"]) == (True, 0, None)
+
+
+def test_limit_returns_one_page(client, name):
+    for content in "abc":
+        client.create(content, subjects=[name])
+    first = client.get_subject_documents(name, limit=2)
+    rest = client.get_subject_documents(name, cursor=first["cursor"])
+    assert (len(first["documents"]), first["complete"], rest["complete"]) == (2, False, True)
+    documents = first["documents"] + rest["documents"]
+    assert sorted(document["content"] for document in documents) == [*"abc"]
+
+
+@pytest.mark.parametrize(
+    ("subject", "options", "code"),
+    [
+        (42, {}, "argument"),
+        ("ann", {"limit": "1"}, "argument"),
+        ("ann", {"cursor": 1}, "argument"),
+        ("ann", {"limit": 0}, "invalid-document"),
+        ("", {}, "invalid-document"),
+    ],
+)
+def test_rejects_invalid_arguments(client, subject, options, code):
+    assert failure(client.get_subject_documents(subject, **options))[0] == code
+
+
+def test_person_without_documents_can_be_erased(client, proxy, name):
+    assert client.erase_subject(name, missing_ok=True) is None
+    assert failure(client.erase_subject(name))[0] == "not-found"
+    proxy.script.append(faults.problem("no-such-page"))
+    assert failure(client.erase_subject(name, missing_ok=True))[0] == "no-such-page"
+    client.create("text", subjects=[name])
+    assert client.erase_subject(name, missing_ok=True)["documents"] == 1
+    assert client.get_subject_documents(name)["documents"] == []

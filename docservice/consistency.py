@@ -1,7 +1,7 @@
 """Converts a request's consistency level to read and write quorum sizes."""
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -29,6 +29,25 @@ class InvalidConsistency(StoreError):
     code = "invalid-consistency"
 
 
+class RequestedConsistency(NamedTuple):
+    """A request's query parameters for consistency. The cluster's default applies for None.
+
+    This is a tuple without defaults, so that mypy rejects a new field until the query's parser
+    fills it, and ``consistency_to_quorums`` unpacks it.
+    """
+
+    #: The level for both reads and writes. It excludes ``r`` and ``w``.
+    consistency: Consistency | None
+    #: The read quorum and the write quorum.
+    r: Quorum | None
+    w: Quorum | None
+    #: Whether fallback nodes may count toward the quorum in place of unavailable replicas.
+    sloppy: bool | None
+
+
+DEFAULT_CONSISTENCY: Final = RequestedConsistency(None, None, None, None)
+
+
 class Quorums(msgspec.Struct, frozen=True):
     """A request's read options and write options, each with its number of required replicas."""
 
@@ -37,21 +56,10 @@ class Quorums(msgspec.Struct, frozen=True):
 
 
 def consistency_to_quorums(
-    defaults: ReplicationSettings,
-    consistency: Consistency | None = None,
-    r: Quorum | None = None,
-    w: Quorum | None = None,
-    sloppy: bool | None = None,
+    defaults: ReplicationSettings, requested: RequestedConsistency = DEFAULT_CONSISTENCY
 ) -> Quorums:
-    """Convert a request's consistency parameters to quorum sizes. Raises InvalidConsistency.
-
-    The cluster's default applies to each parameter that is None.
-
-    Args:
-        consistency: The level for both reads and writes. It overrides ``r`` and ``w``.
-        r, w: The read quorum and the write quorum.
-        sloppy: Whether fallback nodes may count toward the quorum in place of unavailable replicas.
-    """
+    """Convert a request's consistency parameters to quorum sizes. Raises InvalidConsistency."""
+    consistency, r, w, sloppy = requested
     if consistency is not None:
         r = w = QUORUM_BY_CONSISTENCY_LEVEL[consistency]
     r = defaults.read_quorum if r is None else r

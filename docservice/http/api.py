@@ -350,4 +350,4 @@ class DocumentApi:
         return reply
 
     def _parse_quorums_uncached(self, query: str) -> Quorums:
-        return self._service.documents.resolve_quorums(**parse_consistency(query) if query else {})
+        return self._service.documents.resolve_quorums(parse_consistency(query))

@@ -23,15 +23,17 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, get_args
+from typing import Final, NamedTuple, TypeVar, get_args
 from urllib.parse import unquote_to_bytes
 
 from docservice.client.arguments import KEY_LENGTH_MAX, KEY_RULE, TTL_SECONDS_MAX, is_header, is_key
 from docservice.client.model import Consistency
+from docservice.consistency import RequestedConsistency
 from docservice.generations import UNKNOWN_GENERATION, WantedGeneration
 from docservice.http.problems import quote_safely, rejection_with_advice
 from docservice.http.server.messages import REPEATED_HEADER_SEPARATOR, Headers, RequestRefused
 from docservice.session import TOKENS_PER_REQUEST_MAX, InvalidToken, Session, SessionTokenCodec
+from kvnode.topology.settings import Quorum
 from kvnode.tracing import CURRENT_SPAN, TRACE_ID_BYTES
 
 ACCEPT: Final = "accept"
@@ -109,17 +111,18 @@ _SIMPLE_KEY_QUERY_PATTERN = re.compile(
 _INVALID_PERCENT_ESCAPE = re.compile("%(?![0-9A-Fa-f]{2})")
 #: The accepted values of the parameters ``r`` and ``w``. One digit is enough, because the
 #: replication factor is at most nine.
-_QUORUM_VALUES: Final = {
-    **{name: name for name in ("one", "quorum", "all")},
+_QUORUM_VALUES: Final[Mapping[str, Quorum]] = {
+    "one": "one",
+    "quorum": "quorum",
+    "all": "all",
     **{str(count): count for count in range(10)},
 }
-#: For each query parameter, its valid spellings and their parsed values.
-CONSISTENCY_PARAMETERS: Final[Mapping[str, Mapping[str, Any]]] = {
-    "consistency": {level: level for level in get_args(Consistency)},
-    "r": _QUORUM_VALUES,
-    "w": _QUORUM_VALUES,
-    "sloppy": {"true": True, "false": False},
+_CONSISTENCY_VALUES: Final[Mapping[str, Consistency]] = {
+    level: level for level in get_args(Consistency)
 }
+_BOOLEAN_VALUES: Final = {"true": True, "false": False}
+CONSISTENCY_PARAMETERS: Final = RequestedConsistency._fields
+_Value = TypeVar("_Value")
 
 
 def first_header_value(value: str) -> str:
@@ -410,28 +413,45 @@ def extract_erase_parameter(query: str) -> tuple[bool, str]:
     return given == ["erase=true"], "&".join(item for item in items if item not in given)
 
 
-def parse_consistency(query: str) -> dict[str, Any]:
-    """Parse a query string into keyword arguments for ``consistency_to_quorums``.
+def parse_consistency(query: str) -> RequestedConsistency:
+    """Parse a query string that has only the parameters for consistency.
 
     Raises RequestRefused for an unknown, repeated or contradictory parameter.
     """
-    given: dict[str, Any] = {}
-    for item in query.split("&"):
-        name, _, value = item.partition("=")
-        allowed = CONSISTENCY_PARAMETERS.get(name, {})
-        if name in given or value not in allowed:
+    given: dict[str, str] = {}
+    for item in query.split("&") if query else ():
+        name = item.partition("=")[0]
+        if name not in CONSISTENCY_PARAMETERS:
             # The value of an unknown parameter may be a key, which must never be quoted.
-            quoted_parameter = quote_safely(item if allowed else name)
-            raise rejection_with_advice(
-                "invalid-query",
-                f"The query parameter {quoted_parameter} is unknown, invalid or repeated",
-            )
-        given[name] = allowed[value]
-    level = given.get("consistency")
-    if (level and given.keys() & {"r", "w"}) or (level == "each_quorum" and given.get("sloppy")):
+            raise _invalid_parameter(name)
+        if name in given:
+            raise _invalid_parameter(item)
+        given[name] = item
+
+    def parse(name: str, values: Mapping[str, _Value]) -> _Value | None:
+        if name not in given:
+            return None
+        if (value := values.get(given[name].partition("=")[2])) is None:
+            raise _invalid_parameter(given[name])
+        return value
+
+    requested = RequestedConsistency(
+        consistency=parse("consistency", _CONSISTENCY_VALUES),
+        r=parse("r", _QUORUM_VALUES),
+        w=parse("w", _QUORUM_VALUES),
+        sloppy=parse("sloppy", _BOOLEAN_VALUES),
+    )
+    level = requested.consistency
+    if (level and given.keys() & {"r", "w"}) or (level == "each_quorum" and requested.sloppy):
         raise rejection_with_advice(
             "invalid-query",
             "The 'consistency' query parameter can't be combined with 'r' or 'w', and "
             "consistency=each_quorum can't be combined with sloppy=true",
         )
-    return given
+    return requested
+
+
+def _invalid_parameter(text: str) -> RequestRefused:
+    return rejection_with_advice(
+        "invalid-query", f"The query parameter {quote_safely(text)} is unknown, invalid or repeated"
+    )

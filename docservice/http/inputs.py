@@ -158,7 +158,7 @@ def _intended_input(name: str) -> str:
     return next(iter(matches or get_close_matches(plain, _ADVICE, 1, _TYPO_SIMILARITY_MIN)), "")
 
 
-_QUORUMS: Final = tuple(CONSISTENCY_PARAMETERS)
+_QUORUMS: Final = CONSISTENCY_PARAMETERS
 _DELETE_PARAMETERS: Final = (*_QUORUMS, "erase")
 _DELETE_HEADERS: Final = (*_PRECONDITIONS, IDEMPOTENCY_KEY)
 #: HTTP libraries add these to any POST. RFC 9110 gives If-Modified-Since no meaning there.

@@ -68,7 +68,7 @@ class ObjectApi:
         self._content_bytes_max = settings.documents.content_bytes_max
         self._default_quorums = object_quorums(settings)
         self._parse_quorums = lru_cache(_PARSED_QUERY_CACHE_SIZE)(
-            lambda query: object_quorums(settings, **parse_consistency(query))
+            lambda query: object_quorums(settings, parse_consistency(query))
         )
 
     async def respond(

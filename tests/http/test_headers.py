@@ -167,8 +167,9 @@ def test_consistency_query_is_rejected_unless_every_parameter_is_understood(quer
     if isinstance(meaning, RequestRefused):
         assert meaning.code == "invalid-query"
         return
+    meaning = {name: value for name, value in meaning._asdict().items() if value is not None}
     written = [f"{name}={str(value).lower()}" for name, value in meaning.items()]
-    assert sorted(query.split("&")) == sorted(written)
+    assert sorted(query.split("&")) == (sorted(written) or [""])
     assert "consistency" not in meaning or not {"r", "w"} & meaning.keys()
 
 

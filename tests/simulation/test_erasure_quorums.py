@@ -5,6 +5,7 @@ from math import inf
 
 import pytest
 
+from docservice.consistency import DEFAULT_CONSISTENCY
 from docservice.keys import object_quorums
 from kvnode.admin.lookup import serve_lookup
 from kvnode.admin.recovery import recover_deleted_document
@@ -146,7 +147,9 @@ async def test_later_generation_is_acknowledged_only_by_a_majority(cluster):
     await cluster.take_key("a1", KEY)
     via = cluster.owners(ID)[0]
     intercept(cluster, via, Op.MERGE, lambda send, _: cluster.loop.call_later(0.05, send))
-    await cluster.put(via, KEY, "<third>", object_quorums(SETTINGS, w=1))
+    await cluster.put(
+        via, KEY, "<third>", object_quorums(SETTINGS, DEFAULT_CONSISTENCY._replace(w=1))
+    )
     stored = [cluster.nodes[name].stored(ID).generation for name in cluster.owners(ID)]
     assert stored.count(2) >= 2, "a quorum can miss the generation"
 
@@ -155,7 +158,10 @@ async def test_later_generation_is_acknowledged_only_by_a_majority(cluster):
 async def test_repeat_of_a_later_generation_is_acknowledged_only_by_a_majority(cluster):
     await reuse_key(cluster)
     await cluster.take_key("a1", KEY)
-    via, quorums = cluster.owners(ID)[0], object_quorums(SETTINGS, w=1)
+    via, quorums = (
+        cluster.owners(ID)[0],
+        object_quorums(SETTINGS, DEFAULT_CONSISTENCY._replace(w=1)),
+    )
     intercept(cluster, via, Op.MERGE, lambda send, _: cluster.loop.call_later(0.5, send))
     with pytest.raises(WriteTimeout):
         await cluster.put(via, KEY, "<third>", quorums, timeout_s=0.1)

@@ -14,6 +14,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from docservice.consistency import DEFAULT_CONSISTENCY
 from docservice.keys import KeyNotFound, object_quorums, redis_quorums
 from docservice.outcomes import CreateSuccess
 from kvnode.admin.reports import report_document_replicas
@@ -283,7 +284,10 @@ async def test_rebuilt_replica_does_not_vote_on_probation(cluster):
 @simulated(reusing(settings_of(5)))
 async def test_rebuilt_replica_gets_its_lost_vote_back(cluster):
     """The acknowledged record is only in hints, and the other voter can't finish the election."""
-    key, sloppy = Key(cluster), object_quorums(cluster.settings, sloppy=True)
+    key, sloppy = (
+        Key(cluster),
+        object_quorums(cluster.settings, DEFAULT_CONSISTENCY._replace(sloppy=True)),
+    )
     for sender in ("a4", "a5"):
         key.lose(sender, [Op.MERGE], *OWNERS)
     key.lose("a4", [Op.ACCEPT], A3)
@@ -358,7 +362,7 @@ async def test_vote_of_a_global_election_is_not_finished_in_one_region(cluster):
 
 @simulated(reusing(settings_of(regions="ab")), seeds=3)
 async def test_create_only_put_has_one_winner_in_all_regions(cluster):
-    quorums = object_quorums(cluster.settings, w=1)
+    quorums = object_quorums(cluster.settings, DEFAULT_CONSISTENCY._replace(w=1))
     for number in range(5):
         key, started_s = Key(cluster, f"key {number}"), cluster.now_s()
         racers = (key.set(via, f"{number} {via}", quorums) for via in cluster.machines)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from docservice.consistency import consistency_to_quorums
+from docservice.consistency import DEFAULT_CONSISTENCY, consistency_to_quorums
 from docservice.keys import object_quorums, redis_quorums
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.coordinator.placement import Placement
@@ -48,7 +48,9 @@ def _raises():
 def _options(quorum):
     """Return a quorum's options, from the most outdated document service that accepts it."""
     copies = quorum if isinstance(quorum, int) else 1
-    return consistency_to_quorums(ReplicationSettings(copies=copies), r=quorum, w=quorum)
+    return consistency_to_quorums(
+        ReplicationSettings(copies=copies), DEFAULT_CONSISTENCY._replace(r=quorum, w=quorum)
+    )
 
 
 def _writers(layout, partition, quorum):

@@ -16,6 +16,7 @@ from math import inf
 
 import msgspec
 
+from docservice.consistency import DEFAULT_CONSISTENCY
 from docservice.keys import object_quorums, redis_quorums
 from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.errors import StoreError
@@ -323,7 +324,7 @@ class KeyClients(Trouble):
     def _quorums_of(self, index, via):
         settings = self._cluster.machines[via].settings_in_effect
         if index % _KEYS_PER_WEAK_KEY == _KEYS_PER_WEAK_KEY - 1:
-            return object_quorums(settings, w=1)
+            return object_quorums(settings, DEFAULT_CONSISTENCY._replace(w=1))
         is_redis = self._chance.random() < self._redis_share
         return redis_quorums(settings) if is_redis else object_quorums(settings)
 

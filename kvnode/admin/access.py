@@ -23,7 +23,7 @@ from kvnode.security.tokens import (
     Grant,
     Scope,
 )
-from kvnode.state.registry import RegistryEntry
+from kvnode.state.registry_kinds import RegistryEntry
 from kvnode.views import routes
 from kvnode.views.credentials import IssuedToken
 from kvnode.views.nodes import (

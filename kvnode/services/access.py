@@ -30,12 +30,8 @@ from kvnode.rpc.operations import Fields, Op
 from kvnode.security.identity import peer_host_identity
 from kvnode.security.tokens import Grant
 from kvnode.services.context import ServiceBase, ServiceContext
-from kvnode.state.registry import (
-    ENTRIES_PER_PAGE,
-    ClusterRegistry,
-    RegistryEntry,
-    is_needed_without_tokens,
-)
+from kvnode.state.registry import ENTRIES_PER_PAGE, ClusterRegistry
+from kvnode.state.registry_kinds import RegistryEntry, is_needed_without_tokens
 from kvnode.topology.ids import NodeId
 from kvnode.views.former_disks import FormerDisk
 from kvnode.views.nodes import NodeAddress, Quota

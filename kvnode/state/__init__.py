@@ -3,6 +3,6 @@
 node_state.py     holds the cluster state and the clock guard
 cluster_state.py  node starts, region states, layouts and the cluster format, each of which
                   has its own rule for ordering
-registry.py       last-writer-wins entries: tokens, quotas, addresses and settings. New
-                  cluster state goes there
+registry.py       last-writer-wins entries: tokens, quotas, addresses and settings
+registry_kinds.py one row for each kind of entry. New cluster state goes there
 """

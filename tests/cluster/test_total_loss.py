@@ -8,7 +8,7 @@ import pytest
 
 from cluster.admin.cluster import Cluster
 from cluster.backup.manifest import read_manifest
-from kvnode.state.registry import ROW_FORMAT_BY_KEY_PREFIX
+from kvnode.state.registry_kinds import KINDS
 from kvnode.storage import keys
 from kvnode.views import routes
 from kvnode.views.former_disks import REPLACED, FormerDisk, encode_former_disk
@@ -105,9 +105,7 @@ def start_from_old_file(hosts, name):
 
 def test_the_table_has_every_kind_of_state():
     stored = {value for name, value in vars(keys).items() if name.endswith(("_PREFIX", "_KEY"))}
-    assert STATE.keys() == stored - {REGISTRY} | {
-        REGISTRY + kind for kind in ROW_FORMAT_BY_KEY_PREFIX
-    }
+    assert STATE.keys() == stored - {REGISTRY} | {REGISTRY + kind for kind in KINDS}
 
 
 def test_cluster_state_survives_the_loss_of_all_disks(tmp_path):

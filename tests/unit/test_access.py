@@ -18,8 +18,9 @@ from kvnode.security.identity import HostIdentity
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.services import access as access_news
 from kvnode.services.access import AccessRegistrySync
-from kvnode.state import registry
-from kvnode.state.registry import NAME_BYTES_MAX, ClusterRegistry
+from kvnode.state import registry, registry_kinds
+from kvnode.state.registry import ClusterRegistry
+from kvnode.state.registry_kinds import NAME_BYTES_MAX
 from kvnode.storage.keys import ACCESS_CONTROL_PREFIX
 from kvnode.topology.ids import NodeId
 from kvnode.views.backup import encode_last_backup_time
@@ -107,9 +108,9 @@ def test_access_registry_lists_issued_tokens_by_name_until_they_expire(monkeypat
     book.drop_expired(after.expires_at_s)
     assert not book.issued_grants
 
-    monkeypatch.setattr(registry, "TRACKED_TOKEN_NAMES_MAX", 1)
+    monkeypatch.setattr(registry_kinds.ISSUED_TOKENS, "count_max", 1)
     assert heard.record_issued_token(Grant("new", "", short.scopes, NOW_S, NOW_S + 9), NOW_S) == []
-    monkeypatch.setattr(registry, "TRACKED_TOKEN_NAMES_MAX", 2)
+    monkeypatch.setattr(registry_kinds.ISSUED_TOKENS, "count_max", 2)
     for _ in range(2):
         assert heard.record_issued_token(Grant("new", "", short.scopes, NOW_S, NOW_S + 9), NOW_S)
 
@@ -176,9 +177,9 @@ def test_revocation_is_kept_until_its_last_token_expires():
 
 
 def test_full_access_registry_rejects_new_entries_from_operators_but_not_from_peers(monkeypatch):
-    monkeypatch.setattr(registry, "REVOKED_TOKEN_NAMES_MAX", 2)
-    monkeypatch.setattr(registry, "QUOTAS_MAX", 1)
-    monkeypatch.setattr(registry, "NODE_ADDRESS_OVERRIDES_MAX", 1)
+    monkeypatch.setattr(registry_kinds.REVOCATION, "count_max", 2)
+    monkeypatch.setattr(registry_kinds.QUOTA, "count_max", 1)
+    monkeypatch.setattr(registry_kinds.NODE_ADDRESS, "count_max", 1)
     book = ClusterRegistry()
     book.revoke("a", NOW_S, SKEW_S)
     book.revoke("b", NOW_S, SKEW_S)

@@ -73,7 +73,8 @@ PURE = """
     kvnode.security.identity kvnode.security.tokens kvnode.capacity.capacity kvnode.rpc.frames
     kvnode.storage.rows kvnode.storage.keys kvnode.replica.hashtree kvnode.replica.lifecycle
     kvnode.replica.hints kvnode.replica.outbox kvnode.replica.quarantine kvnode.replica.records
-    kvnode.state.registry kvnode.coordinator.quorum kvnode.coordinator.placement
+    kvnode.state.registry kvnode.state.registry_kinds
+    kvnode.coordinator.quorum kvnode.coordinator.placement
     kvnode.clocks kvnode.coordinator.timestamps
     kvnode.services.background_throttle docservice.session docservice.documents cluster.sizing
     docservice.creates docservice.reads docservice.deletes docservice.session_rules

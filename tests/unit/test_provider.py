@@ -28,7 +28,8 @@ from kvnode.security.tokens import (
     TokenUnverifiable,
     TokenVerifier,
 )
-from kvnode.state.registry import NAME_BYTES_MAX, ClusterRegistry
+from kvnode.state.registry import ClusterRegistry
+from kvnode.state.registry_kinds import NAME_BYTES_MAX
 from kvnode.topology.settings import AuthSettings
 from tests.support.names import NAMES
 

@@ -1,0 +1,295 @@
+"""The kinds of entry in the cluster's registry (``kvnode.state.registry``), one row each.
+
+An entry's key is the prefix of its kind, followed by a name. Its value is a fixed-size row that
+starts with a timestamp, and for some kinds a text follows. To add a kind of cluster state, add its
+decoded form to ``RegistryValues``, and its row to ``KINDS``.
+"""
+
+import re
+from collections.abc import Callable
+from math import copysign, inf, isfinite
+from typing import Any, Final
+
+import msgspec
+
+from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope
+from kvnode.storage.rows import FixedSizeRowStruct
+from kvnode.views.backup import LAST_BACKUP_TIME_KEY, RESTORED_COPIES_KEY
+from kvnode.views.former_disks import FORMER_DISK_KEY_PREFIX, REMAINS_BYTES_MAX, FormerDisk
+from kvnode.views.nodes import HOST_LENGTH_MAX, NodeAddress, Quota
+
+#: The limit on a token or tenant name, in UTF-8 bytes.
+NAME_BYTES_MAX: Final = 128
+#: The limit on a setting's value, as JSON. Only the three lists of ``[http]`` can come near it.
+SETTING_VALUE_BYTES_MAX: Final = 8192
+#: The scopes in the order of their bits. Add new ones only at the end.
+SCOPES_IN_BIT_ORDER: Final = (
+    *(Scope.CREATE, Scope.READ, Scope.DELETE, Scope.OPERATE, Scope.METRICS),
+    Scope.READ_SUBJECTS,
+)
+#: No real clock is this far ahead. An entry with a later timestamp could never be overwritten.
+_ENTRY_TIMESTAMP_MAX_S: Final = 1 << 40
+
+#: The key and value of an entry. Both are the same on disk and on the wire.
+RegistryEntry = tuple[bytes, bytes]
+
+
+class RegistryValues:
+    """The decoded entries of a registry."""
+
+    def __init__(self) -> None:
+        #: The revocation cutoff of each token name.
+        self.revocation_cutoffs_s: dict[str, int] = {}
+        #: The quota of each tenant that has one.
+        self.quotas: dict[str, Quota] = {}
+        #: By name and tenant, the combined scopes and the latest expiry of the issued tokens.
+        self.issued_grants: dict[tuple[str, str], Grant] = {}
+        #: By node id, the addresses that override those in the cluster file.
+        self.addresses: dict[str, NodeAddress] = {}
+        #: The disks that have left the cluster, by the key of their entry.
+        self.former_disks: dict[bytes, FormerDisk] = {}
+        #: The time up to which the latest complete backup covers all writes; 0 if unknown.
+        self.backup_complete_until_s = 0
+        #: The replication factor of a backup that was restored into fewer copies, or else 0.
+        self.restored_copies = 0
+        #: The values of ``stele config set``, by key (``kvnode.config.overrides``).
+        self.setting_overrides: dict[str, object] = {}
+
+
+class DecodedEntry(msgspec.Struct, frozen=True):
+    """The parts of an entry."""
+
+    name: str
+    time_s: int
+    #: The rest of the fixed-size row.
+    numbers: list[Any]
+    text: str
+
+
+class Kind(msgspec.Struct, eq=False):
+    """One kind of entry."""
+
+    prefix: bytes
+    row: FixedSizeRowStruct
+    #: Makes an entry visible in the decoded values.
+    apply: Callable[[RegistryValues, DecodedEntry], None]
+    expires_at_s: Callable[[DecodedEntry], float]
+    #: Undoes ``apply`` when the entry has expired.
+    remove: Callable[[RegistryValues, str], object] | None = None
+    #: How many entries operators may create, and what they are called in the error.
+    count_max: float = inf
+    plural_noun: str = ""
+    name_bytes_max: int = NAME_BYTES_MAX
+    name_pattern: str = "(?s).*"
+    text_bytes_max: int = 0
+    #: Raises ValueError if a text is invalid.
+    parse_text: Callable[[str], object] = str
+    #: Whether a backup keeps the entries as they are. It keeps settings in its configuration.
+    is_backed_up: bool = False
+    #: Whether the entries are replicated even in a cluster without tokens.
+    is_needed_without_tokens: bool = False
+    #: Whether a change runs the registry's ``change_callbacks``.
+    invalidates_caches: bool = True
+
+    def key(self, name: str) -> bytes:
+        return self.prefix + name.encode()
+
+    def decode(self, key: bytes, value: bytes) -> DecodedEntry:
+        time_s, *numbers = self.row.unpack_from(value)
+        return DecodedEntry(key[1:].decode(), time_s, numbers, value[self.row.size :].decode())
+
+
+def _apply_revocation(values: RegistryValues, entry: DecodedEntry) -> None:
+    values.revocation_cutoffs_s[entry.name] = entry.time_s
+
+
+def _apply_issued_tokens(values: RegistryValues, entry: DecodedEntry) -> None:
+    expires_s, bits = entry.numbers
+    scopes = frozenset(scope for bit, scope in enumerate(SCOPES_IN_BIT_ORDER) if bits >> bit & 1)
+    identity = _split_name_and_tenant(entry.name)
+    values.issued_grants[identity] = Grant(*identity, scopes, entry.time_s, expires_s)
+
+
+def _apply_quota(values: RegistryValues, entry: DecodedEntry) -> None:
+    if any(entry.numbers):
+        values.quotas[entry.name] = Quota(*entry.numbers)
+    else:
+        values.quotas.pop(entry.name, None)
+
+
+def _apply_address(values: RegistryValues, entry: DecodedEntry) -> None:
+    values.addresses[entry.name] = NodeAddress(entry.text, *entry.numbers)
+
+
+def _apply_former_disk(values: RegistryValues, entry: DecodedEntry) -> None:
+    node, region, cause, number = entry.name.split("/")
+    disk = FormerDisk(node, region, cause, int(number), entry.text, entry.time_s)
+    values.former_disks[FORMER_DISK.key(entry.name)] = disk
+
+
+def _apply_setting(values: RegistryValues, entry: DecodedEntry) -> None:
+    values.setting_overrides.pop(entry.name, None)
+    if entry.text:
+        values.setting_overrides[entry.name] = _decode_setting(entry.text)
+
+
+def _apply_backup_time(values: RegistryValues, entry: DecodedEntry) -> None:
+    values.backup_complete_until_s = entry.time_s
+
+
+def _apply_restored_copies(values: RegistryValues, entry: DecodedEntry) -> None:
+    (values.restored_copies,) = entry.numbers
+
+
+def _never(_: DecodedEntry) -> float:
+    return inf
+
+
+def _after_longest_token(entry: DecodedEntry) -> float:
+    """No token may live longer, so a revocation has no further use by then."""
+    return entry.time_s + TOKEN_LIFETIME_MAX_S
+
+
+def _once_unset(entry: DecodedEntry) -> float:
+    return inf if any(entry.numbers) else _after_longest_token(entry)
+
+
+def _decode_setting(text: str) -> object:
+    return msgspec.json.decode(text, type=bool | int | float | str | list[str] | None)
+
+
+def _split_name_and_tenant(text: str) -> tuple[str, str]:
+    name, _, tenant = text.partition("/")
+    return name, tenant
+
+
+#: The timestamp is the cutoff: tokens with the entry's name that were issued up to it are revoked.
+REVOCATION: Final = Kind(
+    b"t",
+    FixedSizeRowStruct(">Q"),
+    _apply_revocation,
+    expires_at_s=_after_longest_token,
+    remove=lambda values, name: values.revocation_cutoffs_s.pop(name),
+    count_max=10_000,
+    plural_noun="revoked tokens",
+    is_backed_up=True,
+)
+#: The newest token's issue time, the latest expiry, and a bit for each scope. The name is
+#: "name/tenant"; neither part can contain a slash. Tokens beyond the limit are valid but unlisted.
+ISSUED_TOKENS: Final = Kind(
+    b"i",
+    FixedSizeRowStruct(">QQB"),
+    _apply_issued_tokens,
+    expires_at_s=lambda entry: entry.numbers[0],
+    remove=lambda values, name: values.issued_grants.pop(_split_name_and_tenant(name), None),
+    count_max=10_000,
+    name_bytes_max=2 * NAME_BYTES_MAX,
+    is_backed_up=True,
+    invalidates_caches=False,
+)
+#: The timestamp, requests per second and bytes per second. Positive floats sort by their bytes in
+#: numeric order.
+QUOTA: Final = Kind(
+    b"q",
+    FixedSizeRowStruct(">Qdd"),
+    _apply_quota,
+    expires_at_s=_once_unset,
+    count_max=1_000,
+    plural_noun="tenant quotas",
+    is_backed_up=True,
+)
+#: The timestamp and the three ports of a node that has moved. The text is its host.
+NODE_ADDRESS: Final = Kind(
+    b"n",
+    FixedSizeRowStruct(">QHHH"),
+    _apply_address,
+    expires_at_s=_once_unset,
+    count_max=1_000,
+    plural_noun="node addresses",
+    text_bytes_max=HOST_LENGTH_MAX,
+)
+#: When a disk was wiped, or 0. The name has its node, region, cause and number, and the text is
+#: what remains on it.
+FORMER_DISK: Final = Kind(
+    FORMER_DISK_KEY_PREFIX,
+    FixedSizeRowStruct(">Q"),
+    _apply_former_disk,
+    expires_at_s=_never,
+    plural_noun="former disks",
+    name_pattern="[a-z0-9-]+/[a-z0-9-]+/[a-z]+/[0-9]+",
+    text_bytes_max=REMAINS_BYTES_MAX,
+    is_needed_without_tokens=True,
+    invalidates_caches=False,
+)
+#: A value of ``stele config set``. The text is JSON, and is empty if the setting was unset.
+SETTING: Final = Kind(
+    b"s",
+    FixedSizeRowStruct(">Q"),
+    _apply_setting,
+    expires_at_s=_never,
+    text_bytes_max=SETTING_VALUE_BYTES_MAX,
+    parse_text=_decode_setting,
+    is_needed_without_tokens=True,
+)
+#: The time up to which the latest complete backup covers all writes.
+LAST_BACKUP_TIME: Final = Kind(
+    LAST_BACKUP_TIME_KEY,
+    FixedSizeRowStruct(">Q"),
+    _apply_backup_time,
+    expires_at_s=_after_longest_token,
+    is_needed_without_tokens=True,
+)
+#: The timestamp, and the replication factor of a restored backup; 0 once fewer were accepted.
+RESTORED_COPIES: Final = Kind(
+    RESTORED_COPIES_KEY,
+    FixedSizeRowStruct(">QB"),
+    _apply_restored_copies,
+    expires_at_s=_once_unset,
+    is_needed_without_tokens=True,
+)
+KINDS: Final = {
+    kind.prefix: kind
+    for kind in (
+        *(REVOCATION, ISSUED_TOKENS, QUOTA, NODE_ADDRESS),
+        *(FORMER_DISK, SETTING, LAST_BACKUP_TIME, RESTORED_COPIES),
+    )
+}
+
+
+def is_needed_without_tokens(entry: RegistryEntry) -> bool:
+    return KINDS[entry[0][:1]].is_needed_without_tokens
+
+
+def expiry_time_s(key: bytes, value: bytes) -> float:
+    kind = KINDS[key[:1]]
+    return kind.expires_at_s(kind.decode(key, value))
+
+
+def validate_entry(key: bytes, value: bytes) -> RegistryEntry:
+    """Return a registry entry unchanged, or raise ValueError or TypeError if it is malformed.
+
+    An entry of an unknown kind is accepted, because it may come from a later release.
+    """
+    problem = "invalid token, quota or node address entry (access registry)"
+    if not (isinstance(key, bytes) and isinstance(value, bytes)):
+        raise TypeError(f"{problem}: its key and its value must be bytes")
+    kind = KINDS.get(key[:1])
+    if kind is None:
+        return key, value
+    text_bytes = len(value) - kind.row.size
+    if len(key) > 1 + kind.name_bytes_max or not 0 <= text_bytes <= kind.text_bytes_max:
+        raise ValueError(
+            f"{problem}: its key ({len(key)} bytes) or its value ({len(value)} bytes) has the "
+            "wrong size"
+        )
+    entry = kind.decode(key, value)
+    if not re.fullmatch(kind.name_pattern, entry.name):
+        raise ValueError(f"{problem}: {key!r} is not a key of {kind.plural_noun}")
+    if entry.text:
+        kind.parse_text(entry.text)
+    # The sign bit is checked because -0.0 would sort above every other value.
+    if entry.time_s > _ENTRY_TIMESTAMP_MAX_S or not all(
+        isfinite(number) and copysign(1, number) > 0 for number in entry.numbers
+    ):
+        raise ValueError(f"{problem}: a timestamp or a quota in it is out of range")
+    return key, value

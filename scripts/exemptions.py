@@ -68,10 +68,14 @@ EXEMPTIONS: Final = {
         "Until then it may return 410 for a live document, or 200 for an expired one.",
     ),
     "slow_clock": Exemption(
-        "an erasure removes a later document from a clock that was wrong beyond the skew limit",
+        "an erasure removes a later document from a clock that was behind by more than the margin",
         "deletion.md",
-        "a node that has yet to receive the erasure accepts that create, and erases the document "
-        "later",
+        "If its clock is further behind, it accepts such a create, and erases the document later.",
+    ),
+    "remaining": Exemption(
+        "a complete receipt without `remaining: 0` spares a document that a clock has misdated",
+        "deletion.md",
+        "A load or a wrong clock can give an earlier document a later date.",
     ),
     "future_date": Exemption(
         "a receipt stays incomplete while one of its documents is dated in the future",

@@ -60,6 +60,10 @@ def erase(
             help="Erase all documents that name this subject, such as user:42. May be repeated.",
         ),
     ] = None,
+    subjects_from: Annotated[
+        list[Path] | None,
+        typer.Option(parser=path, metavar="FILE", help="Like --ids-from, but read subjects."),
+    ] = None,
     tenant: TenantOption = "",
     whole_tenant: Annotated[
         bool, typer.Option("--all", help="Erase all documents of the tenant. Needs --yes.")
@@ -117,7 +121,9 @@ def erase(
     ] = None,
     column: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help="Column or field of the lists (default: id or key)."),
+        typer.Option(
+            metavar="NAME", help="Column or field of the lists (default: id, key or subject)."
+        ),
     ] = None,
     encoding: EncodingOption = None,
 ) -> None:
@@ -127,8 +133,9 @@ def erase(
     erased, already erased or not found.
 
     Exits with code 1 unless the receipt is complete: everything was found, every node has
-    confirmed, and every --backup is clean. Save the receipt with -o json. You can then pass it to
-    --receipt, to finish the erasure or to repeat it after a restore.
+    confirmed, and every --backup is clean. Documents with a later date are not erased, and are
+    counted as remaining. Save the receipt with -o json. You can then pass it to --receipt, to
+    finish the erasure or to repeat it after a restore.
     """
     selection = Selection(
         ids=ids or (),
@@ -136,6 +143,7 @@ def erase(
         id_lists=ids_from or (),
         key_lists=keys_from or (),
         subjects=subjects or (),
+        subject_lists=subjects_from or (),
         is_whole_tenant=whole_tenant,
         receipts=receipts or (),
         tenant=tenant,

@@ -50,6 +50,7 @@ def list_pending_steps(
     """Return the problems of an erasure with their remedies, and a reminder of backups."""
     steps = [f"Stopped early: {receipt.error}."] if receipt.error else []
     steps += _describe_targets(receipt, has_tenants)
+    steps += _describe_remaining(receipt)
     steps += _describe_nodes(receipt.nodes, receipt.dry_run)
     steps += [
         f"A former disk of {node.node} may still have the content ({node.reason}). Wipe that "
@@ -106,6 +107,21 @@ def _describe_targets(receipt: "Receipt", has_tenants: bool) -> Iterator[str]:
             f"{format_count(count, 'document names', 'documents name')} no tenant, as all "
             "documents did before cluster format 6. Erase the tenant's older documents by id or "
             "key, and then repeat with --unattributed-ok."
+        )
+
+
+def _describe_remaining(receipt: "Receipt") -> Iterator[str]:
+    if count := sum(target.remaining or 0 for target in receipt.targets):
+        yield (
+            f"{format_count(count, 'document remains', 'documents remain')} with a later date than "
+            "the erasure. A load or a wrong clock can give an earlier document such a date. To "
+            "erase documents of any age, repeat the original command, without --receipt or "
+            "--generation."
+        )
+    elif receipt.is_complete and receipt.remaining is None:
+        yield (
+            "The final search did not finish on every node, so documents with a later date may "
+            "remain. Repeat the erasure when all nodes are up and run this release."
         )
 
 

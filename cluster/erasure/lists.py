@@ -1,11 +1,11 @@
-"""Reads lists of ids or keys: one per line, a column of a table, or JSON.
+"""Reads lists of ids, keys or subjects: one per line, a column of a table, or JSON.
 
 Rules
 -----
 1. The user specifies whether a list has ids or keys. A key can look like an id.
 2. An id is recognisable, so quotes, spaces and comments around it are ignored.
 3. Any text can be a key. If a key looks as if its quotes, spaces or header row were not meant, the
-   list is rejected, unless the user has specified the format.
+   list is rejected, unless the user has specified the format. The same holds for a subject.
 4. Every line is either used, blank, a header or rejected. No entry is skipped.
 5. Other columns are ignored, unless one seems to name the tenant. Tenants may use the same keys, so
    ignoring that column would erase another tenant's documents.
@@ -33,12 +33,13 @@ from kvnode.security.identity import is_valid_name
 from kvnode.topology.ids import parse_document_id
 from kvnode.views.formatting import format_count, format_list, format_tenant
 
-EntryKind = Literal["id", "key"]
+EntryKind = Literal["id", "key", "subject"]
 
 #: The columns that are used without ``--column``.
 _DEFAULT_COLUMNS: Final[dict[EntryKind, tuple[str, ...]]] = {
     "id": ("id", "ids", "document_id", "document_ids"),
     "key": ("key", "keys", "idempotency_key", "idempotency_keys"),
+    "subject": ("subject", "subjects"),
 }
 _ID_PATTERN: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _CHARACTERS_AROUND_IDS: Final = " \t\u00a0\u200b\ufeff\"'\u201c\u201d\u2018\u2019{},;"
@@ -83,7 +84,7 @@ class ListOptions(NamedTuple):
 
 
 class ListEntry(NamedTuple):
-    """A valid key, or a valid id in lower case."""
+    """A valid key or subject, or a valid id in lower case."""
 
     position: FilePosition
     value: str
@@ -154,7 +155,7 @@ def _cut_after(separators: str, blocks: Iterable[str], chars_min: int = 0) -> It
 def _detect_format(name: str, text: str, lines: Sequence[str], options: ListOptions) -> ListFormat:
     named = formats.format_by_extension(name)
     is_named_json = named in (formats.InputFormat.JSON, formats.InputFormat.JSONL)
-    if options.kind == "key" and options.column is None:
+    if options.kind != "id" and options.column is None:
         return ListFormat.JSON if is_named_json else ListFormat.CSV if named else ListFormat.LINES
     if is_named_json or _JSON_START_PATTERN.match(text):
         return ListFormat.JSON
@@ -166,12 +167,12 @@ def _detect_format(name: str, text: str, lines: Sequence[str], options: ListOpti
 def _split_lines(
     name: str, head: Sequence[str], lines: Iterable[str], options: ListOptions
 ) -> Iterator[Record | RejectedInput]:
-    is_literal = options.kind == "key" and options.file_format is not None
-    may_have_header = options.kind == "key" and not is_literal
+    is_literal = options.kind != "id" and options.file_format is not None
+    may_have_header = options.kind != "id" and not is_literal
     if may_have_header and (header := _find_header(head, options)):
         raise UnreadableFileError(
-            f"{format_value(head[header[0] - 1])} may be a header row or a key; pass --format csv "
-            "or --format lines",
+            f"{format_value(head[header[0] - 1])} may be a header row or a {options.kind}; pass "
+            "--format csv or --format lines",
             header[0],
         )
     column = options.columns[0]
@@ -184,7 +185,7 @@ def _split_lines(
             yield RejectedInput(
                 position,
                 f"{format_value(line)} may be quoted, or be part of JSON or a table; pass --format "
-                "json or --format csv, or --format lines if the whole line is the key",
+                f"json or --format csv, or --format lines if the whole line is the {options.kind}",
             )
         elif line if is_literal else line.strip():
             yield Record(position, {column: line}, is_unescaped=True)
@@ -211,7 +212,7 @@ def _split_table(
     header_number, separator = header
     for number, line in enumerate(head[: header_number - 1], 1):
         is_blank = not line.strip('\t ,;|"') or tables.parse_excel_separator_line(line)
-        if _ID_PATTERN.search(line) or (options.kind == "key" and not is_blank):
+        if _ID_PATTERN.search(line) or (options.kind != "id" and not is_blank):
             reason = f"{format_value(line)} is above the header row; move or remove the line"
             yield RejectedInput(FilePosition(name, number), reason)
     header_line = head[header_number - 1]
@@ -299,7 +300,11 @@ def _parse(record: Record, options: ListOptions) -> Iterator[ListEntry | Rejecte
     for value in values[0] if isinstance(values[0], list) else values:
         is_exact = not record.is_unescaped or options.file_format is not None
         try:
-            parsed = _parse_id(value) if options.kind == "id" else _parse_key(value, is_exact)
+            parsed = (
+                _parse_id(value)
+                if options.kind == "id"
+                else _parse_text(value, options.kind, is_exact)
+            )
         except ValueError as error:
             yield RejectedInput(record.position, str(error))
         else:
@@ -327,13 +332,14 @@ def _parse_id(value: object) -> str:
     )
 
 
-def _parse_key(value: object, is_exact: bool) -> str:
+def _parse_text(value: object, kind: EntryKind, is_exact: bool) -> str:
+    """Return a key or a subject, which have the same limits. Raises ValueError."""
     key = str(value) if type(value) is int else value
     if not isinstance(key, str) or not is_key(key):
-        raise ValueError(f"{format_value(value)} is not a key, which is a string of {KEY_RULE}")
+        raise ValueError(f"{format_value(value)} is not a {kind}, which is a string of {KEY_RULE}")
     if not is_exact and (key != key.strip() or not key.isprintable()):
         raise ValueError(
             f"{format_value(key)} has surrounding spaces or invisible characters; remove them, or "
-            "pass --format lines or --format csv if they are part of the key"
+            f"pass --format lines or --format csv if they are part of the {kind}"
         )
     return key

@@ -31,6 +31,7 @@ def receipt_as_json(receipt: Receipt, pending: Sequence[str]) -> dict[str, objec
     """Return a receipt as ``-o json`` prints it, and as ``replay`` reads it."""
     return {
         "complete": receipt.is_complete,
+        "remaining": receipt.remaining,
         "erased_at": receipt.erased_at_ms and format_iso_time(receipt.erased_at_ms),
         **msgspec.to_builtins(receipt),
         "backup_state": receipt.backup_state,
@@ -61,7 +62,8 @@ def format_receipt(
         parts += ["", _tabulate_nodes(receipt)]
     parts += ["", *_summarise(receipt)]
     if pending:
-        parts += ["", "Pending:", *(f"- {escape_control_characters(step)}" for step in pending)]
+        heading = "Outside this erasure:" if receipt.is_complete else "Pending:"
+        parts += ["", heading, *(f"- {escape_control_characters(step)}" for step in pending)]
     return [*parts, "", _SCOPE] if receipt.nodes and not receipt.dry_run else parts
 
 
@@ -97,6 +99,7 @@ def _list_facts(receipt: Receipt, has_tenants: bool) -> Iterator[tuple[str, str]
         yield "requested by", receipt.requested_by
     if not receipt.dry_run:
         yield "complete", "yes" if receipt.is_complete else "no"
+        yield "remaining", "unknown" if receipt.remaining is None else f"{receipt.remaining:,}"
 
 
 def _format_subject(order: SubjectTarget | TenantTarget) -> str:
@@ -186,7 +189,9 @@ def _summarise(receipt: Receipt) -> Iterator[str]:
     elif receipt.nodes:
         confirmed = sum(node.state == "confirmed" for node in receipt.nodes)
         claim = "the content is gone from their files"
-        if not any(target.is_found for target in receipt.targets):
+        if receipt.remaining != 0:
+            claim = "the content that this erasure covers is gone from their files"
+        elif not any(target.is_found for target in receipt.targets):
             claim = "their files have no such content"
         elif not all(target.is_found for target in receipt.targets):
             claim = "the content that was found is gone from their files"

@@ -8,6 +8,8 @@ Rules
 2. A receipt contains no key, and only a prefix of the cluster's id. A key's id is a hash under the
    cluster's id, so the complete id would let a reader test guesses of a key.
 3. Every target has a cutoff, so that a replay spares the documents that were created later.
+4. A cutoff is a clock's opinion, so completeness covers only the documents up to it. The receipt
+   states that no content is left only if ``remaining`` is 0 too.
 """
 
 from typing import Annotated, Final, Literal
@@ -43,6 +45,8 @@ class Target(msgspec.Struct, kw_only=True):
     missing_ok: bool = False
     #: Documents that were created after this Unix time are not erased.
     created_until_ms: Annotated[int, msgspec.Meta(ge=0, le=1 << 47)] | None = None
+    #: The target's documents of any date that the nodes still have. None if that is unknown.
+    remaining: int | None = None
 
     @property
     def is_found(self) -> bool:
@@ -145,6 +149,12 @@ class Receipt(msgspec.Struct, kw_only=True):
     @property
     def orders(self) -> list[OrderTarget]:
         return [*self.subjects, *self.tenants]
+
+    @property
+    def remaining(self) -> int | None:
+        """The documents that remain of all targets, or None if that is unknown for any."""
+        counts = [target.remaining for target in self.targets]
+        return None if None in counts else sum(filter(None, counts))
 
     @property
     def unattributed_count(self) -> int:

@@ -325,6 +325,13 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     complete: Annotated[
         bool, Meta(description="No node's files contain the documents. Backups are not covered.")
     ]
+    remaining: Annotated[
+        int | None,
+        Meta(
+            description="The subject's documents of any date that the nodes still have, including "
+            "later ones. Null until every node has been searched."
+        ),
+    ] = None
     nodes: Annotated[int, Meta(description="The nodes of all regions.")]
     nodes_pending_drop: Annotated[int, Meta(description="Nodes that may still serve a document.")]
     nodes_pending_rewrite: Annotated[
@@ -379,6 +386,7 @@ def erasure_json(erasure: SubjectErasure, receipt: str | None) -> bytes:
             documents=erasure.document_count,
             unreadable=erasure.dropped_node_count == erasure.node_count,
             complete=erasure.is_complete,
+            remaining=erasure.remaining_count,
             nodes=erasure.node_count,
             nodes_pending_drop=erasure.node_count - erasure.dropped_node_count,
             nodes_pending_rewrite=erasure.node_count - erasure.confirmed_node_count,

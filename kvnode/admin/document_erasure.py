@@ -19,6 +19,9 @@ Rules
    erased but not reported, because callers limit their later requests to the reported generation.
 6. A cutoff spares a key's later document, but not a document that is dated in the future or after
    its own deletion. That date is from a wrong clock, so the document may be the one to erase.
+   The report counts a spared document as remaining, because its date proves nothing.
+7. A replay stores no blind tombstone for a key. The key may be free again, or have a new document
+   on a node that could not be checked. Such a node must not confirm the erasure.
 """
 
 import asyncio
@@ -66,6 +69,7 @@ class DocumentErasure(msgspec.Struct):
     #: Whether the key has a later document than the one to erase.
     is_replaced: bool = False
     has_copy_with_content: bool = False
+    spared_copy_count: int = 0
     #: The nodes that must not confirm this erasure (rule 5).
     unread_nodes: set[NodeId] = set()
 
@@ -109,10 +113,14 @@ async def plan_erasure(
             plan.is_replaced = tombstone.generation < newest.generation
     elif selector.generation:
         raise _unknown_generation_error(selector.generation, 0)
-    created_at_ms = 0 if plan.is_replaced else newest.created_at_ms
-    copies, unread_nodes = await find_recovered_copies(node, tenant, document_id, created_at_ms)
+    copies, unread_nodes = await find_recovered_copies(
+        node, tenant, document_id, newest.created_at_ms
+    )
     plan.unread_nodes |= unread_nodes
-    for copy_id, copy in copies:
+    for copy_id, copy, recovered_ms in copies:
+        if plan.is_replaced and not _predates_later_documents(node, plan, newest, recovered_ms):
+            plan.spared_copy_count += copy.create is not None
+            continue
         stored_copy_id = node.tenant_scoped_document_id(copy_id, tenant)
         is_named = is_derived_from_key(stored_copy_id)
         plan.tombstones[stored_copy_id] = unnamed.naming(copy) if is_named else unnamed
@@ -122,13 +130,33 @@ async def plan_erasure(
 
 
 async def look_up_and_delete(
-    node: Node, plan: DocumentErasure, by: str, *, missing_ok: bool, dry_run: bool, set_size: int
+    node: Node,
+    plan: DocumentErasure,
+    by: str,
+    *,
+    missing_ok: bool,
+    dry_run: bool,
+    set_size: int,
+    is_replay: bool = False,
 ) -> None:
     """Complete a plan's report, and write its deletes. Raises StoreError.
 
     The plan's tombstones are removed if there is nothing to erase (rule 1).
     """
     report, lookup = plan.report, await look_up(node, plan.selector, set_size)
+    if is_replay and lookup.state == "not_found" and is_derived_from_key(plan.stored_id):
+        # A hint may have moved during the first search, and no tombstone will catch it (rule 7).
+        lookup = await look_up(node, plan.selector, set_size)
+        if lookup.state == "not_found":
+            plan.tombstones.pop(plan.stored_id, None)
+            plan.unread_nodes.update(map(NodeId, lookup.unchecked_nodes))
+    report.is_skipped = plan.stored_id not in plan.tombstones
+    remaining = plan.spared_copy_count + (plan.is_replaced and lookup.state == "stored")
+    # A tombstone for the newest document reaches every node. Anything else relies on the lookup.
+    is_unchecked = plan.unread_nodes or (
+        lookup.unchecked_nodes and (plan.is_replaced or report.is_skipped)
+    )
+    report.remaining = None if is_unchecked or dry_run else remaining
     result = "already_erased" if plan.is_replaced else ERASURE_RESULTS[lookup.state]
     result = "erased" if plan.has_copy_with_content else result
     report.unchecked_nodes, report.other_tenants = lookup.unchecked_nodes, lookup.other_tenants
@@ -203,6 +231,18 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureRece
 def last_backup_time(node: Node) -> str | None:
     backed_up_s = node.access.backup_complete_until_s
     return format_iso_time(backed_up_s * 1000) if backed_up_s else None
+
+
+def _predates_later_documents(
+    node: Node, plan: DocumentErasure, newest: Record, recovered_ms: int
+) -> bool:
+    """Return whether a copy was recovered before any of the key's documents that are spared."""
+    until_ms, tombstone = plan.selector.created_until_ms, plan.tombstones.get(plan.stored_id)
+    if recovered_ms >= newest.created_at_ms:
+        return False
+    if until_ms is not None:
+        return recovered_ms <= until_ms + node.state.clock_guard.tolerance_ms
+    return tombstone is not None and tombstone.generation + 1 == newest.generation
 
 
 def _existed_by_ms(record: Record, now_ms: int) -> int:

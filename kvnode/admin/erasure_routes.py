@@ -101,11 +101,15 @@ async def erase_subject(node: Node, request: EraseSubjectRequest, operator: str)
             SearchRequest(request.tenant, subject_hash, request.created_until_ms),
             _REQUEST_TIMEOUT_S,
         )
-        is_unknown = search.has_certainly_no_documents and not search.earlier_order_ids
+        # A search with a cutoff has not looked for all documents.
+        is_unknown = search.has_certainly_no_documents and request.created_until_ms is None
+        is_unknown &= not search.earlier_order_ids
         if request.dry_run or (is_unknown and not request.missing_ok):
-            return _report_search(node, search, operator or request.requested_by)
+            status = _report_search(node, search, operator or request.requested_by)
+            status.remaining = None if request.dry_run else 0
+            return status
         order = node.erasures.new_order(search, is_urgent=True)
-        return await _issue_order(node, order, search, operator or request.requested_by)
+        return await _issue_order(node, order, search, operator or request.requested_by, request)
 
 
 async def erase_tenant(node: Node, request: EraseTenantRequest, operator: str) -> ErasureStatus:
@@ -119,7 +123,7 @@ async def erase_tenant(node: Node, request: EraseTenantRequest, operator: str) -
         )
         by = operator or request.requested_by
         order = node.erasures.new_order(search, is_urgent=True)
-        return await _issue_order(node, order, search, by, is_dry_run=request.dry_run)
+        return await _issue_order(node, order, search, by, request)
 
 
 async def verify_receipts(node: Node, request: VerifyReceiptsRequest) -> VerifiedReceipts:
@@ -147,14 +151,18 @@ async def replay_erasure(node: Node, request: ReplayRequest, operator: str) -> E
         search = await node.erasures.search_order(order, _REQUEST_TIMEOUT_S)
         if request.dry_run:
             return _report_search(node, search, by)
-        return await _issue_order(node, node.erasures.renew_order(order, search), search, by)
+        return await _issue_order(
+            node, node.erasures.renew_order(order, search), search, by, request
+        )
 
 
 async def erasure_status(node: Node, request: ErasureStatusRequest) -> ErasureStatus:
     """Report an erasure's state. Raises AdminRequestRefused."""
     query = ProgressQuery(bytes.fromhex(request.erasure), request.pages)
     with _rejecting_store_errors():
-        return _report_progress(node, query, await node.erasures.poll(query, _REQUEST_TIMEOUT_S))
+        return await _report_progress(
+            node, query, await node.erasures.poll(query, _REQUEST_TIMEOUT_S)
+        )
 
 
 def _verify(node: Node, receipt: str) -> Claim:
@@ -193,6 +201,7 @@ async def _erase_document(
             missing_ok=request.missing_ok,
             dry_run=request.dry_run,
             set_size=len(request.documents),
+            is_replay=request.is_replay,
         )
     except StoreError as error:
         plan.report.error = str(error)
@@ -200,19 +209,25 @@ async def _erase_document(
 
 
 async def _issue_order(
-    node: Node, order: ErasureOrder, search: Search, by: str, *, is_dry_run: bool = False
+    node: Node,
+    order: ErasureOrder,
+    search: Search,
+    by: str,
+    request: EraseSubjectRequest | EraseTenantRequest | ReplayRequest,
 ) -> ErasureStatus:
-    erasures = node.erasures
+    erasures, is_dry_run = node.erasures, request.dry_run
     if not is_dry_run:
         node.replica.erasure_orders.require_space(order.tenant, is_operator=True)
-    await erasures.send_order(order, search, _REQUEST_TIMEOUT_S, is_dry_run=is_dry_run)
+    passed_s = await erasures.send_order(order, search, _REQUEST_TIMEOUT_S, is_dry_run=is_dry_run)
     if not is_dry_run:
         erasures.log_order(order, by)
-        await erasures.wait_for_cutoff(order)
+        if not request.no_wait:
+            await erasures.wait_for_cutoff(passed_s)
     query = ProgressQuery(order.id, None)
     outcomes = await erasures.poll(query, _REQUEST_TIMEOUT_S, search.unresponsive_nodes)
-    status = _report_progress(node, query, outcomes)
+    status = await _report_progress(node, query, outcomes)
     status.requested_by = by
+    status.wait_s = 0.0 if is_dry_run else max(0.0, passed_s - node.clock.monotonic_s())
     return status
 
 
@@ -233,7 +248,7 @@ def _report_search(node: Node, search: Search, by: str) -> ErasureStatus:
     return status
 
 
-def _report_progress(
+async def _report_progress(
     node: Node, query: ProgressQuery, outcomes: Mapping[NodeId, NodeProgress | RpcFailure]
 ) -> ErasureStatus:
     summary = summarize_order(outcomes.values())
@@ -254,6 +269,11 @@ def _report_progress(
         status.result = _result(status.document_count, has_predecessor=order.has_predecessor)
         status.unattributed_count = summary.unattributed_count
         status.erased_at_ms, status.created_until_ms = order.requested_at_ms, order.created_until_ms
+        if order.subject_prefix:
+            final = await node.erasures.search_finally(order, outcomes, _REQUEST_TIMEOUT_S)
+            status.remaining, status.is_remaining_pending = final
+        elif not (summary.is_dry_run or node.erasures.unwiped_gone_nodes()):
+            status.spared_count = summary.spared_count
     return status
 
 

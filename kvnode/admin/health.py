@@ -21,7 +21,7 @@ from kvnode.views.catalog import FindingCode
 from kvnode.views.doctor import DISCONNECT_WARNING_AFTER_S, LAYOUT_STUCK_AFTER_S
 from kvnode.views.expiry import certificate_findings
 from kvnode.views.findings import Finding, Severity, describe_finding, make_finding
-from kvnode.views.formatting import format_count
+from kvnode.views.formatting import format_count, format_tenant
 from kvnode.views.nodes import DrainState
 from kvnode.views.templates import FindingValues
 
@@ -68,6 +68,7 @@ _INFORMATIONAL_CHECKS: Final = frozenset(
         "settings",
     }
 )
+_ERASURE_LIMIT_WARNING_SHARE: Final = 0.8
 _UNREADY_REASON_BY_DRAIN_STATE: Final = {
     DrainState.SERVING: "",
     DrainState.DRAINING: "an operator is draining it",
@@ -401,12 +402,20 @@ def _probation_findings(node: Node) -> Iterator[Finding]:
 
 
 def _erasure_findings(node: Node) -> Iterator[Finding]:
-    """Report content that may have outlived the erasure deadline, here or on other nodes."""
+    """Report content that may have outlived the erasure deadline, and blocked requests."""
     own, background = node.own_settings.id, node.background
     if overdue_s := background.own_erasure_overdue_s:
         yield make_finding("erasure-overdue", own, for_s=overdue_s)
     if late := background.undelivered_erasures.overdue_s:
         yield make_finding("erasure-undelivered", own, others=[*late], for_s=max(late.values()))
+    orders = node.replica.erasure_orders
+    if node.state.clock_guard.is_in_future(
+        orders.created_until_ms - node.state.clock_guard.tolerance_ms
+    ):
+        yield make_finding("erasure-ahead", own, at_ms=orders.created_until_ms)
+    tenant, count, limit = orders.fullest_tenant()
+    if count >= _ERASURE_LIMIT_WARNING_SHARE * limit:
+        yield make_finding("erasure-limit", own, why=format_tenant(tenant), count=limit)
 
 
 def _unwiped_disk_findings(node: Node) -> Iterator[Finding]:

@@ -26,11 +26,13 @@ from kvnode.topology.ids import is_derived_from_key
 ERASURE_ID_BYTES: Final = 16
 #: How long a request may wait for its order's cutoff. `stele erase` times out after twice as long.
 CUTOFF_WAIT_MS_MAX: Final = 30_000
+#: The cutoff of a search that finds documents of any date. No order is stored with it.
+NO_CUTOFF_MS: Final = 1 << 47
 _DIGEST_BYTES: Final = 16
 
 RawErasureId = Annotated[bytes, Meta(min_length=ERASURE_ID_BYTES, max_length=ERASURE_ID_BYTES)]
 TenantName = Annotated[str, Meta(max_length=128)]
-UnixTimeMs = Annotated[int, Meta(ge=0, le=1 << 47)]
+UnixTimeMs = Annotated[int, Meta(ge=0, le=NO_CUTOFF_MS)]
 
 
 class ErasureOrder(msgspec.Struct, frozen=True, gc=False, array_like=True):

@@ -10,6 +10,7 @@
     watermarks.py      how far each other region's writes have been replicated to this one
     quarantine.py      stale copies of documents that may have been purged
     copies.py          one view of hints, outbox entries and quarantined copies, for erasure
+    copy_index.py      finds the hints and quarantined copies of a subject
     erasure_marks.py   the key ranges whose files may still contain deleted content
     eraser.py          erases a document for an operator, and rewrites the marked files
     subject_index.py   finds the records of a subject

@@ -6,6 +6,7 @@ store such copies.
 """
 
 from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Final, Literal, NamedTuple
 
 from kvnode.errors import CorruptRecord, UnsupportedFormat
@@ -19,6 +20,8 @@ from kvnode.storage.keys import HINT_PREFIX, OUTBOX_PREFIX, QUARANTINE_PREFIX
 from kvnode.topology.ids import DocumentId, NodeId
 
 _COPIES_PER_PAGE: Final = 64
+#: Each id of an index may lead to a large record, so a page of them is short.
+_IDS_PER_PAGE: Final = 8
 
 CopyLocation = Literal["hint", "outbox", "quarantine"]
 #: For each kind of copy, the key range that must be rewritten to erase such a copy from the
@@ -58,6 +61,23 @@ def pages_of_pending_document_copies(replica: Replica) -> Iterator[list[PendingD
     while held := replica.quarantine.copies(after, _COPIES_PER_PAGE):
         after = held[-1].document_id
         yield [_copy_in_quarantine(replica, copy) for copy in held]
+
+
+def pages_of_subject_copies(replica: Replica, prefix: bytes) -> Iterator[list[PendingDocumentCopy]]:
+    """Like ``pages_of_pending_document_copies``, for the copies that may name one subject."""
+    hinted = replica.hints.subjects.candidates(prefix)
+    while ids := dict.fromkeys(islice(hinted, _IDS_PER_PAGE)):
+        yield [
+            _copy_in_hint(replica, target, document_id, value)
+            for document_id in ids
+            for target, value in replica.hints.hints_of_document(document_id)
+        ]
+    for entries in replica.outbox.pages_of_subject(prefix):
+        yield [_copy_in_outbox(replica, entry) for entry in entries]
+    quarantined = replica.quarantine.subjects.candidates(prefix)
+    while ids := dict.fromkeys(islice(quarantined, _IDS_PER_PAGE)):
+        held = map(replica.quarantine.copy_of, ids)
+        yield [_copy_in_quarantine(replica, copy) for copy in held if copy is not None]
 
 
 def _copy_in_hint(

@@ -57,9 +57,10 @@ class ErasureFilter:
             self._recent[document_id] = earlier if is_earlier_higher else tombstone, until_s
 
     def filter_record(self, document_id: bytes, record: Record) -> Record:
-        """Return a record itself, or its tombstone if an order covers it."""
+        """Return an arriving record itself, or its tombstone if an order covers it."""
         order = self._orders.covering(record.create)
         if order is None:
+            self._orders.note_arrival(record.create)
             return record
         now_ms = self._clock_guard.latest_possible_now_ms()
         return Record(None, order.tombstone_for(document_id, record, now_ms, self._retention_ms))

@@ -26,6 +26,7 @@ Rules
 """
 
 from collections.abc import Iterable
+from itertools import chain
 from typing import Final
 
 from kvnode.runtime.ports import Clock
@@ -134,6 +135,11 @@ class ErasureMarks:
         """Return those of ``slots``, or of all slots, for which ``is_marked_before`` is true."""
         slots = self._dirty_since_ms | self._rewriting_since_ms if slots is None else slots
         return [slot for slot in slots if self.is_marked_before(slot, ticket)]
+
+    def is_any_marked_before(self, ticket: int) -> bool:
+        """Return whether ``slots_marked_before`` has any slot. This usually checks only one."""
+        slots = chain(self._rewriting_since_ms, self._dirty_since_ms)
+        return any(self.is_marked_before(slot, ticket) for slot in slots)
 
     def ranges_to_rewrite(self) -> list[bytes]:
         """Return the key ranges that must be rewritten, each as its first key, in key order."""

@@ -13,6 +13,11 @@ Rules
    pass expired orders back and forth forever.
 4. The limits apply only to new requests. If they also applied to orders from other nodes, those
    orders would never be carried out here.
+5. Once the cluster's limit is reached, each tenant may still use an equal share of that limit. So
+   neither tenants nor operators can use up another's erasures.
+6. A document that an order *spares* belongs to its subject or tenant, but is dated after its
+   cutoff. Only a clock says that it is a later document, so the order's state records it. Its
+   content may be in the files even after the document has gone.
 """
 
 from bisect import bisect_right
@@ -23,7 +28,7 @@ from typing import Final
 import msgspec
 
 from kvnode.errors import CorruptRecord, Overloaded
-from kvnode.model.attributes import decode_attributes
+from kvnode.model.attributes import decode_attributes, subjects_in
 from kvnode.model.codec import decode_without_verifying, lifetime_of
 from kvnode.model.erasure_order import ErasureOrder
 from kvnode.model.record import Create
@@ -31,8 +36,7 @@ from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX, scan_prefix_skipping_corruption
 
-#: The limits on retained orders, at which requests are rejected. A tenant's applications cannot
-#: block another tenant's, and applications cannot block operators.
+#: The limits on retained orders, at which requests are rejected (rule 5).
 ORDERS_PER_TENANT_MAX: Final = 50_000
 APPLICATION_ORDERS_MAX: Final = 100_000
 ORDERS_MAX: Final = 110_000
@@ -53,6 +57,9 @@ class OrderState(msgspec.Struct, array_like=True):
     rewritten_bytes: int = 0
     #: Why this node can never confirm the order; normally empty.
     failure: str = ""
+    #: By partition, the documents that the order has spared (rule 6). None if it has met none so
+    #: far but has yet to finish, or if an earlier release has carried it out.
+    spared_counts: dict[int, int] | None = None
 
     @property
     def has_found_documents(self) -> bool:
@@ -78,6 +85,7 @@ class ErasureOrders:
     def _reset_indexes(self) -> None:
         self._by_tenant_and_prefix: dict[tuple[str, bytes], list[ErasureOrder]] = {}
         self._count_by_tenant: Counter[str] = Counter()
+        self._urgent_count = 0
         #: No order covers a document that was created after this time.
         self.created_until_ms = -1
         #: No order for a tenant covers a document that was created after this time.
@@ -98,11 +106,31 @@ class ErasureOrders:
                     return order
         return None
 
+    def note_arrival(self, create: Create | None) -> None:
+        """Record an uncovered document in the orders for its subjects (rule 6)."""
+        if create is None or not self.states or not subjects_in(create.attributes):
+            return
+        attributes = decode_attributes(create.attributes)
+        for subject_hash in attributes.subjects:
+            key = attributes.tenant or "", subject_hash[:SUBJECT_PREFIX_BYTES]
+            for order in self._by_tenant_and_prefix.get(key, ()):
+                state = self.states[order.id]
+                if not state.spared_counts and order.is_for_subject(subject_hash):
+                    state.spared_counts = {0: 1}
+                    self.save(state)
+
     def covers_new_document(self, encoded: bytes) -> bool:
         """Return whether an order covers a document that a client is creating (rule 2)."""
         if lifetime_of(encoded).created_at_ms > self.created_until_ms:
             return False
         return self.covering(decode_without_verifying(encoded).create) is not None
+
+    def blocked_until_ms(self, create: Create) -> int:
+        """Return the latest cutoff among the orders that cover a document."""
+        until_ms = create.created_at_ms - 1
+        while order := self.covering(msgspec.structs.replace(create, created_at_ms=until_ms + 1)):
+            until_ms = order.created_until_ms
+        return until_ms
 
     def latest_for(self, tenant: str, subject_hash: bytes) -> ErasureOrder | None:
         """Return the latest order that erased a subject, or the tenant if the hash is empty.
@@ -118,19 +146,34 @@ class ErasureOrders:
         ]
         return max(matches, key=lambda order: order.requested_at_ms, default=None)
 
+    def limit_for(self, tenant: str) -> int:
+        """Return how many retained orders stop a tenant's applications from adding one (rule 5)."""
+        counts = self._count_by_tenant
+        unused = APPLICATION_ORDERS_MAX - len(self.states) + counts[tenant]
+        share = APPLICATION_ORDERS_MAX // (len(counts) + (tenant not in counts))
+        return min(ORDERS_PER_TENANT_MAX, max(unused, share))
+
+    def fullest_tenant(self) -> tuple[str, int, int]:
+        """Return the tenant that is nearest to its limit, with its count and that limit."""
+        usages = (
+            (tenant, count, self.limit_for(tenant))
+            for tenant, count in self._count_by_tenant.items()
+        )
+        unused = "", 0, ORDERS_PER_TENANT_MAX
+        return max(usages, key=lambda usage: usage[1] / max(1, usage[2]), default=unused)
+
     def require_space(self, tenant: str, *, is_operator: bool) -> None:
         """Raise Overloaded if a new request would exceed a limit."""
-        count, limit, whose = len(self.states), ORDERS_MAX, "the cluster"
-        if not is_operator:
-            limit = APPLICATION_ORDERS_MAX
-            if self._count_by_tenant[tenant] >= ORDERS_PER_TENANT_MAX:
-                count, limit, whose = self._count_by_tenant[tenant], ORDERS_PER_TENANT_MAX, "it"
+        count, limit, who = self._count_by_tenant[tenant], self.limit_for(tenant), "the tenant has"
+        if is_operator:
+            count, who = self._urgent_count, "operators have"
+            unused = ORDERS_MAX - len(self.states) + count
+            limit = max(unused, ORDERS_MAX - APPLICATION_ORDERS_MAX)
         if count >= limit:
             raise Overloaded(
-                f"the tenant cannot start another erasure, because {whose} has {count:,} recent "
-                f"ones and the limit is {limit:,}; they expire after "
-                "lifecycle.tombstone_retention_s, but only while all nodes are up; remove lost "
-                "nodes with `stele forget`"
+                f"the erasure was not started, because {who} {count:,} recent ones and the limit "
+                f"is {limit:,}; they expire after lifecycle.tombstone_retention_s, so a retry may "
+                "fail for days; `stele doctor` shows what an operator can do"
             )
 
     def add(self, order: ErasureOrder) -> None:
@@ -189,6 +232,7 @@ class ErasureOrders:
         key, until_ms = (order.tenant, order.subject_prefix), order.created_until_ms
         self._by_tenant_and_prefix.setdefault(key, []).append(order)
         self._count_by_tenant[order.tenant] += 1
+        self._urgent_count += order.is_urgent
         self.created_until_ms = max(self.created_until_ms, until_ms)
         if not order.subject_prefix:
             self.tenants_created_until_ms = max(self.tenants_created_until_ms, until_ms)

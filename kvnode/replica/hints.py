@@ -30,6 +30,7 @@ Rules for removing hints
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final, Literal
 
@@ -39,6 +40,7 @@ from kvnode.capacity.capacity import SMALL_BYTES_MAX
 from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.model.codec import decode, encode
 from kvnode.model.record import merge, merge_oldest_first
+from kvnode.replica.copy_index import CopyIndex
 from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, Clock, is_last_page
 from kvnode.storage.commit import Engine
@@ -124,6 +126,7 @@ class Hints:
         #: (``kvnode.replica.erasure_filter``).
         self.filter_erased: Callable[[bytes, bytes], bytes | None] = lambda _, encoded: encoded
         self._stats_by_target: dict[NodeId, TargetHintStats] = {}
+        self.subjects = CopyIndex()
         #: The pending repairs, by (target, partition).
         self._pending_repairs: dict[tuple[NodeId, int], PendingRepair] = {}
         #: The (target, partition) pairs whose hints may be in an unreadable block.
@@ -158,7 +161,7 @@ class Hints:
             )
         gaps: list[tuple[bytes, bytes]] = []
         for key, value in scan_prefix_skipping_corruption(self._engine, HINT_PREFIX, gaps):
-            self._count_stored_hint(hint_target_of(key), None, value)
+            self._count_stored_hint(hint_target_of(key), document_id_of(key), None, value)
         for gap in gaps:
             for target, _ in self.target_nodes_with_stats():
                 self._record_unreadable_hints(target, *gap)
@@ -228,7 +231,7 @@ class Hints:
             self._record_lost_hint(target, partition, "overflow")
             done(False)
             return False
-        self._count_stored_hint(target, held, value)
+        self._count_stored_hint(target, document_id, held, value)
         self._engine.put(key, value)
         self._engine.call_when_durable(partial(done, True))
         return True
@@ -247,6 +250,7 @@ class Hints:
         self._engine.delete(key)
         self._erasure_marks.mark_range_for_rewrite(HINT_PREFIX)
         self._adjust_target_stats(target, -1, -len(value))
+        self.subjects.remove(document_id, value[HINT_TIMESTAMP_BYTES:])
         if reason == "delivered":
             self.delivered_count += 1
         elif reason == "superseded":
@@ -263,7 +267,12 @@ class Hints:
         self.dropped_counts[loss] += 1
         self.schedule_repair(target, partition)
 
-    def _count_stored_hint(self, target: NodeId, replaced: bytes | None, value: bytes) -> None:
+    def _count_stored_hint(
+        self, target: NodeId, document_id: bytes, replaced: bytes | None, value: bytes
+    ) -> None:
+        if replaced is not None:
+            self.subjects.remove(document_id, replaced[HINT_TIMESTAMP_BYTES:])
+        self.subjects.add(document_id, value[HINT_TIMESTAMP_BYTES:])
         self.created_count += 1
         self.superseded_count += replaced is not None
         self._adjust_target_stats(target, int(replaced is None), len(value) - len(replaced or b""))
@@ -293,6 +302,18 @@ class Hints:
         for gap in found.lost_key_ranges:
             self._record_unreadable_hints(target, *gap)
         return [(document_id_of(key), value) for key, value in found.key_value_pairs]
+
+    def hints_of_document(self, document_id: bytes) -> list[tuple[NodeId, bytes]]:
+        """Return each target with its encoded hint for a document, even one that is not durable.
+
+        An unreadable hint is left out. ``page_for_target`` counts it as lost.
+        """
+        hints = []
+        for target, _ in self.target_nodes_with_stats():
+            with suppress(CorruptRecord):
+                if value := self._engine.get_including_uncommitted(hint_key(target, document_id)):
+                    hints.append((target, value))
+        return hints
 
     def merge_hints_for_document(self, document_id: bytes, held_after_ms: int) -> bytes | None:
         """Merge all hints for a document into one encoded record. Returns None if there are none.

@@ -36,6 +36,7 @@ from typing import Final
 import msgspec
 
 from kvnode.errors import CorruptRecord
+from kvnode.replica.copy_index import ANY_SUBJECT, subject_prefixes
 from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, Clock, CorruptionTolerantScanResult
 from kvnode.storage.commit import Engine
@@ -151,6 +152,10 @@ class Outbox:
         self._last_deleted_sequence = self.last_sequence = 0
         #: No entry after this sequence number contains a record.
         self._last_sequence_with_record = 0
+        #: For each block of _ENTRIES_PER_SCAN_PAGE entries, the prefixes of its records' subjects.
+        self._subjects_by_block: dict[int, bytearray] = {}
+        #: The blocks from before this start, which are indexed when a search first reads them.
+        self._unindexed_blocks: set[int] = set()
         self._cumulative_bytes = 0
         self._last_timestamp_ms = 0
         #: The sequence number of the last entry before ``reset_future_timestamps``. Timestamps up
@@ -176,6 +181,7 @@ class Outbox:
         )
         if record is not None:
             self._last_sequence_with_record = self.last_sequence
+            self._index_subjects(self.last_sequence, document_id, record)
         if self._append_callbacks:
             waiters, self._append_callbacks = self._append_callbacks, []
             for call in waiters:
@@ -202,6 +208,30 @@ class Outbox:
         ):
             after = entries[-1].sequence
             yield [entry for entry in entries if entry.record is not None]
+
+    def pages_of_subject(self, prefix: bytes) -> Iterator[list[OutboxEntry]]:
+        """Yield pages of the entries whose record may name a subject. A page may be empty."""
+        indexed = self._subjects_by_block
+        for block in sorted(self._unindexed_blocks | indexed.keys()):
+            prefixes, is_new = indexed.get(block, b""), block in self._unindexed_blocks
+            if not (is_new or prefix in prefixes or ANY_SUBJECT in prefixes):
+                continue
+            after, last = (
+                block * _ENTRIES_PER_SCAN_PAGE - 1,
+                (block + 1) * _ENTRIES_PER_SCAN_PAGE - 1,
+            )
+            while after < last and (entries := self.read(after, (last - after) * ENTRY_ROW.size)):
+                after = entries[-1].sequence
+                page = [entry for entry in entries if entry.record and entry.sequence <= last]
+                for entry in page if block in self._unindexed_blocks else ():
+                    self._index_subjects(entry.sequence, entry.document_id, entry.record or b"")
+                yield page
+            self._unindexed_blocks.discard(block)
+
+    def _index_subjects(self, sequence: int, document_id: bytes, record: bytes) -> None:
+        for prefix in subject_prefixes(document_id, record):
+            block = sequence // _ENTRIES_PER_SCAN_PAGE
+            self._subjects_by_block.setdefault(block, bytearray()).extend(prefix)
 
     def replace_record(self, entry: OutboxEntry, record: bytes | None) -> None:
         """Replace the record in an outbox entry, or drop the record if ``record`` is None.
@@ -233,6 +263,10 @@ class Outbox:
         )
         if self._last_deleted_sequence < min(last, self._last_sequence_with_record):
             self._erasure_marks.mark_range_for_rewrite(OUTBOX_PREFIX)
+        first_kept_block = (last + 1) // _ENTRIES_PER_SCAN_PAGE
+        for block in range(self._last_deleted_sequence // _ENTRIES_PER_SCAN_PAGE, first_kept_block):
+            self._subjects_by_block.pop(block, None)
+            self._unindexed_blocks.discard(block)
         while self._last_deleted_sequence < last:
             self._last_deleted_sequence += 1
             self._engine.delete(outbox_key(self._last_deleted_sequence))
@@ -441,6 +475,9 @@ class Outbox:
             for key, _ in self._first_entry_at_or_after(0).key_value_pairs
         ]
         self._last_deleted_sequence = min([low, *held, *(cursor.sequence for cursor in known)])
+        if held:
+            first, last = (number // _ENTRIES_PER_SCAN_PAGE for number in (held[0] + 1, low))
+            self._unindexed_blocks = set(range(first, last + 1))
         found = self._first_entry_at_or_after(low)
         if found.key_value_pairs:
             entry = _decode_entry(*found.key_value_pairs[0])

@@ -14,6 +14,7 @@ from typing import Final, Literal
 import msgspec
 
 from kvnode.errors import CorruptBlock
+from kvnode.replica.copy_index import CopyIndex
 from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, Clock
 from kvnode.storage.commit import Engine
@@ -56,6 +57,7 @@ class Quarantine:
         self._clock = clock
         #: The number of copies in each state.
         self.counts = dict.fromkeys(QuarantineState, 0)
+        self.subjects = CopyIndex()
 
     def load_from_disk(self) -> None:
         """Count the quarantined copies in the database, by state."""
@@ -63,6 +65,7 @@ class Quarantine:
         while copies := self.copies(after, _COPIES_PER_RESTORE_PAGE):
             for copy in copies:
                 self.counts[copy.state] += 1
+                self.subjects.add(copy.document_id, copy.encoded_record)
             after = copies[-1].document_id
 
     def add(self, document_id: bytes, encoded: bytes) -> None:
@@ -87,12 +90,16 @@ class Quarantine:
 
     def state_of(self, document_id: bytes) -> Literal["asked", "orphan"] | None:
         """Return the state of a document's quarantined copy, or None if none can be read."""
+        copy = self.copy_of(document_id)
+        return None if copy is None else copy.state.label
+
+    def copy_of(self, document_id: bytes) -> QuarantinedCopy | None:
+        """Return a document's quarantined copy, or None if none can be read."""
         key = quarantine_key(document_id)
         found, _ = self._engine.scan_skipping_corruption(key, key + b"\x00", 1)
         if not found:
             return None
-        _, state, _ = decode_quarantine_row(found[0][1])
-        return state.label
+        return QuarantinedCopy(DocumentId(document_id), *decode_quarantine_row(found[0][1]))
 
     def mark_orphan(self, copy: QuarantinedCopy) -> None:
         if self.remove(copy):
@@ -110,7 +117,8 @@ class Quarantine:
         value = self._engine.get_including_uncommitted(key)
         if value is None:
             return False
-        _, state, _ = decode_quarantine_row(value)
+        _, state, encoded = decode_quarantine_row(value)
+        self.subjects.remove(copy.document_id, encoded)
         self._engine.delete(key)
         self._erasure_marks.mark_range_for_rewrite(QUARANTINE_PREFIX)
         self.counts[state] -= 1
@@ -119,6 +127,7 @@ class Quarantine:
     def _put(
         self, document_id: bytes, quarantined_at_ms: int, state: QuarantineState, encoded: bytes
     ) -> None:
+        self.subjects.add(document_id, encoded)
         self._engine.put(
             quarantine_key(document_id),
             _QUARANTINE_ROW_HEADER.pack(quarantined_at_ms, state) + encoded,

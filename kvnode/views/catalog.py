@@ -39,7 +39,7 @@ FindingCode = Literal[
     "recoverable", "aside", "suspected", "any-host", "probation", "erasure-overdue",
     "erasure-undelivered", "unwiped", "few-copies", "settings-unread", "settings-overridden",
     "settings-restart", "settings-failed", "settings-range", "edge-settings", "one-host",
-    "restored-copies",
+    "restored-copies", "erasure-ahead", "erasure-limit",
     "token-expiring", "rotation-unfinished", "rotation-lagging", "rotation-missed",
 ]  # fmt: skip
 
@@ -542,6 +542,33 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "A node keeps erased content until it receives the erasure, which waits in a hint, "
                 "an outbox or a pending repair."
             ),
+            degrades_cluster=False,
+        ),
+        "erasure-ahead": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                "rejects new documents of an erased subject or tenant until "
+                f"{format_utc_times(v['at_ms'])}"
+            ),
+            advice=(
+                "check `stele clocks`; if the time is right, use another subject or tenant until "
+                "that date"
+            ),
+            cause="All clocks were ahead during an erasure, which covers documents up to its date.",
+            degrades_cluster=False,
+        ),
+        "erasure-limit": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"has most or all of the {format_values(v['count'])} recent erasures that "
+                f"{format_values(v['why'])} may have"
+            ),
+            advice=(
+                "erase further subjects with `stele erase --subjects-from FILE`; erasures expire "
+                "after lifecycle.tombstone_retention_s, but only while all nodes are up, so remove "
+                "lost nodes with `stele forget`"
+            ),
+            cause="Nodes keep each erasure of a subject, and limit their number for each tenant.",
             degrades_cluster=False,
         ),
         "unwiped": FindingType(

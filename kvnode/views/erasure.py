@@ -194,6 +194,9 @@ class EraseDocumentsRequest(_ErasureRequest, forbid_unknown_fields=True, omit_de
     #: The pages are numbered from 0.
     page: Annotated[int, msgspec.Meta(ge=0, lt=PAGES_PER_ERASURE_MAX)]
     documents: Annotated[list[DocumentToErase], msgspec.Meta(max_length=DOCUMENTS_PER_PAGE_MAX)]
+    #: Whether an earlier erasure is being repeated, so that a key which is not found must stay
+    #: free. Release 0.3 rejects this field.
+    is_replay: bool = False
 
 
 class ErasedDocument(msgspec.Struct):
@@ -212,6 +215,11 @@ class ErasedDocument(msgspec.Struct):
     unchecked_nodes: dict[str, str] = {}
     other_tenants: list[str] = []
     error: str = ""
+    #: The documents that a limit on the generation or the time has spared: the key's later
+    #: document, and its copies. None if a node was not checked, and from release 0.3.
+    remaining: int | None = None
+    #: Whether no tombstone was stored for the key, so that this set does not rewrite its files.
+    is_skipped: bool = False
 
 
 class ErasedDocuments(msgspec.Struct):
@@ -224,7 +232,13 @@ class ErasedDocuments(msgspec.Struct):
     clock_tolerance_ms: int = 0
 
 
-class EraseSubjectRequest(_ErasureRequest, forbid_unknown_fields=True, omit_defaults=True):
+class _OrderRequest(_ErasureRequest, forbid_unknown_fields=True, omit_defaults=True, kw_only=True):
+    #: Respond before the cutoff has passed, so that several orders can share one wait. The caller
+    #: must then wait for the response's ``wait_s``. Release 0.3 rejects this field.
+    no_wait: bool = False
+
+
+class EraseSubjectRequest(_OrderRequest, forbid_unknown_fields=True, omit_defaults=True):
     """Body of ``POST /admin/erasures/subject``."""
 
     subject: str
@@ -233,7 +247,7 @@ class EraseSubjectRequest(_ErasureRequest, forbid_unknown_fields=True, omit_defa
     created_until_ms: _UnixTimeMs | None = None
 
 
-class EraseTenantRequest(_ErasureRequest, forbid_unknown_fields=True, omit_defaults=True):
+class EraseTenantRequest(_OrderRequest, forbid_unknown_fields=True, omit_defaults=True):
     """Body of ``POST /admin/erasures/tenant``. The tenant must have a name.
 
     Only a scan shows whether the tenant has documents, so the order is stored in any case.
@@ -244,7 +258,7 @@ class EraseTenantRequest(_ErasureRequest, forbid_unknown_fields=True, omit_defau
     created_until_ms: _UnixTimeMs | None = None
 
 
-class ReplayRequest(_ErasureRequest, forbid_unknown_fields=True, omit_defaults=True):
+class ReplayRequest(_OrderRequest, forbid_unknown_fields=True, omit_defaults=True):
     """Body of ``POST /admin/erasures/replay``. The order is stored even if it finds nothing."""
 
     #: As ``POST /subjects/erase`` returned it.
@@ -297,3 +311,12 @@ class ErasureStatus(msgspec.Struct):
     created_until_ms: int | None = None
     #: Set only in the response to the request that starts the erasure.
     requested_by: str = ""
+    #: After ``no_wait``, how long a new document may still be erased.
+    wait_s: float = 0.0
+    #: For a subject, its documents of any date that the nodes still have. None if that is unknown.
+    remaining: int | None = None
+    #: Whether a later poll will have ``remaining``, because nodes are rewriting their files again.
+    is_remaining_pending: bool = False
+    #: For a tenant, the documents that the scan has spared because of their date; None until every
+    #: node has reported. A hint may move during a scan, so only a second order can confirm a 0.
+    spared_count: int | None = None

@@ -91,7 +91,7 @@ class FindingValues(TypedDict, total=False):
     left_s: NumberOrList
     #: The largest allowed offset between clocks.
     most_s: NumberOrList
-    #: The Unix time at which the problem was detected.
+    #: The Unix time at which the problem was detected, or at which it ends.
     at_ms: IntOrList
     #: The Unix time at which the problem started.
     since_ms: IntOrList

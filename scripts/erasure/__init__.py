@@ -7,4 +7,5 @@ population.py the documents of that cluster
 audit.py      the checks of its files
 traces.py     searches files for many traces at once, with traces.cc
 cost.py       bytes rewritten, time and client latency while a deadline is being met
+isolation.py  what the erasures of one tenant cost another, while a node is down
 """

@@ -77,6 +77,8 @@ class Erasure(msgspec.Struct, eq=False):
     #: The last status, and whether nothing more is expected of the erasure.
     status: object = None
     is_over: bool = False
+    #: What the complete receipt has reported.
+    remaining: int | None = None
     #: Whether its person stores new documents right after the response.
     returns: bool = False
 
@@ -190,8 +192,8 @@ class Erasers(Trouble):
             for _, what, document in self.receipts.copies(
                 erasure.documents, in_files=self._reaches_files(erasure)
             )
-            # Waiting would not help. Such a copy is reported when its receipt is complete.
-            if not self.receipts.known_miss(document, erasure)
+            # Waiting would not help. Such a copy is judged when its receipt is complete.
+            if not self.receipts.is_misdated(document, erasure)
         ]
 
     def _has_reported_future_document(self, erasure):
@@ -264,7 +266,7 @@ class Erasers(Trouble):
         if erasure.targets and earlier is None:
             self._first_run_ended(erasure, has_waited=not error and timeout_s == max(_TIMEOUTS_S))
         if receipt.is_complete:
-            self._completed(erasure)
+            self._completed(erasure, receipt.remaining)
         elif receipt.orders and receipt.orders[0].is_missing and not erasure.order_id:
             self.receipts.found_nothing(erasure, erasure.documents)
             erasure.is_over = True
@@ -307,10 +309,10 @@ class Erasers(Trouble):
             machine = self._cluster.nodes[self.members()[0]]
             await run_on(machine, lambda: confirm(machine.serving))
 
-    def _completed(self, erasure):
-        erasure.is_over = True
+    def _completed(self, erasure, remaining):
+        erasure.is_over, erasure.remaining = True, remaining
         self.receipts.met[f"{erasure.kind} erasure completed"] += 1
-        self.receipts.completed(erasure)
+        self.receipts.completed(erasure, remaining)
 
     # Applications -------------------------------------------------------------------------
 
@@ -324,30 +326,24 @@ class Erasers(Trouble):
                         self.receipts.found_nothing(erasure, erasure.documents)
                         erasure.is_over = True
                         return
-                    self._check_earlier_order(erasure, self.receipts.orders[state.erasure_id])
                     self.ordered(erasure, state.erasure_id)
                 elif is_polled or self._may_poll_all.is_set():
                     state = await self._ask_eraser(
                         "subject_erasure", erasure.tenant, state.erasure_id
                     )
                 erasure.status = state
+                if state and state.remaining_count == 0:
+                    self.receipts.found_nothing(erasure, erasure.documents)
             if state is None and erasure.order_id:
                 # The order has expired, or was lost with its disks.
                 return
             if state and state.is_complete:
-                self._completed(erasure)
+                self._completed(erasure, state.remaining_count)
             elif state and state.unwiped_node_count:
                 await self._confirm_wiped_disks()
             elif state and not self._reaches_files(erasure):
                 return
             await asyncio.sleep(self._chance.choice(_POLL_S[1:]))
-
-    def _check_earlier_order(self, erasure, issued):
-        """A response with an earlier erasure claims that no later document was found."""
-        if issued.issued_s < erasure.requested_s:
-            until_ms = issued.created_until_ms
-            later = [doc for doc in erasure.documents if doc.create.created_at_ms > until_ms]
-            self.receipts.found_nothing(erasure, later)
 
     # Requests -----------------------------------------------------------------------------
 
@@ -398,11 +394,11 @@ class _AdminClient:
         return response
 
     def order_erasure(self, request):
-        route = (
-            erasure_routes.erase_subject if self._erasure.subject else erasure_routes.erase_tenant
-        )
+        is_tenant = self._erasure.kind == "tenant"
+        route = erasure_routes.erase_tenant if is_tenant else erasure_routes.erase_subject
         status = self._send(route, request, "")
-        if status.erasure:
+        # The order of a set only rewrites files.
+        if status.erasure and self._erasure.kind != "set":
             self._erasers.ordered(self._erasure, bytes.fromhex(status.erasure))
         return status
 

@@ -68,6 +68,7 @@ _GIVEN_UP = {
 _IN_ERASURES = (
     *(f"{kind} erasure completed" for kind in ("set", "subject", "tenant", "application")),
     *("erasure repeated", "erasure found nothing", "documents under a complete receipt"),
+    "documents under a receipt with nothing remaining",
 )
 
 

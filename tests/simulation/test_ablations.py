@@ -20,6 +20,7 @@ from tests.simulation.ablations import (
     copies,
     erasure,
     exports,
+    final_search,
     formats,
     keys,
     layouts,
@@ -36,7 +37,7 @@ from tests.simulation.ablations import (
 #: The modules that register ablations when they are imported.
 REGISTERED = (
     *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
-    *(exports, applications, subject_api, keys, receipts, copies, formats),
+    *(exports, applications, subject_api, keys, receipts, final_search, copies, formats),
     *(stale_reads, test_backup, test_backup_generations, test_crash_points, test_leveldb),
     *(test_erasing_generations, test_client_deletes, test_backup_forgetting),
 )

@@ -52,10 +52,6 @@ _REUSE = _FEW | {"keys": 1, "regions": 1, "failover": 1}
 _SEARCHES = {
     Known.EXPIRED_VALUE_WINS: (_REUSE, 9),
     Known.VOID_DELETE: (_REUSE, 1),
-    Known.LATER_DOCUMENT_ERASED: (
-        _FEW | {"erasures": 1, "regions": 1, "failover": 1, "long_outages": 1},
-        2,
-    ),
 }
 #: A change of timing gives each seed another history, so the search goes on to further seeds.
 _SEARCHED_SEEDS = 80

@@ -97,7 +97,6 @@ async def test_repeated_erasure_also_responds_only_after_the_cutoff(cluster):
     await asyncio.sleep(1)
     repeat = start(cluster, "application", "a3")
     await cluster.until(lambda: repeat.order_id, 10.0, lambda: "I46: there is no response")
-    assert len(cluster.erasers.receipts.orders) == 1
     await create(cluster, "a3", "later", write=3)
 
 

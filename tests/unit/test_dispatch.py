@@ -339,13 +339,13 @@ RECORDED = {
     Op.ERASE_PAGE: ([ID, 0, [[ID, ERASURE]]], []),
     Op.ERASURE_PROGRESS: (
         [ID, None],
-        [None, "", [], 0, [], False, False, 0.0, None, [], [], False, True],
+        [None, "", [], 0, [], False, False, 0.0, None, [], [], False, True, True, None],
     ),
     Op.SEARCH_SUBJECT: (["shop", ID, None], [NOW_MS, None, [], 0, ""]),
     Op.SEARCH_ORDER: ([ID, "shop", 1, 2, True, b"abc", ID, 0, False], [NOW_MS, None, [], 0, ""]),
     Op.OFFER_ORDERS: ([[ID], "a2"], [bytes(8), [ID], False]),
     Op.STORE_ORDERS: ([[[ID, "shop", 1, 2, True, b"abc", ID, 3, False]], False], []),
-    Op.ERASE_SUBJECT: (["shop", ID], [ID, 1, 2, 3, 3, 0, 0, None]),
+    Op.ERASE_SUBJECT: (["shop", ID], [ID, 1, 2, 3, 3, 0, 0, None, None]),
     Op.SUBJECT_ERASURE: (["shop", ID], []),
 }
 

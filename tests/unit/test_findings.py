@@ -62,6 +62,8 @@ def node():
                 is_wrong=False,
                 jump_ms=0,
                 seconds_until_jump_accepted=0,
+                tolerance_ms=5000,
+                is_in_future=lambda time_ms: time_ms > NOW_MS,
             ),
             incarnations=Fake(copy_detected_ms=0),
         ),
@@ -69,6 +71,7 @@ def node():
             disk_low=False,
             disk=Fake(average_commit_duration_s=lambda: 0.1),
             conflicts=[],
+            erasure_orders=Fake(created_until_ms=-1, fullest_tenant=lambda: ("", 0, 10)),
             quarantine=Fake(counts=dict.fromkeys(QuarantineState, 0)),
             hints=Fake(pending_repairs=list),
             states=Fake(probation=Fake(started_at_s={})),
@@ -107,6 +110,10 @@ def test_healthy_node_has_no_findings():
     ("changes", "code", "severity", "values"),
     [
         ({"replica.disk_low": True}, "disk", "critical", {}),
+        (
+            {"replica.erasure_orders.fullest_tenant": lambda: ("shop", 8, 10)},
+            *("erasure-limit", "warning", {"why": "tenant shop", "count": 10}),
+        ),
         ({"background.own_erasure_overdue_s": 9.0}, "erasure-overdue", "warning", {"for_s": 9.0}),
         (
             {"replica.disk.average_commit_duration_s": lambda: 0.42},

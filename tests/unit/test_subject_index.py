@@ -100,23 +100,6 @@ async def test_document_that_is_dated_in_the_future_fails_the_order():
     assert "in the future" in (await carry_out(node, order_for(ANN))).error_message
 
 
-@pytest.mark.parametrize("is_jump_right", [False, True])
-async def test_order_waits_while_a_clock_jump_may_hide_a_future_date(is_jump_right):
-    node, order = Node(), order_for(ANN)
-    await merge(node, IDS[0], document(ANN, created_at_ms=NOW_MS + 3_600_000))
-    node.jumped_s = 3600
-    progress = await carry_out(node, order)
-    assert not progress.is_clean
-    assert "stele clocks" in progress.error_message
-    if is_jump_right:
-        node.requests.executor._node_state.clock_guard.accept_current_time()
-    else:
-        node.jumped_s = 0
-    node.passed_s += 2
-    progress = await carry_out(node, order)
-    assert progress.is_clean if is_jump_right else "in the future" in progress.error_message
-
-
 async def test_one_tenant_cannot_use_up_the_orders_of_others(monkeypatch):
     monkeypatch.setattr(erasure_orders, "ORDERS_PER_TENANT_MAX", 1)
     orders = Node().replica.erasure_orders

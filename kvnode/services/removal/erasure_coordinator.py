@@ -5,31 +5,45 @@ It keeps no state between requests, so any node can serve the next poll.
 Rules for starting an order
 ---------------------------
 1. All nodes are searched first. If all respond and none knows the subject, nothing is stored. A
-   complete search takes two rounds, because a hint may move between two nodes during one.
-2. The cutoff covers every document that was acknowledged before the request. It is the latest of
-   the nodes' clocks and the creation times found. After an incomplete search, and for a tenant, an
-   unseen document may be from a faster clock, so the cutoff is later by the clocks' tolerance. The
-   request then waits for the cutoff to pass, even beyond its deadline. A node that lacks the order
-   would otherwise acknowledge a document after the response, and erase it later.
+   complete search takes two rounds, because a hint may move between two nodes during one. A region
+   that is declared gone counts as unresponsive until its disks are wiped.
+2. The cutoff is the latest of the nodes' clocks and the creation times found. After an incomplete
+   search, and for a tenant, an unseen document may be from a faster clock, so the cutoff is later
+   by a *margin* of half the clocks' tolerance. A node that lacks the order may have a slower clock,
+   so the request waits, even beyond its deadline, until the cutoff has passed by that margin. The
+   order thus separates earlier from later documents while all clocks are within the margin.
 3. A node that does not respond gets the order later (``kvnode.services.removal.order_sync``).
 4. No order is issued after an unconfirmed forward jump of the clock. If the jump were reverted, the
    cutoff would reject all creates of the subject or tenant until that time came. For the same
-   reason, a node that was down issues no order until its peers agree with its clock.
+   reason, a node that was down issues no order until a node that stayed up agrees with its
+   clock, or else all nodes do.
 5. The replay of an application's receipt issues the original order again, with a new request time,
    because nodes reject expired orders. The id stays, because it is the salt of the digest. A node
    that still has the order has stored no covered content since, so its confirmation still holds.
+
+Rules for the final search
+--------------------------
+6. A wrong clock, or a load from an export, can date an earlier document after the cutoff. So the
+   report of an order includes a search without a cutoff, again in two rounds.
+7. That search reads rows, not files. It proves that nothing remains only if no node has met a
+   spared document since its rewrite was requested (``kvnode.services.removal.order_execution``).
 """
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from typing import Final, TypeVar, cast
+from typing import Final, NamedTuple, TypeVar, cast
 
 import msgspec
 
 from kvnode.coordinator.timestamps import wrong_clock_error
 from kvnode.errors import StoreError, Unavailable, WriteTimeout
-from kvnode.model.erasure_order import CUTOFF_WAIT_MS_MAX, ERASURE_ID_BYTES, ErasureOrder
+from kvnode.model.erasure_order import (
+    CUTOFF_WAIT_MS_MAX,
+    ERASURE_ID_BYTES,
+    NO_CUTOFF_MS,
+    ErasureOrder,
+)
 from kvnode.rpc.connection import Handler, Responder, RpcFailure
 from kvnode.rpc.dispatch import RequestTasks, ResponseWithSize
 from kvnode.rpc.operations import Fields, Op
@@ -50,6 +64,7 @@ from kvnode.services.removal.messages import (
 from kvnode.services.removal.progress import NodeProgress, summarize_order
 from kvnode.store import SubjectErasure
 from kvnode.topology.ids import NodeId
+from kvnode.views.erasure import UnwipedNode
 
 _Response = TypeVar("_Response", bound=msgspec.Struct)
 
@@ -57,6 +72,16 @@ _Response = TypeVar("_Response", bound=msgspec.Struct)
 _DEADLINE_FRACTION_PER_ROUND: Final = 0.25
 _FIRST_POLL_DELAY_S: Final = 0.005
 _POLL_DELAY_MAX_S: Final = 0.2
+_NOT_ASKED: Final = RpcFailure("unreachable", "it did not respond", may_have_executed=False)
+
+
+class FinalSearch(NamedTuple):
+    """What remains of a subject after its erasure (rule 6)."""
+
+    #: None if that is unknown.
+    remaining_count: int | None = None
+    #: Whether the count will be known once some nodes have rewritten their files again (rule 7).
+    is_pending: bool = False
 
 
 class Search(msgspec.Struct):
@@ -102,15 +127,24 @@ class ErasureCoordinator(ServiceBase):
     """Runs erasures for operators, and implements ``kvnode.store.SubjectEraser``.
 
     Args:
-        count_unwiped_nodes: Returns the number of former nodes whose disks may have content.
+        list_unwiped_nodes: Returns the former nodes whose disks may have content.
     """
 
     def __init__(
-        self, context: ServiceContext, local: LocalErasure, count_unwiped_nodes: Callable[[], int]
+        self,
+        context: ServiceContext,
+        local: LocalErasure,
+        list_unwiped_nodes: Callable[[], list[UnwipedNode]],
     ) -> None:
         super().__init__(context)
         self._local = local
-        self._count_unwiped_nodes = count_unwiped_nodes
+        self._list_unwiped_nodes = list_unwiped_nodes
+
+    def unwiped_gone_nodes(self) -> list[NodeId]:
+        """Return the members that get no requests, but may have documents (rule 1)."""
+        active = {*self._active_members(), self._node}
+        unwiped = {former.node for former in self._list_unwiped_nodes()}
+        return [node for node in self._rings.nodes if node in unwiped and node not in active]
 
     async def query_all(
         self,
@@ -134,9 +168,7 @@ class ErasureCoordinator(ServiceBase):
             for node in nodes
             if node != self._node and node not in skipped
         }
-        outcomes: dict[NodeId, _Response | RpcFailure] = dict.fromkeys(
-            nodes, RpcFailure("unreachable", "it did not respond", may_have_executed=False)
-        )
+        outcomes: dict[NodeId, _Response | RpcFailure] = dict.fromkeys(nodes, _NOT_ASKED)
         try:
             if self._node not in skipped:
                 outcomes[self._node] = cast("_Response", await self._local.serve(op, request))
@@ -152,14 +184,48 @@ class ErasureCoordinator(ServiceBase):
         if guard.is_wrong:
             raise wrong_clock_error(guard)
         query = partial(self.query_all, Op.SEARCH_SUBJECT, request, SearchResult, timeout_s)
-        search = Search(request, await query())
+        search = Search(request, await query() | self._unsearched_nodes())
         if search.is_complete:
-            search.results = await query()
+            search.results = await query() | self._unsearched_nodes()
         return search
+
+    def _unsearched_nodes(self) -> dict[NodeId, RpcFailure]:
+        return dict.fromkeys(self.unwiped_gone_nodes(), _NOT_ASKED)
+
+    async def search_finally(
+        self,
+        order: ErasureOrder,
+        outcomes: Mapping[NodeId, NodeProgress | RpcFailure],
+        timeout_s: float,
+    ) -> FinalSearch:
+        """Count a subject's documents of any date, given a poll of its order (rules 6 and 7)."""
+        reports = [outcome for outcome in outcomes.values() if isinstance(outcome, NodeProgress)]
+        is_ready = all(report.is_dropped and report.can_search_orders for report in reports)
+        if not is_ready or len(reports) < len(outcomes) or self._unsearched_nodes():
+            return FinalSearch()
+        unlimited = msgspec.structs.replace(order, created_until_ms=NO_CUTOFF_MS)
+        # A node that has joined since the poll may not accept this request.
+        skipped = {*self._rings.nodes} - outcomes.keys()
+        for _ in range(2):
+            results = await self.query_all(
+                Op.SEARCH_ORDER, unlimited, SearchResult, timeout_s, skipped
+            )
+            search = Search(SearchRequest(order.tenant, None, None), results)
+            if search.unresponsive_nodes:
+                return FinalSearch()
+            if search.ids:
+                return FinalSearch(len(search.ids))
+            if any(result.unchecked_reason for result in search.responses):
+                return FinalSearch()
+        if all(report.spared_counts == [] for report in reports):
+            return FinalSearch(0)
+        return FinalSearch(is_pending=all(report.can_count_spared for report in reports))
 
     async def search_order(self, order: ErasureOrder, timeout_s: float) -> Search:
         """Search all nodes for the documents that a subject's order covers. Raises StoreError."""
-        search = await self.search(SearchRequest(order.tenant, None, None), timeout_s)
+        search = await self.search(
+            SearchRequest(order.tenant, None, order.created_until_ms), timeout_s
+        )
         query = ProgressQuery(order.id, None)
         reports = await self.poll(query, timeout_s, search.unresponsive_nodes)
         capable = {
@@ -218,12 +284,20 @@ class ErasureCoordinator(ServiceBase):
                 "not confirmed its clock: check `stele clocks`, and start any nodes that are down"
             )
         until_ms = max((result.now_ms for result in results), default=now_ms)
-        until_ms += 0 if search.is_complete else guard.tolerance_ms
+        until_ms += 0 if search.is_complete else self._margin_ms
         until_ms = max([until_ms, *(result.newest_created_at_ms for result in results)])
         # A wrong clock must not block the subject's later documents for long.
         until_ms = min(until_ms, now_ms + self._replica.lifecycle.clock_skew_max_ms)
         if request.created_until_ms is not None:
             until_ms = min(until_ms, request.created_until_ms)
+        may_be_ahead = until_ms > guard.earliest_possible_now_ms() + guard.tolerance_ms
+        if guard.jump_ms > 0 and may_be_ahead and (unseen := search.unresponsive_nodes):
+            raise Unavailable(
+                f"the erasure was not started, because all responding nodes were down, and "
+                f"{unseen[0]} cannot confirm their clocks: start {unseen[0]}, retry in "
+                f"{guard.seconds_until_jump_accepted:,.0f} s, or run `stele clocks --confirm` if "
+                "the time is right"
+            )
         order = ErasureOrder(
             self._context.entropy.random_bytes(ERASURE_ID_BYTES),
             request.tenant,
@@ -237,11 +311,14 @@ class ErasureCoordinator(ServiceBase):
 
     async def send_order(
         self, order: ErasureOrder, search: Search, timeout_s: float, *, is_dry_run: bool = False
-    ) -> None:
+    ) -> float:
         """Send an order to the nodes that responded to its search (rule 3).
 
+        Returns the monotonic time from which a new document is safe from the order (rule 2).
         Raises Unavailable if no node has stored it, or WriteTimeout if that is unknown.
         """
+        now_s = self._clock.monotonic_s()
+        slowest_ms = self._node_state.clock_guard.latest_possible_now_ms()
         outcomes = await self.query_all(
             Op.STORE_ORDERS,
             Orders([order], is_dry_run),
@@ -253,14 +330,20 @@ class ErasureCoordinator(ServiceBase):
         if len(failures) == len(outcomes):
             error = WriteTimeout if any(f.may_have_executed for f in failures) else Unavailable
             raise error(f"no node has acknowledged the erasure: {failures[-1].detail}")
+        if failures or search.unresponsive_nodes:
+            # No clock is further than the margin behind the fastest one.
+            fastest_ms = max([slowest_ms, *(result.now_ms for result in search.responses)])
+            slowest_ms = min(slowest_ms, fastest_ms - self._margin_ms)
+        return now_s + min(order.created_until_ms + 1 - slowest_ms, CUTOFF_WAIT_MS_MAX) / 1000
 
-    async def wait_for_cutoff(self, order: ErasureOrder) -> None:
-        """Wait until this node's clock has passed an order's cutoff (rule 2)."""
-        left_ms = order.created_until_ms - self._node_state.clock_guard.latest_possible_now_ms()
-        if left_ms >= 0:
-            # If this clock has jumped back, the cutoff passes sooner on the other clocks.
-            left_ms = min(left_ms, self._replica.lifecycle.clock_skew_max_ms, CUTOFF_WAIT_MS_MAX)
-            await asyncio.sleep(max(_FIRST_POLL_DELAY_S, (left_ms + 1) / 1000))
+    async def wait_for_cutoff(self, passed_s: float) -> None:
+        """Wait until the time that ``send_order`` has returned."""
+        if (left_s := passed_s - self._clock.monotonic_s()) > 0:
+            await asyncio.sleep(max(_FIRST_POLL_DELAY_S, left_s))
+
+    @property
+    def _margin_ms(self) -> int:
+        return self._node_state.clock_guard.tolerance_ms // 2
 
     async def poll(
         self, query: ProgressQuery, timeout_s: float, skipped: Collection[NodeId] = ()
@@ -276,19 +359,15 @@ class ErasureCoordinator(ServiceBase):
         """Erase a subject's documents, as ``kvnode.store.SubjectEraser`` describes."""
         request = SearchRequest(tenant, subject_hash, None)
         search = await self.search(request, self._round_timeout_s(deadline_s))
-        if search.has_certainly_no_documents:
-            known = self._replica.erasure_orders.latest_for(tenant, subject_hash)
-            earlier_id = known.id if known else next(iter(search.earlier_order_ids), None)
-            if earlier_id is None:
-                return None
-            # The earlier request may have failed, or may still be waiting.
-            return await self.subject_erasure(tenant, earlier_id, deadline_s, awaits_cutoff=True)
+        # An earlier order proves nothing about the content that has been dropped since.
+        if search.has_certainly_no_documents and not search.earlier_order_ids:
+            return None
         self._replica.erasure_orders.require_space(tenant, is_operator=False)
         if self._clock.monotonic_s() >= deadline_s:
             # The caller may have repeated the request and created documents since.
             raise Unavailable("the search for the subject took too long, so nothing was erased")
         order = self.new_order(search, is_urgent=False)
-        await self.send_order(order, search, self._round_timeout_s(deadline_s))
+        passed_s = await self.send_order(order, search, self._round_timeout_s(deadline_s))
         self.log_order(order, by="application")
         query, delay_s = ProgressQuery(order.id, None), _FIRST_POLL_DELAY_S
         while True:
@@ -300,11 +379,12 @@ class ErasureCoordinator(ServiceBase):
                 isinstance(outcome, RpcFailure) or outcome.is_dropped
                 for outcome in outcomes.values()
             ):
-                await self.wait_for_cutoff(order)
-                return self._summarize(order, outcomes)
+                erasure = await self._summarize(order, outcomes, deadline_s)
+                await self.wait_for_cutoff(passed_s)
+                return erasure
 
     async def subject_erasure(
-        self, tenant: str, erasure_id: bytes, deadline_s: float, *, awaits_cutoff: bool = False
+        self, tenant: str, erasure_id: bytes, deadline_s: float
     ) -> SubjectErasure | None:
         """Report an erasure's state, as ``kvnode.store.SubjectEraser`` describes."""
         query = ProgressQuery(erasure_id, None)
@@ -314,9 +394,7 @@ class ErasureCoordinator(ServiceBase):
             raise Unavailable("the responding nodes do not know this erasure, but others may")
         if order is None or order.tenant != tenant or not order.subject_prefix:
             return None
-        if awaits_cutoff:
-            await self.wait_for_cutoff(order)
-        return self._summarize(order, outcomes)
+        return await self._summarize(order, outcomes, deadline_s)
 
     def log_order(self, order: ErasureOrder, by: str) -> None:
         """Log that an order was issued. The subject is personal data, so it is left out."""
@@ -343,9 +421,13 @@ class ErasureCoordinator(ServiceBase):
     def _round_timeout_s(self, deadline_s: float) -> float:
         return (deadline_s - self._clock.monotonic_s()) * _DEADLINE_FRACTION_PER_ROUND
 
-    def _summarize(
-        self, order: ErasureOrder, outcomes: Mapping[NodeId, NodeProgress | RpcFailure]
+    async def _summarize(
+        self,
+        order: ErasureOrder,
+        outcomes: Mapping[NodeId, NodeProgress | RpcFailure],
+        deadline_s: float,
     ) -> SubjectErasure:
+        final = await self.search_finally(order, outcomes, self._round_timeout_s(deadline_s))
         reports = [outcome for outcome in outcomes.values() if isinstance(outcome, NodeProgress)]
         return SubjectErasure(
             order.id,
@@ -354,6 +436,7 @@ class ErasureCoordinator(ServiceBase):
             len(outcomes),
             sum(report.is_dropped for report in reports),
             sum(report.is_clean and not report.old_database_directories for report in reports),
-            self._count_unwiped_nodes(),
+            len(self._list_unwiped_nodes()),
             order,
+            final.remaining_count,
         )

@@ -14,16 +14,19 @@ Rules
    tombstone for it could erase the key's current document, so the order waits for the rebuild.
 4. A record that cannot be read may be covered. The order fails until it has been repaired.
 5. A document of the subject or tenant that is dated in the future was created before the order, but
-   is not covered. The order then fails permanently. It waits while this node's clock may be ahead
-   far enough to hide such a date.
+   is not covered. The order then fails permanently. It counts all other documents that it spares.
 6. The log of key conflicts has hashes of documents that no record shows any more. They all go.
 7. Only a confirmation is durable. After a restart, any other order starts again.
+8. A spared document may be dropped after the rewrite, which leaves its content in the files. So if
+   a final search finds none of them, the order is carried out again. It stays confirmed meanwhile.
+9. Tenants take turns, and so do the orders of a tenant, so a large subject delays no small one.
 """
 
 import asyncio
 from collections import OrderedDict, deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
+from itertools import count
 from typing import Final
 
 import msgspec
@@ -32,7 +35,12 @@ from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.model.attributes import decode_attributes
 from kvnode.model.codec import decode, decode_without_verifying
 from kvnode.model.erasure_order import ErasureOrder
-from kvnode.replica.copies import PendingDocumentCopy, pages_of_pending_document_copies
+from kvnode.model.record import Create
+from kvnode.replica.copies import (
+    PendingDocumentCopy,
+    pages_of_pending_document_copies,
+    pages_of_subject_copies,
+)
 from kvnode.replica.erasure_orders import OrderState
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.removal.progress import NodeProgress
@@ -48,14 +56,41 @@ _RECHECK_INTERVAL_S: Final = 1.0
 #: A scan is repeated after this multiple of its duration, if that is longer.
 _RETRY_DELAY_TO_DURATION_RATIO: Final = 4
 _DRY_RUNS_MAX: Final = 4
+_ROUNDS_MIN: Final = 2
 _UNREADABLE: Final = "part of its database is unreadable; `stele doctor` shows the repair"
 _REBUILDING: Final = "it is rebuilding or handing over a partition with such a document"
 _VOTING: Final = "a create of such a document has yet to finish, which needs a majority of replicas"
-_CLOCK_SUSPECT: Final = "its clock may be wrong, so it cannot date a document; see `stele clocks`"
 
 
-class _UncertainDate(Exception):
-    """A document may or may not be dated in the future (rule 5)."""
+class _SearchQueue:
+    """The searches for subjects, which advance by one slice in turn (rule 9)."""
+
+    def __init__(self) -> None:
+        self._searches_by_tenant: dict[str, deque[Iterator[None]]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._searches_by_tenant)
+
+    def add(self, tenant: str, search: Iterator[None]) -> None:
+        self._searches_by_tenant.setdefault(tenant, deque()).append(search)
+
+    def slices(self, has_newcomers: Callable[[], bool]) -> Iterator[None]:
+        """Yield after each slice, and remove the searches that have finished.
+
+        Admitting new searches costs a commit, so it stops for them only after a few rounds.
+        """
+        slices_min = _ROUNDS_MIN * sum(map(len, self._searches_by_tenant.values()))
+        for number in count():
+            if not self._searches_by_tenant or (number >= slices_min and has_newcomers()):
+                return
+            tenant = next(iter(self._searches_by_tenant))
+            searches = self._searches_by_tenant.pop(tenant)
+            search = searches.popleft()
+            if next(search, True) is None:
+                searches.append(search)
+            if searches:
+                self._searches_by_tenant[tenant] = searches
+            yield
 
 
 class _Job(msgspec.Struct):
@@ -86,12 +121,12 @@ class OrderExecutor(ServiceBase):
         self._jobs_by_id: dict[bytes, _Job] = {}
         self._dry_runs: OrderedDict[bytes, _Job] = OrderedDict()
         #: The jobs by their next step. A search of records is kept with its remaining slices.
-        self._subject_searches: deque[Iterator[None]] = deque()
+        self._subject_searches = _SearchQueue()
+        #: The searches that wait for a commit, each with its tenant.
+        self._new_subject_searches: list[tuple[str, Iterator[None]]] = []
         self._scans: deque[Iterator[None]] = deque()
-        self._waiting_for_copies: list[_Job] = []
         self._waiting_for_retry: list[_Job] = []
         self._waiting_for_rewrite: deque[_Job] = deque()
-        self._is_searching_copies = False
         self._sleeper = Sleeper()
         self._orders.on_added.append(self._start)
 
@@ -114,6 +149,13 @@ class OrderExecutor(ServiceBase):
             # The new rewrite covers every key range that the job is waiting for.
             self._rewriter.start(None)
 
+    def repeat(self, order_id: bytes) -> None:
+        """Carry out an order again (rule 8), unless it is still in progress."""
+        self._confirm_rewritten_orders()
+        if order_id not in self._jobs_by_id and (state := self._orders.states.get(order_id)):
+            state.spared_counts = None
+            self._start_job(state)
+
     def poll(self, order_id: bytes) -> NodeProgress:
         """Report the progress of an order or a dry run."""
         self._confirm_rewritten_orders()
@@ -133,15 +175,23 @@ class OrderExecutor(ServiceBase):
             unattributed_counts=list(state.unattributed_counts.items()),
             is_dry_run=job is not None and job.is_dry_run,
         )
-        failure = state.failure
+        failure, spared = state.failure, state.spared_counts
+        if job is None:
+            progress.spared_counts = None if spared is None else list(spared.items())
+        elif state.confirmed_at_ms is not None and not job.is_dry_run:
+            # The order is being repeated (rule 8).
+            progress.is_dropped, job = True, None
+        elif job.rewrite is not None:
+            progress.spared_counts = list((spared or {}).items())
         if job is not None and job.rewrite is not None:
-            progress.fraction_done = job.rewrite.fraction_done()
+            # This visits every key range, and only an operator's command shows the result.
+            progress.fraction_done = job.rewrite.fraction_done() if state.order.is_urgent else 0.0
             progress.rewritten_bytes = job.rewrite.rewritten_bytes
             failure = failure or self._rewriter.failure
         elif job is not None:
             remaining = len(job.partitions) / self._rings.partitions
             progress.fraction_done = 0.0 if progress.is_dropped else 1 - remaining
-            if job.obstacle in (_REBUILDING, _VOTING, _CLOCK_SUSPECT):
+            if job.obstacle in (_REBUILDING, _VOTING):
                 progress.error_message = job.obstacle
             else:
                 failure = failure or job.obstacle
@@ -150,24 +200,22 @@ class OrderExecutor(ServiceBase):
     async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
         self._confirm_rewritten_orders()
         self._queue_due_retries()
-        if self._waiting_for_copies and not self._is_searching_copies:
-            self._is_searching_copies = True
-            self._scans.append(self._erase_copies(self._waiting_for_copies))
-            self._waiting_for_copies = []
-        if self._disk.out_of_space or not (self._subject_searches or self._scans):
+        has_work = self._new_subject_searches or self._subject_searches or self._scans
+        if self._disk.out_of_space or not has_work:
             is_waiting = self._jobs_by_id or self._waiting_for_retry or self._scans
             return self._sleeper.sleep(_RECHECK_INTERVAL_S if is_waiting else None)
         # A search sees only durable rows, so it needs a commit that started after its order
         # arrived. The replica's filter checks all later rows.
-        searches, self._subject_searches = self._subject_searches, deque()
+        searches, self._new_subject_searches = self._new_subject_searches, []
         await self._disk.wait_until_durable()
+        for tenant, search in searches:
+            self._subject_searches.add(tenant, search)
         # The throttle pauses a busy service for up to seconds, during which callers would wait. So
         # only an unfinished scan counts as busy.
         outcome = RunOutcome.IDLE
-        if searches:
-            await run_slices(_chain(searches))
-            self._subject_searches.extendleft(reversed(searches))
-        elif await run_slices(self._scans[0], lambda: bool(self._subject_searches)):
+        if self._subject_searches:
+            await run_slices(self._subject_searches.slices(self._has_new_searches))
+        elif await run_slices(self._scans[0], self._has_new_searches):
             self._scans.popleft()
         else:
             self._scans.rotate(-1)
@@ -175,19 +223,29 @@ class OrderExecutor(ServiceBase):
         await self._disk.wait_until_durable()
         return outcome
 
+    def _has_new_searches(self) -> bool:
+        return bool(self._new_subject_searches)
+
     def _start(self, state: OrderState) -> None:
         if state.confirmed_at_ms is None:
-            job = _Job(state, range(self._rings.partitions))
-            self._jobs_by_id[state.order.id] = job
-            self._queue_next_step(job)
+            self._start_job(state)
+
+    def _start_job(self, state: OrderState) -> None:
+        self._jobs_by_id[state.order.id] = job = _Job(state, range(self._rings.partitions))
+        self._queue_next_step(job)
 
     def _queue_next_step(self, job: _Job) -> None:
+        order = job.state.order
+        is_indexed = bool(order.subject_prefix) and job.obstacle != _UNREADABLE
         if not job.partitions:
-            self._waiting_for_copies.append(job)
-        elif job.state.order.subject_prefix and job.obstacle != _UNREADABLE:
-            self._subject_searches.append(self._erase_records(job, self._search_index(job)))
+            step = self._erase_copies(job)
         else:
-            self._scans.append(self._erase_records(job, self._scan_partitions(job)))
+            search = self._search_index if is_indexed else self._scan_partitions
+            step = self._erase_records(job, search(job))
+        if is_indexed:
+            self._new_subject_searches.append((order.tenant, step))
+        else:
+            self._scans.append(step)
         self._sleeper.wake()
 
     def _retry_later(self, job: _Job, duration_s: float = 0.0) -> None:
@@ -216,7 +274,8 @@ class OrderExecutor(ServiceBase):
             obstacles.add(obstacle)
             yield
         job.obstacle = _UNREADABLE if _UNREADABLE in obstacles else max(obstacles)
-        self._disk.call_when_durable(partial(setattr, job, "is_dropped", True), deferrable=False)
+        if job.partitions or not job.state.order.subject_prefix:
+            self._report_dropped(job)
         if job.is_dry_run:
             job.state.failure, job.obstacle = job.obstacle, ""
             job.state.confirmed_at_ms = self._clock.wall_ms()
@@ -226,6 +285,9 @@ class OrderExecutor(ServiceBase):
             self._retry_later(job, self._clock.monotonic_s() - started_s)
         else:
             self._queue_next_step(job)
+
+    def _report_dropped(self, job: _Job) -> None:
+        self._disk.call_when_durable(partial(setattr, job, "is_dropped", True), deferrable=False)
 
     def _search_index(self, job: _Job) -> Iterator[str]:
         prefix, partitions = job.state.order.subject_prefix, self._rings.partitions
@@ -253,6 +315,8 @@ class OrderExecutor(ServiceBase):
             gaps: list[tuple[bytes, bytes]] = []
             is_finished, erased_before = True, job.state.erased_counts.get(partition)
             job.state.unattributed_counts.pop(partition, None)
+            if job.state.spared_counts and not job.state.order.subject_prefix:
+                job.state.spared_counts.pop(partition, None)
             for page in self._replica.records.pages_of_partition(
                 partition, _RECORDS_PER_SLICE, gaps
             ):
@@ -288,17 +352,15 @@ class OrderExecutor(ServiceBase):
                 self._context.eraser.erase_covered_record(document_id, record)
         except StoreError:
             return _UNREADABLE
-        except _UncertainDate:
-            return _CLOCK_SUSPECT
         counted = 0 if order.subject_prefix else partition
         state.erased_counts[counted] = state.erased_counts.get(counted, 0) + 1
         self._add_location(job, "record")
         return ""
 
     def _is_covered(self, job: _Job, document_id: DocumentId, encoded: bytes) -> bool:
-        """Return whether an order covers a record, and note it if it names no tenant (rule 5).
+        """Return whether an order covers a record, and count it if it is spared or has no tenant.
 
-        Raises StoreError if the record cannot be read, and _UncertainDate if the order must wait.
+        Raises StoreError if the record cannot be read.
         """
         state, create = job.state, decode(document_id, encoded).create
         if create is None:
@@ -310,20 +372,22 @@ class OrderExecutor(ServiceBase):
             state.unattributed_counts[partition] = state.unattributed_counts.get(partition, 0) + 1
         if not order.concerns(attributes):
             return False
-        if is_early_enough:
-            return True
-        clock = self._node_state.clock_guard
+        if not is_early_enough:
+            self._note_spared(job, document_id, create)
+        return is_early_enough
+
+    def _note_spared(self, job: _Job, document_id: DocumentId, create: Create) -> None:
+        state, partition = job.state, partition_of(document_id, self._rings.partitions)
+        counts = state.spared_counts = state.spared_counts or {}
+        counted = 0 if state.order.subject_prefix else partition
+        counts[counted] = counts.get(counted, 0) + 1
         earliest_creation_ms = create.created_at_ms - self._replica.lifecycle.clock_skew_max_ms
-        if earliest_creation_ms > clock.latest_possible_now_ms():
+        is_in_future = earliest_creation_ms > self._node_state.clock_guard.latest_possible_now_ms()
+        if is_in_future and (job.is_dry_run or state.confirmed_at_ms is None):
             state.failure = (
                 "a wrong clock has dated one of the documents in the future; erase it by its id, "
                 "which a dry run lists, and then repeat this erasure"
             )
-        elif earliest_creation_ms > max(
-            order.created_until_ms, clock.earliest_possible_end_of_period_ms(create.created_at_ms)
-        ):
-            raise _UncertainDate
-        return False
 
     def _add_location(self, job: _Job, location: str) -> None:
         if location not in job.state.locations:
@@ -334,74 +398,81 @@ class OrderExecutor(ServiceBase):
 
     # Copies and files ---------------------------------------------------------------------
 
-    def _erase_copies(self, jobs: list[_Job]) -> Iterator[None]:
-        """Drop the copies that any order covers. If none is left, start the rewrite for ``jobs``.
+    def _erase_copies(self, job: _Job) -> Iterator[None]:
+        """Drop the copies that an order covers. If none is left, start the rewrite.
 
         A copy may change between its page and its removal, so only a search that finds nothing
         counts.
         """
-        replica, found, voting_tenants = self._replica, False, set()
-        for page in pages_of_pending_document_copies(replica):
+        replica, order, found, job.obstacle = self._replica, job.state.order, False, ""
+        if order.subject_prefix:
+            pages = pages_of_subject_copies(replica, order.subject_prefix)
+        else:
+            pages = pages_of_pending_document_copies(replica)
+        for page in pages:
             for copy in page:
-                found |= self._erase_copy(copy)
+                found |= self._erase_copy(job, copy)
             yield
         for number, document_id in enumerate(list(replica.votes.open), 1):
             vote = replica.votes.get(document_id)
-            if vote is not None and (order := self._orders.covering(vote.proposal.record.create)):
-                voting_tenants.add(order.tenant)
-                self._note_found(order, "vote")
+            if vote and self._covers_copy(job, document_id, vote.proposal.record.create):
+                job.obstacle = _VOTING
+                self._add_location(job, "vote")
             if number % _RECORDS_PER_SLICE == 0:
                 yield
         replica.conflicts.erase_fingerprints(lambda _: True)
-        self._is_searching_copies = False
-        for job in jobs:
-            order = job.state.order
-            job.obstacle = _VOTING if order.tenant in voting_tenants else ""
-            if job.obstacle:
-                self._retry_later(job)
-            elif found:
-                self._queue_next_step(job)
-            else:
-                rewriter = self._rewriter
-                job.rewrite = rewriter.start(None) if order.is_urgent else PendingRewrite(rewriter)
-                self._waiting_for_rewrite.append(job)
+        if job.obstacle:
+            self._retry_later(job)
+        elif found:
+            self._queue_next_step(job)
+            return
+        else:
+            rewriter = self._rewriter
+            job.rewrite = rewriter.start(None) if order.is_urgent else PendingRewrite(rewriter)
+            self._waiting_for_rewrite.append(job)
+        self._report_dropped(job)
 
-    def _erase_copy(self, copy: PendingDocumentCopy) -> bool:
+    def _erase_copy(self, job: _Job, copy: PendingDocumentCopy) -> bool:
         """Drop a copy if an order covers it, or if it is corrupt. Returns whether it did."""
         try:
-            order = self._orders.covering(decode(copy.document_id, copy.encoded_record).create)
+            create = decode(copy.document_id, copy.encoded_record).create
         except UnsupportedFormat:
             return False
         except CorruptRecord:
             # A corrupt copy is never delivered, so nothing is lost.
             copy.drop_content(None)
             return True
-        if order is not None:
-            erased = self._replica.erasure_filter.filter_copy(copy.document_id, copy.encoded_record)
-            copy.drop_content(
-                None if erased is None else decode(copy.document_id, erased).tombstone
-            )
-            self._note_found(order, copy.location)
-        return order is not None
+        if not self._covers_copy(job, copy.document_id, create):
+            return False
+        erased = self._replica.erasure_filter.filter_copy(copy.document_id, copy.encoded_record)
+        copy.drop_content(None if erased is None else decode(copy.document_id, erased).tombstone)
+        self._add_location(job, copy.location)
+        return True
 
-    def _note_found(self, order: ErasureOrder, location: str) -> None:
-        if (job := self._jobs_by_id.get(order.id)) is not None:
-            self._add_location(job, location)
+    def _covers_copy(self, job: _Job, document_id: bytes, create: Create | None) -> bool:
+        """Return whether an order covers a copy or a vote, and note it if it is spared."""
+        state = job.state
+        try:
+            if create is None or not state.order.concerns(decode_attributes(create.attributes)):
+                return False
+        except CorruptRecord:
+            return False
+        if create.created_at_ms <= state.order.created_until_ms:
+            return True
+        # Most copies repeat a record, so they count only in a partition that has no spared record.
+        counts = state.spared_counts = state.spared_counts or {}
+        partition = partition_of(document_id, self._rings.partitions)
+        counts.setdefault(0 if state.order.subject_prefix else partition, 1)
+        return False
 
     def _confirm_rewritten_orders(self) -> None:
         """Confirm the orders whose rewrite has finished. Their tickets are in ascending order."""
         waiting = self._waiting_for_rewrite
-        while waiting and (rewrite := waiting[0].rewrite) and not rewrite.remaining_slots():
+        while waiting and (rewrite := waiting[0].rewrite) and rewrite.is_done:
             state = waiting.popleft().state
-            state.confirmed_at_ms = self._clock.wall_ms()
-            state.rewritten_bytes = rewrite.rewritten_bytes
+            if state.confirmed_at_ms is None:
+                state.confirmed_at_ms = self._clock.wall_ms()
+                state.rewritten_bytes = rewrite.rewritten_bytes
+            state.spared_counts = state.spared_counts or {}
             self._orders.save(state)
             del self._jobs_by_id[state.order.id]
-
-
-def _chain(searches: deque[Iterator[None]]) -> Iterable[None]:
-    """Yield the slices of each search in turn, and remove the searches that have finished."""
-    while searches:
-        for _ in searches[0]:
-            yield
-        searches.popleft()

@@ -36,6 +36,10 @@ class NodeProgress(msgspec.Struct, array_like=True):
     is_dry_run: bool = False
     #: Whether the node accepts SEARCH_ORDER. An earlier release would close the connection.
     can_search_orders: bool = False
+    #: False from an earlier release, which does not know what an order has spared.
+    can_count_spared: bool = False
+    #: None until the order has searched all rows.
+    spared_counts: list[tuple[int, int]] | None = None
 
     @property
     def is_clean(self) -> bool:
@@ -54,11 +58,15 @@ class OrderSummary(msgspec.Struct):
     is_dry_run: bool
     document_count: int
     unattributed_count: int
+    #: The documents that were dated after the cutoff. None unless every node has counted them.
+    spared_count: int | None
 
 
 def summarize_order(outcomes: Iterable[object]) -> OrderSummary:
     """Combine the reports among ``outcomes``, which may also contain failures."""
+    outcomes = list(outcomes)
     reports = [outcome for outcome in outcomes if isinstance(outcome, NodeProgress)]
+    spared = [report.spared_counts for report in reports if report.spared_counts is not None]
     # Copies are not counted, because most of them repeat a record.
     has_copies = any(report.locations_with_content for report in reports)
     return OrderSummary(
@@ -66,6 +74,7 @@ def summarize_order(outcomes: Iterable[object]) -> OrderSummary:
         any(report.is_dry_run for report in reports),
         _count_without_replicas(report.erased_counts for report in reports) or int(has_copies),
         _count_without_replicas(report.unattributed_counts for report in reports),
+        _count_without_replicas(spared) if len(spared) == len(outcomes) else None,
     )
 
 

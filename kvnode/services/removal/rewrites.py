@@ -39,6 +39,12 @@ class PendingRewrite:
             self._slot_count_at_start = len(remaining)
         return remaining
 
+    @property
+    def is_done(self) -> bool:
+        if self._slots is None:
+            return not self._marks.is_any_marked_before(self.ticket)
+        return not self.remaining_slots()
+
     def fraction_done(self) -> float:
         remaining = len(self.remaining_slots())
         return 1 - remaining / (self._slot_count_at_start or 1)

@@ -1,7 +1,7 @@
-"""Searches this node for a subject's documents, before an erasure or in its dry run.
+"""Searches this node for a subject's documents, before an erasure, after it, or in its dry run.
 
-The index makes the search of the records cheap. The other rows have no index, so they are searched
-only up to a limit. An incomplete search leads to an order, whose execution searches all rows.
+Indexes make the cost follow the subject. A search still has a limit, because a request waits for
+it. An incomplete search leads to an order, whose execution has no limit.
 """
 
 from collections.abc import Callable, Iterator
@@ -14,7 +14,7 @@ from kvnode.model.codec import decode
 from kvnode.model.erasure_order import ErasureOrder
 from kvnode.model.record import Create
 from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
-from kvnode.replica.copies import pages_of_pending_document_copies
+from kvnode.replica.copies import pages_of_subject_copies
 from kvnode.replica.replica import Replica
 from kvnode.runtime.work import next_iteration
 from kvnode.services.removal.messages import FOUND_IDS_MAX, SearchRequest, SearchResult
@@ -76,7 +76,7 @@ async def _add_documents(
     gaps: list[tuple[bytes, bytes]] = []
     try:
         await search(_indexed_records(replica, prefix, gaps), FOUND_IDS_MAX)
-        await search(_other_rows(replica), _OTHER_ROWS_MAX)
+        await search(_other_rows(replica, prefix), _OTHER_ROWS_MAX)
     except StoreError as error:
         result.unchecked_reason = f"one of its records is unreadable: {error}"
     if gaps:
@@ -93,10 +93,13 @@ def _indexed_records(
         yield document_id, found[0].create if found else None
 
 
-def _other_rows(replica: Replica) -> Iterator[_Row]:
+def _other_rows(replica: Replica, prefix: bytes) -> Iterator[_Row]:
     for document_id in list(replica.votes.open):
         vote = replica.votes.get(document_id)
         yield document_id, vote.proposal.record.create if vote else None
-    for page in pages_of_pending_document_copies(replica):
+    for page in pages_of_subject_copies(replica, prefix):
+        if not page:
+            # The outbox has read many entries that have no record, which counts as a slice.
+            yield from [(b"", None)] * _ROWS_PER_SLICE
         for copy in page:
             yield copy.document_id, decode(copy.document_id, copy.encoded_record).create

@@ -1,6 +1,5 @@
 """Ablations of the safeguards against wrong clocks."""
 
-import asyncio
 from functools import partial
 from unittest import mock
 
@@ -17,12 +16,10 @@ from kvnode.replica.outbox import Outbox
 from kvnode.replica.partition_states import PartitionStates
 from kvnode.replica.watermarks import Watermarks
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator, Search
-from kvnode.services.removal.order_execution import OrderExecutor, _UncertainDate
 from kvnode.services.removal.sweep import Sweep
 from tests.simulation import test_clocks, test_receipts, test_reused_keys
 from tests.simulation.ablations import ablation, instead, played
 from tests.simulation.clocks import HOUR_S
-from tests.unit.test_subject_index import test_order_waits_while_a_clock_jump_may_hide_a_future_date
 
 _HISTORIES = played("clocks", purges=1, transient=0)
 _LEAP = partial(test_clocks.test_forward_jump_of_all_clocks_removes_no_data, 0, restarts=True)
@@ -183,22 +180,6 @@ def orders_dated_by_a_jumped_clock(self, original, search, **options):
     """After the clocks are corrected, a cutoff in the future blocks the subject's creates."""
     with mock.patch.object(self._node_state.clock_guard, "has_jumped_while_running", new=False):
         return original(self, search, **options)
-
-
-@instead(
-    OrderExecutor,
-    "_is_covered",
-    "is_clean",
-    lambda: asyncio.run(
-        test_order_waits_while_a_clock_jump_may_hide_a_future_date(is_jump_right=False)
-    ),
-)
-def future_dates_hidden_by_a_jump(self, original, *arguments):
-    """A node whose clock has jumped ahead confirms an order that has missed a document."""
-    try:
-        return original(self, *arguments)
-    except _UncertainDate:
-        return False
 
 
 def _restart_after_a_jump(how):

@@ -102,7 +102,7 @@ def unresponsive_node_counts_as_searched(patch):
 
 
 @instead(subject_search, "_other_rows", "I44", _in_a_hint("subject"))
-def search_covers_only_records(_):
+def search_covers_only_records(*_):
     return iter(())
 
 
@@ -159,8 +159,8 @@ def order_expires_before_older_ones_arrive(self, original, offer):
 # Carrying out orders ----------------------------------------------------------------------
 
 
-@instead(order_execution, "pages_of_pending_document_copies", _FALSE_RECEIPT, _in_a_hint("subject"))
-def order_leaves_hints_and_outbox(_):
+@instead(order_execution, "pages_of_subject_copies", _FALSE_RECEIPT, _in_a_hint("subject"))
+def order_leaves_hints_and_outbox(*_):
     return ()
 
 

@@ -17,12 +17,6 @@ class Known(Enum):
     DELETE_ENDS_WITH_TTL = "a tombstone stops working when the TTL of its first document passes"
     PUT_STORED_TWICE = "a separate document service repeats a slow put, which follows itself"
     EXPIRED_KEY_BLOCKED = "an expired key cannot be set after all nodes were down"
-    LATER_DOCUMENT_ERASED = "an erasure removes a later document, with clocks within the limit"
-    RECEIPT_TRUSTS_CLOCK = "an erasure misses an earlier document that is dated after its cutoff"
-    STALE_RECEIPT = "a repeated erasure reports the earlier one, with later content in the files"
-    GONE_REGION_NOT_SEARCHED = "an erasure reports 'not found' without a gone region"
-    BLOCKED_WITHOUT_DATE = "the error for a blocked subject does not name the date"
-    BLOCKED_BY_ONE_NODE = "a node that has started with its clock ahead blocks an erased subject"
 
 
 class KnownFault(Exception):

@@ -7,8 +7,10 @@ in a file, has the document's checksum or fingerprint. Every copy of a content h
 Rules
 -----
 I43  From the moment when a receipt is complete, no disk holds a document that it covers. A
-     subject's hash is stored nowhere but in documents.
-I44  If an erasure reports that it certainly found nothing, no row has a document that it covers.
+     subject's hash is stored nowhere but in documents. With ``remaining: 0``, that holds for any
+     clocks.
+I44  If an erasure reports that it certainly found nothing, or that nothing remains, no row
+     has a document that it covers.
 I45  An erasure removes no other document. Each document that it may remove gets an *implied delete*
      with an unknown outcome, and all other checks then apply. Neither an order nor a repeated
      erasure of a key removes a document that was sent after the first response.
@@ -18,6 +20,7 @@ I46  After the faults, every node carries out every order without a further requ
 ``scripts.exemptions`` has all exceptions.
 """
 
+import re
 from collections import Counter
 from math import inf
 
@@ -30,7 +33,6 @@ from kvnode.store import WriteOptions
 from kvnode.topology.ids import DocumentId
 from tests.simulation.checker.generations import is_expiry, names
 from tests.simulation.checker.history import Kind, Operation, Violation
-from tests.simulation.checker.known import Known
 from tests.simulation.erasure_marks import CONTENT_PREFIXES
 
 #: A conflict's row has only this much of a fingerprint.
@@ -57,7 +59,7 @@ class Document(msgspec.Struct, frozen=True):
 
 
 class IssuedOrder(msgspec.Struct):
-    """An order, with what its coordinator was asked for and which nodes it had searched."""
+    """An order, with what its coordinator was asked for."""
 
     order: ErasureOrder
     issued_s: float
@@ -65,11 +67,11 @@ class IssuedOrder(msgspec.Struct):
     subject_hash: bytes | None
     #: The cutoff, or an earlier one that the request has specified.
     created_until_ms: int
-    unresponsive: list[str]
+    #: How far the fastest of the clocks that its coordinator had read was ahead.
+    fastest_ahead_s: float
     #: Whether the request has specified the cutoff, as a replay does.
     is_replay: bool
-    #: Whether its coordinator had started with its clock ahead, and whether all running nodes had.
-    has_booted_ahead: bool
+    #: Whether all running nodes had started with their clocks ahead.
     have_all_booted_ahead: bool
     #: When its client first had a response.
     responded_s: float = inf
@@ -107,16 +109,23 @@ class ReceiptWatch:
         def watched(search, **options):
             order, request = new_order(search, **options), search.request
             until_ms = min(order.created_until_ms, request.created_until_ms or inf)
+            fastest_ms = max(order.requested_at_ms, *(one.now_ms for one in search.responses), 0)
             self.orders[order.id] = IssuedOrder(
                 *(order, self._cluster.now_s(), request.tenant, request.subject_hash, until_ms),
-                [name for name in self._cluster.nodes if not _has_responded(search, name)],
+                self._ahead_s(fastest_ms, self._cluster.now_s()),
                 is_replay=request.created_until_ms is not None,
-                has_booted_ahead=self._has_booted_ahead(self._cluster.nodes[node.own_settings.id]),
                 have_all_booted_ahead=all(map(self._has_booted_ahead, self._cluster.alive())),
             )
             return order
 
         node.erasures.new_order = watched
+
+    def _ahead_s(self, clock_ms, at_s):
+        return (clock_ms - self._cluster.watch.bounds.start_ms) / 1000 - at_s
+
+    @property
+    def _margin_s(self):
+        return max(1.0, self._cluster.settings.lifecycle.clock_skew_max_s) / 2
 
     def _has_booted_ahead(self, machine):
         return self._cluster.watch.ahead_since_s.get(machine.name, inf) < machine.starts_s[-1]
@@ -159,25 +168,27 @@ class ReceiptWatch:
 
     # Which documents an order affects -----------------------------------------------------
 
-    def known_miss(self, document, erasure):
-        """Return the known fault by which an erasure misses one of its documents, if any."""
-        bounds = self._cluster.watch.bounds
+    def is_misdated(self, document, erasure):
+        """Whether clocks have dated one of an erasure's documents after its cutoff.
+
+        A first order allows for a margin. The cutoff of a run that failed is one node's time.
+        """
+        created_ms = document.create.created_at_ms
         if target := erasure.targets.get(document.document_id):
-            # A run that fails gives its replay a cutoff from one node's clock.
-            earliest_ms = bounds.start_ms + 1000 * (erasure.requested_s - bounds.clock_error_s)
-            is_early = (target.created_until_ms or inf) < min(
-                earliest_ms, document.create.created_at_ms
-            )
-            return Known.RECEIPT_TRUSTS_CLOCK if is_early else None
+            tolerance_ms = 2000 * self._margin_s
+            return target.has_key and (target.created_until_ms or inf) + tolerance_ms < created_ms
         issued = self.orders.get(erasure.first_order_id)
-        if not issued or document.create.created_at_ms <= issued.created_until_ms:
-            return None
-        if issued.issued_s < erasure.requested_s:
-            return Known.STALE_RECEIPT
-        is_unseen = any(op.via in issued.unresponsive for op in self._origins(document.create))
-        latest_ms = bounds.start_ms + 1000 * (erasure.requested_s + bounds.clock_error_s)
-        is_misdated = document.create.created_at_ms > latest_ms
-        return Known.RECEIPT_TRUSTS_CLOCK if is_unseen or is_misdated or issued.is_replay else None
+        if not issued or created_ms <= issued.created_until_ms:
+            return False
+        ahead_s = self._ahead_s(created_ms, erasure.requested_s)
+        return (
+            issued.is_replay
+            or ahead_s - issued.fastest_ahead_s > self._margin_s
+            or (
+                self._ahead_s(issued.order.requested_at_ms, issued.issued_s) + 2 * self._margin_s
+                < ahead_s
+            )
+        )
 
     def may_erase(self, create):
         """Whether an order may remove a document."""
@@ -255,12 +266,19 @@ class ReceiptWatch:
 
     # Judgements ---------------------------------------------------------------------------
 
-    def completed(self, erasure):
+    def completed(self, erasure, remaining):
         """Check a receipt at the moment when it becomes complete, and keep checking it (I43)."""
         for _, what, document in self.copies(erasure.documents, in_files=True):
-            self._violated("I43", f"{what} when the receipt is complete", document, erasure)
+            is_reported = remaining != 0 and self.is_misdated(document, erasure)
+            if not self._cluster.watch.exempt(document.document_id, remaining=is_reported):
+                when = f"when the receipt is complete, with remaining: {remaining}"
+                self._violated("I43", f"{what} {when}", document, erasure)
         for document in erasure.documents:
-            self._forbidden |= dict.fromkeys(document.traces, (document, erasure))
+            if not self.is_misdated(document, erasure):
+                self._forbidden |= dict.fromkeys(document.traces, (document, erasure))
+        self.met["documents under a receipt with nothing remaining"] += len(erasure.documents) * (
+            remaining == 0
+        )
         self.met["documents under a complete receipt"] += len(erasure.documents)
         if hashed := erasure.subject_hash:
             for name, machine in self._cluster.nodes.items():
@@ -272,11 +290,8 @@ class ReceiptWatch:
     def found_nothing(self, erasure, documents):
         """Check the claim that no node has any of these documents (I44)."""
         self.met["erasure found nothing"] += 1
-        watch = self._cluster.watch
-        gone = watch.away_between(erasure.requested_s, inf)
-        for name, what, document in self.copies(documents, in_files=False):
-            known = Known.GONE_REGION_NOT_SEARCHED if watch.bounds.region_of[name] in gone else None
-            self._violated("I44", f"{what}, but nothing was found", document, erasure, known)
+        for _, what, document in self.copies(documents, in_files=False):
+            self._violated("I44", f"{what}, but nothing was found", document, erasure)
 
     def copies(self, documents, *, in_files):
         """Yield the node, a description and the document for each copy of the documents."""
@@ -315,38 +330,39 @@ class ReceiptWatch:
             if min(causes_s) <= (at_s := min(erasures_s, default=inf)):
                 continue
             rivals = [one for one in stored if isinstance(one, Create) and one != create]
-            error_s = requests[0].invoked_s - (create.created_at_ms - watch.bounds.start_ms) / 1000
+            ahead_s = self._ahead_s(create.created_at_ms, requests[0].invoked_s)
+            orders = self._orders_for(requests[0].content)
+            is_slow = any(
+                create.created_at_ms <= one.created_until_ms
+                and one.fastest_ahead_s - ahead_s > self._margin_s
+                for one in orders
+            )
             is_later = self._erasable_since_s(requests, [create]) <= at_s
-            blocks = self._orders_ahead(requests[0].content)
             is_exempt = watch.exempt(
                 document_id,
                 erased_rival=any(_are_rivals(create, r) and self.may_erase(r) for r in rivals),
-                slow_clock=is_later and error_s > cluster.settings.lifecycle.clock_skew_max_s,
-                blocked_subject=is_later and any(one.have_all_booted_ahead for one in blocks),
+                slow_clock=is_later and is_slow,
+                blocked_subject=is_later and any(one.have_all_booted_ahead for one in orders),
             )
             if is_later and not is_exempt:
                 what = f"an erasure removes a document that followed its response: {requests[0]}"
-                known = Known.BLOCKED_BY_ONE_NODE if blocks else Known.LATER_DOCUMENT_ERASED
-                yield Violation("I45", what, document_id, at_s, known)
+                yield Violation("I45", what, document_id, at_s)
 
-    def _orders_ahead(self, content):
-        """Return the orders for a content whose coordinator had started with its clock ahead."""
+    def _orders_for(self, content):
+        """Return the orders for a content's subjects and tenant."""
         label = self._cluster.labels.by_content[content]
         return [
             issued
             for issued in self.orders.values()
-            if issued.has_booted_ahead and label.is_selected_by(issued.tenant, issued.subject_hash)
+            if label.is_selected_by(issued.tenant, issued.subject_hash)
         ]
 
     def judge_blocked(self, content, reason):
         """Yield a violation for a create that still fails after all faults and erasures (I46)."""
-        orders = self._orders_ahead(content)
-        known = Known.BLOCKED_BY_ONE_NODE if orders else None
-        if any(issued.have_all_booted_ahead for issued in orders):
-            known = Known.BLOCKED_WITHOUT_DATE
-            if self._cluster.watch.exempt(content, blocked_subject="in a moment" not in reason):
-                return
-        yield Violation("I46", f"{content} cannot be created: {reason}", known=known)
+        is_ahead = any(issued.have_all_booted_ahead for issued in self._orders_for(content))
+        has_date = re.search(r"\d{4}-\d\d-\d\dT", reason)
+        if not self._cluster.watch.exempt(content, blocked_subject=is_ahead and has_date):
+            yield Violation("I46", f"{content} cannot be created: {reason}")
 
     def judge_repeats(self):
         """Yield a violation for each later document that a repeated erasure has removed (I45)."""
@@ -371,11 +387,10 @@ class ReceiptWatch:
         exempt = self._cluster.watch.exempt
         return is_copy and not exempt(document.document_id, old_disk=is_restored)
 
-    def _violated(self, invariant, what, document, erasure, known=None):
+    def _violated(self, invariant, what, document, erasure):
         at_s = self._cluster.now_s()
         what = f"{at_s:.4f} s: {document}: {what}: {erasure}"
-        known = known or (document and self.known_miss(document, erasure))
-        violation = Violation(invariant, what, document and document.document_id, at_s, known)
+        violation = Violation(invariant, what, document and document.document_id, at_s)
         self._cluster.watch.violations.append(violation)
 
 
@@ -390,10 +405,6 @@ def _is_for(tombstone, create):
     """Whether a tombstone names a document, or a rival during the tombstone's retention."""
     is_retained = create.created_at_ms < tombstone.purge_at_ms
     return names(tombstone, create) or (is_retained and _are_rivals(tombstone, create))
-
-
-def _has_responded(search, name):
-    return name in search.results and name not in search.unresponsive_nodes
 
 
 def _rows(disk, *, in_files):

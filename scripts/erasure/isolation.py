@@ -1,0 +1,128 @@
+"""Measures what one tenant's erasures cost another tenant: ``make erasure-cost ONLY=isolation``.
+
+One of three nodes is down, and another has 50,000 hints for it. The tenant "shop" erases people
+whose documents are among those hints, while "bank" alternates reads and creates at a fixed rate on
+the same node. Latency counts from when a request was due. It is compared with the time before and
+after the erasures, in the same run.
+"""
+
+import multiprocessing
+import tempfile
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Final
+
+import typer
+
+from scripts.command import run
+from scripts.erasure.population import Application, Document, Person
+from scripts.stage.cluster import ClusterError
+from scripts.stage.mixed import MixedCluster
+from scripts.stage.quantile import quantile
+
+if TYPE_CHECKING:
+    from http.client import HTTPConnection
+
+_NODE: Final = "a1"
+_HINTS: Final = 50_000
+_DOCUMENTS_PER_PERSON: Final = 10
+_ERASURES_PER_S: Final = 20
+_REQUESTS_PER_S: Final = 200
+_ERASING_S: Final = 30
+#: Each erasure waits 5 s for the node that is down, so about 100 are in flight.
+_CONNECTIONS: Final = 128
+_P99_RATIO_MAX: Final = 3
+
+
+def main() -> None:
+    """Erase 20 subjects a second while a node is down, and report another tenant's latency.
+
+    Exit code 1: a request failed, or the erasures more than tripled the 99th percentile.
+    """
+    people = [Person("shop", f"user:{n}") for n in range(_HINTS // _DOCUMENTS_PER_PERSON)]
+    documents = [Document(person, "x" * 200, None) for person in people * _DOCUMENTS_PER_PERSON]
+    with (
+        tempfile.TemporaryDirectory(prefix="stele-erasure-") as directory,
+        closing(
+            MixedCluster(Path(directory), regions=1, config="[storage]\nballast_bytes = 0\n")
+        ) as cluster,
+    ):
+        cluster.create({}, secure=True)
+        application = Application(cluster)
+        cluster.kill("a3")
+        application.create(documents, [_NODE], "quorum")
+        without = _measure(application, _ERASING_S // 2, warm_up_s=5)
+        hints = cluster.status(_NODE)["hints"]
+        erased = people[: _ERASURES_PER_S * _ERASING_S]
+        # A process of its own keeps these requests from delaying the measuring client.
+        erasing = multiprocessing.get_context("fork").Process(
+            target=_erase, args=(application, erased)
+        )
+        started_s = time.monotonic()
+        erasing.start()
+        try:
+            during = _measure(application, _ERASING_S)
+        finally:
+            erasing.join()
+        if erasing.exitcode:
+            raise ClusterError("an erasure has failed")
+        erasures_s = time.monotonic() - started_s
+        without += _measure(application, _ERASING_S // 2)
+    typer.echo(f"{hints:,} hints; {len(erased)} subjects erased in {erasures_s:.1f} s")
+    p99_s = [quantile(sorted(latencies), 0.99) or 0.0 for latencies in (without, during)]
+    typer.echo(
+        f"all {len(without) + len(during):,} requests of the other tenant succeeded; p99: "
+        f"{1000 * p99_s[0]:.1f} ms without the erasures, {1000 * p99_s[1]:.1f} ms with them"
+    )
+    if p99_s[1] > _P99_RATIO_MAX * p99_s[0]:
+        raise typer.Exit(1)
+
+
+def _measure(application: Application, duration_s: int, warm_up_s: int = 0) -> list[float]:
+    """Return the latencies of the other tenant's requests. Raises ClusterError if one fails."""
+    latencies_s = []
+    document = Document(Person("bank", "user:1"), "y" * 200, None)
+    with closing(application.connection_to(_NODE)) as connection:
+        connection.connect()
+        started_s = time.monotonic()
+        for number in range((warm_up_s + duration_s) * _REQUESTS_PER_S):
+            due_s = started_s + number / _REQUESTS_PER_S
+            time.sleep(max(0.0, due_s - time.monotonic()))
+            if number % 2 == 0:
+                body = {"content": document.content, "subjects": [document.person.subject]}
+                document.id = application.post(connection, "bank", "/documents", body)["id"]
+            elif (statuses := application.statuses(connection, [document])) != [200]:
+                raise ClusterError(f"a read returned {statuses}")
+            latencies_s.append(time.monotonic() - due_s)
+    return latencies_s[warm_up_s * _REQUESTS_PER_S :]
+
+
+def _erase(application: Application, people: Sequence[Person]) -> None:
+    """Start the erasures at a fixed rate, and wait for their responses."""
+    idle: SimpleQueue[HTTPConnection] = SimpleQueue()
+
+    def erase(person: Person) -> None:
+        connection, body = idle.get(), {"subject": person.subject}
+        erasure = application.post(connection, person.tenant, "/subjects/erase", body)
+        idle.put(connection)
+        if (erasure["documents"], erasure["nodes_pending_drop"]) != (_DOCUMENTS_PER_PERSON, 1):
+            raise ClusterError(f"an erasure did not reach both running nodes: {erasure}")
+
+    with ExitStack() as stack:
+        for _ in range(_CONNECTIONS):
+            idle.put(stack.enter_context(closing(application.connection_to(_NODE))))
+        pool = stack.enter_context(ThreadPoolExecutor(_CONNECTIONS))
+        started_s, results = time.monotonic(), []
+        for number, person in enumerate(people):
+            time.sleep(max(0.0, started_s + number / _ERASURES_PER_S - time.monotonic()))
+            results.append(pool.submit(erase, person))
+        for result in results:
+            result.result()
+
+
+if __name__ == "__main__":
+    run("erasure-cost", main)

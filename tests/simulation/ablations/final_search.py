@@ -1,0 +1,116 @@
+"""Ablations for the evidence behind a receipt, and for the margin around an order's cutoff."""
+
+from functools import partial
+from unittest import mock
+
+from cluster.erasure import driver
+from kvnode.admin import erasure_routes, recovery
+from kvnode.replica.erasure_orders import ErasureOrders
+from kvnode.services.removal import erasure_coordinator
+from kvnode.services.removal.erasure_coordinator import ErasureCoordinator, FinalSearch, Search
+from kvnode.services.removal.order_execution import OrderExecutor
+from tests.simulation import test_final_search as tests
+from tests.simulation.ablations import ablation, instead
+
+_MISDATED = tests.test_receipt_counts_an_earlier_document_that_a_clock_has_dated_later
+_EXACT = tests.test_erasure_is_exact_while_clocks_are_within_the_margin
+_SPARED = partial(tests.test_nothing_remains_only_once_a_spared_document_has_left_the_files, 0)
+
+
+@instead(ErasureCoordinator, "search_finally", "I43", partial(_MISDATED, 0, "subject"))
+async def receipt_has_no_final_search(*_):
+    return FinalSearch(0)
+
+
+@instead(driver, "_record_remaining", "I43", partial(_MISDATED, 0, "tenant"))
+def tenant_ignores_spared_documents(_job, order, _status):
+    order.remaining = 0
+
+
+@ablation("== 1", _SPARED)
+def final_search_has_the_cutoff(patch):
+    patch.setattr(erasure_coordinator, "NO_CUTOFF_MS", 0)
+
+
+@instead(ErasureOrders, "note_arrival", "I43", _SPARED)
+def spared_document_that_has_gone_is_forgotten(*_):
+    pass
+
+
+@instead(OrderExecutor, "repeat", r"== \(0, \[\]\)", _SPARED)
+def files_of_a_spared_document_are_not_rewritten(*_):
+    pass
+
+
+@ablation("I46", partial(_EXACT, 0, "application", 2.4))
+def cutoff_has_no_margin(patch):
+    patch.setattr(ErasureCoordinator, "_margin_ms", 0)
+
+
+async def _wait_only_for_own_clock(self, original, order, *arguments, **options):
+    await original(self, order, *arguments, **options)
+    return self._clock.monotonic_s() + (order.created_until_ms + 1 - self._clock.wall_ms()) / 1000
+
+
+@instead(ErasureCoordinator, "send_order", "I45", partial(_EXACT, 0, "application", -0.5))
+async def response_does_not_wait_for_a_slow_clock(self, original, *arguments, **options):
+    return await _wait_only_for_own_clock(self, original, *arguments, **options)
+
+
+@instead(
+    ErasureCoordinator,
+    "send_order",
+    "I45",
+    partial(tests.test_node_that_responds_to_the_search_but_misses_the_order_loses_nothing, 0),
+)
+async def complete_search_needs_no_wait(self, original, *arguments, **options):
+    return await _wait_only_for_own_clock(self, original, *arguments, **options)
+
+
+@ablation(
+    "no new order|I43",
+    partial(tests.test_repeated_erasure_covers_a_document_that_was_taken_since, 0),
+)
+def earlier_order_starts_no_new_one(patch):
+    patch.setattr(Search, "earlier_order_ids", [])
+
+
+@instead(
+    ErasureCoordinator,
+    "unwiped_gone_nodes",
+    "I44",
+    partial(tests.test_gone_region_counts_as_not_searched, 0, "application"),
+)
+def gone_region_counts_as_searched(_):
+    return []
+
+
+@instead(
+    ErasureCoordinator,
+    "new_order",
+    "an hour ahead",
+    partial(tests.test_cut_off_nodes_that_start_ahead_issue_no_order, 0),
+)
+def nodes_that_were_down_confirm_each_other(self, original, search, **options):
+    with mock.patch.object(Search, "unresponsive_nodes", []):
+        return original(self, search, **options)
+
+
+@instead(
+    erasure_routes,
+    "look_up_and_delete",
+    "the key is blocked",
+    partial(tests.test_replay_leaves_a_free_key_and_an_unseen_document_alone, 0),
+)
+async def replay_stores_a_blind_tombstone(original, *arguments, **options):
+    await original(*arguments, **options | {"is_replay": False})
+
+
+@instead(
+    recovery,
+    "_choose_id_of_copy",
+    "DID NOT RAISE|I43",
+    partial(tests.test_erasing_a_key_erases_the_copies_of_its_earlier_documents, 0),
+)
+async def id_of_a_copy_depends_on_its_date(node, tenant, document_id, record):
+    return recovery._id_of_copy(node, tenant, document_id, record.created_at_ms)

@@ -1,0 +1,249 @@
+"""No clock certifies a receipt, and no receipt rests on old or missing evidence."""
+
+import asyncio
+from unittest.mock import AsyncMock
+
+import pytest
+
+from kvnode.admin import health
+from kvnode.admin.recovery import recover_deleted_document
+from kvnode.errors import AdminRequestRefused, Unavailable
+from kvnode.rpc.operations import Op
+from kvnode.topology.ids import format_document_id, parse_document_id
+from kvnode.views.erasure import DocumentToErase
+from kvnode.views.formatting import format_iso_time
+from tests.simulation import test_erasure_orders as orders
+from tests.simulation.clients import id_of_key
+from tests.simulation.clocks import HOUR_S, jump
+from tests.simulation.run import simulated
+from tests.simulation.strikes import say
+from tests.simulation.test_erasing_generations import ID, KEY, QUORUMS, SETTINGS
+from tests.simulation.test_erasure import erasing, keep_old_values, on
+from tests.simulation.test_erasure_quorums import reuse_key
+from tests.simulation.test_receipts import complete, create, start, with_erasers
+
+
+async def erase_while_b_has_a_misdated_document(cluster, kind, **options):
+    """Region b is cut off, and has a document from before the erasure with a later date."""
+    await create(cluster, "a1", "first", write=3)
+    await asyncio.sleep(3)
+    cluster.cut_off("b")
+    jump(cluster, 4.5, *cluster.region("b"))
+    created = await create(cluster, "b1", "misdated", write=3, sloppy=False)
+    jump(cluster, -4.5, *cluster.region("b"))
+    erasure = start(cluster, kind, "a1", **options)
+    await cluster.until(lambda: erasure.order_id, 20.0, "no response")
+    return erasure, created.document_id
+
+
+@pytest.mark.parametrize("kind", ["subject", "tenant"])
+@with_erasers(regions="ab")
+async def test_receipt_counts_an_earlier_document_that_a_clock_has_dated_later(cluster, kind):
+    erasure, _ = await erase_while_b_has_a_misdated_document(cluster, kind)
+    await cluster.heal()
+    await complete(cluster, erasure)
+    assert erasure.remaining == 1, "I43: the document is not reported"
+    await complete(cluster, again := start(cluster, kind, "a1"))
+    assert again.remaining == 0
+
+
+@simulated(erasing(erasure_deadline_s=86_400.0))
+async def test_nothing_remains_only_once_a_spared_document_has_left_the_files(cluster):
+    keep_old_values(cluster)
+    await orders.create(cluster, "a1", "first", "ann", quorum=3)
+    erasure = bytes.fromhex((await orders.erase_subject(cluster, "a1", "ann")).erasure)
+
+    async def poll():
+        await asyncio.sleep(1)
+        state = await orders.as_application(cluster, "a2", "subject_erasure", "", erasure)
+        assert state.is_complete
+        return state.remaining_count
+
+    assert await poll() == 0
+    # Nothing distinguishes this from an earlier document that a node delivers late.
+    document_id = await orders.create(cluster, "a1", "spared", "ann", quorum=3)
+    assert await poll() == 1
+    for machine in cluster.alive():
+        record = machine.stored(document_id)
+        tombstone = machine.serving.replica.erasure_orders.states[erasure].order.tombstone_for(
+            document_id, record, record.created_at_ms, 10**9
+        )
+        machine.serving.replica.erase_stored_record(document_id, tombstone)
+    assert (await poll(), len(orders.holders(cluster, "spared"))) == (None, 3), "I43"
+    assert (await poll(), orders.holders(cluster, "spared")) == (0, [])
+
+
+@simulated(erasing())
+async def test_remaining_is_unknown_with_a_node_that_is_down_or_of_an_earlier_release(cluster):
+    await orders.create(cluster, "a1", "first", "ann", quorum=3)
+    erasure = await orders.as_application(cluster, "a1", "erase_subject", "", "ann")
+    assert erasure.remaining_count == 0
+    operations = cluster.nodes["a3"].serving.background.local_erasure.operations
+    query_type, report = operations[Op.ERASURE_PROGRESS]
+
+    async def report_as_before(query):
+        progress = await report(query)
+        progress.can_count_spared, progress.spared_counts = False, None
+        return progress
+
+    def poll():
+        return orders.as_application(cluster, "a1", "subject_erasure", "", erasure.erasure_id)
+
+    operations[Op.ERASURE_PROGRESS] = query_type, report_as_before
+    assert (await poll()).remaining_count is None
+    await cluster.lose("a3")
+    assert (await poll()).remaining_count is None
+
+
+@pytest.mark.parametrize("kind", ["subject", "tenant", "application"])
+@pytest.mark.parametrize("skew_s", [-2.4, -0.5, 2.4])
+@with_erasers(regions="ab")
+async def test_erasure_is_exact_while_clocks_are_within_the_margin(cluster, kind, skew_s):
+    jump(cluster, skew_s, *cluster.region("b"))
+    await create(cluster, "a1", "first", write=3)
+    cluster.cut_off("b")
+    await asyncio.sleep(15)
+    earlier = await create(cluster, "b1", "earlier", write=3, sloppy=False)
+    erasure = start(cluster, kind, "a1")
+    await cluster.until(lambda: erasure.order_id, 10.0, "no response", 0.005)
+    later = await create(cluster, "b1", "later", write=3, sloppy=False)
+    await cluster.heal()
+    await asyncio.sleep(12)
+    assert cluster.nodes["b1"].stored(later.document_id).tombstone is None, "I45: it was erased"
+    assert cluster.nodes["b1"].stored(earlier.document_id).create is None, "I46: it was spared"
+
+
+@with_erasers()
+async def test_node_that_responds_to_the_search_but_misses_the_order_loses_nothing(cluster):
+    jump(cluster, -2.4, "a3")
+    await create(cluster, "a1", "first", write=3)
+    operations = cluster.nodes["a3"].serving.background.local_erasure.operations
+    working = operations[Op.STORE_ORDERS]
+    operations[Op.STORE_ORDERS] = working[0], AsyncMock(side_effect=Unavailable("not now"))
+    erasure = start(cluster, "subject", "a1")
+    await cluster.until(lambda: erasure.order_id, 10.0, "no response", 0.005)
+    assert cluster.nodes["a3"].clock.wall_ms() > erasure.created_until_ms, "I45: it is covered"
+    operations[Op.STORE_ORDERS] = working
+
+
+@with_erasers()
+async def test_repeated_erasure_covers_a_document_that_was_taken_since(cluster):
+    await create(cluster, "a1", "first", write=3)
+    await complete(cluster, first := start(cluster, "subject", "a1"))
+    await cluster.take("a1", (await create(cluster, "a1", "taken", write=3)).document_id)
+    again = start(cluster, "application", "a1")
+    await cluster.until(lambda: again.order_id or again.is_over, 10.0, "no response")
+    assert again.order_id not in (None, first.order_id), "there is no new order"
+    assert not again.status.is_complete
+
+
+@pytest.mark.parametrize("kind", ["subject", "application"])
+@with_erasers(regions="ab")
+async def test_gone_region_counts_as_not_searched(cluster, kind):
+    cluster.cut_off("b")
+    created = await create(cluster, "b1", "only in region b", write=3)
+    say(cluster, "a1", "b", gone=True)
+    await asyncio.sleep(3)
+    erasure = start(cluster, kind, "a1", is_polled=False)
+    await cluster.until(lambda: erasure.order_id or erasure.is_over, 20.0, "no response")
+    assert erasure.order_id, "I44: nothing was stored"
+    cluster.loop.network.heal_all()
+    say(cluster, "a1", "b", gone=False)
+    await asyncio.sleep(20)
+    assert cluster.nodes["b1"].stored(created.document_id).create is None
+
+
+async def restart_ahead(cluster, *names):
+    await asyncio.sleep(10)
+    cluster.kill(*names)
+    jump(cluster, HOUR_S, *names)
+    for name in names:
+        cluster.nodes[name].start()
+    await asyncio.sleep(8)
+
+
+@with_erasers(regions="ab")
+async def test_cut_off_nodes_that_start_ahead_issue_no_order(cluster):
+    await asyncio.sleep(1)
+    cluster.cut_off("a")
+    await restart_ahead(cluster, *cluster.region("a"))
+    erasure = start(cluster, "tenant", "a1")
+    await asyncio.sleep(6)
+    assert not cluster.erasers.receipts.orders, "the cutoff is an hour ahead"
+    assert "stele clocks --confirm" in str(erasure.status)
+    jump(cluster, -HOUR_S, *cluster.region("a"))
+    await cluster.heal()
+    await complete(cluster, erasure)
+
+
+@with_erasers()
+async def test_error_and_finding_name_the_date_until_which_a_subject_is_blocked(cluster):
+    await create(cluster, "a1", "first", write=3)
+    await restart_ahead(cluster, *cluster.nodes)
+    await complete(cluster, erasure := start(cluster, "subject", "a1"))
+    jump(cluster, -HOUR_S, *cluster.nodes)
+    await asyncio.sleep(8)
+    with pytest.raises(Unavailable, match=format_iso_time(erasure.created_until_ms + 1000)):
+        await create(cluster, "a1", "later")
+    findings = health._erasure_findings(cluster.nodes["a1"].serving)
+    assert [finding.code for finding in findings] == ["erasure-ahead"]
+
+
+@with_erasers()
+async def test_replay_of_a_set_counts_a_key_that_only_a_clock_spares(cluster):
+    await create(cluster, "a1", "secret", key="k", write=3)
+    set_back_ms = cluster.nodes["a1"].clock.wall_ms() - 40_000
+    selector = DocumentToErase(key="k", created_until_ms=set_back_ms)
+    (report,) = await orders.erase_page(cluster, "a1", 0, [selector], is_replay=True)
+    assert (report.remaining, report.is_skipped) == (1, True), "I43: the key is not reported"
+
+
+@simulated(erasing(3, "ab"))
+async def test_replay_leaves_a_free_key_and_an_unseen_document_alone(cluster):
+    erased_ms = cluster.nodes["a1"].clock.wall_ms()
+    await asyncio.sleep(10)
+    cluster.cut_off("b")
+    await orders.create(cluster, "b1", "later", key="reused", quorum=3)
+    selectors = [DocumentToErase(None, key, "", 0, erased_ms) for key in ("free", "reused")]
+    reports = await orders.erase_page(cluster, "a1", 0, selectors, missing_ok=True, is_replay=True)
+    assert [report.remaining for report in reports] == [None, None]
+    await cluster.heal()
+    await asyncio.sleep(10)
+    assert cluster.nodes["a1"].stored(id_of_key("free")) is None, "the key is blocked"
+    assert cluster.nodes["b1"].stored(id_of_key("reused")).create is not None
+    states = await orders.states_after(cluster, 1, "a1", orders.SET_ID, 1)
+    assert states == dict.fromkeys(cluster.region("b"), "interrupted")
+
+
+async def delete_and_recover(cluster):
+    await cluster.delete_key("a1", KEY, QUORUMS)
+    view = await on(cluster, "a1", lambda node: recover_deleted_document(node, "", ID, b"", ""))
+    await asyncio.sleep(1)
+    return view.id
+
+
+@simulated(SETTINGS)
+async def test_erasing_a_key_erases_the_copies_of_its_earlier_documents(cluster):
+    await reuse_key(cluster)
+    copies = []
+    for number in range(4):
+        copies.append(await delete_and_recover(cluster))
+        await cluster.put("a1", KEY, f"<value {number}>", QUORUMS)
+    with pytest.raises(AdminRequestRefused, match="4 earlier documents"):
+        await delete_and_recover(cluster)
+    (report,) = await orders.erase_page(cluster, "a1", 0, [DocumentToErase(key=KEY)])
+    assert sorted(report.recovered_copies) == sorted(copies), "I43: a copy is left"
+    assert await orders.states_after(cluster, 2, "a1", orders.SET_ID, 1) == {}
+    assert orders.holders(cluster, "second") == orders.holders(cluster, b"<value") == []
+
+
+@simulated(SETTINGS)
+async def test_erasing_a_generation_spares_the_copy_of_a_later_one(cluster):
+    await reuse_key(cluster)
+    earlier = await delete_and_recover(cluster)
+    await cluster.put("a1", KEY, "<third>", QUORUMS)
+    later = parse_document_id(await delete_and_recover(cluster))
+    selector = DocumentToErase(format_document_id(ID), generation=1)
+    (report,) = await orders.erase_page(cluster, "a1", 0, [selector])
+    assert (report.recovered_copies, report.remaining) == ([earlier], 2)
+    assert cluster.nodes[cluster.owners(later)[0]].stored(later).create is not None

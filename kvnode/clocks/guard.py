@@ -22,6 +22,8 @@ Rules
    ``PEER_JUMP_REPORT_TIMEOUT_MS`` after its clock first agrees with its peers' clocks.
 6. Only a running node can tell a jump from downtime. It stores that knowledge, and reports it to
    the peers that have the same wall time, so a restart does not turn a jump into downtime.
+7. While a node waits for that report (rule 5), a peer may disagree with its clock, or may have the
+   same time after a jump of unknown size. The node then assumes that its clock has jumped back.
 """
 
 from collections.abc import Callable
@@ -84,6 +86,8 @@ class ClockGuard:
         #: Whether this node knows how far its clock has jumped. A node that starts without a
         #: checkpoint does not know at first (rule 5).
         self._is_jump_size_known = False
+        #: Whether a peer with the same time has reported a jump, but not its size (rule 7).
+        self._has_heard_of_jump = False
         #: Whether the unconfirmed jump happened while some node was running (rule 6).
         self.has_jumped_while_running = False
         #: The size of the clock jump that is not yet accepted as correct; 0 within the tolerance.
@@ -230,7 +234,11 @@ class ClockGuard:
         # The stored bounds may predate a jump, so use only this exchange.
         offset_ms = max(abs(reply.wall_ms - sent_ms), abs(reply.wall_ms - self._last_check_wall_ms))
         theirs_ms = reply.unconfirmed_clock_jump_ms
-        if self.is_wrong or offset_ms > self.tolerance_ms or theirs_ms is None:
+        if self.is_wrong or offset_ms > self.tolerance_ms:
+            return
+        if theirs_ms is None:
+            self._has_heard_of_jump |= reply.has_jumped_while_running
+            self._update_clock_status()
             return
         if theirs_ms is msgspec.UNSET:
             # An older release does not track jumps, and would confirm one that it has made too.
@@ -322,6 +330,9 @@ class ClockGuard:
             del self._skew_measured_at_ms[peer], self.skews[peer]
             self.skewed_peers.pop(peer, None)
 
+    def _may_have_jumped_before_start(self, disagreeing_count: int) -> bool:
+        return not self._is_jump_size_known and (self._has_heard_of_jump or disagreeing_count > 0)
+
     def _update_clock_status(self) -> None:
         """Recompute ``jump_ms`` and whether the clock is wrong from the latest measurements."""
         size_ms = self._jump.size_ms
@@ -333,6 +344,7 @@ class ClockGuard:
             self._first_agreed_with_peers_ms = self._last_check_elapsed_ms
         is_stable = self._first_agreed_with_peers_ms is not None and not self.jump_ms
         was_wrong, self.is_wrong = self.is_wrong, disagreeing > agreeing + is_stable
-        self.is_wrong_or_jumped_back = self.is_wrong or self.jump_ms < 0
+        is_suspect = self._may_have_jumped_before_start(disagreeing)
+        self.is_wrong_or_jumped_back = self.is_wrong or self.jump_ms < 0 or is_suspect
         if self.is_wrong != was_wrong:
             self.on_is_wrong_change()

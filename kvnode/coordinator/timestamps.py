@@ -9,7 +9,11 @@ Rules
    TTL is rejected, because it would expire early if the clocks jump forward again. A document is
    also rejected if tombstones from its creation time may already have been purged. The replicas
    would mistake it for an old copy of a deleted document, and quarantine it.
+3. A document service dates its documents itself, and may not know yet that its clock is behind. So
+   the coordinator rejects a document with a TTL that is dated too long ago.
 """
+
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -18,6 +22,9 @@ from kvnode.errors import ClockWrong, Unavailable
 from kvnode.model.codec import DELETED, EXPIRING, encode, lifetime_of
 from kvnode.model.record import NEVER_EXPIRES_MS, Record
 from kvnode.store import EncodedRecords, ReadOptions, ReadResult
+
+#: How long a create may take to reach its coordinator, including a failover.
+_TRANSIT_MAX_MS: Final = 10_000
 
 
 def wrong_clock_error(guard: ClockGuard) -> ClockWrong:
@@ -44,6 +51,20 @@ def require_clock_independent_result(
     ):
         raise wrong_clock_error(guard)
     return fetched
+
+
+def require_recent_timestamp(encoded: bytes, guard: ClockGuard) -> None:
+    """Raise Unavailable if another process has dated a document so that it expires early."""
+    lifetime = lifetime_of(encoded)
+    if lifetime.family is not EXPIRING:
+        return
+    age_ms = guard.wall_ms() - lifetime.created_at_ms
+    # Two clocks that are both accepted may be twice the tolerance apart.
+    if age_ms > 2 * guard.tolerance_ms + _TRANSIT_MAX_MS and not guard.is_wrong:
+        raise Unavailable(
+            f"the document is dated {age_ms // 1000:,} s ago, so it would expire early: retry, and "
+            "check the clock of the document service"
+        )
 
 
 def adjust_timestamps_after_clock_jump(
@@ -73,6 +94,11 @@ def adjust_timestamps_after_clock_jump(
             tombstone = replace(tombstone, deleted_at_ms=now_ms, purge_at_ms=now_ms + retention_ms)
             flat[2 * index + 1] = encode(document_id, Record(tombstone=tombstone))
         elif lifetime.family is EXPIRING or lifetime.created_at_ms <= maybe_purged_before_ms:
+            if guard.jump_ms >= 0:
+                raise Unavailable(
+                    "this server has just started, and cannot tell yet whether its clock has been "
+                    "set back: retry in a moment"
+                )
             raise Unavailable(
                 f"the clocks have jumped back by {-guard.jump_ms // 1000:,} s, so this document "
                 "could be lost if it were stored now: correct the clocks, or run "

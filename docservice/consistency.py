@@ -53,6 +53,8 @@ class Quorums(msgspec.Struct, frozen=True):
 
     read: ReadOptions
     write: WriteOptions
+    #: Whether the request has chosen its write quorum, and so may reuse a key in one region.
+    names_write_quorum: bool = False
 
 
 def consistency_to_quorums(
@@ -60,6 +62,7 @@ def consistency_to_quorums(
 ) -> Quorums:
     """Convert a request's consistency parameters to quorum sizes. Raises InvalidConsistency."""
     consistency, r, w, sloppy = requested
+    names_write_quorum = consistency is not None or w is not None
     if consistency is not None:
         r = w = QUORUM_BY_CONSISTENCY_LEVEL[consistency]
     r = defaults.read_quorum if r is None else r
@@ -76,6 +79,7 @@ def consistency_to_quorums(
     return Quorums(
         ReadOptions(read_count, sloppy, each_region, level=_LEVEL_BY_QUORUM.get(r, "")),
         WriteOptions(write_count, sloppy, each_region, level=_LEVEL_BY_QUORUM.get(w, "")),
+        names_write_quorum,
     )
 
 

@@ -28,7 +28,12 @@ import msgspec
 
 from docservice.consistency import Quorums, at_least_majority
 from docservice.events import DocumentEventLogger, GetLogFields
-from docservice.generations import UNKNOWN_GENERATION, WantedGeneration, require_generation
+from docservice.generations import (
+    UNKNOWN_GENERATION,
+    WantedGeneration,
+    require_generation,
+    require_latest_deleted,
+)
 from docservice.outcomes import (
     ConditionFailed,
     DocumentDeleted,
@@ -43,8 +48,9 @@ from docservice.session import (
 )
 from docservice.session_rules import SessionRules
 from docservice.tenants import TenantStore
-from kvnode.errors import ReadTimeout, Unavailable, WriteTimeout
+from kvnode.errors import ReadTimeout, Unavailable
 from kvnode.model.erasure_receipt import DocumentClaim, ReceiptSigner
+from kvnode.model.generations import may_have_successor
 from kvnode.model.record import (
     Create,
     Record,
@@ -150,7 +156,7 @@ class Deletes:
             return self._with_receipt(stored, document_id, generation) if has_receipt else stored
         now_ms = self._clock.wall_ms()
         tombstone = Tombstone(now_ms, now_ms + self._tombstone_retention_ms, erase)
-        record = Record(tombstone=tombstone.naming(found) if has_generations else tombstone)
+        record = Record(tombstone=tombstone.deleting(found) if has_generations else tombstone)
         if is_foreign or (
             not has_generations
             and await self._is_unused_future_dated_id(document_id, now_ms, deadline_s)
@@ -158,14 +164,9 @@ class Deletes:
             stored = WriteResult(record, 0, quorums.write.quorum, self._copies, 0)
         else:
             stored = await self._store.delete(document_id, record, quorums.write, deadline_s)
+            if not is_confirmed and not isinstance(generation, int):
+                require_latest_deleted(record, stored, is_final=self._has_no_successor(found))
             if supersedes(stored.record, record):
-                if not is_confirmed and not isinstance(generation, int):
-                    raise WriteTimeout(
-                        "the key has a later document than the replicas that responded in time "
-                        "knew of, and that one was not deleted",
-                        acked=stored.acked,
-                        required=stored.required,
-                    )
                 stored = msgspec.structs.replace(stored, record=record)
             session.add_entry(document_id, self._sessions.entry_for_deletion(stored.record))
             if erase:
@@ -175,6 +176,18 @@ class Deletes:
                 self._store.tenant, document_id, stored, get_log_fields, erased=erase
             )
         return stored
+
+    def _has_no_successor(self, found: Record | None) -> bool:
+        # A tombstone alone proves nothing: a delete that had found no document may have left it.
+        return (
+            found is not None
+            and found.create is not None
+            and not may_have_successor(
+                Record(found.create),
+                self._wall_ms() + self._clock_skew_ms,
+                reuses_deleted_keys=self._reuses_deleted_keys,
+            )
+        )
 
     def _with_receipt(
         self, stored: WriteResult, document_id: DocumentId, generation: int

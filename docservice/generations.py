@@ -12,11 +12,16 @@ Rules
 3. Otherwise the delete changes nothing, and its error has the generation to send. If the delete
    could free the key, a retry could not tell whether its first attempt had led to the generation
    that it finds.
+4. Any other delete promises that the key has no document left. A minority of the replicas may lack
+   the latest generation. So if no majority has responded, the delete's outcome is unknown, unless
+   it has found a document that nothing can have replaced yet.
 """
 
 from typing import Final, Literal
 
-from kvnode.errors import StoreError, Unavailable
+from kvnode.errors import StoreError, Unavailable, WriteTimeout
+from kvnode.model.record import Record, supersedes
+from kvnode.store import WriteResult
 
 UNKNOWN_GENERATION: Final = "unknown"
 #: The generation that a delete is limited to. None deletes whichever the key has.
@@ -53,3 +58,28 @@ def require_generation(
             f"the delete is for generation {wanted}, but the replicas that responded have only "
             f"generation {found}; retry, or check the number"
         )
+
+
+def require_latest_deleted(tombstone: Record, stored: WriteResult, *, is_final: bool) -> None:
+    """Raise WriteTimeout if a delete that has read no majority may have missed a later generation.
+
+    Args:
+        is_final: Whether the delete has read a document that cannot have a successor yet.
+    """
+    if supersedes(stored.record, tombstone):
+        why = (
+            "the key has a later document than the replicas that responded in time knew of, and "
+            "that one was not deleted"
+        )
+    elif not is_final and not _is_on_majority(stored):
+        why = (
+            "the delete was stored, but only a majority of the replicas can confirm that the key "
+            "has no later document: repeat the delete"
+        )
+    else:
+        return
+    raise WriteTimeout(why, acked=stored.acked, required=stored.required)
+
+
+def _is_on_majority(stored: WriteResult) -> bool:
+    return stored.acked - stored.hints > stored.copies // 2

@@ -154,7 +154,7 @@ def entry_for_deleted_document(
     if record is None:
         return SessionEntry(True, region, observed_at_s, now_ms + clock_skew_ms)
     tombstone, generation = record.tombstone, record.generation
-    if tombstone is not None and not (tombstone.is_named and record.has_expired(now_ms)):
+    if tombstone is not None and not (tombstone.expires_at_ms and record.has_expired(now_ms)):
         until_ms = max(tombstone.purge_at_ms, tombstone.deleted_at_ms + clock_skew_ms)
     else:
         until_ms = max(record.expires_at_ms, record.created_at_ms)

@@ -24,7 +24,7 @@ class Exemption(NamedTuple):
 EXEMPTIONS: Final = {
     "conflict": Exemption(
         "a value loses to an earlier one that was live at the same time, if their quorums did not "
-        "overlap",
+        "overlap, and the conflict is listed",
         "keys.md",
         "the earliest one wins and the others are discarded",
     ),
@@ -39,6 +39,19 @@ EXEMPTIONS: Final = {
         "keys.md",
         "The key stays deleted meanwhile, even if a node that could not reach its replicas has "
         "acknowledged a create below a majority.",
+    ),
+    "regional_reuse": Exemption(
+        "a put that has chosen a regional level sets a key again, and a value or a delete in "
+        "another region is lost",
+        "keys.md",
+        "Until the other regions have that value, it can replace a value that they have "
+        "acknowledged, or lose to an expired one, and their deletes miss it.",
+    ),
+    "early_reuse": Exemption(
+        "a put replaces a value before its expiry, while most clocks are ahead",
+        "keys.md",
+        "While most clocks are wrongly ahead, a put can replace a value that has not really "
+        "expired.",
     ),
     "weak_loser": Exemption(
         "a create below a majority is stored before it is rejected for its key",

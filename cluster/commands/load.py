@@ -255,11 +255,12 @@ def load(
         float, typer.Option(help="Give up after this many seconds without progress.")
     ] = 60.0,
     consistency: Annotated[
-        str,
+        str | None,
         typer.Option(
-            help="How many replicas must acknowledge each write: one, two, quorum or all."
+            help="How many replicas must acknowledge each write: one, two, quorum or all.",
+            show_default="quorum",
         ),
-    ] = "quorum",
+    ] = None,
     strict: Annotated[bool, typer.Option("--strict", hidden=True)] = False,  # noqa: ARG001
 ) -> None:
     """Load documents from files and verify them. Safe to repeat.
@@ -322,12 +323,15 @@ def load(
         elif dry_run:
             code = _dry_run(call, scan)
         else:
-            level = parse_consistency(consistency, sloppy=False)
+            level = parse_consistency(
+                "quorum" if consistency is None else consistency, sloppy=False
+            )
             url, options = _choose_nodes(call, url, tenant or "", patience_s)
             clients_of = _connect_by_tenant(call, url, options, tenant, patience_s)
             deque(scan.read_and_count_documents(), maxlen=0)
             _check_tenants_and_ttls(scan, tenant, has_tenants="token" in options)
             loader = sending.Loader(level, patience_s, input_options.content_bytes_max)
+            loader.reuses_keys_in_each_region = consistency is None
             _check_subjects(scan, loader, clients_of, new_identity=new_identity)
             code = _store_documents(call, scan, loader, clients_of, ids)
             if by_name and not code and not call.is_json:

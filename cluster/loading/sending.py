@@ -218,6 +218,8 @@ class Loader:
     retry_timeout_s: float
     #: The cluster's size limit for a document.
     content_bytes_max: int = DEFAULT_CONTENT_BYTES_MAX
+    #: Whether an expired key is reused at the default level, which needs every region.
+    reuses_keys_in_each_region: bool = False
     created_count: int = 0
     already_stored_count: int = 0
     verified_count: int = 0
@@ -301,7 +303,8 @@ class Loader:
             for at, result in enumerate(results)
             if _api_error_code(result) in ("key-reused", "deleted")
         }
-        retried = await client.create_many(retries.values(), concurrency=1, how=self.consistency)
+        how = stele.How(sloppy=False) if self.reuses_keys_in_each_region else self.consistency
+        retried = await client.create_many(retries.values(), concurrency=1, how=how)
         for at, result in zip(retries, retried, strict=True):
             results[at] = result
         return results

@@ -258,7 +258,10 @@ class BulkRunner:
         invalid: list[tuple[int, Exception]] = []
         options, has_ttl_header = request.quorums.write, TTL_HEADER in request.headers
         if operations[0].reuse_expired_key:
-            options = msgspec.structs.replace(options, reuses_key=True)
+            is_global = not request.quorums.names_write_quorum
+            options = msgspec.structs.replace(
+                options, reuses_key=True, reuses_key_in_each_region=is_global
+            )
         for at, operation in enumerate(operations):
             key, expires_at_ms = operation.idempotency_key, operation.expires_at_ms
             try:

@@ -31,6 +31,16 @@ Rules for true outcomes
 9. It must also be certain that its votes will never be finished. A voter that lacks the winner
    still has its vote, and would offer it again once the winner has expired and is gone. So either
    all voters have the winner, or only a purge can remove it, which needs all voters too.
+10. A request may arrive after its repeat has stored its document (``options_for_repeat``). It must
+    not follow that document, so a document that has expired itself follows none that is as recent.
+
+Rules for reuse across regions
+------------------------------
+11. ``merge`` compares generations in all regions, so all regions must count them. Unless the caller
+    has chosen a regional level, a generation above 0 has a global election and a global commit. A
+    key's first use stays in its region.
+12. A ballot may find rival documents of one generation. The next generation would hide the loser,
+    so the winner is first sent to the loser's replicas, which record the conflict.
 
 Source: Lamport, "Paxos Made Simple" (2001).
 """
@@ -46,21 +56,25 @@ from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.timestamps import adjust_timestamps_after_clock_jump
 from kvnode.coordinator.write_starter import WriteStarter
 from kvnode.errors import (
+    CorruptRecord,
     IdempotencyKeyDeleted,
     IdempotencyKeyReused,
     StoreError,
     Unavailable,
+    UnsupportedFormat,
     WriteTimeout,
     with_unknown_outcome,
 )
 from kvnode.model.codec import encode, header_of, lifetime_of
 from kvnode.model.generations import (
     Proposal,
+    are_rivals,
     is_removed_only_by_purge,
     is_reusable,
+    may_follow_itself,
     propose_successor,
 )
-from kvnode.model.record import Create, Record, Status, supersedes
+from kvnode.model.record import Create, Record, supersedes
 from kvnode.replica.votes import BALLOT_LIMIT
 from kvnode.runtime.ports import Entropy
 from kvnode.store import (
@@ -75,6 +89,11 @@ from kvnode.store import (
 #: The limits of the longest pause after a lost ballot, which doubles each time.
 _RETRY_DELAY_MIN_S: Final = 0.002
 _RETRY_DELAY_MAX_S: Final = 0.25
+_REUSE_REMEDY: Final = (
+    "The key has been used before, so setting it again needs every region. Retry later, or send "
+    "?consistency=quorum to set it in this region alone, where a failover can lose the value or "
+    "its delete"
+)
 
 
 class KeyElection:
@@ -100,6 +119,8 @@ class KeyElection:
         self._was_sent = False
         #: The proposal with that document, unless it has certainly lost (rule 8).
         self._undecided: Proposal | None = None
+        #: Whether the ballots are global only because the key has been used (rule 11).
+        self._is_global_reuse = False
 
     async def create(self, wanted: Create, options: WriteOptions, *, was_sent: bool) -> WriteResult:
         """Create a document if its key is free, as ``kvnode.store.DocumentStore.create`` describes.
@@ -111,15 +132,20 @@ class KeyElection:
         self._rank = min(wanted.created_at_ms << 16 | tie_breaker, self._rank)
         if was_sent:
             self._was_sent, self._undecided = True, Proposal(wanted)
+        if options.reuses_key and self._writes.reuses_in_each_region(options):
+            self._is_global_reuse = self._is_reusable_here(options)
         try:
             while (result := await self._try_to_create(wanted, options)) is None:
                 pass
         except (IdempotencyKeyReused, IdempotencyKeyDeleted, WriteTimeout):
             raise
         except StoreError as error:
-            if not self._was_sent:
-                raise
-            raise with_unknown_outcome(error) from None
+            if self._was_sent:
+                raise with_unknown_outcome(error) from None
+            if self._is_global_reuse and type(error) is Unavailable:
+                detail = f"{error}. {_REUSE_REMEDY}"
+                raise Unavailable(detail, acked=error.acked, required=error.required) from None
+            raise
         return result
 
     async def settle(self) -> None:
@@ -133,7 +159,8 @@ class KeyElection:
     async def _try_to_create(self, wanted: Create, options: WriteOptions) -> WriteResult | None:
         """Run one ballot for the request's own document. Returns None if another is needed."""
         context = self._context
-        ballot = await self._finish_open_elections(is_global=options.quorum_in_each_region)
+        is_global = options.quorum_in_each_region or self._is_global_reuse
+        ballot = await self._finish_open_elections(is_global=is_global)
         record, now_ms, undecided = ballot.record, context.clock_guard.wall_ms(), self._undecided
         if undecided is not None and undecided.is_covered_by(record):
             assert record is not None
@@ -149,8 +176,16 @@ class KeyElection:
             return await self._replay_or_reject(ballot, wanted, options, now_ms)
         if undecided is not None and undecided.is_covered_by(record):
             raise _unknown_outcome("the key has been set, and has no value any more")
-        self._require_certain_expiry(record)
+        if options.only_replays:
+            raise Unavailable("an earlier attempt of this request may still set the key")
         proposal = undecided or _next_generation(wanted, ballot)
+        if proposal.create.generation and self._needs_global_ballot(ballot, options):
+            self._is_global_reuse = True
+            return None
+        if record is not None and may_follow_itself(wanted, record, now_ms):
+            raise Unavailable("the document expired before it could be stored: use a longer TTL")
+        if await self._record_conflicts(ballot):
+            return None
         self._require_commit_possible(proposal, options)
         try:
             is_elected = await self._run_accept_phase(ballot, proposal)
@@ -189,9 +224,14 @@ class KeyElection:
 
     async def _run_accept_phase(self, ballot: Ballot, proposal: Proposal) -> bool:
         """Return whether a proposal was elected. If not, this has paused for the next ballot."""
-        clock = self._context.clock
         if ballot.electorate.is_majority(ballot.promised_by) and await ballot.accept(proposal):
             return True
+        await self._pause_after(ballot)
+        return False
+
+    async def _pause_after(self, ballot: Ballot) -> None:
+        """Wait before the next ballot. Raises Unavailable if no time is left for one."""
+        clock = self._context.clock
         # A pause that is shorter than a ballot would not let any of the rivals finish.
         ballot_s = clock.monotonic_with_suspend_s() - ballot.started_s
         self._pause_s = min(max(2 * self._pause_s, ballot_s), _RETRY_DELAY_MAX_S)
@@ -200,19 +240,31 @@ class KeyElection:
                 ballot.accepted_by, "the replicas could not agree on the key's document in time"
             )
         await asyncio.sleep(self._entropy.uniform(0, self._pause_s))
-        return False
 
-    def _require_certain_expiry(self, record: Record | None) -> None:
-        """Raise Unavailable if a document has expired only by a clock jump that may be wrong."""
-        if record is None:
-            return
-        now_ms = self._context.clock_guard.earliest_possible_end_of_period_ms(record.created_at_ms)
-        if record.status(now_ms) is Status.ACTIVE:
-            raise Unavailable(
-                "the clocks have jumped, or all nodes were down, so the key's document may not "
-                "have expired: correct the clocks, or run `stele clocks --confirm` if the time is "
-                "right"
-            )
+    def _is_reusable_here(self, options: WriteOptions) -> bool:
+        """Return whether this node's record shows a reuse, which saves a ballot in this region."""
+        try:
+            held = self._context.replica.get(self._document_id)
+        except (CorruptRecord, UnsupportedFormat):
+            # The ballot reads the other replicas instead.
+            return False
+        now_ms = self._context.clock_guard.wall_ms()
+        return held is not None and is_reusable(
+            held[0], now_ms, reuses_deleted_keys=options.reuses_deleted_key
+        )
+
+    def _needs_global_ballot(self, ballot: Ballot, options: WriteOptions) -> bool:
+        """Return whether a ballot has too few regions to elect a generation above 0 (rule 11)."""
+        return not ballot.is_global and self._writes.reuses_in_each_region(options)
+
+    async def _record_conflicts(self, ballot: Ballot) -> bool:
+        """Have rival documents meet (rule 12). Returns whether that needs another ballot."""
+        winner, records = ballot.record, ballot.records.values()
+        if winner is None or not any(held and are_rivals(held, winner) for held in records):
+            return False
+        await ballot.write_back(lambda _: False)
+        await self._pause_after(ballot)
+        return True
 
     def _require_commit_possible(self, proposal: Proposal, options: WriteOptions) -> None:
         """Raise the error that would prevent the commit, while nothing has been changed yet."""

@@ -45,12 +45,25 @@ class WriteStarter:
         #: region (``kvnode.services.layout.phases``, rule 5).
         self.may_coordinate = True
 
+    def reuses_in_each_region(self, options: WriteOptions) -> bool:
+        """Return whether a create needs other regions only if it finds that its key was used."""
+        return (
+            options.reuses_key_in_each_region
+            and not options.quorum_in_each_region
+            and bool(self._context.node_state.region_states.other_active_regions)
+        )
+
     def options_for_generation(self, record: Record, options: WriteOptions) -> WriteOptions:
         """Return ``options``, raised to a strict majority if the record reuses its key.
 
-        An erasure spares generations that it does not know, and learns them from a majority.
+        A delete or an erasure spares generations that it does not know, and learns them from a
+        majority in its own region. So by default, every region must have that majority.
         """
-        if not record.generation or options.quorum > self._context.copies // 2 + 1:
+        if not record.generation:
+            return options
+        if self.reuses_in_each_region(options):
+            options = replace(options, quorum_in_each_region=True)
+        if options.quorum > self._context.copies // 2 + 1:
             return options
         return replace(options, sloppy=False, level=options.level or "quorum")
 

@@ -48,15 +48,16 @@ def is_reusable(record: Record, now_ms: int, *, reuses_deleted_keys: bool) -> bo
 
 
 def may_have_successor(record: Record, latest_now_ms: int, *, reuses_deleted_keys: bool) -> bool:
-    """Return whether a key may have a later document than the dead one in ``record`` (rule 2).
+    """Return whether a key may have a later document than the one in ``record`` (rule 2).
 
     ``latest_now_ms`` is the latest time that any node's clock may show.
     """
+    if reuses_deleted_keys or record.has_expired(latest_now_ms):
+        return True
     tombstone = record.tombstone
-    return (
-        reuses_deleted_keys
-        or tombstone is None
-        or record.has_expired(latest_now_ms)
+    return tombstone is not None and (
+        # A put that missed the delete may have found the document expired.
+        tombstone.expiry_mark is not None
         or latest_now_ms >= min(tombstone.purge_at_ms, record.ends_at_ms)
     )
 
@@ -67,6 +68,22 @@ def propose_successor(wanted: Create, previous: Record) -> Proposal:
     create = replace(wanted, created_at_ms=created_at_ms, generation=previous.generation + 1)
     purge_at_ms = inf if previous.tombstone is None else previous.tombstone.purge_at_ms
     return Proposal(create, min(previous.ends_at_ms, purge_at_ms))
+
+
+def may_follow_itself(wanted: Create, previous: Record, now_ms: int) -> bool:
+    """Return whether ``previous`` may be ``wanted`` after its expiry, or a successor of that."""
+    has_expired = NEVER_EXPIRES_MS != wanted.expires_at_ms <= now_ms
+    return has_expired and previous.created_at_ms >= wanted.created_at_ms
+
+
+def are_rivals(a: Record, b: Record) -> bool:
+    """Return whether two records have different documents, of which ``merge`` discards one."""
+    return (
+        a.create is not None
+        and b.create is not None
+        and a.create != b.create
+        and not (supersedes(a, b) or supersedes(b, a))
+    )
 
 
 def is_removed_only_by_purge(record: Record) -> bool:

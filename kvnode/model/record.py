@@ -1,13 +1,14 @@
 """Records, which hold a replica's state of one document, and ``merge``, which combines them.
 
 A record contains a *create* (the document as it was written), a *tombstone* (the marker of a
-delete), or both. The records of one document are a state-based CRDT. They form a join-semilattice:
-``merge`` returns the least record that contains both of its arguments.
+delete), or both. For an id that has no key, the records are a state-based CRDT: ``merge`` returns
+the least record that contains both of its arguments. For a key, that holds only within the limits
+of rule 7.
 
 Rules
 -----
-1. ``merge`` is the only way in which a stored record changes. It is commutative, associative and
-   idempotent, so messages may be late, lost, repeated and reordered. Rule 7 has the one exception.
+1. ``merge`` is the only way in which a stored record changes. It is commutative and idempotent.
+   Without a key it is also associative, so messages may be late, lost, repeated and reordered.
 2. Of two creates, the one with the smaller (created_at_ms, checksum) wins. One id can have two
    different creates only if an idempotency key was sent to two nodes that had not seen each other's
    create.
@@ -28,22 +29,26 @@ to 5 apply within a generation.
    later document is the one with the higher generation.
 7. Generations restart at 0 once a key's record has been removed, which replicas do at different
    times. So a document that was created after another record's *end* is the later one, whatever
-   their generations are. Between such records ``merge`` is not associative: the later document
-   replaces a tombstone, but then loses to the document that the tombstone deleted. So a replica
-   keeps a tombstone until it is purged (``kvnode.replica.lifecycle``, rule 12), and the records of
-   several replicas are merged oldest first.
+   their generations are. That makes ``merge`` non-associative. Of three records, the first can beat
+   the second, the second the third, and the third the first. Replicas that keep exchanging their
+   records still agree in the end, but the winner can depend on the order of the messages. So a
+   replica keeps a tombstone until it is purged (``kvnode.replica.lifecycle``, rule 12), and the
+   records of several replicas are merged oldest first.
 8. A record ends at its purge time. Generation 0 also ends when it expires. A later generation does
    not: it hides earlier ones, which may have no TTL, so it becomes a tombstone when it expires.
 9. A key's tombstone *names* the document that it deletes, so that it cannot delete the next one.
-   An unnamed tombstone, which is all that cluster format 5 allows, belongs to generation 0 and
-   never ends.
+   An unnamed tombstone, which release 0.2 wrote, belongs to generation 0 and never ends.
+10. ``merge`` trusts that a higher generation was elected by replicas that knew the lower one. Only
+    the election can ensure that (``kvnode.coordinator.election``). Generation 0 needs no such
+    election, so several regions may each have their own. A client's delete must remove them all,
+    so its tombstone names no expiry time, and ends only at its purge time.
 
 Source: Shapiro et al., "Conflict-free Replicated Data Types", SSS 2011, section 2.2.
 """
 
 import hashlib
 from collections.abc import Iterable
-from enum import Enum
+from enum import Enum, IntEnum
 from functools import reduce
 from math import inf
 from operator import attrgetter
@@ -99,6 +104,21 @@ class Create(msgspec.Struct, frozen=True, gc=False):
         )
 
 
+class TombstoneMark(IntEnum):
+    """What a delete knew of its document, where no field of the tombstone can hold that.
+
+    The mark is the milliseconds of the tombstone's retention, which is otherwise in whole seconds.
+    Every release preserves it, and a merge keeps the mark of the later tombstone.
+    """
+
+    #: An erasure found no document.
+    BLIND = 1
+    #: The key's first document had already expired, so the delete does not hold the key.
+    EXPIRED = 2
+    #: The key's first document had a TTL that had not passed yet.
+    EXPIRING = 3
+
+
 class Tombstone(msgspec.Struct, frozen=True, gc=False):
     """The marker of a delete. The record may be purged from disk after ``purge_at_ms``."""
 
@@ -116,7 +136,7 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
         return self.created_at_ms != 0
 
     def naming(self, record: "Record | None") -> "Tombstone":
-        """Return this tombstone, named for the document of a key's ``record``.
+        """Return this tombstone, named for exactly the document of a key's ``record``.
 
         If no document is known, it names a first generation that was created just as it was
         deleted.
@@ -125,7 +145,7 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
         # A wrong clock may have dated the document after the purge time. The record must still end
         # after its creation (rule 7). Whole seconds preserve the mark of a blind tombstone.
         late_s = max(0, (document.created_at_ms - self.purge_at_ms) // 1000 + 1)
-        return Tombstone(
+        named = Tombstone(
             self.deleted_at_ms,
             self.purge_at_ms + 1000 * late_s,
             self.erased,
@@ -133,22 +153,44 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
             document.created_at_ms or self.deleted_at_ms,
             document.expires_at_ms,
         )
+        mark = document.expiry_mark if isinstance(document, Tombstone) else None
+        return named if mark is None else named.with_mark(mark)
+
+    def deleting(self, record: "Record | None") -> "Tombstone":
+        """Return this tombstone as a client's delete or take of a key's ``record`` (rule 10)."""
+        named = self.naming(record)
+        if record is None or named.generation or named.expires_at_ms == NEVER_EXPIRES_MS:
+            return named
+        has_expired = record.has_expired(self.deleted_at_ms)
+        mark = TombstoneMark.EXPIRED if has_expired else TombstoneMark.EXPIRING
+        return msgspec.structs.replace(named, expires_at_ms=NEVER_EXPIRES_MS).with_mark(mark)
+
+    def with_mark(self, mark: int) -> "Tombstone":
+        """Return this tombstone with a mark, or none for 0. It is purged under a second later."""
+        extra_ms = (mark - (self.purge_at_ms - self.deleted_at_ms)) % 1000
+        return msgspec.structs.replace(self, purge_at_ms=self.purge_at_ms + extra_ms)
+
+    @property
+    def expiry_mark(self) -> TombstoneMark | None:
+        """The mark that ``deleting`` has left in place of the document's expiry time, if any."""
+        if self.generation or self.expires_at_ms or not self.created_at_ms:
+            return None
+        return _EXPIRY_MARKS.get((self.purge_at_ms - self.deleted_at_ms) % 1000)
 
     @property
     def is_blind(self) -> bool:
         """Whether this erasing tombstone was written although no document was found.
 
         Such a tombstone still erases a copy that turns up later, but is no evidence that the
-        document existed. Its mark is a retention of whole seconds plus one millisecond, which every
-        release preserves and which wins a merge with the unmarked tombstone. A tombstone that has
-        the mark by chance only makes an erased document count as not found.
+        document existed. A tombstone that has the mark by chance only makes an erased document
+        count as not found.
         """
-        return self.erased and (self.purge_at_ms - self.deleted_at_ms) % 1000 == 1
+        return self.erased and (self.purge_at_ms - self.deleted_at_ms) % 1000 == TombstoneMark.BLIND
 
     def as_blind(self) -> "Tombstone":
-        """Return this tombstone as a blind one, which is purged less than a second later."""
-        extra_ms = (1 - (self.purge_at_ms - self.deleted_at_ms)) % 1000
-        return msgspec.structs.replace(self, purge_at_ms=self.purge_at_ms + extra_ms, erased=True)
+        """Return this tombstone as an erasing one that is blind, unless its delete saw a TTL."""
+        erased = msgspec.structs.replace(self, erased=True)
+        return erased.with_mark(self.expiry_mark or TombstoneMark.BLIND)
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
@@ -194,8 +236,13 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
     def has_expired(self, now_ms: int) -> bool:
         """Return whether the document's TTL has passed, and no delete came before that."""
-        until_ms = now_ms if self.tombstone is None else self.tombstone.deleted_at_ms
-        return NEVER_EXPIRES_MS != self.expires_at_ms <= until_ms
+        tombstone = self.tombstone
+        if tombstone is None:
+            return NEVER_EXPIRES_MS != self.expires_at_ms <= now_ms
+        return (
+            NEVER_EXPIRES_MS != self.expires_at_ms <= tombstone.deleted_at_ms
+            or tombstone.expiry_mark is TombstoneMark.EXPIRED
+        )
 
     def status(self, now_ms: int) -> Status:
         """Return DELETED if the record has a tombstone or its TTL has passed, else ACTIVE."""
@@ -208,6 +255,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 
 _UNKNOWN_DOCUMENT: Final = Tombstone(0, 0)
+_EXPIRY_MARKS: Final = {int(mark): mark for mark in (TombstoneMark.EXPIRED, TombstoneMark.EXPIRING)}
 
 
 class VersionSeenByClient(msgspec.Struct, frozen=True, gc=False):

@@ -83,11 +83,11 @@ struct Tombstone {
   // The document that a named tombstone deletes. All three are 0 in any other.
   uint64_t generation = 0, created_at_ms = 0, expires_at_ms = 0;
 
-  // Returns whether this tombstone is for exactly this document.
+  // Returns whether this tombstone is for this document. A client's delete may omit its expiry.
   bool Deletes(const Create& create) const {
     return generation == create.generation &&
-           (created_at_ms == 0 ||
-            (created_at_ms == create.created_at_ms && expires_at_ms == create.expires_at_ms));
+           (created_at_ms == 0 || (created_at_ms == create.created_at_ms &&
+                                   (expires_at_ms == 0 || expires_at_ms == create.expires_at_ms)));
   }
 };
 

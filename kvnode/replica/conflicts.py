@@ -91,10 +91,7 @@ class IdempotencyConflictLog:
         for key, value in scan_prefix_skipping_corruption(
             self._engine, IDEMPOTENCY_CONFLICT_PREFIX
         ):
-            number, conflict = (
-                number_after_key_prefix(key),
-                IdempotencyConflict(*_CONFLICT_ROW.unpack(value)),
-            )
+            number, conflict = number_after_key_prefix(key), decode_conflict_row(value)
             is_erased = value == _encode_conflict_row(number, without_fingerprints(conflict))
             self._add(number, without_fingerprints(conflict) if is_erased else conflict)
             self._next_row_number = number + 1
@@ -156,6 +153,10 @@ class IdempotencyConflictLog:
     def _add(self, number: int, conflict: IdempotencyConflict) -> None:
         self._conflicts_by_row_number[number] = conflict
         self._deduplication_keys[conflict.deduplication_key] = None
+
+
+def decode_conflict_row(row: bytes) -> IdempotencyConflict:
+    return IdempotencyConflict(*_CONFLICT_ROW.unpack(row))
 
 
 def _encode_conflict_row(number: int, conflict: IdempotencyConflict) -> bytes:

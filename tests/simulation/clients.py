@@ -134,6 +134,7 @@ class Clients:
             return keys.put(new, quorums, *how)
 
         options = quorums.create_only if create_only else quorums.write
+        how["reuses_everywhere"] = options.reuses_key_in_each_region
         return await self._request_by_key(call, Kind.CREATE, via, key, options, new=new, **how)
 
     async def get(self, via, key, quorums, **how):
@@ -208,6 +209,7 @@ class Clients:
         erases=False,
         key=None,
         if_match=None,
+        reuses_everywhere=False,
     ):
         """Send a request, and record it with its answer. Raises StoreError or NoAnswer."""
         options_of = ReadOptions if kind is Kind.READ else WriteOptions
@@ -215,6 +217,7 @@ class Clients:
         operation = self._invoke(kind, via, options, timeout_s)
         operation.document_id, operation.erases = document_id, erases
         operation.key, operation.by_key, operation.if_match = key, key is not None, if_match
+        operation.reuses_everywhere = reuses_everywhere
         if new is not None:
             operation.content, operation.key = content_as_bytes(new.content).decode(), new.key
             operation.ttl_s, operation.create_only = new.ttl_s, new.fail_if_key_exists
@@ -238,6 +241,8 @@ class Clients:
                 operation.document_id = masked(answer.document_id, tenant)
                 answer = msgspec.structs.replace(answer, document_id=operation.document_id)
                 self._tenant_by_id[operation.document_id] = tenant
+            if reuses_everywhere and answer.stored_document.generation:
+                operation.options = replace(options, sloppy=False, quorum_in_each_region=True)
             operation.answer = answer
             self._on_success(operation)
             return answer

@@ -32,6 +32,7 @@ from tests.simulation.cluster import DOCS, REGION, settings_of
 from tests.simulation.conditions import conditions_of
 from tests.simulation.convergence import converge, delivered, ended, fenced, level
 from tests.simulation.flow import WINDOW_BYTES
+from tests.simulation.interruptions import InterruptedElections
 from tests.simulation.loop import TEST, Order
 from tests.simulation.nemesis import (
     BrokenLink,
@@ -135,6 +136,7 @@ def _faults(cluster, plan, chance):
         "broken_link": BrokenLink,
         "region_faults": RegionNemesis,
         "failover": Failover,
+        "interruptions": InterruptedElections,
         "returns": Returns,
         "layouts": PhaseNemesis,
         "copies": PhaseNemesis,

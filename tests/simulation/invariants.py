@@ -38,12 +38,14 @@ from math import inf
 import msgspec
 
 from kvnode.model.record import NEVER_EXPIRES_MS, Record, merge, presumes_purge_of, supersedes
+from kvnode.replica.conflicts import decode_conflict_row
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
 from kvnode.replica.outbox import CURSOR_ROW, ENTRY_ROW
 from kvnode.replica.votes import decode_vote
 from kvnode.state.cluster_state import decode_incarnations
 from kvnode.storage.keys import (
+    IDEMPOTENCY_CONFLICT_PREFIX,
     document_id_of,
     hint_key,
     hint_target_of,
@@ -115,6 +117,8 @@ class DiskWatch:
         #: By node and id, its former tombstones, each with the latest time on any clock at its end.
         self._replaced_tombstones = {}
         self.purged_tombstones_s = {}
+        #: The id and the loser's creation time of each conflict that a node has listed.
+        self.listed_conflicts = set()
         #: (machine, from, until) for each time that a clock was wrong (``clocks``).
         self.wrong_clocks = []
         #: By machine, since when a fault has kept its clock ahead.
@@ -209,6 +213,9 @@ class DiskWatch:
                 # To erase a range, LevelDB's engine may write its first key, which is no hint.
                 case b"h" if len(key) > 1:
                     self._hint_changed(disk, key, before, changes)
+                case prefix if prefix == IDEMPOTENCY_CONFLICT_PREFIX and value:
+                    conflict = decode_conflict_row(value)
+                    self.listed_conflicts.add((conflict.document_id, conflict.lost_created_at_ms))
                 case b"f" if value is not None:
                     self._purge_state_changed(disk, key, decode_purge_state(value))
                 # Erasing an entry's content is no new write, and the entry may be in flight.

@@ -22,7 +22,6 @@ from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.storage.keys import KEY_VOTE_PREFIX, document_id_of, record_key
 from tests.simulation.atlas import readable
 from tests.simulation.checker.history import Kind, NoAnswer, Violation
-from tests.simulation.checker.known import Known
 from tests.simulation.cluster import DOCS
 from tests.simulation.invariants import BOUNDS
 from tests.simulation.ports import START_MS
@@ -92,9 +91,8 @@ def _judge_stuck(cluster, operation):
     reason = str(operation.answer)
     if operation.kind is Kind.CREATE and "that erasure" in reason:
         return cluster.erasers.receipts.judge_blocked(operation.content, reason)
-    known = Known.EXPIRED_KEY_BLOCKED if "stele clocks --confirm" in reason else None
     what = f"still fails after {_RETRIED_S:g} s without a fault"
-    return [Violation.of("I36", what, operation, known)]
+    return [Violation.of("I36", what, operation)]
 
 
 async def _attempt(cluster, request):

@@ -44,6 +44,7 @@ SHARES = {
     # The cluster. With "purges", retention times are seconds. With "drain", the history lasts until
     # every deleted document has left every disk.
     "regions": 0.22,
+    "three_regions": 0.05,
     "more_nodes": 0.2,
     "purges": 0.6,
     "drain": 0.15,
@@ -60,12 +61,14 @@ SHARES = {
     "returns": 0.05,
     "region_faults": 0.5,
     "failover": 0.5,
+    "interruptions": 0.3,
     "gone": 0.2,
     "twice": 0.05,
     "long": 0.1,
 }
 _CLIENTS = {"documents", "keys", "sessions"}
 _NEEDS = dict.fromkeys(("each_quorum", "region_faults", "failover", "gone"), "regions")
+_NEEDS |= {"three_regions": "regions", "interruptions": "regions"}
 _NEEDS |= {"drain": "purges", "long": "purges", "redis": "keys", "absences": "disks"}
 _NEEDS["subject_reads"] = "erasures"
 _LASTING = {"disks", "gone", "clocks", "returns", "layouts", "copies", "purges", "regions"}
@@ -101,6 +104,9 @@ PRESETS = {
     "copies": _NO_SPECIAL | {"copies": 1},
     "clocks": _NO_SPECIAL | {"clocks": 1, "documents": 1, "purges": 0.8},
     "erasures": {"erasures": 1, "hints_alone": 0},
+    "reuse": _NO_SPECIAL
+    | {"keys": 1, "regions": 1, "documents": 0, "sessions": 0, "each_quorum": 0, "redis": 0.2}
+    | {"three_regions": 0.25, "interruptions": 0.6, "purges": 0.8, "long": 0.2, "transient": 0.4},
 }
 
 
@@ -120,6 +126,7 @@ def features_of(kind, seed, **shares):
 def draw_settings(features, chance):
     """Return the settings of a small cluster that suits the features."""
     regions = chance.choice(["ab"] * 7 + ["abc"]) if "regions" in features else "a"
+    regions = "abc" if "three_regions" in features else regions
     more = {"a": [4, 4, 5, 6], "ab": [4], "abc": [3]}[regions]
     nodes = chance.choice(more if "more_nodes" in features else [3])
     spares, copies = chance.choice([1, 1, 2]) * ("layouts" in features), 3

@@ -28,6 +28,7 @@ from tests.simulation.ablations import (
     receipts,
     regions,
     requests,
+    reuse,
     sessions,
     stale_reads,
     subject_api,
@@ -37,7 +38,8 @@ from tests.simulation.ablations import (
 #: The modules that register ablations when they are imported.
 REGISTERED = (
     *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
-    *(exports, applications, subject_api, keys, receipts, final_search, copies, formats),
+    *(exports, applications, subject_api, keys, reuse, receipts, final_search),
+    *(copies, formats),
     *(stale_reads, test_backup, test_backup_generations, test_crash_points, test_leveldb),
     *(test_erasing_generations, test_client_deletes, test_backup_forgetting),
 )

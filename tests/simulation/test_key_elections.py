@@ -590,15 +590,15 @@ async def test_only_an_expired_key_is_reusable_by_default(cluster):
 
 
 @simulated(FIVE)
-async def test_document_is_not_replaced_because_the_clocks_have_jumped_past_its_expiry(cluster):
-    key = Key(cluster)
+async def test_key_is_free_once_reads_find_it_expired_after_a_jump_of_all_clocks(cluster):
+    """A paused virtual machine looks the same, and must not block its keys for hours."""
+    key, started_s = Key(cluster), cluster.now_s()
     await key.set(A1, "first", ttl_s=3600)
     jump(cluster, 2 * HOUR_S)
     await asyncio.sleep(NOTICED_S)
-    assert await key.set(A1, "second") == "unavailable"
-    jump(cluster, -2 * HOUR_S)
-    await asyncio.sleep(NOTICED_S)
-    assert await key.get(A1) == "first"
+    assert await key.get(A1) is None
+    assert await key.set(A1, "second") == "created"
+    cluster.watch.wrong_clocks += [(name, started_s, cluster.now_s()) for name in cluster.machines]
 
 
 @simulated(FIVE)

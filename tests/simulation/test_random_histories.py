@@ -14,12 +14,10 @@ import pytest
 from kvnode.replica.hints import Hints
 from kvnode.services.removal.purge import TombstonePurger
 from kvnode.topology.watching import SMALL_CLUSTER_NODES_MAX
-from tests.simulation.checker.known import Known, KnownFault
 from tests.simulation.histories import (
     check_history,
     course_of,
     large_history,
-    random_history,
 )
 from tests.simulation.run import each_seed
 from tests.simulation.sometimes import (
@@ -29,7 +27,7 @@ from tests.simulation.sometimes import (
     met_with_tokens,
     met_with_words,
 )
-from tests.simulation.swarm import PRESETS, SHARES
+from tests.simulation.swarm import PRESETS
 
 ROOT = Path(__file__).parents[2]
 _PRINT_DIGEST = (
@@ -44,29 +42,6 @@ _PRINT_DIGEST = (
 def test_invariants_hold_under_random_faults(kind, seed):
     # Presets with the same seed would share most of their features.
     check_history(kind, seed + 1000 * list(PRESETS).index(kind))
-
-
-_FEW = dict.fromkeys(SHARES, 0)
-_REUSE = _FEW | {"keys": 1, "regions": 1, "failover": 1}
-#: For each fault, the features that it needs and a seed that has found it.
-_SEARCHES = {
-    Known.EXPIRED_VALUE_WINS: (_REUSE, 9),
-    Known.VOID_DELETE: (_REUSE, 1),
-}
-#: A change of timing gives each seed another history, so the search goes on to further seeds.
-_SEARCHED_SEEDS = 80
-
-
-@pytest.mark.xfail(raises=KnownFault, strict=True, reason="the product has this fault")
-@pytest.mark.parametrize("fault", _SEARCHES, ids=lambda fault: fault.name)
-def test_no_random_history_hits_the_fault(fault):
-    features, first = _SEARCHES[fault]
-    for seed in range(first, first + _SEARCHED_SEEDS):
-        try:
-            random_history("all", seed, **features)
-        except KnownFault as found:
-            if fault in found.faults:
-                raise
 
 
 @pytest.mark.long

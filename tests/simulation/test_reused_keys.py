@@ -106,7 +106,7 @@ def test_delete_on_a_stale_replica_removes_the_latest_generation(freed_by):
 
 
 @simulated()
-async def test_downtime_delays_only_the_reuse_of_keys_that_were_set_before_it(cluster):
+async def test_downtime_blocks_no_expired_key(cluster):
     quorums = object_quorums(cluster.settings)
     # Each node saves its first clock checkpoint.
     await asyncio.sleep(65)
@@ -117,7 +117,4 @@ async def test_downtime_delays_only_the_reuse_of_keys_that_were_set_before_it(cl
     await cluster.put("a1", KEY, "first", quorums, ttl_s=1)
     await asyncio.sleep(6)
     await cluster.put("a1", KEY, "second", quorums)
-    with pytest.raises(StoreError, match="clocks --confirm"):
-        await cluster.put("a1", "earlier", "too soon", quorums)
-    await asyncio.sleep(100 + 60)
     await cluster.put("a1", "earlier", "after", quorums)

@@ -159,11 +159,11 @@ def test_core_merges_each_kind_of_delete_as_python_does(erased, attributes):
         for created_ms, ends_ms, generation in product((10**12, 10**14), (0, 10**15), (0, 2))
     ]
     tombstone = Tombstone(10**12 + 1, 10**13, erased)
-    for document, named in product(documents, [None, *documents]):
-        deletion = Record(tombstone=tombstone.naming(named) if named else tombstone)
+    namings = tombstone.naming, tombstone.deleting
+    for document, named, naming in product(documents, [None, *documents], namings):
+        deletion = Record(tombstone=naming(named) if named else tombstone)
         whole, single = Merged(CONDITIONS[0]), Merged(CONDITIONS[0])
         for side, merge in ((whole, whole.merge_all), (single, single.merge_each)):
-            side.replica.format5_votes.cast(KEYED, bytes(16), counts=False)
             side.merge_each([(KEYED, encode(KEYED, document))], None)
             side.loop.run_all()
             side.answers.clear()

@@ -16,7 +16,6 @@ from scripts.exemptions import Exemptions
 from tests.simulation.checker import generations
 from tests.simulation.checker.generations import judge_converged_generations, judge_generations
 from tests.simulation.checker.history import Kind, Operation
-from tests.simulation.checker.known import Known
 from tests.simulation.invariants import BOUNDS
 
 ID = bytes(16)
@@ -75,6 +74,7 @@ def evidence_of(steps, *, reuses=True, purged=None, wrong_clocks=()):
         wrong_clocks=wrong_clocks,
         first_fault_s=100,
         level_s=inf,
+        listed_conflicts=set(),
         exempt=Exemptions(),
         away_between=lambda *_: [],
         atlas=SimpleNamespace(destroyed_since=lambda *_: 0, lost={}),
@@ -168,9 +168,7 @@ LOST_IN_B = read(40, via="b1")
 VERDICTS = {
     "conflict": [put(X), IN_B, LOST_IN_B],
     "unseen_delete": [put(BRIEF), delete(1, BRIEF), IN_B, LOST_IN_B],
-    Known.EXPIRED_VALUE_WINS: [put(BRIEF), put(document(b"y", 5, 1, ttl_s=1)), IN_B, LOST_IN_B],
-    Known.LATER_VALUE_WINS: [IN_B, put(document(b"y", 25, 1)), LOST_IN_B],
-    Known.VOID_DELETE: [put(BRIEF), put(Y), delete(11, BRIEF, via="b1"), read(15, Y, via="b1")],
+    "regional_reuse": [put(BRIEF), put(Y), delete(11, BRIEF, via="b1"), read(15, Y, via="b1")],
     # A first document that had expired explains nothing.
     None: [put(BRIEF), IN_B, LOST_IN_B],
 }
@@ -181,6 +179,36 @@ def test_loss_between_regions_is_a_violation_unless_it_is_a_counted_exemption(ve
     evidence = evidence_of(steps)
     found = [one.known for one in judge_generations([op for op, _ in steps], evidence)]
     assert [*found, *evidence.exempt.counts] == [verdict]
+
+
+def by_default(create):
+    """Return a put that has reused its key without choosing a level."""
+    operation, stores = put(create, reuses_everywhere=True)
+    return replace(
+        operation, options=replace(operation.options, quorum_in_each_region=True)
+    ), stores
+
+
+@pytest.mark.parametrize(
+    ("steps", "invariants"),
+    [
+        ([put(BRIEF), by_default(document(b"y", 5, 1, ttl_s=1)), IN_B, LOST_IN_B], {"I1"}),
+        ([IN_B, by_default(document(b"y", 25, 1)), LOST_IN_B], {"I1", "I9"}),
+        ([put(BRIEF), by_default(Y), delete(11, BRIEF, via="b1"), read(15, Y, via="b1")], {"I3"}),
+    ],
+    ids=["an expired value wins", "a later value wins", "a delete is void"],
+)
+def test_reuse_at_the_default_level_has_no_exemption_between_regions(steps, invariants):
+    assert broken(steps) == invariants
+
+
+@pytest.mark.parametrize(("is_listed", "invariants"), [(True, []), (False, ["I42"])])
+def test_discarded_rival_must_be_listed_as_a_conflict(is_listed, invariants):
+    steps = [put(X), IN_B]
+    evidence = evidence_of(steps)
+    evidence.listed_conflicts = {(ID, ms(20))} if is_listed else set()
+    found = judge_converged_generations([op for op, _ in steps], [Record(X)], evidence, 50)
+    assert [violation.invariant for violation in found] == invariants
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from kvnode.replica.partition_states import PartitionStates
 from kvnode.replica.watermarks import Watermarks
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator, Search
 from kvnode.services.removal.sweep import Sweep
-from tests.simulation import test_clocks, test_receipts, test_reused_keys
+from tests.simulation import test_clocks, test_receipts
 from tests.simulation.ablations import ablation, instead, played
 from tests.simulation.clocks import HOUR_S
 
@@ -36,9 +36,6 @@ _WATERMARKS = partial(
     test_clocks.test_future_replication_watermarks_are_rewound_after_the_clocks_are_corrected, 0
 )
 _NEW_DISK = partial(test_clocks.test_wiped_node_removes_no_data_during_an_unconfirmed_clock_jump, 0)
-_DOWNTIME = partial(
-    test_reused_keys.test_downtime_delays_only_the_reuse_of_keys_that_were_set_before_it, 0
-)
 _WRONG_START = partial(
     test_clocks.test_a_node_that_starts_with_a_wrong_clock_is_never_ready, 0, 5 * HOUR_S, wiped=True
 )
@@ -152,18 +149,6 @@ def future_watermarks_kept(patch):
     """Watermarks in the future are not rewound after the clocks are corrected."""
     patch.setattr(Outbox, "reset_future_timestamps", lambda *_: None)
     patch.setattr(Watermarks, "reset_future_timestamps", lambda *_: None)
-
-
-@instead(ClockGuard, "earliest_possible_end_of_period_ms", "may not have expired", _DOWNTIME)
-def downtime_delays_later_keys(self, _):
-    """A key that was set after a downtime cannot be reused until that downtime is confirmed."""
-    return self.earliest_possible_now_ms()
-
-
-@instead(ClockGuard, "earliest_possible_end_of_period_ms", "DID NOT RAISE", _DOWNTIME)
-def downtime_frees_earlier_keys(self, _):
-    """A key expires during a downtime, which may have been a jump of the clocks."""
-    return self.wall_ms()
 
 
 @instead(

@@ -318,16 +318,6 @@ def a_session_proves_that_a_key_has_no_value(self, document_id, entry):
         raise DocumentDeleted
 
 
-@instead(
-    KeyElection,
-    "_require_certain_expiry",
-    "'created' == 'unavailable'",
-    _scenario("document_is_not_replaced_because_the_clocks_have_jumped_past_its_expiry"),
-)
-def keys_freed_by_a_clock_jump(*_):
-    """A document that has not really expired is replaced."""
-
-
 @ablation("voted twice", partial(units.test_replica_votes_once_for_the_take_of_a_generation, False))
 def replicas_vote_twice_for_a_generation(patch):
     original = reservations._Reservation

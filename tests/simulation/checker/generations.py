@@ -18,9 +18,11 @@ I36  No key is blocked. A put is told that its key was deleted only if that happ
 I38  A put is told that its key has a value only if another request's document may have been live.
 I40  A request creates at most one document. With I34, no value is taken twice.
 I41  A delete removes no document that was sent after its response, or that fails its condition.
+I42  An acknowledged document that is discarded for a rival is listed as a conflict.
 
 Until the replicas have converged, I1, I3 and I9 need requests that *meet*: both use a majority, in
-a common region. A session gives I1 and I3 at any level. ``scripts.exemptions`` has all exceptions.
+a common region. A put that reuses its key uses every region, unless it has chosen a level. A
+session gives I1 and I3 at any level. ``scripts.exemptions`` has all exceptions.
 """
 
 from itertools import combinations, product
@@ -49,7 +51,7 @@ def judge_converged_generations(operations, held, evidence, now_s):
         copies = [record for record in held if record and record.create == document.create]
         live = [record for record in copies if not record.tombstone]
         if document.writes and len(live) < len(held):
-            yield from key.loss("I1", f"lost: {document.writes[0]}", now_s, document)
+            yield from key.loss("I1", f"lost: {document.writes[0]}", now_s, document, is_final=True)
         for op in document.removals:
             if live and now_s < document.expires_s:
                 what = f"{document} is not deleted everywhere: {op}"
@@ -65,9 +67,11 @@ def is_expiry(tombstone):
 
 
 def names(tombstone, create):
-    """Whether a tombstone was written for exactly this document."""
-    fields = ("generation", "created_at_ms", "expires_at_ms")
-    return all(getattr(tombstone, field) == getattr(create, field) for field in fields)
+    """Whether a tombstone was written for exactly this document. It may omit the expiry time."""
+    is_same = all(
+        getattr(tombstone, f) == getattr(create, f) for f in ("generation", "created_at_ms")
+    )
+    return is_same and tombstone.expires_at_ms in (0, create.expires_at_ms)
 
 
 def _shown(operation):
@@ -89,6 +93,12 @@ class _Document:
         self.created_s = (create.created_at_ms - bounds.start_ms) / 1000
         self.expires_s = ((create.expires_at_ms or inf) - bounds.start_ms) / 1000
         self.is_weak = any(op.options.quorum <= bounds.copies // 2 for op in self.origins)
+        #: Whether its election has needed every region, as the default for a reused key.
+        self.is_global = self.generation > 0 and all(
+            op.reuses_everywhere or op.options.quorum_in_each_region for op in self.origins
+        )
+        #: Whether a caller that has chosen a level has set it as a later generation in one region.
+        self.is_regional_reuse = self.generation > 0 and not self.is_global
         #: The operations that returned or acknowledged it, and the creates among them.
         self.witnesses, self.writes = [], []
         #: The acknowledged deletes and takes after which it must be gone.
@@ -146,26 +156,72 @@ class _Key:
     def violation(self, invariant, what, known=None):
         yield Violation(invariant, what, self.document_id, known=known)
 
-    def loss(self, invariant, what, at_s, *documents):
-        """Yield a violation unless one of the documents may have ended by this time."""
+    def loss(self, invariant, what, at_s, *documents, is_final=False):
+        """Yield a violation unless one of the documents may have ended by this time.
+
+        Args:
+            is_final: Whether the replicas have discarded a document, and not only missed it.
+        """
         if any(document.may_end_s <= at_s for document in documents):
             return
-        if not any(self._is_exempt_loss(document, at_s) for document in documents):
-            known = (fault for one in documents for fault in self._known_losses(one, at_s))
-            yield from self.violation(invariant, what, next(known, None))
+        if any(self._is_exempt_loss(one, at_s, is_final=is_final) for one in documents):
+            return
+        if any(self._winners(one, at_s) for one in documents):
+            invariant, what = "I42", f"no conflict is listed: {what}"
+        is_overruled = any(
+            rival.generation >= document.generation and self._was_gone(rival, document)
+            for document in documents
+            for rival in self._rivals(document, at_s)
+        )
+        yield from self.violation(
+            invariant, what, Known.RETURNING_REGION_WINS if is_overruled else None
+        )
 
-    def _is_exempt_loss(self, document, at_s):
-        rivals = [
-            rival for rival in self._rivals(document, at_s) if not self._was_gone(rival, document)
-        ]
+    def _is_exempt_loss(self, document, at_s, *, is_final):
+        rivals = self._present_rivals(document, at_s)
+        is_listed = (
+            self.document_id,
+            document.create.created_at_ms,
+        ) in self.evidence.listed_conflicts
         return self.exempt(
-            conflict=any(one.created_s <= document.created_s < one.expires_s for one in rivals),
+            conflict=any(
+                is_listed
+                or not (is_final and document.writes)
+                or winner.create.content == document.create.content
+                for winner in self._winners(document, at_s)
+            ),
             unseen_delete=any(
                 stored_s <= at_s and self._is_unseen(op, document, rivals)
                 for op, stored_s in self._deletes_stored(document)
             ),
             weak_write=document.is_weak and any(r.generation > document.generation for r in rivals),
+            regional_reuse=any(
+                rival.generation >= max(document.generation, 1)
+                and (rival.is_regional_reuse or document.is_regional_reuse)
+                and any(self._are_apart(*pair) for pair in product(rival.origins, document.origins))
+                for rival in rivals
+            ),
             destroyed_copies=any(map(self.is_destroyed_since, document.origins)),
+            early_reuse=self._is_replaced_by_wrong_clocks(document, at_s),
+        )
+
+    def _winners(self, document, at_s):
+        """Return the earlier rivals of a document's generation that were live at its creation."""
+        return [
+            rival
+            for rival in self._present_rivals(document, at_s)
+            if rival.generation == document.generation
+            and rival.created_s <= document.created_s < rival.expires_s
+        ]
+
+    def _is_replaced_by_wrong_clocks(self, document, at_s):
+        """Whether several wrong clocks have taken a document for expired, and reused its key."""
+        return any(
+            sum(op.meets_wrong_clock([span]) for span in self.evidence.wrong_clocks) > 1
+            for later in self.documents.values()
+            if later.generation > document.generation and later.stored_s <= at_s
+            if later.created_s + self.bounds.clock_error_s >= document.expires_s
+            for op in later.origins
         )
 
     def _is_unseen(self, delete, document, rivals):
@@ -177,17 +233,8 @@ class _Key:
             or any(r.generation == document.generation and _may_remove(delete, r) for r in rivals)
         )
 
-    def _known_losses(self, document, at_s):
-        for rival in self._rivals(document, at_s):
-            if rival.generation >= document.generation and self._was_gone(rival, document):
-                yield Known.RETURNING_REGION_WINS
-            elif rival.generation >= max(document.generation, 1) and any(
-                self._are_apart(*pair) for pair in product(rival.origins, document.origins)
-            ):
-                if rival.expires_s <= document.created_s:
-                    yield Known.EXPIRED_VALUE_WINS
-                elif rival.generation > document.generation:
-                    yield Known.LATER_VALUE_WINS
+    def _present_rivals(self, document, at_s):
+        return [one for one in self._rivals(document, at_s) if not self._was_gone(one, document)]
 
     def _rivals(self, document, at_s):
         """Return the documents so far whose elections did not meet that of a document."""
@@ -197,28 +244,26 @@ class _Key:
     def _was_gone(self, rival, document):
         """Whether a rival is from a region that was declared gone when a document was elected."""
         gone = self.evidence.away_between(document.sent_s, document.stored_s)
-        return all(op.options.quorum_in_each_region for op in document.origins) and all(
+        is_global = all(op.options.quorum_in_each_region for op in document.origins)
+        return (is_global or document.is_global) and all(
             self.bounds.region_of.get(op.via) in gone for op in rival.origins
         )
 
     def survival(self, invariant, what, document, proof):
         """Yield a violation for a document that has outlived the proof of its end."""
-        if not self.exempt(destroyed_copies=self.is_destroyed_since(proof)):
-            yield from self.violation(invariant, what, self.known_survival(document, proof))
+        if not self.exempt(
+            destroyed_copies=self.is_destroyed_since(proof),
+            regional_reuse=self.is_unknown_to(proof, document),
+        ):
+            yield from self.violation(invariant, what)
 
-    def known_survival(self, document, delete):
-        if delete.kind is not Kind.DELETE or not (tombstone := delete.answer.record.tombstone):
-            return None
-        writes = [write for write in document.writes if delete.follows(write)]
-        # Hints may have made up the delete's quorum.
-        is_strong = delete.counted > self.bounds.copies // 2
-        if not writes or (is_strong and any(self._overlaps_quorum(delete, one) for one in writes)):
-            return None
-        if tombstone.generation < document.generation:
-            is_apart = all(self._are_apart(delete, write) for write in writes)
-            return Known.VOID_DELETE if is_apart else Known.VOID_WEAK_DELETE
-        has_ended = 0 < tombstone.expires_at_ms <= document.create.created_at_ms
-        return Known.DELETE_ENDS_WITH_TTL if has_ended else None
+    def is_unknown_to(self, delete, document):
+        """Whether a delete has missed a document that had reused its key in another region only."""
+        return (
+            delete.kind is Kind.DELETE
+            and document.is_regional_reuse
+            and all(self._are_apart(delete, origin) for origin in document.origins)
+        )
 
     # Faults -------------------------------------------------------------------------------
 
@@ -252,7 +297,16 @@ class _Key:
 
     def compete(self, one, other):
         """Whether the elections of two documents meet, so that they can't conflict."""
-        return all(self.meet(*pair) for pair in product(one.origins, other.origins))
+        return all(
+            self.meet(*pair) or self._meet_by_reuse(one, other, *pair)
+            for pair in product(one.origins, other.origins)
+        )
+
+    def _meet_by_reuse(self, one, other, *origins):
+        """Whether a reuse has needed every region, which only a successful operation shows."""
+        if not (one.is_global or other.is_global) or one.is_weak or other.is_weak:
+            return False
+        return not any(self.evidence.away_between(op.invoked_s, op.answered_s) for op in origins)
 
     def must_see(self, op, earlier, *, reads_majority=False):
         """Whether an operation must reflect what an earlier one has written or returned.
@@ -303,6 +357,13 @@ class _Key:
         )
         return [proof for proof in (*document.removals, *successors) if self.must_see(op, proof)]
 
+    def expiry_ms_of_deleted(self, tombstone):
+        """Return when the document expires for which a tombstone was written."""
+        named = (
+            create.expires_at_ms or inf for create in self.documents if names(tombstone, create)
+        )
+        return tombstone.expires_at_ms or max(named, default=inf)
+
     def has_expired(self, document, op):
         """Whether a document had expired on every correct clock when an operation started."""
         return op.invoked_s > document.expires_s + self.bounds.clock_error_s
@@ -333,12 +394,7 @@ def _creations(key):
         documents = [one for one in key.documents.values() if one.create.content == content]
         if documents and len(documents) > len(origins := documents[0].origins):
             what = f"{', '.join(map(str, documents))} are from one request: {origins[0]}"
-            is_resent = any(op.via == "docs" and not op.acknowledged for op in origins)
-            has_expired = (
-                documents[0].expires_s <= documents[-1].stored_s + key.bounds.clock_error_s
-            )
-            known = Known.PUT_STORED_TWICE if is_resent and has_expired else None
-            yield from key.violation("I40", what, known)
+            yield from key.violation("I40", what)
 
 
 def _overlaps(key):
@@ -346,7 +402,7 @@ def _overlaps(key):
         both_s = max(one.stored_s, other.stored_s)
         if both_s < min(one.may_end_s, other.may_end_s) and key.compete(one, other):
             what = f"{one} and {other} are both live at {both_s:.4f} s: {other.origins[0]}"
-            yield from key.loss("I9", what, both_s, one, other)
+            yield from key.loss("I9", what, both_s, one, other, is_final=True)
 
 
 def _deletions(key):
@@ -422,17 +478,19 @@ def _lost_put(key, put):
     if not all(proofs[document] for document in unexpired) or key.exempt(
         wrong_clock=key.has_wrong_clock(put) and not all(proofs.values()),
         destroyed_copies=any(all(map(key.is_destroyed_since, proofs[one])) for one in unexpired),
+        regional_reuse=any(
+            all(key.is_unknown_to(proof, one) for proof in proofs[one]) for one in unexpired
+        ),
     ):
         return
-    faults = [[key.known_survival(one, proof) for proof in proofs[one]] for one in unexpired]
-    yield from key.violation("I38", what, next((each[0] for each in faults if all(each)), None))
+    yield from key.violation("I38", what)
 
 
 def _is_held_by_delete(key, put):
     """Whether a put may have found a document that was deleted before its expiry."""
     return not key.bounds.reuses_deleted_keys and any(
         at_s <= put.answered_s
-        and tombstone.deleted_at_ms < (tombstone.expires_at_ms or inf)
+        and tombstone.deleted_at_ms < key.expiry_ms_of_deleted(tombstone)
         and not any(
             key.must_see(put, write) and not key.is_destroyed_since(write)
             for later in key.documents.values()

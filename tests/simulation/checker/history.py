@@ -59,6 +59,8 @@ class Operation(msgspec.Struct, eq=False):
     #: Whether it went through ``KeyService``, like requests to ``/objects`` and the Redis port.
     by_key: bool = False
     create_only: bool = False
+    #: Whether it is a put that has chosen no level, and so needs every region to reuse its key.
+    reuses_everywhere: bool = False
     #: The content that a conditional delete requires.
     if_match: str | None = None
     #: Whether it drops the content: a take, or an erasing delete.

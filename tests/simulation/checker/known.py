@@ -9,14 +9,7 @@ from enum import Enum
 
 
 class Known(Enum):
-    EXPIRED_VALUE_WINS = "an expired value from another region destroys a key's live value"
-    LATER_VALUE_WINS = "a later value from another region destroys a key's live value"
     RETURNING_REGION_WINS = "a region that was declared gone overrules the regions that stayed"
-    VOID_DELETE = "a delete misses a reused key's value that another region has acknowledged"
-    VOID_WEAK_DELETE = "a delete below a majority misses a reused key's value"
-    DELETE_ENDS_WITH_TTL = "a tombstone stops working when the TTL of its first document passes"
-    PUT_STORED_TWICE = "a separate document service repeats a slow put, which follows itself"
-    EXPIRED_KEY_BLOCKED = "an expired key cannot be set after all nodes were down"
 
 
 class KnownFault(Exception):

@@ -244,7 +244,7 @@ _RACES = {
 _KEY_TTLS_S = (1, 1, 2, 2, 4, None)
 #: How often a client sends a put that keeps failing.
 _PUT_ATTEMPTS = 2
-#: Of this many keys, one is written with W=1.
+#: Of this many keys, one is written with W=1, and one at the regional level ``quorum``.
 _KEYS_PER_WEAK_KEY = 7
 
 
@@ -325,6 +325,8 @@ class KeyClients(Trouble):
         settings = self._cluster.machines[via].settings_in_effect
         if index % _KEYS_PER_WEAK_KEY == _KEYS_PER_WEAK_KEY - 1:
             return object_quorums(settings, DEFAULT_CONSISTENCY._replace(w=1))
+        if index % _KEYS_PER_WEAK_KEY == _KEYS_PER_WEAK_KEY // 2:
+            return object_quorums(settings, DEFAULT_CONSISTENCY._replace(consistency="quorum"))
         is_redis = self._chance.random() < self._redis_share
         return redis_quorums(settings) if is_redis else object_quorums(settings)
 

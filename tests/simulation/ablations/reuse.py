@@ -1,0 +1,139 @@
+"""Ablations for the reuse of keys across regions, and for deletes that must not miss a document."""
+
+from functools import partial
+
+from msgspec.structs import replace
+
+import kvnode.client
+from docservice import generations
+from kvnode.clocks.guard import ClockGuard
+from kvnode.coordinator import election, handlers
+from kvnode.coordinator.election import KeyElection
+from kvnode.coordinator.keyed import IdempotentCreates
+from kvnode.coordinator.write_starter import WriteStarter
+from kvnode.model.record import Tombstone, TombstoneMark
+from tests.simulation import test_clocks_at_start
+from tests.simulation import test_reuse_across_regions as scenarios
+from tests.simulation.ablations import ablation, instead, played
+
+
+def _scenario(name, **parameters):
+    return partial(getattr(scenarios, f"test_{name}"), 0, **parameters)
+
+
+@instead(
+    WriteStarter,
+    "reuses_in_each_region",
+    "I[1349]: ",
+    played("reuse", transient=0, more_nodes=0, failover=1),
+)
+def keys_reused_in_one_region(*_):
+    return False
+
+
+@instead(
+    WriteStarter,
+    "options_for_generation",
+    "'created' == 'unknown'",
+    _scenario("replay_of_a_reuse_is_not_acknowledged_by_one_region"),
+)
+def reuse_committed_in_one_region(self, original, record, options):
+    return original(self, record, replace(options, reuses_key_in_each_region=False))
+
+
+@instead(
+    IdempotentCreates,
+    "_is_being_reused",
+    "DID NOT RAISE",
+    _scenario("region_that_has_only_voted_for_a_reuse_takes_no_first_document"),
+)
+def creates_ignore_an_interrupted_reuse(*_):
+    return False
+
+
+@instead(
+    Tombstone,
+    "deleting",
+    "survived the delete",
+    _scenario("delete_outlasts_the_ttl_of_the_first_document", when="after the expiry"),
+)
+def deletes_end_with_the_ttl(self, record):
+    return self.naming(record)
+
+
+@instead(
+    Tombstone,
+    "with_mark",
+    "'deleted' == 'created'",
+    _scenario("key_that_expired_and_was_then_deleted_can_be_put", erase=True),
+)
+def delete_of_an_expired_document_holds_its_key(self, original, mark):
+    return self if mark is TombstoneMark.EXPIRED else original(self, mark)
+
+
+@instead(
+    Tombstone,
+    "with_mark",
+    "None == 'second'",
+    _scenario("take_does_not_trust_a_delete_that_a_later_put_has_missed"),
+)
+def delete_of_an_expiring_document_is_final(self, original, mark):
+    return self if mark is TombstoneMark.EXPIRING else original(self, mark)
+
+
+@instead(
+    KeyElection,
+    "_record_conflicts",
+    "I42: ",
+    _scenario("value_that_a_reuse_hides_is_listed_as_a_conflict"),
+)
+async def reuse_hides_a_conflict(*_):
+    return False
+
+
+@ablation(
+    "DID NOT RAISE",
+    _scenario("delete_without_a_majority_does_not_claim_a_reused_key", has_old_document=True),
+)
+def minority_confirms_a_delete(patch):
+    patch.setattr(generations, "_is_on_majority", lambda _: True)
+
+
+@instead(
+    election,
+    "may_follow_itself",
+    "stored twice",
+    _scenario("slow_put_does_not_follow_the_expired_document_of_its_repeat"),
+)
+def put_follows_its_expired_repeat(*_):
+    return False
+
+
+@instead(
+    kvnode.client,
+    "options_for_repeat",
+    "stored twice",
+    _scenario("slow_put_does_not_follow_the_taken_document_of_its_repeat"),
+)
+def repeat_stores_a_first_document(original, options):
+    return replace(original(options), only_replays=False)
+
+
+@instead(
+    handlers,
+    "require_recent_timestamp",
+    "DID NOT RAISE",
+    partial(test_clocks_at_start.test_coordinator_rejects_a_document_from_a_clock_far_behind, 0),
+)
+def coordinator_trusts_any_timestamp(*_):
+    """A document service whose clock is behind stores documents that have already expired."""
+
+
+@instead(
+    ClockGuard,
+    "_may_have_jumped_before_start",
+    "DID NOT RAISE",
+    test_clocks_at_start.test_new_node_rejects_ttls_until_it_knows_the_size_of_its_peers_jump,
+)
+def new_node_ignores_a_jump_of_unknown_size(*_):
+    return False

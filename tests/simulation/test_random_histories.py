@@ -44,6 +44,10 @@ def test_invariants_hold_under_random_faults(kind, seed):
     check_history(kind, seed + 1000 * list(PRESETS).index(kind))
 
 
+#: A change of timing gives each seed another history, so a search goes on to further seeds.
+_SEARCHED_SEEDS = 80
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "shares", "count", "seldom"),

@@ -265,7 +265,8 @@ async def test_store_errors_keep_their_status_outcome_and_retryability(served):
         served.store.failure = error
         response = await served.call("POST", "/documents", BODY, Idempotency_Key="k")
         told = response.problem
-        assert (response.status, told.code, told.detail) == (status, error.code, str(error))
+        assert (response.status, told.code) == (status, error.code)
+        assert told.detail.partition(". A create never reuses a key")[0] == str(error)
         assert (told.outcome, told.retryable) == (error.outcome, error.retryable)
         assert (told.acks, told.required) == acks
         assert "location" not in response.headers

@@ -20,6 +20,7 @@
     access.py    connects the commands for documents to the HTTP API
     selection.py selects a document by its id or its key
     erase_selection.py  validates the ids, keys, lists and subjects of `stele erase`
+    export_selection.py  selects a tenant's or a subject's documents for `stele export`
     copies.py    raises the replication factor, for `stele config set`
     restore_configuration.py  restores settings, members and copies, for `stele restore`
     tables.py    tables, events and findings for the terminal

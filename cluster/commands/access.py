@@ -10,7 +10,7 @@ Rules
 
 import logging
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from functools import cached_property
 from typing import Annotated, Final, cast
@@ -34,7 +34,7 @@ from docservice.client.sync import BlockingCore
 from docservice.client.wire import Answer, Operation, single_request
 from kvnode.config.commands import DEFAULT_CLUSTER_DIRECTORY
 from kvnode.views import routes
-from kvnode.views.credentials import COMMAND_TOKEN_NAME
+from kvnode.views.credentials import COMMAND_TOKEN_NAME, IssuedToken
 
 #: HTTP statuses that mean that the command's arguments or input are invalid.
 _USAGE_ERROR_STATUSES: Final = (400, 413, 415, 422)
@@ -61,7 +61,10 @@ def client_options(retry_for_s: float) -> Options:
 
 
 def find_usable_nodes(
-    cluster: Cluster, tenant: str, retry_for_s: float
+    cluster: Cluster,
+    tenant: str,
+    retry_for_s: float,
+    allow: Sequence[str] = ("create", "read", "delete"),
 ) -> tuple[dict[str, str], Options]:
     """Probe the nodes, and return ({URL: node id} of the usable nodes, client options).
 
@@ -74,10 +77,22 @@ def find_usable_nodes(
         )
     nodes = cluster.serving_nodes()
     if tls_context := api.client_tls_context(nodes[0]):
-        allow = ("create", "read", "delete")
         request = routes.new_token_request(COMMAND_TOKEN_NAME, allow, tenant, _TOKEN_LIFETIME_DAYS)
-        options |= {"token": lambda: cluster.send_to_any(request).token, "ca": tls_context}
+        options |= {"token": lambda: issue_token(cluster, request).token, "ca": tls_context}
     return {api.base_url(node, node.http_port): node.id for node in nodes}, options
+
+
+def issue_token(cluster: Cluster, request: routes.Request[IssuedToken]) -> IssuedToken:
+    """Send the request for a new token. Raises CommandError."""
+    try:
+        return cluster.send_to_any(request)
+    except api.RequestRejected as error:
+        if "'read-subjects'" not in str(error):
+            raise
+        raise CommandError(
+            "a node has release 0.3.0, which cannot issue the scope read-subjects. Finish the "
+            "upgrade, and repeat the command."
+        ) from error
 
 
 class DocumentInvocation(Invocation):

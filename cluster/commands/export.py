@@ -1,9 +1,10 @@
 """``stele export``: writes the live documents of a cluster or a backup to files."""
 
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -11,6 +12,7 @@ import msgspec
 import typer
 
 from cluster.backup.exporting import ExportFormat, live_documents, loses_key, open_export
+from cluster.backup.nodes import BackupClient
 from cluster.backup.origin import Origin
 from cluster.backup.reading import Backup, open_backup
 from cluster.backup.storage import DirectoryStorage
@@ -22,11 +24,15 @@ from cluster.commands.backup import (
     run_backup,
     warn_if_incomplete,
 )
+from cluster.commands.export_selection import Selection
 from cluster.commands.options import Invocation, path
 from cluster.commands.restore import STDIN_OR_STDOUT_PATH, open_backup_source
+from cluster.commands.selection import decode_as_utf_8
 from cluster.errors import EXIT_DEGRADED, UsageError
 from cluster.loading.documents import EXPORT_KEY_PREFIX, UNKNOWN_TENANT
 from cluster.terminal import create_console, print_stderr
+from kvnode.model.subjects import SUBJECT_BYTES_MAX
+from kvnode.views.backup import BackupLine
 from kvnode.views.formatting import format_count
 
 
@@ -107,6 +113,23 @@ def export(
     ] = False,
     since: SinceOption = None,
     until: UntilOption = None,
+    tenants: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--tenant",
+            metavar="NAME",
+            help="Export only this tenant's documents; '' is the default tenant (default: all "
+            "tenants, or with --subject the default tenant).",
+        ),
+    ] = None,
+    subjects: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--subject",
+            metavar="SUBJECT",
+            help="Export only the documents of this person, such as user:42.",
+        ),
+    ] = None,
 ) -> None:
     """Export documents to files.
 
@@ -126,16 +149,20 @@ def export(
         raise UsageError(
             "--format text writes one file per document. Pass a new directory instead of -."
         )
+    selection = _parse_selection(tenants or [], subjects or [])
     at_ms = now_ms()
     # Standard output may carry the documents, so messages go to standard error.
     call.console = create_console(stderr=True)
     counts = _ExportCounts()
-    with _open_given_or_temporary_backup(call, source) as backup:
-        origin = Origin.of_backup(backup.manifest)
+    with _open_records(call, source, selection) as (origin, records, warn_of_gaps):
+        if selection.tenant and origin.secure is False:
+            raise UsageError("the cluster is not secure, so it has no tenants. Omit --tenant.")
+        subject_hash = selection.hash_subject(origin, lambda: call.cluster)
+        live = live_documents(records, at_ms, since or 0, until)
         with open_export(
             target, export_format, at_ms, origin, with_ids=with_ids, for_excel=excel
         ) as write:
-            for line in live_documents(backup.newest_records(), at_ms, since or 0, until):
+            for line in selection.filter(live, origin, subject_hash):
                 if not write(line):
                     counts.left_out += 1
                     continue
@@ -143,14 +170,32 @@ def export(
                 if not with_ids:
                     counts.keys_lost += loses_key(line, export_format)
                     counts.tenants_lost += origin.tenant_of(line) == UNKNOWN_TENANT
-        incomplete = warn_if_incomplete(backup.manifest.newest_layer_of_each_kind, call.console)
+        incomplete = warn_of_gaps() or bool(selection.warnings)
     if call.is_json and target != STDIN_OR_STDOUT_PATH:
-        call.print_final_result({"target": str(target), **msgspec.structs.asdict(counts)})
+        result = {"target": str(target), **msgspec.structs.asdict(counts)}
+        is_selective = selection.tenant is not None
+        call.print_final_result(result | {"complete": not incomplete} if is_selective else result)
     else:
         print_stderr(f"{format_count(counts.written, 'document')} written")
     _warn_of_losses(counts, export_format)
+    for warning in selection.warnings:
+        print_stderr(f"stele: {warning}")
     if counts.left_out or incomplete:
         raise typer.Exit(EXIT_DEGRADED)
+
+
+def _parse_selection(tenants: list[str], subjects: list[str]) -> Selection:
+    """Validate the values of ``--tenant`` and ``--subject``. Raises UsageError."""
+    for option, values in (("--tenant", tenants), ("--subject", subjects)):
+        if len(values) > 1:
+            raise UsageError(f"{option} is given {len(values)} times. Run one export for each.")
+    tenant = decode_as_utf_8(tenants[0], "--tenant") if tenants else None
+    if not subjects:
+        return Selection(tenant, None)
+    subject = decode_as_utf_8(subjects[0], "--subject")
+    if not 0 < (size := len(subject.encode())) <= SUBJECT_BYTES_MAX:
+        raise UsageError(f"--subject has {size:,} bytes. Pass 1 to {SUBJECT_BYTES_MAX} bytes.")
+    return Selection(tenant or "", subject)
 
 
 def _warn_of_losses(counts: _ExportCounts, export_format: ExportFormat) -> None:
@@ -189,6 +234,23 @@ def _export_format_from_file_extension(target: Path) -> ExportFormat:
             f"cannot infer the export format from the file name {target}. Use the extension "
             ".jsonl or .csv, or add --format."
         ) from None
+
+
+@contextmanager
+def _open_records(
+    call: Invocation, source: str | None, selection: Selection
+) -> Iterator[tuple[Origin, Iterable[BackupLine], Callable[[], bool]]]:
+    """Yield the origin, records that include the selected ones, and a check for gaps in them."""
+    if source is None and selection.subject is not None:
+        with BackupClient(call.cluster) as nodes:
+            info = nodes.cluster_info
+            origin = Origin(info.cluster_id, info.secret_id, info.secure)
+            yield origin, selection.fetch_subject(nodes, call.cluster), lambda: False
+        return
+    with _open_given_or_temporary_backup(call, source) as backup:
+        layers = backup.manifest.newest_layer_of_each_kind
+        warn_of_gaps = partial(warn_if_incomplete, layers, call.console)
+        yield Origin.of_backup(backup.manifest), backup.newest_records(), warn_of_gaps
 
 
 @contextmanager

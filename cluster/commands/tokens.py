@@ -5,6 +5,7 @@ from typing import Annotated, TypeVar
 import typer
 from msgspec.structs import astuple
 
+from cluster.commands.access import issue_token
 from cluster.commands.options import Invocation
 from cluster.commands.tables import AutoFitTable, Printable
 from cluster.directory import ClusterDirectory
@@ -66,7 +67,8 @@ def new_token(
         raise UsageError(f"--allow {allow}: {error}. The scopes are {', '.join(Scope)}.") from None
     if days <= 0:
         raise UsageError(f"--days {days:g} must be positive, such as --days 90.")
-    token = _send_token_or_quota_request(call, routes.new_token_request(name, scopes, tenant, days))
+    _require_secure_cluster(call)
+    token = issue_token(call.cluster, routes.new_token_request(name, scopes, tenant, days))
     if not call.is_json:
         tenant_note = f" for tenant {tenant}" if tenant else ""
         print_stderr(f"{name} may {', '.join(scopes)}{tenant_note} until {token.expires_at}")
@@ -116,12 +118,16 @@ def limit_tenant(
 
 def _send_token_or_quota_request(call: Invocation, request: Request[_Response]) -> _Response:
     """Send a request about tokens or tenants. Raises UsageError if the cluster is not secure."""
+    _require_secure_cluster(call)
+    return call.cluster.send_to_any(request)
+
+
+def _require_secure_cluster(call: Invocation) -> None:
     if not call.cluster.is_secure:
         raise UsageError(
             f"{call.var.root} is not a secure cluster, so it has no tokens or tenants. Create a "
             "secure cluster with `stele cluster new`."
         )
-    return call.cluster.send_to_any(request)
 
 
 def _print_tokens_and_quotas(call: Invocation, access: TokensAndQuotasView) -> None:

@@ -9,7 +9,8 @@ Rules
 3. Document requests go through the node's own HTTP API, like those of any client.
    ``kvnode.admin.listener`` rejects cross-site requests and form submissions.
 4. In a secure cluster, operators sign in with a token. ``kvnode.admin.operators`` defines the
-   session that their browser receives.
+   session that their browser receives. Only then can they list a subject's documents: without
+   authentication, no web page may do that.
 """
 
 import asyncio
@@ -96,6 +97,11 @@ _TENANT_INPUT_HTML: Final = (
     '<span class="aside">that owns the documents</span></label>'
     '<input id="tenant" autocomplete="off" spellcheck="false"></div></div>'
 )
+_SUBJECT_READING_HTML: Final = (
+    '<button type="submit" value="listSubject">List all</button>'
+    '<button type="button" id="next-page" hidden>Next page</button>'
+)
+_RECEIPT_HEADER: Final = "Stele-Receipt"
 _CONTENT_TYPE_BY_STATIC_FILE: Final = {
     "style.css": "text/css",
     "script.js": "text/javascript",
@@ -202,7 +208,10 @@ class Console:
             SseEndpoint(self._stream_updates, OPEN_BROWSER_TABS_MAX, _RESPONSE_HEADERS).serve,
         )
         router.add_get(routes.SNAPSHOT.path, self._send_status_snapshot)
-        router.add_post("/ui/documents", self._proxy_document_request)
+        for path in ("/ui/documents", "/ui/documents/take", "/ui/documents/{id}/take"):
+            router.add_post(path, self._proxy_document_request)
+        router.add_post("/ui/subjects/erase", self._proxy_document_request)
+        router.add_get("/ui/subjects/erasures/{erasure:[0-9a-f]{32}}", self._proxy_document_request)
         # Without an id in the path, the query has a key.
         for path in ("/ui/inspect/{id}", "/ui/inspect"):
             router.add_get(path, self._send_document_details)
@@ -210,6 +219,7 @@ class Console:
             router.add_get(path, self._proxy_document_request)
             router.add_delete(path, self._proxy_document_request)
         if self._authenticator is not None:
+            router.add_post("/ui/subjects/documents", self._proxy_document_request)
             SignInPage(self._authenticator, self._node.own_settings.id).add_routes(app)
         router.add_get("/ui/{file}", self._send_static_file)
 
@@ -251,6 +261,8 @@ class Console:
         has_session = SESSION_COOKIE_NAME in request.cookies
         page = page.replace("<!-- session -->", _SIGN_OUT_FORM if has_session else "")
         page = page.replace("<!-- tenant -->", _TENANT_INPUT_HTML if self._authenticator else "")
+        reading = _SUBJECT_READING_HTML if self._authenticator else ""
+        page = page.replace("<!-- subject-reading -->", reading)
         policy = _CSP_ALLOWING_FORMS if has_session else _CONTENT_SECURITY_POLICY
         policy = " ".join([policy, *self._monitor.failover_console_urls])
         headers = {**_RESPONSE_HEADERS, "Content-Security-Policy": policy}
@@ -325,14 +337,23 @@ class Console:
         html = render_document_details(replicas, traces.traces[::-1], self._monitor.events)
         return web.Response(text=html, content_type="text/html", headers=_RESPONSE_HEADERS)
 
-    async def _proxy_document_request(self, request: web.Request) -> web.Response:
+    def _document_api_target(self, request: web.Request) -> str:
+        """Return the target in the HTTP API. It is rebuilt, so that no id can lead elsewhere."""
         path = request.path.removeprefix("/ui")
+        if path.startswith("/subjects/") or (request.method, path) == ("POST", "/documents"):
+            return path
+        target = f"/documents/{format_document_id(self._selected_id(request))}"
+        if request.method == "POST":
+            return f"{target}/take"
+        return f"{target}?erase=true" if request.query.get("erase") == "true" else target
+
+    async def _proxy_document_request(self, request: web.Request) -> web.Response:
+        path = self._document_api_target(request)
         own, certificates = self._node.own_settings, self._node.certificates
         url = f"http{'s' if certificates else ''}://{host_and_port(own.host, own.http_port)}{path}"
         names = ("Content-Type", "Idempotency-Key")
         headers = {name: request.headers[name] for name in names if name in request.headers}
-        if request.method != "POST" and "id" not in request.match_info:
-            url += f"/{format_document_id(self._selected_id(request))}"
+        if request.method == "DELETE" and "id" not in request.match_info:
             # Otherwise, deleting a mistyped key would block that key.
             headers["If-Match"] = "*"
         if self._authenticator is not None:
@@ -361,10 +382,11 @@ class Console:
                     request.method, url, data=body or None, headers=headers, ssl=tls
                 ) as response,
             ):
+                passed_on = {**_RESPONSE_HEADERS, "Content-Type": "application/json"}
+                if receipt := response.headers.get(_RECEIPT_HEADER):
+                    passed_on[_RECEIPT_HEADER] = receipt
                 return web.Response(
-                    status=response.status,
-                    body=await response.read(),
-                    headers={**_RESPONSE_HEADERS, "Content-Type": "application/json"},
+                    status=response.status, body=await response.read(), headers=passed_on
                 )
         except (aiohttp.ClientError, TimeoutError) as error:
             raise web.HTTPBadGateway(

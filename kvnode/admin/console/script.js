@@ -77,7 +77,7 @@ async function failOver() {
   target.searchParams.set("cluster", document.documentElement.dataset.cluster);
   // Only offer a link if switching would lose form input, or if the page's port is not the node's.
   // In that case the page came through a tunnel, and the links may lead to unrelated machines.
-  const hasInput = ["content", "file", "document"].some((id) => element(id).value);
+  const hasInput = ["content", "file", "document", "subject"].some((id) => element(id).value);
   if (!hasInput && own?.port === location.port) {
     location.assign(target);
   } else if (feed.querySelector("a")?.href !== target.href) {
@@ -142,7 +142,8 @@ async function send(method, path, body) {
       headers: { "Content-Type": "application/json" },
       body: body && JSON.stringify(body),
     });
-    return { ok: response.ok, status: response.status, text: await response.text() };
+    const receipt = response.headers.get("Stele-Receipt");
+    return { ok: response.ok, status: response.status, text: await response.text(), receipt };
   } catch {
     return { ok: false, status: 0, text: "" };
   }
@@ -211,6 +212,8 @@ async function create(event) {
   if (mediaType) body.attributes = { media_type: mediaType };
   if (!Number.isNaN(ttl)) body.ttl_seconds = ttl;
   if (element("new-key").value) body.idempotency_key = element("new-key").value;
+  const subjects = element("subjects").value.split("\n").filter(Boolean);
+  if (subjects.length) body.subjects = subjects;
   const response = await sendLatest("POST", "/ui/documents", body);
   if (response.ok) select(JSON.parse(response.text).id, "");
   if (response.ok && file) {
@@ -236,9 +239,12 @@ function showDocument(stored) {
   const type = stored.attributes?.media_type ?? (isBinary ? "binary data" : "text");
   link.textContent = `Download ${bytesLabel(blob.size)} of ${type}`;
   link.hidden = false;
-  const isTruncated = isBinary && stored.content.length > BASE64_SHOWN_MAX;
-  const content = isTruncated ? `${stored.content.slice(0, BASE64_SHOWN_MAX)}…` : stored.content;
-  showBody(JSON.stringify({ ...stored, content }, null, 2));
+  showBody(JSON.stringify(abbreviated(stored), null, 2));
+}
+
+function abbreviated(stored) {
+  const isLong = stored.encoding === "base64" && stored.content.length > BASE64_SHOWN_MAX;
+  return isLong ? { ...stored, content: `${stored.content.slice(0, BASE64_SHOWN_MAX)}…` } : stored;
 }
 
 // Each action gets the end of its URL, which selects the document: `/ID` or `?key=KEY`.
@@ -253,11 +259,64 @@ const actions = {
     const response = await sendLatest("DELETE", `/ui/documents${which}`);
     showResult("Deleted (or it never existed).", response);
   },
+  async erase(which) {
+    if (!confirm("Erase this document? Its content cannot be recovered.")) return;
+    const separator = which.includes("?") ? "&" : "?";
+    const response = await sendLatest("DELETE", `/ui/documents${which}${separator}erase=true`);
+    if (response.receipt) showBody(`Receipt: ${response.receipt}`);
+    showResult("Erased (or it never existed). Its content leaves the files later.", response);
+  },
+  async take(which) {
+    if (!confirm("Take this document? It is shown once, and erased.")) return;
+    const path = which.startsWith("?") ? `/take${which}` : `${which}/take`;
+    // A later click must not discard the response, which has the only copy.
+    requestCount++;
+    const response = await send("POST", `/ui/documents${path}`);
+    if (response.ok) showDocument(JSON.parse(response.text));
+    showResult("Taken. This page now has the only copy.", response);
+  },
   async inspect(which) {
     const response = await sendLatest("GET", `/ui/inspect${which}`);
     if (response.ok) element("inspected").innerHTML = response.text;
     reveal("inspected", response.ok);
     showResult("Queried all nodes.", response);
+  },
+};
+
+// A person's documents. Each action gets the subject.
+
+let cursor, erasureId;
+
+function showErasure(response) {
+  if (!response.ok) return showResult("", response);
+  const erasure = JSON.parse(response.text);
+  erasureId = erasure.id;
+  element("progress").hidden = false;
+  showBody(JSON.stringify(erasure, null, 2));
+  const state = erasure.complete
+    ? "They have left the files of all nodes."
+    : erasure.unreadable
+      ? "They are unreadable, and leave the nodes' files later."
+      : "Some nodes have yet to drop them.";
+  showStatus(`Documents found to erase: ${erasure.documents}. ${state} Keep the receipt.`);
+}
+
+const subjectActions = {
+  async listSubject(subject, after) {
+    const response = await sendLatest("POST", "/ui/subjects/documents", { subject, cursor: after });
+    if (!response.ok) return showResult("", response);
+    const page = JSON.parse(response.text);
+    cursor = page.cursor;
+    element("next-page").hidden = !cursor;
+    showBody(JSON.stringify(page.documents.map(abbreviated), null, 2));
+    const isDoubtful = !cursor && !page.complete;
+    const end = isDoubtful ? "Some replicas were not searched" : "All replicas were searched";
+    const count = page.documents.length;
+    showStatus(`Documents on this page: ${count}. ${cursor ? "More may follow" : end}.`, isDoubtful);
+  },
+  async eraseSubject(subject) {
+    if (!confirm(`Erase all documents of ${subject}? This cannot be undone.`)) return;
+    showErasure(await sendLatest("POST", "/ui/subjects/erase", { subject }));
   },
 };
 
@@ -283,5 +342,18 @@ element("look").addEventListener("submit", (event) => {
   const which = key ? `?key=${encodeURIComponent(key)}` : `/${element("document").value}`;
   actions[event.submitter?.value ?? "inspect"](which);
 });
+element("person").addEventListener("submit", (event) => {
+  event.preventDefault();
+  subjectActions[event.submitter.value](element("subject").value);
+});
+element("subject").addEventListener("input", () => {
+  for (const button of document.querySelectorAll("#next-page, #progress")) button.hidden = true;
+});
+element("next-page")?.addEventListener("click", () =>
+  subjectActions.listSubject(element("subject").value, cursor),
+);
+element("progress").addEventListener("click", async () =>
+  showErasure(await sendLatest("GET", `/ui/subjects/erasures/${erasureId}`)),
+);
 if (location.search) history.replaceState(null, "", location.pathname);
 subscribe();

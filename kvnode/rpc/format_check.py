@@ -46,11 +46,10 @@ _NO_FORMAT: Final = 0
 _LISTEN_AFTER_S: Final = 1.0
 _POLL_INTERVAL_S: Final = 0.1
 _CLIENT_NAME_RANDOM_BYTES: Final = 4
-#: The position of the layouts in a LAYOUT message.
-_LAYOUTS_INDEX: Final = 4
 _WAITING_MESSAGE: Final = (
     "waiting for a node to report the cluster's format, because the cluster file is from an "
-    "earlier release: start the other nodes. If they cannot be started, stop all nodes and run "
+    "earlier release: start the other nodes, and check that the file has their addresses. If "
+    "they cannot be started, stop all nodes and run "
     "`/opt/stele/bin/stele upgrade migrate` on a node's host"
 )
 
@@ -180,8 +179,11 @@ class FormatCheck:
             self._has_unknown_caller = True
 
     def _on_request(self, connection: Connection, peer: str, message: Message) -> None:
-        op, request_id = message[:2]
+        op, request_id, _, *fields = message
         if op == Op.FORMAT:
+            # A node announces its format. The file may have an outdated address for that node.
+            if not peer.startswith(CLIENT_NAME_PREFIX):
+                self._formats_of_callers[peer] = fields[0]
             connection.reply(request_id, [_NO_FORMAT], 0)
             return
 
@@ -190,7 +192,7 @@ class FormatCheck:
                 self._formats_of_callers[peer] = response[0]
 
         # Only a node that the file may lack sends layouts (``kvnode.services.layout.courier``).
-        if op == Op.LAYOUT and any(message[_LAYOUTS_INDEX : _LAYOUTS_INDEX + 1]):
+        if op == Op.LAYOUT and any(fields[1:2]):
             deadline_s = self._clock.monotonic_s() + RESPONSE_TIMEOUT_S
             connection.request(Op.FORMAT, deadline_s, [OLDEST_FORMAT], 0, record_format)
         connection.reply_with_error(request_id, "unreachable", "this node has not started yet")

@@ -150,6 +150,18 @@ async def test_founder_learns_the_format_from_the_courier(cluster, number, expec
 
 
 @simulated()
+async def test_node_with_outdated_addresses_learns_the_format_from_a_caller(cluster):
+    await cluster.lose("a3")
+    machine = cluster.nodes["a3"]
+    current = machine.settings
+    moved = (node if node.id == "a3" else replace(node, rpc_port=1) for node in current.node)
+    machine.settings = replace(current, node=tuple(moved))
+    assert await outcome(cluster, "a3", begin(cluster, "a3")) == "starts"
+    machine.settings = current
+    await cluster.restart("a3")
+
+
+@simulated()
 async def test_node_rejects_an_older_database_and_leaves_it_unchanged(cluster):
     await cluster.lose("a3")
     machine = cluster.nodes["a3"]

@@ -55,8 +55,12 @@ def check_migration(
         documents, hints = _crash_with_undelivered_writes(cluster, backed_up)
         _make_up(cluster)
         _expect_delivered(cluster, hints)
-        _expect_documents(cluster, documents)
+        _expect_documents(cluster, cluster.regions["a"], documents)
         _expect_keys_free(cluster, blocked)
+        if regions > 1:
+            # Otherwise a node could fetch from region a what the outboxes had failed to deliver.
+            cluster.stele("stop", *cluster.regions["a"])
+            _expect_documents(cluster, cluster.regions["b"], documents)
         cluster.stele("down")
         if release.format < OLDEST_SERVED_FORMAT:
             code = cluster.spawn("a1", old).wait(TIMEOUT_S)
@@ -156,25 +160,28 @@ def _expect_delivered(cluster: LocalCluster, hints: int) -> None:
     expect(delivered >= hints, f"{hints} hints are delivered, not {delivered}")
 
 
-def _expect_documents(cluster: LocalCluster, documents: Sequence[_Document]) -> None:
-    """Check each node's own copy by id and by key, and that live keys are still in use."""
+def _expect_documents(
+    cluster: LocalCluster, nodes: Sequence[str], documents: Sequence[_Document]
+) -> None:
+    """Read from each node by id and by key, and check that live keys are still in use."""
     for document in documents:
         paths = [f"/{document.id}?r=1", *([f"?key={document.key}&r=1"] if document.key else [])]
-        for url in (f"{cluster.http_url(node)}/documents" for node in cluster.nodes):
+        for url in (f"{cluster.http_url(node)}/documents" for node in nodes):
             for response in (call("GET", url + path) for path in paths):
                 found = response.status, response.json.get("content")
                 wanted = (410, None) if document.is_deleted else (200, document.content)
                 expect(found == wanted, f"{url} has {document}, not {response}")
         if document.key:
             same, other = (
-                _create(cluster, "a1", "quorum", content, document.key)
+                _create(cluster, nodes[0], "quorum", content, document.key)
                 for content in (document.content, "other")
             )
             is_kept = same.json.get("id") == document.id and other.status == 422
             is_dead = same.status == 410 and other.status >= 400
             expect(is_dead if document.is_deleted else is_kept, f"{document}: {same}, {other}")
     deleted = sum(document.is_deleted for document in documents)
-    say(f"{len(documents) - deleted} documents and {deleted} deletes are intact on every node")
+    live = len(documents) - deleted
+    say(f"{live} documents and {deleted} deletes are intact on {', '.join(nodes)}")
 
 
 def _expect_keys_free(cluster: LocalCluster, blocked: Iterable[str]) -> None:
@@ -192,4 +199,4 @@ def _expect_restored(directory: Path, backup: Path, documents: Sequence[_Documen
         cluster.stele("up", *cluster.up_options, "--like", str(backup))
         cluster.stele("restore", str(backup))
         say("restored the old release's backup into a new cluster")
-        _expect_documents(cluster, documents)
+        _expect_documents(cluster, cluster.nodes, documents)

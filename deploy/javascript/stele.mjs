@@ -269,9 +269,10 @@ export class Stele {
   /**
    * Erase all documents that were created with a subject, in every region. In the result,
    * `unreadable` reports whether every node has dropped them, and `complete` whether they have
-   * left the nodes' files too. An unknown subject throws "not-found", or gives null with
-   * `missingOk`. Repeat the call after an error whose `outcome` is "unknown". Keep the result's
-   * `receipt` outside the cluster, so that `stele restore --replay` can repeat the erasure.
+   * left the nodes' files too. `remaining` counts the subject's documents of any date that a search
+   * still finds, or is null. An unknown subject throws "not-found", or gives null with `missingOk`.
+   * Repeat the call after an error whose `outcome` is "unknown". Keep the result's `receipt`
+   * outside the cluster, so that `stele restore --replay` can repeat the erasure.
    */
   async eraseSubject(subject, options = {}) {
     const call = this.#newCall(checkFields(options, "options", ["missingOk", "signal"]));

@@ -275,7 +275,8 @@ class ClientCore(ABC):
 
         An expired key is free at once. A deleted or taken key is free at once if the cluster has
         ``documents.reuse_deleted_keys``. If the key already has the same content, the result is
-        that document, with ``replayed`` set. By default, a put needs a majority of the replicas.
+        that document, with ``replayed`` set. By default, a put needs a majority of the replicas,
+        and in every region if it sets a key again.
 
         A failed attempt is retried only if it is certain that it stored nothing.
 

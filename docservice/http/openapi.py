@@ -257,7 +257,7 @@ def _build_subject_paths(common_codes: Sequence[str]) -> _JsonObject:
         [*codes, *_BODY_ERROR_CODES, "not-found", "write-timeout", "disk-low"],
         body=EraseSubjectRequest,
         description="Erases the tenant's documents that have the subject, in every region. Needs "
-        "the scope delete. A repeated request also erases the documents that were created since.",
+        "the scope delete. A repeated request starts a new erasure, which covers later documents.",
         has_quorum=False,
     )
     poll = _build_operation(

@@ -52,3 +52,12 @@ def test_person_without_documents_can_be_erased(client, proxy, name):
     client.create("text", subjects=[name])
     assert client.erase_subject(name, missing_ok=True)["documents"] == 1
     assert client.get_subject_documents(name)["documents"] == []
+
+
+def test_erasure_reports_remaining_documents_and_a_repeat_is_a_new_erasure(client, name):
+    client.create("text", subjects=[name])
+    first, second = client.erase_subject(name), client.erase_subject(name)
+    assert (first["remaining"], second["documents"], second["complete"]) == (0, 0, False)
+    assert first["id"] != second["id"]
+    client.create("later", subjects=[name])
+    assert client.get_erasure(first["id"])["remaining"] == 1

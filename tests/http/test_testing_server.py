@@ -71,7 +71,7 @@ def test_documented_examples_run(tmp_path, monkeypatch):
     Path("shop.token").write_text("token")
     Path("ca.crt").write_text(authority().certificate)
     examples = [block for block in BLOCKS if "def test_" not in block]
-    assert len(examples) == 7
+    assert len(examples) == 8
     typed = {"__name__": "page"}
     with stele.testing.server() as url:
         for block in examples:

@@ -298,7 +298,8 @@ function showErasure(response) {
     : erasure.unreadable
       ? "They are unreadable, and leave the nodes' files later."
       : "Some nodes have yet to drop them.";
-  showStatus(`Documents found to erase: ${erasure.documents}. ${state} Keep the receipt.`);
+  const remaining = `Remaining in a final search: ${erasure.remaining ?? "unknown"}.`;
+  showStatus(`Documents to erase: ${erasure.documents}. ${state} ${remaining} Keep the receipt.`);
 }
 
 const subjectActions = {

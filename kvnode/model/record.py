@@ -153,16 +153,20 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
             document.created_at_ms or self.deleted_at_ms,
             document.expires_at_ms,
         )
-        mark = document.expiry_mark if isinstance(document, Tombstone) else None
+        if record is None or named.generation or record.tombstone is self:
+            return named
+        # A merge with a client's tombstone drops the expiry time, and keeps only the later mark.
+        if record.has_expired(self.deleted_at_ms):
+            return named.with_mark(TombstoneMark.EXPIRED)
+        mark = record.tombstone.expiry_mark if record.tombstone else None
         return named if mark is None else named.with_mark(mark)
 
     def deleting(self, record: "Record | None") -> "Tombstone":
         """Return this tombstone as a client's delete or take of a key's ``record`` (rule 10)."""
         named = self.naming(record)
-        if record is None or named.generation or named.expires_at_ms == NEVER_EXPIRES_MS:
+        if named.generation or named.expires_at_ms == NEVER_EXPIRES_MS:
             return named
-        has_expired = record.has_expired(self.deleted_at_ms)
-        mark = TombstoneMark.EXPIRED if has_expired else TombstoneMark.EXPIRING
+        mark = named.expiry_mark or TombstoneMark.EXPIRING
         return msgspec.structs.replace(named, expires_at_ms=NEVER_EXPIRES_MS).with_mark(mark)
 
     def with_mark(self, mark: int) -> "Tombstone":
@@ -172,8 +176,8 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def expiry_mark(self) -> TombstoneMark | None:
-        """The mark that ``deleting`` has left in place of the document's expiry time, if any."""
-        if self.generation or self.expires_at_ms or not self.created_at_ms:
+        """The mark that stands for the expiry time of a key's first document, if any."""
+        if self.generation or not self.created_at_ms:
             return None
         return _EXPIRY_MARKS.get((self.purge_at_ms - self.deleted_at_ms) % 1000)
 

@@ -132,6 +132,19 @@ def test_tombstone_does_not_delete_a_document_created_after_its_own_had_expired(
         assert reduce(merge, order) == second
 
 
+@pytest.mark.parametrize("expires_at_ms", [5, 5000])
+def test_only_a_delete_before_the_expiry_holds_a_key_in_any_order_with_erasures(expires_at_ms):
+    """Each tombstone is written where the others have not arrived yet."""
+    first = Record(document(1, expires_at_ms))
+    for delete_ms, erase_ms in permutations([10, 2000]):
+        deleted = Tombstone(delete_ms, delete_ms + 10_000).deleting(first)
+        erased = Tombstone(erase_ms, erase_ms + 10_000, erased=True).naming(first)
+        for order in permutations([first, Record(None, deleted), Record(None, erased)]):
+            merged = reduce(merge, order)
+            assert merged.ends_at_ms >= 10_000
+            assert merged.has_expired(10**6) == (expires_at_ms == 5)
+
+
 def test_unnamed_tombstone_deletes_a_document_from_a_clock_that_was_far_ahead():
     assert merge(Record(document(10**9)), Record(tombstone=Tombstone(1, 2))).tombstone
 

@@ -461,7 +461,11 @@ def _rejections(key):
         if op.kind is not Kind.CREATE or not op.by_key:
             continue
         if isinstance(op.answer, IdempotencyKeyDeleted) and not _is_held_by_delete(key, op):
-            yield from key.violation("I36", f"the key is blocked: {op}")
+            # A clock that is behind takes an expired document for live, and so deletes it.
+            deletes = [delete for delete in key.deletes if delete.invoked_s <= op.answered_s]
+            holds_key = not key.bounds.reuses_deleted_keys
+            if not key.exempt(wrong_clock=holds_key and key.has_wrong_clock(*deletes)):
+                yield from key.violation("I36", f"the key is blocked: {op}")
         if isinstance(op.answer, IdempotencyKeyReused):
             yield from _lost_put(key, op)
 

@@ -56,7 +56,7 @@ def main() -> None:
         cluster.kill("a3")
         application.create(documents, [_NODE], "quorum")
         without = _measure(application, _ERASING_S // 2, warm_up_s=5)
-        hints = cluster.status(_NODE)["hints"]
+        hints = cluster.status(_NODE)["hints"]["a3"]["count"]
         erased = people[: _ERASURES_PER_S * _ERASING_S]
         # A process of its own keeps these requests from delaying the measuring client.
         erasing = multiprocessing.get_context("fork").Process(

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from kvnode.storage import migration
 from kvnode.storage.migration import read_identity
-from scripts.stage.cluster import call
+from scripts.stage.cluster import call, wait_until
 from tests.cluster.conftest import QUICK, routing, typed
 from tests.cluster.test_hosts import Hosts, start_document_service
 
@@ -55,7 +55,11 @@ def test_local_cluster_is_migrated_by_up_alone_even_after_a_kill(make_cluster):
     lower_format(*disks)
 
     before = read_identity(disks[0])
-    message = " ".join(cluster.stele("start", "a1", exit_code=1).stderr.split())
+    # On a busy machine, the command stops waiting before the node has given up on its peers.
+    cluster.stele("start", "a1", exit_code=1)
+    wait_until(lambda: cluster.events("a1", "node.refused"))
+    cluster.stele("down")
+    message = cluster.events("a1", "node.refused")[0]["detail"]
     assert "upgrade finalize" in message
     assert "upgrade migrate" in message
     assert read_identity(disks[0]) == before

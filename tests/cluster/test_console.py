@@ -227,7 +227,7 @@ def test_console_works_by_keyboard_fits_a_phone_screen_and_has_enough_contrast_i
     expect(page.get_by_role("link", name="Skip to the cluster")).to_be_focused()
     page.get_by_label("Content").focus()
     page.keyboard.type("typed")
-    for _ in ("file", "media type", "TTL", "button"):
+    for _ in ("file", "media type", "subjects", "key", "TTL", "button"):
         page.keyboard.press("Tab")
     page.keyboard.press("Enter")
     expect(page.locator("#answer")).to_have_text("Created.")

@@ -11,6 +11,6 @@
     peers/         the same operations in PostgreSQL, Valkey, etcd and a minimal C program
     counting/      the Python calls and bytecodes of one request
 
-``latency.py``, ``large.py``, ``uploads.py``, ``regions.py``, ``repair.py`` and ``growth.py`` start
-their own clusters. ``databases.py`` needs no cluster.
+``latency.py``, ``large.py``, ``uploads.py``, ``regions.py``, ``repair.py``, ``subjects.py`` and
+``growth.py`` start their own clusters. ``databases.py`` needs no cluster.
 """

@@ -29,6 +29,7 @@ from scripts.bench.requests import ROWS
 from scripts.bench.results import ROOT, PageError, Table, machine, write_to_docs
 from scripts.bench.rounds import BULK_WEIGHT, DOCUMENTS, ROUNDS_MIN
 from scripts.bench.scaling import measure_scaling
+from scripts.bench.subjects import measure_subjects
 from scripts.bench.tables import balancers_table, default_table, requests_table
 from scripts.bench.traffic import Plan, measure_kinds
 from scripts.bench.uploads import measure_uploads
@@ -65,6 +66,7 @@ _STANDALONE_TABLES: Final[dict[str, _Measure]] = {
     "regions": measure_regions,
     "sessions": partial(measure_regions, behind=False),
     "repair": measure_repair,
+    "subjects": measure_subjects,
     "databases": measure_databases,
     "growth": measure_growth,
     "large": measure_large,

@@ -65,7 +65,7 @@ def test_manual_has_a_marker_for_every_result_table():
     for name in (
         *("default", "requests", "balancers", "rows"),
         *("peers", "large", "uploads", "calls", "targets"),
-        *("latency", "regions", "repair", "databases", "processes"),
+        *("latency", "regions", "repair", "databases", "processes", "subjects"),
     ):
         assert str(TABLE) in with_table(text, Table(name, TABLE.rows, TABLE.notes))
     assert lines_of("processes")[0]["nodes"] == 3

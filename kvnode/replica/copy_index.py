@@ -11,6 +11,7 @@ Rules
    depends on the id too, so that removal stays cheap if one subject has all the entries.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
@@ -39,30 +40,30 @@ class CopyIndex:
     """A multiset of pairs of a subject's prefix and a document id."""
 
     def __init__(self) -> None:
-        self._shards: dict[tuple[int, int], bytearray] = {}
+        #: By the first byte of the prefix, and then by a part of the id.
+        self._shards: defaultdict[int, dict[int, bytearray]] = defaultdict(dict)
 
     def add(self, document_id: bytes, encoded: bytes) -> None:
+        number = document_id[-1] % _SHARDS_PER_PREFIX
         for prefix in subject_prefixes(document_id, encoded):
-            number = prefix[0], document_id[-1] % _SHARDS_PER_PREFIX
-            self._shards.setdefault(number, bytearray()).extend(prefix + document_id)
+            self._shards[prefix[0]].setdefault(number, bytearray()).extend(prefix + document_id)
 
     def remove(self, document_id: bytes, encoded: bytes) -> None:
         """Undo one ``add``. If the record has become corrupt since, its entries stay (rule 1)."""
+        number = document_id[-1] % _SHARDS_PER_PREFIX
         for prefix in subject_prefixes(document_id, encoded):
-            number = prefix[0], document_id[-1] % _SHARDS_PER_PREFIX
-            shard = self._shards.get(number, bytearray())
+            shard = self._shards[prefix[0]].get(number, bytearray())
             if (start := next(_entries(shard, prefix + document_id), None)) is not None:
                 del shard[start : start + _ENTRY_BYTES]
                 if not shard:
-                    del self._shards[number]
+                    del self._shards[prefix[0]][number]
 
     def candidates(self, prefix: bytes) -> Iterator[DocumentId]:
         """Yield the ids that may name a subject. The index may change between two ids."""
         for wanted in dict.fromkeys((prefix, ANY_SUBJECT)):
-            for number in range(_SHARDS_PER_PREFIX):
-                if shard := bytes(self._shards.get((wanted[0], number), b"")):
-                    for start in _entries(shard, wanted):
-                        yield DocumentId(shard[start + SUBJECT_PREFIX_BYTES : start + _ENTRY_BYTES])
+            entries = b"".join(self._shards[wanted[0]].values())
+            for start in _entries(entries, wanted):
+                yield DocumentId(entries[start + SUBJECT_PREFIX_BYTES : start + _ENTRY_BYTES])
 
 
 def _entries(shard: bytes | bytearray, beginning: bytes) -> Iterator[int]:

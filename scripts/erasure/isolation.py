@@ -3,7 +3,7 @@
 One of three nodes is down, and another has 50,000 hints for it. The tenant "shop" erases people
 whose documents are among those hints, while "bank" alternates reads and creates at a fixed rate on
 the same node. Latency counts from when a request was due. It is compared with the time before and
-after the erasures, in the same run.
+after the erasures, in the same run. Both tenants keep their connections open, as the clients do.
 """
 
 import multiprocessing
@@ -26,6 +26,7 @@ from scripts.stage.quantile import quantile
 
 if TYPE_CHECKING:
     from http.client import HTTPConnection
+    from multiprocessing.synchronize import Event
 
 _NODE: Final = "a1"
 _HINTS: Final = 50_000
@@ -35,6 +36,7 @@ _REQUESTS_PER_S: Final = 200
 _ERASING_S: Final = 30
 #: Each erasure waits 5 s for the node that is down, so about 100 are in flight.
 _CONNECTIONS: Final = 128
+_CONNECT_TIMEOUT_S: Final = 30
 _P99_RATIO_MAX: Final = 3
 
 
@@ -59,11 +61,12 @@ def main() -> None:
         hints = cluster.status(_NODE)["hints"]["a3"]["count"]
         erased = people[: _ERASURES_PER_S * _ERASING_S]
         # A process of its own keeps these requests from delaying the measuring client.
-        erasing = multiprocessing.get_context("fork").Process(
-            target=_erase, args=(application, erased)
-        )
-        started_s = time.monotonic()
+        context = multiprocessing.get_context("fork")
+        is_connected = context.Event()
+        erasing = context.Process(target=_erase, args=(application, erased, is_connected))
         erasing.start()
+        is_connected.wait(_CONNECT_TIMEOUT_S)
+        started_s = time.monotonic()
         try:
             during = _measure(application, _ERASING_S)
         finally:
@@ -101,7 +104,7 @@ def _measure(application: Application, duration_s: int, warm_up_s: int = 0) -> l
     return latencies_s[warm_up_s * _REQUESTS_PER_S :]
 
 
-def _erase(application: Application, people: Sequence[Person]) -> None:
+def _erase(application: Application, people: Sequence[Person], is_connected: "Event") -> None:
     """Start the erasures at a fixed rate, and wait for their responses."""
     idle: SimpleQueue[HTTPConnection] = SimpleQueue()
 
@@ -114,7 +117,10 @@ def _erase(application: Application, people: Sequence[Person]) -> None:
 
     with ExitStack() as stack:
         for _ in range(_CONNECTIONS):
-            idle.put(stack.enter_context(closing(application.connection_to(_NODE))))
+            connection = stack.enter_context(closing(application.connection_to(_NODE)))
+            connection.connect()
+            idle.put(connection)
+        is_connected.set()
         pool = stack.enter_context(ThreadPoolExecutor(_CONNECTIONS))
         started_s, results = time.monotonic(), []
         for number, person in enumerate(people):

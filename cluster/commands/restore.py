@@ -45,7 +45,7 @@ from cluster.commands.backup import (
 from cluster.commands.erase import replay
 from cluster.commands.erase_backup import is_tar_backup
 from cluster.commands.options import Invocation, path
-from cluster.commands.restore_configuration import restore_configuration
+from cluster.commands.restore_configuration import restore_configuration, trust_empty_founders
 from cluster.commands.tables import Printable
 from cluster.erasure.driver import Erasure
 from cluster.erasure.replay import read_receipts
@@ -170,6 +170,7 @@ def restore(
         # Restore revocations first, so that a revoked token cannot read the restored documents.
         has_access = _restore_revocations_and_quotas(cluster, manifest.access)
         configuration = restore_configuration(call, manifest, configure)
+        trust_empty_founders(cluster)
         if manifest.complete_to_ms:
             record_backup_time(cluster, manifest.complete_to_ms)
         phases, count = documents_then_tombstones(backup), manifest.documents + manifest.deletions

@@ -116,6 +116,22 @@ def restore_configuration(
     return result
 
 
+def trust_empty_founders(cluster: Cluster) -> None:
+    """Let founders that have lost their disks serve, if no member is left to rebuild them.
+
+    They wait for an operator's word that the cluster starts anew (``cluster.local.founders``).
+    """
+    views = cluster.send_to_all(routes.LIFECYCLE()).received
+    fenced = [name for name, view in views.items() if view.fenced_partitions]
+    if not fenced or any(view.records for view in views.values()):
+        return
+    current = _fetch_configuration(cluster)
+    if current is not None and all(node.id in views for node in current.members):
+        for name in fenced:
+            cluster.send(cluster.node_named(name), routes.TRUST())
+        cluster.refresh()
+
+
 def _fetch_configuration(cluster: Cluster) -> ClusterConfiguration | None:
     infos = cluster.send_to_all(routes.BACKUP_INFO(), cluster.serving_nodes()).received
     return common_configuration(infos.values())
@@ -132,6 +148,8 @@ def _restore_layout(
 ) -> None:
     """Admit the backup's other members, and restore the weights and the replication factor."""
     cluster, returning = call.cluster, _find_returning_nodes(call.cluster, saved, current)
+    # Only now is it certain that no earlier member still has its data.
+    trust_empty_founders(cluster)
     weights, sizes = {node.id: node.weight for node in saved.members}, []
     for region in current.copies:
         present = [node for node in current.members if node.region == region]

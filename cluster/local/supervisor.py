@@ -37,6 +37,7 @@ from typing import Final
 from cluster.directory import ClusterDirectory, has_database
 from cluster.errors import CommandError, UsageError
 from cluster.local import processes
+from cluster.local.founders import FounderStarts
 from kvnode.config.clusterfile import apply_config_file, read_cluster_file
 from kvnode.config.nodefile import TrustBundle, read_trust_bundle
 from kvnode.config.writing import write_credentials_file
@@ -172,11 +173,16 @@ class Supervisor:
 
 def restart_log_line(name: str, exit_status: str) -> str:
     """Return the log line for a restart, including how the process exited."""
+    detail = f"{name} exited or was killed ({exit_status}), and is being restarted"
+    return _warning_log_line("process.restarted", detail)
+
+
+def _warning_log_line(name: str, detail: str) -> str:
     event = {
-        "event": "process.restarted",
+        "event": name,
         "level": "warning",
         "timestamp": datetime.now(UTC).isoformat(),
-        "detail": f"{name} exited or was killed ({exit_status}), and is being restarted",
+        "detail": detail,
     }
     return f"{json.dumps(event)}\n"
 
@@ -265,16 +271,26 @@ def supervise_host_nodes(file: Path, directory: Path, config: Path | None = None
     }
     file_arguments = ("--cluster-file", str(file.resolve()))
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    new = [
-        word
-        for name, arguments in nodes.items()
-        if not has_database(directory / name)
-        for word in arguments
-    ]
-    # The subprocess reports its errors on stderr, as the nodes do.
-    create = processes.python_command("kvnode.storage", *file_arguments, *new)
-    if new and (code := subprocess.call(create)):  # noqa: S603
-        return code
+    founders = FounderStarts(file, settings, nodes)
+    empty = [name for name in nodes if not has_database(directory / name)]
+    lost = [name for name in founders.recorded() if name in empty]
+    for names, options in (
+        ([name for name in empty if name not in lost], ()),
+        (lost, ("--replace",)),
+    ):
+        words = [word for name in names for word in nodes[name]]
+        # The subprocess reports its errors on stderr, as the nodes do.
+        create = processes.python_command("kvnode.storage", *file_arguments, *words, *options)
+        if names and (code := subprocess.call(create)):  # noqa: S603
+            return code
+    try:
+        founders.record()
+    except OSError as error:
+        detail = (
+            f"cannot write {founders.path} ({error.strerror}), so this host would start a new "
+            "cluster on an empty disk; make that directory writable"
+        )
+        sys.stderr.write(_warning_log_line("start.unrecorded", detail))
     commands = {
         name: processes.python_command("kvnode", "run", *file_arguments, *arguments)
         for name, arguments in nodes.items()

@@ -139,9 +139,11 @@ def test_cluster_state_survives_the_loss_of_all_disks(tmp_path):
         for name in ("a1", "a2"):
             hosts.lose(name)
         start_from_old_file(hosts, "a1")
-        wait_until(lambda: query(hosts, "status")["nodes"][0]["state"] == "ready")
+        wait_until(lambda: query(hosts, "status")["nodes"][0]["status"])
         hosts.stele("restore", "backup", exit_code=1)
-        assert not fetch(hosts, routes.LIFECYCLE).records
+        view = fetch(hosts, routes.LIFECYCLE)
+        assert not view.records
+        assert view.fenced_partitions, "a1 serves as a new cluster, although a2 may have the data"
         start_from_old_file(hosts, "a2")
         wait_until(lambda: findings(hosts).get("outside") == "warning")
         # A scheduled backup runs before the operator restores.

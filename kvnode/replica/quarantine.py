@@ -5,7 +5,8 @@ Once a document's tombstone is purged, merging a stale copy would resurrect the 
 ``kvnode.services.removal.stale_copies`` then queries the document's replicas. If any of them has a
 record of the document, the copy is merged after all. Otherwise the copy becomes an *orphan*, which
 is evidence of a restored disk or of a bug. An orphan is kept, counted and listed until an operator
-decides what to do with it.
+decides what to do with it. A document that a rebuilt replica has given up for its peers' is an
+orphan too (``kvnode.replica.replica``, rule 10).
 """
 
 from enum import IntEnum
@@ -76,6 +77,15 @@ class Quarantine:
         if self._engine.get_including_uncommitted(quarantine_key(document_id)) is None:
             self._put(document_id, self._clock.wall_ms(), QuarantineState.AWAITING_CHECK, encoded)
             self.counts[QuarantineState.AWAITING_CHECK] += 1
+
+    def add_orphan(self, document_id: bytes, encoded: bytes) -> None:
+        """Quarantine a copy that must never be merged, in place of any earlier copy."""
+        orphan = QuarantinedCopy(
+            DocumentId(document_id), self._clock.wall_ms(), QuarantineState.ORPHAN, encoded
+        )
+        self.remove(orphan)
+        self._put(document_id, orphan.quarantined_at_ms, orphan.state, encoded)
+        self.counts[orphan.state] += 1
 
     def copies(self, after: bytes, limit: int) -> list[QuarantinedCopy]:
         """Return a page of quarantined copies after the id ``after``; empty at the end."""

@@ -4,13 +4,15 @@ Rules
 -----
 1. A replica's record only grows (I5): after a commit it is the join with what it was before. It
    disappears only when it has expired, when it goes into quarantine, or when it is deleted and
-   every owner has its tombstone or has purged it already (I6).
+   every owner has its tombstone or has purged it already (I6). A fenced replica that was away
+   may give up a key's record for one that another owner has.
 2. A hint leaves a disk when its target has everything in it on disk (I15), in quarantine or not, or
    when its record has expired. It may also be dropped for its age, if an owner has it (I1), or for
    corruption. Then the same batch schedules a repair of the target, if the holder is an owner. A
    holder that has not heard that the target was replaced may give it to the former host. Then it
    remembers an incarnation that the target does not know, and so the target rebuilds its copy when
-   they meet (``kvnode.services.membership.lease_manager``).
+   they meet (``kvnode.services.membership.lease_manager``). A region that is declared gone or back
+   drops its hints for keys.
 3. No vote holds a document that its replica has erased (I42). A vote of cluster format 5 does not
    change before its document has ended, or two bodies could both be elected (I9), but a former
    owner may drop it.
@@ -58,8 +60,9 @@ from kvnode.storage.keys import (
     purge_state_key,
     quarantine_key,
     record_key,
+    region_state_key,
 )
-from kvnode.topology.ids import DocumentId, NodeId, partition_of
+from kvnode.topology.ids import DocumentId, NodeId, is_derived_from_key, partition_of
 from kvnode.topology.layout import decode_layout
 from scripts.exemptions import Exemptions
 from tests.simulation.atlas import Atlas, Spoken, covers, deletes, readable
@@ -202,6 +205,8 @@ class DiskWatch:
                     if before and aside and aside.endswith(before):
                         self._note(disk, document_id, "quarantined record", None)
                         before = None
+                    elif before and value and self._gives_way(disk, document_id, before, value):
+                        before = None
                     hints = [
                         changes.get(hint_key(one, document_id)) for one in self._owners(document_id)
                     ]
@@ -236,6 +241,23 @@ class DiskWatch:
                     document_id_of(key)
                 ):
                     self._format5_vote_changed(disk, document_id_of(key), value)
+
+    def _gives_way(self, disk, document_id, before, after):
+        """Whether a returning replica replaces its record of a key with that of another owner."""
+        state = disk.values.get(purge_state_key(partition_of(document_id, self._rings.partitions)))
+        if not (is_derived_from_key(document_id) and state and decode_purge_state(state).fenced):
+            return False
+        old, new = readable(document_id, before), readable(document_id, after)
+        if None in (old, new) or merge(new, old) is new or old.created_at_ms == new.created_at_ms:
+            return False
+        has_stayed = any(
+            covers(
+                readable(document_id, self._disks[owner].values.get(record_key(document_id))), new
+            )
+            for owner in self._owners(document_id)
+            if owner != disk.name
+        )
+        return has_stayed and self._excused(disk.name, document_id, old)
 
     def _purge_state_changed(self, disk, key, state):
         self.atlas.fences(disk.name, key, is_fenced=state.fenced)
@@ -544,7 +566,8 @@ class DiskWatch:
         stored = readable(document_id, self._disks[target].values.get(record_key(document_id)))
         if old is not None and (covers(new, old) or covers(stored, old)):
             return
-        if self._is_ordered_erased(old):
+        is_declared = region_state_key(self.bounds.region_of[disk.name]) in changes
+        if self._is_ordered_erased(old) or (is_declared and is_derived_from_key(document_id)):
             return
         what = f"{disk.name} dropped its hint {describe(old)}"
         partition = partition_of(document_id, self._rings.partitions)

@@ -28,6 +28,7 @@ class Links:
         outbox = SimpleNamespace(
             remove_region=lambda region: self.done.append(("gone", region)),
             resume_region=lambda region: self.done.append(("back", region)),
+            skip_all_entries_and_repair=lambda: None,
         )
         transport = SimpleNamespace(
             apply_peer_bans=lambda: self.done.append(("review",)),
@@ -38,7 +39,9 @@ class Links:
             context_of(
                 A1,
                 node_state=SimpleNamespace(region_states=self.states),
-                replica=SimpleNamespace(outbox=outbox),
+                replica=SimpleNamespace(
+                    outbox=outbox, hints=SimpleNamespace(target_nodes_with_stats=list)
+                ),
                 rings=rings_with({"a": [(A1, A2)], "b": [(B1, B2)], "c": [(C1,)]}),
                 transport=transport,
                 clock=loop,

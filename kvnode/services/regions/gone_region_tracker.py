@@ -18,7 +18,8 @@ Rules
    tombstones without it. So the node *fences* all its partitions: it stops serving them until they
    are rebuilt. The fencing and the new state are written in the same batch. The node serves nothing
    while its region is gone. Once the region is active again, the node is rebuilt from another
-   region (``kvnode.services.repair.ledger``).
+   region (``kvnode.services.repair.ledger``). It also drops its outbox, and its hints for keys,
+   which would bypass the rebuild and overrule the regions that stayed. Repairs replace them.
 4. No writes are queued for a region that is gone (``kvnode.replica.outbox``, rule 7). When it is
    back, all partitions are repaired with it.
 5. A purge may leave out a gone region only once all other nodes know that it is gone
@@ -40,9 +41,10 @@ from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.state.cluster_state import REGION_STATE_COUNTER_MAX, is_region_declared_gone
-from kvnode.topology.ids import NodeId
+from kvnode.topology.ids import NodeId, is_derived_from_key
 
 _REGION_NAME_LENGTH_MAX: Final = 32
+_HINTS_PER_PAGE: Final = 1000
 
 
 class GoneRegionTracker(ServiceBase):
@@ -169,6 +171,7 @@ class GoneRegionTracker(ServiceBase):
         for region in changed:
             if region == self._region_states.own_region:
                 self._fence_all_partitions()
+                self._drop_undelivered_writes()
             elif region not in self._rings.by_region:
                 continue
             elif self._region_states.is_gone(region):
@@ -182,6 +185,18 @@ class GoneRegionTracker(ServiceBase):
             self._send_region_states()
             self._on_change()
             self._transport.idle_peers.reconnect_all()
+
+    def _drop_undelivered_writes(self) -> None:
+        """Drop this node's outbox and its hints for keys, in the current batch (rule 3)."""
+        self._outbox.skip_all_entries_and_repair()
+        hints = self._replica.hints
+        for target, _ in hints.target_nodes_with_stats():
+            after = b""
+            while page := hints.page_for_target(target, after, _HINTS_PER_PAGE):
+                for document_id, hint in page:
+                    if is_derived_from_key(document_id):
+                        hints.remove_hint(target, document_id, hint, "expired")
+                after = page[-1][0]
 
     def _send_region_states(self, only: NodeId | None = None) -> None:
         rows = [list(row) for row in sorted(self._region_states.state_counters.items())]

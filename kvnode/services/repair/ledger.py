@@ -25,7 +25,9 @@ Rules
 5. A fenced partition is rebuilt once it has been repaired against every *source*: every other
    replica that is up and not fenced. There must be at least one source. Two fenced replicas don't
    wait for each other, because both can rebuild from a healthy third. Replicas in other regions are
-   sources too, so a region that has lost all its disks is rebuilt from another.
+   sources too, so a region that has lost all its disks is rebuilt from another. In a region that
+   was declared gone, such sources must be a majority of their region. Otherwise they could all lack
+   a key's document, and this replica's older one would replace it later.
 6. If all replicas are fenced, there is no source to rebuild from, and an operator must choose one.
 7. Each node repairs partitions in its own pseudorandom order. When a node returns, it and all its
    peers start to repair the same partitions at the same time. In a common order, they would all
@@ -34,6 +36,7 @@ Rules
    rebuilt in key order, which leaves LevelDB less to compact.
 """
 
+from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from hashlib import blake2b
 from math import inf
@@ -279,10 +282,25 @@ class RepairLedger(ServiceBase):
         sources = self._rebuild_results_by_partition[partition]
         owners = self._rings.owners(partition)
         others = [owner for owner in owners if owner != self._node and self._is_up(owner)]
-        if any(sources.values()) and all(owner in sources for owner in others):
+        if self._are_enough_sources(partition, sources) and all(
+            owner in sources for owner in others
+        ):
             self._unfence(partition)
             if not self.fenced_partitions():
                 self._log.info("node.rebuilt")
+
+    def _are_enough_sources(self, partition: int, sources: Mapping[NodeId, bool]) -> bool:
+        """Return whether the complete repairs in ``sources`` suffice for a rebuild (rule 5)."""
+        counts = Counter(self._rings.region_of[peer] for peer, done in sources.items() if done)
+        if self._region in counts or not self._node_state.region_states.state_counter_of(
+            self._region
+        ):
+            return bool(counts)
+        return any(
+            2 * count
+            > len(self._rings.by_region[region].replicas_serving_reads(PartitionId(partition)))
+            for region, count in counts.items()
+        )
 
     def unfence_all(self) -> Job:
         """Resume serving all partitions that are waiting for a rebuild, at an operator's request.

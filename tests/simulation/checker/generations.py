@@ -33,7 +33,6 @@ from docservice.outcomes import CreateSuccess, DocumentDeleted, DocumentNotFound
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
 from kvnode.model.record import Create, Tombstone
 from tests.simulation.checker.history import Kind, Violation
-from tests.simulation.checker.known import Known
 from tests.simulation.checker.outcomes import may_lose_late
 
 
@@ -168,14 +167,7 @@ class _Key:
             return
         if any(self._winners(one, at_s) for one in documents):
             invariant, what = "I42", f"no conflict is listed: {what}"
-        is_overruled = any(
-            rival.generation >= document.generation and self._was_gone(rival, document)
-            for document in documents
-            for rival in self._rivals(document, at_s)
-        )
-        yield from self.violation(
-            invariant, what, Known.RETURNING_REGION_WINS if is_overruled else None
-        )
+        yield from self.violation(invariant, what)
 
     def _is_exempt_loss(self, document, at_s, *, is_final):
         rivals = self._present_rivals(document, at_s)

@@ -9,7 +9,7 @@ from enum import Enum
 
 
 class Known(Enum):
-    RETURNING_REGION_WINS = "a region that was declared gone overrules the regions that stayed"
+    """The known faults, each with its description. There is none at present."""
 
 
 class KnownFault(Exception):

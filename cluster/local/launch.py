@@ -43,6 +43,7 @@ from kvnode.topology.formats import OLDEST_SERVED_FORMAT
 from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSettings
 from kvnode.views import routes
 from kvnode.views.formatting import format_count
+from kvnode.views.nodes import CATCHING_UP_REASON
 
 #: The defaults for a new cluster. ``up`` receives None for each option that was not given.
 _NEW_CLUSTER_DEFAULTS: Final = {"nodes": 3, "regions": 2, "port_base": 8000}
@@ -206,6 +207,17 @@ def start(
     ):
         timeout_s = NO_PROGRESS_TIMEOUT_S if has_peers_up else START_TIMEOUT_S
         startup.wait_until_ready(started, timeout_s, console, extend_on_progress=has_peers_up)
+        # A returning region needs only time, in proportion to the writes that it missed.
+        returning = [
+            process
+            for process in started
+            if (process.unready_reason or "").startswith(CATCHING_UP_REASON)
+        ]
+        with suppress(KeyboardInterrupt):
+            if returning:
+                startup.wait_until_ready(
+                    returning, NO_PROGRESS_TIMEOUT_S, console, extend_on_progress=True
+                )
         return [process for process in started if process.unready_reason is not None]
 
 

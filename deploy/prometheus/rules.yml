@@ -145,7 +145,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} is not ready ({{ $labels.check }})"
-          do: "A readiness check fails. Run `stele doctor`, and start the node's peers. Joining and fenced partitions recover by themselves once their replicas are up."
+          do: "A readiness check fails. Run `stele doctor`, and start the node's peers. Joining and fenced partitions recover by themselves once their replicas are up, and catch-up ends once the region has the writes that it missed."
       - alert: SteleLeftDrained
         expr: stele_trouble{check="draining"} == 1
         for: 15m

@@ -25,9 +25,10 @@ from kvnode.views.formatting import format_count, format_tenant
 from kvnode.views.nodes import DrainState
 from kvnode.views.templates import FindingValues
 
-#: Other modules find these two health checks by name.
+#: Other modules find these health checks by name.
 EVENT_LOOP_LAG_CHECK_NAME: Final = "lag"
 MEMBERSHIP_CHECK_NAME: Final = "membership"
+CATCH_UP_CHECK_NAME: Final = "catch-up"
 #: Event loop lag above this is reported, because it delays every request. The lag is an average
 #: over recent wake-ups, so a single short stall is not reported.
 EVENT_LOOP_LAG_WARNING_S: Final = 1.0
@@ -50,7 +51,9 @@ _DOWNTIME_REPORT_THRESHOLD_S: Final = 3_600.0
 INSECURE_MODE_WARNING: Final = describe_finding(make_finding("openness", "")).symptom
 #: If only these checks fail, the node still serves the requests for which enough replicas are up,
 #: and returns 503 for the rest. A load balancer may use it while no node is ready.
-_NON_FATAL_READINESS_CHECKS: Final = frozenset({"quorum", "peers", "joining", "fences", "time"})
+_NON_FATAL_READINESS_CHECKS: Final = frozenset(
+    {"quorum", "peers", "joining", "fences", "time", CATCH_UP_CHECK_NAME}
+)
 #: These checks have the severity NOTE, because they indicate no loss of redundancy or headroom
 #: that lasts while all nodes are up.
 _INFORMATIONAL_CHECKS: Final = frozenset(
@@ -120,6 +123,7 @@ def run_checks(node: Node) -> list[HealthCheckResult]:
         if joining
         else "",
         "fences": f"rebuilding {format_count(fenced, 'partition')}" if fenced else "",
+        CATCH_UP_CHECK_NAME: node.background.region_catch_up.describe_return(),
     }
     warnings = {
         "hellos": _handshake_problem(node),
@@ -265,14 +269,12 @@ def membership_problem(node: Node) -> str:
 
 
 def _quorum_problem(node: Node) -> str:
-    if not node.layouts.is_member:
-        # The node serves no partition yet, and may be connected to no other node.
+    # A node that is no member serves no partition yet, and may be connected to no other node.
+    if not node.layouts.is_member or node.has_quorum():
         return ""
     share = node.placement.fraction_of_partitions_with_quorum(
         node.settings.replication.copies // 2 + 1
     )
-    if share > 0.5:
-        return ""
     problem = f"only {share:.0%} of the partitions have a quorum of nodes up"
     return f"{problem}, it {refused}" if (refused := _handshake_problem(node)) else problem
 

@@ -80,7 +80,11 @@ class PeerRecordCheck:
         # A replica's plan starts with that replica, which may be the only node in its region.
         targets = context.placement.read_plan(partition, sloppy=options.sloppy)
         index = 0 if header is None else 1
-        if len(targets) == index or targets[index].node == context.node:
+        if (
+            len(targets) == index
+            or targets[index].node == context.node
+            or context.replica.states.regions_ahead
+        ):
             context.loop.call_soon(done, options)
             return
         #: The peer that is asked to confirm the record.

@@ -21,10 +21,11 @@ owner that has compared the partition with this node.
     without lease  at a start, or when it expires   ``kvnode.services.membership.lease_manager``
     fenced         on an old disk, or a new owner   ``kvnode.services.repair.ledger``
 
-Fences and probations are stored on disk. A node that does not own a partition may do nothing.
+Fences and probations are stored on disk. A node that does not own a partition may do nothing. While
+another region is *ahead*, no partition is answered alone (``kvnode.services.regions.catchup``).
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import inf
 
 import msgspec
@@ -84,6 +85,10 @@ class PartitionStates:
         self.leased_until_s = [inf] * partitions
         #: The partitions for which a peer may have writes that this replica lacks.
         self.behind: frozenset[int] = frozenset()
+        #: The regions that may have many writes which this region lacks.
+        self.regions_ahead: Sequence[str] = ()
+        #: Whether this node waits for those writes before it becomes ready.
+        self.is_returning = False
         self.probation = Probation(engine, clock, self.invalidate)
         self.pauses = PauseDetector(clock)
         #: Caches ``may_answer_alone``: for each partition, until when it is true.
@@ -124,7 +129,11 @@ class PartitionStates:
         now_s = self._now_s
         if self._answers_alone_until_s[partition] > now_s() < self.pauses.awake_until_s:
             return True
-        if not self.may_read_for_clients(partition) or self.read_caveat(partition):
+        if (
+            not self.may_read_for_clients(partition)
+            or self.read_caveat(partition)
+            or self.regions_ahead
+        ):
             return False
         self._answers_alone_until_s[partition] = self.leased_until_s[partition]
         self._is_cache_empty = False
@@ -164,7 +173,18 @@ class PartitionStates:
             return self.read_caveat(partition_of(document_id, self._partitions))
         return None
 
+    def regions_to_consult(self) -> Sequence[str]:
+        """Return the regions that must confirm a request, even if a pause has only just ended."""
+        if self._now_s() >= self.pauses.awake_until_s:
+            self.pauses.check_for_pause()
+        return self.regions_ahead
+
     # Changes of state.
+
+    def set_regions_ahead(self, regions: Sequence[str]) -> None:
+        if regions:
+            self.invalidate()
+        self.regions_ahead = regions
 
     def set_behind(self, partitions: frozenset[int]) -> None:
         if not partitions <= self.behind:

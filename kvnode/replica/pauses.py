@@ -42,24 +42,25 @@ class PauseDetector:
         self.awake_until_s = -inf
         self._last_running_at_s = inf
         self._reconnecting_until_s = -inf
-        self._on_pause: Callable[[float], None] | None = None
+        self._on_pause: list[Callable[[float], None]] = []
 
     def watch_for_pauses(self, on_pause: Callable[[float], None]) -> None:
         """Call ``on_pause`` with the length of each pause, before the next read is served.
 
         From now on, the caller must call ``check_for_pause`` several times per PAUSE_MIN_S.
         """
-        self._on_pause = on_pause
+        self._on_pause.append(on_pause)
 
     def check_for_pause(self) -> None:
         """Record that the process is running, and report any pause since the last call."""
         now_s = self._now_s()
         paused_s, self._last_running_at_s = now_s - self._last_running_at_s, now_s
         self.awake_until_s = now_s + _AWAKE_FOR_S
-        if paused_s >= PAUSE_MIN_S and self._on_pause is not None:
+        if paused_s >= PAUSE_MIN_S and self._on_pause:
             if paused_s >= SUSPECT_PEER_TIMEOUT_S:
                 self._reconnecting_until_s = now_s + RECONNECT_WINDOW_S
-            self._on_pause(paused_s)
+            for on_pause in self._on_pause:
+                on_pause(paused_s)
 
     def is_reconnecting(self) -> bool:
         """Return whether peers may be unreachable only because they dropped this paused node."""

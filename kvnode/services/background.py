@@ -5,7 +5,7 @@ space check and placement.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -25,6 +25,7 @@ from kvnode.services.membership.clocks import ClockSkewMonitor
 from kvnode.services.membership.former_disks import FormerDisks
 from kvnode.services.membership.lease_manager import LeaseManager
 from kvnode.services.membership.neighbours import NeighbourMonitor
+from kvnode.services.regions.catchup import RegionCatchUp
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
 from kvnode.services.regions.repair import RegionRepair
 from kvnode.services.regions.shipping import CrossRegionShipper
@@ -73,6 +74,8 @@ class BackgroundServices(ServiceBase):
         gone_region_tracker: GoneRegionTracker,
         layouts: LayoutPhaseService,
         former_disks: FormerDisks,
+        unreachable_peers: Callable[[], Sequence[NodeId]],
+        has_quorum: Callable[[], bool],
     ) -> None:
         super().__init__(context)
         # Removal of expired records and old tombstones.
@@ -109,13 +112,14 @@ class BackgroundServices(ServiceBase):
         )
         self.scrub = Scrub(context)
         self.probation_review = ProbationReview(context, self.ledger)
-        self.catch_up = CatchUp(context, self.ledger)
+        self.catch_up = CatchUp(context, self.ledger, unreachable_peers)
         # Cross-region replication.
         self.shipping_by_region = {
             region: CrossRegionShipper(context, region)
             for region in self._rings.other_regions(self._node)
         }
         self.region_repair = RegionRepair(context, self.ledger)
+        self.region_catch_up = RegionCatchUp(context, watermarks, self.ledger, has_quorum)
         self.watermark_tree = WatermarkAggregator(
             context,
             watermarks,
@@ -197,6 +201,7 @@ class BackgroundServices(ServiceBase):
             *self.shipping_by_region.values(),
             self.region_repair,
             self.watermark_tree,
+            self.region_catch_up,
         ]
         erasing: list[Service] = [
             self.deleted_content_eraser,

@@ -61,6 +61,8 @@ INTERVALS_UNTIL_DEAD: Final = 30.0
 #: After a member has responded to a liveness query, it is not queried again for this many
 #: intervals.
 LIVENESS_QUERY_COOLDOWN_INTERVALS: Final = 10.0
+#: A member that has started needs this long to connect to all others (``kvnode.rpc.links``).
+CONNECT_AFTER_START_S: Final = 3.0
 #: If the gap between two timeout checks exceeds both this many gossip intervals and
 #: PROCESS_PAUSE_THRESHOLD_MIN_S, this process is assumed to have been paused.
 PROCESS_PAUSE_THRESHOLD_INTERVALS: Final = 5.0
@@ -168,6 +170,9 @@ class Membership:
         self._inactive_since_s = {peer: now_s for peer in self._members if peer != node}
         #: By node, the (incarnation, heartbeat) in the latest liveness query.
         self._queried_heartbeats: dict[NodeId, tuple[int, int]] = {}
+        #: The members without a connection that have shown life through other nodes, each with the
+        #: time by which it should have connected.
+        self._relayed_since_s: dict[NodeId, float] = {}
         #: The updates to push to the neighbours immediately.
         self._urgent_updates: dict[NodeId, Member] = {}
         self._cached_state_hash = b""
@@ -191,6 +196,14 @@ class Membership:
         """Return the seconds since a member last showed activity; 0 if it is connected."""
         return max(0.0, now_s - self._inactive_since_s.get(node, now_s))
 
+    def reachable_only_by_others(self, now_s: float) -> list[NodeId]:
+        """Return the live members that other nodes can reach, but this node cannot (rule 5)."""
+        return [
+            node
+            for node, since_s in self._relayed_since_s.items()
+            if since_s <= now_s and node in self.up
+        ]
+
     def set_members(self, nodes: Sequence[NodeId], now_s: float) -> None:
         """Replace the set of members. New ones count as alive until they time out."""
         before = self._members
@@ -208,6 +221,7 @@ class Membership:
 
     def on_connected(self, node: NodeId) -> None:
         self._inactive_since_s.pop(node, None)
+        self._relayed_since_s.pop(node, None)
         self._queried_heartbeats.pop(node, None)
 
     def on_disconnected(self, node: NodeId, now_s: float) -> None:
@@ -304,6 +318,9 @@ class Membership:
             del self._queried_heartbeats[row.node]
             since_s += LIVENESS_QUERY_COOLDOWN_INTERVALS * self._interval_s
         if row.node in self._inactive_since_s:
+            if has_newer_heartbeat:
+                wait_s = CONNECT_AFTER_START_S * (row.incarnation != known.incarnation)
+                self._relayed_since_s.setdefault(row.node, now_s + wait_s)
             before_s = self._inactive_since_s[row.node]
             self._inactive_since_s[row.node] = (
                 since_s if has_newer_heartbeat else min(before_s, now_s)
@@ -393,6 +410,8 @@ class Membership:
         self._cached_state_hash = b""
         if before == after:
             return []
+        if after is not Status.ALIVE:
+            self._relayed_since_s.pop(member.node, None)
         self._update_live_members()
         return [MemberStatusChange(member.node, before, after, inactive_for_s)]
 

@@ -148,6 +148,10 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             advice="it recovers by itself once enough other nodes are up and can reach it",
             cause="A readiness check fails, so load balancers avoid the node.",
             advice_by_kind={
+                "catch-up": (
+                    "keep all nodes up and wait: it is ready once it has the writes that its "
+                    "region missed, and confirms requests with the other region until then"
+                ),
                 "clock": (
                     "it recovers by itself once its clock is corrected; `stele clocks` shows all "
                     "clocks"
@@ -450,10 +454,14 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "replica knows"
             ),
             advice=(
-                "clients cannot see these copies; check whether an old backup was restored; "
+                "clients cannot see these copies; check whether an old backup was restored, or a "
+                "region came back; "
                 "/admin/quarantine on the node's operations port lists them"
             ),
-            cause="Copies arrived after their documents may have been deleted and purged.",
+            cause=(
+                "Copies arrived after their documents may have been deleted and purged, or a "
+                "rebuilt replica had another document for a key than its peers."
+            ),
             degrades_cluster=False,
         ),
         "quarantine": FindingType(

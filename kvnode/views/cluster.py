@@ -21,7 +21,7 @@ from msgspec import UNSET
 
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.findings import Finding, Severity, make_finding
-from kvnode.views.nodes import DrainState, NodeStatus, RegionLinkView
+from kvnode.views.nodes import CATCHING_UP_REASON, DrainState, NodeStatus, RegionLinkView
 
 #: Replication lag above this is reported. A few seconds are normal in a large region, whose nodes
 #: need that long to combine their progress (``kvnode.services.regions.watermark_tree``).
@@ -85,6 +85,10 @@ def node_view_from_status(
     elif status.drain_state is not DrainState.SERVING and len(status.reasons) == 1:
         # It is not ready only because it was taken out of service.
         trouble = make_finding(status.drain_state.value, node.id)
+    elif len(status.reasons) == 1 and status.reasons[0].startswith(CATCHING_UP_REASON):
+        trouble = make_finding(
+            "not-ready", node.id, severity=Severity.WARNING, reasons=status.reasons, kind="catch-up"
+        )
     elif any(
         finding.code == "clock" and finding.severity is Severity.CRITICAL
         for finding in status.findings or ()

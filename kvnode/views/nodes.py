@@ -24,6 +24,9 @@ HOST_LENGTH_MAX: Final = 253
 #: If a node's health check has this header, Envoy uses the node only as a last resort.
 ENVOY_DEGRADED_HEADER: Final = "x-envoy-degraded"
 
+#: The start of the reason for which a node of a returning region is not ready.
+CATCHING_UP_REASON: Final = "catching up with"
+
 
 class DrainState(Enum):
     """A running node's progress in being drained, that is, taken out of service."""

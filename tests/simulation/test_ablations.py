@@ -20,6 +20,7 @@ from tests.simulation.ablations import (
     copies,
     erasure,
     exports,
+    failback,
     final_search,
     formats,
     keys,
@@ -39,7 +40,7 @@ from tests.simulation.ablations import (
 REGISTERED = (
     *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
     *(exports, applications, subject_api, keys, reuse, receipts, final_search),
-    *(copies, formats),
+    *(copies, formats, failback),
     *(stale_reads, test_backup, test_backup_generations, test_crash_points, test_leveldb),
     *(test_erasing_generations, test_client_deletes, test_backup_forgetting),
 )

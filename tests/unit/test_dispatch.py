@@ -47,6 +47,7 @@ from kvnode.services.layout.phases import LayoutPhaseService
 from kvnode.services.membership.gossip import Gossip
 from kvnode.services.membership.lease_manager import LeaseManager
 from kvnode.services.membership.upgrade import RollingUpgrade
+from kvnode.services.regions.catchup import RegionCatchUp
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
 from kvnode.services.regions.watermark_tree import WatermarkAggregator
 from kvnode.services.removal.disk_erasure import DiskErasureService
@@ -222,6 +223,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             ).handlers(),
             **MerkleTreeReader(replica).handlers(),
             **RepairLedger(context_of(replica=replica, rings=RINGS)).handlers(),
+            **RegionCatchUp(context, watermarks, None, bool).handlers(),
             **TombstonePurger(context, knows_region_states=lambda _: True).handlers(),
             **LocalErasure(context, DiskErasureService(context)).handlers(requests),
             **StubErasures(context, None, int).handlers(requests),
@@ -321,6 +323,7 @@ RECORDED = {
     Op.WATERMARK: ([1], [NOW_MS]),
     Op.REPORT: ([None, [["b", 1, 5, 4, "b1"]]], [NOW_MS, []]),
     Op.COMPARED_SINCE: (["b", [[0, None]]], [bytes(8), 0, [False]]),
+    Op.CATCH_UP: ([], [False, [], []]),
     Op.FORMAT: ([4], [6]),
     Op.STANDING: ([[]], []),
     Op.LAYOUT: ([VERSIONS, [], "b", 1, []], [VERSIONS, [], "a", 1, []]),

@@ -3,6 +3,7 @@
     shipping.py              sends the writes in the outbox, in order
     repair.py                limits the outbox, and has replicas repair what could not be shipped
     watermark_tree.py        tells other regions up to what time they have this region's writes
+    catchup.py               keeps a region that returns from serving before it has caught up
     gone_region_tracker.py   disconnects a region that is declared gone, and reconnects it on its
                              return
     reachability.py          tracks how long nodes and regions have been unreachable

@@ -16,9 +16,11 @@ Rules
    pause, all replicas count, because they may be about to reconnect.
 4. A coordinator skips this node until the two are connected. So the repairs start again whenever a
    peer connects soon after a start or a pause.
+5. A peer that other nodes can reach, but this node cannot, skips this node in all its writes. So
+   all partitions are behind for as long as that lasts, and the repairs start afterwards.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from typing import Final
 
@@ -33,14 +35,25 @@ _INTERVAL_S: Final = 0.25
 
 
 class CatchUp(ServiceBase):
-    """Requests the repairs that this node needs after a start, a pause or a network partition."""
+    """Requests the repairs that this node needs after a start, a pause or a network partition.
+
+    Args:
+        unreachable_peers: Returns the peers that only other nodes can reach (rule 5).
+    """
 
     name = "catch-up"
     interval_s = _INTERVAL_S
 
-    def __init__(self, context: ServiceContext, ledger: RepairLedger) -> None:
+    def __init__(
+        self,
+        context: ServiceContext,
+        ledger: RepairLedger,
+        unreachable_peers: Callable[[], Sequence[NodeId]],
+    ) -> None:
         super().__init__(context)
         self._ledger = ledger
+        self._unreachable_peers = unreachable_peers
+        self._has_broken_link = False
         self._pauses = self._states.pauses
         #: For each peer and partition that awaits a repair, the sequence number of the last repair
         #: that is too early to count.
@@ -88,6 +101,9 @@ class CatchUp(ServiceBase):
         self._update_behind()
 
     def _update_behind(self) -> None:
+        if self._has_broken_link:
+            self._states.set_behind(frozenset(self._rings.partitions_of(self._node)))
+            return
         is_reconnecting = self._pauses.is_reconnecting()
         by_peer = (
             partitions
@@ -98,6 +114,7 @@ class CatchUp(ServiceBase):
 
     async def run_once(self) -> RunOutcome:
         self._pauses.check_for_pause()
+        self._check_links()
         for peer in filter(self._transport.connected, self._awaited):
             self._request_missing_repairs(peer)
         was_behind = bool(self._states.behind)
@@ -105,6 +122,11 @@ class CatchUp(ServiceBase):
         if was_behind and not self._states.behind:
             self._log.info("node.caught_up")
         return RunOutcome.IDLE
+
+    def _check_links(self) -> None:
+        was_broken, self._has_broken_link = self._has_broken_link, bool(self._unreachable_peers())
+        if was_broken and not self._has_broken_link:
+            self._await_repairs(self._rings.partitions_of(self._node))
 
     def _request_missing_repairs(self, peer: NodeId) -> None:
         """Stop waiting for the repairs with a peer that are done, and request the others."""

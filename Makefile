@@ -240,8 +240,8 @@ redis-bench: $(INSTALLED_DEV) ## Compare the Redis port with HTTP and with Valke
 	@$(BIN)/python -m scripts.programs.benchmark
 
 .PHONY: failover
-failover: $(INSTALLED_DEV) ## Measure what clients notice when a node or a region fails
-	@$(BIN)/python -m scripts.failover
+failover: $(INSTALLED_DEV) ## Measure what clients notice when a node or a region fails or returns (ONLY)
+	@$(BIN)/python -m scripts.failover $(if $(ONLY),--only $(ONLY))
 
 .PHONY: growth
 growth: $(INSTALLED_DEV) ## Measure how overhead scales with cluster size

@@ -9,15 +9,18 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing
+from enum import Enum
 from itertools import count, cycle, product
 from pathlib import Path
-from typing import Final
+from typing import Annotated, Final
 
 import aiohttp
 import msgspec
+import typer
 from rich.console import Console
 
 from cluster.commands.tables import AutoFitTable
+from scripts import availability, failback
 from scripts.command import run
 from scripts.stage.balancers import ENVOY, HAPROXY, Balancer, balancer_for, missing
 from scripts.stage.cluster import LocalCluster
@@ -188,7 +191,7 @@ def inject_fault(
     return asyncio.run(run_load())
 
 
-def measure() -> None:
+def measure_faults() -> None:
     """Inject faults behind each installed load balancer, and print the effect on clients."""
     numbers = ("requests", "failed", "keyless failed", "slowest", "disrupted")
     table = AutoFitTable(("edge", "fault", *numbers), numbers=numbers)
@@ -216,6 +219,30 @@ def measure() -> None:
                         f"{result.disruption_s():.2f} s",
                     )
     Console().print(table)
+
+
+class Part(Enum):
+    """The measurements that ``--only`` can select."""
+
+    FAULTS = "faults"
+    FAILBACK = "failback"
+    AVAILABILITY = "availability"
+
+
+def measure(
+    only: Annotated[Part | None, typer.Option(help="Run only this measurement.")] = None,
+    backlog: Annotated[
+        int, typer.Option(min=0, help="The writes that are queued for the returning region.")
+    ] = 100_000,
+) -> None:
+    """Measure what clients notice when a node or a region fails, and when a region returns."""
+    if only in (None, Part.FAULTS):
+        measure_faults()
+    is_correct = only not in (None, Part.FAILBACK) or failback.measure(backlog)
+    if only in (None, Part.AVAILABILITY):
+        availability.measure()
+    if not is_correct:
+        raise typer.Exit(1)
 
 
 if __name__ == "__main__":

@@ -352,21 +352,8 @@ SPANS_PER_RESPONSE_MAX: Final = 1000
 TRACE_IDS_PER_REQUEST_MAX: Final = 200
 
 
-def find_requested_spans(tracer: Tracer, fields: list[Any]) -> list[Span]:
-    """Return the local spans that match a TRACES request.
-
-    The request's fields are a list of trace ids and a document id, which may be empty. Raises
-    TypeError or ValueError if they are malformed.
-    """
-    trace_ids, document_id = fields
-    if not (isinstance(document_id, bytes) and isinstance(trace_ids, list)):
-        raise TypeError("a TRACES request must have a list of trace ids and a document id")
-    if len(trace_ids) > TRACE_IDS_PER_REQUEST_MAX or not all(
-        isinstance(item, bytes) for item in trace_ids
-    ):
-        raise TypeError(
-            f"a TRACES request must have at most {TRACE_IDS_PER_REQUEST_MAX} trace ids, as bytes"
-        )
+def find_requested_spans(tracer: Tracer, trace_ids: list[bytes], document_id: bytes) -> list[Span]:
+    """Return the local spans of some traces, and those of a document unless its id is empty."""
     found = [tracer.store.spans_of_trace(trace_id) for trace_id in trace_ids]
     if document_id:
         found += tracer.store.traces_of_document(format_document_id(document_id))

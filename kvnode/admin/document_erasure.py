@@ -38,8 +38,8 @@ from kvnode.model.record import Record, Tombstone
 from kvnode.node import Node
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
-from kvnode.rpc.requests import Requester
-from kvnode.services.removal.messages import decode_message
+from kvnode.rpc.request_types import RecordRequest
+from kvnode.rpc.requests import Requester, decode_response
 from kvnode.services.removal.progress import NodeProgress
 from kvnode.store import WriteOptions
 from kvnode.topology.ids import DocumentId, NodeId, format_document_id, is_derived_from_key
@@ -286,11 +286,11 @@ def _unknown_generation_error(generation: int, newest: int) -> AdminRequestRefus
 async def _send_erase_to_all_nodes(
     node: Node, stored_id: bytes, tombstone: Tombstone
 ) -> list[NodeErasureReceipt]:
-    fields = [stored_id, encode(stored_id, Record(tombstone=tombstone))]
+    request = RecordRequest(stored_id, encode(stored_id, Record(tombstone=tombstone)))
     requester = Requester(node.transport, node.clock, _REQUEST_TIMEOUT_S)
     outcomes = {
-        name: decode_message(outcome, NodeProgress)
-        for name, outcome in await requester.send_all(node.all_peers(), Op.ERASE, fields)
+        name: decode_response(outcome, NodeProgress)
+        for name, outcome in await requester.send_all(node.all_peers(), Op.ERASE, request)
     }
     own = node.own_settings.node_id
     try:

@@ -27,15 +27,10 @@ from kvnode.model.record import Record
 from kvnode.model.subjects import SUBJECT_BYTES_MAX
 from kvnode.node import Node
 from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.erasure_messages import ProgressQuery, SearchRequest, SearchResult, SetPage
 from kvnode.rpc.operations import Op
+from kvnode.rpc.schema import Empty
 from kvnode.services.removal.erasure_coordinator import Search
-from kvnode.services.removal.messages import (
-    Done,
-    ProgressQuery,
-    SearchRequest,
-    SearchResult,
-    SetPage,
-)
 from kvnode.services.removal.progress import NodeProgress, summarize_order
 from kvnode.topology.ids import DocumentId, NodeId, format_document_id
 from kvnode.views.erasure import (
@@ -85,7 +80,7 @@ async def erase_documents(
             # A node that misses the page reports that in its progress, and the caller then repeats
             # the page. The unread nodes need a repeat too, so they do not get this one.
             await node.erasures.query_all(
-                Op.ERASE_PAGE, page, Done, _REQUEST_TIMEOUT_S, unread_nodes
+                Op.ERASE_PAGE, page, Empty, _REQUEST_TIMEOUT_S, unread_nodes
             )
     return response
 

@@ -15,6 +15,7 @@ from kvnode.model.record import Record, merge_oldest_first
 from kvnode.node import Node
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import FetchResult, Op
+from kvnode.rpc.request_types import Fetch
 from kvnode.rpc.requests import Requester
 from kvnode.services.delivery import record_from_response
 from kvnode.services.integrity import is_record_valid
@@ -38,7 +39,7 @@ async def fetch_newest_record(
     if owners_only:
         owners = node.rings.owners(partition_of(stored_id, node.rings.partitions))
         peers = [peer for peer in peers if peer in owners]
-    of_peers = await requester.send_all(peers, Op.FETCH, [stored_id, None])
+    of_peers = await requester.send_all(peers, Op.FETCH, Fetch(stored_id, None))
     own: ResponseOrFailure = list(node.replica.fetch(stored_id, None))
     records: dict[NodeId, Record] = {}
     declined: set[NodeId] = set()

@@ -28,6 +28,7 @@ from kvnode.replica.handlers import (
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import Inspect
 from kvnode.rpc.requests import Requester
 from kvnode.security.trust import newest_authority_fingerprint
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, format_document_id, partition_of
@@ -415,7 +416,7 @@ async def report_document_replicas(
     responses: dict[NodeId, ResponseOrFailure | DocumentInspection] = {
         node.own_settings.node_id: inspect_document(node.replica, document_id, partition)
     }
-    responses |= await requester.send_all(dict.fromkeys(peers), Op.INSPECT, [document_id])
+    responses |= await requester.send_all(dict.fromkeys(peers), Op.INSPECT, Inspect(document_id))
     return nodes.DocumentReplicasView(
         format_document_id(document_id),
         partition,

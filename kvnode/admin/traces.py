@@ -18,7 +18,8 @@ import msgspec
 
 from kvnode.errors import MalformedAdminRequest
 from kvnode.rpc.connection import RpcFailure
-from kvnode.rpc.operations import Fields, Op
+from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import FindSpans
 from kvnode.rpc.requests import Requester
 from kvnode.topology.ids import DocumentId, NodeId, parse_document_id
 from kvnode.tracing import (
@@ -78,7 +79,9 @@ class TraceEndpoints(msgspec.Struct):
         trace_id = bytes.fromhex(text) if _TRACE_ID_PATTERN.fullmatch(text) else None
         if trace_id is None:
             raise MalformedAdminRequest("a trace id must have 32 hexadecimal digits, in lower case")
-        spans, unresponsive = await self._collect_spans(self.get_peers(), [[trace_id], b""])
+        spans, unresponsive = await self._collect_spans(
+            self.get_peers(), FindSpans([trace_id], b"")
+        )
         traces = [trace_view(spans, with_spans=True)] if spans else []
         return TracesView(self.tracer.node, traces, list(map(str, unresponsive)))
 
@@ -91,28 +94,29 @@ class TraceEndpoints(msgspec.Struct):
         query would miss spans, because a node that only served an RPC may not know which document
         it was for.
         """
-        matching, unresponsive = await self._collect_spans(self.get_peers(), [[], document_id])
+        matching, unresponsive = await self._collect_spans(
+            self.get_peers(), FindSpans([], document_id)
+        )
         trace_ids = list(dict.fromkeys(span.trace_id for span in matching))[
             :TRACE_IDS_PER_REQUEST_MAX
         ]
         responding = [peer for peer in self.get_peers() if peer not in unresponsive]
-        spans, newly_unresponsive = await self._collect_spans(responding, [trace_ids, b""])
+        spans, newly_unresponsive = await self._collect_spans(responding, FindSpans(trace_ids, b""))
         by_trace: dict[bytes, list[Span]] = {}
         for span in spans:
             by_trace.setdefault(span.trace_id, []).append(span)
         return list(by_trace.values()), [*unresponsive, *newly_unresponsive]
 
     async def _collect_spans(
-        self, peers: Sequence[NodeId], fields: Fields
+        self, peers: Sequence[NodeId], request: FindSpans
     ) -> tuple[list[Span], list[NodeId]]:
         """Collect spans from this process and from ``peers``.
 
-        ``fields`` is the body of the TRACES RPC, which selects spans by trace ids or by a document
-        id. Returns the spans, and the peers that did not respond.
+        Returns the spans, and the peers that did not respond.
         """
-        responses = await self.rpc_requester.send_all(peers, Op.TRACES, fields)
+        responses = await self.rpc_requester.send_all(peers, Op.TRACES, request)
         unresponsive = [peer for peer, response in responses if isinstance(response, RpcFailure)]
-        spans = find_requested_spans(self.tracer, fields)
+        spans = find_requested_spans(self.tracer, request.trace_ids, request.document_id)
         for _, response in responses:
             if not isinstance(response, RpcFailure):
                 spans += decode_spans(response)

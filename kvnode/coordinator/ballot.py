@@ -21,8 +21,10 @@ from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.replica.votes import BALLOT_LIMIT, Vote, decode_vote
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.merges import MergeResponseFuture
-from kvnode.rpc.operations import Fields, Op, PrepareResponse
+from kvnode.rpc.operations import Op, PrepareResponse
+from kvnode.rpc.request_types import Accept, Prepare
 from kvnode.rpc.requests import request_with_tracing
+from kvnode.rpc.schema import Operation, Request
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
 from kvnode.tracing import CURRENT_SPAN
@@ -89,8 +91,13 @@ class Ballot:
         if self._local is not None:
             self._memory.append(context.capacity.reserve_for_record(len(self._local[1])))
             header = header_of(self._local[1])
-        fields = [self._number, rank, header]
-        self._send(Op.PREPARE, context.key_voter.prepare, fields, self._on_promise)
+
+        def build(epoch: int) -> Prepare:
+            return Prepare(self._document_id, epoch, self._number, rank, header)
+
+        self._send(
+            Op.PREPARE, context.key_voter.prepare, build, len(header or b""), self._on_promise
+        )
         await self._wait_until(partial(self._is_decided, self.records), self.deadline_s)
         if is_majority(self.records):
             await self._wait_until(
@@ -109,7 +116,8 @@ class Ballot:
         context = self._context
         vote = Vote(self._number, self.is_global, proposal).encode(self._document_id)
         self._memory.append(context.capacity.count_record(2 * len(vote)))
-        self._send(Op.ACCEPT, context.key_voter.accept, [vote], self._on_vote)
+        build = partial(Accept, self._document_id, vote=vote)
+        self._send(Op.ACCEPT, context.key_voter.accept, build, len(vote), self._on_vote)
         await self._wait_until(partial(self._is_decided, self.accepted_by), self.deadline_s)
         if not (self.may_have_vote or self.electorate.is_majority(self.accepted_by)):
             # If all voters reject the proposal, its request has certainly changed nothing.
@@ -163,14 +171,14 @@ class Ballot:
 
     def _send(
         self,
-        op: Op,
+        op: Operation[Request],
         call_locally: Callable[..., None],
-        fields: Fields,
+        build_for_epoch: Callable[[int], Request],
+        size_bytes: int,
         on_response: Callable[[NodeId, ResponseOrFailure], None],
     ) -> None:
         context, voters = self._context, self.electorate.voters_with_epochs
         self._pending = pending = [node for node, _ in voters]
-        size_bytes = _size_of(fields)
 
         def on_outcome(node: NodeId, outcome: ResponseOrFailure) -> None:
             if pending is self._pending:
@@ -181,14 +189,14 @@ class Ballot:
                 self._waiter.wake()
 
         for node, epoch in voters:
-            done, request = partial(on_outcome, node), [self._document_id, epoch, *fields]
+            done, request = partial(on_outcome, node), build_for_epoch(epoch)
             if node != context.node:
                 request_with_tracing(
                     self._span, context.peers, node, op, self.deadline_s, request, size_bytes, done
                 )
                 continue
             try:
-                call_locally(*request, done)
+                call_locally(*op.flatten(request), done)
             except StoreError as error:
                 done(RpcFailure(error.code, str(error), may_have_executed=False))
 

@@ -26,12 +26,12 @@ from msgspec.structs import replace
 
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.rpc.connection import ResponseCallback, ResponseOrFailure
-from kvnode.rpc.operations import FetchResult, Fields, Op
+from kvnode.rpc.operations import FetchResult, Op
+from kvnode.rpc.request_types import Fetch
+from kvnode.rpc.schema import Fields
 from kvnode.store import PeerConfirmationCallback, ReadOptions
 from kvnode.topology.ids import PartitionId
 
-#: An alias, because looking up an enum member is ten times slower in Python 3.11.
-_FETCH_OP: Final = Op.FETCH
 _SAME_RECORD_RESPONSE: Final = [FetchResult.SAME.value, None]
 
 
@@ -92,7 +92,7 @@ class PeerRecordCheck:
         node = self.target.node
         self._sent_at_s = context.clock.monotonic_s()
         context.peers.request(
-            node, _FETCH_OP, deadline_s, [document_id, header], 0, self._on_peer_outcome
+            node, Op.FETCH, deadline_s, Fetch(document_id, header), 0, self._on_peer_outcome
         )
         #: When to stop waiting for the peer and fall back to a full quorum read
         #: (``kvnode.rpc.timers.DeadlineEntry``).

@@ -31,6 +31,7 @@ from kvnode.errors import StoreError, WriteTimeout, with_unknown_outcome
 from kvnode.model.record import Record
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import AcceptFirst
 from kvnode.runtime.ports import Entropy
 from kvnode.store import (
     EncodedRecords,
@@ -170,7 +171,7 @@ class KeyElections:
         peers = [target.node for target in plan.peer_targets]
         if peers[0] == self._slow_peer:
             peers.reverse()
-        fields, size_bytes = [epoch, ballot, records.flat], sum(map(len, records.flat))
+        request, size_bytes = AcceptFirst(epoch, ballot, records.flat), sum(map(len, records.flat))
         pending, may_have_voted = set(), set()
 
         def on_outcome(peer: NodeId, sent_s: float, outcome: ResponseOrFailure) -> None:
@@ -191,7 +192,7 @@ class KeyElections:
             pending.add(peer)
             may_have_voted.add(peer)
             done = partial(on_outcome, peer, now_s())
-            context.peers.request(peer, Op.ACCEPT_FIRST, deadline_s, fields, size_bytes, done)
+            context.peers.request(peer, Op.ACCEPT_FIRST, deadline_s, request, size_bytes, done)
             if (rejected := await wait.result) is not None:
                 return rejected, len(may_have_voted) > 1
             self._slow_peer = peer

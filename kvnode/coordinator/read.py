@@ -52,6 +52,7 @@ from kvnode.replica.probation import describe_probation
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.merges import MergeDiscrepancies
 from kvnode.rpc.operations import FetchCaveat, FetchResult, Op
+from kvnode.rpc.request_types import Fetch
 from kvnode.rpc.requests import attempt_deadline_s, request_with_tracing
 from kvnode.store import ReadResult
 from kvnode.topology.ids import NodeId
@@ -365,7 +366,7 @@ class Read:
             target.node,
             Op.FETCH,
             self._deadline_s,
-            [self._document_id, self._first_record_header],
+            Fetch(self._document_id, self._first_record_header),
             0,
             partial(self._on_fetch_response, target, context.clock.monotonic_s()),
         )

@@ -13,7 +13,6 @@ Rules
 
 import asyncio
 from collections.abc import Iterable, Mapping
-from functools import partial
 from typing import Final
 
 import msgspec
@@ -30,11 +29,13 @@ from kvnode.model.subject_lookup import (
     merge_listings,
 )
 from kvnode.replica.subject_listing import list_subject
-from kvnode.rpc.connection import Handler, Responder, RpcFailure
-from kvnode.rpc.dispatch import RequestTasks, ResponseWithSize
+from kvnode.rpc.connection import Handler, RpcFailure
+from kvnode.rpc.dispatch import RequestTasks
 from kvnode.rpc.handshake import RELEASE_0_4_FEATURE
-from kvnode.rpc.operations import Fields, Op
+from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import Fetch
 from kvnode.rpc.requests import Requester
+from kvnode.rpc.schema import Fields, Operation, Request, parse_fields
 from kvnode.runtime.work import run_concurrently
 from kvnode.topology.ids import DOCUMENT_ID_BYTES, NodeId, PartitionId
 
@@ -118,20 +119,20 @@ class SubjectLookup:
         peers = self._context.peers
         if node not in peers.usable_links:
             # Only an open link shows a peer's release, and any request reopens an idle one.
-            await self._send(node, Op.FETCH, [bytes(DOCUMENT_ID_BYTES), None], until_s)
+            await self._send(node, Op.FETCH, Fetch(bytes(DOCUMENT_ID_BYTES), None), until_s)
         if not peers.peer_supports_feature(node, RELEASE_0_4_FEATURE):
             return None
-        outcome = await self._send(node, Op.LIST_SUBJECT, _encode(query)[0], until_s)
+        outcome = await self._send(node, Op.LIST_SUBJECT, query, until_s)
         if isinstance(outcome, RpcFailure):
             return None
-        return msgspec.convert(outcome, NodeListing, builtin_types=(bytes,))
+        return parse_fields(outcome, NodeListing)
 
     def _send(
-        self, node: NodeId, op: Op, fields: Fields, until_s: float
+        self, node: NodeId, op: Operation[Request], request: Request, until_s: float
     ) -> "asyncio.Future[Fields | RpcFailure]":
         clock = self._context.clock
         timeout_s = until_s - clock.monotonic_s()
-        return Requester(self._context.peers, clock, timeout_s).send(node, op, fields)
+        return Requester(self._context.peers, clock, timeout_s).send(node, op, request)
 
     async def _list_own_documents(self, query: SubjectQuery) -> NodeListing:
         context = self._context
@@ -142,25 +143,15 @@ class SubjectLookup:
     def handlers(self, tasks: RequestTasks) -> Mapping[int, Handler]:
         """Return the handlers for the requests of peers and of separate document services."""
 
-        async def serve(op: Op, query: SubjectQuery, deadline_s: float) -> ResponseWithSize:
-            if op is Op.LIST_SUBJECT:
-                return _encode(await self._list_own_documents(query))
-            return _encode(await self.find(query, deadline_s))
+        async def list_here(query: SubjectQuery, _: float) -> NodeListing:
+            return await self._list_own_documents(query)
 
-        def handle(
-            op: Op, connection: Responder, request_id: int, timeout_s: float, fields: Fields
-        ) -> None:
-            query = msgspec.convert(fields, SubjectQuery, builtin_types=(bytes,))
-            deadline_s = self._context.clock.monotonic_s() + timeout_s
-            tasks.start(connection, request_id, serve(op, query, deadline_s))
-
-        return {op: partial(handle, op) for op in (Op.LIST_SUBJECT, Op.FIND_SUBJECT)}
+        now_s = self._context.clock.monotonic_s
+        return {
+            **tasks.route(Op.LIST_SUBJECT, list_here, now_s),
+            **tasks.route(Op.FIND_SUBJECT, self.find, now_s),
+        }
 
 
 def _has_foreign_hints(listings: Mapping[NodeId, NodeListing]) -> bool:
     return any(listing.has_foreign_hints for listing in listings.values())
-
-
-def _encode(message: msgspec.Struct) -> ResponseWithSize:
-    encoded = msgspec.msgpack.encode(message)
-    return msgspec.msgpack.decode(encoded), len(encoded)

@@ -278,13 +278,6 @@ class VersionSeenByClient(msgspec.Struct, frozen=True, gc=False):
     region_hash: bytes = b""
     generation: int = 0
 
-    @property
-    def rpc_fields(self) -> list[int | bytes]:
-        """The fields as they are sent in RPC messages."""
-        fields: list[int | bytes] = [self.created_at_ms, self.checksum_prefix, self.region_hash]
-        # Nodes that know no generations reject a fourth field.
-        return [*fields, self.generation] if self.generation else fields
-
     def is_satisfied_by(self, record: Record | None) -> bool:
         """Return whether ``record`` is at least as new as the version that the client has read."""
         if record is None or record.created_at_ms < self.created_at_ms >= record.ends_at_ms:

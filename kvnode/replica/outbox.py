@@ -53,7 +53,7 @@ from kvnode.storage.keys import (
     scan_prefix,
 )
 from kvnode.storage.rows import FixedSizeRowStruct
-from kvnode.topology.ids import DocumentId, NodeId, partition_of
+from kvnode.topology.ids import DocumentId, partition_of
 
 #: An entry: cumulative_bytes, appended_at_ms, document_id. A whole record may follow.
 ENTRY_ROW: Final = FixedSizeRowStruct(">QQ16s")
@@ -90,23 +90,6 @@ class RegionCursor(msgspec.Struct):
     cumulative_bytes: int = 0
     #: The last watermark that was sent to the region.
     sent_watermark_ms: int = 0
-
-
-class RegionWatermark(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The time up to which the writes of all nodes of a region have been replicated.
-
-    See ``kvnode.services.regions.watermark_tree``.
-    """
-
-    region: str
-    #: The epoch of the layout whose members are covered.
-    layout_epoch: int
-    #: When it was computed, by the clock of one of the members.
-    computed_at_ms: int
-    #: All writes that the members coordinated before this time have been replicated.
-    replicated_until_ms: int
-    #: The member with the lowest watermark.
-    slowest_node: NodeId
 
 
 class PendingRegionRepair(msgspec.Struct, frozen=True):

@@ -43,15 +43,16 @@ from kvnode.errors import (
 from kvnode.model.codec import decode_without_verifying, has_tombstone, header_of, verify
 from kvnode.model.record import Record, supersedes
 from kvnode.replica.replica import Replica
-from kvnode.rpc.batches import check_raw_document_id, parse_record_pairs
+from kvnode.rpc.batches import parse_record_pairs
 from kvnode.rpc.connection import Handler, Responder
-from kvnode.rpc.operations import MERGE_RECORDS_MAX, FetchResult, Fields, Op, ReserveResult
+from kvnode.rpc.dispatch import route
+from kvnode.rpc.operations import MERGE_RECORDS_MAX, FetchResult, Op, ReserveResult
+from kvnode.rpc.request_types import Consume, ConsumeAll, Release, Reserve, ReserveAll
 from kvnode.runtime.ports import Clock
 from kvnode.topology.ids import is_derived_from_key, partition_of
 
 #: The time limit of a take, and therefore of a reservation.
 TAKE_TIMEOUT_MAX_S: Final = 5.0
-RESERVATION_TOKEN_BYTES: Final = 16
 RESERVATIONS_MAX: Final = 65_536
 #: The result of a reservation on a replica that has the coordinator's record, or none.
 _NO_OBJECTION: Final = (ReserveResult.GRANTED, None)
@@ -194,51 +195,36 @@ class TakeReservations:
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
-            Op.RESERVE: self._handle_reserve,
-            Op.CONSUME: self._handle_consume,
-            Op.RELEASE: self._handle_release,
-            Op.RESERVE_ALL: self._handle_reserve_all,
-            Op.CONSUME_ALL: self._handle_consume_all,
+            **route(Op.RESERVE, self._handle_reserve),
+            **route(Op.CONSUME, self._handle_consume),
+            **route(Op.RELEASE, self._handle_release),
+            **route(Op.RESERVE_ALL, self._handle_reserve_all),
+            **route(Op.CONSUME_ALL, self._handle_consume_all),
         }
 
     def _handle_reserve(
-        self, connection: Responder, request_id: int, timeout_s: float, fields: Fields
+        self, connection: Responder, request_id: int, timeout_s: float, request: Reserve
     ) -> None:
-        document_id, token, epoch, header = fields
-        if not (isinstance(epoch, int) and isinstance(header, bytes | None)):
-            raise TypeError(
-                "invalid reservation for a read-once request (RESERVE): the layout epoch must be "
-                "an integer, and the record header must be bytes or None"
-            )
         state, encoded = self.reserve(
-            check_raw_document_id(document_id),
-            _check_reservation_token(token),
-            epoch,
-            header,
-            timeout_s,
+            request.document_id, request.token, request.epoch, request.known_header, timeout_s
         )
         connection.reply(request_id, [state, encoded], len(encoded or b""))
 
     def _handle_consume(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, request: Consume
     ) -> None:
-        document_id, token, tombstone = fields
-        _check_tombstone(check_raw_document_id(document_id), tombstone)
+        document_id, tombstone = request.document_id, request.tombstone
+        _check_tombstone(document_id, tombstone)
 
         def reply_with_vote(vote: bool) -> None:
             connection.reply(request_id, [vote], 1)
 
-        self.store_tombstone_and_vote(
-            document_id, _check_reservation_token(token), tombstone, reply_with_vote
-        )
+        self.store_tombstone_and_vote(document_id, request.token, tombstone, reply_with_vote)
 
     def _handle_reserve_all(
-        self, connection: Responder, request_id: int, timeout_s: float, fields: Fields
+        self, connection: Responder, request_id: int, timeout_s: float, request: ReserveAll
     ) -> None:
-        token, epoch, flat = fields
-        _check_reservation_token(token)
-        if not isinstance(epoch, int):
-            raise TypeError("invalid reservations (RESERVE_ALL): the epoch must be an integer")
+        token, epoch, flat = request.token, request.epoch, request.headers
         objections = []
         for at, (document_id, header) in enumerate(parse_record_pairs(flat, MERGE_RECORDS_MAX)):
             try:
@@ -250,11 +236,9 @@ class TakeReservations:
         connection.reply(request_id, [objections], len(objections))
 
     def _handle_consume_all(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, request: ConsumeAll
     ) -> None:
-        token, flat = fields
-        _check_reservation_token(token)
-        pairs = parse_record_pairs(flat, MERGE_RECORDS_MAX)
+        token, pairs = request.token, parse_record_pairs(request.tombstones, MERGE_RECORDS_MAX)
         for pair in pairs:
             _check_tombstone(*pair)
 
@@ -264,10 +248,9 @@ class TakeReservations:
         self._replica.merge_all(pairs, reply_with_votes, checked=True)
 
     def _handle_release(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, request: Release
     ) -> None:
-        document_id, token = fields
-        self.release(check_raw_document_id(document_id), _check_reservation_token(token))
+        self.release(request.document_id, request.token)
         connection.reply(request_id, [], 0)
 
 
@@ -291,12 +274,3 @@ def _check_tombstone(document_id: bytes, encoded: bytes) -> None:
             "invalid erase step of a read-once request (CONSUME): the record sent in the "
             "request must have a tombstone, but has none"
         )
-
-
-def _check_reservation_token(token: object) -> bytes:
-    if not (isinstance(token, bytes) and len(token) == RESERVATION_TOKEN_BYTES):
-        raise TypeError(
-            "invalid reservation token in a read-once request: expected a byte string of "
-            f"{RESERVATION_TOKEN_BYTES} bytes"
-        )
-    return token

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from kvnode.replica.outbox import RegionWatermark
+from kvnode.rpc.request_types import RegionWatermark
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
 

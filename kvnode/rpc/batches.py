@@ -9,9 +9,10 @@ a batch does not shrink enough, the next few batches are sent uncompressed.
 
 import zlib
 from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from typing import Final
 
 import msgpack
+import msgspec
 
 from kvnode.topology.ids import DOCUMENT_ID_BYTES
 
@@ -53,13 +54,13 @@ class BatchPacker:
         return CODEC_ZLIB, packed
 
 
-def unpack_batch(codec: object, batch: object) -> list[object]:
-    """Decode a batch into a list of alternating ids and records, without validating them.
+def unpack_batch(codec: int, batch: bytes) -> list[bytes]:
+    """Decode a batch into a list of alternating ids and records.
 
     Raises ValueError.
     """
-    if not isinstance(batch, bytes) or codec not in (CODEC_UNCOMPRESSED, CODEC_ZLIB):
-        raise ValueError("a batch of records must be bytes, either uncompressed or zlib-compressed")
+    if codec not in (CODEC_UNCOMPRESSED, CODEC_ZLIB):
+        raise ValueError("a batch of records must be either uncompressed or zlib-compressed")
     if codec == CODEC_ZLIB:
         decompressor = zlib.decompressobj()
         try:
@@ -69,16 +70,12 @@ def unpack_batch(codec: object, batch: object) -> list[object]:
         if not decompressor.eof:
             raise ValueError("the compressed batch is truncated, or is too large when unpacked")
     try:
-        flat = msgpack.unpackb(batch, max_map_len=0, max_ext_len=0)
-    except (ValueError, msgpack.UnpackException) as error:
+        return msgspec.msgpack.decode(batch, type=list[bytes])
+    except msgspec.DecodeError as error:
         raise ValueError(f"the batch of records is malformed: {error}") from error
-    if not isinstance(flat, list):
-        problem = f"a batch of records must be a list, but has the type {type(flat).__name__}"
-        raise ValueError(problem)  # noqa: TRY004 (bad input, not a caller's bug)
-    return flat
 
 
-def parse_record_pairs(flat: Sequence[Any], records_max: int) -> list[tuple[bytes, bytes]]:
+def parse_record_pairs(flat: Sequence[bytes], records_max: int) -> list[tuple[bytes, bytes]]:
     """Validate a list of alternating document ids and encoded records, and return it as pairs.
 
     Raises:
@@ -88,8 +85,6 @@ def parse_record_pairs(flat: Sequence[Any], records_max: int) -> list[tuple[byte
         raise TypeError(f"the message has {len(flat) // 2} records, but the limit is {records_max}")
     if len(flat) % 2:
         raise TypeError("the message ends with a document id that has no record")
-    if not {*map(type, flat)} <= {bytes}:
-        raise TypeError("all document ids and records in a message must be bytes")
     ids = flat[::2]
     if not {*map(len, ids)} <= {DOCUMENT_ID_BYTES}:
         raise TypeError("a document id in a message must be 16 bytes")

@@ -28,6 +28,7 @@ from kvnode.rpc.connection import Connection, ResponseOrFailure, RpcFailure
 from kvnode.rpc.frames import Message
 from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
 from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import Format
 from kvnode.rpc.requests import Requester
 from kvnode.rpc.transport import Transport
 from kvnode.runtime.log import Log
@@ -146,7 +147,7 @@ class FormatCheck:
         formats = {node: n for node, n in supported.items() if n < OLDEST_SERVED_FORMAT}
         queried = [NodeId(node) for node in supported if node not in formats]
         requester = Requester(client, self._clock, RESPONSE_TIMEOUT_S)
-        for node, response in await requester.send_all(queried, Op.FORMAT, [OLDEST_FORMAT]):
+        for node, response in await requester.send_all(queried, Op.FORMAT, Format(OLDEST_FORMAT)):
             if not isinstance(response, RpcFailure):
                 formats[node] = response[0]
         return formats | self._formats_of_callers
@@ -194,7 +195,7 @@ class FormatCheck:
         # Only a node that the file may lack sends layouts (``kvnode.services.layout.courier``).
         if op == Op.LAYOUT and any(fields[1:2]):
             deadline_s = self._clock.monotonic_s() + RESPONSE_TIMEOUT_S
-            connection.request(Op.FORMAT, deadline_s, [OLDEST_FORMAT], 0, record_format)
+            connection.request(Op.FORMAT, deadline_s, Format(OLDEST_FORMAT), 0, record_format)
         connection.reply_with_error(request_id, "unreachable", "this node has not started yet")
 
 

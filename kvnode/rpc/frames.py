@@ -14,10 +14,12 @@ Rules
 """
 
 import struct
+from operator import index
 from typing import Any, Final
 
 import crc32c
 import msgpack
+import msgspec
 
 #: The payload size limit after the handshake.
 FRAME_BYTES_MAX: Final = 1024 * 1024
@@ -30,9 +32,9 @@ _LENGTH_AND_CRC_HEADER: Final = struct.Struct(">II")
 
 Message = list[Any]
 
-#: Encodes msgpack with one shared ``Packer``. ``msgpack.packb`` would create a ``Packer`` for each
-#: call, which costs as much as encoding a request.
-_encode_msgpack: Final = msgpack.Packer().pack
+#: msgspec encodes the structs in a message, and takes half the time of msgpack's packer. The hook
+#: is for an ``Operation``.
+_encode_msgpack: Final = msgspec.msgpack.Encoder(enc_hook=index).encode
 
 
 class ProtocolError(Exception):

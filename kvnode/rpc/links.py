@@ -30,7 +30,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -42,7 +42,8 @@ from kvnode.rpc.connection import (
     RpcFailure,
 )
 from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
-from kvnode.rpc.operations import Fields, Op
+from kvnode.rpc.operations import Op
+from kvnode.rpc.schema import Empty, Operation
 from kvnode.rpc.timers import DeadlineEntry, DeadlineTracker
 from kvnode.runtime.ports import Clock, Entropy
 from kvnode.topology.ids import NodeId
@@ -201,9 +202,9 @@ class Dialer:
 class QueuedRequest(msgspec.Struct):
     """A request that is queued for a connection. Implements ``kvnode.rpc.timers.DeadlineEntry``."""
 
-    op: Op
+    op: Operation[Any]
     deadline_s: float
-    payload_fields: Fields
+    request: msgspec.Struct
     size_bytes: int
     on_outcome: ResponseCallback
 
@@ -379,7 +380,7 @@ class IdlePeers:
                 self.mark_idle(node)
                 self._closing_links[link] = None
                 on_response = partial(self._on_idle_close_response, node, link)
-                link.request(Op.REST, now_s + _IDLE_CLOSE_TIMEOUT_S, [], 0, on_response)
+                link.request(Op.REST, now_s + _IDLE_CLOSE_TIMEOUT_S, Empty(), 0, on_response)
 
     def mark_idle(self, node: NodeId) -> None:
         """Stop using the link to ``node``, and queue its requests instead."""

@@ -22,10 +22,11 @@ from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import (
     MALFORMED_RESPONSE_CODE,
     MERGE_RECORDS_MAX,
-    Fields,
     Op,
     wrap_in_traced_request,
 )
+from kvnode.rpc.request_types import Merge
+from kvnode.rpc.schema import Fields
 from kvnode.rpc.transport import Transport
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
@@ -44,7 +45,7 @@ _RECORD_OVERHEAD_BYTES: Final = 32
 #: Records share a batch if these values are equal: the recipient, the replica for which the
 #: recipient stores hints, the argument ``sender_purged`` of ``MergeBatcher.send``, and the
 #: operation.
-_BatchKey = tuple[NodeId, NodeId | None, int | None, Op]
+_BatchKey = tuple[NodeId, NodeId | None, int | None]
 
 #: Lists the records of a batch that were not stored as sent. It maps the index of each one to the
 #: different record that the replica now has, or to the error.
@@ -155,7 +156,6 @@ class MergeBatcher:
         awaited: int = 0,
         sender_purged: int | None = None,
         span: OpenSpan | None = None,
-        op: Op = Op.MERGE,
     ) -> None:
         """Queue records for several replicas.
 
@@ -172,13 +172,12 @@ class MergeBatcher:
                 asserts that this node has just compared the partition with the target, as in an
                 anti-entropy repair (see PROTOCOL.md).
             span: The span of a traced request.
-            op: MERGE or VOTE_MERGE.
         """
         batches, count = self._batches, len(flat) // 2
         size_bytes = sum(map(len, flat[1::2])) + count * _RECORD_OVERHEAD_BYTES
         is_urgent = awaited > 0
         for target in targets:
-            key = (target.node, target.hint_for, sender_purged, op)
+            key = (target.node, target.hint_for, sender_purged)
             batch = batches.get(key)
             if batch is not None and not batch.can_hold(size_bytes, count):
                 self._send_batch(key, batch)
@@ -228,15 +227,15 @@ class MergeBatcher:
             self._send_batch(key, batch)
 
     def _send_batch(self, key: _BatchKey, batch: _Batch) -> None:
-        node, hint_for, sender_purged, op = key
-        fields = [hint_for, batch.deferrable, sender_purged, batch.fields]
+        node, hint_for, sender_purged = key
+        request = Merge(hint_for, batch.deferrable, sender_purged, batch.fields)
+        send, done = self._transport.request, batch.on_response_or_failure
         if batch.spans:
-            op, fields = wrap_in_traced_request(
-                b"".join(span.context for span in batch.spans), op, fields
-            )
-        self._transport.request(
-            node, op, batch.deadline_s, fields, batch.size_bytes, batch.on_response_or_failure
-        )
+            contexts = b"".join(span.context for span in batch.spans)
+            traced = wrap_in_traced_request(contexts, Op.MERGE, request)
+            send(node, Op.TRACED, batch.deadline_s, traced, batch.size_bytes, done)
+        else:
+            send(node, Op.MERGE, batch.deadline_s, request, batch.size_bytes, done)
 
 
 def _parse_merge_response(response: Fields) -> MergeDiscrepancies:

@@ -8,7 +8,9 @@ error. A node that failed may still execute the request, so the request must be 
 import asyncio
 from collections.abc import Iterable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
 
 from kvnode.errors import NotActiveMember
 from kvnode.rpc.connection import (
@@ -17,11 +19,14 @@ from kvnode.rpc.connection import (
     RpcFailure,
     callback_that_resolves_future,
 )
-from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Fields, Op, wrap_in_traced_request
+from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Op, wrap_in_traced_request
+from kvnode.rpc.schema import Operation, Request, parse_fields
 from kvnode.rpc.transport import Transport
 from kvnode.runtime.ports import Clock
 from kvnode.topology.ids import NodeId
 from kvnode.tracing import CURRENT_SPAN, OpenSpan
+
+_Response = TypeVar("_Response", bound=msgspec.Struct)
 
 
 class Requester:
@@ -33,19 +38,19 @@ class Requester:
         self._timeout_s = timeout_s
 
     def send(
-        self, node: NodeId, op: Op, fields: Fields, size_bytes: int = 64
+        self, node: NodeId, op: Operation[Request], request: Request, size_bytes: int = 64
     ) -> "asyncio.Future[ResponseOrFailure]":
         outcome: asyncio.Future[ResponseOrFailure] = asyncio.get_running_loop().create_future()
         deadline_s = self._clock.monotonic_s() + self._timeout_s
         self._transport.request(
-            node, op, deadline_s, fields, size_bytes, callback_that_resolves_future(outcome)
+            node, op, deadline_s, request, size_bytes, callback_that_resolves_future(outcome)
         )
         return outcome
 
     async def send_all(
-        self, nodes: Iterable[NodeId], op: Op, fields: Fields
+        self, nodes: Iterable[NodeId], op: Operation[Request], request: Request
     ) -> list[tuple[NodeId, ResponseOrFailure]]:
-        sent = [(node, self.send(node, op, fields)) for node in nodes]
+        sent = [(node, self.send(node, op, request)) for node in nodes]
         return [(node, await outcome) for node, outcome in sent]
 
 
@@ -62,18 +67,20 @@ def request_with_tracing(
     span: OpenSpan | None,
     transport: Transport,
     node: NodeId,
-    op: Op,
+    op: Operation[Request],
     deadline_s: float,
-    fields: Fields,
+    request: Request,
     size_bytes: int,
     on_outcome: ResponseCallback,
 ) -> None:
     """Call ``Transport.request``, and record the request as a child of ``span`` if that is set."""
-    if span is not None:
-        child = span.start_child(f"rpc.{op.name.lower()}", "client", peer=node)
-        op, fields = wrap_in_traced_request(child.context, op, fields)
-        on_outcome = partial(_end_span_and_pass_on_outcome, child, on_outcome)
-    transport.request(node, op, deadline_s, fields, size_bytes, on_outcome)
+    if span is None:
+        transport.request(node, op, deadline_s, request, size_bytes, on_outcome)
+        return
+    child = span.start_child(f"rpc.{op.name.lower()}", "client", peer=node)
+    traced = wrap_in_traced_request(child.context, op, request)
+    on_outcome = partial(_end_span_and_pass_on_outcome, child, on_outcome)
+    transport.request(node, Op.TRACED, deadline_s, traced, size_bytes, on_outcome)
 
 
 def _end_span_and_pass_on_outcome(
@@ -109,16 +116,16 @@ async def request_with_failover(
     transport: Transport,
     clock: Clock,
     nodes: Iterable[NodeId],
-    op: Op,
+    op: Operation[Request],
     deadline_s: float,
-    fields: Fields,
+    request: Request,
     size_bytes: int,
-    repeat: Fields | None,
+    repeat: Request | None,
 ) -> FailoverResult:
     """Try each node in turn until one responds. Each attempt gets part of the remaining time.
 
     Args:
-        repeat: The fields to send once a node may have executed the request, or None to stop then.
+        repeat: The request to send once a node may have executed the request, or None to stop then.
     """
     loop = asyncio.get_running_loop()
     lost = RpcFailure("unreachable", "no node can be reached", may_have_executed=False)
@@ -131,7 +138,7 @@ async def request_with_failover(
         outcome: asyncio.Future[ResponseOrFailure] = loop.create_future()
         done = callback_that_resolves_future(outcome)
         request_with_tracing(
-            CURRENT_SPAN.get(), transport, node, op, until_s, fields, size_bytes, done
+            CURRENT_SPAN.get(), transport, node, op, until_s, request, size_bytes, done
         )
         result = await outcome
         if not isinstance(result, RpcFailure) or result.code not in _FAILOVER_ERROR_CODES:
@@ -141,5 +148,18 @@ async def request_with_failover(
         if maybe_applied:
             if repeat is None:
                 break
-            fields = repeat
+            request = repeat
     return FailoverResult(lost, maybe_applied)
+
+
+def decode_response(
+    outcome: ResponseOrFailure, expected: type[_Response]
+) -> _Response | RpcFailure:
+    """Validate a response. A malformed one is returned as a failure."""
+    if isinstance(outcome, RpcFailure):
+        return outcome
+    try:
+        return parse_fields(outcome, expected)
+    except ValueError as error:
+        detail = f"its response is malformed: {error}"
+        return RpcFailure(MALFORMED_RESPONSE_CODE, detail, may_have_executed=True)

@@ -25,8 +25,10 @@ from math import ceil
 from typing import Final
 
 from kvnode.rpc.connection import Connection, Handler, Responder
+from kvnode.rpc.dispatch import route, route_with_sender
 from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
-from kvnode.rpc.operations import Fields, Op
+from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import Access, AccessPage
 from kvnode.security.identity import peer_host_identity
 from kvnode.security.tokens import Grant
 from kvnode.services.context import ServiceBase, ServiceContext
@@ -136,11 +138,11 @@ class AccessRegistrySync(ServiceBase):
         self._rejected_replaced_hosts[peer] = place.hosts[0], self._clock.monotonic_s()
         if self._transport.is_secure:
             entries = self._access_registry.entries_for_node_address(peer)
-            fields = [entries, self._synced_event.is_set()]
+            request = Access(entries, self._synced_event.is_set())
             connection.request(
                 Op.ACCESS,
                 self._request_deadline_s(),
-                fields,
+                request,
                 _entries_size_bytes(entries),
                 lambda _: None,
             )
@@ -161,14 +163,14 @@ class AccessRegistrySync(ServiceBase):
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
-            Op.ACCESS: self._handle_access_entries,
-            Op.ACCESS_PAGE: self._handle_access_page_request,
+            **route_with_sender(Op.ACCESS, self._handle_access_entries),
+            **route(Op.ACCESS_PAGE, self._handle_access_page_request),
         }
 
     def _handle_access_entries(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, peer: NodeId, request: Access
     ) -> None:
-        peer, entries, peer_is_synced = fields
+        entries = request.entries
         if peer.startswith(CLIENT_NAME_PREFIX):
             raise ValueError(
                 f"{peer} is not a node, so it may not send token revocations, quotas or addresses"
@@ -178,8 +180,8 @@ class AccessRegistrySync(ServiceBase):
         if new_entries:
             self._broadcast_access_entries(new_entries)
         if not entries:
-            self._peers_that_sent_full_registry.add(NodeId(peer))
-            self._mark_synced_if_registry_complete(peer_is_synced)
+            self._peers_that_sent_full_registry.add(peer)
+            self._mark_synced_if_registry_complete(request.is_synced)
 
     def _mark_synced_if_registry_complete(self, peer_is_synced: bool = False) -> None:
         if peer_is_synced or self._peers_that_sent_full_registry.issuperset(
@@ -188,18 +190,17 @@ class AccessRegistrySync(ServiceBase):
             self._synced_event.set()
 
     def _handle_access_page_request(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, request: AccessPage
     ) -> None:
         """Serve a document service's request for a page of revocations, quotas and addresses.
 
         The request has a digest of the document service's entries. If that digest matches this
         node's, the page is empty.
         """
-        digest, after = fields
         self._access_registry.drop_expired(self.now_s)
         page = (
-            self._access_registry.page_of_entries(after)
-            if digest != self._access_registry.digest
+            self._access_registry.page_of_entries(request.after)
+            if request.digest != self._access_registry.digest
             else []
         )
         connection.reply(request_id, [page], _entries_size_bytes(page))
@@ -210,10 +211,10 @@ class AccessRegistrySync(ServiceBase):
         if not self._transport.is_secure:
             entries = list(filter(is_needed_without_tokens, entries))
         if entries or self._transport.is_secure:
-            fields = [entries, self._synced_event.is_set()]
+            request = Access(entries, self._synced_event.is_set())
             size_bytes = _entries_size_bytes(entries)
             self._transport.broadcast(
-                Op.ACCESS, fields, self._request_deadline_s(), only=only, size_bytes=size_bytes
+                Op.ACCESS, request, self._request_deadline_s(), only=only, size_bytes=size_bytes
             )
 
 

@@ -19,6 +19,7 @@ from kvnode.replica.replica import Replica
 from kvnode.rpc.connection import ResponseOrFailure
 from kvnode.rpc.merges import MergeBatcher
 from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import Fetch
 from kvnode.rpc.requests import Requester
 from kvnode.rpc.transport import Transport
 from kvnode.runtime.log import Log
@@ -129,8 +130,8 @@ class ServiceBase:
         self, document_id: bytes
     ) -> "dict[NodeId, asyncio.Future[ResponseOrFailure]]":
         """Send FETCH for a document to each other replica, and return the pending responses."""
-        owners, fields = self._other_replicas(document_id), [document_id, None]
-        return {owner: self._requester.send(owner, Op.FETCH, fields) for owner in owners}
+        owners, request = self._other_replicas(document_id), Fetch(document_id, None)
+        return {owner: self._requester.send(owner, Op.FETCH, request) for owner in owners}
 
     def _store_as_hint(self, document_id: DocumentId, encoded: bytes) -> bool:
         """Store a record as a hint for another replica, so that this node can remove its own copy.

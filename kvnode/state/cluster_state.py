@@ -48,6 +48,7 @@ from typing import Final, NamedTuple
 
 from kvnode.errors import CorruptBlock, UpgradeNotFinalized
 from kvnode.model.codec import required_format
+from kvnode.rpc.request_types import INCARNATION_ID_BYTES
 from kvnode.storage.commit import Engine
 from kvnode.storage.identity import read_format_version, write_format_version
 from kvnode.storage.keys import (
@@ -67,7 +68,6 @@ from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
 
-INCARNATION_ID_BYTES: Final = 8
 #: The start of the row at ``FILE_IDENTITY_KEY``: ``Incarnations.copy_detected_ms`` and
 #: ``Incarnations._incarnation_at_copy_detection``.
 _COPIED_DISK_STATE_ROW: Final = FixedSizeRowStruct(">QQ")
@@ -272,9 +272,6 @@ def decode_incarnations(row: bytes) -> list[Incarnation]:
     return incarnations
 
 
-#: The limit on a region's state counter, which grows each time the region is declared gone or
-#: returns.
-REGION_STATE_COUNTER_MAX: Final = (1 << 32) - 1
 _REGION_STATE_ROW: Final = FixedSizeRowStruct(">Q")
 
 

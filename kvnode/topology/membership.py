@@ -443,12 +443,3 @@ def choose_gossip_peers(peers: Sequence[Member], random: float) -> tuple[NodeId,
     if position < len(not_alive):
         chosen.append(not_alive[int(position)])
     return tuple(chosen)
-
-
-def encode_gossip_rows(rows: Sequence[LivenessQuery]) -> tuple[tuple[str | int, ...], ...]:
-    """Convert liveness queries, digest entries or member updates to plain tuples for sending.
-
-    Each tuple starts with (node, incarnation, heartbeat), followed by any further fields.
-    """
-    plain: tuple[tuple[str | int, ...], ...] = msgspec.to_builtins(tuple(rows))
-    return plain

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from kvnode.errors import IdempotencyKeyReused, StoreError
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
-from kvnode.services.layout.phases import PhaseProgress
+from kvnode.rpc.request_types import PhaseProgress
 from kvnode.services.removal.purge import PurgeVoter
 from kvnode.topology.ids import partition_of
 from kvnode.topology.layout import RebalancePhase

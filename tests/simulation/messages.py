@@ -9,7 +9,7 @@ responses.
 """
 
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder
-from kvnode.rpc.operations import Op
+from kvnode.rpc.operations import OPERATIONS, Op
 from kvnode.topology.ids import partition_of
 from tests.simulation.loop import TEST
 
@@ -24,7 +24,7 @@ def messages(cluster, document_id):
     #: Requests that concern the document, by direction and request number.
     asked = {}
     for sent, message in _decoded(cluster.loop.network.sent):
-        op = Op(message[0])
+        op = OPERATIONS[message[0]]
         if op in _ANSWERS:
             what = asked.get((sent.flow.back, message[1]))
             if what is None:

@@ -15,6 +15,7 @@ from kvnode.errors import AdminRequestRefused, ClockWrong, StoreError, Unavailab
 from kvnode.model.record import Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import Summary
 from kvnode.services.membership.gossip import Gossip
 from kvnode.store import WriteOptions, single_result_or_raise
 from kvnode.topology.ids import uuid7
@@ -444,9 +445,13 @@ async def test_clocks_of_peers_on_an_older_release_reveal_skew_but_cannot_confir
 ):
     await settled(cluster)
 
-    def as_before(self, connection, request_id, timeout_s, fields):
+    def as_before(self, connection, request_id, timeout_s, request):
         compare(
-            self, connection, request_id, timeout_s, [fields[0].replace(CLOCK_PROBE_PAYLOAD, b"")]
+            self,
+            connection,
+            request_id,
+            timeout_s,
+            Summary(request.membership_hash.replace(CLOCK_PROBE_PAYLOAD, b"")),
         )
 
     compare = Gossip._handle_membership_hash

@@ -13,6 +13,7 @@ from kvnode.model.generations import Proposal
 from kvnode.model.record import Create, Record
 from kvnode.replica.votes import Vote
 from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import ListVotes
 from kvnode.storage import commit
 from kvnode.storage.keys import idempotency_vote_key
 from kvnode.store import WriteOptions
@@ -229,7 +230,13 @@ async def test_copying_fails_if_the_peer_repeats_a_page(cluster):
     request = transport.request
 
     def without_cursor(peer, op, deadline_s, fields, *rest):
-        request(peer, op, deadline_s, [fields[0], b""] if op is Op.VOTES else fields, *rest)
+        request(
+            peer,
+            op,
+            deadline_s,
+            ListVotes(fields.partitions, b"") if op is Op.VOTES else fields,
+            *rest,
+        )
 
     transport.request = without_cursor
     assert await copy_votes(cluster, [1]) == (False, 1)

@@ -6,7 +6,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from kvnode.errors import Unavailable, UnsupportedFormat
-from kvnode.services.removal.messages import ProgressQuery, SearchRequest
+from kvnode.rpc.erasure_messages import ProgressQuery, SearchRequest
 from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.keys import record_key
 from kvnode.views.erasure import DocumentToErase

@@ -10,10 +10,10 @@ from kvnode.admin.recovery import recover_deleted_document
 from kvnode.errors import Unavailable
 from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.model.record import Create, Record
+from kvnode.rpc.erasure_messages import ProgressQuery, SearchRequest
 from kvnode.rpc.operations import Op
 from kvnode.runtime import work
 from kvnode.services.background_throttle import BackgroundThrottle
-from kvnode.services.removal.messages import ProgressQuery, SearchRequest
 from kvnode.services.removal.progress import summarize_order
 from kvnode.store import WriteOptions, single_result_or_raise
 from kvnode.topology.ids import format_document_id, id_from_idempotency_key, uuid7

@@ -25,7 +25,7 @@ from kvnode.admin.reports import (
 from kvnode.errors import AdminRequestRefused, Unavailable
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import ResponseStats
-from kvnode.rpc.operations import Op
+from kvnode.rpc.operations import OPERATIONS, Op
 from kvnode.services.jobs import JobState
 from kvnode.store import WriteOptions
 from kvnode.topology.ids import NodeId, format_document_id, parse_document_id
@@ -290,7 +290,9 @@ async def test_metrics_stay_small_in_a_thousand_node_cluster(cluster):
     node.gossip.membership.set_members(node.rings.nodes_of("a"), node.clock.monotonic_s())
     for number, peer in enumerate(node.peers_in_region):
         node.state.clock_guard.skews.observe(peer, 0, 1, number)
-        node.transport.response_stats[peer] = {op: ResponseStats() for op in Op if op > Op.REFUSED}
+        node.transport.response_stats[peer] = {
+            op: ResponseStats() for op in OPERATIONS.values() if op > Op.REFUSED
+        }
     registry = CollectorRegistry()
     registry.register(MetricCollector(partial(node_metrics, node)))
     # A single series for each peer would add more than this.

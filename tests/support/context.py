@@ -7,8 +7,9 @@ import structlog
 from kvnode.config.running import RunningSettings
 from kvnode.replica.eraser import Eraser
 from kvnode.replica.replica import Replica
+from kvnode.rpc.request_types import INCARNATION_ID_BYTES
 from kvnode.services.context import ServiceContext
-from kvnode.state.cluster_state import INCARNATION_ID_BYTES, Incarnation
+from kvnode.state.cluster_state import Incarnation
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import ClusterSettings
 from tests.support.replicas import node_state_of

@@ -11,6 +11,7 @@ from kvnode.rpc.transport import Transport
 from kvnode.runtime.system import SystemClock, SystemEntropy
 from kvnode.topology.ids import NodeId
 from tests.support.trusted import contexts
+from tests.support.wire import RAW_MERGE
 
 HOST = "127.0.0.1"
 SECRET = b"s" * 32
@@ -86,7 +87,7 @@ class Peer:
         deadline_s = asyncio.get_running_loop().time() + timeout_s
         size_bytes = sum(len(field) for field in fields if isinstance(field, bytes))
         self.transport.request(
-            NodeId(peer), Op.MERGE, deadline_s, list(fields), size_bytes, asked.settle
+            NodeId(peer), RAW_MERGE, deadline_s, list(fields), size_bytes, asked.settle
         )
         return asked
 

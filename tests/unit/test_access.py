@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from kvnode.errors import AdminRequestRefused, CorruptBlock
 from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
 from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import Access
 from kvnode.security.identity import HostIdentity
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.services import access as access_news
@@ -31,6 +32,7 @@ from tests.support.memory import MemoryDisk
 from tests.support.owners import virtually
 from tests.support.replicas import memory_engine
 from tests.support.rings import rings_with
+from tests.support.wire import fields_of
 
 NOW_S = 1_800_000_000
 DAY_S = 86_400
@@ -368,7 +370,7 @@ class Nodes:
             teller, hearer, fields = self.under_way.popleft()
             answers = SimpleNamespace(reply=lambda *_: None)
             hear = self.news[hearer].handlers()[Op.ACCESS]
-            hear(answers, 0, 1.0, [teller, *fields])
+            hear(answers, 0, 1.0, [teller, *fields_of(Op.ACCESS, fields)])
         return count
 
 
@@ -460,7 +462,7 @@ def test_replaced_host_is_told_the_address_of_its_replacement(monkeypatch):
     news.set_node_address(NODES[1], NodeAddress("10.0.0.7", 1, 2, 3))
     assert news.reject_replaced_host(NODES[1], connection).startswith("a2 is at 10.0.0.7")
     ((op, _, fields, _, _),) = sent
-    assert (op, fields) == (Op.ACCESS, [news._access_registry.page_of_entries(), False])
+    assert (op, fields) == (Op.ACCESS, Access(news._access_registry.page_of_entries(), False))
     for now_s, returned in ((160.0, {"a2": "10.0.0.2"}), (161.0, {})):
         news._clock.now_s = now_s
         assert news.reconnecting_replaced_hosts == returned

@@ -24,7 +24,7 @@ from kvnode.rpc import transport as transport_module
 from kvnode.rpc.connection import FLUSH_THRESHOLD_BYTES, Connection
 from kvnode.rpc.frames import FRAME_BYTES_MAX, HELLO_BYTES_MAX, ProtocolError, encode_frame
 from kvnode.rpc.handshake import PROTOCOL_VERSION
-from kvnode.rpc.operations import Op
+from kvnode.rpc.operations import OPERATIONS, Op
 from kvnode.runtime.log import create_process_logger
 from kvnode.runtime.system import SystemClock, SystemEntropy
 from kvnode.store import ReadOptions
@@ -394,7 +394,7 @@ async def test_document_service_keeps_polling_after_a_malformed_response(monkeyp
     }
 
     def answer(connection, message):
-        left = answers[Op(message[0])]
+        left = answers[OPERATIONS[message[0]]]
         connection.reply(message[1], left.pop(0) if len(left) > 1 else left[0], 100)
 
     acceptor.answer = answer

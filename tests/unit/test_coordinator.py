@@ -38,6 +38,7 @@ from kvnode.model.codec import encode
 from kvnode.model.record import Create, Record, Tombstone, VersionSeenByClient, merge
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S
 from kvnode.rpc.operations import FetchResult, Op
+from kvnode.rpc.request_types import CreateRequest
 from kvnode.runtime.system import SystemEntropy
 from kvnode.runtime.work import await_callback_result, run_concurrently, start
 from kvnode.storage.keys import hint_key, record_key
@@ -84,7 +85,7 @@ class Line(Wire):
 
     def request(self, node, op, deadline_s, fields, *more):
         if op is Op.MERGE:
-            self.urgent[node] = not fields[1]
+            self.urgent[node] = not fields.deferrable
         super().request(node, op, deadline_s, fields, *more)
 
 
@@ -586,12 +587,9 @@ async def test_write_from_another_region_is_stored_by_a_majority(here, gone):
         single_result_or_raise(
             await region.coordinator.store_from_other_region(region.id, damaged, until_s)
         )
-    create, fields = (
-        handlers._HANDLER_BY_OPERATION[Op.CREATE],
-        [region.id, damaged, False, 1, True, False],
-    )
+    request = CreateRequest(region.id, damaged, 0, 1, True, False)
     with pytest.raises(CorruptRecord):
-        await create(region.coordinator, fields, until_s)
+        await handlers._handle_create(region.coordinator, request, until_s)
     region.begin(a3=Fate.HANGS)
     async with asyncio.timeout(SOON_S):
         single_result_or_raise(

@@ -10,6 +10,7 @@ from itertools import product
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import astuple
 
 from kvnode.coordinator.regions import CrossRegionReader, EachQuorumCoordinator
 from kvnode.errors import ReadTimeout, Unavailable, WriteTimeout
@@ -30,6 +31,7 @@ from kvnode.topology.ids import NodeId, id_from_idempotency_key, uuid7
 from tests.support.capacity import new_capacity
 from tests.support.owners import LoopClock, virtually
 from tests.support.rings import rings_with
+from tests.support.wire import fields_of
 
 A1 = NodeId("a1")
 RINGS = rings_with({region: [tuple(NodeId(f"{region}{n}") for n in (1, 2, 3))] for region in "abc"})
@@ -80,7 +82,8 @@ class World:
     def connected(self, node):
         return self.says[node[0]] != GONE
 
-    def request(self, node, op, deadline_s, fields, _, heard):
+    def request(self, node, op, deadline_s, request, _, heard):
+        fields = fields_of(op, request)
         region, says = node[0], self.says[node[0]]
         self.asked.append((region, op, fields))
         after_s = 0.01 if region == "b" else 0.02
@@ -196,7 +199,7 @@ async def test_session_read_searches_regions_for_the_state_the_client_has_seen(w
         else:
             assert found.record == (reduce(merge, known) if known else None)
     assert asked == [region for region in connected if "abc".index(region) <= last]
-    assert all(fields == [ID, 2, False, SEEN.rpc_fields] for _, _, fields in world.asked)
+    assert all(fields == [ID, 2, False, [*astuple(SEEN)]] for _, _, fields in world.asked)
     counts = world.others.read_count - before[0], world.others.found_count - before[1]
     assert counts == (last > 0, True in has_it[1:] and not has_it[0])
     left_s = world.deadline_s - world.clock.monotonic_s()

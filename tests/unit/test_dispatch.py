@@ -6,11 +6,14 @@ from math import inf, nan
 from types import SimpleNamespace
 
 import msgpack
+import msgspec
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from msgspec.structs import asdict
 
 from kvnode.coordinator.handlers import CoordinatorHandlers
+from kvnode.coordinator.subject_lookup import SubjectLookup
 from kvnode.errors import IdempotencyKeyReused, Overloaded, StoreError, Unavailable
 from kvnode.model.codec import encode
 from kvnode.model.record import (
@@ -20,6 +23,7 @@ from kvnode.model.record import (
     Tombstone,
     VersionSeenByClient,
 )
+from kvnode.model.subject_lookup import NodeListing, SubjectCandidates
 from kvnode.replica.handlers import (
     DocumentInspection,
     RecordMetadata,
@@ -35,12 +39,14 @@ from kvnode.rpc.dispatch import RequestTasks, RpcDispatcher
 from kvnode.rpc.frames import FRAME_BYTES_MAX, ProtocolError, encode_frame
 from kvnode.rpc.operations import (
     MERGE_RECORDS_MAX,
-    RESPONSE_TYPES,
+    OPERATIONS,
     Op,
     decode_read_response,
     decode_write_response,
     validate_response,
 )
+from kvnode.rpc.request_types import INCARNATION_ID_BYTES, CreateRequest, ReadRequest
+from kvnode.rpc.schema import Operation, parse_fields
 from kvnode.runtime.system import SystemClock, SystemEntropy
 from kvnode.services.access import AccessRegistrySync
 from kvnode.services.layout.phases import LayoutPhaseService
@@ -57,7 +63,6 @@ from kvnode.services.removal.purge import TombstonePurger
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.tree_reader import MerkleTreeReader
 from kvnode.services.repair.vote_copier import VoteCopier
-from kvnode.state.cluster_state import INCARNATION_ID_BYTES
 from kvnode.state.registry import ClusterRegistry
 from kvnode.storage.commit import PENDING_BYTES_MAX
 from kvnode.store import (
@@ -76,6 +81,7 @@ from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.replicas import memory_engine, new_replica, node_state_of
 from tests.support.rings import rings_with
+from tests.support.wire import fields_of, over_the_wire
 
 ID, OTHER_ID = bytes(16), b"\x01" * 16
 RECORD = Record(Create(b"x", 1, 0, b"c" * 32, b"f" * 16))
@@ -107,11 +113,21 @@ class Answers:
         self.aborted.append(reason)
 
 
+class StubSubjects(SubjectLookup):
+    async def _list_own_documents(self, query):
+        return NodeListing([], None, 1, b"\x02", False)
+
+    async def find(self, query, deadline_s):
+        return SubjectCandidates([ID], None, b"\x02", False)
+
+
 class StubCoordinator:
     def __init__(self, error, replica):
         self.clock = SystemClock()
         self.context = SimpleNamespace(
-            copies=3, reservations=TakeReservations(replica, self.clock, lambda: 1)
+            copies=3,
+            clock_guard=None,
+            reservations=TakeReservations(replica, self.clock, lambda: 1),
         )
         self.rings = RINGS
         self._error = error
@@ -226,6 +242,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             **RegionCatchUp(context, watermarks, None, bool).handlers(),
             **TombstonePurger(context, knows_region_states=lambda _: True).handlers(),
             **LocalErasure(context, DiskErasureService(context)).handlers(requests),
+            **StubSubjects(SimpleNamespace(clock=clock)).handlers(requests),
             **StubErasures(context, None, int).handlers(requests),
         }
         dispatch = RpcDispatcher(handlers, tracer)
@@ -252,7 +269,7 @@ _fields = st.lists(
     | st.binary(max_size=20),
     max_size=6,
 )
-_operations = st.sampled_from([*(int(op) for op in Op if op > Op.PULSE), 5, 99])
+_operations = st.sampled_from([*(int(op) for op in OPERATIONS.values() if op > Op.PULSE), 5, 99])
 
 
 @pytest.mark.slow
@@ -330,7 +347,7 @@ RECORDED = {
     Op.ACCESS: ([[[b"tshop", (NOW_MS // 1000).to_bytes(8, "big")]], False], []),
     Op.ACCESS_PAGE: ([bytes(8), b""], [[]]),
     Op.TRACED: ([bytes(24), Op.FETCH, ID, None], [2, None]),
-    Op.CREATE: ([ID, ENCODED, True, 2, False, False], [ENCODED, 2, 2, 3, 1]),
+    Op.CREATE: ([ID, ENCODED, 1, 2, False, False], [ENCODED, 2, 2, 3, 1]),
     Op.READ: ([ID, 1, True, [5, b"abc", b"de"], False], [ENCODED, 1, 1, 3]),
     Op.DELETE: ([ID, TOMBSTONE, 1, True, False], [TOMBSTONE, 2, 2, 3, 1]),
     Op.READ_HERE: ([ID, 1, False, None], [ENCODED, 1, 1, 3]),
@@ -350,12 +367,16 @@ RECORDED = {
     Op.STORE_ORDERS: ([[[ID, "shop", 1, 2, True, b"abc", ID, 3, False]], False], []),
     Op.ERASE_SUBJECT: (["shop", ID], [ID, 1, 2, 3, 3, 0, 0, None, None]),
     Op.SUBJECT_ERASURE: (["shop", ID], []),
+    Op.LIST_SUBJECT: (["shop", ID, None, 9], [[], None, 1, b"\x02", False]),
+    Op.FIND_SUBJECT: (["shop", ID, None, 9], [[ID], None, b"\x02", False]),
 }
 
 
 # REST is answered by ``kvnode.rpc.links``.
 @pytest.mark.parametrize(
-    "op", [op for op in Op if op > Op.PULSE and op is not Op.REST], ids=lambda op: op.name
+    "op",
+    [op for op in OPERATIONS.values() if op > Op.PULSE and op is not Op.REST],
+    ids=lambda op: op.name,
 )
 def test_responses_are_byte_identical_to_those_recorded_from_other_releases(op, monkeypatch):
     """Bytes are compared, because in Python 1 is equal to True."""
@@ -464,7 +485,9 @@ OPTIONAL = {Op.FETCH: [1], Op.PROMISE: [0], Op.READ: [0], Op.READ_HERE: [0]}
 OPTIONAL |= {Op.PREPARE: [1, 3, 4], Op.RESERVE: [1], Op.TAKE: [0, 1]}
 
 
-@pytest.mark.parametrize("op", RESPONSE_TYPES, ids=lambda op: op.name)
+@pytest.mark.parametrize(
+    "op", [op for op in OPERATIONS.values() if op.response], ids=lambda op: op.name
+)
 def test_response_with_wrong_fields_fails_validation(op):
     """Otherwise the caller would raise, and an exception in a service stops the node."""
     _, answer = RECORDED[op]
@@ -481,14 +504,40 @@ def test_response_with_wrong_fields_fails_validation(op):
         assert validate_response(op, fields).startswith("the response is malformed: "), fields
 
 
-@pytest.mark.parametrize(("generation", "extra"), [(0, []), (3, [3])])
-def test_inspect_response_has_a_generation_only_if_it_is_not_0(generation, extra):
-    """Release 0.2 rejects a record with a seventh field."""
+@pytest.mark.parametrize("generation", [0, 3])
+def test_inspect_response_has_the_generation(generation):
     metadata = RecordMetadata(1, 2, None, 4, 5, 6, generation)
     inspection = DocumentInspection(True, None, metadata, False, (), None)
-    fields = encode_inspect_response(inspection)
-    assert list(fields[2]) == [1, 2, None, 4, 5, 6, *extra]
-    assert decode_inspect_response(fields) == inspection
+    assert decode_inspect_response(over_the_wire(encode_inspect_response(inspection))) == inspection
+
+
+@pytest.mark.parametrize(
+    "op",
+    [op for op in RECORDED if op not in (Op.TRACED, Op.READ)],
+    ids=lambda op: op.name,
+)
+def test_typed_request_has_the_recorded_bytes(op):
+    asked, _ = RECORDED[op]
+    assert msgpack.packb(fields_of(op, parse_fields(asked, op.request))) == msgpack.packb(asked)
+
+
+def test_operations_have_different_numbers():
+    assert len(OPERATIONS) == sum(isinstance(op, Operation) for op in vars(Op).values())
+
+
+def test_every_option_of_a_read_or_a_create_reaches_the_peer():
+    """A new option fails here until its request carries it, or it is listed as local."""
+    seen = VersionSeenByClient(5, b"abc", b"de", 2)
+    read = ReadOptions(3, True, True, seen, None, "all")
+    flags = {field.name: True for field in msgspec.structs.fields(WriteOptions)}
+    write = WriteOptions(**flags | {"quorum": 3, "level": "all"})
+    local = {"peer_request_to_reuse"}
+    for op, options, request in (
+        (Op.READ, read, ReadRequest.of(ID, read)),
+        (Op.CREATE, write, CreateRequest.of(ID, ENCODED, write)),
+    ):
+        assert {name for name, value in asdict(options).items() if not value} <= local
+        assert parse_fields(fields_of(op, request), op.request).options == options
 
 
 def test_inspect_request_responds_at_once_and_does_not_show_uncommitted_writes():
@@ -559,8 +608,8 @@ def test_request_options_reach_the_coordinator_unchanged(flags, monkeypatch):
     keyed, sloppy, each_region = flags
     seen = VersionSeenByClient(5, b"abc", b"de")
     serve(
-        [Op.CREATE, 1, 1000, ID, ENCODED, keyed, 2, sloppy, each_region],
-        [Op.READ, 2, 1000, ID, 3, sloppy, seen.rpc_fields, each_region],
+        [Op.CREATE, 1, 1000, ID, ENCODED, int(keyed), 2, sloppy, each_region],
+        [Op.READ, 2, 1000, ID, 3, sloppy, [5, b"abc", b"de"], each_region],
         [Op.READ_HERE, 3, 1000, ID, 1, sloppy, None],
         [Op.DELETE, 4, 1000, ID, TOMBSTONE, 1, sloppy, each_region],
     )

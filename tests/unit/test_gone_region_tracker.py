@@ -7,13 +7,15 @@ import pytest
 
 from kvnode.errors import AdminRequestRefused
 from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import REGION_STATE_COUNTER_MAX
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
-from kvnode.state.cluster_state import REGION_STATE_COUNTER_MAX, RegionStates
+from kvnode.state.cluster_state import RegionStates
 from kvnode.topology.ids import NodeId
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.replicas import memory_engine
 from tests.support.rings import rings_with
+from tests.support.wire import fields_of
 
 A1, A2, B1, B2, C1 = [NodeId(name) for name in ("a1", "a2", "b1", "b2", "c1")]
 REGION_OF = {node: node[0] for node in (A1, A2, B1, B2, C1)}
@@ -32,7 +34,9 @@ class Links:
         )
         transport = SimpleNamespace(
             apply_peer_bans=lambda: self.done.append(("review",)),
-            broadcast=lambda op, fields, _, only: self.done.append((op, fields, only)),
+            broadcast=lambda op, fields, _, only: self.done.append(
+                (op, fields_of(op, fields), only)
+            ),
             idle_peers=SimpleNamespace(reconnect_all=lambda: self.done.append(("link all",))),
         )
         self.links = GoneRegionTracker(
@@ -150,7 +154,7 @@ def hear(at, peer, *rows):
 )
 def test_rejects_invalid_region_state(row):
     at = Links()
-    with pytest.raises(ValueError, match="region"):
+    with pytest.raises(ValueError, match="Expected"):
         hear(at, B1, ["c", 1], row)
     assert at.states.state_counters == {}
     hear(at, B1, ["c", REGION_STATE_COUNTER_MAX])

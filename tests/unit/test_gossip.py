@@ -5,7 +5,6 @@ from functools import partial
 from random import Random
 from types import SimpleNamespace
 
-import msgpack
 import pytest
 from msgspec.structs import replace
 
@@ -21,13 +20,13 @@ from kvnode.topology.membership import (
     INTERVALS_UNTIL_DEAD,
     MemberStatusChange,
     Status,
-    encode_gossip_rows,
 )
 from kvnode.topology.settings import GossipSettings, LifecycleSettings
 from kvnode.topology.watching import MONITORING_RING_COUNT, neighbours_to_monitor
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.rings import member, rings_with
+from tests.support.wire import fields_of, over_the_wire
 
 A1, A2, A3 = (NodeId(name) for name in ("a1", "a2", "a3"))
 _LATENCY_S = 0.001
@@ -177,7 +176,8 @@ class Node:
         if self.linked.pop(node, None) is not None:
             self.gossip.peer_disconnected(node)
 
-    def request(self, node, op, _, fields, *rest):
+    def request(self, node, op, _, request, *rest):
+        fields = fields_of(op, request)
         self.sent.append((node, op, fields))
         there, on_outcome = self.linked.get(node), rest[-1]
         lost = self.world.random.random() < self.world.loss
@@ -186,8 +186,7 @@ class Node:
                 on_outcome, RpcFailure("timeout", "it got lost", may_have_executed=True)
             )
             return
-        sent = msgpack.unpackb(msgpack.packb(fields))
-        self.world.clock.call_later(_LATENCY_S, there.serve, op, sent, on_outcome)
+        self.world.clock.call_later(_LATENCY_S, there.serve, op, fields, on_outcome)
 
     def serve(self, op, fields, on_outcome):
         answers = []
@@ -195,7 +194,7 @@ class Node:
         self.gossip.handlers()[op](connection, 1, 1.0, fields)
         ((_, answer, size_bytes),) = answers
         assert answer or not size_bytes
-        answer = msgpack.unpackb(msgpack.packb(answer))
+        answer = over_the_wire(answer)
         self.world.clock.call_later(_LATENCY_S, on_outcome, answer)
 
 
@@ -284,7 +283,7 @@ async def test_node_that_is_suspected_of_being_down_tells_all_neighbours_that_it
     await world.run(1.0)
     node = world.nodes[A1]
     node.sent.clear()
-    doubts = encode_gossip_rows(node.gossip.membership.liveness_queries_for([A1]))
+    doubts = tuple(node.gossip.membership.liveness_queries_for([A1]))
     node.gossip.handlers()[Op.DOUBT](SimpleNamespace(reply=lambda *_: None), 1, 1.0, [doubts])
     assert [op for _, op, _ in node.sent] == [Op.NEWS] * 2
     node.gossip.peer_unresponsive(A2)

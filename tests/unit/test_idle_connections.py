@@ -10,11 +10,11 @@ import pytest
 from kvnode.rpc import links
 from kvnode.rpc.connection import RpcFailure, callback_that_resolves_future
 from kvnode.rpc.links import RECONNECT_TIMEOUT_S, IdlePeers
-from kvnode.rpc.operations import Op
 from kvnode.rpc.transport import Transport
 from kvnode.topology.ids import NodeId
 from tests.simulation.loop import SimLoop
 from tests.support.peers import CLUSTER, LAYOUTS, SECRET, echo
+from tests.support.wire import RAW_MERGE
 
 A1, B1, B2 = NODES = [NodeId(name) for name in ("a1", "b1", "b2")]
 IDLE_CLOSE_AFTER_S, LOOK_S = 2.0, 0.5
@@ -54,7 +54,7 @@ class Peer:
     def ask(self, node, number=0, within_s=5.0):
         outcome = self.loop.create_future()
         until_s, then = self.loop.time() + within_s, callback_that_resolves_future(outcome)
-        self.do(self.transport.request, node, Op.MERGE, until_s, [number], 0, then)
+        self.do(self.transport.request, node, RAW_MERGE, until_s, [number], 0, then)
         return outcome
 
     def see(self, *nodes):

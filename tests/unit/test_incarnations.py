@@ -15,9 +15,9 @@ from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 from kvnode.errors import CorruptBlock
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import INCARNATION_ID_BYTES
 from kvnode.services.membership.lease_manager import LeaseManager
 from kvnode.state.cluster_state import (
-    INCARNATION_ID_BYTES,
     Incarnation,
     Incarnations,
     decode_incarnations,
@@ -32,6 +32,7 @@ from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
 from tests.support.replicas import memory_engine, new_replica
 from tests.support.rings import rings_with
+from tests.support.wire import fields_of
 
 NODE = NodeId("a3")
 PEERS = (NodeId("a1"), NodeId("a2"))
@@ -132,8 +133,9 @@ class DisksThatAreLost(RuleBasedStateMachine):
         if commits:
             self.disk.loop.run_all()
 
-    def request(self, peer, op, _, fields, __, heard):
+    def request(self, peer, op, _, request, __, heard):
         """Implement ``Transport``: deliver the request and the response, unless they are lost."""
+        fields = fields_of(op, request)
         assert op is Op.CHECKIN
         there = self.peers[peer]
         if not self._arrives():

@@ -23,6 +23,7 @@ from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.replicas import memory_engine, new_replica, node_state_of
 from tests.support.rings import rings_with
+from tests.support.wire import fields_of
 
 A1, A2, A3, B1 = NODES = [NodeId(name) for name in ("a1", "a2", "a3", "b1")]
 OWNERS = {
@@ -83,7 +84,7 @@ class Node:
 
     def request(self, peer, op, *rest):
         assert op is Op.CHECKIN
-        self.sent.append((peer, rest[1], rest[-1]))
+        self.sent.append((peer, fields_of(op, rest[1]), rest[-1]))
 
 
 def _rings(owners):
@@ -203,7 +204,7 @@ def test_node_distrusts_its_disk_if_peers_remember_a_restart_that_the_disk_has_n
     if is_known:
         node.incarnations.record_own_incarnation(OTHER)
     node.lease_manager.peer_connected(A2)
-    assert node.sent.pop(0)[1] == [OWN, ()]
+    assert node.sent.pop(0)[1] == [[*OWN], []]
     node.lease_manager._send_checkin(A2)
     vouched, owed = [], []
     node_state_of(node.replica).incarnations.verify_disk_against_peer = vouched.append

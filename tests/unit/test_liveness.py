@@ -20,6 +20,7 @@ from kvnode.rpc.operations import Op
 from kvnode.rpc.timers import COALESCING_INTERVAL_S, DeadlineTracker, TimerCoalescer
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.peers import handshake_of
+from tests.support.wire import RAW_MERGE
 
 TICK_S = 0.5
 
@@ -240,7 +241,7 @@ def test_handshake_proof_is_sent_in_its_own_frame(monkeypatch):
     monkeypatch.setattr(
         End,
         "on_established",
-        lambda _, link, __: link.request(Op.MERGE, 60.0, [bytes(2048)], 2048, answers.append),
+        lambda _, link, __: link.request(RAW_MERGE, 60.0, [bytes(2048)], 2048, answers.append),
     )
     loop, one, other = ends()
     one.hangs = True
@@ -310,7 +311,7 @@ def test_pending_request_does_not_delay_reporting_a_hung_peer():
     other.hangs = True
     for tenths in range(30):
         loop.run_until(10.0 + tenths / 10)
-        one.connection.request(Op.MERGE, loop.now_s + 5.0, [], 0, lambda _: None)
+        one.connection.request(RAW_MERGE, loop.now_s + 5.0, [], 0, lambda _: None)
     loop.run_until(20.0)
     (silent_at_s,) = one.silent_at_s
     assert silent_at_s <= 10.0 + HEARTBEAT_INTERVAL_S + PROBE_TIMEOUT_S + 0.1
@@ -366,7 +367,7 @@ def test_unanswered_request_triggers_a_probe(deadline_s, given_up_s):
     loop.run_until(100.0)
     outcomes = []
     other.is_cut = True
-    one.connection.request(Op.MERGE, 100.0 + deadline_s, [], 0, outcomes.append)
+    one.connection.request(RAW_MERGE, 100.0 + deadline_s, [], 0, outcomes.append)
     loop.run_until(110.0)
     assert one.closed_at_s == pytest.approx(100.0 + given_up_s, abs=0.1)
     assert isinstance(outcomes[0], RpcFailure)
@@ -377,7 +378,7 @@ def test_slow_response_does_not_close_a_live_connection():
     loop, one, other = link()
     outcomes = []
     other.answers = False
-    one.connection.request(Op.MERGE, 60.0, [], 0, outcomes.append)
+    one.connection.request(RAW_MERGE, 60.0, [], 0, outcomes.append)
     loop.run_until(50.0)
     assert (one.closed_for, outcomes) == ("", [])
 
@@ -417,7 +418,7 @@ def test_frame_with_a_corrupt_length_closes_the_connection_only_once_more_data_f
         loop.run_until(100.0)
         assert other.closed_for == ""
         return
-    one.connection.request(Op.MERGE, 3.0, [], 0, lambda _: None)
+    one.connection.request(RAW_MERGE, 3.0, [], 0, lambda _: None)
     loop.run_until(3.0 + FRAME_TIMEOUT_S)
     assert other.closed_for == f"a frame is still incomplete after {FRAME_TIMEOUT_S:g} s"
 

@@ -21,7 +21,6 @@ from kvnode.topology.membership import (
     MemberUpdates,
     Status,
     choose_gossip_peers,
-    encode_gossip_rows,
 )
 
 A, B, C, D = NODES = [NodeId(name) for name in "abcd"]
@@ -122,10 +121,10 @@ def test_membership_converges_after_arbitrary_faults(size, random, steps):
 def test_rows_round_trip_over_the_wire(news):
     knower = member(A)
     knower.merge_gossip_updates(news, 1.0)
-    as_lists = [list(row) for row in encode_gossip_rows(knower.members())]
+    as_lists = [list(row) for row in msgspec.to_builtins(knower.members())]
     assert msgspec.convert(as_lists, MemberUpdates) == knower.members()
     assert (
-        msgspec.convert([list(row) for row in encode_gossip_rows(knower.digest())], GossipDigest)
+        msgspec.convert([list(row) for row in msgspec.to_builtins(knower.digest())], GossipDigest)
         == knower.digest()
     )
 
@@ -150,7 +149,7 @@ def test_malformed_gossip_raises_no_exception_other_than_value_error(raw):
             decoded = msgspec.convert(raw, kind)
         except ValueError:
             continue
-        assert [list(row) for row in encode_gossip_rows(decoded)] == raw
+        assert [list(row) for row in msgspec.to_builtins(decoded)] == raw
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from kvnode.rpc.operations import MERGE_RECORDS_MAX, Op
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
 from tests.support.handcranked import HandCrankedLoop
+from tests.support.wire import fields_of
 
 A2, A3, A4 = NodeId("a2"), NodeId("a3"), NodeId("a4")
 TARGETS = [
@@ -25,7 +26,8 @@ class Wire:
         self.requests = []
         self.patience = []
 
-    def request(self, node, op, deadline_s, fields, size_bytes, on_outcome):
+    def request(self, node, op, deadline_s, request, size_bytes, on_outcome):
+        fields = fields_of(op, request)
         hint_for, deferrable, _, flat = fields
         assert op is Op.MERGE
         assert size_bytes >= sum(map(len, flat)) / 2

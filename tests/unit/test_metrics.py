@@ -78,7 +78,7 @@ async def test_each_request_is_counted_once_under_its_outcome(failure, outcome):
     """A create is counted once per document."""
     calls, memory = CoordinatorMetrics(3), MemoryStore(partition=3)
     memory.failure = failure
-    store = TenantStore(memory, StoppedWallClock(), calls)
+    store = TenantStore(memory, StoppedWallClock(), calls, bytes(16), None)
     assert store.partition_for_new_id() == 3
     options = WriteOptions(2, sloppy=True)
     everywhere = msgspec.structs.replace(options, quorum_in_each_region=True)

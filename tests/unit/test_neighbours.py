@@ -26,6 +26,7 @@ from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.owners import virtually
 from tests.support.rings import rings_with
+from tests.support.wire import fields_of
 
 SIZES = [2, 3, 5, 9, 27, 99, 300]
 
@@ -175,7 +176,8 @@ class Node:
         self.neighbours.handlers()[op](answers, 1, 1.0, [*fields])
         return heard
 
-    def request(self, node, op, _, fields, size_bytes, on_outcome):
+    def request(self, node, op, _, request, size_bytes, on_outcome):
+        fields = fields_of(op, request)
         assert fields or not size_bytes
         self.sent.append((node, op, fields))
         self.answer = on_outcome
@@ -286,7 +288,7 @@ def test_suspicion_that_a_region_is_down_spreads_to_all_nodes():
     nodes[HERE[0]].neighbours.probe_all_nodes_in_region("a")
     assert not nodes[HERE[0]].sent, "its own region is heard by everybody"
     for wrong in (("z", b"token"), ("b", "token")):
-        with pytest.raises(ValueError, match="expected a known region name"):
+        with pytest.raises(ValueError, match=r"unknown region|Expected `bytes`"):
             nodes[HERE[0]].hear(Op.SILENT, *wrong)
     nodes[HERE[0]].neighbours.probe_all_nodes_in_region("b")
     told = []

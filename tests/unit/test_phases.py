@@ -30,6 +30,7 @@ from tests.support.memory import MemoryDisk
 from tests.support.owners import LoopClock, virtually
 from tests.support.replicas import memory_engine, new_replica
 from tests.support.rings import member
+from tests.support.wire import fields_of
 
 A1, A2, A3, A4 = [NodeId(f"a{number}") for number in range(1, 5)]
 B1, B2 = NodeId("b1"), NodeId("b2")
@@ -151,8 +152,9 @@ class Node:
 
     peers_with_open_connection = peers_kept_connected = connected_peers
 
-    def request(self, peer, op, _, fields, __, on_outcome):
+    def request(self, peer, op, _, request, __, on_outcome):
         """Implement ``Transport``. A node acknowledges a layout only once it is on its disk."""
+        fields = fields_of(op, request)
         assert op is Op.LAYOUT
         assert peer != self.name
         for region, epoch, _digest in fields[0]:

@@ -90,7 +90,7 @@ class Regions:
             **engine._pending,
             **engine.batch_in_flight,
         }
-        region, rows = fields
+        region, rows = fields.region, fields.partitions
         answer = asyncio.get_running_loop().create_future()
         said = [self.incarnations[node], *self.ledgers[node].poll_repairs_with_region(region, rows)]
         answer.set_result(LOST if node in self.down else said)

@@ -35,6 +35,7 @@ from tests.support.memory import MemoryDisk
 from tests.support.owners import LoopClock, virtually
 from tests.support.replicas import memory_engine, new_replica
 from tests.support.rings import rings_with
+from tests.support.wire import fields_of
 
 pairs = st.lists(st.tuples(st.binary(min_size=16, max_size=16), st.binary(max_size=300)))
 
@@ -148,11 +149,12 @@ class Regions:
             end=lambda code: self.ended.append((parent, code)),
         )
 
-    def send(self, node, op, fields, _size_bytes):
+    def send(self, node, op, request, _size_bytes):
+        fields = fields_of(op, request)
         if op is Op.TRACED:
             contexts, op, *fields = fields
             self.traced.append(contexts)
-        assert op is Op.SHIP
+        assert op == Op.SHIP
         self.sent_bytes += len(fields[1])
         self.asked.append((node, self.clock.monotonic_s()))
         answer = self._loop.create_future()

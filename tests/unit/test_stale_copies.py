@@ -16,6 +16,7 @@ from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecisio
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import FetchResult, Op
+from kvnode.rpc.request_types import Fetch
 from kvnode.services.context import ServiceBase
 from kvnode.services.delivery import (
     deliver_records_to_replicas,
@@ -367,4 +368,4 @@ def test_resolver_queries_all_other_replicas_except_in_regions_declared_gone():
     node_state = SimpleNamespace(region_states=states)
     part = ServiceBase(context_of(a1, rings=rings, requester=asker, node_state=node_state))
     assert list(part._fetch_from_replicas(bytes(16))) == [a2, c1]
-    assert asked == [(a2, Op.FETCH, [bytes(16), None]), (c1, Op.FETCH, [bytes(16), None])]
+    assert asked == [(a2, Op.FETCH, Fetch(bytes(16), None)), (c1, Op.FETCH, Fetch(bytes(16), None))]

@@ -63,6 +63,6 @@ async def test_limit_counts_neither_repeated_nor_expired_reservations(monkeypatc
 @virtually
 async def test_malformed_request_reserves_nothing(fields):
     takes = takes_of(Voter())
-    with pytest.raises(TypeError):
+    with pytest.raises((TypeError, ValueError)):
         takes.handlers()[Op.RESERVE](Mock(), 0, 1.0, [ID, *fields])
     assert reserve(takes, THEIRS) is ReserveResult.GRANTED

@@ -201,7 +201,7 @@ class OtherNodes:
         tracer = self.tracers[node]
         if tracer is None:
             return RpcFailure("timeout", "", may_have_executed=True)
-        return encode_spans(find_requested_spans(tracer, fields))
+        return encode_spans(find_requested_spans(tracer, fields.trace_ids, fields.document_id))
 
 
 def views(own, **others):

@@ -11,6 +11,8 @@ from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.hashtree import LeafRange, digests_from_bytes, leaf_number_of
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import TREE_NODES_PER_REQUEST_MAX, Tree
+from kvnode.rpc.schema import parse_fields
 from kvnode.services.repair import tree_reader
 from kvnode.services.repair.tree_reader import (
     MerkleTreeReader,
@@ -154,9 +156,9 @@ async def test_replica_returns_digests_of_merkle_subtrees_and_unexpired_buckets(
     firsts = span.first_leaves_of_children()
     digests = [forest.digest_of_leaf_range(LeafRange(first, firsts.step)) for first in firsts]
     assert list(digests_from_bytes(packed[0])) == digests
-    most = [[0, 1]] * tree_reader.TREE_NODES_PER_REQUEST_MAX
+    most = [[0, 1]] * TREE_NODES_PER_REQUEST_MAX
     assert len((await _ask(owner, Op.TREE, most))[0]) == len(most)
-    with pytest.raises(ValueError, match="Merkle tree ranges, but the limit is"):
+    with pytest.raises(ValueError, match="of length <= 4096"):
         await _ask(owner, Op.TREE, [*most, [0, 1]])
     for partition in range(PARTITIONS):
         owner.replica.states.set_purge_state(partition, PurgeState(partition + 4, 9, 1))
@@ -200,10 +202,10 @@ async def test_rejects_a_leaf_range_that_is_not_a_merkle_subtree():
     for raw in [*map(list, product(parts, repeat=2)), [], [1], [0, 1, 1], "12"]:
         is_one = isinstance(raw, list) and len(raw) == 2 and all(type(part) is int for part in raw)
         if is_one and raw[1] in widths and raw[0] in range(0, MERKLE_LEAF_COUNT, raw[1]):
-            assert encode_tree_segment(decode_leaf_range(raw)) == [0, *raw]
+            assert encode_tree_segment(decode_leaf_range(raw)) == (0, *raw)
         else:
             with pytest.raises(ValueError, match=r"."):
-                decode_leaf_range(raw)
+                decode_leaf_range(parse_fields([[raw]], Tree).branches[0])
     reader = MerkleTreeReader(Owner(LoopClock(), PARTITIONS).replica)
     last = TimeBucket(LifetimeFamily.DELETED, PARTITIONS - 1, (1 << 48) - 1)
     for bucket in (last, TimeBucket(LifetimeFamily.EXPIRING, 0, 0)):

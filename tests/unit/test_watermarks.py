@@ -9,16 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from kvnode.replica.outbox import RegionWatermark
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import RegionWatermark, SlowestNodeWatermark, WatermarkReport
 from kvnode.services.regions.reachability import ReachabilityTracker
 from kvnode.services.regions.watermark_tree import (
     TREE_CHILDREN_MAX,
-    SlowestNodeWatermark,
     WatermarkAggregator,
-    WatermarkReport,
     parent_in_watermark_tree,
 )
 from kvnode.topology.ids import NodeId
@@ -26,6 +24,7 @@ from kvnode.topology.settings import RegionSettings
 from kvnode.topology.watching import SMALL_CLUSTER_NODES_MAX
 from tests.support.context import context_of
 from tests.support.rings import rings_with
+from tests.support.wire import fields_of
 
 INTERVAL_S = 2.0
 
@@ -98,7 +97,7 @@ class Cluster:
             return not self.down & {node, peer} and frozenset((node, peer)) not in self.cut
 
         def request(peer, op, *request):
-            _, fields, _, on_answer = request
+            fields, on_answer = fields_of(op, request[1]), request[-1]
             self.sent[node] += 1
             assert node not in self.undurable, "it is never taken back"
             if op is Op.WATERMARK:

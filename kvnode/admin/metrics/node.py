@@ -11,7 +11,7 @@ ALL_PEERS_LABEL, because a changing selection of peers could make it decrease.
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import nlargest
 from importlib.metadata import version
-from typing import Final
+from typing import Any, Final
 
 from prometheus_client.core import Metric
 
@@ -21,7 +21,7 @@ from kvnode.native import NO_CORE_WARNING
 from kvnode.node import Node
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import ResponseStats
-from kvnode.rpc.operations import Op
+from kvnode.rpc.schema import Operation
 from kvnode.topology.ids import NodeId
 
 PEERS_PER_METRIC_MAX: Final = 30
@@ -435,7 +435,7 @@ def limit_peer_label_cardinality(
 
 
 def rpc_durations(
-    by_peer: Mapping[NodeId, Mapping[Op, ResponseStats]],
+    by_peer: Mapping[NodeId, Mapping[Operation[Any], ResponseStats]],
 ) -> dict[tuple[str, str], tuple[int, float]]:
     """Return the number and total duration of completed RPCs, by operation and peer.
 

@@ -11,6 +11,7 @@ from math import inf
 from typing import Final
 
 from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import LayoutMessage
 from kvnode.rpc.requests import Requester
 from kvnode.services.context import ServiceBase
 from kvnode.topology.ids import NodeId
@@ -51,9 +52,10 @@ class LayoutCourier(ServiceBase):
             with suppress(TimeoutError):
                 await asyncio.wait_for(connected.wait(), _ATTEMPT_TIMEOUT_S)
             layout = self._rings.layouts[self._region]
-            fields = [self._rings.layout_versions, [layout.encoded], self._region, layout.epoch, []]
+            versions = self._rings.layout_versions
+            request = LayoutMessage(versions, [layout.encoded], self._region, layout.epoch, [])
             await Requester(client, self._clock, _ATTEMPT_TIMEOUT_S).send(
-                member, Op.LAYOUT, fields, size_bytes=len(layout.encoded)
+                member, Op.LAYOUT, request, size_bytes=len(layout.encoded)
             )
         finally:
             await client.close()

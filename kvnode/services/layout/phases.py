@@ -34,17 +34,19 @@ Rules
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from enum import IntEnum
 from functools import partial
 from itertools import accumulate
 from math import inf
 from typing import Final
 
-import msgspec
+from msgspec.structs import astuple
 
 from kvnode.errors import AdminRequestRefused
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
-from kvnode.rpc.operations import Fields, Op
+from kvnode.rpc.dispatch import route_with_sender
+from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import LayoutMessage, PhaseProgress
+from kvnode.rpc.schema import parse_fields
 from kvnode.services.context import BACKGROUND_REQUEST_TIMEOUT_S, ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
@@ -65,25 +67,6 @@ _MESSAGE_BYTES_MAX: Final = 512 * 1024
 _LAYOUT_VERSIONS_SIZE_BYTES, _MEMBER_PROGRESS_SIZE_BYTES = 256, 16
 #: How far a request may overrun its deadline.
 _DEADLINE_OVERRUN_MARGIN_S: Final = 1.0
-
-
-class PhaseProgress(IntEnum):
-    """A node's progress in one phase of a layout change. The numbers are sent on the wire."""
-
-    EARLIER_REQUESTS_FINISHED = 1
-    DONE = 2
-
-
-class _LayoutMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The fields of a LAYOUT request or response."""
-
-    sender_layout_versions: tuple[LayoutVersion, ...]
-    #: The layouts that the receiver seems to lack.
-    encoded_layouts: tuple[bytes, ...]
-    #: The region and epoch of the layout that ``member_progress`` refers to.
-    region: str
-    epoch: int
-    member_progress: tuple[tuple[NodeId, PhaseProgress], ...]
 
 
 class LayoutPhaseService(ServiceBase):
@@ -339,12 +322,11 @@ class LayoutPhaseService(ServiceBase):
             self._peer_with_newer_layout = peer
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.LAYOUT: self._handle_layout}
+        return route_with_sender(Op.LAYOUT, self._handle_layout)
 
     def _handle_layout(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, peer: NodeId, request: LayoutMessage
     ) -> None:
-        peer, *message = fields
         if not self._accepts_requests_from(peer):
             connection.reply_with_error(
                 request_id,
@@ -352,12 +334,14 @@ class LayoutPhaseService(ServiceBase):
                 "a region is declared gone, or the two nodes disagree on its state",
             )
             return
-        versions = self._merge_peer_message(NodeId(peer), message).sender_layout_versions
+        self._merge_peer_message(peer, request)
+        versions = request.sender_layout_versions
         now, _later = _split_by_message_size(
             self._layouts_peer_lacks({region: epoch for region, epoch, _ in versions})
         )
         # The response announces this node's versions, so they must be durable first.
-        reply = partial(connection.reply, request_id, *self._encode_message(now))
+        response, size_bytes = self._build_message(now)
+        reply = partial(connection.reply, request_id, [*astuple(response)], size_bytes)
         self._disk.require_disk_space()
         self._disk.call_when_durable(reply, deferrable=False)
 
@@ -365,7 +349,7 @@ class LayoutPhaseService(ServiceBase):
         now, unsent_layouts = _split_by_message_size(layouts)
         on_response = partial(self._on_layout_response, peer, unsent_layouts)
         self._transport.request(
-            peer, Op.LAYOUT, self._request_deadline_s(), *self._encode_message(now), on_response
+            peer, Op.LAYOUT, self._request_deadline_s(), *self._build_message(now), on_response
         )
 
     def _on_layout_response(
@@ -375,18 +359,14 @@ class LayoutPhaseService(ServiceBase):
             # A later announcement retries this.
             return
         try:
-            self._merge_peer_message(peer, outcome)
+            self._merge_peer_message(peer, parse_fields(outcome, LayoutMessage))
         except ValueError as error:
             self._log.warning("layout.refused", peer=peer, reason=str(error))
         if unsent_layouts:
             self._send_layout_message(peer, unsent_layouts)
 
-    def _merge_peer_message(self, peer: NodeId, fields: Fields) -> _LayoutMessage:
-        """Adopt any newer layouts in a peer's message, and record the progress that it reports.
-
-        Returns the decoded message.
-        """
-        message = msgspec.convert(fields, _LayoutMessage)
+    def _merge_peer_message(self, peer: NodeId, message: LayoutMessage) -> None:
+        """Adopt any newer layouts in a peer's message, and record the progress that it reports."""
         for encoded in message.encoded_layouts:
             if layout := self._rings.decode_layout_if_newer(encoded):
                 self._adopt_layout(layout)
@@ -401,7 +381,6 @@ class LayoutPhaseService(ServiceBase):
             for node, stage in message.member_progress:
                 if node in own.ids:
                     self._member_progress[node] = max(stage, self._member_progress.get(node, stage))
-        return message
 
     def _layouts_peer_lacks(self, epochs: dict[str, int]) -> list[Layout]:
         """Return the layouts that a peer lacks. ``epochs`` has its layout version per region."""
@@ -411,24 +390,18 @@ class LayoutPhaseService(ServiceBase):
             if epochs.get(region, 0) < layout.epoch > 1 and not self._region_states.is_gone(region)
         ]
 
-    def _encode_message(self, layouts: Sequence[Layout]) -> tuple[Fields, int]:
-        member_progress = [
-            [node, int(stage)] for node, stage in sorted(self._member_progress.items())
-        ]
-        versions = [list(version) for version in self.versions]
+    def _build_message(self, layouts: Sequence[Layout]) -> tuple[LayoutMessage, int]:
+        member_progress = sorted(self._member_progress.items())
         encoded = [layout.encoded for layout in layouts]
         size_bytes = (
             _LAYOUT_VERSIONS_SIZE_BYTES
             + _MEMBER_PROGRESS_SIZE_BYTES * len(member_progress)
             + sum(map(len, encoded))
         )
-        return [
-            versions,
-            encoded,
-            self._region,
-            self.own_region_layout.epoch,
-            member_progress,
-        ], size_bytes
+        epoch = self.own_region_layout.epoch
+        return LayoutMessage(
+            self.versions, encoded, self._region, epoch, member_progress
+        ), size_bytes
 
     def _adopt_layout(self, layout: Layout) -> None:
         before = self._rings.layouts[layout.region]

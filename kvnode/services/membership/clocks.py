@@ -33,6 +33,7 @@ from kvnode.errors import AdminRequestRefused
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import Summary
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
@@ -129,7 +130,12 @@ class ClockSkewMonitor(ServiceBase):
         for peer in list(peers):
             replied = partial(self._on_probe_response, peer, self._clock.wall_ms())
             self._transport.request(
-                peer, Op.SUMMARY, self._request_deadline_s(), [CLOCK_PROBE_PAYLOAD], 16, replied
+                peer,
+                Op.SUMMARY,
+                self._request_deadline_s(),
+                Summary(CLOCK_PROBE_PAYLOAD),
+                16,
+                replied,
             )
 
     def _on_probe_response(self, peer: NodeId, sent_ms: int, outcome: ResponseOrFailure) -> None:

@@ -23,14 +23,16 @@ import msgspec
 
 from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
-from kvnode.rpc.operations import Fields, Op
+from kvnode.rpc.dispatch import route
+from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import Doubt, GossipRequest, News, Summary
+from kvnode.rpc.schema import Fields, Operation, Request
 from kvnode.services.context import PeerClockReadingCallback, ServiceBase, ServiceContext
 from kvnode.services.membership.neighbours import NeighbourMonitor, ignore_response
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import (
     GossipDigest,
-    LivenessQueries,
     LivenessQuery,
     Member,
     Membership,
@@ -38,7 +40,6 @@ from kvnode.topology.membership import (
     MemberUpdates,
     Status,
     choose_gossip_peers,
-    encode_gossip_rows,
 )
 
 _LOG_EVENT_BY_STATUS = {
@@ -88,7 +89,11 @@ class Gossip(ServiceBase):
         peers = [member for member in membership.members() if member.node != membership.node]
         for node in choose_gossip_peers(peers, self._context.entropy.uniform(0.0, 1.0)):
             self._request(
-                node, Op.SUMMARY, [membership.state_hash()], 16, self._on_membership_hash_response
+                node,
+                Op.SUMMARY,
+                Summary(membership.state_hash()),
+                16,
+                self._on_membership_hash_response,
             )
         self._spread_urgent_updates()
         return RunOutcome.IDLE
@@ -128,24 +133,21 @@ class Gossip(ServiceBase):
             if self.membership.record_liveness_query(suspicion, now_s)
         ]
         if fresh:
-            fields, size_bytes = [encode_gossip_rows(fresh)], 32 * len(fresh)
+            request, size_bytes = Doubt(tuple(fresh)), 32 * len(fresh)
             on_response = partial(self._on_response, "a neighbour", self.receive_updates)
-            self.neighbours.broadcast(Op.DOUBT, fields, size_bytes, on_response, remote=True)
+            self.neighbours.broadcast(Op.DOUBT, request, size_bytes, on_response, remote=True)
 
     def _handle_suspicions(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, request: Doubt
     ) -> None:
         """Handle a peer's report that some nodes may have failed.
 
         If this node has a newer heartbeat from a suspected node, it responds with that heartbeat.
         Otherwise it checks its own connection to the suspect, and forwards the suspicion.
         """
-        (raw,) = fields
         membership = self.membership
         suspicions = [
-            suspicion
-            for suspicion in msgspec.convert(raw, LivenessQueries)
-            if suspicion.node in self._rings.region_of
+            suspicion for suspicion in request.suspicions if suspicion.node in self._rings.region_of
         ]
         for suspicion in suspicions:
             if suspicion.node == membership.node:
@@ -156,31 +158,29 @@ class Gossip(ServiceBase):
         self._transport.probe_suspect_peers([suspicion.node for suspicion in unrefuted])
         self._spread_suspicions(unrefuted)
         self._spread_urgent_updates()
-        connection.reply(request_id, [encode_gossip_rows(updates)], 64 * len(updates))
+        connection.reply(request_id, [updates], 64 * len(updates))
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
-            Op.GOSSIP: self._handle_gossip,
-            Op.NEWS: self._handle_membership_updates,
-            Op.SUMMARY: self._handle_membership_hash,
-            Op.DOUBT: self._handle_suspicions,
+            **route(Op.GOSSIP, self._handle_gossip),
+            **route(Op.NEWS, self._handle_membership_updates),
+            **route(Op.SUMMARY, self._handle_membership_hash),
+            **route(Op.DOUBT, self._handle_suspicions),
             **self.neighbours.handlers(),
         }
 
     def _handle_gossip(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, request: GossipRequest
     ) -> None:
-        (digest,) = fields
-        updates = self.membership.updates_newer_than_digest(msgspec.convert(digest, GossipDigest))
+        updates = self.membership.updates_newer_than_digest(request.digest)
         own = self.membership.digest()
-        response = [encode_gossip_rows(updates), encode_gossip_rows(own), self._clock.wall_ms()]
+        response = [updates, own, self._clock.wall_ms()]
         connection.reply(request_id, response, 64 * (len(updates) + len(own)))
 
     def _handle_membership_updates(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, request: News
     ) -> None:
-        (updates,) = fields
-        self.receive_updates(updates)
+        self.receive_updates(request.updates)
         connection.reply(request_id, [], 0)
 
     def receive_updates(self, updates: object) -> None:
@@ -196,28 +196,28 @@ class Gossip(ServiceBase):
         """Forward urgent membership updates to the peers that this node monitors."""
         if urgent := self.membership.pop_urgent_updates():
             self.neighbours.broadcast(
-                Op.NEWS, [encode_gossip_rows(urgent)], 64 * len(urgent), ignore_response
+                Op.NEWS, News(tuple(urgent)), 64 * len(urgent), ignore_response
             )
 
     def _send_updates(self, node: NodeId, updates: Sequence[Member]) -> None:
-        self._request(
-            node, Op.NEWS, [encode_gossip_rows(updates)], 64 * len(updates), lambda *_: None
-        )
+        self._request(node, Op.NEWS, News(tuple(updates)), 64 * len(updates), lambda *_: None)
 
     def _handle_membership_hash(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, request: Summary
     ) -> None:
-        (summary,) = fields
-        if not isinstance(summary, bytes):
-            raise TypeError(f"the membership hash must be bytes, not {type(summary).__name__}")
         response: Fields = [self.membership.state_hash(), self._clock.wall_ms()]
-        if summary == CLOCK_PROBE_PAYLOAD:
+        if request.membership_hash == CLOCK_PROBE_PAYLOAD:
             guard = self._node_state.clock_guard
             response += [guard.jump_size_to_report_ms(), guard.has_jumped_while_running]
         connection.reply(request_id, response, 16)
 
     def _request(
-        self, node: NodeId, op: Op, fields: Fields, size_bytes: int, handle: Callable[..., None]
+        self,
+        node: NodeId,
+        op: Operation[Request],
+        request: Request,
+        size_bytes: int,
+        handle: Callable[..., None],
     ) -> None:
         """Send a gossip request to a peer.
 
@@ -226,7 +226,7 @@ class Gossip(ServiceBase):
         """
         deadline_s = self._clock.monotonic_s() + self.interval_s
         on_response = partial(self._on_response, node, partial(handle, node, self._clock.wall_ms()))
-        self._transport.request(node, op, deadline_s, fields, size_bytes, on_response)
+        self._transport.request(node, op, deadline_s, request, size_bytes, on_response)
 
     def _on_response(
         self, peer: str, handle: Callable[..., None], outcome: ResponseOrFailure
@@ -244,8 +244,10 @@ class Gossip(ServiceBase):
     ) -> None:
         self._observe_clock(node, sent_ms, wall_ms)
         if summary != self.membership.state_hash():
-            digest = encode_gossip_rows(self.membership.digest())
-            self._request(node, Op.GOSSIP, [digest], 64 * len(digest), self._on_gossip_response)
+            digest = tuple(self.membership.digest())
+            self._request(
+                node, Op.GOSSIP, GossipRequest(digest), 64 * len(digest), self._on_gossip_response
+            )
 
     def _on_gossip_response(
         self, node: NodeId, sent_ms: int, updates: object, digest: object, wall_ms: int

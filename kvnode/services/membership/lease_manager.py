@@ -80,7 +80,9 @@ from math import inf
 from typing import Final
 
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
-from kvnode.rpc.operations import Fields, Op
+from kvnode.rpc.dispatch import route_with_sender
+from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import Checkin
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.layout.courier import LAYOUT_DELIVERY_MAX_S
 from kvnode.services.service import RunOutcome
@@ -227,26 +229,23 @@ class LeaseManager(ServiceBase):
         self._send_checkin(peer)
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.CHECKIN: self._handle_checkin}
+        return route_with_sender(Op.CHECKIN, self._handle_checkin)
 
     def _handle_checkin(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, peer: NodeId, request: Checkin
     ) -> None:
-        peer, incarnation, known = fields
         peer_incarnations = self._node_state.incarnations.record_peer_start_unless_stale(
-            NodeId(peer),
-            parse_incarnation_field(incarnation),
-            list(map(parse_incarnation_field, known)),
+            peer, Incarnation(*request.incarnation), list(map(Incarnation._make, request.known))
         )
         purges, incarnations = (
             self._states.purge_progress(),
-            self._incarnations_to_report(NodeId(peer)),
+            self._incarnations_to_report(peer),
         )
         size_bytes = 32 * (len(purges) + len(incarnations))
         reply = partial(
             connection.reply, request_id, [peer_incarnations, purges, incarnations], size_bytes
         )
-        self._node_state.incarnations.when_peer_start_is_durable(NodeId(peer), reply)
+        self._node_state.incarnations.when_peer_start_is_durable(peer, reply)
 
     def _incarnations_to_report(self, peer: NodeId) -> list[tuple[NodeId, Incarnation]]:
         """Return the latest known incarnation (process start) of each node, to report to a peer.
@@ -314,12 +313,12 @@ class LeaseManager(ServiceBase):
         return RunOutcome.IDLE
 
     def _send_checkin(self, peer: NodeId, known: Sequence[Incarnation] = ()) -> None:
-        fields = [self._incarnation, known]
+        request = Checkin(self._incarnation, known)
         on_response = partial(
             self._on_checkin_response, peer, self._clock.monotonic_with_suspend_s()
         )
         deadline_s = self._clock.monotonic_s() + REQUEST_TIMEOUT_S
-        self._transport.request(peer, Op.CHECKIN, deadline_s, fields, 64, on_response)
+        self._transport.request(peer, Op.CHECKIN, deadline_s, request, 64, on_response)
 
     def _on_checkin_response(self, peer: NodeId, sent_s: float, outcome: ResponseOrFailure) -> None:
         if isinstance(outcome, RpcFailure):

@@ -27,8 +27,6 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-import msgspec
-
 from kvnode.errors import Unavailable
 from kvnode.rpc.connection import (
     Handler,
@@ -37,7 +35,10 @@ from kvnode.rpc.connection import (
     ResponseOrFailure,
     RpcFailure,
 )
-from kvnode.rpc.operations import Fields, Op
+from kvnode.rpc.dispatch import route, route_with_sender
+from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import Seen, Silent
+from kvnode.rpc.schema import Empty, Fields, Operation, Request
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import LayoutVersion, Rings
@@ -148,8 +149,8 @@ class NeighbourMonitor(ServiceBase):
 
     def broadcast(
         self,
-        op: Op,
-        fields: Fields,
+        op: Operation[Request],
+        request: Request,
         size_bytes: int,
         on_outcome: ResponseCallback,
         *,
@@ -161,7 +162,7 @@ class NeighbourMonitor(ServiceBase):
         """
         for node in self.monitored_peers if remote else self.local:
             self._transport.request(
-                node, op, self._request_deadline_s(), fields, size_bytes, on_outcome
+                node, op, self._request_deadline_s(), request, size_bytes, on_outcome
             )
 
     def _subscribe_to_liveness(self, node: NodeId) -> None:
@@ -169,7 +170,9 @@ class NeighbourMonitor(ServiceBase):
         if self._liveness_reporter_by_region.get(region) != node:
             self._liveness_reporter_by_region[region] = node
             on_response = partial(self._on_subscription_response, node)
-            self._transport.request(node, Op.FOLLOW, self._request_deadline_s(), [], 0, on_response)
+            self._transport.request(
+                node, Op.FOLLOW, self._request_deadline_s(), Empty(), 0, on_response
+            )
 
     def _on_subscription_response(self, node: NodeId, outcome: ResponseOrFailure) -> None:
         region = self._rings.region_of[node]
@@ -196,31 +199,29 @@ class NeighbourMonitor(ServiceBase):
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
-            Op.FOLLOW: self._handle_liveness_subscription,
-            Op.SEEN: self._handle_live_nodes_report,
-            Op.SILENT: self._handle_region_unresponsive,
+            **route_with_sender(Op.FOLLOW, self._handle_liveness_subscription),
+            **route_with_sender(Op.SEEN, self._handle_live_nodes_report),
+            **route(Op.SILENT, self._handle_region_unresponsive),
         }
 
     def _handle_liveness_subscription(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, subscriber: NodeId, _request: Empty
     ) -> None:
-        (subscriber,) = fields
         if self._states.pauses.is_reconnecting():
             # The subscriber keeps its last list, and retries.
             raise Unavailable("this node was paused, and is still reconnecting to its region")
-        self._liveness_subscribers[NodeId(subscriber)] = None
+        self._liveness_subscribers[subscriber] = None
         live = self._connected_nodes_in_region()
         connection.reply(request_id, [live], 16 * len(live))
 
     def _handle_live_nodes_report(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, sender: NodeId, request: Seen
     ) -> None:
-        sender, live = fields
         if sender not in self._rings.region_of:
             raise ValueError(
                 f"{sender!r} is not a node of this cluster, so it may not report which nodes are up"
             )
-        self._record_live_nodes(NodeId(sender), [msgspec.convert(live, list[str])])
+        self._record_live_nodes(sender, [request.live_nodes])
         connection.reply(request_id, [], 0)
 
     def _connected_nodes_in_region(self) -> list[NodeId]:
@@ -254,7 +255,7 @@ class NeighbourMonitor(ServiceBase):
                 subscriber,
                 Op.SEEN,
                 self._request_deadline_s(),
-                [live],
+                Seen(live),
                 16 * len(live),
                 ignore_response,
             )
@@ -269,21 +270,18 @@ class NeighbourMonitor(ServiceBase):
             if suspicion_id is None:
                 suspicion_id = self._context.entropy.random_bytes(_OUTAGE_REPORT_ID_BYTES)
             self._recent_suspicion_ids.append(suspicion_id)
-            self.broadcast(Op.SILENT, [region, suspicion_id], 32, ignore_response)
+            self.broadcast(Op.SILENT, Silent(region, suspicion_id), 32, ignore_response)
         region_of = self._rings.region_of
         self._transport.probe_suspect_peers(
             [node for node in region_of if region_of[node] == region]
         )
 
     def _handle_region_unresponsive(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, request: Silent
     ) -> None:
-        region, suspicion_id = fields
-        if region not in self._rings.by_region or not isinstance(suspicion_id, bytes):
-            raise ValueError(
-                "invalid report of an unresponsive region: expected a known region name and a "
-                f"report id of type bytes, got {region!r:.40} and {suspicion_id!r:.40}"
-            )
+        region, suspicion_id = request.region, request.suspicion_id
+        if region not in self._rings.by_region:
+            raise ValueError(f"the report is about the unknown region {region!r:.40}")
         if suspicion_id not in self._recent_suspicion_ids:
             self.probe_all_nodes_in_region(region, suspicion_id)
         connection.reply(request_id, [], 0)

@@ -32,10 +32,12 @@ import msgspec
 from kvnode.replica.pauses import RECONNECT_WINDOW_S
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Handler, Responder, RpcFailure
+from kvnode.rpc.dispatch import route
 from kvnode.rpc.handshake import RELEASE_0_4_FEATURE
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S, SUSPECT_PEER_TIMEOUT_S
-from kvnode.rpc.operations import CatchUpState, Fields, Op
+from kvnode.rpc.operations import CatchUpState, Op
 from kvnode.rpc.requests import Requester
+from kvnode.rpc.schema import Empty
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Sleeper
@@ -143,13 +145,11 @@ class RegionCatchUp(ServiceBase):
         return f"region {region}"
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.CATCH_UP: self._handle_state_query}
+        return route(Op.CATCH_UP, self._handle_state_query)
 
     def _handle_state_query(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, _request: Empty
     ) -> None:
-        if fields:
-            raise ValueError("a CATCH_UP request has no fields")
         self._states.pauses.check_for_pause()
         unrepaired = [region for region, lag in self._lags.items() if lag.missing_repairs]
         connection.reply(request_id, [self._states.is_returning, list(self._lags), unrepaired], 64)
@@ -223,7 +223,7 @@ class RegionCatchUp(ServiceBase):
             if lag.is_only_cut_off:
                 peers += self._linked_nodes(region, _QUERIED_NODES_MAX)
         sent = {
-            peer: self._requester.send(peer, Op.CATCH_UP, [])
+            peer: self._requester.send(peer, Op.CATCH_UP, Empty())
             for peer in peers
             if self._transport.peer_supports_feature(peer, RELEASE_0_4_FEATURE)
         }

@@ -38,9 +38,11 @@ from typing import Final
 
 from kvnode.errors import AdminRequestRefused
 from kvnode.rpc.connection import Handler, Responder
-from kvnode.rpc.operations import Fields, Op
+from kvnode.rpc.dispatch import route_with_sender
+from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import Standing
 from kvnode.services.context import ServiceBase, ServiceContext
-from kvnode.state.cluster_state import REGION_STATE_COUNTER_MAX, is_region_declared_gone
+from kvnode.state.cluster_state import is_region_declared_gone
 from kvnode.topology.ids import NodeId, is_derived_from_key
 
 _REGION_NAME_LENGTH_MAX: Final = 32
@@ -72,27 +74,14 @@ class GoneRegionTracker(ServiceBase):
             self._send_region_states(peer)
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.STANDING: self._handle_region_states}
+        return route_with_sender(Op.STANDING, self._handle_region_states)
 
     def _handle_region_states(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, peer: NodeId, request: Standing
     ) -> None:
-        peer, rows = fields
-        states: dict[str, int] = {}
-        for region, counter in rows:
-            if not (isinstance(region, str) and 0 < len(region) <= _REGION_NAME_LENGTH_MAX):
-                raise ValueError(
-                    f"a region name must have 1 to {_REGION_NAME_LENGTH_MAX} characters, "
-                    f"got {region!r:.40}"
-                )
-            if not (isinstance(counter, int) and 0 < counter <= REGION_STATE_COUNTER_MAX):
-                raise ValueError(
-                    f"invalid state of region {region!r}: the counter of its state changes must be "
-                    f"from 1 to {REGION_STATE_COUNTER_MAX}, got {counter!r:.40}"
-                )
-            states[region] = counter
-        self._region_states_by_peer[NodeId(peer)] = states
-        self._merge_region_states(states, source=NodeId(peer))
+        states = dict(request.states)
+        self._region_states_by_peer[peer] = states
+        self._merge_region_states(states, source=peer)
         self._transport.apply_peer_bans()
         connection.reply(request_id, [], 0)
 
@@ -199,5 +188,5 @@ class GoneRegionTracker(ServiceBase):
                 after = page[-1][0]
 
     def _send_region_states(self, only: NodeId | None = None) -> None:
-        rows = [list(row) for row in sorted(self._region_states.state_counters.items())]
-        self._transport.broadcast(Op.STANDING, [rows], self._request_deadline_s(), only=only)
+        request = Standing(sorted(self._region_states.state_counters.items()))
+        self._transport.broadcast(Op.STANDING, request, self._request_deadline_s(), only=only)

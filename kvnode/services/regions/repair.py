@@ -20,7 +20,9 @@ from typing import Final
 
 from kvnode.replica.outbox import PendingRegionRepair
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
-from kvnode.rpc.operations import Fields, Op
+from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import ComparedSince
+from kvnode.rpc.schema import Fields
 from kvnode.services.context import ServiceContext
 from kvnode.services.delivery import deliver_records_to_replicas
 from kvnode.services.integrity import is_record_from_newer_release
@@ -134,7 +136,7 @@ class RegionRepair(OutboxReader):
             owner: self._requester.send(
                 owner,
                 Op.COMPARED_SINCE,
-                [region, self._build_repair_status_query(owner, owner_repairs)],
+                ComparedSince(region, self._build_repair_status_query(owner, owner_repairs)),
             )
             for owner, owner_repairs in by_owner.items()
             if owner != self._node

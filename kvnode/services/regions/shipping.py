@@ -49,6 +49,7 @@ from kvnode.replica.outbox import OutboxEntry
 from kvnode.rpc.batches import RECORDS_MAX, BatchPacker
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import Op, wrap_in_traced_request
+from kvnode.rpc.request_types import Ship
 from kvnode.runtime.log import LogRateLimiter
 from kvnode.services.backoff import Backoff
 from kvnode.services.context import ServiceBase, ServiceContext
@@ -246,7 +247,7 @@ class CrossRegionShipper(OutboxReader):
         codec, packed = self._batch_packer.pack(batch.records)
         self.shipped_bytes += len(packed)
         if not batch.trace_contexts:
-            return self._requester.send(target, Op.SHIP, [codec, packed], len(packed))
+            return self._requester.send(target, Op.SHIP, Ship(codec, packed), len(packed))
         spans = [
             self._context.tracer.begin_span("rpc.ship", "client", parent=context)
             for context in batch.trace_contexts[:SPAN_CONTEXTS_PER_MESSAGE_MAX]
@@ -254,8 +255,8 @@ class CrossRegionShipper(OutboxReader):
         for span in spans:
             span.set_attributes(peer=target, region=self._target_region, records=len(batch.records))
         contexts = b"".join(span.context for span in spans)
-        op, fields = wrap_in_traced_request(contexts, Op.SHIP, [codec, packed])
-        response = self._requester.send(target, op, fields, len(packed))
+        traced = wrap_in_traced_request(contexts, Op.SHIP, Ship(codec, packed))
+        response = self._requester.send(target, Op.TRACED, traced, len(packed))
         response.add_done_callback(partial(_end_trace_spans, spans))
         return response
 

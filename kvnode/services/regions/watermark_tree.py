@@ -33,10 +33,17 @@ from typing import Final
 
 import msgspec
 
-from kvnode.replica.outbox import RegionWatermark
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
-from kvnode.rpc.operations import Fields, Op
+from kvnode.rpc.dispatch import route_with_sender
+from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import (
+    RegionWatermark,
+    Report,
+    SlowestNodeWatermark,
+    Watermark,
+    WatermarkReport,
+)
 from kvnode.services.context import PeerClockReadingCallback, ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
@@ -54,42 +61,6 @@ _MISSED_REPORTS_BEFORE_EXPIRY: Final = 3.0
 _ESTIMATED_REPORT_BYTES: Final = 512
 
 
-class SlowestNodeWatermark(
-    msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True
-):
-    """The replication progress of the slowest node in a subtree of ``WatermarkAggregator``.
-
-    ``destination_region`` has all writes that ``node`` coordinated before ``replicated_until_ms``.
-    """
-
-    destination_region: str
-    replicated_until_ms: int
-    node: NodeId
-
-
-class WatermarkReport(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The replication progress of a subtree of ``WatermarkAggregator``, sent to the parent node."""
-
-    #: The epoch of the layout that defines the order of the members.
-    layout_epoch: int
-    #: A bitmap of the members that the report covers.
-    covered_nodes_bitmap: bytes
-    #: The minimum watermark for each other region.
-    minimum_watermarks: tuple[SlowestNodeWatermark, ...]
-
-    def minimum_for_region(self, region: str) -> SlowestNodeWatermark | None:
-        return next(
-            (
-                minimum
-                for minimum in self.minimum_watermarks
-                if minimum.destination_region == region
-            ),
-            None,
-        )
-
-
-#: A REPORT request: the sender's report, if any, and region-wide watermarks.
-_ReportRequest = tuple[WatermarkReport | None, tuple[RegionWatermark, ...]]
 #: The response to REPORT: the responder's wall time, and other regions' watermarks.
 _ReportResponse = tuple[int, tuple[RegionWatermark, ...]]
 
@@ -185,9 +156,9 @@ class WatermarkAggregator(ServiceBase):
         for peer, watermark_ms in watermarks.items():
             # A peer that misses this message gets a later watermark the next time.
             on_response = partial(self._on_watermark_response, peer, self._clock.wall_ms())
-            fields = [watermark_ms]
+            request = Watermark(watermark_ms)
             self._transport.request(
-                peer, Op.WATERMARK, self._request_deadline_s(), fields, 64, on_response
+                peer, Op.WATERMARK, self._request_deadline_s(), request, 64, on_response
             )
 
     def _on_watermark_response(
@@ -262,13 +233,13 @@ class WatermarkAggregator(ServiceBase):
     def _send_report(
         self, peer: NodeId, report: WatermarkReport | None, regions: Sequence[RegionWatermark]
     ) -> None:
-        fields = msgspec.to_builtins([report, regions], builtin_types=(bytes,))
+        request = Report(report, regions)
         on_response = partial(self._on_report_response, peer, self._clock.wall_ms())
         self._transport.request(
             peer,
             Op.REPORT,
             self._request_deadline_s(),
-            fields,
+            request,
             _ESTIMATED_REPORT_BYTES,
             on_response,
         )
@@ -286,19 +257,18 @@ class WatermarkAggregator(ServiceBase):
             self._watermarks.update_region_watermark(watermark)
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.REPORT: self._handle_report}
+        return route_with_sender(Op.REPORT, self._handle_report)
 
     def _handle_report(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, peer: NodeId, request: Report
     ) -> None:
-        peer, *rest = fields
-        report, regions = msgspec.convert(rest, _ReportRequest)
-        self._record_watermarks(regions)
-        is_local = self._rings.region_of.get(NodeId(peer)) == self._region
+        report = request.report
+        self._record_watermarks(request.regions)
+        is_local = self._rings.region_of.get(peer) == self._region
         # The bitmap of another region's report refers to other members, and would hide missing ones
         # here.
         if is_local and report is not None:
-            self._child_reports[NodeId(peer)] = (self._clock.monotonic_s(), report)
+            self._child_reports[peer] = (self._clock.monotonic_s(), report)
         known = self._watermarks.region_watermarks() if is_local else ()
         response = msgspec.to_builtins([self._clock.wall_ms(), known])
         connection.reply(request_id, response, _ESTIMATED_REPORT_BYTES)

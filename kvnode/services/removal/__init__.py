@@ -16,7 +16,7 @@
 Erasure with a receipt, for ``stele erase`` and for applications:
 
     erasure_coordinator.py      starts an erasure on all nodes, and collects their progress
-    messages.py, progress.py    the requests and the reports that nodes exchange
+    progress.py                 the reports that nodes exchange
     handlers.py                 serves those requests with the following
     receipts.py                 erases sets of documents
     subject_search.py           lists a subject's documents

@@ -30,7 +30,7 @@ Rules for the final search
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from typing import Final, NamedTuple, TypeVar, cast
 
@@ -44,23 +44,25 @@ from kvnode.model.erasure_order import (
     NO_CUTOFF_MS,
     ErasureOrder,
 )
-from kvnode.rpc.connection import Handler, Responder, RpcFailure
-from kvnode.rpc.dispatch import RequestTasks, ResponseWithSize
-from kvnode.rpc.operations import Fields, Op
-from kvnode.rpc.requests import Requester
-from kvnode.services.context import ServiceBase, ServiceContext
-from kvnode.services.removal.handlers import LocalErasure
-from kvnode.services.removal.messages import (
-    Done,
+from kvnode.rpc.connection import Handler, RpcFailure
+from kvnode.rpc.dispatch import RequestTasks
+from kvnode.rpc.erasure_messages import (
     Orders,
     ProgressQuery,
     SearchRequest,
     SearchResult,
     SubjectRequest,
-    decode_message,
-    encode_message,
-    parse_fields,
 )
+from kvnode.rpc.operations import Op
+from kvnode.rpc.requests import Requester, decode_response
+from kvnode.rpc.schema import (
+    Empty,
+    Operation,
+    Request,
+    encoded_size,
+)
+from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.removal.handlers import LocalErasure
 from kvnode.services.removal.progress import NodeProgress, summarize_order
 from kvnode.store import SubjectErasure
 from kvnode.topology.ids import NodeId
@@ -148,8 +150,8 @@ class ErasureCoordinator(ServiceBase):
 
     async def query_all(
         self,
-        op: Op,
-        request: msgspec.Struct,
+        op: Operation[Request],
+        request: Request,
         expected: type[_Response],
         timeout_s: float,
         skipped: Collection[NodeId] = (),
@@ -158,13 +160,13 @@ class ErasureCoordinator(ServiceBase):
 
         The ``skipped`` nodes count as unreachable.
         """
-        requester, message = (
+        requester, size_bytes = (
             Requester(self._transport, self._clock, timeout_s),
-            encode_message(request),
+            encoded_size(request),
         )
         nodes = dict.fromkeys([*self._active_members(), self._node])
         sent = {
-            node: requester.send(node, op, *message)
+            node: requester.send(node, op, request, size_bytes)
             for node in nodes
             if node != self._node and node not in skipped
         }
@@ -175,7 +177,7 @@ class ErasureCoordinator(ServiceBase):
         except StoreError as error:
             outcomes[self._node] = RpcFailure(error.code, str(error), may_have_executed=False)
         for node, outcome in sent.items():
-            outcomes[node] = decode_message(await outcome, expected)
+            outcomes[node] = decode_response(await outcome, expected)
         return outcomes
 
     async def search(self, request: SearchRequest, timeout_s: float) -> Search:
@@ -322,7 +324,7 @@ class ErasureCoordinator(ServiceBase):
         outcomes = await self.query_all(
             Op.STORE_ORDERS,
             Orders([order], is_dry_run),
-            Done,
+            Empty,
             timeout_s,
             {*search.unresponsive_nodes} - {self._node},
         )
@@ -405,18 +407,16 @@ class ErasureCoordinator(ServiceBase):
     def handlers(self, tasks: RequestTasks) -> Mapping[int, Handler]:
         """Return the handlers for the requests of separate document services."""
 
-        async def serve(op: Op, request: SubjectRequest, deadline_s: float) -> ResponseWithSize:
-            call = self.erase_subject if op is Op.ERASE_SUBJECT else self.subject_erasure
-            result = await call(request.tenant, request.hash_or_id, deadline_s)
-            return ([], 0) if result is None else encode_message(result)
+        def erase(request: SubjectRequest, deadline_s: float) -> Awaitable[SubjectErasure | None]:
+            return self.erase_subject(request.tenant, request.hash_or_id, deadline_s)
 
-        def handle(
-            op: Op, connection: Responder, request_id: int, timeout_s: float, fields: Fields
-        ) -> None:
-            request, now_s = parse_fields(fields, SubjectRequest), self._clock.monotonic_s()
-            tasks.start(connection, request_id, serve(op, request, now_s + timeout_s))
+        def poll(request: SubjectRequest, deadline_s: float) -> Awaitable[SubjectErasure | None]:
+            return self.subject_erasure(request.tenant, request.hash_or_id, deadline_s)
 
-        return {op: partial(handle, op) for op in (Op.ERASE_SUBJECT, Op.SUBJECT_ERASURE)}
+        now_s = self._clock.monotonic_s
+        return tasks.route(Op.ERASE_SUBJECT, erase, now_s) | tasks.route(
+            Op.SUBJECT_ERASURE, poll, now_s
+        )
 
     def _round_timeout_s(self, deadline_s: float) -> float:
         return (deadline_s - self._clock.monotonic_s()) * _DEADLINE_FRACTION_PER_ROUND

@@ -19,16 +19,11 @@ from typing import Final
 import msgspec
 
 from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.erasure_messages import ORDERS_PER_MESSAGE_MAX, OfferResponse, OrderOffer, Orders
 from kvnode.rpc.operations import Op
+from kvnode.rpc.requests import decode_response
+from kvnode.rpc.schema import encoded_size
 from kvnode.services.context import ServiceBase, ServiceContext
-from kvnode.services.removal.messages import (
-    ORDERS_PER_MESSAGE_MAX,
-    OfferResponse,
-    OrderOffer,
-    Orders,
-    decode_message,
-    encode_message,
-)
 from kvnode.services.service import RunOutcome, Sleeper
 from kvnode.topology.ids import NodeId
 
@@ -105,17 +100,17 @@ class OrderSync(ServiceBase):
 
     async def _send_offer_and_orders(self, peer: NodeId, ids: list[bytes]) -> OfferResponse | None:
         """Return the peer's response once it has all of these orders, or None after a failure."""
-        outcome = await self._requester.send(
-            peer, Op.OFFER_ORDERS, *encode_message(OrderOffer(ids, self._node))
-        )
-        response = decode_message(outcome, OfferResponse)
+        offer = OrderOffer(ids, self._node)
+        outcome = await self._requester.send(peer, Op.OFFER_ORDERS, offer, encoded_size(offer))
+        response = decode_response(outcome, OfferResponse)
         if isinstance(response, RpcFailure):
             return None
         states = self._orders.states
         if orders := [
             states[order_id].order for order_id in response.lacking if order_id in states
         ]:
-            sent = self._requester.send(peer, Op.STORE_ORDERS, *encode_message(Orders(orders)))
+            request = Orders(orders)
+            sent = self._requester.send(peer, Op.STORE_ORDERS, request, encoded_size(request))
             if isinstance(await sent, RpcFailure):
                 return None
         return response

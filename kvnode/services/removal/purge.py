@@ -58,15 +58,17 @@ import msgspec
 
 from kvnode.model.codec import DELETED
 from kvnode.replica.replica import Replica
-from kvnode.rpc.batches import check_partition, check_time_bucket_number, check_timestamp_ms
+from kvnode.rpc.batches import check_partition
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
-from kvnode.rpc.operations import Fields, Op
+from kvnode.rpc.dispatch import route
+from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import Promise, Purged
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome
 from kvnode.state.cluster_state import RegionStates
 from kvnode.storage.keys import TimeBucket
 from kvnode.topology.ids import NodeId, PartitionId
-from kvnode.topology.rings import Rings
+from kvnode.topology.rings import LayoutVersion, Rings
 
 #: The page size when searching for the newest tombstone.
 _TOMBSTONES_PER_PAGE = 1000
@@ -94,18 +96,17 @@ class PurgeVoter:
         self._rings = rings
         self._lifecycle = replica.lifecycle
 
-    def stable_layout_versions(self) -> list[list[object]] | None:
+    def stable_layout_versions(self) -> list[LayoutVersion] | None:
         """Return the layout versions of all active regions, or None during a layout change."""
         region_states = self._region_states
         active = (region_states.own_region, *region_states.other_active_regions)
-        layouts = [list(version) for version in self._rings.layout_versions if version[0] in active]
+        layouts = [version for version in self._rings.layout_versions if version[0] in active]
         return layouts if self.has_same_stable_layouts(layouts) else None
 
-    def has_same_stable_layouts(self, layouts: Sequence[Sequence[object]]) -> bool:
+    def has_same_stable_layouts(self, layouts: Sequence[LayoutVersion]) -> bool:
         """Return whether this node has the given layout versions, with no change in progress."""
-        versions = list(map(list, self._rings.layout_versions))
         return all(
-            list(version) in versions and self._rings.layouts[str(version[0])].is_stable
+            version in self._rings.layout_versions and self._rings.layouts[version[0]].is_stable
             for version in layouts
         )
 
@@ -265,8 +266,9 @@ class TombstonePurger(ServiceBase):
         ]
         state_changes = self._region_states.change_count
         informed_nodes = dict.fromkeys(filter(self._knows_region_states, others))
-        fields = [*msgspec.structs.astuple(proposal), layouts]
-        responses = await self._requester.send_all(others, Op.PROMISE, fields)
+        assert layouts is not None, "otherwise this node has vetoed"
+        request = Promise(**msgspec.structs.asdict(proposal), layouts=layouts)
+        responses = await self._requester.send_all(others, Op.PROMISE, request)
         remote_veto = self._find_veto(proposal.partition, responses, informed_nodes)
         if remote_veto is not None:
             self._record_veto(proposal, *remote_veto)
@@ -284,13 +286,13 @@ class TombstonePurger(ServiceBase):
         self.vetoes.pop(proposal.partition, None)
         self._voter.commit(proposal)
         await self._replica.disk.wait_until_durable()
-        fields = [
+        purged = Purged(
             proposal.partition,
             proposal.purge_up_to_bucket,
             proposal.newest_tombstone_time_ms,
-        ]
+        )
         # A node that misses this message learns of the purge from the next repair.
-        await self._requester.send_all(others, Op.PURGED, fields)
+        await self._requester.send_all(others, Op.PURGED, purged)
         self._purged_partition_count += 1
 
     def _find_veto(
@@ -352,16 +354,17 @@ class TombstonePurger(ServiceBase):
     # Handlers for other nodes' proposals.
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.PROMISE: self._handle_purge_proposal, Op.PURGED: self._handle_purge_commit}
+        return {
+            **route(Op.PROMISE, self._handle_purge_proposal),
+            **route(Op.PURGED, self._handle_purge_commit),
+        }
 
     def _handle_purge_proposal(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, request: Promise
     ) -> None:
-        *proposed, layouts = fields
+        *proposed, layouts = msgspec.structs.astuple(request)
         proposal = PurgeProposal(*proposed)
         check_partition(proposal.partition, self._rings.partitions)
-        check_time_bucket_number(proposal.purge_up_to_bucket)
-        check_timestamp_ms(proposal.newest_tombstone_time_ms)
         veto: str | None
         if not self._voter.has_same_stable_layouts(layouts):
             veto = "layout"
@@ -374,10 +377,12 @@ class TombstonePurger(ServiceBase):
         self._replica.disk.call_when_durable(promised, deferrable=False)
 
     def _handle_purge_commit(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, request: Purged
     ) -> None:
-        partition, bucket, newest_deleted_ms = fields
+        partition = request.partition
         check_partition(partition, self._rings.partitions)
         if self._replica.states.owns(partition):
-            self._replica.states.merge_peer_purge_progress(partition, bucket, newest_deleted_ms)
+            self._replica.states.merge_peer_purge_progress(
+                partition, request.purged_up_to_bucket, request.newest_deleted_ms
+            )
         connection.reply(request_id, [], 0)

@@ -16,8 +16,8 @@ from kvnode.model.record import Create
 from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.replica.copies import pages_of_subject_copies
 from kvnode.replica.replica import Replica
+from kvnode.rpc.erasure_messages import FOUND_IDS_MAX, SearchRequest, SearchResult
 from kvnode.runtime.work import next_iteration
-from kvnode.services.removal.messages import FOUND_IDS_MAX, SearchRequest, SearchResult
 
 _ROWS_PER_SLICE: Final = 64
 #: The limit on the votes, hints, outbox entries and quarantined copies that are searched.

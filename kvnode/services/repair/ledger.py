@@ -40,7 +40,7 @@ from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from hashlib import blake2b
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -48,7 +48,10 @@ from kvnode.errors import AdminRequestRefused
 from kvnode.replica.hints import PendingRepair
 from kvnode.rpc.batches import check_partition
 from kvnode.rpc.connection import Handler, Responder
-from kvnode.rpc.operations import Fields, Op
+from kvnode.rpc.dispatch import route
+from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import ComparedSince
+from kvnode.rpc.schema import Fields
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.jobs import Job
 from kvnode.topology.ids import NodeId, PartitionId
@@ -118,12 +121,12 @@ class RepairLedger(ServiceBase):
         return self._states.owns(repair.partition) and repair.target_node in owners
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.COMPARED_SINCE: self._handle_repair_status_poll}
+        return route(Op.COMPARED_SINCE, self._handle_repair_status_poll)
 
     def _handle_repair_status_poll(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, request: ComparedSince
     ) -> None:
-        region, rows = fields
+        region, rows = request.region, request.partitions
         # Sequence numbers restart with each incarnation.
         incarnation_id = self._context.incarnation.incarnation_id
         connection.reply(
@@ -132,7 +135,9 @@ class RepairLedger(ServiceBase):
             2 * len(rows),
         )
 
-    def poll_repairs_with_region(self, region: str, rows: Sequence[Sequence[Any]]) -> Fields:
+    def poll_repairs_with_region(
+        self, region: str, rows: Sequence[tuple[int, int | None]]
+    ) -> Fields:
         """Report which partitions have been repaired with a region, and schedule missing repairs.
 
         Raises ValueError if the request is invalid.
@@ -148,7 +153,7 @@ class RepairLedger(ServiceBase):
         if region not in self._rings.by_region:
             raise ValueError(f"no such region: {region!r}")
         done = []
-        for partition, since in msgspec.convert(rows, list[tuple[int, int | None]]):
+        for partition, since in rows:
             check_partition(partition, self._rings.partitions)
             done.append(
                 self._ensure_repaired_with_region(

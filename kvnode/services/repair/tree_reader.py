@@ -22,8 +22,6 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
-import msgspec
-
 from kvnode.errors import CorruptRecord
 from kvnode.model.codec import (
     DELETED,
@@ -37,7 +35,9 @@ from kvnode.replica.hashtree import LeafRange, digest_of, digests_to_bytes
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_partition, check_raw_document_id, check_time_bucket_number
 from kvnode.rpc.connection import Handler, Responder
-from kvnode.rpc.operations import Fields, Op
+from kvnode.rpc.dispatch import route
+from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import Buckets, Compare, Page, Tree
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, is_last_page
 from kvnode.services.integrity import is_record_valid
 from kvnode.storage.keys import MERKLE_LEAF_COUNT, TimeBucket, record_key
@@ -49,11 +49,6 @@ LeafRangeOrBucket = LeafRange | TimeBucket
 PAGE_ENTRIES: Final = 2000
 #: The most record bytes read for one page (rule 4).
 RECORD_BYTES_READ_PER_PAGE_MAX: Final = (PAGE_ENTRIES + 1) * PLAIN_RECORD_BYTES_MAX
-#: The most Merkle tree nodes that a peer may request at once.
-TREE_NODES_PER_REQUEST_MAX: Final = 4096
-#: The types of the fields in a request. Building a type takes longer than converting to it.
-_SegmentFields = tuple[int, int, int]
-_LeafRangeFields = tuple[int, int]
 
 
 class MerkleTreeReader:
@@ -71,24 +66,23 @@ class MerkleTreeReader:
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
-            Op.COMPARE: self._handle_root_comparison,
-            Op.TREE: self._handle_child_digests_request,
-            Op.BUCKETS: self._handle_bucket_digests_request,
-            Op.PAGE: self._handle_record_digests_request,
+            **route(Op.COMPARE, self._handle_root_comparison),
+            **route(Op.TREE, self._handle_child_digests_request),
+            **route(Op.BUCKETS, self._handle_bucket_digests_request),
+            **route(Op.PAGE, self._handle_record_digests_request),
         }
 
     def _handle_root_comparison(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, request: Compare
     ) -> None:
         """Compare a peer's Merkle tree roots with this node's, and respond with those that differ.
 
         A partition that this node may not serve (it is fenced or has no lease) is always reported,
         because its records may be incomplete.
         """
-        first_unexpired_bucket, rows = fields
-        check_time_bucket_number(first_unexpired_bucket)
+        first_unexpired_bucket = request.first_unexpired_bucket
         differing = []
-        for partition, bucket, newest_deleted_ms, root in rows:
+        for partition, bucket, newest_deleted_ms, root in request.roots:
             check_partition(partition, self.partition_count)
             self._replica.states.merge_peer_purge_progress(partition, bucket, newest_deleted_ms)
             state = self._replica.lifecycle.purge_state(partition)
@@ -110,32 +104,28 @@ class MerkleTreeReader:
         self._replica.disk.call_when_durable(reply, deferrable=True)
 
     def _handle_child_digests_request(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, request: Tree
     ) -> None:
-        (spans,) = fields
-        if len(spans) > TREE_NODES_PER_REQUEST_MAX:
-            raise ValueError(
-                f"the request has {len(spans)} Merkle tree ranges, but the limit is "
-                f"{TREE_NODES_PER_REQUEST_MAX}"
-            )
         forest = self._records.forest
-        packed = [digests_to_bytes(forest.child_digests(decode_leaf_range(span))) for span in spans]
+        packed = [
+            digests_to_bytes(forest.child_digests(decode_leaf_range(span)))
+            for span in request.branches
+        ]
         connection.reply(request_id, [packed], sum(map(len, packed)))
 
     def _handle_bucket_digests_request(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, request: Buckets
     ) -> None:
-        partition, first_unexpired_bucket = fields
+        partition, first_unexpired_bucket = request.partition, request.first_unexpired_bucket
         check_partition(partition, self.partition_count)
-        check_time_bucket_number(first_unexpired_bucket)
         found = self.bucket_digests(partition, first_unexpired_bucket)
         rows = [[bucket.family, bucket.number, digest] for bucket, digest in found.items()]
         connection.reply(request_id, [rows], 24 * len(rows))
 
     def _handle_record_digests_request(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, request: Page
     ) -> None:
-        segment, after = fields
+        segment, after = request.segment, request.after
         if after:
             check_raw_document_id(after)
         found, stopped_at = self.read_record_page(self.decode_tree_segment(segment), after, None)
@@ -158,11 +148,11 @@ class MerkleTreeReader:
             for number, digest in forest.bucket_numbers_and_digests(family, partition, first)
         }
 
-    def decode_tree_segment(self, raw: object) -> LeafRangeOrBucket:
+    def decode_tree_segment(self, segment: tuple[int, int, int]) -> LeafRangeOrBucket:
         """Decode the result of ``encode_tree_segment``. Raises ValueError if it is malformed."""
-        kind, first, second = msgspec.convert(raw, _SegmentFields)
+        kind, first, second = segment
         if kind == 0:
-            return decode_leaf_range([first, second])
+            return decode_leaf_range((first, second))
         check_partition(first, self.partition_count)
         check_time_bucket_number(second)
         return TimeBucket(LifetimeFamily(kind), first, second)
@@ -230,19 +220,19 @@ class MerkleTreeReader:
         return self._records.forest.bucket_of(document_id, lifetime) == segment
 
 
-def encode_tree_segment(segment: LeafRangeOrBucket) -> list[int]:
+def encode_tree_segment(segment: LeafRangeOrBucket) -> tuple[int, int, int]:
     """Encode a range of Merkle tree leaves or a time bucket for a repair request."""
     if isinstance(segment, LeafRange):
-        return [0, segment.first_leaf, segment.leaf_count]
-    return [segment.family, segment.partition, segment.number]
+        return 0, segment.first_leaf, segment.leaf_count
+    return segment.family, segment.partition, segment.number
 
 
-def decode_leaf_range(raw: object) -> LeafRange:
+def decode_leaf_range(branch: tuple[int, int]) -> LeafRange:
     """Decode a range of Merkle tree leaves from [first leaf, width].
 
     Raises ValueError if the range is invalid.
     """
-    first, width = msgspec.convert(raw, _LeafRangeFields)
+    first, width = branch
     if (
         width < 1
         or width & (width - 1)

@@ -18,14 +18,14 @@ Rules
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-import msgspec
-
 from kvnode.errors import StoreError
 from kvnode.model.codec import RECORD_BYTES_MAX
 from kvnode.replica.votes import decode_vote
 from kvnode.rpc.batches import check_partition
 from kvnode.rpc.connection import Handler, Responder, RpcFailure
-from kvnode.rpc.operations import Fields, Op
+from kvnode.rpc.dispatch import route
+from kvnode.rpc.operations import Op
+from kvnode.rpc.request_types import ListVotes
 from kvnode.services.context import ServiceBase
 from kvnode.topology.ids import DOCUMENT_ID_BYTES, NodeId, partition_of
 
@@ -39,8 +39,8 @@ class VoteCopier(ServiceBase):
         """Copy a peer's votes, and return the partitions for which that is complete."""
         remaining, after = set(partitions), b""
         while remaining:
-            fields = [sorted(remaining), after]
-            response = await self._requester.send(peer, Op.VOTES, fields, 3 * len(remaining))
+            request = ListVotes(sorted(remaining), after)
+            response = await self._requester.send(peer, Op.VOTES, request, 3 * len(remaining))
             if isinstance(response, RpcFailure):
                 return set()
             rows, unreadable = response
@@ -80,12 +80,12 @@ class VoteCopier(ServiceBase):
         return partition_of(document_id, self._rings.partitions)
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.VOTES: self._handle_votes}
+        return route(Op.VOTES, self._handle_votes)
 
     def _handle_votes(
-        self, connection: Responder, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, request: ListVotes
     ) -> None:
-        partitions, after = msgspec.convert(fields, tuple[list[int], bytes], builtin_types=(bytes,))
+        partitions, after = request.partitions, request.after
         for partition in partitions:
             check_partition(partition, self._rings.partitions)
         replica = self._replica

@@ -4,6 +4,8 @@ from functools import partial
 from math import inf
 from unittest.mock import ANY
 
+from msgspec.structs import astuple
+
 from kvnode.model.codec import LifetimeFamily
 from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecision, PurgeState
 from kvnode.replica.partition_states import PartitionStates
@@ -94,9 +96,9 @@ def unpromised_purge_adopted(self, bucket, newest_deleted_ms):
 @instead(
     TombstonePurger, "_handle_purge_proposal", "it forgot its promise", first_failing(_PROMISED)
 )
-def promise_before_it_is_durable(self, connection, request_id, _, fields):
+def promise_before_it_is_durable(self, connection, request_id, _, request):
     """A replica sends its promise before it is durable, so a power loss can erase it."""
-    veto = self._voter.vote_on_proposal(PurgeProposal(*fields[:-1]))
+    veto = self._voter.vote_on_proposal(PurgeProposal(*astuple(request)[:-1]))
     connection.reply(request_id, [veto, self.long_absent_nodes()], 0)
 
 

@@ -168,13 +168,13 @@ def local_miss_treated_as_absent(self, document_id):
     "assert|is absent|still",
     first_failing(_EACH_REGION),
 )
-async def each_quorum_acknowledged_early(self, original, op, document_id, fields, *rest):
+async def each_quorum_acknowledged_early(self, original, op, document_id, request, *rest):
     """A write at ``each_quorum`` is acknowledged when it is on its way to the other regions."""
     if op is not Op.WRITE_HERE:
-        return await original(self, op, document_id, fields, *rest)
-    asking = asyncio.ensure_future(original(self, op, document_id, fields, *rest))
+        return await original(self, op, document_id, request, *rest)
+    asking = asyncio.ensure_future(original(self, op, document_id, request, *rest))
     asking.add_done_callback(lambda done: done.exception())
-    here = decode(document_id, fields[1])
+    here = decode(document_id, request.record)
     return [
         _RegionResult(region, 2, 2, 3, here)
         for region in self._context.node_state.region_states.other_active_regions

@@ -343,10 +343,10 @@ _RETURNS = test_lifecycle.test_purge_is_postponed_if_an_absent_node_returns_duri
     "assert",
     first_failing(test_antientropy.test_rebuild_alone_restores_all_data_to_an_empty_disk, 4),
 )
-def repair_stops_after_one_page(self, original, op, fields, size_bytes=0):
+def repair_stops_after_one_page(self, original, op, request, size_bytes=0):
     """Anti-entropy repair compares only the first page of records in a range."""
-    asked = original(self, op, fields, size_bytes)
-    if op is not Op.PAGE or not fields[1]:
+    asked = original(self, op, request, size_bytes)
+    if op is not Op.PAGE or not request.after:
         return asked
     nothing = asked.get_loop().create_future()
     nothing.set_result([[]])

@@ -9,6 +9,7 @@ from kvnode.coordinator import regions
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.regions import CrossRegionReader
 from kvnode.model.record import VersionSeenByClient, region_name_hash
+from kvnode.rpc.request_types import SeenVersion
 from kvnode.rpc.requests import request_with_failover
 from kvnode.topology.rings import Rings
 from tests.simulation import test_sessions
@@ -125,7 +126,7 @@ async def only_the_region_of_the_token_asked(self, original, regions, document_i
 def session_not_sent_to_other_region(patch):
     """The other region does not receive the session's state, and reads only one replica."""
     without_comparing(patch)
-    patch.setattr(VersionSeenByClient, "rpc_fields", None)
+    patch.setattr(SeenVersion, "of", lambda _: None)
 
 
 @instead(

@@ -1,15 +1,14 @@
 """The fields of the RPC requests and responses about erasures. PROTOCOL.md lists them."""
 
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
 
 from kvnode.model.erasure_order import ErasureOrder, RawErasureId, TenantName, UnixTimeMs
 from kvnode.model.subjects import SUBJECT_HASH_BYTES
-from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
-from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Fields
-from kvnode.topology.ids import DOCUMENT_ID_BYTES, NodeId
+from kvnode.rpc.schema import FieldStruct, RawDocumentId
+from kvnode.topology.ids import NodeId
 from kvnode.views.erasure import DOCUMENTS_PER_PAGE_MAX, PAGES_PER_ERASURE_MAX
 
 ORDERS_PER_MESSAGE_MAX: Final = 1024
@@ -18,33 +17,23 @@ FOUND_IDS_MAX: Final = 10_000
 #: The limit on the copies that ``stele recover`` has created of one document, directly or not.
 RECOVERED_COPIES_MAX: Final = 12
 
-_Message = TypeVar("_Message", bound=msgspec.Struct)
-_RawDocumentId = Annotated[bytes, Meta(min_length=DOCUMENT_ID_BYTES, max_length=DOCUMENT_ID_BYTES)]
 _SubjectHash = Annotated[bytes, Meta(min_length=SUBJECT_HASH_BYTES, max_length=SUBJECT_HASH_BYTES)]
 _OrderIds = Annotated[list[RawErasureId], Meta(max_length=ORDERS_PER_MESSAGE_MAX)]
 
 
-class _Fields(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    pass
-
-
-class Done(_Fields):
-    """The empty response."""
-
-
-class SetPage(_Fields):
+class SetPage(FieldStruct):
     """ERASE_PAGE."""
 
     erasure_id: RawErasureId
     page: Annotated[int, Meta(ge=0, lt=PAGES_PER_ERASURE_MAX)]
     #: Each id with its encoded, erasing tombstone.
     tombstones: Annotated[
-        list[tuple[_RawDocumentId, bytes]],
+        list[tuple[RawDocumentId, bytes]],
         Meta(max_length=DOCUMENTS_PER_PAGE_MAX * (1 + RECOVERED_COPIES_MAX)),
     ]
 
 
-class ProgressQuery(_Fields):
+class ProgressQuery(FieldStruct):
     """ERASURE_PROGRESS, whose response is a ``NodeProgress``."""
 
     erasure_id: RawErasureId
@@ -52,7 +41,7 @@ class ProgressQuery(_Fields):
     page_count: Annotated[int, Meta(ge=0, le=PAGES_PER_ERASURE_MAX)] | None
 
 
-class SearchRequest(_Fields):
+class SearchRequest(FieldStruct):
     """SEARCH_SUBJECT."""
 
     tenant: TenantName
@@ -61,27 +50,29 @@ class SearchRequest(_Fields):
     created_until_ms: UnixTimeMs | None
 
 
-class SearchResult(_Fields):
+class SearchResult(FieldStruct):
     """The response to SEARCH_SUBJECT."""
 
     now_ms: UnixTimeMs
     #: The latest order for the same subject or tenant.
     earlier_order_id: RawErasureId | None
-    ids: Annotated[list[_RawDocumentId], Meta(max_length=FOUND_IDS_MAX)] = []
+    ids: Annotated[list[RawDocumentId], Meta(max_length=FOUND_IDS_MAX)] = msgspec.field(
+        default_factory=list
+    )
     #: When the newest of those documents was created.
     newest_created_at_ms: int = 0
     #: Why the node may have more documents than ``ids``; normally empty.
     unchecked_reason: str = ""
 
 
-class OrderOffer(_Fields):
+class OrderOffer(FieldStruct):
     """OFFER_ORDERS."""
 
     ids: _OrderIds
     sender: NodeId
 
 
-class OfferResponse(_Fields):
+class OfferResponse(FieldStruct):
     """The response to OFFER_ORDERS."""
 
     #: The id of the receiver's incarnation.
@@ -91,38 +82,15 @@ class OfferResponse(_Fields):
     has_more_to_offer: bool
 
 
-class Orders(_Fields):
+class Orders(FieldStruct):
     """STORE_ORDERS."""
 
     orders: Annotated[list[ErasureOrder], Meta(max_length=ORDERS_PER_MESSAGE_MAX)]
     is_dry_run: bool = False
 
 
-class SubjectRequest(_Fields):
+class SubjectRequest(FieldStruct):
     """ERASE_SUBJECT, with a subject's hash, and SUBJECT_ERASURE, with an erasure's id."""
 
     tenant: TenantName
     hash_or_id: RawErasureId
-
-
-def encode_message(message: msgspec.Struct) -> tuple[Fields, int]:
-    """Return a message's fields and their size."""
-    encoded = msgspec.msgpack.encode(message)
-    return msgspec.msgpack.decode(encoded), len(encoded)
-
-
-def parse_fields(fields: Fields, expected: type[_Message]) -> _Message:
-    """Validate a message's fields. Raises ValueError."""
-    # Without builtin_types, a string would be accepted as base64-encoded bytes.
-    return msgspec.convert(fields, expected, builtin_types=(bytes,))
-
-
-def decode_message(outcome: ResponseOrFailure, expected: type[_Message]) -> _Message | RpcFailure:
-    """Validate a response. A malformed one is returned as a failure."""
-    if isinstance(outcome, RpcFailure):
-        return outcome
-    try:
-        return parse_fields(outcome, expected)
-    except ValueError as error:
-        detail = f"its response is malformed: {error}"
-        return RpcFailure(MALFORMED_RESPONSE_CODE, detail, may_have_executed=True)

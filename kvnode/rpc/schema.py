@@ -1,0 +1,89 @@
+"""``Operation`` pairs an RPC operation's number with the types of its request and its response.
+
+A request is a struct whose fields are the elements of the message, in order. mypy checks that a
+sender and a handler use the struct of their operation, and msgspec checks what a peer has sent.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Annotated, Any, Final, Generic, Self, TypeVar
+
+import msgspec
+from msgspec import Meta
+
+from kvnode.topology.ids import DOCUMENT_ID_BYTES
+
+#: The elements of a message after its header, as they are on the wire.
+Fields = list[Any]
+Request = TypeVar("Request", bound=msgspec.Struct)
+
+RawDocumentId = Annotated[bytes, Meta(min_length=DOCUMENT_ID_BYTES, max_length=DOCUMENT_ID_BYTES)]
+#: Without this argument, msgspec would accept a string as base64-encoded bytes.
+BUILTIN_TYPES: Final = (bytes,)
+
+
+class FieldStruct(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """The base class of requests and responses."""
+
+
+class Empty(FieldStruct):
+    """A request or a response without fields."""
+
+
+class Operation(int, Generic[Request]):
+    """One row of the table ``kvnode.rpc.operations.Op``. It equals its number.
+
+    Args:
+        response: The type to which the connection validates a response. None if the response is
+            ignored, or if the caller validates it.
+        is_traceable: Whether TRACED may wrap it, because a client waits for it.
+        coordinates: Whether its handler sends further requests, whose spans then join its trace.
+    """
+
+    name: str
+    #: The same value as a plain integer, which is quicker to encode.
+    number: int
+    request: type[Request]
+    response: type[msgspec.Struct] | None
+    is_traceable: bool
+    coordinates: bool
+    #: Returns a request's fields.
+    flatten: Callable[[Request], Sequence[Any]]
+
+    def __new__(
+        cls,
+        number: int,
+        request: type[Request],
+        response: type[msgspec.Struct] | None = None,
+        *,
+        is_traceable: bool = False,
+        coordinates: bool = False,
+        flatten: Callable[[Request], Sequence[Any]] = msgspec.structs.astuple,
+    ) -> Self:
+        op = super().__new__(cls, number)
+        op.number, op.request, op.response, op.flatten = number, request, response, flatten
+        op.is_traceable, op.coordinates = is_traceable or coordinates, coordinates
+        return op
+
+    def __set_name__(self, _: type, name: str) -> None:
+        self.name = name
+
+    def __repr__(self) -> str:
+        return f"Op.{self.name}"
+
+
+class SenderOperation(Operation[Request]):
+    """An operation whose handler also gets the authenticated name of the sender."""
+
+
+def parse_fields(fields: Sequence[Any], expected: type[Request]) -> Request:
+    """Validate a message's fields. Raises ValueError."""
+    return msgspec.convert(fields, expected, builtin_types=BUILTIN_TYPES)
+
+
+def encoded_size(message: msgspec.Struct) -> int:
+    return len(msgspec.msgpack.encode(message))
+
+
+def encode_response(response: msgspec.Struct) -> tuple[Fields, int]:
+    """Return a response's fields and their size."""
+    return [*msgspec.structs.astuple(response)], encoded_size(response)

@@ -75,7 +75,7 @@ class ListedDocument(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_erased: bool
 
 
-class NodeListing(msgspec.Struct, frozen=True, array_like=True):
+class NodeListing(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """One node's response to a ``SubjectQuery``."""
 
     documents: list[ListedDocument]
@@ -89,7 +89,7 @@ class NodeListing(msgspec.Struct, frozen=True, array_like=True):
     has_foreign_hints: bool
 
 
-class SubjectCandidates(msgspec.Struct, frozen=True, array_like=True):
+class SubjectCandidates(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """One page of candidates from all nodes."""
 
     stored_ids: list[_StoredId]

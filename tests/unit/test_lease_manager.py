@@ -226,7 +226,7 @@ def test_node_distrusts_its_disk_if_peers_remember_a_restart_that_the_disk_has_n
         (A3, Incarnation(4, b"the 4th."))
     ]
     assert node.replica.states.fenced == ([False] * 4 if is_known else [True, True, True, False])
-    assert fields[0] == (OWN if is_known else Incarnation(10, OWN.incarnation_id))
+    assert tuple(fields[0]) == (OWN if is_known else Incarnation(10, OWN.incarnation_id))
     assert node.counts == ([] if is_known else [10])
     assert node.incarnations.has_own_incarnation(OTHER)
     assert node.lease_manager.peers_yet_to_confirm_our_disk == [A2]

@@ -53,6 +53,12 @@ EXEMPTIONS: Final = {
         "While most clocks are wrongly ahead, a put can replace a value that has not really "
         "expired.",
     ),
+    "unread_delete": Exemption(
+        "a delete that could read no replica blocks an expired key",
+        "keys.md",
+        "A delete that can read none of the key's replicas takes the key for unused, even if its "
+        "document has expired.",
+    ),
     "weak_loser": Exemption(
         "a create below a majority is stored before it is rejected for its key",
         "keys.md",

@@ -456,10 +456,28 @@ def _rejections(key):
             # A clock that is behind takes an expired document for live, and so deletes it.
             deletes = [delete for delete in key.deletes if delete.invoked_s <= op.answered_s]
             holds_key = not key.bounds.reuses_deleted_keys
-            if not key.exempt(wrong_clock=holds_key and key.has_wrong_clock(*deletes)):
+            if not key.exempt(
+                wrong_clock=holds_key and key.has_wrong_clock(*deletes),
+                unread_delete=holds_key and any(_may_have_read_nothing(key, d) for d in deletes),
+            ):
                 yield from key.violation("I36", f"the key is blocked: {op}")
         if isinstance(op.answer, IdempotencyKeyReused):
             yield from _lost_put(key, op)
+
+
+def _may_have_read_nothing(key, delete):
+    """Whether a delete during the faults was the first to forget that its document had expired."""
+    unmarked_s = [
+        at_s
+        for tombstone, at_s in key.tombstones.items()
+        if not (tombstone.generation or tombstone.expires_at_ms or tombstone.expiry_mark)
+    ]
+    return (
+        delete.kind is Kind.DELETE
+        and not (delete.by_key or delete.is_implied)
+        and key.evidence.first_fault_s <= delete.invoked_s <= min(unmarked_s, default=-inf)
+        and min(unmarked_s) <= (delete.answered_s if delete.acknowledged else inf)
+    )
 
 
 def _lost_put(key, put):

@@ -5,7 +5,7 @@ Rules
 1. An exemption quotes the sentence of the manual that allows it, and covers no more than that.
 2. A checker asks for an exemption only after it has found a violation. So each counted use is a
    failure that the run would otherwise have reported.
-3. A fault of the product is no exemption (``tests.simulation.checker.known``).
+3. A fault of the product is no exemption: fix it.
 """
 
 from collections.abc import Hashable

@@ -1,6 +1,6 @@
 """The simulation runner: cases, runs, and shrinking of fault plans.
 
-The cases here are fakes: seed 13 fails, 21 hits a known fault, 66 crashes, and 77 hangs.
+The cases here are fakes: seed 13 fails, 66 crashes, and 77 hangs.
 """
 
 import os
@@ -23,7 +23,7 @@ from tests.simulate.case import KINDS, Case, Failure, Outcome, parse, play, play
 from tests.simulate.corpus import CORPUS, ROOT, as_text, entries
 from tests.simulate.reduction import reduced
 from tests.simulate.tally import MANY_SEEDS, Tally
-from tests.simulation.histories import course_of
+from tests.simulation.histories import random_history
 
 _NAMES = [f"{line}.{number}" for line in ("n0", "n1", "s") for number in range(8)]
 _FAULTS = st.lists(st.sampled_from(_NAMES), unique=True).map(tuple)
@@ -39,10 +39,7 @@ def _said(case):
     if case.seed == 88 and signal.alarm(0):
         signal.raise_signal(signal.SIGALRM)
     failure = Failure("I4", ("n0.0",), "I4: it is back") if case.seed == 13 else None
-    known = {"VOID_DELETE": "I3: still there"} if case.seed == 21 else {}
-    return Outcome(
-        case, 30.0, met={"met": 1}, failure=failure, known=known, exempted={"conflict": 2}
-    )
+    return Outcome(case, 30.0, met={"met": 1}, failure=failure, exempted={"conflict": 2})
 
 
 def run(*seeds):
@@ -67,14 +64,12 @@ def test_successful_run_prints_a_summary(capsys):
     assert "seeds/s" in told.err
 
 
-def test_run_counts_exemptions_and_does_not_report_a_known_fault_as_passed(capsys):
+def test_run_counts_exemptions(capsys):
     assert run(20, 21, 22) == 0
     told = capsys.readouterr().out
     assert "3      6  conflict" in told
     assert "0      0  old_disk" in told
-    assert "1  VOID_DELETE, such as histories:21" in told
-    assert "known faults: 3 of 3 seeds, 0 failed, 1 hit a known fault" in told
-    assert "passed" not in told
+    assert "passed: 3 of 3 seeds, 0 failed" in told
 
 
 def test_run_without_a_seed_picks_and_prints_new_seeds(monkeypatch, capsys):
@@ -198,7 +193,7 @@ def test_failure_report_has_cause_faults_and_replay_command(error, monkeypatch):
     """A simulator bug is reported with its location, and a violation with its notes."""
 
     def wrong(seed, plan):
-        course_of("histories", seed, plan)
+        random_history("histories", seed, plan)
         error.add_note("a note")
         raise error
 

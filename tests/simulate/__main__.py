@@ -1,6 +1,6 @@
 """Play seeded histories of whole clusters: ``python -m tests.simulate``, ``make simulate``.
 
-Exit codes: 0 when no history broke a promise, except by a known fault, and every rare path was met;
+Exit codes: 0 when no history broke a promise, and every rare path was met;
 1 otherwise; 2 bad arguments; 130 interrupted. Whatever the code, no process is left running.
 """
 
@@ -106,12 +106,9 @@ def _replay(text):
     if outcome.failure is not None:
         typer.echo(outcome.failure.report)
         return 1
-    for name, violation in outcome.known.items():
-        typer.echo(f"{name}: {violation}")
     for name, count in outcome.exempted.items():
         typer.echo(f"documents with the exemption {name}: {count}")
-    verdict = "hit a known fault" if outcome.known else "passed"
-    typer.echo(f"{case} {verdict}: {duration(outcome.simulated_s)} simulated")
+    typer.echo(f"{case} passed: {duration(outcome.simulated_s)} simulated")
     return 0
 
 

@@ -16,7 +16,6 @@ from functools import partial
 import msgspec
 
 from scripts.mutants.forks import run_in_forks
-from tests.simulation.checker.known import KnownFault
 from tests.simulation.histories import (
     random_history,
     random_many,
@@ -71,8 +70,6 @@ class Outcome(msgspec.Struct, frozen=True):
     #: A digest of all that happened (``tests.simulation.run.digest``); empty if the case failed.
     digest: str = ""
     failure: Failure | None = None
-    #: The first violation of each known fault that it hit, by the fault's name.
-    known: dict[str, str] = {}
     #: How many documents needed each exemption.
     exempted: dict[str, int] = {}
 
@@ -88,20 +85,17 @@ def parse(text):
 
 
 def play(case):
-    plan, known = Plan(case.only), {}
+    plan = Plan(case.only)
     began_s = time.monotonic()
     try:
         cluster = KINDS[case.kind](case.seed, plan)
-    except KnownFault as error:
-        cluster = error.cluster
-        known = {fault.name: str(violation) for fault, violation in error.faults.items()}
     # Every error is reported as a failure of the case.
     except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001
         failure = _failure(case, plan, error)
         return Outcome(case, took_s=time.monotonic() - began_s, failure=failure)
     met, exempted = met_in(cluster), cluster.watch.exempt.counts
     took_s = time.monotonic() - began_s
-    return Outcome(case, cluster.loop.time(), took_s, met, digest(cluster), None, known, exempted)
+    return Outcome(case, cluster.loop.time(), took_s, met, digest(cluster), None, exempted)
 
 
 def play_apart(cases, at_once=1):

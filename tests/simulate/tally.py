@@ -25,8 +25,6 @@ class Tally:
         self.done = 0
         self.failures = []
         self.met = Counter[str]()
-        #: The cases that hit each known fault, and how many cases hit any.
-        self.known, self.known_count = {}, 0
         #: For each exemption, the number of documents in each case that used it.
         self.exempted = {name: [] for name in EXEMPTIONS}
         #: The digest of each history, by seed.
@@ -40,9 +38,6 @@ class Tally:
         self.met.update(outcome.met)
         if outcome.failure is not None:
             self.failures.append(outcome)
-        for name in outcome.known:
-            self.known.setdefault(name, []).append(outcome.case)
-        self.known_count += bool(outcome.known)
         for name, count in outcome.exempted.items():
             self.exempted[name].append(count)
         self.done += 1
@@ -67,7 +62,7 @@ class Tally:
 
     @property
     def passed(self):
-        """Whether all planned cases were played and nothing is wrong but known faults."""
+        """Whether all planned cases were played and nothing is wrong."""
         return self.done == self.planned and not self.failures and not self.never_met
 
     @property
@@ -91,25 +86,19 @@ class Tally:
         return list(found.values())
 
     def counters(self):
-        """How often each rare path, exemption and known fault was met, one line each."""
+        """How often each rare path and exemption was met, one line each."""
         lines = [f"{number:>9,}  {name}" for name, number in self.met.items()]
         lines = ["met:", *lines, "exemptions (seeds, documents):"]
         lines += [f"{len(n):>9,} {sum(n):>6,}  {name}" for name, n in self.exempted.items()]
-        lines += ["known faults (seeds):"] * bool(self.known)
-        for name, cases in self.known.items():
-            lines.append(f"{len(cases):>9,}  {name}, such as {cases[0]}")
         return lines
 
     def verdict(self, *, interrupted=False):
         what = "passed" if self.passed else "FAILED"
-        if self.passed and self.known:
-            what = "known faults"
         if interrupted and not self.failures:
             what = "interrupted"
         parts = [
             f"{self.done} of {self.planned} seeds",
             f"{len(self.failures)} failed",
-            f"{self.known_count} hit a known fault",
             f"{self.rate:.2f} seeds/s",
             f"{duration(self.simulated_s)} simulated in {duration(self.took_s)}",
             f"digest {self.digest}",

@@ -8,8 +8,6 @@ whole history is judged.
 import asyncio
 from random import Random
 
-import pytest
-
 from kvnode.node import DISK_CHECK_INTERVAL_S
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.topology.settings import (
@@ -18,7 +16,6 @@ from kvnode.topology.settings import (
     RegionSettings,
 )
 from tests.simulation.changes import Changes, Raises, strays
-from tests.simulation.checker.known import KnownFault
 from tests.simulation.checker.workload import (
     MIX,
     SHORT_LIVES,
@@ -64,7 +61,7 @@ _WINDOWS_BYTES = (WINDOW_BYTES, WINDOW_BYTES, 2048, 256)
 
 
 def random_history(kind, seed, plan=None, **shares):
-    """Run and check a seed's history, and return its cluster. Raises Violation or KnownFault.
+    """Run and check a seed's history, and return its cluster. Raises Violation.
 
     Args:
         kind: One of ``swarm.PRESETS``.
@@ -95,22 +92,6 @@ def random_history(kind, seed, plan=None, **shares):
 
     conditions = conditions_of(seed, plan, features)
     return simulate(scenario, seed, settings, order=order, conditions=conditions)
-
-
-def check_history(kind, seed, **shares):
-    """Run a history as a test, which is reported as an expected failure for a known fault."""
-    try:
-        return random_history(kind, seed, **shares)
-    except KnownFault as fault:
-        pytest.xfail(str(fault))
-
-
-def course_of(kind, seed, plan=None, **shares):
-    """Return a history's cluster even after a known fault, for tests of the simulator itself."""
-    try:
-        return random_history(kind, seed, plan, **shares)
-    except KnownFault as fault:
-        return fault.cluster
 
 
 def _clients(cluster, plan):

@@ -16,7 +16,6 @@ from kvnode.topology.ids import DocumentId
 from tests.simulation import commands
 from tests.simulation.checker import history
 from tests.simulation.checker.checks import Violation, judge
-from tests.simulation.checker.known import KnownFault
 from tests.simulation.cluster import SimCluster, settings_of
 from tests.simulation.conditions import USUAL, in_force
 from tests.simulation.erasers import Erasers
@@ -76,7 +75,6 @@ def simulate(scenario, seed, settings=None, *, order=Order.PROCESSES, conditions
 
     Raises:
         Violation: an invariant was broken; its notes hold the document's timeline.
-        KnownFault: known faults of the product explain all violations.
     """
     loop = SimLoop(seed, order=order)
     settings = settings or settings_of()
@@ -114,11 +112,8 @@ def simulate(scenario, seed, settings=None, *, order=Order.PROCESSES, conditions
 
 
 def _raise_first(cluster):
-    for violation in cluster.watch.violations:
-        if not violation.known:
-            raise violation
     if cluster.watch.violations:
-        raise KnownFault(cluster)
+        raise cluster.watch.violations[0]
 
 
 def name_the_unnamed(cluster):
@@ -140,13 +135,12 @@ def report(cluster, error):
     ]
     notes = ["\n".join(["configuration:", *configuration])]
     # The timeline tells more about these.
-    if not isinstance(error, Violation | KnownFault):
+    if not isinstance(error, Violation):
         notes.append("\n".join(["last events:", *loop.trace.recent[-_EVENTS_SHOWN:]]))
     test = os.environ.get("PYTEST_CURRENT_TEST", "").split(" ")[0].split("[")[0]
     if test:
         notes.insert(0, f"replay: STELE_SEED={loop.seed} .venv/bin/pytest '{test}'")
-    is_known = isinstance(error, KnownFault)
-    violations = [found for found in cluster.watch.violations if is_known or not found.known]
+    violations = cluster.watch.violations
     notes += [f"broken: {violation}" for violation in violations]
     for violation in [error, *violations]:
         if isinstance(violation, Violation) and violation.document_id is not None:

@@ -13,7 +13,7 @@ from kvnode.model.codec import decode, header_of
 from kvnode.runtime.work import await_callback_result
 from kvnode.store import ReadResult
 from kvnode.topology.ids import partition_of
-from tests.simulation.histories import check_history
+from tests.simulation.histories import random_history
 from tests.simulation.run import each_seed
 
 
@@ -68,5 +68,5 @@ def outcomes(monkeypatch):
 )
 @each_seed(2)
 def test_invariants_hold_when_quorum_reads_take_the_fast_path(kind, seed, outcomes):
-    check_history(kind, seed, documents=1)
+    random_history(kind, seed, documents=1)
     assert outcomes["confirmed"]

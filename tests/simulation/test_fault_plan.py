@@ -11,7 +11,7 @@ from tests.simulation import sizes
 from tests.simulation.checker.checks import Violation
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import settings_of
-from tests.simulation.histories import course_of
+from tests.simulation.histories import random_history
 from tests.simulation.plan import FAULTS, Plan
 from tests.simulation.run import each_seed, simulate
 
@@ -22,11 +22,11 @@ _PLAY = [("histories", 1), pytest.param("lifetimes", 3, marks=pytest.mark.long)]
 def test_skipping_planned_faults_leaves_the_history_before_them_unchanged(kind, seed):
     """Otherwise skipping a fault would produce a different history."""
     whole = Plan()
-    before = course_of(kind, seed, whole)
+    before = random_history(kind, seed, whole)
     names = [fault.name for fault in whole.faults]
     half = len(names) // 2
     some = Plan(names[:half])
-    after = course_of(kind, seed, some)
+    after = random_history(kind, seed, some)
     assert some.faults == whole.faults[:half]
     spared_s = whole.faults[half].at_s
     assert _until(before, spared_s) == _until(after, spared_s)
@@ -36,18 +36,18 @@ def test_skipping_planned_faults_leaves_the_history_before_them_unchanged(kind, 
 def test_skipping_a_fault_leaves_the_other_faults_unchanged():
     """The remaining faults happen as before, at the same times."""
     whole = Plan()
-    course_of("histories", 1, whole, settings=0, backups=0)
+    random_history("histories", 1, whole, settings=0, backups=0)
     conditions = [fault for fault in whole.faults if fault.name.startswith("c.")]
     left = conditions + whole.faults[len(conditions) :: 2]
     some = Plan([fault.name for fault in left])
-    course_of("histories", 1, some, settings=0, backups=0)
+    random_history("histories", 1, some, settings=0, backups=0)
     assert some.faults == left
 
 
 def test_plan_limited_to_named_fault_kinds_injects_only_those_kinds():
     """This lets a plan include all faults but none of the special conditions."""
     plan = Plan(FAULTS)
-    cluster = course_of("histories", 1, plan)
+    cluster = random_history("histories", 1, plan)
     assert {fault.name.partition(".")[0] for fault in plan.faults} <= set(FAULTS)
     assert len(cluster.faults) > 1
 
@@ -55,7 +55,7 @@ def test_plan_limited_to_named_fault_kinds_injects_only_those_kinds():
 @pytest.mark.parametrize(("kind", "seed"), _PLAY)
 def test_no_fault_is_injected_if_all_are_skipped(kind, seed):
     """Every fault checks whether the plan lets it happen."""
-    cluster = course_of(kind, seed, Plan(()))
+    cluster = random_history(kind, seed, Plan(()))
     assert [fault.what for fault in cluster.faults] == ["every fault is over"]
     assert all(process.epoch == 1 for process in cluster.loop.processes.values())
 

@@ -15,7 +15,7 @@ from kvnode.storage.leveldb import LevelDBEngine
 from tests.simulation import conditions
 from tests.simulation.ablations import first_failing, instead
 from tests.simulation.convergence import level
-from tests.simulation.histories import check_history, course_of
+from tests.simulation.histories import random_history
 from tests.simulation.leveldb import on_leveldb
 from tests.simulation.loop import SimLoop
 from tests.simulation.nemesis import Nemesis
@@ -36,13 +36,13 @@ def _without_early_erasure(monkeypatch):
 def test_invariants_hold_on_leveldb_under_random_faults(seed):
     """The same invariants hold, and every start finds exactly what was durable."""
     with on_leveldb():
-        check_history("histories", seed)
+        random_history("histories", seed)
 
 
 def test_no_document_is_resurrected_on_leveldb_under_disk_faults():
     """Disks are also wiped, swapped and restored, and LevelDB compacts the purged data."""
     with on_leveldb():
-        check_history("lifetimes", 2)
+        random_history("lifetimes", 2)
 
 
 def test_simulation_gives_the_same_result_on_leveldb_and_in_memory(monkeypatch):
@@ -54,9 +54,9 @@ def test_simulation_gives_the_same_result_on_leveldb_and_in_memory(monkeypatch):
     monkeypatch.setattr(Nemesis, "_power_off", Nemesis._kill)
     # LevelDB's engine has more callbacks, which would change a random order of the others.
     monkeypatch.setattr(SimLoop, "_place_of_next", lambda _: 0)
-    in_memory = digest(course_of("histories", 1, settings=0))
+    in_memory = digest(random_history("histories", 1, settings=0))
     with on_leveldb(full_one_in=None):
-        assert digest(course_of("histories", 1, settings=0)) == in_memory
+        assert digest(random_history("histories", 1, settings=0)) == in_memory
 
 
 @on_leveldb(full_one_in=4)

@@ -9,7 +9,7 @@ from kvnode.capacity import capacity
 from kvnode.capacity.capacity import Capacity
 from kvnode.errors import ShortOfMemory, Unavailable
 from tests.simulation.cluster import DOCS
-from tests.simulation.histories import check_history
+from tests.simulation.histories import random_history
 from tests.simulation.run import each_seed, simulated
 from tests.simulation.test_takes import TWO_REGIONS, secret, take
 from tests.support.capacity import use_up_memory
@@ -35,7 +35,7 @@ def test_invariants_hold_while_memory_is_often_short(kind, seed, monkeypatch):
         return (number := next(calls)) > 100 or number % 3 > 0
 
     monkeypatch.setattr(Capacity, "has_free_memory", has_free_memory)
-    check_history(kind, seed, documents=1, keys=1)
+    random_history(kind, seed, documents=1, keys=1)
     assert next(calls) > 100
 
 

@@ -15,9 +15,8 @@ from kvnode.replica.hints import Hints
 from kvnode.services.removal.purge import TombstonePurger
 from kvnode.topology.watching import SMALL_CLUSTER_NODES_MAX
 from tests.simulation.histories import (
-    check_history,
-    course_of,
     large_history,
+    random_history,
 )
 from tests.simulation.run import each_seed
 from tests.simulation.sometimes import (
@@ -31,8 +30,8 @@ from tests.simulation.swarm import PRESETS
 
 ROOT = Path(__file__).parents[2]
 _PRINT_DIGEST = (
-    "from tests.simulation.histories import course_of;"
-    "print(course_of('histories', 7, erasures=1, backups=1, hints_alone=0)"
+    "from tests.simulation.histories import random_history;"
+    "print(random_history('histories', 7, erasures=1, backups=1, hints_alone=0)"
     ".loop.trace.digest())"
 )
 
@@ -41,7 +40,7 @@ _PRINT_DIGEST = (
 @each_seed(7)
 def test_invariants_hold_under_random_faults(kind, seed):
     # Presets with the same seed would share most of their features.
-    check_history(kind, seed + 1000 * list(PRESETS).index(kind))
+    random_history(kind, seed + 1000 * list(PRESETS).index(kind))
 
 
 #: A change of timing gives each seed another history, so a search goes on to further seeds.
@@ -64,7 +63,7 @@ def test_random_histories_take_the_expected_rare_paths(kind, shares, count, seld
     """A checker sees only what happens, so each of these paths must sometimes be taken."""
     met = Counter(seldom)
     for seed in range(_SEARCHED_SEEDS):
-        met.update(count(course_of(kind, seed, **shares)))
+        met.update(count(random_history(kind, seed, **shares)))
         if all(met.values()):
             break
     assert [what for what, number in met.items() if not number] == []
@@ -88,7 +87,7 @@ def test_random_histories_veto_purges_and_complete_pending_repairs(monkeypatch):
     monkeypatch.setattr(Hints, "complete_repair", complete_repair)
     for seed in range(_SEARCHED_SEEDS):
         if len(met) < 2:
-            course_of("lifetimes", seed)
+            random_history("lifetimes", seed)
     assert met == {"vetoed", "repaired"}
 
 
@@ -97,7 +96,9 @@ def test_simulation_is_deterministic_for_a_seed():
 
     No order comes from hashing, which differs from one interpreter to the next.
     """
-    digest = course_of("histories", 7, erasures=1, backups=1, hints_alone=0).loop.trace.digest()
+    digest = random_history(
+        "histories", 7, erasures=1, backups=1, hints_alone=0
+    ).loop.trace.digest()
     printed = subprocess.run(
         [sys.executable, "-c", _PRINT_DIGEST],
         cwd=ROOT,

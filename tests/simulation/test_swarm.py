@@ -6,9 +6,6 @@ from pathlib import Path
 import pytest
 
 from scripts.exemptions import EXEMPTIONS, Exemptions
-from tests.simulation.checker.history import Violation
-from tests.simulation.checker.known import Known, KnownFault
-from tests.simulation.run import simulate
 from tests.simulation.swarm import PRESETS, SHARES, features_of
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -41,13 +38,3 @@ def test_exemption_counts_each_document_once_and_only_if_it_applies():
     assert not exempt("x", conflict=False)
     assert all(exempt(name, conflict=False, old_disk=True, quarantined=True) for name in "xxy")
     assert exempt.counts == {"old_disk": 2}
-
-
-@pytest.mark.parametrize(("others", "raised"), [([], KnownFault), (["I1"], Violation)])
-def test_known_fault_neither_passes_nor_hides_another_violation(others, raised):
-    async def scenario(cluster):
-        cluster.watch.violations.append(Violation("I3", "planted", known=next(iter(Known))))
-        cluster.watch.violations += [Violation(name, "planted") for name in others]
-
-    with pytest.raises(raised):
-        simulate(scenario, 0)

@@ -16,7 +16,6 @@ from kvnode.replica.partition_states import PartitionStates
 from kvnode.services.repair.antientropy import AntiEntropy
 from kvnode.services.repair.catchup import CatchUp
 from kvnode.services.service import RunOutcome
-from tests.simulation.checker.known import KnownFault
 from tests.simulation.histories import random_history
 from tests.simulation.swarm import PRESETS, SHARES
 
@@ -89,9 +88,9 @@ def played(kind, **shares):
         for seed in _SEEDS:
             try:
                 random_history(kind, seed, **shares)
-            except (AssertionError, StoreError, KnownFault) as error:
+            except (AssertionError, StoreError) as error:
                 report = "\n".join([str(error), *getattr(error, "__notes__", ())])
-                if not isinstance(error, KnownFault) and re.search(caught_as, report):
+                if re.search(caught_as, report):
                     raise
 
     return check

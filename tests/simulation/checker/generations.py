@@ -152,8 +152,8 @@ class _Key:
     def exempt(self, **applies):
         return self.evidence.exempt(self.document_id, **applies)
 
-    def violation(self, invariant, what, known=None):
-        yield Violation(invariant, what, self.document_id, known=known)
+    def violation(self, invariant, what):
+        yield Violation(invariant, what, self.document_id)
 
     def loss(self, invariant, what, at_s, *documents, is_final=False):
         """Yield a violation unless one of the documents may have ended by this time.

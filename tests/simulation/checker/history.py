@@ -231,20 +231,18 @@ class Violation(AssertionError):
     Args:
         document_id: The document for which it does not hold.
         at_s: When that was seen, if it was seen during the run.
-        known: The known fault of the product that explains it (``known``).
     """
 
-    def __init__(self, invariant, what, document_id=None, at_s=None, known=None):
+    def __init__(self, invariant, what, document_id=None, at_s=None):
         super().__init__(f"{invariant}: {what}")
         self.invariant = invariant
         self.document_id = document_id
         self.at_s = at_s
-        self.known = known
 
     @classmethod
-    def of(cls, invariant, what, operation, known=None):
+    def of(cls, invariant, what, operation):
         """Return a violation by one operation."""
-        return cls(invariant, f"{what}: {operation}", operation.document_id, known=known)
+        return cls(invariant, f"{what}: {operation}", operation.document_id)
 
 
 def timeline(head, document_id, history, events):

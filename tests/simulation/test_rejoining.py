@@ -38,12 +38,14 @@ async def _value(cluster, via, key=KEY):
     return None
 
 
-async def _win_while_b_is_gone(cluster, winners=A):
+async def _win_while_b_is_gone(cluster, misses=()):
     """Declare region b gone, and let SET NX win in region a."""
     await cluster.lose(*(name for name in B if cluster.nodes[name].process.running))
     say(cluster, "a1", "b", gone=True)
     await heard(cluster, A, "b", 1)
-    await cluster.lose(*(name for name in A if name not in winners))
+    for name in misses:
+        cluster.cut_off(name)
+        await asyncio.sleep(5.0)
     await cluster.put("a1", KEY, "winner", QUORUMS, create_only=True)
 
 
@@ -86,12 +88,9 @@ async def test_returning_region_is_not_rebuilt_from_a_minority_that_lacks_the_wi
     cluster.cut_off("b")
     await asyncio.sleep(5.0)
     await cluster.put("b1", KEY, "old", REGIONAL)
-    await _win_while_b_is_gone(cluster, winners=("a1", "a2"))
+    await _win_while_b_is_gone(cluster, misses=["a3"])
+    cluster.kill("a1", "a2")
     cluster.loop.network.heal_all()
-    say(cluster, "a1", "b", gone=False)
-    await heard(cluster, ("a1", "a2"), "b", 2)
-    await cluster.lose("a1", "a2")
-    await cluster.restart("a3")
     say(cluster, "a3", "b", gone=False)
     for name in B:
         cluster.nodes[name].start()

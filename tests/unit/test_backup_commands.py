@@ -172,6 +172,7 @@ def brought(monkeypatch):
 
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: replace(SETTINGS, secure=True))
     fake_admin_api(monkeypatch, first_answer)
+    monkeypatch.setattr(restore, "trust_empty_founders", lambda _: None)
     monkeypatch.setattr(restore, "send_documents", lambda *_, **__: RestoreResult(restored=1))
     return told
 
@@ -224,6 +225,7 @@ def test_restore_sends_all_token_revocations_in_batches_before_it_sends_document
         assert max(map(len, brought)) == 1000
         return RestoreResult()
 
+    monkeypatch.setattr(restore, "trust_empty_founders", lambda _: None)
     monkeypatch.setattr(restore, "send_documents", bring)
     stele(capsys, "restore", str(backup))
 

@@ -129,6 +129,7 @@ def test_copy_with_ids_stops_if_subjects_would_not_match(
     )
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: SETTINGS)
     monkeypatch.setattr(Cluster, "send_to_any", lambda *_: info)
+    monkeypatch.setattr(restore, "trust_empty_founders", lambda _: None)
     monkeypatch.setattr(restore, "send_documents", lambda *_, **__: RestoreResult())
     if "record_version" in changes:
         error = " ".join(stele(capsys, *arguments, "--new-identity", exit_code=1)[1].split())

@@ -483,6 +483,7 @@ def test_client_parses_responses_of_other_releases():
 #: Response fields that may be nil.
 OPTIONAL = {Op.FETCH: [1], Op.PROMISE: [0], Op.READ: [0], Op.READ_HERE: [0]}
 OPTIONAL |= {Op.PREPARE: [1, 3, 4], Op.RESERVE: [1], Op.TAKE: [0, 1]}
+OPTIONAL |= {Op.LIST_SUBJECT: [1], Op.FIND_SUBJECT: [1]}
 
 
 @pytest.mark.parametrize(

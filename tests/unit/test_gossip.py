@@ -350,7 +350,7 @@ async def test_malformed_response_changes_nothing(answer):
     gossip._on_response(A2, partial(gossip._on_gossip_response, A2, 0), answer)
     gossip._on_response(A2, partial(gossip._on_membership_hash_response, A2, 0), [*answer, 1, 2, 3])
     gossip._on_response(A2, gossip.receive_updates, [*answer, 1, 2, 3])
-    with pytest.raises(TypeError):
+    with pytest.raises(ValueError, match="Expected `bytes`"):
         gossip.handlers()[Op.SUMMARY](None, 1, 1.0, [answer])
     assert node.events == [("gossip.refused", A2)] * 3
     assert (node.gossip.membership.members(), node.sent) == (before, [])

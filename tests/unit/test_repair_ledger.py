@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvnode.errors import AdminRequestRefused
+from kvnode.rpc.operations import Op
 from kvnode.services.jobs import Jobs, JobState
 from kvnode.services.repair.ledger import RepairAttempt, RepairLedger
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId
@@ -113,7 +114,7 @@ def test_dropping_hints_for_a_node_that_is_no_longer_a_replica_triggers_no_repai
 def test_malformed_repair_status_query_is_rejected(replica, region, row):
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     with pytest.raises((TypeError, ValueError), match=r"."):
-        ledger.poll_repairs_with_region(region, [row])
+        ledger.handlers()[Op.COMPARED_SINCE](None, 1, 1.0, [region, [row]])
     assert not any(ledger.partitions_awaiting_repair(peer) for peer in (A1, A2, B1, B2))
 
 

@@ -68,6 +68,7 @@ def test_restore_counts_lost_keys_and_tenants_before_it_sends_anything(
     sent = []
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: replace(SETTINGS, secure=is_secure))
     monkeypatch.setattr(Cluster, "send_to_any", lambda *_: info)
+    monkeypatch.setattr(restore, "trust_empty_founders", lambda _: None)
     monkeypatch.setattr(
         restore, "send_documents", lambda *_, **__: sent.append(1) or RestoreResult()
     )

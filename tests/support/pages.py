@@ -1,7 +1,9 @@
 """Extracts worked examples from the documentation."""
 
 import re
+from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 
 README = Path(__file__).parents[2] / "README.md"
 
@@ -23,3 +25,28 @@ def example_bytes(page, heading):
         bytes.fromhex("".join(re.split(r" {3,}", line.strip())[0] for line in block.splitlines()))
         for block in blocks
     ]
+
+
+class Example(NamedTuple):
+    """A fenced block of ``sh`` or ``python``."""
+
+    language: str
+    code: str
+    #: The next fenced block, if it names no language.
+    output: str | None
+
+
+def examples_of(text):
+    """The examples of a page, in order. Indented blocks are not examples."""
+    blocks = re.findall(r"^```(\w*)\n(.*?)^```", text, flags=re.DOTALL | re.MULTILINE)
+    return [
+        Example(language, code, None if next_language else next_block)
+        for (language, code), (next_language, next_block) in pairwise([*blocks, ("end", "")])
+        if language
+    ]
+
+
+def matches_output(shown, printed):
+    """Whether a page shows this output. ``...`` stands for any text, and spacing is ignored."""
+    pattern = ".*".join(map(re.escape, "".join(shown.split()).split("...")))
+    return re.fullmatch(pattern, "".join(printed.split())) is not None

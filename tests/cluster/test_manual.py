@@ -1,0 +1,76 @@
+"""The examples of the README, the recipes and the tutorial print what those pages show.
+
+Only the ports differ, and the cluster has one region. The pages' ``make up`` is left to
+``tests/packaging/test_python_versions.py``.
+"""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from cluster.local.balancer import find_envoy
+from tests.cluster.conftest import QUICK
+from tests.support.pages import README, examples_of, matches_output
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.skipif(find_envoy() is None, reason="needs Envoy"),
+]
+
+#: The examples do not retry, so a busy machine must not make a request time out.
+PATIENT = "[http]\nrequest_timeout_ms = 30000\n"
+SEPARATOR = "-- end of example --"
+#: For each language: its interpreter, and a statement that prints the separator.
+LANGUAGES = {
+    "sh": (["bash", "-e", "-o", "pipefail", "-c"], f"echo '{SEPARATOR}'\n"),
+    "python": ([sys.executable, "-c"], f"print('{SEPARATOR}')\n"),
+}
+
+
+@pytest.fixture
+def site(shared):
+    """A cluster whose directory looks like a checkout after ``make up``."""
+    cluster = shared(config=QUICK + PATIENT, edge=True)
+    if not (venv := cluster.directory / ".venv").exists():
+        venv.symlink_to(sys.prefix)
+    return cluster
+
+
+def with_ports_of(cluster, text):
+    def address(found):
+        port = int(found[1])
+        return f"127.0.0.1:{cluster.edge_port if port == 8080 else cluster.port_base + port - 8000}"
+
+    return re.sub(r"(?:localhost|127\.0\.0\.1):(8\d\d\d)", address, text)
+
+
+# The tutorial is last, because it stops the cluster.
+@pytest.mark.parametrize("page", ["README.md", "docs/recipes.md", "docs/tutorial.md"])
+def test_examples_print_what_the_page_shows(site, page):
+    examples = examples_of(with_ports_of(site, (README.parent / page).read_text("utf-8")))
+    assert any(example.output for example in examples)
+    assert {example.language for example in examples} <= set(LANGUAGES)
+    environment = {name: value for name, value in os.environ.items() if "STELE_" not in name}
+    environment["PATH"] = f"{Path(sys.prefix, 'bin')}:{os.environ['PATH']}"
+    environment["no_proxy"] = "127.0.0.1"
+    for language, (interpreter, print_separator) in LANGUAGES.items():
+        # Later examples use the variables of earlier ones, so they all run in one process.
+        steps = [example for example in examples if example.language == language]
+        done = subprocess.run(
+            [*interpreter, "".join(step.code + print_separator for step in steps)],
+            cwd=site.directory,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=600,
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        for step, printed in zip(steps, done.stdout.split(SEPARATOR)[:-1], strict=True):
+            if step.output is not None:
+                assert matches_output(step.output, printed), f"{step.code}\n{printed}"

@@ -346,7 +346,7 @@ def test_erasing_a_subject_erases_its_earlier_documents_and_no_others(url, clien
 
     erasure = client.erase_subject(key)
     assert (erasure.documents, erasure.unreadable, erasure.nodes_pending_drop) == (4, True, 0)
-    assert client.erase_subject(key).id == client.get_erasure(erasure.id).id == erasure.id
+    assert client.erase_subject(key).id != client.get_erasure(erasure.id).id == erasure.id
     for gone in (live, keyed, deleted):
         with pytest.raises(stele.Deleted):
             client.get(gone.id)

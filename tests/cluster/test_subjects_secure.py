@@ -53,6 +53,7 @@ def test_erasure_is_complete_only_once_no_node_has_the_tenants_documents(tmp_pat
         wait_until(lambda: shop.get_erasure(erasure.id).complete)
         traces |= {"subject": SUBJECT.encode(), "hash in hex": subject_hash.hex().encode()}
         assert search(tmp_path, traces) == []
-        assert client("shop").erase_subject(SUBJECT) == shop.get_erasure(erasure.id)
+        again = client("shop").erase_subject(SUBJECT)
+        assert (again.id != erasure.id, again.documents, again.remaining) == (True, 0, 0)
         assert bank.get(key="k").data == CONTENTS["bank"]
         assert bank.erase_subject(SUBJECT).documents == 1

@@ -5,8 +5,8 @@ It keeps no state between requests, so any node can serve the next poll.
 Rules for starting an order
 ---------------------------
 1. All nodes are searched first. If all respond and none knows the subject, nothing is stored. A
-   complete search takes two rounds, because a hint may move between two nodes during one. A region
-   that is declared gone counts as unresponsive until its disks are wiped.
+   search that finds nothing is repeated, because a hint may move between two nodes during one. A
+   region that is declared gone counts as unresponsive until its disks are wiped.
 2. The cutoff is the latest of the nodes' clocks and the creation times found. After an incomplete
    search, and for a tenant, an unseen document may be from a faster clock, so the cutoff is later
    by a *margin* of half the clocks' tolerance. A node that lacks the order may have a slower clock,
@@ -187,7 +187,7 @@ class ErasureCoordinator(ServiceBase):
             raise wrong_clock_error(guard)
         query = partial(self.query_all, Op.SEARCH_SUBJECT, request, SearchResult, timeout_s)
         search = Search(request, await query() | self._unsearched_nodes())
-        if search.is_complete:
+        if search.has_certainly_no_documents:
             search.results = await query() | self._unsearched_nodes()
         return search
 

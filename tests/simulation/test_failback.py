@@ -260,3 +260,32 @@ async def test_peers_of_the_previous_release_report_no_state(cluster):
         await cluster.restart(*A)
         await _check_nothing_is_stale(cluster, erased_id)
         await settled(cluster)
+
+
+@simulated(TWO, seeds=2)
+async def test_region_that_starts_first_still_catches_up_with_one_that_starts_later(cluster):
+    """Regression: it took the other region's return as proof that it had missed nothing."""
+    with shipping_held, repairs_held:
+        await cluster.lose(*A)
+        await cluster.put("b1", "new", "first", QUORUMS)
+        cluster.kill(*B)
+        await cluster.restart(*A)
+        await settled(cluster, A)
+        restart = asyncio.ensure_future(cluster.restart(*B))
+        await asyncio.sleep(RECONNECT_WINDOW_S + 2.0)
+        assert consulting(cluster, A) == [*A], "a region ignores the other's backlog"
+        assert (await cluster.get("a1", "new", QUORUMS)).stored_document.content == b"first"
+    await restart
+    await settled(cluster, within_s=30.0)
+
+
+@simulated(TWO, seeds=2)
+async def test_last_node_of_a_region_replays_a_create_that_another_region_has(cluster):
+    """Regression: it needed a majority to store the other region's record, and got 503."""
+    await settled(cluster)
+    await cluster.lose("a2", "a3")
+    with shipping_held:
+        await cluster.create("b1", "text", key="used", write=2)
+        assert (await cluster.create("a1", "text", key="used")).replayed
+        assert not (await cluster.create("a1", "other", key="unused")).replayed
+    await cluster.restart("a2", "a3")

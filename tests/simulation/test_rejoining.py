@@ -10,6 +10,8 @@ from msgspec.structs import replace
 from docservice.consistency import DEFAULT_CONSISTENCY
 from docservice.keys import KeyNotFound, object_quorums
 from kvnode.replica.quarantine import QuarantineState
+from kvnode.rpc.connection import RpcFailure
+from kvnode.services.repair.exchange import RepairSession
 from kvnode.services.repair.handoff import Handoff
 from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import quarantine_key
@@ -163,3 +165,35 @@ async def test_founder_that_has_served_from_an_empty_disk_does_not_overrule_its_
     await level(cluster)
     held = [cluster.nodes[name].stored(id_of_key(KEY)) for name in ("a1", "a2")]
     assert [record.create and record.create.content for record in held] == [b"for ever"] * 2
+
+
+@simulated(
+    replace(settings_of(**UNREPAIRED), documents=DocumentSettings(reuse_deleted_keys=True)), seeds=3
+)
+async def test_rebuild_does_not_give_way_while_a_replica_fails_to_respond(cluster):
+    """Regression: a lost response counted as "no record", so a deleted document won."""
+    quorums, fetch = object_quorums(cluster.settings), RepairSession._fetch_from_replicas
+    losses = []
+
+    def lose_first_responses(self, document_id):
+        if len(losses) == 2:
+            return fetch(self, document_id)
+        losses.append(lost := cluster.loop.create_future())
+        lost.set_result(RpcFailure("timeout", "no response in time", may_have_executed=True))
+        return {"a3": lost}
+
+    await cluster.put("a1", KEY, "first", quorums)
+    await caught_up(cluster)
+    with (
+        staying_behind,
+        _hints_held,
+        patch.object(RepairSession, "_fetch_from_replicas", lose_first_responses),
+    ):
+        await cluster.lose("a2")
+        await cluster.delete_key("a1", KEY, quorums)
+        await cluster.put("a1", KEY, "second", quorums)
+        await cluster.restart("a2")
+        cluster.nodes["a1"].serving.background.ledger.fence_all()
+        await cluster.until_none(lambda: unready(cluster, ["a1"]), 40.0)
+    assert quarantine_key(id_of_key(KEY)) not in cluster.nodes["a1"].disk.values
+    assert cluster.nodes["a1"].stored(id_of_key(KEY)).create.content == b"second"

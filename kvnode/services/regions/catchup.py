@@ -166,8 +166,6 @@ class RegionCatchUp(ServiceBase):
         if self._needs_handover:
             self._lags = {region: _Lag(now_s + HANDOVER_S, now_s) for region in self._lags}
         self._needs_handover = True
-        for region, lag in self._lags.items():
-            lag.is_only_cut_off = region not in self._connected_regions
 
     def _update(self) -> None:
         """Follow the connections and this region's quorum, and publish the regions ahead."""

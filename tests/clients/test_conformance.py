@@ -722,7 +722,9 @@ def test_erasure_is_neither_abandoned_nor_retried_while_it_may_still_run(driver,
         proxy.script.append(fault)
         assert failure(driver.erase_subject(key)) == (code, "unknown")
     proxy.script.append(problem("unavailable"))
-    assert driver.erase_subject(key)["documents"] == 1
+    # Each request is an erasure of its own, and the first one has taken the document.
+    erasure = driver.erase_subject(key)
+    assert (erasure["documents"], erasure["remaining"]) == (0, 0)
     assert [int(ms) > 5000 for ms in proxy.header_values("stele-timeout-ms")[1:]] == [True] * 4
 
 

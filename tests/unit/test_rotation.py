@@ -21,6 +21,7 @@ from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.rpc.reopening import LaggingPeers
 from kvnode.security.tokens import Grant, Scope
 from kvnode.state.registry import ClusterRegistry
+from kvnode.topology.formats import UpgradeView
 from kvnode.views import routes
 from kvnode.views.credentials import TOKEN_IN_USE_S, CredentialsUpdate, tokens_in_use
 from kvnode.views.members import RegionMembers
@@ -54,6 +55,8 @@ class Hosts:
         return CredentialsEndpoints(certificates, usage, LaggingPeers)
 
     def respond(self, node, request):
+        if request.route is routes.UPGRADE:
+            return UpgradeView(6, 6, True, [])
         endpoints = self.nodes[node.id]
         if request.route is routes.CREDENTIALS:
             return endpoints.report()

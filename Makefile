@@ -198,7 +198,7 @@ programs: $(INSTALLED_DEV) ## Test SnapPass, ccache, Turborepo and Redis clients
 	@$(BIN)/python -m scripts.programs
 
 .PHONY: upgrade-check
-upgrade-check: $(INSTALLED_DEV) ## Test an upgrade from the last release, and a rollback
+upgrade-check: $(INSTALLED_DEV) ## Test an upgrade, a rollback and migrations
 	@$(BIN)/python -m scripts.upgrade
 
 .PHONY: large-check

@@ -25,12 +25,12 @@ EXEMPTIONS: Final = {
     "conflict": Exemption(
         "a value loses to an earlier one that was live at the same time, if their quorums did not "
         "overlap, and the conflict is listed",
-        "keys.md",
+        "consistency.md",
         "the earliest one wins and the others are discarded",
     ),
     "unseen_delete": Exemption(
         "a delete also removes a value whose put could not see that delete or its document",
-        "keys.md",
+        "consistency.md",
         "A region that has received neither the document nor the delete accepts a `PUT`, and the "
         "delete then removes that document too.",
     ),
@@ -49,7 +49,7 @@ EXEMPTIONS: Final = {
     ),
     "early_reuse": Exemption(
         "a put replaces a value before its expiry, while most clocks are ahead",
-        "keys.md",
+        "consistency.md",
         "While most clocks are wrongly ahead, a put can replace a value that has not really "
         "expired.",
     ),
@@ -61,7 +61,7 @@ EXEMPTIONS: Final = {
     ),
     "weak_loser": Exemption(
         "a create below a majority is stored before it is rejected for its key",
-        "keys.md",
+        "consistency.md",
         "a write below a majority, such as `?w=1` | Several contents may be acknowledged.",
     ),
     "destroyed_copies": Exemption(
@@ -78,7 +78,7 @@ EXEMPTIONS: Final = {
     ),
     "gone_region": Exemption(
         "a node serves a purged document until it learns that its region was declared gone",
-        "lost-region.md",
+        "recovery.md",
         "Until then, b's nodes may serve documents that other regions have deleted",
     ),
     "wrong_clock": Exemption(

@@ -342,10 +342,9 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "accepts any host name, so a web page could read and delete documents through DNS "
                 "rebinding"
             ),
-            advice=lambda v: (
-                "add the line allowed_hosts = [] under [http] in the cluster file, with any domain "
-                'names that clients or proxies use, such as ["stele.example.com"]; then run `stele '
-                f"restart {v['nodes']}`"
+            advice=(
+                "run `stele config set http.allowed_hosts '[]'`; if clients or proxies use domain "
+                "names, list those instead, such as stele.example.com"
             ),
             cause="The cluster has no authentication, and `http.allowed_hosts` is not set.",
             degrades_cluster=False,
@@ -713,7 +712,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             cause=(
                 "The node was rebuilt, or has replaced a corrupt record, so it may have lost "
                 "writes that it acknowledged. This is a warning while a peer that it needs is "
-                "unreachable. See [probation](lost-disk.md#probation)."
+                "unreachable. See [probation](recovery.md#probation)."
             ),
             degrades_cluster=False,
         ),

@@ -21,9 +21,7 @@ import msgspec
 from kvnode.native import NO_CORE_WARNING, leveldb
 
 ROOT: Final = Path(__file__).parents[2]
-PAGES: Final = [
-    ROOT / "docs" / f"{name}.md" for name in ("internals/performance", "internals/growth", "edge")
-]
+PAGES: Final = [ROOT / "docs/internals" / name for name in ("performance.md", "growth.md")]
 README: Final = ROOT / "README.md"
 _HEADLINE: Final = re.compile(r"^- On \d+ shared cores,.*?(?=^\S|^$)", re.MULTILINE | re.DOTALL)
 _LIBRARIES: Final = ("aiohttp", "uvloop", "msgspec", "msgpack", "crc32c")

@@ -3,7 +3,7 @@
     network.py     the test hosts: network namespaces, joined by a bridge
     deployment.py  runs nodes, commands and clients on those hosts
     __main__.py    the steps, and their effect on clients
-    story.py       ``make story``: one host grows to three, as docs/one-host.md describes
+    story.py       ``make story``: one host grows to three, as docs/deploy.md describes
     stolen.py      checks what a node file still gives access to
 
 The scripts never change this machine's own network, and leave nothing behind.

@@ -36,8 +36,8 @@ are not members. Use `stele doctor` to see them all. A node that is down or not 
 warning while so few nodes of its region are out that every document keeps a majority of replicas.
 """
 _COMMON_SITUATIONS: Final = (
-    ("a node, disk or host is lost", "[Replacing a disk, node or host](lost-disk.md)"),
-    ("a region is lost", "[Losing a region](lost-region.md)"),
+    ("a node, disk or host is lost", "[Recovering from a loss](recovery.md)"),
+    ("a region is lost", "[Losing a region](recovery.md#losing-a-region)"),
     ("creates return 507: disk full", "[Disks](what-happens-when.md#disks)"),
     ("requests return 503 or 504", "[What 503 and 504 mean](api.md#what-503-and-504-mean)"),
     ("requests return 401 or 403", "[Rejected requests](security.md#rejected-requests)"),

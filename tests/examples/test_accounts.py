@@ -1,4 +1,4 @@
-"""The accounts application of docs/client.md, on ``stele.testing``.
+"""The accounts application of docs/recipes.md, on ``stele.testing``.
 
 ``tests/cluster/test_accounts.py`` runs the same tests on a real cluster while a node is killed.
 That can lose one take in flight, so a test allows for one failed login.

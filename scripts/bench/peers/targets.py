@@ -148,7 +148,8 @@ async def measure_targets(
     )
     skipped = sorted({f"{reason}." for reason in map(_missing, wanted) if reason})
     rows = [lines.get(target, {"": target.title, "met": "skipped"}) for target in wanted]
-    return Table("targets", rows, [*method, *skipped, *notes], "", list(plan.versions)[1:])
+    terminal_only = ["target", "met", *list(plan.versions)[1:]]
+    return Table("targets", rows, [*method, *skipped, *notes], terminal_only=terminal_only)
 
 
 def _missing(target: Target) -> str:

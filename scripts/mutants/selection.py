@@ -17,6 +17,7 @@ def _files(folder: str, names: str) -> list[str]:
 #: The files and folders in which a bug could lose documents or return wrong ones.
 MODULES: Final = (
     *("kvnode/model/record.py", "kvnode/model/codec.py", "kvnode/coordinator", "kvnode/replica"),
+    *("kvnode/model/rivals.py", "kvnode/state"),
     *("kvnode/services", "docservice/session.py", "docservice/client"),
     *("cluster/erasure", "cluster/backup"),
     *_files("kvnode/topology", "claim watching layout membership ring rings"),
@@ -43,7 +44,7 @@ GUARANTEE_MODULES: Final = (
     *_files("kvnode/replica", "erasure_orders erasure_filter"),
     *_files("kvnode/services/removal", "order_execution order_sync"),
     # Whether a receipt is complete, a replay is done, and a backup is clean
-    *_files("kvnode/services/removal", "erasures receipts rewrites"),
+    *_files("kvnode/services/removal", "erasure_coordinator receipts rewrites"),
     *_files("cluster/erasure", "driver receipt replay"),
     *_files("cluster/backup", "erasing forgetting scope s3_leftovers"),
 )

@@ -3,9 +3,9 @@
 from functools import partial
 from math import inf
 
-from kvnode.client import ClusterClient
 from kvnode.coordinator import coordinator, regions, write_starter
 from kvnode.coordinator.keyed import IdempotentCreates
+from kvnode.rpc import request_types
 from kvnode.services.layout.courier import LayoutCourier
 from kvnode.services.layout.transfer import PartitionTransfer
 from kvnode.services.membership.lease_manager import LeaseManager
@@ -68,8 +68,8 @@ def election_skipped_for_old_majority(self, options):
     return options.quorum > self._context.copies // 2
 
 
-@instead(ClusterClient, "_quorum_field", "an outdated quorum", _OUTDATED)
-def document_service_sends_no_level(self, options):
+@instead(request_types, "quorum_field", "an outdated quorum", _OUTDATED)
+def document_service_sends_no_level(options):
     """A standalone document service sends only its own number."""
     return options.quorum
 

@@ -78,8 +78,8 @@ async def test_remaining_is_unknown_with_a_node_that_is_down_or_of_an_earlier_re
     await orders.create(cluster, "a1", "first", "ann", quorum=3)
     erasure = await orders.as_application(cluster, "a1", "erase_subject", "", "ann")
     assert erasure.remaining_count == 0
-    operations = cluster.nodes["a3"].serving.background.local_erasure.operations
-    query_type, report = operations[Op.ERASURE_PROGRESS]
+    operations = cluster.nodes["a3"].serving.background.local_erasure._methods
+    report = operations[Op.ERASURE_PROGRESS]
 
     async def report_as_before(query):
         progress = await report(query)
@@ -89,7 +89,7 @@ async def test_remaining_is_unknown_with_a_node_that_is_down_or_of_an_earlier_re
     def poll():
         return orders.as_application(cluster, "a1", "subject_erasure", "", erasure.erasure_id)
 
-    operations[Op.ERASURE_PROGRESS] = query_type, report_as_before
+    operations[Op.ERASURE_PROGRESS] = report_as_before
     assert (await poll()).remaining_count is None
     await cluster.lose("a3")
     assert (await poll()).remaining_count is None
@@ -117,9 +117,9 @@ async def test_erasure_is_exact_while_clocks_are_within_the_margin(cluster, kind
 async def test_node_that_responds_to_the_search_but_misses_the_order_loses_nothing(cluster):
     jump(cluster, -2.4, "a3")
     await create(cluster, "a1", "first", write=3)
-    operations = cluster.nodes["a3"].serving.background.local_erasure.operations
+    operations = cluster.nodes["a3"].serving.background.local_erasure._methods
     working = operations[Op.STORE_ORDERS]
-    operations[Op.STORE_ORDERS] = working[0], AsyncMock(side_effect=Unavailable("not now"))
+    operations[Op.STORE_ORDERS] = AsyncMock(side_effect=Unavailable("not now"))
     erasure = start(cluster, "subject", "a1")
     await cluster.until(lambda: erasure.order_id, 10.0, "no response", 0.005)
     assert cluster.nodes["a3"].clock.wall_ms() > erasure.created_until_ms, "I45: it is covered"

@@ -71,15 +71,15 @@ async def test_replay_of_a_pending_erasure_rewrites_the_files_at_once(cluster):
 @simulated(erasing())
 async def test_node_of_an_earlier_release_gets_the_order_but_no_search(cluster):
     keep_old_values(cluster)
-    operations, searched = cluster.nodes["a3"].serving.background.local_erasure.operations, set()
-    query_type, report = operations[Op.ERASURE_PROGRESS]
+    operations, searched = cluster.nodes["a3"].serving.background.local_erasure._methods, set()
+    report = operations[Op.ERASURE_PROGRESS]
 
     async def report_as_before(query):
         progress = await report(query)
         progress.can_search_orders = False
         return progress
 
-    operations[Op.ERASURE_PROGRESS] = query_type, report_as_before
+    operations[Op.ERASURE_PROGRESS] = report_as_before
     intercept(cluster, "a1", Op.SEARCH_ORDER, lambda send, peer: (searched.add(peer), send()))
     await create(cluster, "a1", "old", "ann", quorum=3)
     order = lost_order(cluster, "ann")

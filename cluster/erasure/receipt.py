@@ -57,6 +57,17 @@ class Target(msgspec.Struct, kw_only=True):
         """Whether the target was not found, and the operator has not accepted that."""
         return self.result == "not_found" and not self.missing_ok
 
+    def add_cutoff(self, at_ms: int | None) -> None:
+        """Record the cutoff that the cluster has applied, unless an earlier run has fixed one.
+
+        A run that failed before any result has only one node's time as its cutoff. If that clock
+        was ahead, keeping it would make every replay erase later documents too.
+        """
+        if self.created_until_ms is None:
+            self.created_until_ms = at_ms
+        elif at_ms and self.previous_result is None:
+            self.created_until_ms = min(self.created_until_ms, at_ms)
+
     def add_result(self, result: ErasureResult | None) -> None:
         if self.previous_result == "not_found" and result == "already_erased":
             # The cluster also reports this for a key whose only document is too new to erase.

@@ -311,3 +311,13 @@ def test_receipts_do_not_let_their_readers_compute_the_id_of_a_guessed_key(fake)
         assert key_id("guessable") in printed
         assert "guessable" not in printed.replace(str(fake.directory), "")
         assert CLUSTER_ID[:13] not in printed
+
+
+@pytest.mark.parametrize("target", [("--subject", "user:42"), (IDS[0],)])
+def test_replay_replaces_the_future_cutoff_of_a_run_that_had_no_result(fake, target):
+    receipt = fake.receipt(*target)
+    [failed] = receipt["subjects"] or receipt["documents"]
+    failed |= {"result": None, "created_until_ms": NOW_MS + 18_000_000}
+    replayed = fake.replay(receipt)
+    [target] = replayed["subjects"] or replayed["documents"]
+    assert NOW_MS <= target["created_until_ms"] <= NOW_MS + 2

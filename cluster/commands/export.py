@@ -188,7 +188,7 @@ def _parse_selection(tenants: list[str], subjects: list[str]) -> Selection:
     """Validate the values of ``--tenant`` and ``--subject``. Raises UsageError."""
     for option, values in (("--tenant", tenants), ("--subject", subjects)):
         if len(values) > 1:
-            raise UsageError(f"{option} is given {len(values)} times. Run one export for each.")
+            raise UsageError(f"{option} is given more than once. Run one export for each.")
     tenant = decode_as_utf_8(tenants[0], "--tenant") if tenants else None
     if not subjects:
         return Selection(tenant, None)

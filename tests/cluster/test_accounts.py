@@ -83,7 +83,7 @@ def test_export_selects_a_subject_or_a_tenant_and_reports_what_it_may_lack(secur
         assert exported(secure, "--tenant=bank", *source)[0] == [*anns, "bob alone"]
     line = json.loads(secure.stele("export", "-", *selection).stdout.splitlines()[0])
     assert (line["tenant"], len(line["subject_hashes"])) == ("bank", 2)
-    assert "given 2 times" in exported(secure, *selection, "--subject=bob", exit_code=2)[1]
+    assert "given more than once" in exported(secure, *selection, "--subject=bob", exit_code=2)[1]
     secure.kill("a2")
     contents, warning = exported(secure, *selection, exit_code=1)
     assert (contents, "some replicas could not be searched" in warning) == (anns, True)

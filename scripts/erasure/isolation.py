@@ -38,12 +38,15 @@ _ERASING_S: Final = 30
 _CONNECTIONS: Final = 128
 _CONNECT_TIMEOUT_S: Final = 30
 _P99_RATIO_MAX: Final = 3
+#: Ten intervals between requests. Above this, the client has fallen behind without any erasure.
+_BASELINE_P99_MAX_S: Final = 10 / _REQUESTS_PER_S
 
 
 def main() -> None:
     """Erase 20 subjects a second while a node is down, and report another tenant's latency.
 
-    Exit code 1: a request failed, or the erasures more than tripled the 99th percentile.
+    Exit code 1: a request failed, or the erasures more than tripled the 99th percentile,
+    or the machine was too busy for a comparison.
     """
     people = [Person("shop", f"user:{n}") for n in range(_HINTS // _DOCUMENTS_PER_PERSON)]
     documents = [Document(person, "x" * 200, None) for person in people * _DOCUMENTS_PER_PERSON]
@@ -57,7 +60,7 @@ def main() -> None:
         application = Application(cluster)
         cluster.kill("a3")
         application.create(documents, [_NODE], "quorum")
-        without = _measure(application, _ERASING_S // 2, warm_up_s=5)
+        before = _measure(application, _ERASING_S // 2, warm_up_s=5)
         hints = cluster.status(_NODE)["hints"]["a3"]["count"]
         erased = people[: _ERASURES_PER_S * _ERASING_S]
         # A process of its own keeps these requests from delaying the measuring client.
@@ -74,15 +77,23 @@ def main() -> None:
         if erasing.exitcode:
             raise ClusterError("an erasure has failed")
         erasures_s = time.monotonic() - started_s
-        without += _measure(application, _ERASING_S // 2)
+        after = _measure(application, _ERASING_S // 2)
     typer.echo(f"{hints:,} hints; {len(erased)} subjects erased in {erasures_s:.1f} s")
-    p99_s = [quantile(sorted(latencies), 0.99) or 0.0 for latencies in (without, during)]
+    without_s, during_s = _p99_s(before + after), _p99_s(during)
     typer.echo(
-        f"all {len(without) + len(during):,} requests of the other tenant succeeded; p99: "
-        f"{1000 * p99_s[0]:.1f} ms without the erasures, {1000 * p99_s[1]:.1f} ms with them"
+        f"all {len(before + during + after):,} requests of the other tenant succeeded\n"
+        f"p99 without the erasures: {1000 * without_s:.1f} ms "
+        f"({1000 * _p99_s(before):.1f} before, {1000 * _p99_s(after):.1f} after)\n"
+        f"p99 with the erasures: {1000 * during_s:.1f} ms"
     )
-    if p99_s[1] > _P99_RATIO_MAX * p99_s[0]:
+    if without_s > _BASELINE_P99_MAX_S:
+        raise ClusterError("requests queued even without the erasures: use an idle machine")
+    if during_s > _P99_RATIO_MAX * without_s:
         raise typer.Exit(1)
+
+
+def _p99_s(latencies_s: Sequence[float]) -> float:
+    return quantile(sorted(latencies_s), 0.99) or 0.0
 
 
 def _measure(application: Application, duration_s: int, warm_up_s: int = 0) -> list[float]:

@@ -211,7 +211,9 @@ class _Key:
         return any(
             sum(op.meets_wrong_clock([span]) for span in self.evidence.wrong_clocks) > 1
             for later in self.documents.values()
-            if later.generation > document.generation and later.stored_s <= at_s
+            # A region that has not received the document takes the put for the key's first use.
+            if later.generation > document.generation or later in self._rivals(document, at_s)
+            if later.generation >= document.generation and later.stored_s <= at_s
             if later.created_s + self.bounds.clock_error_s >= document.expires_s
             for op in later.origins
         )
@@ -254,7 +256,8 @@ class _Key:
         return (
             delete.kind is Kind.DELETE
             and document.is_regional_reuse
-            and all(self._are_apart(delete, origin) for origin in document.origins)
+            # A rejected attempt in the delete's region has promised nothing.
+            and all(self._are_apart(delete, op) for op in document.writes or document.origins)
         )
 
     # Faults -------------------------------------------------------------------------------

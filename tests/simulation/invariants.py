@@ -407,6 +407,8 @@ class DiskWatch:
         held = readable(document_id, disk.values.get(record_key(document_id)))
         return (
             covers(held, wanted)
+            # Only the winner of a conflict is sent on. It may in turn lose to a third document.
+            or covers(held, self._displaced_by.get(wanted.create, wanted))
             or self._has_ignored(owner, document_id, wanted)
             or quarantine_key(document_id) in disk.values
             or owner in self.purged.get(document_id, ())

@@ -621,7 +621,7 @@ class BackupComparison:
             return None
         record = record_from_summary(summary)
         if record.tombstone is None:
-            return record if record.ends_at_ms > self._cluster_info.now_ms else None
+            return record if record.ends_at_ms > self._cluster_info.confirmed_now_ms else None
         number = record.tombstone.purge_at_ms // self._cluster_info.bucket_ms
         bucket = MerkleTreeRange(tree_range.partition, DELETED, number)
         return record if self._is_tree_range_retained(bucket) else None
@@ -632,7 +632,7 @@ class BackupComparison:
 
     def _is_expired_and_not_in_backup(self, row: BackupRow, line: BackupLine) -> bool:
         """Return whether a document has expired, and the backup has no version of it yet."""
-        return line.expires_at_ms <= self._cluster_info.now_ms and (
+        return line.expires_at_ms <= self._cluster_info.confirmed_now_ms and (
             line.generation > 0
             or row.id not in self._load_backup_records(self._tree_range_of_record(row))
         )

@@ -89,12 +89,14 @@ class ContentRemover:
     def __init__(
         self, storage: Storage, manifest: Manifest, now_ms: int, cluster_info: BackupClusterInfo
     ) -> None:
-        self._storage, self._manifest, self._now_ms = storage, manifest, now_ms
+        self._storage, self._manifest, self._started_ms = storage, manifest, now_ms
+        #: Clocks that have jumped ahead must not remove a live document.
+        self._now_ms = min(now_ms, cluster_info.confirmed_now_ms)
         self._cluster_info = cluster_info
         self._scope: ErasureScope | None = None
         self._layers = [layer for layer in manifest.layers if layer.kind == "records"]
         self._index = Index(storage, self._layers)
-        self._current_bucket = now_ms // manifest.bucket_ms
+        self._current_bucket = self._now_ms // manifest.bucket_ms
         #: The digests of the versions to keep, for each document that also has obsolete versions.
         self._digests_to_keep_by_id: dict[bytes, _Digests] = {}
         #: The digests of the documents that have expired in the current time bucket. Earlier
@@ -330,7 +332,7 @@ class ContentRemover:
     def _tombstone_of(self, line: BackupLine) -> BackupLine | None:
         """Return the tombstone that stays of a line (rule 3), if any."""
         if self._scope is not None and self._scope.covers(line):
-            return line_of_erased(line, self._now_ms, self._cluster_info)
+            return line_of_erased(line, self._started_ms, self._cluster_info)
         if line.deleted_at_ms is not None:
             return BackupLine(
                 line.id,

@@ -64,6 +64,7 @@ class BackupClient(AbstractContextManager["BackupClient"]):
             *(info.token_and_quota_entries for info in responses.received.values())
         )
         reports = responses.received.values()
+        now_ms = median_low(info.now_ms for info in reports)
         #: The cluster's identity, limits and time. The time is the median of the nodes' clocks, so
         #: that one wrong clock cannot cause unexpired documents to be removed from the backup.
         self.cluster_info = replace(
@@ -71,7 +72,8 @@ class BackupClient(AbstractContextManager["BackupClient"]):
             token_and_quota_entries=access,
             configuration=common_configuration(reports),
             knows_a_backup=any(info.knows_a_backup for info in reports),
-            now_ms=median_low(info.now_ms for info in reports),
+            now_ms=now_ms,
+            clock_jump_ms=now_ms - median_low(info.confirmed_now_ms for info in reports),
             record_version=max(info.record_version for info in reports),
             retention_ms=max(info.retention_ms for info in reports),
         )

@@ -266,6 +266,7 @@ def report_backup_info(node: Node, *, brief: bool = False) -> BackupClusterInfo:
         },
         secret_id=node.cluster_secret_fingerprint,
         now_ms=node.clock.wall_ms(),
+        clock_jump_ms=max(0, node.state.clock_guard.jump_ms),
         token_and_quota_entries=node.access.token_and_quota_entries(),
         record_version=newest_version_in_format(node.state.format.number),
         content_bytes_max=node.settings.documents.content_bytes_max,

@@ -177,6 +177,13 @@ class BackupClusterInfo(msgspec.Struct, frozen=True):
     configuration: ClusterConfiguration | None = None
     #: Whether a complete backup run, or a restore, was recorded in the cluster.
     knows_a_backup: bool = False
+    #: The clock's unconfirmed forward jump; 0 from older releases.
+    clock_jump_ms: int = 0
+
+    @property
+    def confirmed_now_ms(self) -> int:
+        """A time that has certainly passed. Only this may end a document, as on the nodes."""
+        return self.now_ms - self.clock_jump_ms
 
 
 def common_configuration(infos: Iterable[BackupClusterInfo]) -> ClusterConfiguration | None:

@@ -23,6 +23,7 @@ from kvnode.topology.ids import format_document_id, id_from_idempotency_key
 from kvnode.topology.settings import AntiEntropySettings, LifecycleSettings
 from scripts.stage.search import search, traces_of
 from tests.simulation.ablations import instead
+from tests.simulation.clocks import jump
 from tests.simulation.cluster import settings_of
 from tests.simulation.commands import SimNodes
 from tests.simulation.run import each_seed, simulate, simulated
@@ -301,3 +302,26 @@ def ended_buckets_ignored(_):
 def replaced_content_kept(original, newest):
     """The backup removes a document's content only if it has seen the erasing tombstone."""
     return original(newest) if newest.content is None else None
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_backup_during_a_clock_jump_ends_no_live_document(is_first, tmp_path):
+    async def scenario(cluster):
+        await asyncio.sleep(_REPAIRS_AT_START_S)
+        first_use, reused = Key(cluster, "first use"), Key(cluster, "reused")
+        await reused.create()
+        for key in (first_use, reused):
+            await key.create(ttl_s=600)
+        if not is_first:
+            await backed_up(cluster, tmp_path)
+        jump(cluster, 86_400, *cluster.nodes)
+        await asyncio.sleep(5.0)
+        await backed_up(cluster, tmp_path)
+        jump(cluster, -86_400, *cluster.nodes)
+        await asyncio.sleep(5.0)
+        await restore(cluster, open_backup(tmp_path))
+        for key in (first_use, reused):
+            key.check_backup(tmp_path)
+            assert {machine.stored(key.id) for machine in cluster.alive()} == {key.record}
+
+    simulate(scenario, 0, SETTINGS)

@@ -113,8 +113,9 @@ def test_dropping_hints_for_a_node_that_is_no_longer_a_replica_triggers_no_repai
 )
 def test_malformed_repair_status_query_is_rejected(replica, region, row):
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
+    connection = SimpleNamespace(reply=lambda *_: pytest.fail("the query was served"))
     with pytest.raises((TypeError, ValueError), match=r"."):
-        ledger.handlers()[Op.COMPARED_SINCE](None, 1, 1.0, [region, [row]])
+        ledger.handlers()[Op.COMPARED_SINCE](connection, 1, 1.0, [region, [row]])
     assert not any(ledger.partitions_awaiting_repair(peer) for peer in (A1, A2, B1, B2))
 
 

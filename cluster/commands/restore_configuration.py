@@ -119,7 +119,7 @@ def restore_configuration(
 def trust_empty_founders(cluster: Cluster) -> None:
     """Let founders that have lost their disks serve, if no member is left to rebuild them.
 
-    They wait for an operator's word that the cluster starts anew (``cluster.local.founders``).
+    They wait for an operator's word that the cluster starts empty (``cluster.local.founders``).
     """
     views = cluster.send_to_all(routes.LIFECYCLE()).received
     fenced = [name for name, view in views.items() if view.fenced_partitions]

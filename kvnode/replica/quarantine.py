@@ -5,7 +5,7 @@ Once a document's tombstone is purged, merging a stale copy would resurrect the 
 ``kvnode.services.removal.stale_copies`` then queries the document's replicas. If any of them has a
 record of the document, the copy is merged after all. Otherwise the copy becomes an *orphan*, which
 is evidence of a restored disk or of a bug. An orphan is kept, counted and listed until an operator
-decides what to do with it. A document that a rebuilt replica has given up for its peers' is an
+decides what to do with it. A document that a rebuilt replica has set aside for its peers' is an
 orphan too (``kvnode.replica.replica``, rule 10).
 """
 

@@ -1,4 +1,4 @@
-"""A returning record is given up exactly if it would replace a document or void a delete."""
+"""A returning record is set aside exactly if it would replace a document or void a delete."""
 
 import pytest
 

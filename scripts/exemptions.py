@@ -36,14 +36,14 @@ EXEMPTIONS: Final = {
     ),
     "weak_write": Exemption(
         "a value that no majority has elected loses to a later generation of its key",
-        "keys.md",
+        "consistency.md",
         "The key stays deleted meanwhile, even if a node that could not reach its replicas has "
         "acknowledged a create below a majority.",
     ),
     "regional_reuse": Exemption(
         "a put that has chosen a regional level sets a key again, and a value or a delete in "
         "another region is lost",
-        "keys.md",
+        "consistency.md",
         "Until the other regions have that value, it can replace a value that they have "
         "acknowledged, or lose to an expired one, and their deletes miss it.",
     ),
@@ -55,7 +55,7 @@ EXEMPTIONS: Final = {
     ),
     "unread_delete": Exemption(
         "a delete that could read no replica blocks an expired key",
-        "keys.md",
+        "consistency.md",
         "A delete that can read none of the key's replicas takes the key for unused, even if its "
         "document has expired.",
     ),
@@ -88,7 +88,7 @@ EXEMPTIONS: Final = {
     ),
     "slow_clock": Exemption(
         "an erasure removes a later document from a clock that was behind by more than the margin",
-        "deletion.md",
+        "consistency.md",
         "If its clock is further behind, it accepts such a create, and erases the document later.",
     ),
     "remaining": Exemption(
@@ -98,17 +98,17 @@ EXEMPTIONS: Final = {
     ),
     "future_date": Exemption(
         "a receipt stays incomplete while one of its documents is dated in the future",
-        "deletion.md",
+        "reference/erasure.md",
         "has a document that a wrong clock dated in the future",
     ),
     "blocked_subject": Exemption(
         "an erasure blocks its subject if all nodes had started with their clocks ahead",
-        "deletion.md",
+        "consistency.md",
         "An erasure then blocks the subject's or tenant's creates until that date.",
     ),
     "erased_rival": Exemption(
         "an erasure also removes the rival of a document in the same generation of its key",
-        "deletion.md",
+        "consistency.md",
         "If two creates of a key conflict, erasing the subject of one may erase both.",
     ),
     "old_disk": Exemption(
@@ -118,7 +118,7 @@ EXEMPTIONS: Final = {
     ),
     "quarantined": Exemption(
         "a real node's files hold an erased document whose own id is orphaned in its quarantine",
-        "deletion.md",
+        "consistency.md",
         "The node therefore keeps the copy until the document expires or you erase the document by "
         "its id.",
     ),

@@ -4,11 +4,9 @@ import ast
 import asyncio
 import inspect
 import re
-import sys
 import textwrap
 import threading
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 import stele
@@ -52,8 +50,9 @@ def test_secure_test_server_requires_a_token():
             client.create("text")
 
 
-PAGE = (Path(__file__).parents[2] / "docs/client.md").read_text()
-#: The page's indented code blocks, except for shell commands.
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = (DOCS / "client.md").read_text() + (DOCS / "reference/client.md").read_text()
+#: The pages' indented code blocks, except for shell commands.
 BLOCKS = [
     textwrap.dedent(block)
     for block in re.findall(r"(?:^    .*\n|^\n(?=\n*    ))+", PAGE, re.MULTILINE)
@@ -70,26 +69,14 @@ def test_documented_examples_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("shop.token").write_text("token")
     Path("ca.crt").write_text(authority().certificate)
-    examples = [block for block in BLOCKS if "def test_" not in block]
-    assert len(examples) == 8
+    assert len(BLOCKS) == 5
     typed = {"__name__": "page"}
     with stele.testing.server() as url:
-        for block in examples:
+        for block in BLOCKS:
             # Nothing is sent to the secure cluster, which has https.
             waits = eval(compiled(re.sub(r"http://[\d.:]+", url, block)), typed)
             if inspect.iscoroutine(waits):
                 asyncio.run(waits)
-
-
-def test_paste_service_example_in_the_docs_passes_its_example_test(monkeypatch):
-    [paste] = [block for block in BLOCKS if "def service(" in block]
-    [test] = [block for block in BLOCKS if "def test_" in block]
-    assert len(paste.splitlines()) <= 40
-    monkeypatch.setitem(sys.modules, "paste", ModuleType("paste"))
-    exec(compiled(paste), vars(sys.modules["paste"]))
-    tests = {"__name__": "test_paste"}
-    exec(compiled(test), tests)
-    tests["test_a_paste_is_kept_under_its_name"]()
 
 
 def test_erasure_completes_at_the_erasure_deadline_and_is_kept_for_the_retention():

@@ -108,7 +108,7 @@ def plan_cluster(
 
 
 def apply_initial_settings(settings: ClusterSettings, config: Path | None) -> ClusterSettings:
-    """Choose a new cluster's replication factor and partition count, then apply ``config``.
+    """Choose a new cluster's replication factor, partitions and placement, then apply ``config``.
 
     A partition is the smallest unit of data that is assigned to a node, so regions with many nodes
     need more partitions for an even balance. The partition count cannot be changed later.
@@ -120,10 +120,17 @@ def apply_initial_settings(settings: ClusterSettings, config: Path | None) -> Cl
     while partitions < PARTITIONS_MAX and partitions < _PARTITIONS_PER_NODE_MIN * max(sizes):
         partitions *= 2
     replication = ReplicationSettings(copies=copies, partitions=partitions)
-    plan = msgspec.structs.replace(settings, replication=replication, initial_format=NEWEST_FORMAT)
+    plan = msgspec.structs.replace(
+        settings, replication=replication, initial_format=NEWEST_FORMAT, initial_placement="grouped"
+    )
     # Validate the arguments first, so that their errors are not blamed on the config file.
-    validated_plan = validate_settings(plan, "the plan")
-    return apply_config_file(validated_plan, config) if config else validated_plan
+    plan = validate_settings(plan, "the plan")
+    plan = apply_config_file(plan, config) if config else plan
+    if max(sizes) > plan.replication.copies:
+        return plan
+    # Every node holds every partition, so the default is as good, and release 0.3 accepts it. The
+    # Helm chart relies on this when it derives an existing cluster's files from `existingSecret`.
+    return msgspec.structs.replace(plan, initial_placement="scattered")
 
 
 def plan_new_node(

@@ -43,6 +43,11 @@ _INITIAL_CLUSTER_FORMAT_TOML: Final = """
 # format that is in use.
 initial_format = {}
 """
+_INITIAL_PLACEMENT_TOML: Final = """
+# How partitions were assigned to the first nodes. Never change or remove this key, because nodes
+# find their documents with it. Release 0.3 rejects the key, and cannot run in this cluster.
+initial_placement = {}
+"""
 
 #: Nodes of the previous release reject these keys. So a key that has its default value is commented
 #: out, as is a table in which all keys are. Those nodes can then still read the file during a
@@ -257,9 +262,11 @@ def render_cluster_file(settings: ClusterSettings) -> str:
         parts.append(_SECURE_MODE_TOML)
     if settings.insecure:
         parts.append(_INSECURE_MODE_TOML)
-    # Earlier releases reject the key.
+    # Earlier releases reject these keys.
     if settings.initial_format != defaults["initial_format"]:
         parts.append(_INITIAL_CLUSTER_FORMAT_TOML.format(settings.initial_format))
+    if settings.initial_placement != defaults["initial_placement"]:
+        parts.append(_INITIAL_PLACEMENT_TOML.format(_format_toml(settings.initial_placement)))
     for table, values in msgspec.to_builtins(settings).items():
         if not isinstance(values, dict) or (
             table in _SECURE_CLUSTER_ONLY_TABLES and not settings.secure

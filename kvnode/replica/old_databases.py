@@ -170,9 +170,7 @@ async def merge_databases(
     """Durably merge a node's old database into its new one. Raises CannotStart or CorruptRecord."""
     known, identity = (decode_identity(engine.get(IDENTITY_KEY)) for engine in (old, new))
     for stored in (known, identity):
-        stored.require_same_node_and_cluster(
-            DatabaseIdentity(settings.cluster_id, own.id, settings.replication.partitions)
-        )
+        stored.require_same_node_and_cluster(DatabaseIdentity.new(settings, own.id))
     rings = build_initial_rings(settings)
     load_layouts_from_disk(old, rings)
     versions = rings.layout_versions

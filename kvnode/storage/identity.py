@@ -25,10 +25,13 @@ from kvnode.topology.formats import (
     OLDEST_SERVED_FORMAT,
     describe_unserved_format,
 )
-from kvnode.topology.settings import ClusterSettings
+from kvnode.topology.settings import ClusterSettings, Placement
 
 #: The kind of note that records a start on a full disk: number(8) id(8).
 _STARTUP_NOTE_KIND: Final = "start"
+#: Follows the cluster id in the identity row. Release 0.3 would look for documents in the wrong
+#: partitions. It takes such a database for another cluster's, quotes this text, and does not start.
+_GROUPED_PLACEMENT_SUFFIX: Final = " (grouped placement, needs release 0.4)"
 
 
 class DatabaseIdentity(msgspec.Struct, frozen=True, array_like=True):
@@ -39,15 +42,22 @@ class DatabaseIdentity(msgspec.Struct, frozen=True, array_like=True):
     partitions: int
     incarnation: int = 0
     format_version: int = NEWEST_FORMAT
+    initial_placement: Placement = "scattered"
 
     @classmethod
     def new(cls, settings: ClusterSettings, node: str) -> "DatabaseIdentity":
         """Return the identity of an empty database."""
-        partitions = settings.replication.partitions
-        return cls(settings.cluster_id, node, partitions, format_version=settings.initial_format)
+        return cls(
+            settings.cluster_id,
+            node,
+            settings.replication.partitions,
+            format_version=settings.initial_format,
+            initial_placement=settings.initial_placement,
+        )
 
     def encode(self) -> bytes:
-        fields = [self.cluster_id, self.node, self.partitions, self.incarnation]
+        suffix = _GROUPED_PLACEMENT_SUFFIX if self.initial_placement == "grouped" else ""
+        fields = [self.cluster_id + suffix, self.node, self.partitions, self.incarnation]
         return msgspec.msgpack.encode([self.format_version, *fields])
 
     def require_same_node_and_cluster(self, expected: "DatabaseIdentity") -> None:
@@ -62,6 +72,17 @@ class DatabaseIdentity(msgspec.Struct, frozen=True, array_like=True):
                     "cluster file"
                 )
                 raise CannotStart(msg)
+        if self.initial_placement != expected.initial_placement:
+            raise CannotStart(
+                f'the database was created with initial_placement = "{self.initial_placement}", '
+                f'but the cluster file means "{expected.initial_placement}", which would assign '
+                "partitions to nodes that lack their documents; "
+                + (
+                    'put initial_placement = "grouped" back at the top of the file'
+                    if self.initial_placement == "grouped"
+                    else "remove that key from the file"
+                )
+            )
 
 
 class ReplacedDatabaseMarker(msgspec.Struct, frozen=True, array_like=True):
@@ -103,8 +124,13 @@ def decode_identity(encoded: bytes | None) -> DatabaseIdentity:
     try:
         version, *fields = msgspec.msgpack.decode(encoded)
         if version in range(OLDEST_FORMAT, NEWEST_FORMAT + 1):
+            stored = msgspec.convert(fields, DatabaseIdentity)
+            cluster_id = stored.cluster_id.removesuffix(_GROUPED_PLACEMENT_SUFFIX)
             return msgspec.structs.replace(
-                msgspec.convert(fields, DatabaseIdentity), format_version=version
+                stored,
+                cluster_id=cluster_id,
+                format_version=version,
+                initial_placement="scattered" if cluster_id == stored.cluster_id else "grouped",
             )
     except (ValueError, TypeError) as error:
         msg = f"the database's identity row (cluster id and node id) is unreadable: {error}"

@@ -40,6 +40,18 @@ because the sets of nodes that satisfy both limits form a laminar matroid.)
    method of part 2. Every node comes first in 1/N of its partitions, rounded up or down. This moves
    no data.
 
+Replica sets
+------------
+A partition's owners form its *replica set*. Writes are batched by peer, so they cost less if each
+node shares its partitions with few peers. Among equally good assignments, part 2 therefore prefers
+a *grouped* one, with few replica sets:
+
+- In a new region, and in a region that grows from N nodes, any assignment with the same loads moves
+  the same amount of data. The replicas are then dealt out afresh (``_group_replicas``).
+- In any other change, one node is filled after another, so each takes a run of partitions.
+
+Clusters whose files lack ``initial_placement`` start from a *scattered* assignment instead.
+
 Rules
 -----
 1. The result depends only on the arguments, and not on the order of the candidates.
@@ -51,11 +63,15 @@ Rules
 5. For speed, a node is represented as a number, and a set of nodes as a bit mask. Checking a
    thousand nodes is then as fast as checking ten.
 6. Ties between partitions go to the partition whose holders changed least recently. Ties between
-   nodes are broken by a deterministic pseudo-random draw.
+   nodes go to the lowest number. A deterministic pseudo-random draw breaks them instead in a
+   scattered assignment, and between first owners.
+7. Both initial assignments must never change. Nodes store a layout only once it has changed, and
+   until then compute it from the cluster file at every start (``tests/unit/test_replica_sets.py``).
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 6.2 (the problem); Balinski and Young, "Fair
 Representation", 1982 (quotas); Schrijver, "Combinatorial Optimization", 2003, sections 41.3 and 42
-(weighted matroid intersection and union by shortest paths).
+(weighted matroid intersection and union by shortest paths); McNaughton, "Scheduling with Deadlines
+and Loss Functions", Management Science 6(1), 1959 (the wrap-around rule).
 """
 
 from bisect import bisect
@@ -69,7 +85,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from kvnode.topology.ring import Owners, stable_hash
-from kvnode.topology.settings import NodeSettings
+from kvnode.topology.settings import NodeSettings, Placement
 
 #: The holders of each partition, as node numbers.
 OwnerIndexesByPartition = tuple[tuple[int, ...], ...]
@@ -100,6 +116,8 @@ def assign_owners(
     partitions: int,
     copies: int,
     previous: Owners | None = None,
+    *,
+    initial_placement: Placement = "scattered",
 ) -> Owners:
     """Assign every partition to ``copies`` nodes, or to all nodes if there are fewer.
 
@@ -107,11 +125,12 @@ def assign_owners(
         candidates: The nodes of one region, excluding those that are leaving; at least one.
         previous: The current owners, which may be based on other candidates and another number of
             copies. None for a new cluster.
+        initial_placement: The kind of assignment that a new cluster gets.
     """
     nodes = sorted(candidates, key=lambda member: member.id)
     names, shape = [member.node_id for member in nodes], _node_locations(nodes)
     if previous is None:
-        found = _initial_assignment(shape, partitions, copies)
+        found = _initial_assignment(shape, partitions, copies, initial_placement)
     else:
         node_numbers = {node: number for number, node in enumerate(names)}
         found = _assign_partitions(
@@ -121,6 +140,7 @@ def assign_owners(
                 tuple(node_numbers[owner] for owner in owners if owner in node_numbers)
                 for owners in previous
             ),
+            "grouped",
         )
     return tuple(tuple(names[number] for number in owners) for owners in found)
 
@@ -149,18 +169,18 @@ def _node_locations(nodes: Sequence[NodeSettings]) -> _NodeLocations:
 
 @lru_cache(maxsize=8)
 def _initial_assignment(
-    shape: _NodeLocations, partitions: int, copies: int
+    shape: _NodeLocations, partitions: int, copies: int, placement: Placement
 ) -> OwnerIndexesByPartition:
     """Return the initial assignment of partitions to nodes for a new region.
 
     The result depends on the nodes' zones, hosts and weights (``shape``), but not on their names.
     It is cached, because those values are usually the same in all regions of a cluster.
     """
-    return _assign_partitions(shape, copies, ((),) * partitions)
+    return _assign_partitions(shape, copies, ((),) * partitions, placement)
 
 
 def _assign_partitions(
-    shape: _NodeLocations, copies: int, before: OwnerIndexesByPartition
+    shape: _NodeLocations, copies: int, before: OwnerIndexesByPartition, placement: Placement
 ) -> OwnerIndexesByPartition:
     limits = _replica_placement_limits(shape, min(copies, len(shape)))
     low, high = _partition_quotas_per_node(shape, len(before), limits)
@@ -182,9 +202,13 @@ def _assign_partitions(
         return ~barred
 
     owners = _ReplicaAssignmentSolver(before, limits.replicas_per_partition, low, allowed_nodes)
-    owners.fill_empty_replica_slots(low)
-    owners.fill_empty_replica_slots(high)
-    owning = [sum(1 << owner for owner in holders) for holders in owners.holders]
+    pick_node = _pick_lowest_node if placement == "grouped" else _pick_node_weighted_by_shortfall
+    owners.fill_empty_replica_slots(low, pick_node)
+    owners.fill_empty_replica_slots(high, pick_node)
+    replica_sets = owners.holders
+    if placement == "grouped" and len(set(map(frozenset, before))) == 1:
+        replica_sets = _group_replicas(shape, limits, owners.partition_count_by_node)
+    owning = [sum(1 << owner for owner in holders) for holders in replica_sets]
 
     def allowed_first_owners(partition: int, others: Sequence[int]) -> int:
         return owning[partition] & ~sum(1 << other for other in others)
@@ -194,12 +218,37 @@ def _assign_partitions(
     firsts = _ReplicaAssignmentSolver(
         tuple(kept[:1] for kept in before), 1, low, allowed_first_owners
     )
-    firsts.fill_empty_replica_slots(low)
-    firsts.fill_empty_replica_slots(high)
+    firsts.fill_empty_replica_slots(low, _pick_node_weighted_by_shortfall)
+    firsts.fill_empty_replica_slots(high, _pick_node_weighted_by_shortfall)
     return tuple(
         (first, *_keep_previous_owner_order(old, [owner for owner in new if owner != first]))
-        for (first,), old, new in zip(firsts.holders, before, owners.holders, strict=True)
+        for (first,), old, new in zip(firsts.holders, before, replica_sets, strict=True)
     )
+
+
+def _group_replicas(
+    shape: _NodeLocations, limits: _ReplicaPlacementLimits, loads: Sequence[int]
+) -> list[list[int]]:
+    """Return each partition's holders, with the given loads and at most one replica set per node.
+
+    One node after another takes a run of consecutive partitions, and the runs wrap around N times.
+    The nodes of a zone or a host follow each other. A zone or a host whose load is within its limit
+    therefore wraps onto no partition more often than that limit allows.
+    """
+    # Otherwise hosts are ignored, so that a node can move to another host of its zone.
+    do_hosts_matter = limits.replicas_per_host_max < limits.replicas_per_zone_max
+
+    def position(node: int) -> tuple[int, int, int]:
+        # Sorting by load makes the runs of similar zones end at the same partitions.
+        return shape[node].zone, shape[node].host if do_hosts_matter else 0, -loads[node]
+
+    slots = [node for node in sorted(range(len(shape)), key=position) for _ in range(loads[node])]
+    partitions = len(slots) // limits.replicas_per_partition
+    # The order varies, so that no single peer comes second in all of a failed node's partitions.
+    return [
+        sorted(slots[partition::partitions], key=lambda node: stable_hash(partition, str(node)))
+        for partition in range(partitions)
+    ]
 
 
 def _keep_previous_owner_order(old: Sequence[int], new: Sequence[int]) -> list[int]:
@@ -347,11 +396,14 @@ class _ReplicaAssignmentSolver:
         #: without moving another replica.
         self._nodes_unable_to_fill_slot: _NodeMask = 0
 
-    def fill_empty_replica_slots(self, quotas: Sequence[int]) -> None:
+    def fill_empty_replica_slots(
+        self, quotas: Sequence[int], pick_node: Callable[[Sequence[int]], int]
+    ) -> None:
         """Fill empty replica slots until none is left, or every node has reached its quota.
 
         The caller must pass quotas that can be met within the host and zone limits. This method
-        relies on that to find a node for each slot.
+        relies on that to find a node for each slot. ``pick_node`` breaks a tie between nodes, given
+        how far each is below its quota.
         """
         empty = self._slots_per_partition * len(self.holders) - sum(self.partition_count_by_node)
         missing = [
@@ -366,7 +418,7 @@ class _ReplicaAssignmentSolver:
             # Costs never fall from one path to the next, so a single step at the last cost is a
             # cheapest path. Most paths are found in this way.
             if found := self._direct_candidates_for_slot(sinks, cost):
-                end = _pick_node_weighted_by_shortfall(
+                end = pick_node(
                     missing if found == sinks else _quota_shortfall_per_node(found, missing)
                 )
                 first = next(
@@ -379,10 +431,7 @@ class _ReplicaAssignmentSolver:
                 labels, last_steps = self._cheapest_replica_move_chains(sinks)
                 best = min(labels[node] for node in _nodes_in_mask(sinks) if node in labels)
                 found = sum(1 << node for node in _nodes_in_mask(sinks) if labels.get(node) == best)
-                end, cost = (
-                    _pick_node_weighted_by_shortfall(_quota_shortfall_per_node(found, missing)),
-                    best[0],
-                )
+                end, cost = pick_node(_quota_shortfall_per_node(found, missing)), best[0]
             self._apply_replica_move_chain(last_steps, end)
             missing[end] -= 1
             if not missing[end]:
@@ -534,11 +583,12 @@ def _quota_shortfall_per_node(nodes: _NodeMask, missing: Sequence[int]) -> list[
     return [count if nodes >> node & 1 else 0 for node, count in enumerate(missing)]
 
 
-def _pick_node_weighted_by_shortfall(missing: Sequence[int]) -> int:
-    """Choose a node pseudo-randomly, weighted by how far it is below its quota of replicas.
+def _pick_lowest_node(missing: Sequence[int]) -> int:
+    """Choose the node with the lowest number among those that are below their quota."""
+    return next(node for node, count in enumerate(missing) if count)
 
-    Always choosing the node that is furthest below its quota would make the same few nodes share
-    all their partitions. A failed node's load would then fall on two nodes instead of on all.
-    """
+
+def _pick_node_weighted_by_shortfall(missing: Sequence[int]) -> int:
+    """Choose a node pseudo-randomly, weighted by how far it is below its quota of replicas."""
     cumulative = list(accumulate(missing))
     return bisect(cumulative, stable_hash(cumulative[-1], "urn") % cumulative[-1])

@@ -54,7 +54,7 @@ from msgspec import Meta
 from kvnode.topology.claim import assign_owners
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.ring import MovingPartitionOwners, Owners, Ring
-from kvnode.topology.settings import COPIES_MAX, NODES_MAX, NodeSettings
+from kvnode.topology.settings import COPIES_MAX, NODES_MAX, NodeSettings, Placement
 
 _DIGEST_BYTES: Final = 8
 _OWNER_FIELD_NAMES: Final = ("old", "new", "target")
@@ -274,10 +274,14 @@ def _check_owners(layout: Layout) -> None:
 
 
 def build_initial_layout(
-    region: str, members: Sequence[NodeSettings], partitions: int, copies: int
+    region: str,
+    members: Sequence[NodeSettings],
+    partitions: int,
+    copies: int,
+    placement: Placement = "scattered",
 ) -> Layout:
     """Return the layout of a new region."""
-    owners = assign_owners(members, partitions, copies)
+    owners = assign_owners(members, partitions, copies, initial_placement=placement)
     return Layout(region, 1, RebalancePhase.STABLE, copies, tuple(members), owners, owners, owners)
 
 

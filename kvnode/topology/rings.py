@@ -110,6 +110,7 @@ def build_initial_rings(settings: ClusterSettings) -> Rings:
             [node for node in settings.region_nodes(region) if not node.joins],
             replication.partitions,
             replication.copies,
+            settings.initial_placement,
         )
         for region in settings.region_names
     ]

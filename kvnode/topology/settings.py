@@ -34,6 +34,8 @@ _PortOrZero = Annotated[int, Meta(ge=0, le=65535)]
 _Name = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}\Z")]
 #: A number of replicas, or a named consistency level.
 Quorum = Literal["one", "quorum", "all"] | Annotated[int, Meta(ge=1)]
+#: Whether a region's partitions have many replica sets, or few (``kvnode.topology.claim``).
+Placement = Literal["scattered", "grouped"]
 
 
 #: An origin as browsers send it: in lower case, without a path or a default port.
@@ -262,6 +264,9 @@ class ClusterSettings(_SettingsTable, frozen=True, kw_only=True):
     #: Cluster files of earlier releases lack this key and get the oldest format. Otherwise a node
     #: that starts with an empty disk would finalize the cluster's upgrade by accident.
     initial_format: Annotated[int, Meta(ge=OLDEST_FORMAT, le=NEWEST_FORMAT)] = OLDEST_FORMAT
+    #: How the regions' first layouts are computed. Cluster files of earlier releases lack this key,
+    #: so the default must never change. Each database records the value, too.
+    initial_placement: Placement = "scattered"
     replication: ReplicationSettings = ReplicationSettings()
     documents: DocumentSettings = DocumentSettings()
     storage: StorageSettings = StorageSettings()

@@ -191,6 +191,7 @@ class NodeMachine(Machine):
             settings.cluster_id,
             own.id,
             settings.replication.partitions,
+            initial_placement=settings.initial_placement,
         )
         self._identity = identity.encode()
         #: The initial contents of the machine's own disk.

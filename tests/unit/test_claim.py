@@ -3,6 +3,7 @@
 from collections import Counter
 from itertools import combinations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -11,6 +12,7 @@ from kvnode.topology.ids import NodeId
 from tests.support.rings import candidate
 
 weights = st.sampled_from([0.5, 1.0, 1.0, 2.0, 3.0])
+placements = st.sampled_from(["grouped", "scattered"])
 
 
 @st.composite
@@ -101,12 +103,12 @@ def fewest_moves(candidates, copies, before, after):
 
 
 @settings(max_examples=20)
-@given(histories())
-def test_replicas_are_spread_over_zones_and_hosts(history):
+@given(histories(), placements)
+def test_replicas_are_spread_over_zones_and_hosts(history, placement):
     """After any changes, replicas use distinct zones if possible, else hosts, else nodes."""
     owners = None
     for candidates, copies in history:
-        owners = assign_owners(candidates, 16, copies, owners)
+        owners = assign_owners(candidates, 16, copies, owners, initial_placement=placement)
         by_name = {each.node_id: each for each in candidates}
         host_max, zone_max = room_for(candidates, copies)
         for primaries in owners:
@@ -117,12 +119,14 @@ def test_replicas_are_spread_over_zones_and_hosts(history):
 
 
 @settings(max_examples=20)
-@given(histories(), st.sampled_from([16, 64]))
-def test_placement_minimises_the_highest_load_relative_to_node_weight(history, partitions):
+@given(histories(), st.sampled_from([16, 64]), placements)
+def test_placement_minimises_the_highest_load_relative_to_node_weight(
+    history, partitions, placement
+):
     """The result is optimal given the zones, so it is within 1.05 of even where possible."""
     owners = None
     for candidates, copies in history:
-        owners = assign_owners(candidates, partitions, copies, owners)
+        owners = assign_owners(candidates, partitions, copies, owners, initial_placement=placement)
         loads = loads_of(owners)
         worst = max(loads[each.node_id] / each.weight for each in candidates)
         less = {
@@ -136,7 +140,8 @@ def test_placement_minimises_the_highest_load_relative_to_node_weight(history, p
         assert not can_hold_all(candidates, partitions, copies, less)
 
 
-def test_large_region_stays_balanced_with_minimal_moves(monkeypatch):
+@pytest.mark.parametrize("placement", ["grouped", "scattered"])
+def test_large_region_stays_balanced_with_minimal_moves(monkeypatch, placement):
     """Every node computes the placement at startup, so it must also be fast."""
     calls = Counter[str]()
 
@@ -150,7 +155,7 @@ def test_large_region_stays_balanced_with_minimal_moves(monkeypatch):
         monkeypatch.setattr(_ReplicaAssignmentSolver, method.__name__, counted(method))
     nodes = [candidate(NodeId(f"n{i}"), f"z{i % 3}", f"h{i}") for i in range(300)]
     _initial_assignment.cache_clear()
-    before = assign_owners(nodes, 1024, 3)
+    before = assign_owners(nodes, 1024, 3, initial_placement=placement)
     assert set(loads_of(before).values()) == {10, 11}
     without = assign_owners(nodes[1:], 1024, 3, before)
     assert moves(before, without) == loads_of(before)[nodes[0].node_id]
@@ -159,12 +164,12 @@ def test_large_region_stays_balanced_with_minimal_moves(monkeypatch):
 
 
 @settings(max_examples=20)
-@given(histories())
-def test_each_node_is_the_first_replica_of_a_fair_share_of_the_partitions(history):
+@given(histories(), placements)
+def test_each_node_is_the_first_replica_of_a_fair_share_of_the_partitions(history, placement):
     """This spreads the first replica's extra work like the data, to within one partition."""
     owners = None
     for candidates, copies in history:
-        owners = assign_owners(candidates, 32, copies, owners)
+        owners = assign_owners(candidates, 32, copies, owners, initial_placement=placement)
         loads, first = loads_of(owners), Counter(primaries[0] for primaries in owners)
         for each in candidates:
             share = loads[each.node_id] / min(copies, len(candidates))

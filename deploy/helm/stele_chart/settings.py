@@ -12,7 +12,7 @@ from typing import Any, Final
 Tables = dict[str, Any]
 
 _NOT_SETTINGS: Final = ("node", "trust", "credentials")
-_RESERVED: Final = (*_NOT_SETTINGS, "cluster_id", "secure", "insecure")
+_RESERVED: Final = (*_NOT_SETTINGS, "cluster_id", "secure", "insecure", "initial_placement")
 #: Nodes compute the first layout from these replication settings, so files never change them.
 _FIXED: Final = ("copies", "partitions")
 _COPIES_DEFAULT: Final = 3

@@ -14,6 +14,7 @@ import msgspec
 import typer
 import uvloop
 
+from scripts.bench import targets
 from scripts.bench.counting import table as counting
 from scripts.bench.databases import measure_databases
 from scripts.bench.growth import measure_growth
@@ -22,13 +23,11 @@ from scripts.bench.large import measure_large
 from scripts.bench.latency import measure_latency
 from scripts.bench.operations import measure_operations
 from scripts.bench.peers import table as peers
-from scripts.bench.peers.targets import TARGETS, measure_targets
 from scripts.bench.regions import measure_regions
 from scripts.bench.repair import measure_repair
 from scripts.bench.requests import ROWS
 from scripts.bench.results import ROOT, PageError, Table, machine, write_to_docs
 from scripts.bench.rounds import BULK_WEIGHT, DOCUMENTS, ROUNDS_MIN
-from scripts.bench.scaling import measure_scaling
 from scripts.bench.subjects import measure_subjects
 from scripts.bench.tables import balancers_table, default_table, requests_table
 from scripts.bench.traffic import Plan, measure_kinds
@@ -44,7 +43,6 @@ _REQUESTS: Final = (15, 1_000)
 _DEFAULT: Final = (5, 6_000)
 _OPERATIONS: Final = (20, 2_000)
 _OPERATIONS_COMPARED: Final = (60, 600)
-_TARGETS: Final = (7, 1_000)
 _PEER_ROUNDS: Final = 10
 _QUICK: Final = (3, 600)
 _QUICK_DOCUMENTS: Final = 2_000
@@ -53,9 +51,9 @@ _TABLES: Final = {
     "default": [kind.name for kind in DEFAULT_CLUSTER],
     "requests": [kind.name for kind in KINDS],
     "operations": [row.name for row in ROWS],
-    "targets": list(TARGETS),
+    "targets": list(targets.TARGETS),
     "peers": list(peers.ROWS_BY_NAME),
-    "scaling": ["scaling"],
+    "scaling": targets.SCALING,
     "calls": list(counting.ROWS_BY_NAME),
 }
 #: The tables that are measured if the command line names no row.
@@ -85,9 +83,9 @@ def _say(message: str) -> None:
     typer.echo(message, err=True)
 
 
-def bench(  # noqa: C901 (one branch for each table)
+def bench(
     rounds: Annotated[
-        int | None, typer.Option(min=ROUNDS_MIN, help="Measured rounds (5 to 60 by default).")
+        int | None, typer.Option(min=ROUNDS_MIN, help="Measured rounds (3 to 60 by default).")
     ] = None,
     requests: Annotated[
         int | None,
@@ -131,7 +129,7 @@ def bench(  # noqa: C901 (one branch for each table)
     ] = Path("bench"),
 ) -> None:
     """Measure the throughput and the CPU cost of requests."""
-    by_default = ["targets", "peers"] if with_peers else _DEFAULT_TABLES
+    by_default = ["peers"] if with_peers else _DEFAULT_TABLES
     if on_page and not with_peers:
         by_default = [*_TABLES, "regions"]
     names = _row_names(only or by_default, on_page=on_page)
@@ -163,8 +161,11 @@ def bench(  # noqa: C901 (one branch for each table)
                 requests=size.requests,
             )
         )
-    if TARGETS.keys() & names:
-        work.append(partial(measure_targets, names=names, say=_say, plan=plan(_TARGETS)))
+    if targets.TARGETS.keys() & names:
+        # Each row has its own default number of rounds.
+        size = plan((0, targets.REQUESTS))
+        targets_plan = targets.Plan(versions, size.rounds or None, size.requests)
+        work.append(partial(targets.measure_targets, names=names, say=_say, plan=targets_plan))
     if peers.ROWS_BY_NAME.keys() & names:
         for message in peers.missing():
             _say(message)
@@ -172,9 +173,6 @@ def bench(  # noqa: C901 (one branch for each table)
         work.append(
             partial(peers.measure_peers, names=names, say=_say, versions=versions, rounds=count)
         )
-    if "scaling" in names:
-        count = plan((_PEER_ROUNDS, 0)).rounds
-        work.append(partial(measure_scaling, versions=versions, rounds=count))
     if counting.ROWS_BY_NAME.keys() & names:
         work.append(partial(counting.measure_calls, names=names, versions=versions))
     work += [measure for name, measure in _STANDALONE_TABLES.items() if name in names]

@@ -14,11 +14,9 @@ Rules
 """
 
 import asyncio
-import gc
-import os
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import closing
 from itertools import islice, takewhile
 from math import ceil
 from pathlib import Path
@@ -26,7 +24,7 @@ from random import Random
 from typing import Final
 
 from scripts.bench.clusters import Stele
-from scripts.bench.load import Endpoint, Responses, connected
+from scripts.bench.load import Endpoint, Responses, connected, high_priority
 from scripts.bench.requests import BARE, ROWS, Material, contents, mixed
 from scripts.bench.results import Line, Table, machine, two_digits
 from scripts.bench.servers import bare_handler, endpoints, fill
@@ -52,9 +50,6 @@ _RETENTION_FRACTION: Final = 0.5
 #: The length of the closed-loop phase, as a fraction of the measurement's length.
 _SATURATION_FRACTION: Final = 0.1
 _REST_S: Final = 1.0
-#: The load generator's nice value, where the system allows it.
-_PRIORITY: Final = -15
-_AUTOGROUP: Final = Path("/proc/self/autogroup")
 
 
 def _settings(between_s: float) -> str:
@@ -86,7 +81,7 @@ async def measure_latency(
             cluster.up()
             nodes = endpoints(cluster)
             material = Material(await fill(nodes, texts), texts)
-            with bare_handler(cluster.http_url("a1"), texts) as bare, _high_priority():
+            with bare_handler(cluster.http_url("a1"), texts) as bare, high_priority():
                 work = bare.work(ROWS[0])
                 assert work is not None
                 per_s = per_s or await _half_load(nodes[:-1], material, 60 * minutes)
@@ -165,30 +160,3 @@ async def _kill_repeatedly(cluster: LocalCluster, between_s: float) -> None:
         await asyncio.sleep(_DOWN_FRACTION * between_s)
         await asyncio.to_thread(cluster.start_in_background, victim)
         await asyncio.sleep((0.75 - _DOWN_FRACTION) * between_s)
-
-
-@contextmanager
-def _high_priority() -> Iterator[None]:
-    """Raise this process's scheduling priority, if that is permitted.
-
-    Any delay of the generator would count as server latency. Linux may schedule sessions as groups
-    (autogroup), so the session's priority is raised too. That session may belong to a terminal, so
-    its priority is restored afterwards. No node may inherit the process's priority, or the versions
-    would be measured at different priorities.
-    """
-    gc.freeze()
-    gc.disable()
-    normal = os.getpriority(os.PRIO_PROCESS, 0)
-    with suppress(PermissionError):
-        os.setpriority(os.PRIO_PROCESS, 0, _PRIORITY)
-        os.sched_setscheduler(0, os.SCHED_OTHER | os.SCHED_RESET_ON_FORK, os.sched_param(0))
-    with suppress(OSError):
-        _AUTOGROUP.write_text(str(_PRIORITY), encoding="ascii")
-    try:
-        yield
-    finally:
-        with suppress(OSError):
-            _AUTOGROUP.write_text("0", encoding="ascii")
-        with suppress(PermissionError):
-            os.setpriority(os.PRIO_PROCESS, 0, normal)
-        gc.enable()

@@ -11,12 +11,15 @@ Rules
 """
 
 import asyncio
+import gc
+import os
 import ssl
 import time
 from array import array
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
+from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple, cast
 
@@ -30,6 +33,9 @@ _POLL_S: Final = 0.005
 _WAITING_MAX: Final = 20_000
 #: The load fails after this long without any response.
 _RESPONSE_TIMEOUT_S: Final = 30.0
+#: The load generator's nice value, where the system allows it.
+_PRIORITY: Final = -15
+_AUTOGROUP: Final = Path("/proc/self/autogroup")
 
 
 class LoadError(ClusterError):
@@ -232,3 +238,40 @@ async def _connect(endpoint: Endpoint) -> Link:
         return (await connecting)[1]
     except OSError as error:
         raise LoadError(f"cannot connect to {endpoint.host}:{endpoint.port}: {error}.") from error
+
+
+@contextmanager
+def high_priority() -> Iterator[None]:
+    """Raise this process's scheduling priority, if that is permitted.
+
+    Any delay of the generator would count as server latency, and would leave connections without a
+    request, so that the servers' batches shrink. Linux may schedule sessions as groups (autogroup),
+    so the session's priority is raised too. That session may belong to a terminal, so its priority
+    is restored afterwards. No node may inherit the process's priority, or the versions would be
+    measured at different priorities.
+    """
+    gc.freeze()
+    gc.disable()
+    normal = os.getpriority(os.PRIO_PROCESS, 0)
+    with suppress(PermissionError):
+        os.setpriority(os.PRIO_PROCESS, 0, _PRIORITY)
+        os.sched_setscheduler(0, os.SCHED_OTHER | os.SCHED_RESET_ON_FORK, os.sched_param(0))
+    with suppress(OSError):
+        _AUTOGROUP.write_text(str(_PRIORITY), encoding="ascii")
+    try:
+        yield
+    finally:
+        with suppress(OSError):
+            _AUTOGROUP.write_text("0", encoding="ascii")
+        with suppress(PermissionError):
+            os.setpriority(os.PRIO_PROCESS, 0, normal)
+        gc.enable()
+
+
+def priority_note() -> str:
+    """Return a sentence on whether ``high_priority`` has an effect for this user."""
+    with high_priority():
+        is_raised = os.getpriority(os.PRIO_PROCESS, 0) == _PRIORITY
+    if is_raised:
+        return "The load generator had a higher priority than the servers."
+    return "The load generator competed with the servers for the cores; as root it has priority."

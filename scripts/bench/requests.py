@@ -121,6 +121,8 @@ class Material(NamedTuple):
     token: str = ""
     #: Further tokens of the same tenant, for rows that simulate many clients.
     tokens: Sequence[str] = ()
+    #: The keys of the documents are this prefix followed by 0, 1, 2 and so on.
+    key_prefix: str = ""
 
     def split(self, count: int) -> list["Material"]:
         """Divide the documents among ``count`` rows, so that none deletes those of another."""
@@ -138,6 +140,11 @@ def bulk(operations: Sequence[object], query: str = "", token: str = "") -> Requ
 
 def _reads(of: Material, query: str = "", count: int | None = None) -> list[Request]:
     return [read(one, query, of.token) for one in of.ids[:count]]
+
+
+def _reads_by_key(of: Material) -> list[Request]:
+    targets = (f"/documents?key={of.key_prefix}{number}" for number in range(len(of.ids)))
+    return [Request(http("GET", target, token=of.token), is_text, "read") for target in targets]
 
 
 def _creates(of: Material, query: str = "", key: str = "") -> list[Request]:
@@ -196,21 +203,24 @@ class Row(NamedTuple):
 #: and all other rows with its GET.
 BARE: Final = (Row("get", "bare GET", _reads), Row("post", "bare POST", _creates))
 
+READ_1: Final = Row("read-1", "read, R=1", _reads)
+CREATE_1: Final = Row("create-1", "create, W=1", _creates)
 #: The rows, in the order in which they are measured. Reads come before writes, because a read costs
 #: more until LevelDB has compacted recent writes. Deletes come after all reads, because they remove
 #: the documents that the reads use.
 ROWS: Final = (
-    Row("read-1", "read, R=1", _reads),
+    READ_1,
     Row("read-again", "read again, R=1", partial(_reads, count=32)),
     Row("read-2", "read, R=2", partial(_reads, query="?r=2")),
     Row("bulk-read", "bulk read, R=1", _bulk_reads, BULK_DOCUMENTS),
-    Row("create-1", "create, W=1", _creates),
+    CREATE_1,
     Row("create-2", "create, W=2", partial(_creates, query="?w=2")),
     Row("create-keyed", "create with key, W=1", partial(_creates, key=_KEY.decode())),
     Row("delete", "delete, W=1", _deletes),
     Row("bulk-create", "bulk create, W=1", _bulk_creates, BULK_DOCUMENTS),
 )
-#: These are measured only against other stores, whose writes always have a key.
+#: These are measured only for the targets, and against other stores.
+READ_BY_KEY: Final = Row("read-by-key", "read by key, R=1", _reads_by_key)
 KEYED_2: Final = Row(
     "keyed-2", "create with key, W=2", partial(_creates, query="?w=2", key=_KEY.decode())
 )

@@ -11,6 +11,8 @@ Rules
 3. The CPU time that servers use when idle is subtracted.
 4. The first round warms up connections, caches and the kernel's pages, and does not count.
 5. A slow machine gets fewer rounds.
+6. A lane with very many connections gets longer bursts. The start and the end of a burst, when the
+   load is not steady, last for about one request per connection.
 """
 
 import asyncio
@@ -31,11 +33,14 @@ CONNECTIONS: Final = 11
 _BULK_CONNECTIONS: Final = 2
 #: A bulk request counts as this many single requests in a burst.
 BULK_WEIGHT: Final = 50
+#: Bursts grow in proportion to the connections beyond this number.
+_BURST_CONNECTIONS: Final = 200
 #: How long the CPU use of idle servers is measured.
 _IDLE_WINDOW_S: Final = 3.0
 #: The limit on a burst's average duration: four times its duration on an idle machine.
 _BURST_S_MAX: Final = 0.6
 _REQUEST_S_MAX: Final = 0.0006
+_UNBATCHED_REQUEST_S_MAX: Final = 0.005
 #: Connections that were idle for longer are replaced, because HAProxy closes them after 16 s.
 _IDLE_S_MAX: Final = 12.0
 #: The default number of documents to load into each cluster.
@@ -44,12 +49,16 @@ DOCUMENTS: Final = 420_000
 ROUNDS_MIN: Final = 2
 
 
+def burst_size(requests: int, connections: int) -> int:
+    """Return the requests in a burst of nominally ``requests`` over so many connections."""
+    return max(requests, requests * connections // _BURST_CONNECTIONS)
+
+
 class Lane:
     """One kind of request sent to one set of servers, and the measurements so far."""
 
     def __init__(self, name: str, servers: Servers, work: Work) -> None:
         self.name = name
-        self.request_s_max = _REQUEST_S_MAX + (1 / work.rate_per_s if work.rate_per_s else 0.0)
         #: The CPU microseconds per operation, with one entry for each round.
         self.cpu_us: list[float] = []
         self.balancer_cpu_us: list[float] = []
@@ -61,6 +70,17 @@ class Lane:
         self._links = AsyncExitStack()
         self._load: Load | None = None
         self._last_used_s = 0.0
+        self._each = work.connections or (CONNECTIONS if work.documents == 1 else _BULK_CONNECTIONS)
+        self._connections = self._each * len(work.endpoints)
+
+    def burst_s_max(self, requests: int) -> float:
+        """Return how long a burst may take on average. Larger clusters need more time."""
+        work = self._work
+        request_s = _REQUEST_S_MAX * max(1, len(work.endpoints) / 3)
+        if self._connections == 1:
+            request_s = _UNBATCHED_REQUEST_S_MAX
+        request_s += 1 / work.rate_per_s if work.rate_per_s else 0.0
+        return _BURST_S_MAX + burst_size(requests, self._connections) * request_s
 
     async def disconnect(self) -> None:
         self._load = None
@@ -70,15 +90,15 @@ class Lane:
         """Return connections that have served a request, and that no server is about to close."""
         if self._load is None or time.monotonic() > self._last_used_s + _IDLE_S_MAX:
             await self.disconnect()
-            work = self._work
-            each = work.connections or (CONNECTIONS if work.documents == 1 else _BULK_CONNECTIONS)
-            self._load = await self._links.enter_async_context(connected(work.endpoints, each))
-            await self._servers.burst(self._load, islice(work.requests, each * len(work.endpoints)))
+            links = connected(self._work.endpoints, self._each)
+            self._load = await self._links.enter_async_context(links)
+            await self._servers.burst(self._load, islice(self._work.requests, self._connections))
         return self._load
 
     async def burst(self, requests: int) -> None:
         """Send this many requests, or the equivalent number of bulk requests."""
         work, load = self._work, await self._connected()
+        requests = burst_size(requests, self._connections)
         requests //= 1 if work.documents == 1 else BULK_WEIGHT
         operations = requests * work.documents
         # Built in advance, so that the generator takes less CPU time from the servers.
@@ -102,7 +122,7 @@ class Lane:
 async def interleave(lanes: Sequence[Lane], rounds: int, requests: int) -> None:
     """Run a warm-up round and up to ``rounds`` measured rounds of ``requests`` per lane."""
     random = Random(1)
-    round_s_max = sum(_BURST_S_MAX + requests * lane.request_s_max for lane in lanes)
+    round_s_max = sum(lane.burst_s_max(requests) for lane in lanes)
     deadline_s = time.monotonic() + (rounds + 1) * round_s_max
     try:
         for number in range(rounds + 1):

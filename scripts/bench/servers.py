@@ -24,9 +24,11 @@ from scripts.bench.load import Endpoint, Load, Responses, connected
 from scripts.bench.requests import BARE, Material, Request, Row, all_succeed, bulk
 from scripts.stage.cluster import ClusterError, LocalCluster, call
 
-#: Servers count as busy if they use this many cores more than when idle. Three idle nodes use 1 %
-#: of a core for gossip and deadlines.
+#: Servers count as busy if they use this many cores more than when idle, or, if there are many,
+#: this many cores more for each process. An idle node uses about 1 % of a core for gossip and
+#: deadlines.
 _IDLE_CORES: Final = 0.05
+_IDLE_CORES_PER_PROCESS: Final = 0.02
 _ID: Final = re.compile(rb'"id":"([^"]+)"')
 
 
@@ -51,7 +53,8 @@ class Servers:
         towards later measurements.
         """
         deadline_s, before_s = time.monotonic() + within_s, -1.0
-        threshold_s = (self.idle_cores + _IDLE_CORES) * window_s
+        margin = max(_IDLE_CORES, _IDLE_CORES_PER_PROCESS * len(self.pids))
+        threshold_s = (self.idle_cores + margin) * window_s
         while time.monotonic() < deadline_s and (now_s := self.cpu_s()) > before_s + threshold_s:
             before_s = now_s
             await asyncio.sleep(window_s)

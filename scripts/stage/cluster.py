@@ -2,7 +2,8 @@
 
 Each region reserves a block of ten ports below the kernel's ephemeral range. It claims the block by
 listening on its first port, which no node uses, so that concurrent runs do not collide. The blocks
-of one cluster are 100 ports apart. A load balancer claims its own block in the same way.
+of one cluster are 100 ports apart. A region of more than ten nodes reserves two adjacent blocks. A
+load balancer claims its own block in the same way.
 """
 
 import json
@@ -33,7 +34,8 @@ from kvnode.topology.settings import ClusterSettings
 from scripts.stage.processes import kill_all_under
 from scripts.stage.workload.target import Target
 
-NODES_MAX: Final = 10
+NODES_MAX: Final = 20
+_BLOCK_PORTS: Final = 10
 #: The setting that frees a key as soon as its value is deleted or taken.
 REUSE_CONFIG: Final = "[documents]\nreuse_deleted_keys = true\n"
 _PORT_BASES: Final = [
@@ -97,7 +99,7 @@ class LocalCluster:
             for region in "abc"[:regions]
         }
         self.nodes = [node for region in self.regions.values() for node in region]
-        self.port_base, self._claims = claim_ports(regions)
+        self.port_base, self._claims = claim_ports(regions, nodes)
         self.edge_port = 0
         #: Where a secure cluster has the files that ``stele cluster new`` creates.
         self.credentials = directory / "secure"
@@ -435,20 +437,24 @@ def wait_until(condition: Callable[[], object], within_s: float = _WAIT_TIMEOUT_
         time.sleep(_POLL_S)
 
 
-def claim_ports(regions: int) -> tuple[int, list[socket.socket]]:
-    """Claim a block of ports for each region. Returns the base port and the claim sockets."""
+def claim_ports(regions: int, nodes: int = _BLOCK_PORTS) -> tuple[int, list[socket.socket]]:
+    """Claim ports for the nodes of each region. Returns the base port and the claim sockets."""
+
+    def blocks(base: int) -> list[int]:
+        starts = range(base, base + 100 * regions, 100)
+        return [block for start in starts for block in range(start, start + nodes, _BLOCK_PORTS)]
 
     def required_ports(base: int) -> Iterable[int]:
-        for block in range(base, base + 100 * regions, 100):
+        for block in blocks(base):
             for first in (block + 100, block + 1100, block + 2100):
-                yield from range(first + 1, first + 1 + NODES_MAX)
+                yield from range(first + 1, first + 1 + _BLOCK_PORTS)
 
-    return _claim(_PORT_BASES, lambda base: range(base, base + 100 * regions, 100), required_ports)
+    return _claim(_PORT_BASES, blocks, required_ports)
 
 
 def redis_config(nodes: int) -> str:
     """Return the settings that open the Redis ports, within each region's block if they fit."""
-    offset = f"port_offset = {NODES_MAX // 2}\n" if nodes <= NODES_MAX // 2 else ""
+    offset = f"port_offset = {_BLOCK_PORTS // 2}\n" if nodes <= _BLOCK_PORTS // 2 else ""
     return f"[redis]\nenabled = true\n{offset}"
 
 

@@ -1,4 +1,4 @@
-"""The latency benchmark raises its own priority, but never that of the nodes that it measures."""
+"""The load generator raises its own priority, but never that of the nodes that it measures."""
 
 import subprocess
 import sys
@@ -8,13 +8,13 @@ from scripts.bench.results import ROOT
 # In a process and session of its own, because the priority and the garbage collector are global.
 _PROGRAM = """
 import os, subprocess
-from scripts.bench.latency import _high_priority
+from scripts.bench.load import high_priority
 
 def start_node():
     return int(subprocess.check_output(["nice"]))
 
 before = start_node()
-with _high_priority():
+with high_priority():
     restarted = start_node()
 print(restarted >= min(before, 0), start_node() == before, os.nice(0) == before)
 """

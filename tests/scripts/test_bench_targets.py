@@ -1,27 +1,56 @@
 """The arithmetic of the tables of targets and of Python calls."""
 
+from pathlib import Path
 from types import SimpleNamespace
 
 from scripts.bench.counting.table import Count, typical_counts
-from scripts.bench.peers.targets import TARGETS, target_line
+from scripts.bench.rounds import burst_size
+from scripts.bench.targets import REFERENCE_COMMIT, REQUESTS, TARGETS, target_line
 from scripts.bench.versions import THIS_TREE
 
-
-def lane(name, cpu_us, balancer_us=0.0, took_ms=()):
-    rounds = {"cpu_us": [cpu_us] * 3, "balancer_cpu_us": [balancer_us] * 3}
-    return SimpleNamespace(name=name, took_ms=[*took_ms] * 3, **rounds)
+VERSIONS = {THIS_TREE: Path("here"), "old": Path(f"{REFERENCE_COMMIT}0123-cpython-311")}
 
 
-def test_cost_includes_the_load_balancer_and_versions_share_a_baseline():
-    measured = [lane(THIS_TREE, 50.0, 100.0), lane("old", 100.0, 100.0)]
-    line = target_line(TARGETS["target-balancer"], measured, [lane("PostgreSQL", 50.0)])
-    assert (line["ratio"], line["met"], line["old"]) == ("3.000 ± 0.000", "no", "4.000 ± 0.000")
+def lane(name, cpu_us, took_ms=()):
+    return SimpleNamespace(name=name, took_ms=[*took_ms] * 3, cpu_us=[cpu_us] * 3)
 
 
-def test_latency_targets_compare_their_own_quantile():
-    ours, theirs = (lane(THIS_TREE, 1.0, took_ms=took) for took in ([9, 2, 2], [1, 1, 1]))
-    assert target_line(TARGETS["target-keyed-p50"], [ours], [theirs])["met"] == "yes"
-    assert target_line(TARGETS["target-take-p99"], [ours], [theirs])["cost"] == 9
+def line_of(name, measured, baselines=(), versions=VERSIONS):
+    target = TARGETS[name]
+    return target_line(target, {target.measured: measured, target.baseline: baselines}, versions)
+
+
+def test_each_version_is_compared_with_its_own_three_nodes():
+    six, three = ([lane(THIS_TREE, new), lane("old", old)] for new, old in ((170, 600), (100, 200)))
+    line = line_of("target-keyed-6", six, three)
+    assert (line["ratio"], line["old ratio"]) == ("1.700 ± 0.000", "3.000 ± 0.000")
+    assert (line["cost"], line["old cost"], line["target"], line["met"]) == (170, 600, 1.8, "yes")
+
+
+def test_versions_share_postgresql_as_their_baseline():
+    line = line_of("target-take", [lane(THIS_TREE, 110), lane("old", 130)], [lane("PG", 100)])
+    assert (line["ratio"], line["old ratio"]) == ("1.100 ± 0.000", "1.300 ± 0.000")
+    assert line["met"] == "no"
+
+
+def test_target_relative_to_the_reference_commit_is_not_judged_against_another_version():
+    ours, theirs = lane(THIS_TREE, 80), lane("old", 100)
+    assert line_of("target-delete", [ours, theirs])["met"] == "yes"
+    for versions in (VERSIONS | {"old": Path("0123")}, {THIS_TREE: Path("here")}):
+        line = line_of("target-delete", [ours, theirs][: len(versions)], versions=versions)
+        assert line["met"] == f"needs AGAINST={REFERENCE_COMMIT}"
+
+
+def test_latency_rows_compare_median_latency_and_not_cpu_time():
+    lanes = [lane(THIS_TREE, 1, took_ms=[9, 2, 2]), lane("old", 5, took_ms=[1, 1, 1])]
+    line = line_of("target-latency-take", lanes)
+    assert (line["cost"], line["ratio"], line["met"]) == (2, "2.000 ± 0.000", "no")
+
+
+def test_every_connection_sends_at_least_ten_requests_per_burst():
+    for target in TARGETS.values():
+        connections = target.measured.connections
+        assert burst_size(REQUESTS, connections) >= 10 * connections
 
 
 def test_counts_ignore_background_work_and_which_replica_was_busier():

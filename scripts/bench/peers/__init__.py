@@ -2,7 +2,6 @@
 
     hosting.py    starts their processes       table.py      the operations, loads and results
     postgres.py   valkey.py   etcd.py          floor.py      a minimal C baseline
-    targets.py    the ratios that Stele aims for, some of them to PostgreSQL
 
 Rules
 -----

@@ -42,6 +42,10 @@ def missing() -> str:
     return "" if _bin_directory() else "PostgreSQL is not installed: `apt install postgresql`"
 
 
+def name() -> str:
+    return with_version("PostgreSQL", f"{_bin_directory()}/postgres")
+
+
 def _bin_directory() -> Path | None:
     """Return the directory of the server's programs. Debian does not put them in PATH."""
     packaged = sorted(Path("/usr/lib/postgresql").glob("[0-9][0-9]/bin/postgres"))
@@ -74,15 +78,12 @@ async def start(host: Host) -> list[Store]:
         "delete-2": Work(with_replica, deletes),
         "take": Work(with_replica, takes),
     }
-    return [
-        Store(with_version("PostgreSQL", f"{_bin_directory()}/postgres"), ProcessTrees(pids), works)
-    ]
+    return [Store(name(), ProcessTrees(pids), works)]
 
 
 def _start_server(host: Host, port: int, program: str, *arguments: str) -> int:
     """Create a data directory with ``program``, start a server on it, and return its process id."""
-    name = f"postgres-{port}"
-    directory, user = host.directory / name, None
+    directory, user = host.directory / f"postgres-{port}", None
     directory.mkdir()
     if os.geteuid() == 0:
         # PostgreSQL refuses to run as root.
@@ -101,10 +102,14 @@ def _start_server(host: Host, port: int, program: str, *arguments: str) -> int:
     settings = (
         f"listen_addresses={HOST}",
         "unix_socket_directories=",
+        # The default of 100 leaves no room for backends that are still exiting.
+        "max_connections=200",
         "synchronous_standby_names=ANY 1 (*)",
     )
     options = [word for setting in (f"port={port}", *settings) for word in ("-c", setting)]
-    return host.run(name, f"{_bin_directory()}/postgres", "-D", "data", *options, user=user)
+    return host.run(
+        directory.name, f"{_bin_directory()}/postgres", "-D", "data", *options, user=user
+    )
 
 
 def _endpoint(port: int, synchronous_commit: str) -> Endpoint:

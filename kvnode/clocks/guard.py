@@ -18,12 +18,13 @@ Rules
    spreads an operator's confirmation from one node to the others.
 5. A node without a stored ``SavedClockState`` cannot know whether its clock jumped before it
    started. It adopts the jump of the first peer that reports one. Until then, it reports its own
-   jump as unknown, so that no peer adopts it. The node stops waiting for a report
-   ``PEER_JUMP_REPORT_TIMEOUT_MS`` after its clock first agrees with its peers' clocks.
+   jump as unknown, so that no peer adopts it. No report comes in a new cluster, so there the node
+   stops waiting ``PEER_JUMP_REPORT_TIMEOUT_MS`` after its clock first agrees with its peers'. A few
+   new disks that are cut off from the others are no new cluster: they would confirm any jump.
 6. Only a running node can tell a jump from downtime. It stores that knowledge, and reports it to
    the peers that have the same wall time, so a restart does not turn a jump into downtime.
-7. While a node waits for that report (rule 5), a peer may disagree with its clock, or may have the
-   same time after a jump of unknown size. The node then assumes that its clock has jumped back.
+7. During that timeout (rule 5), a peer may disagree with the node's clock, or may have the same
+   time after a jump of unknown size. The node then assumes that its clock has jumped back.
 """
 
 from collections.abc import Callable
@@ -61,6 +62,7 @@ class SavedClockState(msgspec.Struct, frozen=True):
     #: How long ``jump_awaiting_confirmation_ms`` has waited.
     jump_confirmation_waited_ms: int
     has_jumped_while_running: bool = False
+    may_have_missed_jump: bool = False
 
 
 class ClockGuard:
@@ -88,6 +90,11 @@ class ClockGuard:
         self._is_jump_size_known = False
         #: Whether a peer with the same time has reported a jump, but not its size (rule 7).
         self._has_heard_of_jump = False
+        #: Whether the wall clock has jumped since this process started, even if it has returned.
+        self._has_seen_jump = False
+        #: The peers that have had the same time, and did not know the size of their jump either.
+        self.peers_without_jump_size: set[NodeId] = set()
+        self._is_cluster_new = False
         #: Whether the unconfirmed jump happened while some node was running (rule 6).
         self.has_jumped_while_running = False
         #: The size of the clock jump that is not yet accepted as correct; 0 within the tolerance.
@@ -156,6 +163,17 @@ class ClockGuard:
         return self._first_agreed_with_peers_ms is None and self.has_unconfirmed_or_unknown_jump
 
     @property
+    def may_have_missed_jump(self) -> bool:
+        """Whether other nodes may know of a jump that preceded this node's first start (rule 5)."""
+        has_only_heard_of_jump = self._has_heard_of_jump and not self._has_seen_jump
+        return not self._is_jump_size_known and (has_only_heard_of_jump or not self._is_cluster_new)
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether the wall clock may be wrong for another reason than the node's downtime."""
+        return self.is_wrong or self.has_jumped_while_running or self.may_have_missed_jump
+
+    @property
     def is_reliable(self) -> bool:
         """Whether peers agree with this clock, and it has not jumped back."""
         return self._first_agreed_with_peers_ms is not None and not self.is_wrong_or_jumped_back
@@ -198,14 +216,14 @@ class ClockGuard:
         observed_ms = 0 if self.is_wrong else min(passed_ms, _GAP_BETWEEN_CHECKS_MAX_MS)
         self._jump.advance_confirmation_wait(observed_ms, step_ms, self._jump_wait_max_ms)
         if abs(step_ms) > self.tolerance_ms:
-            self.has_jumped_while_running = True
+            self.has_jumped_while_running = self._has_seen_jump = True
             self.skews.adjust_for_local_jump(step_ms)
             for peer in self.skews:
                 self._update_skew_warning(peer)
         self._expire_skew_measurements()
-        if (
-            self._first_agreed_with_peers_ms is not None
-            and elapsed_ms - self._first_agreed_with_peers_ms >= PEER_JUMP_REPORT_TIMEOUT_MS
+        # After the longest wait, the other nodes have confirmed any jump that this one has missed.
+        if self._has_agreed_with_peers_for(
+            self._jump_wait_max_ms if self.may_have_missed_jump else PEER_JUMP_REPORT_TIMEOUT_MS
         ):
             self._is_jump_size_known = True
         self._update_clock_status()
@@ -237,6 +255,7 @@ class ClockGuard:
         if self.is_wrong or offset_ms > self.tolerance_ms:
             return
         if theirs_ms is None:
+            self.peers_without_jump_size.add(peer)
             self._has_heard_of_jump |= reply.has_jumped_while_running
             self._update_clock_status()
             return
@@ -259,6 +278,10 @@ class ClockGuard:
         """Record that this node has no peers to compare clocks with."""
         if self._first_agreed_with_peers_ms is None:
             self._first_agreed_with_peers_ms = self._last_check_elapsed_ms
+
+    def assume_new_cluster(self) -> None:
+        """Record that so many peers know of no jump that no report is to be expected (rule 5)."""
+        self._is_cluster_new = True
 
     # Probes and restarts ------------------------------------------------------------------------
 
@@ -292,6 +315,7 @@ class ClockGuard:
             jump.size_awaiting_confirmation_ms,
             jump.confirmation_waited_ms,
             self.has_jumped_while_running and self.jump_ms > 0,
+            self.may_have_missed_jump,
         )
 
     def restore_saved_state(self, stored: SavedClockState) -> None:
@@ -307,7 +331,7 @@ class ClockGuard:
         )
         self._jump.advance_confirmation_wait(0, 0, self._jump_wait_max_ms)
         self.has_jumped_while_running = stored.has_jumped_while_running
-        self._is_jump_size_known = True
+        self._is_jump_size_known = not stored.may_have_missed_jump
         self._update_clock_status()
 
     def _set_jump_size(self, jump_ms: int) -> None:
@@ -331,7 +355,15 @@ class ClockGuard:
             self.skewed_peers.pop(peer, None)
 
     def _may_have_jumped_before_start(self, disagreeing_count: int) -> bool:
-        return not self._is_jump_size_known and (self._has_heard_of_jump or disagreeing_count > 0)
+        return (
+            not self._is_jump_size_known
+            and (self._has_heard_of_jump or disagreeing_count > 0)
+            and not self._has_agreed_with_peers_for(PEER_JUMP_REPORT_TIMEOUT_MS)
+        )
+
+    def _has_agreed_with_peers_for(self, duration_ms: int) -> bool:
+        since_ms = self._first_agreed_with_peers_ms
+        return since_ms is not None and self._last_check_elapsed_ms - since_ms >= duration_ms
 
     def _update_clock_status(self) -> None:
         """Recompute ``jump_ms`` and whether the clock is wrong from the latest measurements."""
@@ -344,7 +376,7 @@ class ClockGuard:
             self._first_agreed_with_peers_ms = self._last_check_elapsed_ms
         is_stable = self._first_agreed_with_peers_ms is not None and not self.jump_ms
         was_wrong, self.is_wrong = self.is_wrong, disagreeing > agreeing + is_stable
-        is_suspect = self._may_have_jumped_before_start(disagreeing)
-        self.is_wrong_or_jumped_back = self.is_wrong or self.jump_ms < 0 or is_suspect
+        may_have_jumped = self._may_have_jumped_before_start(disagreeing)
+        self.is_wrong_or_jumped_back = self.is_wrong or self.jump_ms < 0 or may_have_jumped
         if self.is_wrong != was_wrong:
             self.on_is_wrong_change()

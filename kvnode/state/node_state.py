@@ -20,6 +20,9 @@ from kvnode.topology.settings import LifecycleSettings
 
 #: The state that detects clock jumps across restarts (``ClockGuard.state_to_save``).
 _CLOCK_CHECKPOINT_ROW: Final = FixedSizeRowStruct(">qqQ")
+#: The values of ``CLOCK_JUMPED_KEY``.
+_JUMP_SEEN: Final = b""
+_JUMP_UNKNOWN: Final = b"?"
 
 
 class NodeState:
@@ -44,7 +47,7 @@ class NodeState:
         #: (``kvnode.services.membership.lease_manager``, rule 11).
         self.is_layout_unconfirmed = False
         self.clock_guard = ClockGuard(clock, lifecycle)
-        self._is_jump_stored = False
+        self._stored_jump_mark: bytes | None = None
         self.format = ClusterFormat(engine)
         self.incarnations = Incarnations(engine)
         self.region_states = RegionStates(engine, region, regions)
@@ -54,9 +57,11 @@ class NodeState:
         checkpoint = self._engine.get(CLOCK_CHECKPOINT_KEY)
         if checkpoint is not None:
             trusted_ms, jump_ms, waited_ms = _CLOCK_CHECKPOINT_ROW.unpack(checkpoint)
-            self._is_jump_stored = self._engine.get(CLOCK_JUMPED_KEY) is not None
+            self._stored_jump_mark = mark = self._engine.get(CLOCK_JUMPED_KEY)
             self.clock_guard.restore_saved_state(
-                SavedClockState(trusted_ms, jump_ms, waited_ms, self._is_jump_stored)
+                SavedClockState(
+                    trusted_ms, jump_ms, waited_ms, mark == _JUMP_SEEN, mark == _JUMP_UNKNOWN
+                )
             )
         self.incarnations.load_from_disk()
         self.region_states.load_from_disk()
@@ -67,14 +72,15 @@ class NodeState:
         # The remaining space is reserved for deletes. An older checkpoint only delays removals.
         if checkpoint is None or disk_low:
             return False
-        *times_ms, has_jumped = msgspec.structs.astuple(checkpoint)
+        *times_ms, has_jumped, is_unknown = msgspec.structs.astuple(checkpoint)
         self._engine.put(CLOCK_CHECKPOINT_KEY, _CLOCK_CHECKPOINT_ROW.pack(*times_ms))
-        if has_jumped != self._is_jump_stored:
-            if has_jumped:
-                self._engine.put(CLOCK_JUMPED_KEY, b"")
-            else:
+        mark = _JUMP_SEEN if has_jumped else _JUMP_UNKNOWN if is_unknown else None
+        if mark != self._stored_jump_mark:
+            if mark is None:
                 self._engine.delete(CLOCK_JUMPED_KEY)
-            self._is_jump_stored = has_jumped
+            else:
+                self._engine.put(CLOCK_JUMPED_KEY, mark)
+            self._stored_jump_mark = mark
         return True
 
     def put_layout(self, layout: Layout) -> None:

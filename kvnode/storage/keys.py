@@ -64,7 +64,7 @@ LAYOUT_PREFIX: Final = b"k"
 ACCESS_CONTROL_PREFIX: Final = b"u"
 #: The state that detects clock jumps across restarts.
 CLOCK_CHECKPOINT_KEY: Final = b"z"
-#: Present while a forward jump that a running node saw is unconfirmed.
+#: Present while a forward jump that a running node saw is unconfirmed, or one may have been missed.
 CLOCK_JUMPED_KEY: Final = b"Z"
 #: The key ranges whose files may still contain deleted content (``kvnode.replica.erasure_marks``).
 PENDING_ERASURE_PREFIX: Final = b"s"

@@ -179,6 +179,22 @@ def test_node_with_a_new_disk_distrusts_its_clock_until_peers_agree():
     assert not machine.guard.is_in_future(machine.true_ms + HOUR_MS)
     machine.probe(None)
     assert machine.guard.is_in_future(machine.true_ms + HOUR_MS)
+    machine.guard.assume_new_cluster()
     assert machine.guard.jump_size_to_report_ms() is None
     machine.run(PEER_JUMP_REPORT_TIMEOUT_MS)
+    assert machine.guard.jump_size_to_report_ms() == 0
+
+
+@pytest.mark.parametrize("has_heard_of_jump", [False, True])
+def test_new_disk_that_may_have_missed_a_jump_waits_as_long_as_any_jump_would(has_heard_of_jump):
+    machine = Machine(tombstone_retention_s=60)
+    machine.restart(wiped=True)
+    machine.probe(None, has_heard_of_jump)
+    if has_heard_of_jump:
+        machine.guard.assume_new_cluster()
+    machine.run(59_000)
+    assert machine.guard.state_to_save().may_have_missed_jump
+    assert machine.guard.jump_size_to_report_ms() is None
+    assert not machine.guard.is_wrong_or_jumped_back
+    machine.run(1000)
     assert machine.guard.jump_size_to_report_ms() == 0

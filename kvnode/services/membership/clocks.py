@@ -18,6 +18,8 @@ Rules
    only increase. If they were stored while a clock was ahead, they would stay in the future after
    that clock is corrected. So the node moves them back as soon as its clock agrees with its peers'
    clocks and shows that they are in the future.
+5. The cluster counts as new once most nodes of this region, and a node of every other region, have
+   the same time and know of no jump. A large cluster has few connections between regions.
 """
 
 from collections.abc import Iterable
@@ -64,6 +66,8 @@ class ClockSkewMonitor(ServiceBase):
             max(sweep_s, _CHECKPOINT_INTERVAL_MIN_S), _CHECKPOINT_INTERVAL_MAX_S
         )
         self._checkpoint_stored_at_s = -inf
+        #: In the last checkpoint, whether the clock had jumped, and whether it may have.
+        self._stored_flags = False, False
         #: The peers whose clock skew has been logged, so that the warning is not repeated.
         self._peers_with_clock_skew: dict[NodeId, None] = {}
         #: Whether the current jump of this node's clock has been logged.
@@ -73,6 +77,7 @@ class ClockSkewMonitor(ServiceBase):
         guard = self._clock_guard
         if len(self._rings.region_of) == 1:
             guard.trust_clock_without_peers()
+        self._detect_new_cluster()
         guard.check_for_jump()
         if guard.is_wrong:
             self._probe_peer_clocks(
@@ -82,8 +87,8 @@ class ClockSkewMonitor(ServiceBase):
             self._probe_peer_clocks(
                 islice(self._filter_connected(guard.peers_by_measurement_age()), 1)
             )
-        if guard.has_jumped_while_running != self._has_logged_jump:
-            # Store the change now, because after a crash the jump would look like downtime.
+        if (guard.has_jumped_while_running, guard.may_have_missed_jump) != self._stored_flags:
+            # Store the change now, because after a crash a jump would look like downtime.
             self._checkpoint_stored_at_s = -inf
         self._log_clock_jump()
         if self._clock.monotonic_s() >= self._checkpoint_stored_at_s + self._checkpoint_interval_s:
@@ -147,7 +152,24 @@ class ClockSkewMonitor(ServiceBase):
             self._log.warning("gossip.refused", peer=peer, reason=str(error))
             return
         self._clock_guard.record_clock_probe_reply(peer, sent_ms, reply)
+        self._detect_new_cluster()
         self._log_skew(peer)
+
+    def _detect_new_cluster(self) -> None:
+        """Tell the guard if no node is likely to know of an earlier clock jump (rule 5)."""
+        guard = self._clock_guard
+        if not guard.may_have_missed_jump:
+            return
+        new_nodes, is_gone = guard.peers_without_jump_size, self._node_state.region_states.is_gone
+        for region in self._rings.by_region:
+            members = self._rings.nodes_of(region)
+            count = sum(node in new_nodes or node == self._node for node in members)
+            if region == self._region:
+                if 2 * count <= len(members):
+                    return
+            elif not count and not is_gone(region):
+                return
+        guard.assume_new_cluster()
 
     def _on_clock_trust_change(self) -> None:
         self._states.invalidate()
@@ -186,7 +208,8 @@ class ClockSkewMonitor(ServiceBase):
 
     def _store_clock_checkpoint(self) -> None:
         if self._node_state.store_clock_checkpoint(disk_low=self._replica.disk_low):
-            self._checkpoint_stored_at_s = self._clock.monotonic_s()
+            self._checkpoint_stored_at_s, guard = self._clock.monotonic_s(), self._clock_guard
+            self._stored_flags = guard.has_jumped_while_running, guard.may_have_missed_jump
 
     def _rewind_future_timestamps(self) -> None:
         """Correct future timestamps that were stored while a clock was ahead.

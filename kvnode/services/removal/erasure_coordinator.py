@@ -16,7 +16,7 @@ Rules for starting an order
 4. No order is issued after an unconfirmed forward jump of the clock. If the jump were reverted, the
    cutoff would reject all creates of the subject or tenant until that time came. For the same
    reason, a node that was down issues no order until a node that stayed up agrees with its
-   clock, or else all nodes do.
+   clock, or else all nodes do. Nodes on new disks cannot vouch for each other's clocks either.
 5. The replay of an application's receipt issues the original order again, with a new request time,
    because nodes reject expired orders. The id stays, because it is the salt of the digest. A node
    that still has the order has stored no covered content since, so its confirmation still holds.
@@ -299,6 +299,12 @@ class ErasureCoordinator(ServiceBase):
                 f"{unseen[0]} cannot confirm their clocks: start {unseen[0]}, retry in "
                 f"{guard.seconds_until_jump_accepted:,.0f} s, or run `stele clocks --confirm` if "
                 "the time is right"
+            )
+        if guard.may_have_missed_jump and has_peers:
+            raise Unavailable(
+                f"the erasure was not started, because {self._node} has a new disk, and too few "
+                "nodes have confirmed its clock: start any nodes that are down, or run "
+                "`stele clocks --confirm` if the time is right"
             )
         order = ErasureOrder(
             self._context.entropy.random_bytes(ERASURE_ID_BYTES),

@@ -15,9 +15,10 @@ from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecisio
 from kvnode.replica.outbox import Outbox
 from kvnode.replica.partition_states import PartitionStates
 from kvnode.replica.watermarks import Watermarks
+from kvnode.services.membership.clocks import ClockSkewMonitor
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator, Search
 from kvnode.services.removal.sweep import Sweep
-from tests.simulation import test_clocks, test_receipts
+from tests.simulation import test_clocks, test_receipts, test_wiped_clocks
 from tests.simulation.ablations import ablation, instead, played
 from tests.simulation.clocks import HOUR_S
 
@@ -184,6 +185,16 @@ def jump_before_a_restart_counts_as_downtime(self, original, stored):
 @ablation("an hour ahead", _restart_after_a_jump("is cut off"))
 def orders_dated_by_an_unverified_clock(patch):
     patch.setattr(ClockGuard, "is_unverified_after_start", property(lambda _: False))
+
+
+@instead(
+    ClockSkewMonitor,
+    "_detect_new_cluster",
+    "the jump is confirmed",
+    partial(test_wiped_clocks.test_wiped_region_does_not_confirm_a_jump_for_the_others, 0, False),
+)
+def wiped_region_counts_as_a_new_cluster(self):
+    self._clock_guard.assume_new_cluster()
 
 
 @instead(

@@ -1,0 +1,60 @@
+"""Nodes on new disks know of no clock jump, so their agreement must not confirm the time."""
+
+import asyncio
+
+import pytest
+
+from kvnode.clocks.guard import PEER_JUMP_REPORT_TIMEOUT_MS
+from tests.simulation.clocks import HOUR_S, jump
+from tests.simulation.test_clocks import guard_of
+from tests.simulation.test_receipts import complete, create, start, with_erasers
+
+_WAIT_S = PEER_JUMP_REPORT_TIMEOUT_MS / 1000 + 2
+
+
+async def start_region_a_wiped_and_cut_off(cluster, jump_s):
+    await asyncio.sleep(_WAIT_S)
+    cluster.wipe(*cluster.region("a"))
+    jump(cluster, jump_s)
+    cluster.cut_off("a")
+    for name in cluster.region("a"):
+        cluster.nodes[name].start()
+    await asyncio.sleep(_WAIT_S)
+
+
+@with_erasers(regions="ab")
+async def test_wiped_region_issues_no_order_by_its_own_clocks(cluster):
+    await start_region_a_wiped_and_cut_off(cluster, HOUR_S)
+    erasure = start(cluster, "tenant", "a1")
+    await asyncio.sleep(6)
+    assert not cluster.erasers.receipts.orders, "the cutoff is an hour ahead"
+    assert "stele clocks --confirm" in str(erasure.status)
+    jump(cluster, -HOUR_S)
+    await cluster.heal()
+    await complete(cluster, erasure)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@with_erasers(regions="ab")
+async def test_wiped_region_does_not_confirm_a_jump_for_the_others(cluster, restarts):
+    await create(cluster, "b1", "brief", ttl_s=600, write=3)
+    await start_region_a_wiped_and_cut_off(cluster, HOUR_S)
+    for name in cluster.region("a") if restarts else ():
+        cluster.kill(name)
+        cluster.nodes[name].start()
+    cluster.loop.network.heal_all()
+    await asyncio.sleep(_WAIT_S)
+    unaware = [name for name in cluster.nodes if not guard_of(cluster, name).jump_ms]
+    assert not unaware, "the jump is confirmed"
+    jump(cluster, -HOUR_S)
+
+
+@with_erasers(regions="ab")
+async def test_operator_can_confirm_the_time_of_a_wiped_region(cluster):
+    await start_region_a_wiped_and_cut_off(cluster, 0)
+    node = cluster.nodes["a2"]
+    await cluster.loop.spawn(node.process, node.serving.clocks.accept_current_time())
+    erasure = start(cluster, "tenant", "a1")
+    await cluster.until(lambda: cluster.erasers.receipts.orders, 10.0, "no order was issued")
+    await cluster.heal()
+    await complete(cluster, erasure)

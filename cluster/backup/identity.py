@@ -45,7 +45,7 @@ def loses_tenants(backup: Backup, cluster_info: BackupClusterInfo) -> bool:
 
 def count_identity_losses(backup: Backup, cluster_info: BackupClusterInfo) -> IdentityLosses:
     """Count what a restore into a cluster would lose. Reads the backup only if it has to."""
-    losses, now_ms = IdentityLosses(), cluster_info.now_ms
+    losses, now_ms = IdentityLosses(), cluster_info.confirmed_now_ms
     has_other_id = backup.manifest.cluster_id != cluster_info.cluster_id
     has_other_secret = backup.manifest.secret_id != cluster_info.secret_id
     may_lose_tenants = loses_tenants(backup, cluster_info)
@@ -78,7 +78,7 @@ def count_export_identity_losses(
     """Count what a load of an export with ids into a cluster would lose."""
     losses = ExportIdentityLosses()
     for record, cluster_id, secret_id in lines:
-        if not is_live_document(record, cluster_info.now_ms):
+        if not is_live_document(record, cluster_info.confirmed_now_ms):
             continue
         has_other_id = cluster_id not in ("", cluster_info.cluster_id)
         has_other_secret = secret_id not in ("", cluster_info.secret_id)

@@ -12,7 +12,6 @@ import http.client
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from functools import partial
-from statistics import median_low
 from typing import Final, TypeVar
 
 import msgspec
@@ -31,6 +30,7 @@ from kvnode.views.backup import (
     RestoreResult,
     common_configuration,
     merge_token_and_quota_entries,
+    with_common_time,
 )
 from kvnode.views.routes import Request
 
@@ -64,16 +64,12 @@ class BackupClient(AbstractContextManager["BackupClient"]):
             *(info.token_and_quota_entries for info in responses.received.values())
         )
         reports = responses.received.values()
-        now_ms = median_low(info.now_ms for info in reports)
-        #: The cluster's identity, limits and time. The time is the median of the nodes' clocks, so
-        #: that one wrong clock cannot cause unexpired documents to be removed from the backup.
+        #: The cluster's identity, limits and time.
         self.cluster_info = replace(
-            next(iter(reports)),
+            with_common_time(next(iter(reports)), reports),
             token_and_quota_entries=access,
             configuration=common_configuration(reports),
             knows_a_backup=any(info.knows_a_backup for info in reports),
-            now_ms=now_ms,
-            clock_jump_ms=now_ms - median_low(info.confirmed_now_ms for info in reports),
             record_version=max(info.record_version for info in reports),
             retention_ms=max(info.retention_ms for info in reports),
         )

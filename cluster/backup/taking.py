@@ -8,7 +8,7 @@ Rules
    on a replica or in a hint. The start time is recorded before any record is read. A document that
    is deleted during the run may be missed, along with its tombstone. So the start time must not be
    later than the timestamp of such a delete, which a node assigns. The run therefore uses the
-   earlier of this host's time and the nodes' time.
+   earlier of this host's time and the nodes' time, without a jump that may yet be reverted.
 2. Several groups are read concurrently, from different nodes. They are written in order.
 3. The layer lists the partitions that may be incomplete (``cluster.backup.comparing``).
 4. Each part (a data file and its index) is added to the manifest as soon as it is durable. The
@@ -148,7 +148,8 @@ async def take_backup(
             write_manifest(storage, replace(before, layers=[*before.layers, layer]))
 
         is_first = not before.files()
-        layer = BackupLayer(started_ms, 0, erasure_applied=is_first)
+        complete_to_ms = min(started_ms, nodes.cluster_info.likely_now_ms)
+        layer = BackupLayer(complete_to_ms, 0, erasure_applied=is_first)
         writer = LayerWriter(storage, _new_layer_name(before, started_ms), layer, commit_part)
         with writer:
             await _read_all_partitions(nodes, index, writer, report)

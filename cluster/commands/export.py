@@ -150,11 +150,10 @@ def export(
             "--format text writes one file per document. Pass a new directory instead of -."
         )
     selection = _parse_selection(tenants or [], subjects or [])
-    at_ms = now_ms()
     # Standard output may carry the documents, so messages go to standard error.
     call.console = create_console(stderr=True)
     counts = _ExportCounts()
-    with _open_records(call, source, selection) as (origin, records, warn_of_gaps):
+    with _open_records(call, source, selection) as (origin, at_ms, records, warn_of_gaps):
         if selection.tenant and origin.secure is False:
             raise UsageError("the cluster is not secure, so it has no tenants. Omit --tenant.")
         subject_hash = selection.hash_subject(origin, lambda: call.cluster)
@@ -239,18 +238,30 @@ def _export_format_from_file_extension(target: Path) -> ExportFormat:
 @contextmanager
 def _open_records(
     call: Invocation, source: str | None, selection: Selection
-) -> Iterator[tuple[Origin, Iterable[BackupLine], Callable[[], bool]]]:
-    """Yield the origin, records that include the selected ones, and a check for gaps in them."""
-    if source is None and selection.subject is not None:
+) -> Iterator[tuple[Origin, int, Iterable[BackupLine], Callable[[], bool]]]:
+    """Yield the origin, the time, records that include the selected ones, and a check for gaps.
+
+    The time decides which documents have expired. It is this host's only if no cluster is read.
+    """
+    at_ms = now_ms()
+    if source is None:
         with BackupClient(call.cluster) as nodes:
             info = nodes.cluster_info
-            origin = Origin(info.cluster_id, info.secret_id, info.secure)
-            yield origin, selection.fetch_subject(nodes, call.cluster), lambda: False
-        return
+            at_ms = info.now_ms
+            if jump_s := (at_ms - info.likely_now_ms) // 1000:
+                selection.warnings.append(
+                    "documents with a TTL may be missing, because the clocks have jumped ahead by "
+                    f"{jump_s:,} s. Correct the clocks, or run `stele clocks --confirm` if the "
+                    "time is right. Then export again."
+                )
+            if selection.subject is not None:
+                origin = Origin(info.cluster_id, info.secret_id, info.secure)
+                yield origin, at_ms, selection.fetch_subject(nodes, call.cluster), lambda: False
+                return
     with _open_given_or_temporary_backup(call, source) as backup:
         layers = backup.manifest.newest_layer_of_each_kind
         warn_of_gaps = partial(warn_if_incomplete, layers, call.console)
-        yield Origin.of_backup(backup.manifest), backup.newest_records(), warn_of_gaps
+        yield Origin.of_backup(backup.manifest), at_ms, backup.newest_records(), warn_of_gaps
 
 
 @contextmanager

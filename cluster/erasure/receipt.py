@@ -45,6 +45,8 @@ class Target(msgspec.Struct, kw_only=True):
     missing_ok: bool = False
     #: Documents that were created after this Unix time are not erased.
     created_until_ms: Annotated[int, msgspec.Meta(ge=0, le=1 << 47)] | None = None
+    #: Whether that cutoff is from a clock that may have been ahead, and has not been applied yet.
+    is_cutoff_provisional: bool = False
     #: The target's documents of any date that the nodes still have. None if that is unknown.
     remaining: int | None = None
 
@@ -60,13 +62,14 @@ class Target(msgspec.Struct, kw_only=True):
     def add_cutoff(self, at_ms: int | None) -> None:
         """Record the cutoff that the cluster has applied, unless an earlier run has fixed one.
 
-        A run that failed before any result has only one node's time as its cutoff. If that clock
-        was ahead, keeping it would make every replay erase later documents too.
+        A provisional cutoff in the future would make every replay erase later documents too. Any
+        other cutoff stays, because the clocks of this run may be slow.
         """
         if self.created_until_ms is None:
             self.created_until_ms = at_ms
-        elif at_ms and self.previous_result is None:
+        elif at_ms and self.is_cutoff_provisional:
             self.created_until_ms = min(self.created_until_ms, at_ms)
+            self.is_cutoff_provisional = False
 
     def add_result(self, result: ErasureResult | None) -> None:
         if self.previous_result == "not_found" and result == "already_erased":

@@ -14,7 +14,8 @@ value wins.
 """
 
 import base64
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from statistics import median_low
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -177,13 +178,38 @@ class BackupClusterInfo(msgspec.Struct, frozen=True):
     configuration: ClusterConfiguration | None = None
     #: Whether a complete backup run, or a restore, was recorded in the cluster.
     knows_a_backup: bool = False
-    #: The clock's unconfirmed forward jump; 0 from older releases.
+    #: The clock's unconfirmed jump, which includes downtime; 0 from older releases.
     clock_jump_ms: int = 0
+    #: Whether the clock may be wrong for another reason than downtime.
+    is_clock_suspect: bool = False
 
     @property
     def confirmed_now_ms(self) -> int:
         """A time that has certainly passed. Only this may end a document, as on the nodes."""
-        return self.now_ms - self.clock_jump_ms
+        return self.now_ms - max(0, self.clock_jump_ms)
+
+    @property
+    def latest_possible_now_ms(self) -> int:
+        """The time without an unconfirmed backward jump, as the node dates an erasure."""
+        return self.now_ms - min(0, self.clock_jump_ms)
+
+    @property
+    def likely_now_ms(self) -> int:
+        """The time without a suspect forward jump. Downtime is assumed to be real."""
+        return self.confirmed_now_ms if self.is_clock_suspect else self.now_ms
+
+
+def with_common_time(
+    info: BackupClusterInfo, infos: Collection[BackupClusterInfo]
+) -> BackupClusterInfo:
+    """Return ``info`` with the median of the nodes' times, which one wrong clock cannot move."""
+    now_ms = median_low(report.now_ms for report in infos)
+    return msgspec.structs.replace(
+        info,
+        now_ms=now_ms,
+        clock_jump_ms=now_ms - median_low(report.confirmed_now_ms for report in infos),
+        is_clock_suspect=any(report.is_clock_suspect for report in infos),
+    )
 
 
 def common_configuration(infos: Iterable[BackupClusterInfo]) -> ClusterConfiguration | None:

@@ -6,12 +6,10 @@ that started it, so the driver needs no thread and the run stays deterministic.
 
 import asyncio
 from contextlib import contextmanager
-from statistics import median_low
 from types import SimpleNamespace
 
 import pytest
 from greenlet import getcurrent, greenlet
-from msgspec.structs import replace
 
 from cluster.backup import restoring, taking
 from cluster.backup.nodes import NodeFailed
@@ -19,6 +17,7 @@ from cluster.backup.storage import BackupError
 from cluster.erasure import driver
 from kvnode.admin.reports import report_backup_info
 from kvnode.errors import AdminRequestRefused, StoreError
+from kvnode.views.backup import with_common_time
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import ignore_late_answer
 
@@ -97,7 +96,7 @@ class SimNodes:
         reports = [report_backup_info(one.serving) for one in cluster.alive() if one.documents]
         if not reports:
             raise BackupError("no node responds")
-        self.cluster_info = replace(reports[0], now_ms=median_low(one.now_ms for one in reports))
+        self.cluster_info = with_common_time(reports[0], reports)
 
     def available_nodes(self):
         return [machine.name for machine in self._cluster.alive()]

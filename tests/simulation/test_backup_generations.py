@@ -28,6 +28,7 @@ from tests.simulation.cluster import settings_of
 from tests.simulation.commands import SimNodes
 from tests.simulation.run import each_seed, simulate, simulated
 from tests.simulation.test_backup import backed_up, states
+from tests.simulation.test_lifecycle import ending, purged
 from tests.simulation.test_restore import restore
 
 _RETENTION_S = 3600.0
@@ -325,3 +326,40 @@ def test_backup_during_a_clock_jump_ends_no_live_document(is_first, tmp_path):
             assert {machine.stored(key.id) for machine in cluster.alive()} == {key.record}
 
     simulate(scenario, 0, SETTINGS)
+
+
+def test_backup_during_a_clock_jump_does_not_undo_a_later_delete(tmp_path):
+    """The backup would otherwise claim to have all deletes up to a time in the future."""
+
+    async def scenario(cluster):
+        await asyncio.sleep(_REPAIRS_AT_START_S)
+        created = await cluster.create("a1", "deleted later", write=3)
+        jump(cluster, 86_400)
+        await asyncio.sleep(3.0)
+        await backed_up(cluster, tmp_path)
+        jump(cluster, -86_400)
+        await asyncio.sleep(3.0)
+        await cluster.delete("a1", created.document_id, write=3)
+        await purged(cluster, created.document_id)
+        restored = await restore(cluster, open_backup(tmp_path))
+        assert (restored.restored, restored.skipped_as_possibly_deleted) == (0, 1)
+
+    simulate(scenario, 0, ending())
+
+
+def test_restore_during_a_clock_jump_stores_the_documents_that_seem_expired(tmp_path):
+    async def back_up(cluster):
+        await Key(cluster, "brief").create(ttl_s=600)
+        await backed_up(cluster, tmp_path)
+
+    async def restore_ahead(cluster):
+        await asyncio.sleep(_REPAIRS_AT_START_S)
+        jump(cluster, 86_400)
+        await asyncio.sleep(3.0)
+        await restore(cluster, open_backup(tmp_path))
+        jump(cluster, -86_400)
+        await asyncio.sleep(3.0)
+        assert all(machine.stored(Key(cluster, "brief").id).create for machine in cluster.alive())
+
+    simulate(back_up, 0, SETTINGS)
+    simulate(restore_ahead, 0, SETTINGS)

@@ -6,7 +6,6 @@ import os
 import shutil
 import subprocess
 import time
-from types import SimpleNamespace
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -30,7 +29,7 @@ from cluster.loading.formats import InputFormat, InputOptions
 from kvnode.config.encodings import UnreadableFileError
 from kvnode.topology.ids import format_document_id
 from kvnode.views import routes
-from kvnode.views.backup import LAST_BACKUP_TIME_KEY, BackupLine, RestoreResult
+from kvnode.views.backup import LAST_BACKUP_TIME_KEY, BackupClusterInfo, BackupLine, RestoreResult
 from tests.support.admin import fake_admin_api
 from tests.support.backups import write_backup
 from tests.support.records import document_ids
@@ -163,9 +162,7 @@ def brought(monkeypatch):
 
     def first_answer(node, ask):
         if ask.route is routes.BACKUP_INFO:
-            return SimpleNamespace(
-                secret_id="", cluster_id="5e" * 16, record_version=1, now_ms=0, rotations=0
-            )
+            return BackupClusterInfo("a1", "a", "5e" * 16, 1, 1, 1, 0, {}, "", 0)
         if ask.body[0][0] != LAST_BACKUP_TIME_KEY:
             told.append(ask.body)
         return None

@@ -2,9 +2,11 @@
 
 import json
 from types import SimpleNamespace
+from unittest.mock import Mock
 from uuid import UUID
 
 import pytest
+from msgspec.structs import replace
 from typer.testing import CliRunner
 
 from cluster.__main__ import build_app
@@ -15,6 +17,7 @@ from cluster.errors import CommandError, Interrupted, UsageError
 from cluster.planner import plan_cluster
 from kvnode.config.template import render_cluster_file
 from kvnode.topology.ids import format_document_id, id_from_idempotency_key
+from kvnode.views.backup import BackupClusterInfo
 from kvnode.views.erasure import (
     ErasedDocument,
     ErasedDocuments,
@@ -24,6 +27,7 @@ from kvnode.views.erasure import (
 )
 
 CLUSTER_ID = "ab" * 16
+HOUR_MS = 3_600_000
 NOW_MS = 1_800_000_000_000
 IDS = [str(UUID(int=number)) for number in range(1201)]
 
@@ -98,8 +102,8 @@ def fake(tmp_path, monkeypatch):
     (tmp_path / "cluster.toml").write_text(render_cluster_file(settings))
     fake = FakeCluster(tmp_path)
 
-    info = {"node": "a2", "cluster_id": CLUSTER_ID, "secret_id": "secret", "now_ms": NOW_MS}
-    fake.fetch_cluster_info = lambda: SimpleNamespace(**info)
+    info = BackupClusterInfo("a2", "a", CLUSTER_ID, 1, 1, 1, 0, {}, "secret", NOW_MS)
+    fake.fetch_cluster_info = lambda: info
     monkeypatch.setattr(driver, "ErasureClient", lambda _: fake)
     clock = SimpleNamespace(sleep=fake.sleep, monotonic=lambda: fake.now_s)
     monkeypatch.setattr(driver, "time", clock)
@@ -313,11 +317,43 @@ def test_receipts_do_not_let_their_readers_compute_the_id_of_a_guessed_key(fake)
         assert CLUSTER_ID[:13] not in printed
 
 
-@pytest.mark.parametrize("target", [("--subject", "user:42"), (IDS[0],)])
-def test_replay_replaces_the_future_cutoff_of_a_run_that_had_no_result(fake, target):
-    receipt = fake.receipt(*target)
-    [failed] = receipt["subjects"] or receipt["documents"]
-    failed |= {"result": None, "created_until_ms": NOW_MS + 18_000_000}
-    replayed = fake.replay(receipt)
-    [target] = replayed["subjects"] or replayed["documents"]
-    assert NOW_MS <= target["created_until_ms"] <= NOW_MS + 2
+def failed_receipt(fake, monkeypatch, target, ahead_ms, **clock):
+    """Return the receipt of a run that was rejected while the clocks were ``ahead_ms`` ahead."""
+    info = replace(fake.fetch_cluster_info(), now_ms=NOW_MS + ahead_ms, **clock)
+    with monkeypatch.context() as patch:
+        patch.setattr(fake, "fetch_cluster_info", lambda: info)
+        for method in ("order_erasure", "erase_documents"):
+            patch.setattr(fake, method, Mock(side_effect=CommandError("rejected")))
+        return fake.receipt(*target)
+
+
+def cutoff_of(receipt):
+    [target] = receipt["subjects"] or receipt["documents"]
+    return target["created_until_ms"]
+
+
+each_target = pytest.mark.parametrize("target", [("--subject", "user:42"), (IDS[0],)])
+
+
+@each_target
+@pytest.mark.parametrize("clock", [{"clock_jump_ms": HOUR_MS}, {"is_clock_suspect": True}])
+def test_replay_replaces_a_cutoff_from_a_clock_that_was_ahead(fake, monkeypatch, target, clock):
+    replayed = fake.replay(failed_receipt(fake, monkeypatch, target, HOUR_MS, **clock))
+    assert NOW_MS <= cutoff_of(replayed) <= NOW_MS + 2
+
+
+@each_target
+def test_replay_on_slow_clocks_keeps_the_cutoff(fake, monkeypatch, target):
+    replayed = fake.replay(failed_receipt(fake, monkeypatch, target, HOUR_MS))
+    assert cutoff_of(replayed) == NOW_MS + HOUR_MS
+
+
+def test_replay_on_slow_clocks_keeps_the_cutoff_of_release_0_2(fake):
+    old = {"cluster_id": CLUSTER_ID, "id": IDS[0], "tenant": "", "erased_at_ms": NOW_MS + HOUR_MS}
+    assert cutoff_of(fake.replay(old)) == NOW_MS + HOUR_MS
+
+
+@each_target
+def test_failed_run_takes_no_cutoff_from_a_clock_that_has_jumped_back(fake, monkeypatch, target):
+    receipt = failed_receipt(fake, monkeypatch, target, -HOUR_MS, clock_jump_ms=-HOUR_MS)
+    assert cutoff_of(receipt) == NOW_MS

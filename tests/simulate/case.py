@@ -8,6 +8,7 @@ Rules
    invariant.
 """
 
+import platform
 import signal
 import time
 import traceback
@@ -123,5 +124,6 @@ def _failure(case, plan, error):
         said = [f"{type(error).__name__}: {error}", *getattr(error, "__notes__", [])]
     else:
         said = [line.rstrip() for line in traceback.format_exception(error)]
+    said.append(f"Python {platform.python_version()}; replay the case with this version")
     lines = [f"{case} FAILED", *said, "fault plan:", faults, f"replay: {REPLAY} {case}"]
     return Failure(broken, tuple(fault.name for fault in plan.faults), "\n".join(lines))

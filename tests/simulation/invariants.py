@@ -244,8 +244,7 @@ class DiskWatch:
 
     def _gives_way(self, disk, document_id, before, after):
         """Whether a returning replica replaces its record of a key with that of another owner."""
-        state = disk.values.get(purge_state_key(partition_of(document_id, self._rings.partitions)))
-        if not (is_derived_from_key(document_id) and state and decode_purge_state(state).fenced):
+        if not (is_derived_from_key(document_id) and self._is_fenced(disk, document_id)):
             return False
         old, new = readable(document_id, before), readable(document_id, after)
         if None in (old, new) or merge(new, old) is new or old.created_at_ms == new.created_at_ms:
@@ -301,7 +300,7 @@ class DiskWatch:
                     what = f"{disk.name} removed {describe(old)} before its deadline"
                     self._violated("I30", what, document_id)
                 self._purged(disk, document_id)
-            elif not (self._expired(disk, old) or self._skips_quarantine(document_id, old)):
+            elif not (self._expired(disk, old) or self._skips_quarantine(disk, document_id, old)):
                 self._violated("I5", f"{disk.name} lost its record {describe(old)}", document_id)
             return
         owners = (*self._owners(document_id), *self._owners_by(disk, document_id))
@@ -432,9 +431,17 @@ class DiskWatch:
         is_live = record is not None and record.tombstone is None
         return is_live and self.receipts is not None and self.receipts.may_erase(record.create)
 
-    def _skips_quarantine(self, document_id, record):
-        """Whether a record is a stale copy of a purged document, which an order forbids to keep."""
-        return document_id in self._ever_purged and self._is_ordered_erased(record)
+    def _skips_quarantine(self, disk, document_id, record):
+        """Whether a record may be a stale copy, and an order forbids to keep it in quarantine.
+
+        A fenced replica cannot tell a purged document from one that the others never had.
+        """
+        may_be_stale = document_id in self._ever_purged or self._is_fenced(disk, document_id)
+        return may_be_stale and self._is_ordered_erased(record)
+
+    def _is_fenced(self, disk, document_id):
+        state = disk.values.get(purge_state_key(partition_of(document_id, self._rings.partitions)))
+        return state is not None and decode_purge_state(state).fenced
 
     def _expired(self, disk, record):
         expires_at_ms = record.create.expires_at_ms if record.create is not None else 0

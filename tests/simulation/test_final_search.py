@@ -9,7 +9,9 @@ from kvnode.admin import health
 from kvnode.admin.recovery import recover_deleted_document
 from kvnode.errors import AdminRequestRefused, Unavailable
 from kvnode.rpc.operations import Op
-from kvnode.topology.ids import format_document_id, parse_document_id
+from kvnode.services.removal.order_execution import OrderExecutor
+from kvnode.services.service import RunOutcome
+from kvnode.topology.ids import format_document_id, parse_document_id, partition_of
 from kvnode.views.erasure import DocumentToErase
 from kvnode.views.formatting import format_iso_time
 from tests.simulation import test_erasure_orders as orders
@@ -247,3 +249,28 @@ async def test_erasing_a_generation_spares_the_copy_of_a_later_one(cluster):
     (report,) = await orders.erase_page(cluster, "a1", 0, [selector])
     assert (report.recovered_copies, report.remaining) == ([earlier], 2)
     assert cluster.nodes[cluster.owners(later)[0]].stored(later).create is not None
+
+
+@with_erasers(regions="ab", tombstone_retention_s=8, purge_bucket_s=1, sweep_interval_s=1)
+async def test_returning_region_does_not_quarantine_a_document_that_an_order_covers(cluster):
+    await asyncio.sleep(3)
+    cluster.cut_off("b")
+    created = await create(cluster, "b1", "only in region b", key="k", write=3)
+    say(cluster, "a1", "b", gone=True)
+    await asyncio.sleep(3)
+    # The purge of this tombstone makes every older document of the partition suspect.
+    key = next(cluster.keys_in(partition_of(created.document_id, cluster.rings.partitions)))
+    other = await create(cluster, "a1", "purged", "bob", key=key, write=3)
+    await cluster.delete("a1", other.document_id, write=3)
+    start(cluster, "subject", "a1", tenant="", is_polled=False)
+    await cluster.until(lambda: not cluster.nodes["a1"].stored(other.document_id), 60, "no purge")
+    with pytest.MonkeyPatch.context() as patch:
+        # The rebuild meets the document before the order's search does.
+        patch.setattr(OrderExecutor, "run_once", lambda _: asyncio.sleep(1, RunOutcome.IDLE))
+        cluster.loop.network.heal_all()
+        say(cluster, "a1", "b", gone=False)
+        await asyncio.sleep(10)
+    assert not any(node.stored(created.document_id) for node in cluster.alive())
+    assert not list(
+        cluster.erasers.receipts.copies(cluster.erasers.all[0].documents, in_files=False)
+    )

@@ -357,3 +357,16 @@ def test_replay_on_slow_clocks_keeps_the_cutoff_of_release_0_2(fake):
 def test_failed_run_takes_no_cutoff_from_a_clock_that_has_jumped_back(fake, monkeypatch, target):
     receipt = failed_receipt(fake, monkeypatch, target, -HOUR_MS, clock_jump_ms=-HOUR_MS)
     assert cutoff_of(receipt) == NOW_MS
+
+
+def test_replay_cannot_take_the_next_document_of_a_missing_key_for_an_earlier_one(fake):
+    """A node adds its tolerance to the cutoff, and the next document's clock may be that slow."""
+    receipt = fake.receipt("--key", "unknown")
+    assert cutoff_of(receipt) == NOW_MS - 2 * 5000
+    assert cutoff_of(fake.replay(receipt)) == cutoff_of(receipt)
+
+
+def test_failed_run_names_no_generation_for_a_missing_key(fake, monkeypatch):
+    missing = ErasedDocuments("", NOW_MS, [ErasedDocument(key_id("unknown"), "", "not_found", 0)])
+    monkeypatch.setattr(fake, "erase_documents", Mock(side_effect=[missing, CommandError("no")]))
+    assert fake.receipt("--key", "unknown")["documents"][0]["generation"] is None

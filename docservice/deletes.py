@@ -224,7 +224,7 @@ class Deletes:
             entry = None
         if entry is not None:
             self._sessions.raise_if_finally_deleted(document_id, entry)
-            if entry.may_hide_unexpired_document(self._wall_ms()):
+            if entry.may_hide_unexpired_document(self._wall_ms() - self._clock_skew_ms):
                 # The take would erase that document without returning it. The read raises instead.
                 everywhere = self._strict_majority(
                     ReadOptions(1, False, quorum_in_each_region=True)

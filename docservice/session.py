@@ -108,9 +108,10 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
         seen_create = self.seen_version
         return seen_create is not None and not seen_create.is_satisfied_by(record)
 
-    def may_hide_unexpired_document(self, now_ms: int) -> bool:
-        """Return whether a clock that was ahead may have shown the client a document as expired."""
-        return self.deleted and 1000 * self.observed_at_s > now_ms
+    def may_hide_unexpired_document(self, slowest_now_ms: int) -> bool:
+        """Return whether a faster clock may have shown the client a document as expired."""
+        # The time of the observation was rounded down.
+        return self.deleted and 1000 * (self.observed_at_s + 1) > slowest_now_ms
 
     def saw_deletion_of(self, create: Create) -> bool:
         """Return whether a read must hide ``create``, because the client has seen it deleted.

@@ -214,7 +214,8 @@ class _Key:
             # A region that has not received the document takes the put for the key's first use.
             if later.generation > document.generation or later in self._rivals(document, at_s)
             if later.generation >= document.generation and later.stored_s <= at_s
-            if later.created_s + self.bounds.clock_error_s >= document.expires_s
+            # One clock has dated the put, and another has judged the expiry.
+            if later.created_s + 2 * self.bounds.clock_error_s >= document.expires_s
             for op in later.origins
         )
 

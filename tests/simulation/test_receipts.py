@@ -151,6 +151,25 @@ async def test_restart_does_not_hide_a_clock_jump_from_an_erasure(cluster, how):
 
 
 @with_erasers()
+async def test_cut_off_node_that_starts_with_a_slow_clock_issues_no_order(cluster):
+    """Its last trusted time precedes the documents from its downtime."""
+    await asyncio.sleep(10)
+    await cluster.lose("a1")
+    await asyncio.sleep(10)
+    await create(cluster, "a2", "earlier", write=2)
+    jump(cluster, -HOUR_S, "a1")
+    cluster.cut_off("a1")
+    cluster.nodes["a1"].start()
+    await asyncio.sleep(1)
+    erasure = start(cluster, "tenant", "a1")
+    await asyncio.sleep(6)
+    assert not cluster.erasers.receipts.orders, "the cutoff is too early"
+    jump(cluster, HOUR_S, "a1")
+    await cluster.heal()
+    await complete(cluster, erasure)
+
+
+@with_erasers()
 async def test_nodes_that_restart_with_fast_clocks_do_not_outvote_a_running_node(cluster):
     await asyncio.sleep(10)
     cluster.kill("a1", "a2")

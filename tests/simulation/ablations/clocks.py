@@ -182,7 +182,10 @@ def jump_before_a_restart_counts_as_downtime(self, original, stored):
     original(self, replace(stored, has_jumped_while_running=False))
 
 
-@ablation("an hour ahead", _restart_after_a_jump("is cut off"))
+@ablation(
+    "the cutoff is too early",
+    partial(test_receipts.test_cut_off_node_that_starts_with_a_slow_clock_issues_no_order, 0),
+)
 def orders_dated_by_an_unverified_clock(patch):
     patch.setattr(ClockGuard, "is_unverified_after_start", property(lambda _: False))
 

@@ -54,7 +54,7 @@ class BackupLayer(msgspec.Struct, frozen=True):
     """One increment of a backup: the changes that one run added, or several runs if merged."""
 
     #: The start time of the run. This layer and the earlier layers together have every write that
-    #: was acknowledged before this time, except in the ``doubtful`` partitions.
+    #: was acknowledged before this time, except in the ``doubtful`` partitions or after a loss.
     complete_to_ms: int
     finished_ms: int
     #: Older releases also wrote "deletions" layers, which have only tombstones without content.
@@ -70,6 +70,15 @@ class BackupLayer(msgspec.Struct, frozen=True):
     lost: int = 0
     #: Whether the content that this layer makes obsolete was removed from the earlier layers.
     erasure_applied: bool = False
+    #: Set if the cluster had lost data: the time up to which the earlier layers were complete. The
+    #: cluster may also have lost later writes, erasures among them, that no run has read.
+    complete_before_loss_ms: int | None = None
+
+    @property
+    def has_all_writes_to_ms(self) -> int:
+        """``complete_to_ms``, or the earlier time that holds if the cluster had lost data."""
+        before_loss_ms = self.complete_before_loss_ms
+        return self.complete_to_ms if before_loss_ms is None else before_loss_ms
 
     @property
     def is_complete(self) -> bool:
@@ -112,7 +121,7 @@ class Manifest(msgspec.Struct, frozen=True):
         complete = [
             layer for layer in self.layers if layer.kind == "records" and not layer.doubtful
         ]
-        return max((layer.complete_to_ms for layer in complete), default=0)
+        return max((layer.has_all_writes_to_ms for layer in complete), default=0)
 
     @property
     def newest_layer_of_each_kind(self) -> list[BackupLayer]:

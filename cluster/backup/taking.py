@@ -21,6 +21,8 @@ Rules
    all that is left of a backup that was deleted by mistake.
 7. A run fails if a file of the manifest is missing (``cluster.backup.integrity``). It checks that
    before it deletes files, and again before it reports success.
+8. A run on a cluster that has lost data does not advance the time up to which the backup is
+   complete. The operator uses that time to decide which erasures and revocations to repeat.
 """
 
 import asyncio
@@ -142,9 +144,14 @@ async def take_backup(
 
         writer: LayerWriter
 
+        def note_loss(layer: BackupLayer) -> BackupLayer:
+            if layer.lost or not may_replace_configuration(before, layer, nodes.cluster_info):
+                return replace(layer, complete_before_loss_ms=before.complete_to_ms)
+            return layer
+
         def commit_part() -> None:
             unread = range(writer.next_partition, before.partitions)
-            layer = replace(writer.layer, doubtful=[*writer.layer.doubtful, *unread])
+            layer = replace(note_loss(writer.layer), doubtful=[*writer.layer.doubtful, *unread])
             write_manifest(storage, replace(before, layers=[*before.layers, layer]))
 
         is_first = not before.files()
@@ -153,7 +160,7 @@ async def take_backup(
         writer = LayerWriter(storage, _new_layer_name(before, started_ms), layer, commit_part)
         with writer:
             await _read_all_partitions(nodes, index, writer, report)
-        layer = replace(writer.layer, finished_ms=now_ms())
+        layer = replace(note_loss(writer.layer), finished_ms=now_ms())
         info = nodes.cluster_info
         is_kept = not may_replace_configuration(before, layer, info)
         if not is_kept:

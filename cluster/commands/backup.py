@@ -176,7 +176,7 @@ def _print_result(call: Invocation, result: BackupRunResult, target: str, starte
     value = {
         "target": target,
         "kind": layer.kind,
-        "complete_to_ms": layer.complete_to_ms,
+        "complete_to_ms": layer.has_all_writes_to_ms,
         "records": result.written_record_count,
         "bytes": result.size_bytes,
         "seconds": round(seconds, 3),
@@ -195,8 +195,8 @@ def _print_result(call: Invocation, result: BackupRunResult, target: str, starte
         f"{seconds:.1f} s, {rate:,.0f}/s",
         f"{target} has {format_count(manifest.documents, 'document')}",
     ]
-    if not layer.doubtful:
-        lines.append(f"and all writes from before {format_time(layer.complete_to_ms)} UTC")
+    if layer.has_all_writes_to_ms and not layer.doubtful:
+        lines.append(f"and all writes from before {format_time(layer.has_all_writes_to_ms)} UTC")
     if result.erased_record_count:
         erased = format_count(result.erased_record_count, "record")
         where = ", but only from its current files" * bool(result.retained_copies.problems)
@@ -208,21 +208,27 @@ def _print_result(call: Invocation, result: BackupRunResult, target: str, starte
     if layer.lost:
         print_stderr(
             f"stele: the cluster lacks {format_count(layer.lost, 'document')} that nobody deleted. "
-            "Its disks may have been restored from old copies. The backup keeps all missing "
-            f"documents; restore them with `stele restore {_shell_quote_path_or_url(target)}`."
+            "Its disks may have been lost, or restored from old copies. The backup keeps all "
+            "missing documents."
         )
     if result.has_kept_configuration:
         print_stderr(
             "stele: the backup keeps its earlier settings and members, because the cluster seems "
-            f"to have lost its disks. Run `stele restore {_shell_quote_path_or_url(target)}`."
+            "to have lost its disks."
         )
+    if layer.lost or result.has_kept_configuration:
+        print_stderr(f"stele: {_restore_advice(call, target)}.")
     if incomplete or layer.lost or result.has_kept_configuration:
         raise typer.Exit(EXIT_DEGRADED)
 
 
-def _shell_quote_path_or_url(location: str) -> str:
-    """Quote a backup's path or URL for use in a shell command."""
-    return shlex.quote(location) if is_url(location) else quote_path(Path(location))
+def _restore_advice(call: Invocation, location: str) -> str:
+    """Tell the operator of a cluster that has lost data how to restore it from a backup."""
+    quoted = shlex.quote(location) if is_url(location) else quote_path(Path(location))
+    # Rewriting would collapse the spaces in a path.
+    command = call.var.rewrite_command("stele restore BACKUP")
+    command = command.replace(" restore BACKUP", f" restore {quoted}", 1)
+    return f"run {command}, and pass the receipts of later erasures to its option --replay"
 
 
 def _verify_backup(call: Invocation, storage: Storage, *, live: bool) -> None:
@@ -278,7 +284,7 @@ def _verify_backup(call: Invocation, storage: Storage, *, live: bool) -> None:
     elif differences and differences.lost:
         problem = (
             f"the cluster lacks {format_count(differences.lost, 'document')} that nobody deleted; "
-            f"run `stele restore {_shell_quote_path_or_url(str(storage))}`"
+            f"{_restore_advice(call, str(storage))}"
         )
     if problem:
         print_stderr(f"stele: {problem}.")

@@ -4,6 +4,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from cluster.backup.manifest import BackupLayer
 from kvnode.admin import document_erasure, newest_record
 from kvnode.coordinator.write_starter import WriteStarter
 from kvnode.model.erasure_order import ErasureOrder
@@ -19,7 +20,12 @@ from kvnode.services.removal.order_execution import OrderExecutor
 from kvnode.services.removal.order_sync import OrderSync
 from kvnode.services.removal.receipts import SetEraser
 from kvnode.services.removal.rewrites import UrgentRewriter
-from tests.simulation import test_erasure_orders, test_erasure_quorums, test_receipts
+from tests.simulation import (
+    test_backup_after_loss,
+    test_erasure_orders,
+    test_erasure_quorums,
+    test_receipts,
+)
 from tests.simulation.ablations import ablation, first_failing, instead, played
 
 _FALSE_RECEIPT = "I43"
@@ -330,3 +336,13 @@ def later_generation_is_committed_at_any_quorum(*arguments):
 )
 def cutoff_spares_a_key_from_the_future(record, _):
     return record.created_at_ms
+
+
+@ablation(
+    "the backup claims a lost delete",
+    _scenario(
+        test_backup_after_loss.test_runs_between_a_loss_and_the_restore_keep_the_time_of_the_backup
+    ),
+)
+def backup_run_after_a_loss_advances_the_time(patch):
+    patch.setattr(BackupLayer, "has_all_writes_to_ms", property(lambda layer: layer.complete_to_ms))

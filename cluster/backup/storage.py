@@ -17,7 +17,7 @@ import time
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from io import BytesIO
 from pathlib import Path
@@ -145,8 +145,21 @@ class DirectoryStorage(Storage):
         if not path.parent.exists():
             # The backup's directory may have existed before, and be open to all users.
             path.parent.mkdir(mode=0o770)
+            self._give_to_owner(path.parent)
             sync_directory(self.path)
-        return path.open("w+b")
+        file = path.open("w+b")
+        self._give_to_owner(path)
+        return file
+
+    def _give_to_owner(self, path: Path) -> None:
+        """Give a file that root has created to the owner of the backup's directory.
+
+        Otherwise a single run as root would lock out the user who takes the scheduled backups.
+        """
+        if path.lstat().st_uid == 0 and (owner := self.path.stat().st_uid):
+            # Root may lack the right in a container or on a share. The backup is valid anyway.
+            with suppress(OSError):
+                os.chown(path, owner, -1, follow_symlinks=False)
 
     def commit_file(self, name: str, file: IO[bytes]) -> None:
         file.flush()
@@ -155,6 +168,7 @@ class DirectoryStorage(Storage):
 
     def write_or_replace_file(self, name: str, content: bytes) -> None:
         replace_file(self.path / name, content)
+        self._give_to_owner(self.path / name)
 
     def top_level_names(self) -> set[str]:
         return {path.name for path in self.path.iterdir()} - SYSTEM_FILE_NAMES
@@ -201,6 +215,7 @@ class DirectoryStorage(Storage):
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = os.open(self.path / _LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o666)
         try:
+            self._give_to_owner(self.path / _LOCK_FILE)
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError as error:

@@ -1,0 +1,42 @@
+"""What an operator meets on the backup host, which has its own user and its own operator file."""
+
+import os
+
+import pytest
+
+from cluster.backup.manifest import BackupLayer, Manifest
+from cluster.backup.storage import MANIFEST_FILE, DirectoryStorage, RetainedCopies
+from cluster.backup.taking import BackupRunResult
+from cluster.commands import backup
+from cluster.commands.options import Invocation
+from tests.unit.test_commands import stele
+
+OWNER = 12345
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_files_that_root_adds_belong_to_the_owner_of_the_backup(tmp_path):
+    """Regression: after `stele erase --backup` as root, every scheduled backup failed."""
+    os.chown(tmp_path, OWNER, -1)
+    storage, name = DirectoryStorage(tmp_path), "1.records/000.index"
+    with storage.lock(), storage.create_file(name) as file:
+        storage.commit_file(name, file)
+        storage.write_or_replace_file(MANIFEST_FILE, b"{}")
+    assert [path.stat().st_uid for path in tmp_path.rglob("*")] == [OWNER] * 4
+
+
+def test_run_after_a_loss_prints_the_earlier_time_and_a_command_for_this_cluster(
+    tmp_path, capsys, monkeypatch
+):
+    """Regression: the command lacked the cluster, and the receipts were not mentioned."""
+    layer = BackupLayer(9_000, 9_000, lost=1, complete_before_loss_ms=2_000)
+    manifest = Manifest(1, "5e" * 16, 16, 1_000, "", layers=[layer])
+    result = BackupRunResult(layer, manifest, 0, 0, 0, RetainedCopies(), None)
+    monkeypatch.setattr(Invocation, "cluster", None)
+    monkeypatch.setattr(backup, "run_backup", lambda *_, **__: result)
+    monkeypatch.setattr(backup, "record_backup_run", lambda *_: None)
+    monkeypatch.chdir(tmp_path)
+    out, err = stele(capsys, "backup", "/my  backup", "--cluster", "prod", exit_code=1)
+    assert "all writes from before 1970-01-01 00:00:02" in out
+    assert "restore '/my  backup' --var prod`" in err
+    assert "--replay" in err

@@ -397,7 +397,7 @@ class ClusterDirectory:
     def _no_cluster_message(self) -> str:
         return (
             f"there is no cluster in {self.root} (no {_CLUSTER_FILE}). Create one with "
-            f"{self.rewrite_command('stele up')}, or pass another directory with --var DIR."
+            f"{self.rewrite_command('stele up')}, or choose another with --cluster DIR."
         )
 
 

@@ -197,7 +197,7 @@ def open_backup(location: Location) -> Backup:
     if manifest is None:
         raise BackupError(
             f"{storage} has no {MANIFEST_FILE}: it is not a backup, or its first run has not "
-            "finished."
+            "finished. If the backup is on another host, run this command there."
         )
     return Backup(storage, manifest, may_change_concurrently=True)
 

@@ -52,7 +52,7 @@ from kvnode.views import routes
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_count, format_list
 from kvnode.views.pasting import copy_node_file_command
 
-_INSTALL_ADVICE: Final = "First install Stele and its service on each new host; see docs/deploy.md."
+_INSTALL_ADVICE: Final = "Install Stele and its service on each new host (see docs/deploy.md)."
 
 CertificateHostNamesOption = Annotated[
     list[str] | None,
@@ -220,7 +220,7 @@ def _describe_new_cluster(
         ),
     ]
     if converted is None:
-        instructions = "Copy each file to its host, and start the nodes:"
+        instructions = f"{_INSTALL_ADVICE}\nThen copy each file to its host, and start the nodes:"
         steps = [
             line for file, host in pairs for line in _deploy_commands(file, host.nodes[0].host)
         ]
@@ -231,7 +231,6 @@ def _describe_new_cluster(
         steps += (f"{program} run {quote_path(file)} --directory {databases}" for file, _ in pairs)
     lines = [f"\n{instructions}\n", *(f"  {line}" for line in steps)]
     lines += [f"\nand the same for {format_count(more, 'other host')}."] * bool(more)
-    lines += [f"\n{_INSTALL_ADVICE}"] * (converted is None)
     status = ClusterDirectory(directory).rewrite_command("stele status").strip("`")
     table = AutoFitTable(("file", "what it does"), entries, more=more)
     return [table, *lines, f"\nThen check the cluster:\n\n  {status}"]
@@ -246,7 +245,7 @@ def _deploy_commands(file: Path, host: str) -> tuple[str, str]:
 
 
 def _print_deploy_steps(call: Invocation, file: Path, host: str) -> None:
-    call.report("\nCopy the node file to its host, and start the service:\n")
+    call.report(f"\n{_INSTALL_ADVICE}\nThen copy the node file, and start the service:\n")
     for line in _deploy_commands(file, host):
         call.report(f"  {line}")
     settings = read_cluster_file(file)
@@ -255,7 +254,7 @@ def _print_deploy_steps(call: Invocation, file: Path, host: str) -> None:
         call.report(
             f"\nThe file refers to {', '.join(extra_files)}: copy that from another host first."
         )
-    call.report(f"\n{_INSTALL_ADVICE}\n")
+    call.report("")
 
 
 def add(

@@ -1,7 +1,7 @@
 """Builds the native core (``kvnode/native``), and downloads what that needs, without root.
 
-``setup.py`` and ``python -m scripts.corebuild`` both call ``build.py``. docs/install.md describes
-the behaviour.
+``setup.py`` and ``python -m scripts.corebuild`` both call ``build.py``. docs/reference/build.md
+describes the behaviour.
 
     build.py          builds the core into a directory, or records there why it could not
     options.py        the environment variables

@@ -164,7 +164,9 @@ class Story:
             if command.endswith("doctor"):
                 self._doctor()
             else:
-                hosts.run_as_operator(command.replace("/backup/stele", "backup"))
+                hosts.run_as_operator(
+                    f"{command.replace('/backup/stele', 'backup')} --cluster {hosts.cluster}"
+                )
         if changed := [name for name, now in self.cluster_state().items() if now != state[name]]:
             raise ClusterError(f"the restore has changed the {', '.join(changed)}")
         say(f"equal to those at the backup: {', '.join(state)}")

@@ -1,0 +1,34 @@
+"""The tutorial works without a checkout, after an installation from a wheel or a git URL."""
+
+import shutil
+import subprocess
+
+import pytest
+
+from cluster.local.balancer import find_envoy
+from scripts.package import build_wheels, copy_tree
+from tests.support.tutorial import ISOLATED, follow_tutorial
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.long,
+    pytest.mark.skipif(find_envoy() is None, reason="needs Envoy"),
+]
+
+
+@pytest.fixture
+def tree(tmp_path_factory):
+    probe = [*ISOLATED, "ip", "link", "set", "lo", "up"]
+    if not shutil.which("unshare") or subprocess.run(probe, check=False).returncode:
+        pytest.skip("needs user namespaces and iproute2")
+    return copy_tree(tmp_path_factory.mktemp("tree"))
+
+
+def test_tutorial_works_with_a_wheel(tree, tmp_path, tmp_path_factory):
+    wheel = build_wheels(tree, tmp_path_factory.mktemp("wheels"))["stele"]
+    shutil.rmtree(tree)
+    follow_tutorial(tmp_path, wheel=wheel)
+
+
+def test_tutorial_works_with_a_git_url(tree, tmp_path):
+    follow_tutorial(tmp_path, git_url=f"file://{tree}")

@@ -370,3 +370,13 @@ def test_failed_run_names_no_generation_for_a_missing_key(fake, monkeypatch):
     missing = ErasedDocuments("", NOW_MS, [ErasedDocument(key_id("unknown"), "", "not_found", 0)])
     monkeypatch.setattr(fake, "erase_documents", Mock(side_effect=[missing, CommandError("no")]))
     assert fake.receipt("--key", "unknown")["documents"][0]["generation"] is None
+
+
+def test_cutoff_stays_provisional_if_a_node_rejects_only_that_document(fake, monkeypatch):
+    info = replace(fake.fetch_cluster_info(), now_ms=NOW_MS + HOUR_MS, is_clock_suspect=True)
+    rejected = ErasedDocuments("", info.now_ms, [ErasedDocument(IDS[0], "", None, error="no")])
+    with monkeypatch.context() as patch:
+        patch.setattr(fake, "fetch_cluster_info", lambda: info)
+        patch.setattr(fake, "erase_documents", lambda _: rejected)
+        receipt = fake.receipt(IDS[0])
+    assert cutoff_of(fake.replay(receipt)) == NOW_MS

@@ -18,7 +18,7 @@ import time
 from array import array
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple, cast
@@ -51,6 +51,8 @@ class Endpoint(NamedTuple):
     tls: ssl.SSLContext | None = None
     #: Requests that each connection sends first, such as a login.
     greeting: Sequence[Request] = ()
+    #: The plain-text request after which TLS starts, in a protocol that negotiates it.
+    tls_request: Request | None = None
 
 
 class Link(asyncio.Protocol):
@@ -75,6 +77,10 @@ class Link(asyncio.Protocol):
     def _send_late(self, data: bytes) -> None:
         if not self._transport.is_closing():
             self._transport.write(data)
+
+    async def start_tls(self, context: ssl.SSLContext) -> None:
+        secured = await asyncio.get_running_loop().start_tls(self._transport, self, context)
+        self._transport = cast("asyncio.WriteTransport", secured)
 
     def close(self) -> None:
         self._transport.close()
@@ -232,12 +238,19 @@ async def connected(endpoints: Sequence[Endpoint], each: int) -> AsyncIterator[L
 
 async def _connect(endpoint: Endpoint) -> Link:
     connecting = asyncio.get_running_loop().create_connection(
-        Link, endpoint.host, endpoint.port, ssl=endpoint.tls
+        Link, endpoint.host, endpoint.port, ssl=None if endpoint.tls_request else endpoint.tls
     )
     try:
-        return (await connecting)[1]
+        _, link = await connecting
+        if endpoint.tls and endpoint.tls_request:
+            with ExitStack() as on_error:
+                on_error.callback(link.close)
+                (await Load([link]).send(iter([endpoint.tls_request]))).require_success()
+                await link.start_tls(endpoint.tls)
+                on_error.pop_all()
     except OSError as error:
         raise LoadError(f"cannot connect to {endpoint.host}:{endpoint.port}: {error}.") from error
+    return link
 
 
 @contextmanager

@@ -117,17 +117,21 @@ def test_missing_comparison_server_is_reported_with_install_command(monkeypatch,
 
 @pytest.mark.cluster
 @pytest.mark.parametrize(
-    "peer",
-    [floor, *(pytest.param(one, marks=pytest.mark.long) for one in (postgres, valkey, etcd))],
+    ("peer", "is_secure"),
+    [
+        (floor, False),
+        *(pytest.param(peer, False, marks=pytest.mark.long) for peer in (postgres, valkey, etcd)),
+        *(pytest.param(peer, True, marks=pytest.mark.long) for peer in (postgres, valkey)),
+    ],
 )
 async def test_each_server_that_stele_is_compared_with_serves_its_workloads_and_is_then_stopped(
-    peer,
+    peer, is_secure
 ):
     if peer.missing():
         pytest.skip(peer.missing())
     # Unlike tmp_path, this directory can be opened to PostgreSQL's user.
     with TemporaryDirectory() as directory, ExitStack() as running:
-        sides = await peer.start(Host(Path(directory), TEXTS, running))
+        sides = await peer.start(Host(Path(directory), TEXTS, running, is_secure=is_secure))
         for side in sides:
             assert side.works.keys() <= {row.name for row in peers.OPERATIONS}
             for work in side.works.values():

@@ -1,9 +1,10 @@
-"""The arithmetic of the tables of targets and of Python calls."""
+"""The arithmetic of the tables of targets, of other stores and of Python calls."""
 
 from pathlib import Path
 from types import SimpleNamespace
 
 from scripts.bench.counting.table import Count, typical_counts
+from scripts.bench.peers.table import peers_line
 from scripts.bench.rounds import burst_size
 from scripts.bench.targets import REFERENCE_COMMIT, REQUESTS, TARGETS, target_line
 from scripts.bench.versions import THIS_TREE
@@ -51,6 +52,13 @@ def test_every_connection_sends_at_least_ten_requests_per_burst():
     for target in TARGETS.values():
         connections = target.measured.connections
         assert burst_size(REQUESTS, connections) >= 10 * connections
+
+
+def test_table_of_peers_names_the_stores_that_cost_less_than_stele():
+    costs = {"Stele": 100, "old": 50, "PostgreSQL 18.6": 200, "Valkey 9.1": 25, "C floor": 10}
+    line = peers_line("read", [lane(*cost) for cost in costs.items()], VERSIONS)
+    assert (line["x PostgreSQL"], line["x Valkey"]) == ("0.500 ± 0.000", "4.000 ± 0.000")
+    assert line["Stele loses to"] == "Valkey"
 
 
 def test_counts_ignore_background_work_and_which_replica_was_busier():

@@ -14,12 +14,17 @@ from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
+from kvnode.security.authority import new_certificate_authority
+from kvnode.security.contexts import client_context
 from scripts.bench.load import Endpoint, LoadError, connected
 from scripts.bench.requests import Request
 from scripts.bench.servers import Servers, Work, cpu_clock
 
 HOST: Final = "127.0.0.1"
 COPIES: Final = 3
+#: The files that ``Host.write_certificates`` creates.
+CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.crt", "server.crt", "server.key"
+_CLUSTER_ID: Final = "0" * 32
 _START_S_MAX: Final = 30.0
 _POLL_S: Final = 0.1
 
@@ -41,11 +46,32 @@ class Host:
 
     Args:
         texts: The documents that each store is filled with.
+        is_secure: Whether the stores use TLS, for clients and for replication.
     """
 
-    def __init__(self, directory: Path, texts: Sequence[str], running: ExitStack) -> None:
+    def __init__(
+        self, directory: Path, texts: Sequence[str], running: ExitStack, *, is_secure: bool = False
+    ) -> None:
         self.directory, self.texts = directory, texts
         self._running = running
+        self._authority = new_certificate_authority(_CLUSTER_ID, "bench", now_s=time.time())
+        #: The clients' TLS context, if the stores use TLS.
+        self.tls = client_context(self._authority.certificate) if is_secure else None
+
+    def write_certificates(self, directory: Path, user: int | None = None) -> None:
+        """Give a server a certificate of the same kind as a Stele node's."""
+        own = self._authority.issue_credentials("node", _CLUSTER_ID, "a1", now_s=time.time())
+        texts = {
+            CA_FILE: self._authority.certificate,
+            CERTIFICATE_FILE: own.certificate,
+            KEY_FILE: own.key,
+        }
+        directory.mkdir(exist_ok=True)
+        for name, text in texts.items():
+            (directory / name).touch(0o600)
+            (directory / name).write_text(text, encoding="ascii")
+            if user is not None:
+                os.chown(directory / name, user, -1)
 
     def run(self, name: str, *command: str, user: int | None = None) -> int:
         """Start a program in the subdirectory ``name``, and return its process id."""

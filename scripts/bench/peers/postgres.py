@@ -16,8 +16,10 @@ from typing import Final
 
 from scripts.bench.load import Endpoint, LoadError
 from scripts.bench.peers.hosting import (
+    CERTIFICATE_FILE,
     COPIES,
     HOST,
+    KEY_FILE,
     Host,
     ProcessTrees,
     Store,
@@ -29,6 +31,7 @@ from scripts.bench.requests import Judge, Request
 from scripts.bench.servers import Work
 
 _PROTOCOL_3: Final = 196_608
+_SSL_REQUEST: Final = Request(struct.pack(">II", 8, 80_877_103), lambda received: received == b"S")
 _STATEMENTS: Final = {
     b"get": b"select content from documents where id = $1",
     b"put": b"insert into documents values ($1, $2)",
@@ -59,12 +62,15 @@ async def start(host: Host) -> list[Store]:
     table = _query(b"create table documents (id uuid primary key, content text not null)")
     await wait_until_served(Endpoint(HOST, ports[0], greeting=(_startup("local"),)), table)
     copy = "pg_basebackup", "--write-recovery-conf", "--checkpoint=fast", f"--host={HOST}"
-    pids += [_start_server(host, port, *copy, f"--port={ports[0]}") for port in ports[1:]]
+    # The replicas keep these settings. Naming a missing client certificate keeps libpq from looking
+    # for one in root's home directory, which PostgreSQL's user cannot read.
+    mode = f"--dbname=sslcert=missing sslmode={'require' if host.tls else 'disable'}"
+    pids += [_start_server(host, port, *copy, mode, f"--port={ports[0]}") for port in ports[1:]]
     # The primary gets as many connections as three nodes.
     primary_only, with_replica = (
-        [_endpoint(ports[0], level)] * COPIES for level in ("local", "on")
+        [_endpoint(host, ports[0], level)] * COPIES for level in ("local", "on")
     )
-    all_servers = [_endpoint(port, "local") for port in ports]
+    all_servers = [_endpoint(host, port, "local") for port in ports]
     await host.fill(primary_only, _put)
     for endpoint in all_servers:
         await wait_until_served(endpoint, _get(f"loaded-{len(host.texts) - 1}"))
@@ -99,23 +105,30 @@ def _start_server(host: Host, port: int, program: str, *arguments: str) -> int:
             f"{program} failed: {result.stderr.strip()}\nIf it cannot reach {host.directory}, pass "
             "--directory with a path that the user nobody can enter."
         )
-    settings = (
+    settings = [
         f"listen_addresses={HOST}",
         "unix_socket_directories=",
         # The default of 100 leaves no room for backends that are still exiting.
         "max_connections=200",
         "synchronous_standby_names=ANY 1 (*)",
-    )
+    ]
+    if host.tls:
+        host.write_certificates(directory, user)
+        settings += [
+            "ssl=on",
+            f"ssl_cert_file=../{CERTIFICATE_FILE}",
+            f"ssl_key_file=../{KEY_FILE}",
+        ]
     options = [word for setting in (f"port={port}", *settings) for word in ("-c", setting)]
     return host.run(
         directory.name, f"{_bin_directory()}/postgres", "-D", "data", *options, user=user
     )
 
 
-def _endpoint(port: int, synchronous_commit: str) -> Endpoint:
+def _endpoint(host: Host, port: int, synchronous_commit: str) -> Endpoint:
     parses = b"".join(_message(b"P", b"%b\0%b\0\0\0" % pair) for pair in _STATEMENTS.items())
     prepare = Request(parses + _SYNC, judge(rows=None))
-    return Endpoint(HOST, port, greeting=(_startup(synchronous_commit), prepare))
+    return Endpoint(HOST, port, host.tls, (_startup(synchronous_commit), prepare), _SSL_REQUEST)
 
 
 def _startup(synchronous_commit: str) -> Request:

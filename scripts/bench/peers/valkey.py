@@ -12,8 +12,11 @@ import msgspec
 
 from scripts.bench.load import Endpoint
 from scripts.bench.peers.hosting import (
+    CA_FILE,
+    CERTIFICATE_FILE,
     COPIES,
     HOST,
+    KEY_FILE,
     Host,
     Store,
     free_ports,
@@ -24,6 +27,9 @@ from scripts.bench.requests import Judge, Request, http, is_text, succeeds
 from scripts.bench.servers import Servers, Work
 
 _PROGRAMS: Final = {"valkey-server": "Valkey", "redis-server": "Redis"}
+_TLS_OPTIONS: Final = f"""--port 0 --tls-replication yes --tls-auth-clients no
+    --tls-ca-cert-file {CA_FILE}
+    --tls-cert-file {CERTIFICATE_FILE} --tls-key-file {KEY_FILE}""".split()
 
 
 def missing() -> str:
@@ -34,13 +40,20 @@ def missing() -> str:
 
 async def start(host: Host) -> list[Store]:
     program = next(filter(shutil.which, _PROGRAMS))
-    endpoints = [Endpoint(HOST, port) for port in free_ports(COPIES)]
+    endpoints = [Endpoint(HOST, port, host.tls) for port in free_ports(COPIES)]
     primary, pids = endpoints[0], []
     for endpoint in endpoints:
         # Snapshots and log rewrites are off, in Valkey's favour.
-        words = [program, "--bind", HOST, "--port", str(endpoint.port), "--save", ""]
+        words = [program, "--bind", HOST, "--save", ""]
         words += ["--appendonly", "yes", "--appendfsync", "always"]
         words += ["--auto-aof-rewrite-percentage", "0"]
+        # The first synchronisation of a replica would otherwise wait five seconds.
+        words += ["--repl-diskless-sync-delay", "0"]
+        if host.tls:
+            host.write_certificates(host.directory / f"valkey-{endpoint.port}")
+            words += ["--tls-port", str(endpoint.port), *_TLS_OPTIONS]
+        else:
+            words += ["--port", str(endpoint.port)]
         if endpoint != primary:
             words += ["--replicaof", HOST, str(primary.port)]
         pids.append(host.run(f"valkey-{endpoint.port}", *words))
@@ -57,16 +70,22 @@ async def start(host: Host) -> list[Store]:
         "read-2": Work(primaries, host.on_loaded(_get)),
         "create-1": Work(primaries, host.puts(partial(_write, 0, "SET"), "create-1")),
         "create-2": Work(primaries, host.puts(partial(_write, 1, "SET"), "create-2")),
-        "keyed-2": Work(primaries, host.puts(partial(_write, 1, "SET"), "keyed-2")),
+        "keyed-2": Work(primaries, host.puts(_set_if_new, "keyed-2")),
         "delete-2": Work(primaries, deletes),
         "take": Work(primaries, takes),
     }
     stores = [Store(with_version(_PROGRAMS[program], program), Servers(pids), works)]
-    return [*stores, await _webdis(host, primary, pids)] if shutil.which("webdis") else stores
+    if shutil.which("webdis") and not host.tls:
+        stores.append(await _webdis(host, primary, pids))
+    return stores
 
 
 def _get(key: str) -> Request:
     return Request(resp("GET", key), redis(1))
+
+
+def _set_if_new(key: str, text: str) -> Request:
+    return _write(1, "SET", key, text, "NX")
 
 
 def _write(replicas: int, *words: str) -> Request:

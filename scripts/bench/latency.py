@@ -10,24 +10,26 @@ Rules
    process on this machine waits for a core.
 4. Documents are deleted continuously and purged soon after, because the tombstone retention is only
    seconds. LevelDB compacts throughout.
-5. Versions are measured one after the other at the same rate, because each needs the whole machine.
+5. A round lasts from one kill to the next. Each version needs the whole machine, so the versions
+   take turns at the same rate, and swap their order in every round.
 """
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import closing
-from itertools import islice, takewhile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing
+from itertools import chain, islice, takewhile
 from math import ceil
 from pathlib import Path
 from random import Random
-from typing import Final
+from typing import Final, NamedTuple
 
 from scripts.bench.clusters import Stele
 from scripts.bench.load import Endpoint, Responses, connected, high_priority
-from scripts.bench.requests import BARE, ROWS, Material, contents, mixed
+from scripts.bench.requests import READ_1, Material, Request, contents, mixed
 from scripts.bench.results import Line, Table, machine, two_digits
-from scripts.bench.servers import bare_handler, endpoints, fill
+from scripts.bench.rounds import ratio
+from scripts.bench.servers import Work, bare_handler, endpoints, fill
 from scripts.bench.versions import THIS_TREE
 from scripts.stage.cluster import LocalCluster
 from scripts.stage.quantile import quantile
@@ -50,6 +52,7 @@ _RETENTION_FRACTION: Final = 0.5
 #: The length of the closed-loop phase, as a fraction of the measurement's length.
 _SATURATION_FRACTION: Final = 0.1
 _REST_S: Final = 1.0
+_COMPARISON: Final = "this tree's p99"
 
 
 def _settings(between_s: float) -> str:
@@ -69,94 +72,124 @@ clock_skew_max_s = 0.2
 """
 
 
+class _Side(NamedTuple):
+    """The running cluster of one version, and its measurements with one entry for each round."""
+
+    cluster: LocalCluster
+    #: The nodes that serve clients.
+    serving: Sequence[Endpoint]
+    requests: Iterator[Request]
+    responses: list[Responses]
+    #: The bare handler's responses at the same times.
+    bare_responses: list[Responses]
+
+
 async def measure_latency(
     directory: Path, minutes: float, per_s: float | None, versions: Mapping[str, Path]
 ) -> Table:
-    """Measure a cluster of each version, this tree first. Raises ClusterError."""
-    notes, between_s, tables = list(machine(directory)), 60 * minutes / _KILLS, {}
+    """Measure a cluster of each version for so many minutes. Raises ClusterError."""
+    notes, between_s = list(machine(directory)), 60 * minutes / _KILLS
     texts = list(contents(_DOCUMENTS, Random(1)))
-    for number, (name, source) in enumerate(versions.items()):
-        cluster = Stele(directory / f"cluster-{number}", source, config=_settings(between_s))
-        with closing(cluster):
-            cluster.up()
+    sides: dict[str, _Side] = {}
+    with ExitStack() as running:
+        for number, (name, source) in enumerate(versions.items()):
+            cluster = Stele(directory / f"cluster-{number}", source, config=_settings(between_s))
+            running.enter_context(closing(cluster)).up()
             nodes = endpoints(cluster)
             material = Material(await fill(nodes, texts), texts)
-            with bare_handler(cluster.http_url("a1"), texts) as bare, high_priority():
-                work = bare.work(ROWS[0])
-                assert work is not None
-                per_s = per_s or await _half_load(nodes[:-1], material, 60 * minutes)
-                tables[name] = await _measure_cluster(
-                    cluster, nodes[:-1], work.endpoints[0], material, between_s, per_s
-                )
-    ours = tables.pop(THIS_TREE)
-    for name, table in tables.items():
-        ours.rows.extend(row | {"request": f"{row['request']}, {name}"} for row in table.rows)
-        ours.notes.extend(f"{name}: {note}" for note in table.notes)
-    ours.notes.extend(notes)
-    return ours
+            sides[name] = _Side(cluster, nodes[:-1], mixed(_MIX, material), [], [])
+        ours = sides[THIS_TREE]
+        bare = running.enter_context(bare_handler(ours.cluster.http_url("a1"), texts)).work(READ_1)
+        assert bare is not None
+        with high_priority():
+            # Every version takes this load, so that all have the same amount of data.
+            rates = [per_s or await _half_load(side, 60 * minutes) for side in sides.values()]
+            for number in range(_KILLS):
+                for side in list(sides.values())[:: -1 if number % 2 else 1]:
+                    await _measure_round(side, bare, between_s, rates[0])
+        rows, method = [], []
+        for name, side in sides.items():
+            suffix, prefix = ("", "") if side is ours else (f", {name}", f"{name}: ")
+            rows += _lines(side, suffix, None if side is ours else ours)
+            method += [prefix + note for note in _notes(side, rates[0])]
+    if len(sides) > 1:
+        method.append(
+            f"{_COMPARISON}: this tree's p99 relative to that row's, as the median of the ratios "
+            f"within {_KILLS} interleaved rounds, ± its standard error."
+        )
+    reads, creates = (two_digits(float(line["p99 ms"]), ceil) for line in rows[:2])
+    headline = (
+        f"At {rates[0]:,.0f} requests a second, 99 % of reads take less than {reads} ms, and 99 % "
+        f"of creates take less than {creates} ms."
+    )
+    return Table("latency", rows, [*method, *notes], headline)
 
 
-async def _half_load(serving: Sequence[Endpoint], material: Material, seconds: float) -> float:
-    async with connected(serving, _CONNECTIONS) as load:
-        until_s, requests = time.monotonic() + _SATURATION_FRACTION * seconds, mixed(_MIX, material)
-        saturated = await load.send(takewhile(lambda _: time.monotonic() < until_s, requests))
+async def _half_load(side: _Side, seconds: float) -> float:
+    async with connected(side.serving, _CONNECTIONS) as load:
+        until_s = time.monotonic() + _SATURATION_FRACTION * seconds
+        saturated = await load.send(takewhile(lambda _: time.monotonic() < until_s, side.requests))
     return saturated.count / saturated.seconds / 2
 
 
-async def _measure_cluster(
-    cluster: LocalCluster,
-    serving: Sequence[Endpoint],
-    bare: Endpoint,
-    material: Material,
-    between_s: float,
-    per_s: float,
-) -> Table:
-    requests, seconds = mixed(_MIX, material), between_s * _KILLS
-    await asyncio.sleep(_REST_S)
+async def _measure_round(side: _Side, bare: Work, seconds: float, per_s: float) -> None:
+    # Connections are opened for each round, because nodes close idle ones.
     async with (
-        connected(serving, _CONNECTIONS_MANY) as node_load,
-        connected([bare], 1) as bare_load,
+        connected(side.serving, _CONNECTIONS_MANY) as node_load,
+        connected(bare.endpoints[:1], 1) as bare_load,
     ):
-        bare_requests = islice(BARE[0].sent(material), ceil(_BARE_PER_S * seconds))
-        responses, bare_answers, _ = await asyncio.gather(
-            node_load.send(islice(requests, ceil(per_s * seconds)), per_s),
-            bare_load.send(bare_requests, _BARE_PER_S),
-            _kill_repeatedly(cluster, between_s),
+        await asyncio.sleep(_REST_S)
+        responses, bare_responses, _ = await asyncio.gather(
+            node_load.send(islice(side.requests, ceil(per_s * seconds)), per_s),
+            bare_load.send(islice(bare.requests, ceil(_BARE_PER_S * seconds)), _BARE_PER_S),
+            _kill_and_restart(side.cluster, seconds),
         )
+    side.responses.append(responses)
+    side.bare_responses.append(bare_responses)
+
+
+async def _kill_and_restart(cluster: LocalCluster, seconds: float) -> None:
+    victim = cluster.nodes[-1]
+    await asyncio.sleep(0.25 * seconds)
+    await asyncio.to_thread(cluster.kill, victim)
+    await asyncio.sleep(_DOWN_FRACTION * seconds)
+    await asyncio.to_thread(cluster.start_in_background, victim)
+    await asyncio.sleep((0.75 - _DOWN_FRACTION) * seconds)
+
+
+def _notes(side: _Side, per_s: float) -> list[str]:
+    cluster, failed = side.cluster, sum(responses.refused for responses in side.responses)
     lifecycles = [cluster.view(node, "lifecycle") for node in cluster.nodes[:-1]]
     delivered = sum(cluster.view(node, "hints")["delivered"] for node in cluster.nodes[:-1])
     repaired = sum(sum(view["repaired"].values()) for view in lifecycles)
-    rows = [_line(kind, responses, kind) for kind in ("read", "create")]
-    limits = [two_digits(float(line["p99 ms"]), ceil) for line in rows]
-    return Table(
-        "latency",
-        [*rows, _line("a bare handler", bare_answers, "read")],
-        [
-            f"{per_s:,.0f} requests a second at fixed times: five reads, four creates and a delete "
-            f"in ten; {responses.refused:,} failed.",
-            f"Meanwhile a third node was killed {_KILLS} times, and got {delivered:,} copies by "
-            f"hinted handoff and {repaired:,} by anti-entropy; each node purged "
-            f"{lifecycles[0]['purged']:,} tombstones.",
-            f"99 % of the generator's ticks were less than "
-            f"{quantile(sorted(responses.late_ms), 0.99):.1f} ms late.",
-        ],
-        f"At {per_s:,.0f} requests a second, 99 % of reads take less than {limits[0]} ms, and 99 % "
-        f"of creates take less than {limits[1]} ms.",
-    )
+    late_ms = sorted(chain.from_iterable(responses.late_ms for responses in side.responses))
+    return [
+        f"{per_s:,.0f} requests a second at fixed times: five reads, four creates and a delete in "
+        f"ten; {failed:,} failed.",
+        f"Meanwhile a third node was killed {_KILLS} times, and got {delivered:,} copies by hinted "
+        f"handoff and {repaired:,} by anti-entropy; each node purged "
+        f"{lifecycles[0]['purged']:,} tombstones.",
+        f"99 % of the generator's ticks were less than {quantile(late_ms, 0.99):.1f} ms late.",
+    ]
 
 
-def _line(title: str, responses: Responses, kind: str) -> Line:
-    took_ms = sorted(responses.took_ms[kind])
+def _lines(side: _Side, suffix: str, ours: _Side | None) -> list[Line]:
+    """Return a version's rows. If ``ours`` is given, they compare this tree with that version."""
+    lines = []
+    for kind in ("read", "create"):
+        line = _line(kind + suffix, side.responses, kind)
+        if ours:
+            line[_COMPARISON] = str(ratio(_p99_by_round(ours, kind), _p99_by_round(side, kind)))
+        lines.append(line)
+    return [*lines, _line(f"a bare handler{suffix}", side.bare_responses, "read")]
+
+
+def _p99_by_round(side: _Side, kind: str) -> list[float]:
+    return [quantile(sorted(responses.took_ms[kind]), 0.99) or 0.0 for responses in side.responses]
+
+
+def _line(title: str, rounds: Sequence[Responses], kind: str) -> Line:
+    took_ms = sorted(chain.from_iterable(responses.took_ms[kind] for responses in rounds))
     shares = {"p50 ms": 0.5, "p99 ms": 0.99, "p999 ms": 0.999, "slowest": 1.0}
     found = {name: quantile(took_ms, share) or 0.0 for name, share in shares.items()}
     return {"request": title, **found, "p999 / p50": found["p999 ms"] / found["p50 ms"]}
-
-
-async def _kill_repeatedly(cluster: LocalCluster, between_s: float) -> None:
-    victim = cluster.nodes[-1]
-    for _ in range(_KILLS):
-        await asyncio.sleep(0.25 * between_s)
-        await asyncio.to_thread(cluster.kill, victim)
-        await asyncio.sleep(_DOWN_FRACTION * between_s)
-        await asyncio.to_thread(cluster.start_in_background, victim)
-        await asyncio.sleep((0.75 - _DOWN_FRACTION) * between_s)

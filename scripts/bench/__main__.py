@@ -26,7 +26,7 @@ from scripts.bench.peers import table as peers
 from scripts.bench.regions import measure_regions
 from scripts.bench.repair import measure_repair
 from scripts.bench.requests import ROWS
-from scripts.bench.results import ROOT, PageError, Table, machine, write_to_docs
+from scripts.bench.results import ROOT, PageError, Table, is_in_docs, machine, write_to_docs
 from scripts.bench.rounds import BULK_WEIGHT, DOCUMENTS, ROUNDS_MIN
 from scripts.bench.subjects import measure_subjects
 from scripts.bench.tables import balancers_table, default_table, requests_table
@@ -43,7 +43,7 @@ _REQUESTS: Final = (15, 1_000)
 _DEFAULT: Final = (5, 6_000)
 _OPERATIONS: Final = (20, 2_000)
 _OPERATIONS_COMPARED: Final = (60, 600)
-_PEER_ROUNDS: Final = 10
+_PEER_ROUNDS: Final = 6
 _QUICK: Final = (3, 600)
 _QUICK_DOCUMENTS: Final = 2_000
 #: The names of the rows in each table.
@@ -131,7 +131,7 @@ def bench(
     """Measure the throughput and the CPU cost of requests."""
     by_default = ["peers"] if with_peers else _DEFAULT_TABLES
     if on_page and not with_peers:
-        by_default = [*_TABLES, "regions"]
+        by_default = ["targets", "peers", "default"]
     names = _row_names(only or by_default, on_page=on_page)
     documents = documents or (_QUICK_DOCUMENTS if quick else None)
     directory.mkdir(parents=True, exist_ok=True)
@@ -244,8 +244,10 @@ def _show(table: Table, directory: Path, *, on_page: bool) -> None:
     typer.echo(f"{table}\n")
     if table.headline:
         typer.echo(f"{table.headline}\n")
-    if on_page:
+    if on_page and is_in_docs(table.name):
         write_to_docs(table)
+    elif on_page:
+        _say(f"The docs do not show the table {table.name}; it is saved in {file}.")
 
 
 if __name__ == "__main__":

@@ -120,6 +120,11 @@ def _parse_cell(cell: str) -> str | float:
         return cell
 
 
+def is_in_docs(name: str) -> bool:
+    """Return whether a page has a place for a table."""
+    return any(f"<!-- {name} -->" in page.read_text(encoding="utf-8") for page in PAGES)
+
+
 def write_to_docs(table: Table) -> None:
     """Write a table into its page, and its headline into the README. Raises PageError."""
     mark = f"<!-- {table.name} -->"

@@ -80,7 +80,8 @@ def default_table(results: Sequence[Result], plan: Plan, machine: Sequence[str])
         ),
         (
             "node us: microseconds of CPU time per request, summed over all six nodes, minus their "
-            "idle use; the mean of the rounds. It includes replication to the second region."
+            "idle use; the mean of the rounds. It includes replication to the second region. "
+            "balancer us: the same for Envoy."
         ),
     ]
     return Table("default", rows, [*notes, *machine], headline(results), _terminal_only(plan))
@@ -122,10 +123,7 @@ def _comparison_columns(version: str) -> tuple[str, str, str]:
 
 
 def _terminal_only(plan: Plan) -> list[str]:
-    return [
-        _BALANCER_CPU,
-        *(name for other in plan.versions for name in _comparison_columns(other)),
-    ]
+    return [name for other in plan.versions for name in _comparison_columns(other)]
 
 
 def _per_second(lane: Lane) -> float:

@@ -85,12 +85,12 @@ def _busy(operation: Row, nodes: int) -> Workload:
 
 def _keyed(title: str, limit: float, nodes: int) -> Target:
     return Target(
-        f"keyed create, {title} to three", limit, 9, _busy(KEYED_2, nodes), _busy(KEYED_2, _THREE)
+        f"keyed create, {title} to three", limit, 7, _busy(KEYED_2, nodes), _busy(KEYED_2, _THREE)
     )
 
 
 def _one_client(title: str, operation: Row) -> Target:
-    return Target(f"one client's median ms, {title}", 1.05, 16, Workload(operation, connections=1))
+    return Target(f"one client's median ms, {title}", 1.05, 12, Workload(operation, connections=1))
 
 
 _TAKES: Final = Workload(TAKE, connections=96)

@@ -50,23 +50,21 @@ def test_page_without_a_table_marker_is_rejected(page):
         with_table(page, TABLE)
 
 
-def test_missing_table_marker_does_not_stop_later_measurements(tmp_path):
+def test_table_that_the_docs_do_not_show_is_saved_and_leaves_them_unchanged(tmp_path, capsys):
     async def measure(*_):
         return [Table(name, TABLE.rows) for name in ("unknown-1", "unknown-2")]
 
-    with pytest.raises(PageError, match=r"(?s)unknown-1.*unknown-2"):
-        _run_all([measure], tmp_path, None, on_page=True)
+    before = [page.read_text() for page in PAGES]
+    _run_all([measure], tmp_path, None, on_page=True)
     assert (tmp_path / "unknown-2.json").exists()
+    assert "do not show the table unknown-1" in capsys.readouterr().err
+    assert [page.read_text() for page in PAGES] == before
 
 
-def test_manual_has_a_marker_for_every_result_table():
+def test_manual_has_a_marker_for_every_table_that_it_relies_on():
     """Otherwise a benchmark could run for minutes and have nowhere to write its table."""
     text = "".join(page.read_text() for page in PAGES)
-    for name in (
-        *("default", "requests", "balancers", "rows"),
-        *("peers", "large", "uploads", "calls", "targets"),
-        *("latency", "regions", "repair", "databases", "processes", "subjects"),
-    ):
+    for name in ("default", "targets", "writes", "peers", "latency", "processes"):
         assert str(TABLE) in with_table(text, Table(name, TABLE.rows, TABLE.notes))
     assert lines_of("processes")[0]["nodes"] == 3
 

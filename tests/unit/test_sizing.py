@@ -64,5 +64,5 @@ def test_modelled_read_cost_on_three_nodes_matches_the_measurement():
 @pytest.mark.parametrize(("name", "row"), [("read", "read, R=1"), ("create", "create, W=1")])
 def test_cpu_coefficients_match_the_benchmark_table(name, row):
     """This fails when the table is updated and the model needs to follow."""
-    cpu_us = {line[""]: line["Stele"] for line in lines_of("peers")}[f"{row}, saturated"]
+    cpu_us = {line[""]: line["Stele"] for line in lines_of("peers")}[f"{row}, 33 connections"]
     assert RESOURCE_COST_COEFFICIENTS[name] == pytest.approx(cpu_us, rel=LENIENCE)

@@ -22,8 +22,8 @@ def _with(release: Environment, command: list[str]) -> list[str]:
 class MixedCluster(LocalCluster):
     """A local cluster without a supervisor, which would start all nodes with the same release."""
 
-    def __init__(self, directory: Path, *, regions: int, config: str) -> None:
-        super().__init__(directory, regions=regions, config=config)
+    def __init__(self, directory: Path, *, regions: int, config: str, nodes: int = 3) -> None:
+        super().__init__(directory, nodes=nodes, regions=regions, config=config)
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def create(self, release: Environment, *, secure: bool) -> None:
@@ -87,6 +87,13 @@ class MixedCluster(LocalCluster):
             # Polling the whole cluster would take CPU time from a node that is still starting.
             wait_until(partial(self._is_ready, node), TIMEOUT_S)
             self.wait_connected(TIMEOUT_S)
+
+    def rebuild(self, node: str, release: Environment) -> None:
+        """Restart a node with a release on an empty disk, and wait until the cluster settles."""
+        self.stop(node)
+        self.replace_disk(node, release)
+        self.spawn(node, release)
+        self.wait_settled(TIMEOUT_S)
 
     def close(self) -> None:
         super().close()

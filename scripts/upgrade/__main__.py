@@ -12,6 +12,7 @@ from scripts.command import run
 from scripts.stage.cluster import ClusterError
 from scripts.stage.releases import LAST_RELEASE, RELEASES
 from scripts.stage.report import say
+from scripts.upgrade.large import check_large_upgrade
 from scripts.upgrade.rolling import check_rolling_upgrade
 from scripts.upgrade.stopped import check_migration
 
@@ -19,6 +20,7 @@ _RELEASE_0_2: Final = RELEASES["823ab657"]
 #: Each check gets the release that creates its cluster, and the release that then runs it.
 _CHECKS: Final[dict[str, Callable[[Path, Path, int], bool]]] = {
     LAST_RELEASE.commit: partial(check_rolling_upgrade, LAST_RELEASE, LAST_RELEASE),
+    "twelve": partial(check_large_upgrade, LAST_RELEASE),
     "finalized": partial(check_rolling_upgrade, _RELEASE_0_2, LAST_RELEASE),
     "unfinalized": partial(check_migration, _RELEASE_0_2, LAST_RELEASE),
     **{

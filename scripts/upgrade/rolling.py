@@ -48,7 +48,8 @@ def check_rolling_upgrade(
             cluster.start_all(old)
             check_refusals(cluster, old)
             print_raw(cluster.stele_of(old, "upgrade", "finalize").rstrip())
-            steps["a disk is replaced"] = partial(_replace_disk, cluster, cluster.nodes[-1])
+            # The empty database has the older format of the cluster's files.
+            steps["a disk is replaced"] = partial(cluster.rebuild, cluster.nodes[-1], _NEW)
         target = replace(
             cluster.target(_TENANTS),
             release=release.version,
@@ -63,11 +64,3 @@ def check_rolling_upgrade(
             files = Files(lambda: directories, _ERASURE_DEADLINE_S)
             passed = monitor.end(partial(cluster.wait_converged, TIMEOUT_S), files)
             return passed and not monitor.failures
-
-
-def _replace_disk(cluster: MixedCluster, node: str) -> None:
-    """Give a node an empty database, which has the format of the cluster's files."""
-    cluster.stop(node)
-    cluster.replace_disk(node, _NEW)
-    cluster.spawn(node, _NEW)
-    cluster.wait_settled(TIMEOUT_S)

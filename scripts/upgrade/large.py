@@ -1,0 +1,116 @@
+"""Upgrades a region of twelve nodes under load, and checks that no partition moves.
+
+Only here are there more nodes than replicas. So only here do the releases have to compute the same
+owners, and forward requests to each other.
+"""
+
+import os
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from kvnode.config.template import render_cluster_file
+from scripts.stage.checker import check_coverage
+from scripts.stage.cluster import redis_config
+from scripts.stage.expect import expect
+from scripts.stage.final import Files
+from scripts.stage.load import Load, running_load
+from scripts.stage.mixed import TIMEOUT_S, MixedCluster
+from scripts.stage.play import LoadMonitor
+from scripts.stage.releases import Environment, Release, install_release
+from scripts.stage.report import say
+from scripts.stage.workload.process import Poll
+from scripts.stage.workload.target import Target
+
+_NEW: Final = os.environ
+_NODES: Final = 12
+#: The clients' pause between rounds while nodes restart, and while both releases serve.
+_LONG_PAUSE_S, _SHORT_PAUSE_S = 1.0, 0.05
+_POLL_S: Final = 1.0
+_ERASURE_DEADLINE_S: Final = 5
+_CONFIG: Final = (
+    f"{redis_config(_NODES)}[lifecycle]\nerasure_deadline_s = {_ERASURE_DEADLINE_S}\n"
+    "[storage]\nballast_bytes = 0\n"
+)
+
+
+def check_large_upgrade(release: Release, directory: Path, builds: Path, _regions: int) -> bool:
+    """Return True if no retryable request and no check failed. The cluster has one region."""
+    old = install_release(release, builds)
+    with closing(MixedCluster(directory, nodes=_NODES, regions=1, config=_CONFIG)) as cluster:
+        cluster.create(old, secure=False)
+        owners = cluster.view("a1", "ring")["owners"]
+        # Each half has two nodes of every zone.
+        upgraded, others = cluster.nodes[: _NODES // 2], cluster.nodes[_NODES // 2 :]
+        target = replace(
+            cluster.target(), release=release.version, consistency="quorum", pause_s=_LONG_PAUSE_S
+        )
+        with running_load(target) as load:
+            send_to = partial(_send_every_kind, cluster, load, target)
+            steps: dict[str, Callable[[], object]] = {
+                "half is upgraded": partial(cluster.roll, _NEW, *upgraded),
+                "requests go to new nodes": partial(send_to, upgraded),
+                "requests go to old nodes": partial(send_to, others),
+                "requests go to all nodes": partial(send_to, cluster.nodes),
+                "the rest is upgraded": partial(cluster.roll, _NEW, *others),
+                "a disk is replaced": partial(cluster.rebuild, others[0], _NEW),
+                "a node is rolled back": partial(cluster.roll, old, others[0]),
+            }
+            monitor = LoadMonitor({"clients": load})
+            for name, action in steps.items():
+                monitor.run_step(name, action)
+                for node in cluster.nodes:
+                    found = cluster.view(node, "ring")["owners"]
+                    expect(found == owners, f"{node} has the same owners after the step {name!r}")
+            say(f"all {len(owners)} partitions have had the same owners on all nodes")
+            directories = [*map(cluster.var.node_directory, cluster.nodes)]
+            files = Files(lambda: directories, _ERASURE_DEADLINE_S)
+            passed = monitor.end(partial(cluster.wait_converged, TIMEOUT_S), files)
+        _check_placement_cannot_change(cluster, old)
+        return passed and not monitor.failures
+
+
+def _send_every_kind(
+    cluster: MixedCluster, load: Load, target: Target, nodes: Sequence[str]
+) -> None:
+    """Send the workload only to these nodes, until they have served every kind of request."""
+    positions = [*map(cluster.nodes.index, nodes)]
+    http, redis = (
+        {"a": [addresses["a"][position] for position in positions]}
+        for addresses in (target.http, target.redis)
+    )
+    load.retarget(replace(target, http=http, redis=redis, pause_s=_SHORT_PAUSE_S))
+    first, deadline_s = len(load.history), time.monotonic() + TIMEOUT_S
+    while missing := check_coverage(load.history[first:], target):
+        expect(time.monotonic() < deadline_s, f"every kind of request succeeds, but: {missing}")
+        time.sleep(_POLL_S)
+        load.run(Poll())
+    load.retarget(target)
+
+
+def _check_placement_cannot_change(cluster: MixedCluster, old: Environment) -> None:
+    """Start a node with files and databases whose placements differ. It must exit each time."""
+    node, file = cluster.nodes[-1], cluster.var.cluster_file
+    cluster.stop(node)
+
+    def expect_rejected(release: Environment, reason: str) -> None:
+        logged = cluster.var.log_file(node).stat().st_size
+        code = cluster.spawn(node, release).wait(TIMEOUT_S)
+        output = cluster.var.log_file(node).read_bytes()[logged:].decode()
+        expect(code and reason in output, f"{node} exits with {reason!r}, not {code} {output!r}")
+
+    scattered = file.read_text("utf-8")
+    grouped = render_cluster_file(replace(cluster.var.settings(), initial_placement="grouped"))
+    file.write_text(grouped, "utf-8")
+    expect_rejected(_NEW, "remove that key")
+    # From here on, the node is like one of a cluster that this tree has created.
+    cluster.replace_disk(node, _NEW)
+    expect_rejected(old, "unknown key initial_placement")
+    file.write_text(scattered, "utf-8")
+    expect_rejected(old, "grouped placement, needs release")
+    say("neither release starts on a database with another placement")

@@ -41,7 +41,9 @@ def stele_executable_command() -> str:
     if on_path is not None and program.samefile(on_path):
         return program.name
     try:
-        return quote_path(Path(f"./{program.relative_to(Path.cwd())}"))
+        # A service runs in /, but the operator reads its log in some other directory.
+        directory = Path.cwd()
+        return quote_path(program if directory == Path("/") else program.relative_to(directory))
     except (ValueError, OSError):
         # The program is not below the working directory, or that directory is gone.
         return shlex.quote(str(program))

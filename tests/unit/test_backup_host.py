@@ -1,6 +1,8 @@
 """What an operator meets on the backup host, which has its own user and its own operator file."""
 
 import os
+import shlex
+import sys
 
 import pytest
 
@@ -9,6 +11,7 @@ from cluster.backup.storage import MANIFEST_FILE, DirectoryStorage, RetainedCopi
 from cluster.backup.taking import BackupRunResult
 from cluster.commands import backup
 from cluster.commands.options import Invocation
+from kvnode.config.commands import stele_executable_command
 from tests.unit.test_commands import stele
 
 OWNER = 12345
@@ -40,3 +43,12 @@ def test_run_after_a_loss_prints_the_earlier_time_and_a_command_for_this_cluster
     assert "all writes from before 1970-01-01 00:00:02" in out
     assert "restore '/my  backup' --var prod`" in err
     assert "--replay" in err
+
+
+def test_advice_of_a_service_has_the_absolute_path_of_the_program(tmp_path, monkeypatch):
+    """Regression: systemd runs it in /, so the journal suggested `opt/stele/bin/stele`."""
+    (program := tmp_path / "stele").touch()
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
+    monkeypatch.setenv("PATH", "")
+    monkeypatch.chdir("/")
+    assert stele_executable_command() == shlex.quote(str(program))

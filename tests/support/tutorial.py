@@ -21,7 +21,9 @@ def follow_tutorial(directory, *, wheel=None, git_url=None):
     block = re.search(r"Without a checkout.*?\n\n((?: {4}[^\n]*\n)+)", page, re.DOTALL)
     create, activate, install, start = (line.strip() for line in block[1].splitlines())
     if wheel:
-        install = re.search(r"`(pip install .*WHEEL.*?)`", page)[1].replace("WHEEL", str(wheel))
+        install = re.search(r"`(pip install [^`]*WHEEL[^`]*)`", page)[1].replace(
+            "WHEEL", str(wheel)
+        )
     else:
         install = install.replace("URL", git_url)
     _bash(directory, [create, activate, install])

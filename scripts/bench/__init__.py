@@ -12,6 +12,6 @@
     peers/         the same operations in PostgreSQL, Valkey, etcd and a minimal C program
     counting/      the Python calls and bytecodes of one request
 
-``latency.py``, ``large.py``, ``uploads.py``, ``regions.py``, ``repair.py``, ``subjects.py`` and
-``growth.py`` start their own clusters. ``databases.py`` needs no cluster.
+``latency.py``, ``large.py``, ``uploads.py``, ``regions.py``, ``repair.py``, ``subjects.py``,
+``node_loss.py`` and ``growth.py`` start their own clusters. ``databases.py`` needs no cluster.
 """

@@ -21,6 +21,7 @@ from scripts.bench.growth import measure_growth
 from scripts.bench.kinds import DEFAULT_CLUSTER, KINDS, Kind, with_baselines
 from scripts.bench.large import measure_large
 from scripts.bench.latency import measure_latency
+from scripts.bench.node_loss import measure_node_loss
 from scripts.bench.operations import measure_operations
 from scripts.bench.peers import table as peers
 from scripts.bench.regions import measure_regions
@@ -54,6 +55,7 @@ _TABLES: Final = {
     "targets": list(targets.TARGETS),
     "peers": list(peers.ROWS_BY_NAME),
     "scaling": targets.SCALING,
+    "node-loss": ["node-loss"],
     "calls": list(counting.ROWS_BY_NAME),
 }
 #: The tables that are measured if the command line names no row.
@@ -83,7 +85,7 @@ def _say(message: str) -> None:
     typer.echo(message, err=True)
 
 
-def bench(
+def bench(  # noqa: C901 (one branch for each table)
     rounds: Annotated[
         int | None, typer.Option(min=ROUNDS_MIN, help="Measured rounds (3 to 60 by default).")
     ] = None,
@@ -131,7 +133,7 @@ def bench(
     """Measure the throughput and the CPU cost of requests."""
     by_default = ["peers"] if with_peers else _DEFAULT_TABLES
     if on_page and not with_peers:
-        by_default = ["targets", "peers", "default"]
+        by_default = ["targets", "peers", "default", "node-loss"]
     names = _row_names(only or by_default, on_page=on_page)
     documents = documents or (_QUICK_DOCUMENTS if quick else None)
     directory.mkdir(parents=True, exist_ok=True)
@@ -173,6 +175,8 @@ def bench(
         work.append(
             partial(peers.measure_peers, names=names, say=_say, versions=versions, rounds=count)
         )
+    if "node-loss" in names:
+        work.append(partial(measure_node_loss, versions=versions))
     if counting.ROWS_BY_NAME.keys() & names:
         work.append(partial(counting.measure_calls, names=names, versions=versions))
     work += [measure for name, measure in _STANDALONE_TABLES.items() if name in names]

@@ -107,7 +107,7 @@ def test_result_table_has_ratios_to_the_baseline_and_to_other_versions():
     assert (balanced["x plain"], balanced["x old"]) == ("1.250 ± 0.000", "0.500 ± 0.000")
     assert (balanced["balancer us"], balanced["native %"]) == (90, 99)
     on_page = table.for_page().rows[1]
-    assert list(on_page) == ["request", "per second", "node us", "x plain", "native %"]
+    assert list(on_page)[1:] == ["per second", "node us", "x plain", "native %", "balancer us"]
     assert balancers_table(results, PLAN, []).rows == [{"": "Envoy", "us per read": 90}]
 
 

@@ -27,8 +27,8 @@ def tree(tmp_path_factory):
 def test_tutorial_works_with_a_wheel(tree, tmp_path, tmp_path_factory):
     wheel = build_wheels(tree, tmp_path_factory.mktemp("wheels"))["stele"]
     shutil.rmtree(tree)
-    follow_tutorial(tmp_path, wheel=wheel)
+    follow_tutorial(tmp_path, wheel)
 
 
 def test_tutorial_works_with_a_git_url(tree, tmp_path):
-    follow_tutorial(tmp_path, git_url=f"file://{tree}")
+    follow_tutorial(tmp_path, f"git+file://{tree}")

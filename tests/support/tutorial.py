@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -15,18 +16,12 @@ _SEPARATOR = "-- end of example --"
 _PATIENT = "[http]\nrequest_timeout_ms = 30000\n"
 
 
-def follow_tutorial(directory, *, wheel=None, git_url=None):
+def follow_tutorial(directory, source):
     """Install Stele from a wheel or a git URL in an empty directory, and check each example."""
     page = (README.parent / "docs/tutorial.md").read_text("utf-8")
     block = re.search(r"Without a checkout.*?\n\n((?: {4}[^\n]*\n)+)", page, re.DOTALL)
     create, activate, install, start = (line.strip() for line in block[1].splitlines())
-    if wheel:
-        install = re.search(r"`(pip install [^`]*WHEEL[^`]*)`", page)[1].replace(
-            "WHEEL", str(wheel)
-        )
-    else:
-        install = install.replace("URL", git_url)
-    _bash(directory, [create, activate, install])
+    _bash(directory, [create, activate, install.replace("SOURCE", shlex.quote(str(source)))])
 
     (directory / "patient.toml").write_text(_PATIENT)
     examples = examples_of(page)

@@ -2,10 +2,11 @@
 
     service.py         the entry point of every protocol: authentication and quotas
     authentication.py  checks tokens                   quotas.py   per-tenant rate limits
-    documents.py       one tenant's documents; it assembles the next three
-    creates.py         reads.py        deletes.py, which also takes documents
+    documents.py       one tenant's documents; it assembles the next four
+    creates.py         reads.py        deletes.py      takes.py
     outcomes.py        their results and errors
     keys.py            the rules for write-once keys, for /objects and Redis
+    tenant_check.py    keeps a delete or a take by id away from another tenant's document
     generations.py     limits a delete to one generation of a key
     elections.py       creates that prefer an election, and their fallback
     subjects.py        the people whose data a document holds

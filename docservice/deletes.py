@@ -1,6 +1,8 @@
-"""``Deletes`` deletes and takes a tenant's documents.
+"""``Deletes`` deletes a tenant's documents.
 
-A *take* reads a document and erases it in one step.
+A delete passes through callbacks, which cost less CPU than a coroutine: ``start`` looks for the
+live document, ``_on_lookup`` passes a tombstone to the store, and ``_on_stored`` reports the
+result. Only if the lookup is not enough does ``_read_and_write`` read from the replicas in between.
 
 Rules
 -----
@@ -12,16 +14,13 @@ Rules
    because a delete is irreversible. One replica is not enough: it may lack the document, or hold a
    version that loses to a concurrent create with the same key. Repeating a successful conditional
    delete succeeds too, so a client can retry after a lost response.
-3. A take returns a document to at most one caller, and erases it. It has no choice of consistency
-   level: if several callers race, a majority of the replicas must agree on the winner.
-4. With the cluster secret, a client can compute an id that reaches another tenant's record. So a
-   delete or a take by id checks one replica first. A key's id needs no such check, because it
-   hashes the tenant's name.
-5. Every acknowledged delete is logged (``docservice.events``).
+3. A delete by id first checks the document's tenant (``docservice.tenant_check``).
+4. Every acknowledged delete is logged (``docservice.events``).
 """
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -39,45 +38,52 @@ from docservice.outcomes import (
     DocumentDeleted,
     DocumentNotFound,
     EraseResult,
-    FoundDocument,
     SessionUnreachable,
 )
 from docservice.reads import Reads
-from docservice.session import (
-    Session,
-)
+from docservice.session import Session
 from docservice.session_rules import SessionRules
+from docservice.tenant_check import belongs_to_other_tenant, is_own_document
 from docservice.tenants import TenantStore
-from kvnode.errors import ReadTimeout, Unavailable
+from kvnode.errors import Unavailable
+from kvnode.model.codec import decode_without_verifying
 from kvnode.model.erasure_receipt import DocumentClaim, ReceiptSigner
 from kvnode.model.generations import may_have_successor
-from kvnode.model.record import (
-    Create,
-    Record,
-    Tombstone,
-    supersedes,
-)
+from kvnode.model.record import Create, Record, Tombstone, supersedes
 from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.runtime.ports import Clock
-from kvnode.store import (
-    LocalReplica,
-    ReadOptions,
-    ReadResult,
-    WriteResult,
-)
-from kvnode.topology.ids import (
-    DocumentId,
-    creation_time_ms,
-    is_derived_from_key,
-)
+from kvnode.runtime.work import await_callback_result, start_and_report
+from kvnode.store import LocalReplica, ReadOptions, ResultCallback, WriteResult
+from kvnode.topology.ids import DocumentId, creation_time_ms, is_derived_from_key
 from kvnode.topology.settings import ClusterSettings
 
-#: How long a delete or a take waits for a replica that could name the document's tenant.
-_TENANT_CHECK_TIMEOUT_S: Final = 0.5
+#: The values of ``Deletion.generation`` that allow the delete of a first document.
+_FIRST_GENERATION: Final = (None, 0, UNKNOWN_GENERATION)
+
+
+class Deletion(msgspec.Struct, frozen=True):
+    """A request to delete a document."""
+
+    document_id: DocumentId
+    quorums: Quorums
+    deadline_s: float
+    session: Session
+    get_log_fields: GetLogFields = dict
+    #: If given, the document is read first, and is deleted only if this predicate returns True. The
+    #: predicate receives None if there is no document.
+    condition: Callable[[Create | None], bool] | None = None
+    #: Drop the content immediately, so that it cannot be recovered. This also works if the document
+    #: is already deleted. The result is then an ``EraseResult``, unless the id cannot be one of
+    #: this tenant's.
+    erase: bool = False
+    #: Limits the delete to one generation (``docservice.generations``).
+    generation: WantedGeneration = None
+    #: Whether the id comes from ``id_of_key``, and not from the client.
+    by_key: bool = False
 
 
 class Deletes:
-    """Deletes and takes the documents of one tenant."""
+    """Deletes the documents of one tenant."""
 
     def __init__(
         self,
@@ -99,83 +105,179 @@ class Deletes:
         self._tombstone_retention_ms = int(settings.lifecycle.tombstone_retention_s * 1000)
         self._clock_skew_ms = int(settings.lifecycle.clock_skew_max_s * 1000)
 
-    async def delete(
-        self,
-        document_id: DocumentId,
-        quorums: Quorums,
-        deadline_s: float,
-        session: Session,
-        condition: Callable[[Create | None], bool] | None = None,
-        get_log_fields: GetLogFields = dict,
-        *,
-        erase: bool = False,
-        generation: WantedGeneration = None,
-        by_key: bool = False,
-    ) -> WriteResult:
+    async def delete(self, wanted: Deletion) -> WriteResult:
+        """Delete a document as ``start`` does, and raise its error."""
+        stored: WriteResult = await await_callback_result(partial(self.start, wanted))
+        return stored
+
+    def start(self, wanted: Deletion, done: ResultCallback[WriteResult]) -> None:
         """Delete a document by writing a tombstone, even if the document does not exist.
 
-        Raises ConditionFailed or another StoreError. After WriteTimeout, the outcome is unknown.
-
-        Args:
-            condition: If given, the document is read first, and is deleted only if this predicate
-                returns True. The predicate receives None if there is no document.
-            erase: Drop the content immediately, so that it cannot be recovered. This also works if
-                the document is already deleted. The result is then an ``EraseResult``, unless the
-                id cannot be one of this tenant's.
-            generation: Limits the delete to one generation (``docservice.generations``).
-            by_key: Whether the id comes from ``id_of_key``, and not from the client.
+        ``done`` gets the result, ConditionFailed or another StoreError. After WriteTimeout, the
+        outcome is unknown.
         """
-        is_foreign = (
-            not by_key
-            and self._store.recorded_tenant is not None
-            and await self._belongs_to_other_tenant(document_id, deadline_s)
+        store, replica, document_id = self._store, self._local_replica, wanted.document_id
+        checks_tenant = store.recorded_tenant is not None and not wanted.by_key
+        if replica is not None and (
+            checks_tenant
+            or (
+                is_derived_from_key(document_id)
+                and wanted.condition is None
+                and not self._reuses_deleted_keys
+            )
+        ):
+            on_lookup = partial(self._on_lookup, wanted, checks_tenant, done)
+            replica.find_live(
+                store.to_stored_document_id(document_id), wanted.deadline_s, on_lookup
+            )
+        else:
+            self._on_lookup(wanted, checks_tenant, done, None)
+
+    def _on_lookup(
+        self,
+        wanted: Deletion,
+        checks_tenant: bool,
+        done: ResultCallback[WriteResult],
+        encoded: bytes | Exception | None,
+    ) -> None:
+        """Write the tombstone, unless the delete needs more than one replica's live record."""
+        if isinstance(encoded, Exception):
+            done(encoded)
+            return
+        live = None if encoded is None else decode_without_verifying(encoded)
+        if checks_tenant and live is not None:
+            checks_tenant = not is_own_document(self._store, live)
+        has_generations = is_derived_from_key(wanted.document_id)
+        if checks_tenant or wanted.condition is not None:
+            is_enough = False
+        elif has_generations:
+            is_enough = live is not None and self._is_generation_to_delete(wanted, live)
+        else:
+            is_enough = wanted.generation in _FIRST_GENERATION and not self._is_future_dated(
+                wanted.document_id
+            )
+        if is_enough:
+            # Keys may have been reused under an earlier setting, which the write would reveal.
+            self._write(wanted, live, not has_generations, done)
+        else:
+            start_and_report(self._read_and_write(wanted, checks_tenant=checks_tenant), done)
+
+    def _is_generation_to_delete(self, wanted: Deletion, live: Record) -> bool:
+        """Return whether one replica's live record is enough to tell which generation to delete."""
+        assert live.create is not None
+        assert self._local_replica is not None
+        generation = live.create.generation
+        entry = wanted.session.get_document_entry(wanted.document_id)
+        return (
+            wanted.generation in ((None, generation) if generation else _FIRST_GENERATION)
+            and (entry is None or entry.generation <= generation)
+            and not self._reuses_deleted_keys
+            and self._local_replica.has_no_successor(live)
+        )
+
+    async def _read_and_write(self, wanted: Deletion, *, checks_tenant: bool) -> WriteResult:
+        document_id, quorums, deadline_s = wanted.document_id, wanted.quorums, wanted.deadline_s
+        is_foreign = checks_tenant and await belongs_to_other_tenant(
+            self._store, self._clock, document_id, deadline_s
         )
         has_generations, found, is_confirmed = is_derived_from_key(document_id), None, True
-        is_live = False
-        if condition is not None:
+        is_live, generation = False, wanted.generation
+        if wanted.condition is not None:
             strict = self._strict_majority(quorums.read)
             found, is_live = await self._read_before_delete(
-                document_id, strict, deadline_s, session
+                document_id, strict, deadline_s, wanted.session
             )
-        elif has_generations and (found := self._find_locally(document_id, generation, session)):
-            # Keys may have been reused under an earlier setting, which the write would reveal.
-            is_confirmed = False
         elif has_generations:
             found, is_confirmed = await self._find_generation_to_delete(
-                document_id, quorums, deadline_s, session
+                document_id, quorums, deadline_s, wanted.session
             )
         latest = found.generation if found is not None else 0
         frees_key = has_generations and self._reuses_deleted_keys
         require_generation(generation, latest, frees_key=frees_key, is_confirmed=is_confirmed)
-        if condition is not None:
-            _check_delete_condition(condition, found, is_live=is_live)
+        if wanted.condition is not None:
+            _check_delete_condition(wanted.condition, found, is_live=is_live)
         if found is not None and isinstance(generation, int) and generation < latest:
             stored = WriteResult(found, 0, quorums.write.quorum, self._copies, 0)
             # The response to the first attempt may have been lost, along with its receipt.
-            has_receipt = erase and not is_foreign
+            has_receipt = wanted.erase and not is_foreign
             return self._with_receipt(stored, document_id, generation) if has_receipt else stored
-        now_ms = self._clock.wall_ms()
-        tombstone = Tombstone(now_ms, now_ms + self._tombstone_retention_ms, erase)
-        record = Record(tombstone=tombstone.deleting(found) if has_generations else tombstone)
         if is_foreign or (
-            not has_generations
-            and await self._is_unused_future_dated_id(document_id, now_ms, deadline_s)
+            not has_generations and await self._is_unused_future_dated_id(document_id, deadline_s)
         ):
+            record = self._new_tombstone(wanted, found)
             stored = WriteResult(record, 0, quorums.write.quorum, self._copies, 0)
-        else:
-            stored = await self._store.delete(document_id, record, quorums.write, deadline_s)
-            if not is_confirmed and not isinstance(generation, int):
-                require_latest_deleted(record, stored, is_final=self._has_no_successor(found))
-            if supersedes(stored.record, record):
-                stored = msgspec.structs.replace(stored, record=record)
-            session.add_entry(document_id, self._sessions.entry_for_deletion(stored.record))
-            if erase:
-                stored = self._with_receipt(stored, document_id, latest)
+            self._log(wanted, stored)
+            return stored
+        return await await_callback_result(partial(self._write, wanted, found, is_confirmed))
+
+    def _new_tombstone(self, wanted: Deletion, found: Record | None) -> Record:
+        now_ms = self._wall_ms()
+        tombstone = Tombstone(now_ms, now_ms + self._tombstone_retention_ms, wanted.erase)
+        has_generations = is_derived_from_key(wanted.document_id)
+        return Record(None, tombstone.deleting(found) if has_generations else tombstone)
+
+    def _write(
+        self,
+        wanted: Deletion,
+        found: Record | None,
+        is_confirmed: bool,
+        done: ResultCallback[WriteResult],
+    ) -> None:
+        """Store the tombstone. ``is_confirmed`` is false if ``found`` may not be the latest."""
+        record = self._new_tombstone(wanted, found)
+        on_stored = partial(self._on_stored, wanted, found, is_confirmed, record, done)
+        self._store.delete(
+            wanted.document_id, record, wanted.quorums.write, wanted.deadline_s, on_stored
+        )
+
+    def _on_stored(
+        self,
+        wanted: Deletion,
+        found: Record | None,
+        is_confirmed: bool,
+        record: Record,
+        done: ResultCallback[WriteResult],
+        stored: WriteResult | Exception,
+    ) -> None:
+        if not isinstance(stored, Exception):
+            try:
+                stored = self._acknowledge(wanted, found, is_confirmed, record, stored)
+            except Exception as error:  # noqa: BLE001 (the callback gets it)
+                done(error)
+                return
+        done(stored)
+
+    def _acknowledge(
+        self,
+        wanted: Deletion,
+        found: Record | None,
+        is_confirmed: bool,
+        record: Record,
+        stored: WriteResult,
+    ) -> WriteResult:
+        """Check a stored delete, add it to its session, and log it. Raises WriteTimeout."""
+        document_id = wanted.document_id
+        is_replaced = stored.record is not record and supersedes(stored.record, record)
+        if not (is_confirmed or isinstance(wanted.generation, int)):
+            is_final = partial(self._has_no_successor, found)
+            require_latest_deleted(stored, is_replaced=is_replaced, is_final=is_final)
+        if is_replaced:
+            stored = msgspec.structs.replace(stored, record=record)
+        wanted.session.add_entry(document_id, self._sessions.entry_for_deletion(stored.record))
+        if wanted.erase:
+            stored = self._with_receipt(stored, document_id, found.generation if found else 0)
+        self._log(wanted, stored)
+        return stored
+
+    def _log(self, wanted: Deletion, stored: WriteResult) -> None:
         if self._events is not None:
             self._events.log_delete(
-                self._store.tenant, document_id, stored, get_log_fields, erased=erase
+                self._store.tenant,
+                wanted.document_id,
+                stored,
+                wanted.get_log_fields,
+                erased=wanted.erase,
             )
-        return stored
 
     def _has_no_successor(self, found: Record | None) -> bool:
         # A tombstone alone proves nothing: a delete that had found no document may have left it.
@@ -200,91 +302,10 @@ class Deletes:
         )
         return EraseResult(**msgspec.structs.asdict(stored), receipt=receipt)
 
-    async def take(
-        self,
-        document_id: DocumentId,
-        deadline_s: float,
-        session: Session,
-        get_log_fields: GetLogFields = dict,
-        *,
-        by_key: bool = False,
-    ) -> FoundDocument:
-        """Read a document and erase it in one step, so that at most one caller gets it.
+    def _is_future_dated(self, document_id: DocumentId) -> bool:
+        return creation_time_ms(document_id) > self._wall_ms() + self._clock_skew_ms
 
-        Nothing is written if the document does not exist. ``by_key`` is as in ``delete``.
-
-        Raises DocumentNotFound, DocumentDeleted, SessionUnreachable, or an error of the store.
-        After WriteTimeout the document may be erased although nobody got it.
-        """
-        checks_tenant = not by_key and self._store.recorded_tenant is not None
-        if checks_tenant and await self._belongs_to_other_tenant(document_id, deadline_s):
-            raise DocumentNotFound(acked=1, required=1)
-        entry = session.get_document_entry(document_id)
-        if entry is not None and self._sessions.may_have_been_purged(entry):
-            entry = None
-        if entry is not None:
-            self._sessions.raise_if_finally_deleted(document_id, entry)
-            if entry.may_hide_unexpired_document(self._wall_ms() - self._clock_skew_ms):
-                # The take would erase that document without returning it. The read raises instead.
-                everywhere = self._strict_majority(
-                    ReadOptions(1, False, quorum_in_each_region=True)
-                )
-                await self._reads.read(document_id, everywhere, deadline_s, session)
-        now_ms = self._wall_ms()
-        erasure = Record(
-            tombstone=Tombstone(now_ms, now_ms + self._tombstone_retention_ms, erased=True)
-        )
-        taken = await self._store.take(document_id, erasure, deadline_s)
-        record, acked, required = taken.record, taken.acked, taken.required
-        if record is None:
-            if entry is not None and not entry.deleted:
-                raise SessionUnreachable(
-                    "the session token shows that the document was created, but no replica that "
-                    "responded has received it yet",
-                    acked=acked,
-                    required=required,
-                )
-            raise DocumentNotFound(acked=acked, required=required)
-        seen = self._sessions.entry_for_deletion(record)
-        session.add_entry(document_id, seen)
-        document = taken.taken_document
-        if checks_tenant and self._store.names_other_tenant(document):
-            document = None
-        if document is None or (entry is not None and entry.saw_deletion_of(document)):
-            reason = self._sessions.deleted_message(document_id, seen)
-            raise DocumentDeleted(reason, acked=acked, required=required, record=record)
-        if self._events is not None:
-            stored = WriteResult(record, acked, required, taken.copies, 0)
-            self._events.log_delete(
-                self._store.tenant, document_id, stored, get_log_fields, erased=True, taken=True
-            )
-        return FoundDocument(
-            document, ReadResult(record, acked, required, taken.copies, taken.memory)
-        )
-
-    async def _belongs_to_other_tenant(self, document_id: DocumentId, deadline_s: float) -> bool:
-        """Return whether the nearest replica has another tenant's document under this id.
-
-        The result is False if no replica responds, because a sloppy delete must work without one.
-        """
-        # An id never changes its tenant, so even a stale copy will do.
-        if self._reads.is_stored_here(document_id):
-            return False
-        until_s = min(deadline_s, self._clock.monotonic_s() + _TENANT_CHECK_TIMEOUT_S)
-        try:
-            fetched = await self._store.read_uncounted(
-                document_id, ReadOptions(1, sloppy=True), until_s
-            )
-        except Unavailable as error:
-            # A client must not be able to skip the check by choosing a short timeout.
-            if isinstance(error, ReadTimeout) and until_s == deadline_s:
-                raise
-            return False
-        return fetched.record is not None and self._store.names_other_tenant(fetched.record.create)
-
-    async def _is_unused_future_dated_id(
-        self, document_id: DocumentId, now_ms: int, deadline_s: float
-    ) -> bool:
+    async def _is_unused_future_dated_id(self, document_id: DocumentId, deadline_s: float) -> bool:
         """Return whether an id has a future timestamp and no replica has a record for it.
 
         A delete of such an id writes no tombstone, because the tombstone would slow down creates.
@@ -297,28 +318,13 @@ class Deletes:
         may have given a future id to a real document. So this method also reads from the replicas.
         Raises StoreError if no record is found and a replica is unreachable.
         """
-        if creation_time_ms(document_id) <= now_ms + self._clock_skew_ms:
+        if not self._is_future_dated(document_id):
             return False
         from_all = ReadOptions(self._copies, sloppy=False, level="all")
         for options in (ReadOptions(1, sloppy=True), from_all):
             if (await self._store.read(document_id, options, deadline_s)).record is not None:
                 return False
         return True
-
-    def _find_locally(
-        self, document_id: DocumentId, wanted: WantedGeneration, session: Session
-    ) -> Record | None:
-        """Return a key's record, if this node alone can tell which generation to delete."""
-        if self._local_replica is None:
-            return None
-        stored_id = self._store.to_stored_document_id(document_id)
-        if (found := self._local_replica.find_current_generation(stored_id)) is None:
-            return None
-        generation, entry = found.generation, session.get_document_entry(document_id)
-        is_wanted = wanted in (None, generation) or (
-            wanted == UNKNOWN_GENERATION and not generation
-        )
-        return found if is_wanted and (entry is None or entry.generation <= generation) else None
 
     async def _find_generation_to_delete(
         self, document_id: DocumentId, quorums: Quorums, deadline_s: float, session: Session

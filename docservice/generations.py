@@ -17,10 +17,10 @@ Rules
    it has found a document that nothing can have replaced yet.
 """
 
+from collections.abc import Callable
 from typing import Final, Literal
 
 from kvnode.errors import StoreError, Unavailable, WriteTimeout
-from kvnode.model.record import Record, supersedes
 from kvnode.store import WriteResult
 
 UNKNOWN_GENERATION: Final = "unknown"
@@ -60,18 +60,21 @@ def require_generation(
         )
 
 
-def require_latest_deleted(tombstone: Record, stored: WriteResult, *, is_final: bool) -> None:
+def require_latest_deleted(
+    stored: WriteResult, *, is_replaced: bool, is_final: Callable[[], bool]
+) -> None:
     """Raise WriteTimeout if a delete that has read no majority may have missed a later generation.
 
     Args:
-        is_final: Whether the delete has read a document that cannot have a successor yet.
+        is_replaced: Whether a replica has responded with a later document than the deleted one.
+        is_final: Returns whether the delete has read a document that cannot have a successor yet.
     """
-    if supersedes(stored.record, tombstone):
+    if is_replaced:
         why = (
             "the key has a later document than the replicas that responded in time knew of, and "
             "that one was not deleted"
         )
-    elif not is_final and not _is_on_majority(stored):
+    elif not (_is_on_majority(stored) or is_final()):
         why = (
             "the delete was stored, but only a majority of the replicas can confirm that the key "
             "has no later document: repeat the delete"

@@ -181,15 +181,6 @@ class Reads:
         result = ReadResult(Record(create), QUORUM_OF_TWO, QUORUM_OF_TWO, self._copies)
         return FoundDocument(create, result, True)
 
-    def is_stored_here(self, document_id: DocumentId) -> bool:
-        """Return True if a cheap lookup finds a live document of this tenant, however stale."""
-        if self._local_replica is None or self._read_live is None:
-            return False
-        database, wanted = self._local_replica.storage.native_database, (document_id, b"", b"")
-        return database is not None and bool(
-            self._read_live(database, self._store.native_tenant, self._wall_ms(), wanted)
-        )
-
     async def read_from_replicas(
         self, document_id: DocumentId, options: ReadOptions, deadline_s: float, session: Session
     ) -> FoundDocument:

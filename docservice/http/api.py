@@ -32,18 +32,16 @@ from docservice.http.bulk import (
     estimate_bulk_memory_bytes,
     require_document_id,
 )
-from docservice.http.conditions import CONDITIONAL_HEADERS, is_not_modified, parse_delete_condition
+from docservice.http.conditions import CONDITIONAL_HEADERS, is_not_modified
 from docservice.http.cors import resource_policy_header
 from docservice.http.creates import CreateApi
+from docservice.http.deletes import DELETES_AND_TAKES, ID_OFFSET_IN_PATH, DeleteApi
 from docservice.http.digests import verify_digests
 from docservice.http.erasures import ErasureApi
 from docservice.http.headers import (
-    ORIGIN,
     SESSION_HEADER,
-    extract_erase_parameter,
     extract_key_parameter,
     parse_consistency,
-    parse_generation,
     parse_session,
     parse_timeout_ms,
     request_log_fields,
@@ -66,14 +64,12 @@ from docservice.http.replies import (
     SUBJECT_DOCUMENTS_ROUTE,
     TAKE_BY_ID_ROUTE,
     TAKE_BY_KEY_ROUTE,
-    TAKE_PATH_SUFFIX,
     Reply,
     ReplyWriter,
 )
 from docservice.http.routing import RoutingHints
 from docservice.http.server.messages import (
     ClientGone,
-    Headers,
     HttpExchange,
     Request,
 )
@@ -82,13 +78,10 @@ from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.runtime.ports import Clock
 from kvnode.runtime.work import await_callback_result
-from kvnode.security.tokens import Scope
 from kvnode.store import ReadOptions
-from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import HttpSettings
 
-_ID_OFFSET_IN_PATH: Final = len("/documents/")
-_DOCUMENT_METHODS: Final = ("GET", "HEAD", "DELETE")
+_READ_METHODS: Final = ("GET", "HEAD")
 #: How many parsed query strings are cached. Clients use only a few different ones.
 _PARSED_QUERY_CACHE_SIZE: Final = 256
 
@@ -135,8 +128,8 @@ class DocumentApi:
         #: The handlers of the routes that ``respond`` does not test for itself.
         self._handlers: dict[str, _Handler] = {
             OBJECT_ROUTE: ObjectApi(service.settings, replies, clock).respond,
-            TAKE_BY_ID_ROUTE: self._serve_take,
-            TAKE_BY_KEY_ROUTE: self._serve_take,
+            TAKE_BY_ID_ROUTE: _reject_method_of_take,
+            TAKE_BY_KEY_ROUTE: _reject_method_of_take,
             ERASE_SUBJECT_ROUTE: erasures.erase,
             ERASURE_ROUTE: erasures.poll,
             SUBJECT_DOCUMENTS_ROUTE: SubjectDocumentsApi(
@@ -144,7 +137,7 @@ class DocumentApi:
             ).respond,
             HASH_KEYS_ROUTE: KeyHashApi(replies, self._body_reader).respond,
         }
-        self.create_api = CreateApi(
+        self._create_api = CreateApi(
             service,
             replies,
             self.routing_hints,
@@ -152,6 +145,9 @@ class DocumentApi:
             self.parse_quorums,
             self.timeout_ms_max,
             clock,
+        )
+        self._delete_api = DeleteApi(
+            service, replies, self.routing_hints, self.parse_quorums, self.timeout_ms_max, clock
         )
 
     async def respond(
@@ -172,11 +168,11 @@ class DocumentApi:
         """
         request, replies = exchange.request, self.replies
         method, headers, session, cors = request.method, request.headers, None, replies.cors
-        if route is DOCUMENTS_ROUTE and method == "POST" and isinstance(caller, Caller):
-            # Only a traced create takes this path, because its span needs a coroutine.
-            return await await_callback_result(
-                partial(self.create_api.respond, exchange, caller, query)
-            )
+        if isinstance(caller, Caller) and (
+            write := self.write_handler(exchange, route, path, query, caller)
+        ):
+            # Only a traced write takes this path, because its span needs a coroutine.
+            return await await_callback_result(write)
         try:
             if isinstance(caller, Caller):
                 session_tokens = self._service.session_tokens
@@ -188,7 +184,7 @@ class DocumentApi:
                 if (headers or query) and (inputs := INPUTS.get((route, method))):
                     query = inputs.check(headers, query)
                 if route is DOCUMENT_BY_ID_ROUTE or route is DOCUMENTS_ROUTE:
-                    reply = await self._serve_read_or_delete(
+                    reply = await self._serve_read(
                         request, caller.document_service, session, path, query, fast_path_miss
                     )
                 elif route is BULK_ROUTE:
@@ -210,7 +206,18 @@ class DocumentApi:
         account = caller.quota_account if isinstance(caller, Caller) else None
         return replies.add_cors_and_charge_quota(reply, route, request, account)
 
-    async def _serve_read_or_delete(
+    def write_handler(
+        self, exchange: HttpExchange, route: str, path: str, query: str, caller: Caller
+    ) -> Callable[[Callable[[Reply | None], None]], None] | None:
+        """Return a function that serves a create, delete or take. None for any other request."""
+        method = exchange.request.method
+        if route is DOCUMENTS_ROUTE and method == "POST":
+            return partial(self._create_api.respond, exchange, caller, query)
+        if (route, method) in DELETES_AND_TAKES:
+            return partial(self._delete_api.respond, exchange, caller, route, path, query)
+        return None
+
+    async def _serve_read(
         self,
         request: Request,
         documents: DocumentService,
@@ -219,23 +226,17 @@ class DocumentApi:
         query: str,
         fast_path_miss: LocalReadMiss | None,
     ) -> Reply:
-        """Read or delete a document, by the id in the path or by the key in the query."""
+        """Read a document, by the id in the path or by the key in the query."""
         method, headers, replies = request.method, request.headers, self.replies
         by_key = path == DOCUMENTS_ROUTE
-        if method not in _DOCUMENT_METHODS:
+        if method not in _READ_METHODS:
             allowed = "GET, HEAD, POST, DELETE" if by_key else "GET, HEAD, DELETE"
             raise method_not_allowed(method, allowed)
         if by_key:
             key, query = extract_key_parameter(query)
             document_id = documents.id_of_key(key)
         else:
-            document_id = require_document_id(path[_ID_OFFSET_IN_PATH:])
-        if method == "DELETE":
-            reply = await self._serve_delete(
-                documents, document_id, query, session, headers, by_key
-            )
-            reply.head += self.routing_hints.routing_header_line(document_id, documents.tenant)
-            return replies.add_content_location(reply, document_id) if by_key else reply
+            document_id = require_document_id(path[ID_OFFSET_IN_PATH:])
         if fast_path_miss is None:
             options = self.parse_quorums(query).read
             deadline_s = self._now_s() + parse_timeout_ms(headers, self.timeout_ms_max) / 1000
@@ -255,69 +256,6 @@ class DocumentApi:
             replies.add_content_location(reply, document_id)
         reply.head += self.routing_hints.routing_header_line(document_id, documents.tenant)
         return reply
-
-    async def _serve_delete(
-        self,
-        documents: DocumentService,
-        document_id: DocumentId,
-        query: str,
-        session: Session,
-        headers: Headers,
-        by_key: bool,
-    ) -> Reply:
-        erase, query = extract_erase_parameter(query) if query else (False, "")
-        quorums, effective_timeout_ms = (
-            self.parse_quorums(query),
-            parse_timeout_ms(headers, self.timeout_ms_max),
-        )
-        condition, request_id = parse_delete_condition(headers), self.replies.new_request_id()
-        deadline_s, get_log_fields = (
-            self._now_s() + effective_timeout_ms / 1000,
-            partial(request_log_fields, headers, request_id),
-        )
-        stored = await documents.delete(
-            document_id,
-            quorums,
-            deadline_s,
-            session,
-            condition,
-            get_log_fields,
-            erase=erase,
-            generation=parse_generation(headers),
-            by_key=by_key,
-        )
-        return self.replies.deleted_response(stored, session, request_id)
-
-    async def _serve_take(
-        self, exchange: HttpExchange, caller: Caller, session: Session, path: str, query: str
-    ) -> Reply:
-        """Serve a *take* request, which returns a document and erases it in one step.
-
-        Erasing can't be undone, so the whole request is validated first.
-        """
-        request = exchange.request
-        headers, documents, replies = request.headers, caller.document_service, self.replies
-        if request.method != "POST":
-            raise method_not_allowed(request.method, "POST")
-        self._service.require_scope(caller, Scope.READ)
-        self._service.require_scope(caller, Scope.DELETE)
-        if by_key := path == TAKE_BY_KEY_ROUTE:
-            key, _ = extract_key_parameter(query)
-            document_id = documents.id_of_key(key)
-        else:
-            document_id = require_document_id(path[_ID_OFFSET_IN_PATH : -len(TAKE_PATH_SUFFIX)])
-        if ORIGIN in headers:
-            # Without this, any web page could send a take with no CORS preflight.
-            require_json_body(headers)
-        require_json_accepted(headers)
-        deadline_s = self._now_s() + parse_timeout_ms(headers, self.timeout_ms_max) / 1000
-        get_log_fields = partial(request_log_fields, headers, None)
-        found = await documents.take(
-            document_id, deadline_s, session, get_log_fields, by_key=by_key
-        )
-        # As after a read by key, no cache may store the response.
-        reply = replies.document_response(document_id, found, session, by_key=True)
-        return replies.add_content_location(reply, document_id) if by_key else reply
 
     async def _serve_bulk(
         self, exchange: HttpExchange, caller: Caller, session: Session, query: str
@@ -351,3 +289,7 @@ class DocumentApi:
 
     def _parse_quorums_uncached(self, query: str) -> Quorums:
         return self._service.documents.resolve_quorums(parse_consistency(query))
+
+
+async def _reject_method_of_take(exchange: HttpExchange, *_: object) -> Reply:
+    raise method_not_allowed(exchange.request.method, "POST")

@@ -106,7 +106,6 @@ class DocumentApplication:
         self._replies = replies
         self._proxies = TrustedProxies(http.trusted_proxies)
         self._api = DocumentApi(service, replies, http, tracer.clock)
-        self._respond_to_create = self._api.create_api.respond
         self._should_sample, self._traces = tracer.should_sample, RequestTraces(tracer)
         self._metrics = metrics
         self._now_s = tracer.clock.monotonic_s
@@ -141,15 +140,20 @@ class DocumentApplication:
         ):
             serve = partial(self._api.respond, exchange, route, path, query, caller)
             return self._traces.serve_in_span(span, request, serve)
-        if (route is DOCUMENT_BY_ID_ROUTE or route is DOCUMENTS_ROUTE) and type(caller) is Caller:
-            if method == "GET" and header_suffix and self._local_reads is not None:
+        if type(caller) is Caller:
+            if method != "GET":
+                if write := self._api.write_handler(exchange, route, path, query, caller):
+                    return write
+            elif (
+                (route is DOCUMENT_BY_ID_ROUTE or route is DOCUMENTS_ROUTE)
+                and header_suffix
+                and self._local_reads is not None
+            ):
                 outcome = self._local_reads.respond(
                     exchange, caller, route, path, query, header_suffix
                 )
                 if outcome is not None:
                     return outcome
-            elif method == "POST" and route is DOCUMENTS_ROUTE:
-                return partial(self._respond_to_create, exchange, caller, query)
         return self._api.respond(exchange, route, path, query, caller)
 
     def _check_host(self, host: str) -> bool:

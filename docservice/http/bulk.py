@@ -28,6 +28,7 @@ from msgspec import UNSET
 
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument, content_as_bytes
+from docservice.deletes import Deletion
 from docservice.documents import DocumentService
 from docservice.elections import create_preferring_election
 from docservice.events import GetLogFields
@@ -186,7 +187,7 @@ class BulkRunner:
         request.used_slow_path = True
         documents = request.caller.document_service
         document_id = _target_document_id(first, documents)
-        stored = await documents.delete(
+        wanted = Deletion(
             document_id,
             request.quorums,
             request.deadline_s,
@@ -198,6 +199,7 @@ class BulkRunner:
             if isinstance(first.generation, int)
             else parse_generation(request.headers),
         )
+        stored = await documents.delete(wanted)
         id_text = format_document_id(document_id) if first.key else UNSET
         receipt = stored.receipt if type(stored) is EraseResult else UNSET
         return [BulkResult(status=204, id=id_text, receipt=receipt)]

@@ -25,6 +25,7 @@ Rules
 """
 
 import asyncio
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -40,6 +41,7 @@ from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import RecordRequest
 from kvnode.rpc.requests import Requester, decode_response
+from kvnode.runtime.work import await_callback_result
 from kvnode.services.removal.progress import NodeProgress
 from kvnode.store import WriteOptions
 from kvnode.topology.ids import DocumentId, NodeId, format_document_id, is_derived_from_key
@@ -167,7 +169,9 @@ async def look_up_and_delete(
         is_blind = stored_id == plan.stored_id and lookup.state == "not_found"
         record = Record(tombstone=tombstone.as_blind() if is_blind else tombstone)
         deadline_s = node.clock.monotonic_s() + _REQUEST_TIMEOUT_S
-        await node.coordinator.delete(stored_id, record, WriteOptions(1, True), deadline_s)
+        await await_callback_result(
+            partial(node.coordinator.delete, stored_id, record, WriteOptions(1, True), deadline_s)
+        )
     report.result = result
     if plan.tombstones:
         optional = {"tenant": report.tenant, "generation": report.generation}

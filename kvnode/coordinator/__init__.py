@@ -3,7 +3,7 @@
     coordinator.py     create, read, delete and take: start here
     context.py         the clocks, replica and connections that all requests share
     placement.py       chooses the nodes that a request is sent to, and their order
-    batching.py        combines concurrent creates or deletes into one write
+    batching.py        combines concurrent creates, deletes or takes into one write
     backpressure.py    delays large creates while a replica's compaction is behind
     write_starter.py   checks whether a write may start, and groups records by replica set
     write.py           one write in flight: replication, acknowledgements and hints
@@ -11,10 +11,11 @@
     confirmation.py    the fast path of reads that need one request to one peer
     quorum.py          decides when enough replicas have responded
     keyed.py           creates with a key
-    forwarding.py      leaves such a create to a replica, if this node is not one
+    forwarding.py      leaves such creates to a replica, if this node is not one
     election.py        the replicas elect a key's next document, by Paxos
     ballot.py          the messages of one round of an election
     fast_election.py   one election for a batch of unused keys, with one peer
+    live_lookup.py     finds the document of a delete or a take, on one replica
     voters.py          the replicas that vote in an election or on a take
     waiter.py          waits for their responses, until a deadline
     take.py            read-once: reserves a document on its replicas, then erases it

@@ -149,7 +149,7 @@ class Ballot:
                 if node == context.node:
                     context.merge_locally(flat, target, response, self._span)
                 else:
-                    context.merges.send(
+                    context.peer_batches.send(
                         [target], flat, self.deadline_s, response, awaited=1, span=self._span
                     )
         if writes:

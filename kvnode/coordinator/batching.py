@@ -1,8 +1,8 @@
-"""``WriteBatcher`` combines creates or deletes that arrive together into one write.
+"""``WriteBatcher`` combines the requests that arrive together into one write.
 
-A write costs about as much for sixty documents as for one. The batching happens inside the
-``kvnode.store.DocumentStore`` implementation, so all client protocols benefit from it. An *item* is
-one queued create or delete.
+A write costs about as much for sixty documents as for one. Creates, deletes and takes all pass
+through here, whether they come from a client, a document service or another node. An *item* is one
+queued request. ``kvnode.rpc.peer_batches`` then combines the batches' messages by peer.
 
 Rules
 -----
@@ -10,19 +10,21 @@ Rules
    timeout. The batch gets the earliest of their deadlines.
 2. A batch has at most BATCH_RECORDS_MAX items and BATCH_BYTES_MAX bytes, and its items have
    different document ids. An item that does not fit starts the next batch, however large it is.
-3. A batch normally starts in the next iteration of the event loop. If a recent batch had several
-   items, the next batch waits BATCH_DELAY_S for more. More items are likely to arrive, because
-   clients that got their responses together tend to send their next requests together. The delay
-   adds little latency overall, because the group commit on disk then skips its own wait for further
-   writes (``kvnode.storage.commit``).
-4. A batch is split into one write per replica set, so a slow node delays only the documents that it
-   stores. These writes start together, so they still share RPC messages and disk commits.
+3. All waiting batches start together, so that they share messages and disk commits. They normally
+   start in the next iteration of the event loop. If recent batches had several items, the next ones
+   wait BATCH_DELAY_S for more. More items are likely to arrive, because clients that got their
+   responses together tend to send their next requests together. The delay adds little latency
+   overall, because the group commit on disk then skips its own wait for further writes
+   (``kvnode.storage.commit``).
+4. Each *group* of a batch gets its results on its own, so a slow node delays only the documents
+   that it stores. A group has the same replicas, or else goes to the same peer in one request.
 5. An item is written alone if its request is traced or needs a quorum in each region, or if its key
    needs a full election (``kvnode.coordinator.election``).
 """
 
 import asyncio
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Collection, Hashable
+from math import log2
 from typing import Any, Final, TypeVar
 
 from kvnode.coordinator.backpressure import UNDELAYED_BYTES_MAX
@@ -47,15 +49,14 @@ BATCH_DELAY_S: Final = 0.002
 #: _HIGH_LOAD_MODE_DURATION_S.
 _HIGH_LOAD_BATCH_SIZE_MIN: Final = 3
 _HIGH_LOAD_MODE_DURATION_S: Final = 0.02
-#: Items share a batch only if their timeouts fall into the same 10 ms bucket.
-_TIMEOUT_BUCKETS_PER_S: Final = 100
-#: The limit on queues. There is one queue per combination of write function, options and timeout.
-#: Beyond the limit, all queues are evicted, but their items are still written.
-_QUEUES_MAX: Final = 256
+#: Items share a batch only if their timeouts are within 3 % of each other. A fixed tolerance would
+#: either shorten small timeouts by much, or separate the requests that other nodes have forwarded.
+_TIMEOUT_CLASSES_PER_DOUBLING: Final = 24
+_TIMEOUT_MIN_S: Final = 0.001
 
 
-class _BatchQueue:
-    """Queued creates or deletes that share a write function, options and timeout."""
+class _Batch:
+    """Queued items that share a write function, options and timeout."""
 
     __slots__ = (
         "callbacks",
@@ -64,30 +65,40 @@ class _BatchQueue:
         "items",
         "options",
         "size_bytes",
-        "timer",
-        "under_load_until_s",
         "write_function",
     )
 
-    def __init__(self, write: BatchWriteFunction[Any, Any], options: WriteOptions) -> None:
-        self.write_function, self.options = write, options
+    def __init__(
+        self, write: BatchWriteFunction[Any, Any], options: WriteOptions, deadline_s: float
+    ) -> None:
+        self.write_function, self.options, self.deadline_s = write, options, deadline_s
         self.items: list[Any] = []
         self.callbacks: list[ResultCallback[Any]] = []
-        #: The replica set of each item, by document id and in the items' order. Empty if the items
-        #: have no ids.
+        #: The group of each item, by document id and in the items' order. Empty if the items have
+        #: no ids.
         self.group_by_document_id: dict[bytes, Hashable] = {}
         self.size_bytes = 0
-        self.deadline_s = 0.0
-        self.under_load_until_s = 0.0
-        self.timer: asyncio.Handle | None = None
+
+    def start(self) -> None:
+        write, options, deadline_s = self.write_function, self.options, self.deadline_s
+        groups = self.group_by_document_id.values()
+        if len(groups) <= 1 or len({*groups}) == 1:
+            start_batch_write(write, self.items, options, deadline_s, self.callbacks)
+            return
+        by_group: dict[Hashable, tuple[list[Any], list[ResultCallback[Any]]]] = {}
+        for group, item, done in zip(groups, self.items, self.callbacks, strict=True):
+            items, callbacks = by_group.setdefault(group, ([], []))
+            items.append(item)
+            callbacks.append(done)
+        for items, callbacks in by_group.values():
+            start_batch_write(write, items, options, deadline_s, callbacks)
 
 
 class WriteBatcher:
     """Queues the writes of one coordinator, and starts them in batches.
 
     Args:
-        group_of: Returns a document's replica set (``WritePlan.replica_set_key``), or None if the
-            document must be written alone.
+        group_of: Returns a document's group (rule 4), or None if it must be written alone.
     """
 
     def __init__(
@@ -99,7 +110,9 @@ class WriteBatcher:
         self._loop = loop
         self._group_of = group_of
         self._now_s = clock.monotonic_s
-        self._queues: dict[Hashable, _BatchQueue] = {}
+        self._batches: dict[Hashable, _Batch] = {}
+        self._is_flush_scheduled = False
+        self._under_load_until_s = 0.0
 
     def add(
         self,
@@ -110,68 +123,69 @@ class WriteBatcher:
         options: WriteOptions,
         deadline_s: float,
         done: ResultCallback[R],
+        group: Hashable = None,
     ) -> None:
-        """Queue one create or delete (``item``) for the next batch.
+        """Queue one request (``item``) for the next batch.
 
         The batch is stored by calling ``write``. ``done`` is then called with this item's result.
+
+        Args:
+            group: The item's group, if that is not the one of its document.
         """
         if (
             options.quorum_in_each_region
             or CURRENT_SPAN.get() is not None
-            or (document_id is not None and (group := self._group_of(document_id, options)) is None)
+            or (
+                document_id is not None
+                and (group := group or self._group_of(document_id, options)) is None
+            )
         ):
             start_batch_write(write, [item], options, deadline_s, [done])
             return
         now_s = self._now_s()
-        timeout = round((deadline_s - now_s) * _TIMEOUT_BUCKETS_PER_S)
+        timeout_s = deadline_s - now_s
+        timeout = timeout_s > _TIMEOUT_MIN_S and round(
+            _TIMEOUT_CLASSES_PER_DOUBLING * log2(timeout_s / _TIMEOUT_MIN_S)
+        )
         # Backpressure may delay a batch of large documents, so small ones must not join it.
         kind = write, options, timeout, size_bytes > UNDELAYED_BYTES_MAX
-        queue = self._queues.get(kind)
-        if queue is None:
-            if len(self._queues) >= _QUEUES_MAX:
-                self._queues.clear()
-            queue = self._queues[kind] = _BatchQueue(write, options)
-        queue.size_bytes += size_bytes
-        if (
-            not 0 < len(queue.items) < BATCH_RECORDS_MAX
-            or queue.size_bytes > BATCH_BYTES_MAX
-            or document_id in queue.group_by_document_id
+        batch = self._batches.get(kind)
+        full: _Batch | None = None
+        if batch is not None and (
+            len(batch.items) >= BATCH_RECORDS_MAX
+            or batch.size_bytes + size_bytes > BATCH_BYTES_MAX
+            or document_id in batch.group_by_document_id
         ):
-            self._schedule_next_batch(queue, now_s, deadline_s)
-            queue.size_bytes = size_bytes
-        elif deadline_s < queue.deadline_s:
-            queue.deadline_s = deadline_s
-        queue.items.append(item)
-        queue.callbacks.append(done)
+            batch, full = None, batch
+        if batch is None:
+            batch = self._batches[kind] = _Batch(write, options, deadline_s)
+            self._schedule_flush(now_s)
+        elif deadline_s < batch.deadline_s:
+            batch.deadline_s = deadline_s
+        batch.size_bytes += size_bytes
+        batch.items.append(item)
+        batch.callbacks.append(done)
         if document_id is not None:
-            queue.group_by_document_id[document_id] = group
+            batch.group_by_document_id[document_id] = group
+        # This comes last, because a callback that is called at once may add another item.
+        if full is not None:
+            self._start([full])
 
-    def _schedule_next_batch(self, queue: _BatchQueue, now_s: float, deadline_s: float) -> None:
-        """Start writing the creates or deletes in ``queue``, and schedule its next batch."""
-        # A callback that is called at once may add another item.
-        while queue.items:
-            self._flush(queue)
-        queue.deadline_s = deadline_s
-        if now_s < queue.under_load_until_s:
-            queue.timer = self._loop.call_later(BATCH_DELAY_S, self._flush, queue)
-        else:
-            queue.timer = self._loop.call_soon(self._flush, queue)
-
-    def _flush(self, queue: _BatchQueue) -> None:
-        assert queue.timer is not None, "a queue with waiting items must have a timer"
-        queue.timer.cancel()
-        items, callbacks, groups = queue.items, queue.callbacks, queue.group_by_document_id
-        queue.items, queue.callbacks, queue.group_by_document_id = [], [], {}
-        if len(items) >= _HIGH_LOAD_BATCH_SIZE_MIN:
-            queue.under_load_until_s = self._now_s() + _HIGH_LOAD_MODE_DURATION_S
-        write, options, deadline_s = queue.write_function, queue.options, queue.deadline_s
-        if len(groups) <= 1 or len({*groups.values()}) == 1:
-            start_batch_write(write, items, options, deadline_s, callbacks)
+    def _schedule_flush(self, now_s: float) -> None:
+        if self._is_flush_scheduled:
             return
-        by_group: dict[Hashable, tuple[list[Any], list[ResultCallback[Any]]]] = {}
-        for group, item, done in zip(groups.values(), items, callbacks, strict=True):
-            group_items, group_callbacks = by_group.setdefault(group, ([], []))
-            group_items.append(item)
-            group_callbacks.append(done)
-        for group_items, group_callbacks in by_group.values():
-            start_batch_write(write, group_items, options, deadline_s, group_callbacks)
+        self._is_flush_scheduled = True
+        if now_s < self._under_load_until_s:
+            self._loop.call_later(BATCH_DELAY_S, self._flush)
+        else:
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        batches, self._batches, self._is_flush_scheduled = self._batches, {}, False
+        self._start(batches.values())
+
+    def _start(self, batches: Collection[_Batch]) -> None:
+        if sum(len(batch.items) for batch in batches) >= _HIGH_LOAD_BATCH_SIZE_MIN:
+            self._under_load_until_s = self._now_s() + _HIGH_LOAD_MODE_DURATION_S
+        for batch in batches:
+            batch.start()

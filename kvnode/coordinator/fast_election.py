@@ -73,6 +73,8 @@ class KeyElections:
         self._latencies = PeerLatencyEstimator()
         #: The peer that has last failed to respond in time, and is therefore tried last.
         self._slow_peer: NodeId | None = None
+        #: The ballot of the fast elections that start in this iteration of the event loop, or 0.
+        self._ballot = 0
 
     async def create(
         self,
@@ -110,7 +112,7 @@ class KeyElections:
             or self._writes.admission_error(plan, options.quorum) is not None
         ):
             return [None] * len(records)
-        epoch, ballot = context.placement.ring.epoch, context.replica.promises.new_ballot()
+        epoch, ballot = context.placement.ring.epoch, self._shared_ballot()
         pairs = list(zip(flat[::2], flat[1::2], strict=True))
         try:
             used = context.key_voter.promise_for_unused_keys(epoch, ballot, pairs)
@@ -125,6 +127,16 @@ class KeyElections:
             found = await self._elect(plan, epoch, ballot, subset, options, deadline_s)
             results = dict(zip(unused, found, strict=True))
         return [results.get(position) for position in range(len(pairs))]
+
+    def _shared_ballot(self) -> int:
+        """Return one ballot for all replica sets of a batch, so that they can share requests.
+
+        A key gets it only once, because this node promises only a higher ballot than before.
+        """
+        if not self._ballot:
+            self._ballot = self._context.replica.promises.new_ballot()
+            self._context.loop.call_soon(setattr, self, "_ballot", 0)
+        return self._ballot
 
     async def _elect(
         self,
@@ -171,7 +183,7 @@ class KeyElections:
         peers = [target.node for target in plan.peer_targets]
         if peers[0] == self._slow_peer:
             peers.reverse()
-        request, size_bytes = AcceptFirst(epoch, ballot, records.flat), sum(map(len, records.flat))
+        request = AcceptFirst(epoch, ballot, records.flat)
         pending, may_have_voted = set(), set()
 
         def on_outcome(peer: NodeId, sent_s: float, outcome: ResponseOrFailure) -> None:
@@ -192,7 +204,7 @@ class KeyElections:
             pending.add(peer)
             may_have_voted.add(peer)
             done = partial(on_outcome, peer, now_s())
-            context.peers.request(peer, Op.ACCEPT_FIRST, deadline_s, request, size_bytes, done)
+            context.peer_batches.request(peer, Op.ACCEPT_FIRST, deadline_s, request, done)
             if (rejected := await wait.result) is not None:
                 return rejected, len(may_have_voted) > 1
             self._slow_peer = peer

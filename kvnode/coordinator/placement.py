@@ -15,7 +15,8 @@ Source: stochastic approximation (Robbins and Monro, 1951); hedged requests: Dea
 Tail at Scale", CACM 2013.
 """
 
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from hashlib import blake2b
 from itertools import compress
 from typing import Final
 
@@ -90,6 +91,9 @@ class WritePlan(msgspec.Struct, frozen=True):
     peer_targets: tuple[ReplicaTarget, ...] = ()
     #: Plans with the same value here have the same targets, so their documents can share a write.
     replica_set_key: Hashable = None
+    #: The first target, if this node is not a replica. Set only if ``all_replicas_healthy`` is
+    #: true.
+    nearest_replica: NodeId | None = None
     #: A write quorum below this needs one more acknowledgement (``Ring.extra_ack_below_quorum``).
     extra_ack_below_quorum: int = 0
 
@@ -239,8 +243,7 @@ class Placement:
         targets = preference_list(primaries, others, self._live_nodes, sloppy=sloppy)
         used = [target.node for target in targets]
         served = [target.hint_for or target.node for target in targets]
-        # This node comes first, because its own copy costs no hop and completes a write with W=1.
-        targets = tuple(sorted(targets, key=lambda target: target.node != self.self_node))
+        targets = self._in_order_of_preference(targets)
         all_replicas_healthy = (
             self._live_nodes.issuperset(primaries) and partition not in self.ring.moving_partitions
         )
@@ -261,5 +264,25 @@ class Placement:
             local_target=targets[0] if is_local else None,
             peer_targets=(targets[1:] if is_local else targets) if all_replicas_healthy else (),
             replica_set_key=frozenset(primaries) if is_shared else partition,
+            nearest_replica=targets[0].node if all_replicas_healthy and not is_local else None,
             extra_ack_below_quorum=self.ring.extra_ack_below_quorum(partition),
         )
+
+    def _in_order_of_preference(
+        self, targets: Sequence[ReplicaTarget]
+    ) -> tuple[ReplicaTarget, ...]:
+        """Order a write's targets, so that few different peers get the requests that it waits for.
+
+        This node comes first, because its own copy costs no hop and completes a write with W=1. The
+        zones follow in a cycle from this node's, which gives each zone the same load. Within a
+        zone, each node has its own fixed order of the others. Fallback nodes come last.
+        """
+        me, zone_of = self.self_node, self._zone_by_node
+        here = "" if me is None else zone_of.get(me, "")
+
+        def preference(target: ReplicaTarget) -> tuple[bool, bool, bool, str, bytes]:
+            node, zone = target.node, zone_of.get(target.node, "")
+            order = blake2b(f"{me} {node}".encode(), digest_size=8).digest()
+            return node != me, target.hint_for is not None, zone < here, zone, order
+
+        return tuple(sorted(targets, key=preference))

@@ -292,7 +292,9 @@ class Read:
         for node in stale:
             target = ReplicaTarget(node)
             if node != context.node:
-                context.merges.send([target], flat, deadline_s, self, awaited=awaited, span=span)
+                context.peer_batches.send(
+                    [target], flat, deadline_s, self, awaited=awaited, span=span
+                )
             elif isinstance(context.merge_locally(flat, target, self, span).get(0), RpcFailure):
                 # The replica is low on disk or being rebuilt, or the copy is stale. The next read
                 # finds the difference again.

@@ -181,7 +181,7 @@ class Write:
             elif discrepancies := context.merge_locally(flat, plan.local_target, self, span):
                 absent = {at for at, held in discrepancies.items() if isinstance(held, RpcFailure)}
         if not already_sent:
-            context.merges.send(
+            context.peer_batches.send(
                 plan.peer_targets, flat, self.request_deadline_s, self, awaited=needed, span=span
             )
         return absent
@@ -269,7 +269,7 @@ class Write:
         is_awaited = self.waits_for_all_replicas and tally.pending_count
         if not (self._is_quorum_reached or is_awaited) and tally.verdict is _QUORUM_REACHED:
             self._is_quorum_reached = True
-            context.merges.flush()
+            context.peer_batches.flush()
             results = UniformWriteResults(self.records, tally.acked, tally.required, context.copies)
             if not self._document_writes:
                 self._complete(results)
@@ -372,7 +372,7 @@ class DocumentWrite:
         context, write, flat = self._context, self._write, [self._document_id, self._encoded_record]
         if target.node != context.node:
             awaited = 0 if deferrable else 1
-            context.merges.send(
+            context.peer_batches.send(
                 [target], flat, write.request_deadline_s, self, awaited=awaited, span=write.span
             )
         elif target.hint_for is not None:
@@ -500,7 +500,7 @@ class DocumentWrite:
             verdict = tally.verdict
             is_awaited = write.waits_for_all_replicas and tally.pending_count
             if verdict is QuorumState.REACHED and write.is_outbox_durable and not is_awaited:
-                self._context.merges.flush()
+                self._context.peer_batches.flush()
                 acked, required, copies = tally.acked, tally.required, self._context.copies
                 self._complete(
                     WriteResult(self._merged_record, acked, required, copies, tally.hint_count)

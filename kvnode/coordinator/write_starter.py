@@ -3,6 +3,8 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from functools import partial
+from itertools import repeat
+from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import replace
@@ -32,6 +34,7 @@ WRITES_IN_FLIGHT_MAX: Final = 20_000
 ReplicaSetWriteFunction = Callable[
     [EncodedRecords, WriteOptions, float], Awaitable[Sequence[WriteResultOrError]]
 ]
+_replica_set_of: Final = attrgetter("replica_set_key")
 
 
 class WriteStarter:
@@ -107,19 +110,24 @@ class WriteStarter:
         records: EncodedRecords,
         options: WriteOptions,
         deadline_s: float,
+        group_of: Callable[[WritePlan], Hashable] = _replica_set_of,
     ) -> Awaitable[Sequence[WriteResultOrError]]:
-        """Call ``write`` once for each group of records with the same replicas."""
-        context = self._context
-        if len(records.flat) == 2 or context.placement.every_node_stores_all_partitions(
-            context.copies
+        """Call ``write`` once for each group of records with the same replicas, or ``group_of``."""
+        placement = self._context.placement
+        if len(records.flat) == 2 or placement.every_node_stores_all_partitions(
+            self._context.copies
         ):
             return write(records, options, deadline_s)
-        groups: dict[Hashable, list[int]] = {}
-        for position, document_id in enumerate(records.ids):
-            plan = self.plan_for_document(document_id, sloppy=options.sloppy)
-            groups.setdefault(plan.replica_set_key, []).append(position)
-        if len(groups) == 1:
+        partitions = [*map(partition_of, records.ids, repeat(self._partition_count))]
+        group_by_partition = {
+            partition: group_of(placement.write_plan(partition, sloppy=options.sloppy))
+            for partition in dict.fromkeys(partitions)
+        }
+        if len({*group_by_partition.values()}) == 1:
             return write(records, options, deadline_s)
+        groups: dict[Hashable, list[int]] = {}
+        for position, partition in enumerate(partitions):
+            groups.setdefault(group_by_partition[partition], []).append(position)
         return _write_record_groups_concurrently(
             write, records, list(groups.values()), options, deadline_s
         )

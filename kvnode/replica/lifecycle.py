@@ -67,7 +67,7 @@ import msgspec
 
 from kvnode.clocks.guard import ClockGuard
 from kvnode.model.codec import DELETED, EXPIRING, RecordLifetime, time_bucket_of
-from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone, presumes_purge_of
+from kvnode.model.record import NEVER_EXPIRES_MS, Record, presumes_purge_of
 from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.settings import LifecycleSettings
 
@@ -233,14 +233,18 @@ class ExpiryAndPurgePolicy:
         That is the end of its TTL or of its recovery window, whichever comes first (see rule 10 in
         the module docstring).
         """
-        ends = []
-        if record.create is not None and record.create.expires_at_ms != NEVER_EXPIRES_MS:
-            ends.append(record.create.expires_at_ms)
-        if record.tombstone is not None and self.recovery_window_ms is not None:
-            ends.append(record.tombstone.deleted_at_ms + self.recovery_window_ms)
-        return min(ends, default=None)
+        return self._content_expiry_ms(
+            NEVER_EXPIRES_MS if record.create is None else record.create.expires_at_ms,
+            None if record.tombstone is None else record.tombstone.deleted_at_ms,
+        )
 
-    def estimate_erasure_time_ms(self, create: Create, tombstone: Tombstone) -> int:
+    def _content_expiry_ms(self, expires_at_ms: int, deleted_at_ms: int | None) -> int | None:
+        if deleted_at_ms is None or self.recovery_window_ms is None:
+            return None if expires_at_ms == NEVER_EXPIRES_MS else expires_at_ms
+        ends_ms = deleted_at_ms + self.recovery_window_ms
+        return ends_ms if expires_at_ms == NEVER_EXPIRES_MS else min(ends_ms, expires_at_ms)
+
+    def estimate_erasure_time_ms(self, expires_at_ms: int, deleted_at_ms: int) -> int:
         """Estimate when a document's content was erased, which its tombstone does not record.
 
         The deadline for removing the content from the database files counts from this time.
@@ -249,10 +253,10 @@ class ExpiryAndPurgePolicy:
         and the delete. Otherwise a client must have requested the erasure, so the estimate is the
         time of the delete.
         """
-        ends_ms = self.content_expiry_ms(Record(create, tombstone))
+        ends_ms = self._content_expiry_ms(expires_at_ms, deleted_at_ms)
         if ends_ms is not None and ends_ms <= self._clock_guard.latest_possible_now_ms():
-            return max(ends_ms, tombstone.deleted_at_ms)
-        return tombstone.deleted_at_ms
+            return max(ends_ms, deleted_at_ms)
+        return deleted_at_ms
 
     def earliest_key_reuse_time_ms(self, lifetime: RecordLifetime) -> int:
         """Return the earliest time at which a document's idempotency key can have been reused.

@@ -26,7 +26,7 @@ Rules
 Source of rules 1 to 3: load-linked and store-conditional; Jensen, Hagensen and Broughton, 1987.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from msgspec import Struct
@@ -56,6 +56,9 @@ TAKE_TIMEOUT_MAX_S: Final = 5.0
 RESERVATIONS_MAX: Final = 65_536
 #: The result of a reservation on a replica that has the coordinator's record, or none.
 _NO_OBJECTION: Final = (ReserveResult.GRANTED, None)
+_REFUSAL: Final = (ReserveResult.REFUSED, None)
+#: An alias, because looking up an enum member is ten times slower in Python 3.11.
+_GRANTED: Final = ReserveResult.GRANTED
 
 
 class _Reservation(Struct, frozen=True, gc=False):
@@ -113,12 +116,49 @@ class TakeReservations:
             return ReserveResult.REFUSED, encoded
         if self._reservation_token(document_id) not in (None, token):
             return ReserveResult.BUSY, None
-        # A replica that could not store the tombstone must fail now, before anything is lost.
-        replica.disk.require_disk_space()
-        replica.require_write_capacity()
-        expires_at_s = self._now_s() + min(duration_s, TAKE_TIMEOUT_MAX_S)
-        self._add(document_id, _Reservation(token, expires_at_s, record))
+        self._reservations.pop(document_id, None)
+        self._reservations[document_id] = self._new_reservation(token, duration_s, record, 1)
         return ReserveResult.GRANTED, encoded
+
+    def reserve_all(
+        self,
+        wanted: Sequence[tuple[bytes, bytes | None]],
+        token: bytes,
+        epoch: int,
+        duration_s: float,
+    ) -> list[tuple[ReserveResult, bytes | None]]:
+        """Reserve each (id, header) as ``reserve`` does, but return REFUSED in place of an error.
+
+        The take's tombstone must name exactly the record that has the header or is returned. That
+        record therefore cannot have ended before, and its reservation need not keep it.
+        """
+        replica, held = self._replica, self._reservations
+        try:
+            reservation = self._new_reservation(token, duration_s, None, len(wanted))
+        except StoreError:
+            # The coordinator gets the error when it repeats the reservation with RESERVE.
+            return [_REFUSAL] * len(wanted)
+        is_current, partitions = (
+            epoch >= self._get_layout_epoch(),
+            replica.records.forest.partitions,
+        )
+        outcomes: list[tuple[ReserveResult, bytes | None]] = []
+        for document_id, header in wanted:
+            if (
+                is_current
+                and document_id not in held
+                and replica.states.may_vote(partition_of(document_id, partitions))
+                and (encoded := replica.get_small_live(document_id)) is not None
+                and (header is None or header == header_of(encoded))
+            ):
+                held[document_id] = reservation
+                outcomes.append((_GRANTED, encoded) if header is None else _NO_OBJECTION)
+                continue
+            try:
+                outcomes.append(self.reserve(document_id, token, epoch, header, duration_s))
+            except StoreError:
+                outcomes.append(_REFUSAL)
+        return outcomes
 
     def store_tombstone_and_vote(
         self, document_id: bytes, token: bytes, tombstone: bytes, done: Callable[[bool], None]
@@ -179,17 +219,22 @@ class TakeReservations:
         held = self._reservations.get(document_id)
         return held.token if held is not None and self._now_s() < held.expires_at_s else None
 
-    def _add(self, document_id: bytes, reservation: _Reservation) -> None:
+    def _new_reservation(
+        self, token: bytes, duration_s: float, record: Record | None, count: int
+    ) -> _Reservation:
+        """Return a reservation for ``count`` documents. Raises Overloaded."""
+        # A replica that could not store the tombstone must fail now, before anything is lost.
+        self._replica.disk.require_disk_space()
+        self._replica.require_write_capacity()
         held = self._reservations
-        held.pop(document_id, None)
         while held and self._reservation_token(oldest := next(iter(held))) is None:
             del held[oldest]
-        if len(held) >= RESERVATIONS_MAX:
+        if len(held) + count > RESERVATIONS_MAX:
             raise Overloaded(
                 f"the limit of {RESERVATIONS_MAX} concurrent read-once requests was reached: retry "
                 "shortly"
             )
-        held[document_id] = reservation
+        return _Reservation(token, self._now_s() + min(duration_s, TAKE_TIMEOUT_MAX_S), record)
 
     # RPC handlers -------------------------------------------------------------------------------
 
@@ -224,15 +269,9 @@ class TakeReservations:
     def _handle_reserve_all(
         self, connection: Responder, request_id: int, timeout_s: float, request: ReserveAll
     ) -> None:
-        token, epoch, flat = request.token, request.epoch, request.headers
-        objections = []
-        for at, (document_id, header) in enumerate(parse_record_pairs(flat, MERGE_RECORDS_MAX)):
-            try:
-                if self.reserve(document_id, token, epoch, header, timeout_s) != _NO_OBJECTION:
-                    objections.append(at)
-            except StoreError:
-                # The coordinator gets the error when it repeats the reservation with RESERVE.
-                objections.append(at)
+        wanted = parse_record_pairs(request.headers, MERGE_RECORDS_MAX)
+        outcomes = self.reserve_all(wanted, request.token, request.epoch, timeout_s)
+        objections = [at for at, outcome in enumerate(outcomes) if outcome != _NO_OBJECTION]
         connection.reply(request_id, [objections], len(objections))
 
     def _handle_consume_all(

@@ -12,7 +12,8 @@
     timers.py       a shared timer for request deadlines, and timer coalescing
     requests.py     sends a request to one node, to all nodes, or to each in turn
     failures.py     converts an error response into a StoreError
-    merges.py       sends records to replicas, batched into one request per peer
+    peer_batches.py combines the records of many writes into one request per peer
+    merges.py       sends records to replicas in such batches
     batches.py      packs records into a message
     dispatch.py     routes an incoming request to the handler of its operation
     format_check.py keeps a starting process out of a cluster that has an older format

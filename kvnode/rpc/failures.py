@@ -1,4 +1,4 @@
-"""Converts a coordinator's error response back into the error that the coordinator raised."""
+"""Converts a coordinator's errors into error responses, and back."""
 
 from typing import Final
 
@@ -8,6 +8,7 @@ from kvnode.errors import (
     DiskLow,
     IdempotencyKeyDeleted,
     IdempotencyKeyReused,
+    NotActiveMember,
     Overloaded,
     ReadTimeout,
     ShortOfMemory,
@@ -33,6 +34,14 @@ _MESSAGE_ONLY_ERRORS_BY_CODE: Final = {
 _QUORUM_ERRORS_BY_CODE: Final = {
     error.code: error for error in (ReadTimeout, Unavailable, WriteTimeout)
 }
+
+
+def error_response_fields(error: StoreError) -> tuple[str, str, list[int]]:
+    """Return the code, the message and the further fields of an error response."""
+    counts = (error.acked, error.required) if isinstance(error, Unavailable) else (0, 0)
+    code = error.rpc_code if isinstance(error, NotActiveMember) else error.code
+    tombstone = error.tombstone_fields if isinstance(error, IdempotencyKeyDeleted) else ()
+    return code, str(error), [*counts, *tombstone]
 
 
 def to_store_error(lost: RpcFailure) -> StoreError:

@@ -10,7 +10,7 @@ from msgspec import Meta
 from kvnode.model.record import VersionSeenByClient
 from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT
 from kvnode.rpc.schema import FieldStruct, RawDocumentId
-from kvnode.store import QuorumLevel, ReadOptions, WriteOptions
+from kvnode.store import BATCH_RECORDS_MAX, QuorumLevel, ReadOptions, WriteOptions
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import GossipDigest, LivenessQueries, MemberUpdates
 from kvnode.topology.rings import LayoutVersion
@@ -80,6 +80,12 @@ class Fetch(FieldStruct, gc=False):
 
     document_id: RawDocumentId
     known_header: bytes | None
+
+
+class FetchLive(FieldStruct):
+    """FETCH_LIVE."""
+
+    document_ids: Annotated[list[RawDocumentId], Meta(max_length=BATCH_RECORDS_MAX)]
 
 
 class Prepare(FieldStruct):
@@ -180,6 +186,20 @@ class CreateRequest(RecordRequest):
     @property
     def options(self) -> WriteOptions:
         return _write_options(self).with_key_flags(self.key_flags)
+
+
+class CreateAll(FieldStruct):
+    """CREATE_ALL."""
+
+    key_flags: int
+    quorum: QuorumField
+    sloppy: bool
+    records: _Pairs
+
+    @property
+    def options(self) -> WriteOptions:
+        quorum, level = _split_quorum(self.quorum)
+        return WriteOptions(quorum, self.sloppy, level=level).with_key_flags(self.key_flags)
 
 
 class DeleteRequest(RecordRequest):

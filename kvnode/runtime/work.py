@@ -71,6 +71,22 @@ def start(
     return None
 
 
+def start_and_report(
+    coroutine: Coroutine[Any, Any, T], done: Callable[[T | Exception], None]
+) -> None:
+    """Start a coroutine as ``start`` does, and pass its result or its exception to ``done``."""
+
+    async def run() -> None:
+        try:
+            result = await coroutine
+        except Exception as error:  # noqa: BLE001 (the callback gets it)
+            done(error)
+        else:
+            done(result)
+
+    start(run(), lambda _: None)
+
+
 async def await_callback_result(begin: Callable[[Callable[[T | Exception], None]], None]) -> T:
     """Call the callback-style function ``begin``, and wait for the result that it reports.
 

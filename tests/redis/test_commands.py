@@ -168,10 +168,9 @@ async def test_del_that_fails_halfway_reports_how_many_keys_it_deleted(served, w
     store = served.http.store
     take = store.take
 
-    async def take_once(*arguments):
-        taken = await take(*arguments)
+    def take_once(*arguments):
+        take(*arguments)
         store.failure = Unavailable("no majority")
-        return taken
 
     store.take = take_once
     assert await wire.call("DEL", "a", "b") == (

@@ -13,9 +13,11 @@ from msgspec.structs import replace
 
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument, content_as_bytes
+from docservice.deletes import Deletion
 from docservice.keys import KeyNotFound, KeyService
 from docservice.outcomes import CreateSuccess
 from docservice.session import Session, SessionTokenCodec
+from docservice.takes import Taking
 from docservice.tenants import DEFAULT_TENANT
 from kvnode.errors import StoreError
 from kvnode.runtime.work import await_callback_result
@@ -113,7 +115,9 @@ class Clients:
         def call(documents, options, *how):
             nearest = ReadOptions(1, options.sloppy, options.quorum_in_each_region)
             quorums = Quorums(nearest, options)
-            return documents.delete(self._visible(document_id), quorums, *how, erase=erase)
+            return documents.delete(
+                Deletion(self._visible(document_id), quorums, *how, erase=erase)
+            )
 
         return await self._request(call, Kind.DELETE, via, document_id, write, erases=erase, **how)
 
@@ -121,7 +125,7 @@ class Clients:
         """Take a document. That always needs a majority of the owners in each region."""
 
         def call(documents, _, *how):
-            return documents.take(self._visible(document_id), *how)
+            return documents.take(Taking(self._visible(document_id), *how))
 
         how |= {"sloppy": False, "each_region": True, "erases": True}
         return await self._request(call, Kind.TAKE, via, document_id, MAJORITY, **how)

@@ -9,6 +9,7 @@ import pytest
 from cluster.backup import writing
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import DirectoryStorage
+from docservice.deletes import Deletion
 from kvnode.model.codec import encode
 from kvnode.replica.hashtree import digest_of
 from kvnode.store import ReadOptions
@@ -42,7 +43,7 @@ async def erase(cluster, document_id, write=3):
         quorums = clients.Quorums(
             ReadOptions(1, options.sloppy, options.quorum_in_each_region), options
         )
-        return documents.delete(document_id, quorums, *how, erase=True)
+        return documents.delete(Deletion(document_id, quorums, *how, erase=True))
 
     await cluster._request(call, Kind.DELETE, "a1", document_id, write)
 

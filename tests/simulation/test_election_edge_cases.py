@@ -85,7 +85,7 @@ async def test_ballot_after_its_deadline_does_not_outbid_its_rivals(cluster):
 @pytest.mark.parametrize(("size", "is_forwarded"), [(1, True), (90_000, False)])
 @simulated(replace(FIVE, documents=DocumentSettings(content_bytes_max=90_000)))
 async def test_only_small_documents_are_forwarded_to_a_replica(cluster, size, is_forwarded):
-    key, receivers = Key(cluster), receivers_of(cluster, "a4", Op.CREATE)
+    key, receivers = Key(cluster), receivers_of(cluster, "a4", Op.CREATE_ALL)
     await cluster.create("a4", "x" * size, key=key.name, write=2)
     assert bool(receivers) == is_forwarded
 

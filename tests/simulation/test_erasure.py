@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from docservice.consistency import Quorums
+from docservice.deletes import Deletion
 from docservice.outcomes import DocumentDeleted
 from kvnode.admin import recovery
 from kvnode.admin.document_erasure import erase
@@ -78,7 +79,7 @@ def _as_lists(values):
 async def erasing_delete(cluster, via, document_id, **how):
     def call(documents, options, *rest):
         quorums = Quorums(ReadOptions(1, options.sloppy), options)
-        return documents.delete(document_id, quorums, *rest, erase=True)
+        return documents.delete(Deletion(document_id, quorums, *rest, erase=True))
 
     await cluster._request(call, Kind.DELETE, via, document_id, 2, **how)
 

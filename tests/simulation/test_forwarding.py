@@ -15,7 +15,7 @@ def lose_responses(cluster):
     request = transport.request
 
     def unanswered(peer, op, *rest):
-        request(peer, op, *rest[:-1], (lambda _: None) if op is Op.CREATE else rest[-1])
+        request(peer, op, *rest[:-1], (lambda _: None) if op is Op.CREATE_ALL else rest[-1])
 
     transport.request = unanswered
 
@@ -42,10 +42,10 @@ async def test_create_succeeds_without_the_replica(cluster, fault):
     if fault == "no response":
         lose_responses(cluster)
     else:
-        (key.hold if fault == "late" else key.lose)("a4", [Op.CREATE], *OWNERS)
+        (key.hold if fault == "late" else key.lose)("a4", [Op.CREATE_ALL], *OWNERS)
     created = await cluster.create("a4", "first", key=key.name, write=2)
     assert not created.replayed, "told that it repeats itself"
-    await key.release(ops=[Op.CREATE])
+    await key.release(ops=[Op.CREATE_ALL])
     assert await key.get("a1") == "first"
 
 

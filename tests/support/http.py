@@ -365,8 +365,8 @@ class LocalReplica:
 
     serves_partition = can_read_locally
 
-    def find_current_generation(self, _):
-        return None
+    def find_live(self, _, __, done):
+        done(None)
 
     def fetch_from_peer(self, partition, document_id, accept, options, _, done):
         assert partition == partition_of(document_id, self.partitions)

@@ -1,9 +1,12 @@
 """Document stores for tests of the layers above the store."""
 
+from functools import partial
+
 from msgspec.structs import replace
 
 from docservice import standin
 from kvnode.errors import StoreError
+from kvnode.runtime.work import await_callback_result, start_and_report
 from kvnode.store import WriteOptions
 
 
@@ -50,18 +53,21 @@ class MemoryStore(standin.MemoryStore):
         fetched = await super().read(document_id, options, deadline_s)
         return replace(fetched, response_count=fetched.response_count + self.more)
 
-    async def delete(self, document_id, record, options, deadline_s):
+    def delete(self, document_id, record, options, deadline_s, done):
         assert record.create is None
         self.writes.append(("delete", document_id, deadline_s))
-        await self._reached(options)
-        return await super().delete(document_id, record, options, deadline_s)
+        delete = partial(super().delete, document_id, record, options, deadline_s)
+        start_and_report(self._after_gate(options, delete), done)
 
-    async def take(self, document_id, record, deadline_s):
+    def take(self, document_id, record, deadline_s, done):
         self.writes.append(("take", document_id, deadline_s))
-        await self._reached(
-            WriteOptions(self.copies // 2 + 1, sloppy=False, quorum_in_each_region=True)
-        )
-        return await super().take(document_id, record, deadline_s)
+        options = WriteOptions(self.copies // 2 + 1, sloppy=False, quorum_in_each_region=True)
+        take = partial(super().take, document_id, record, deadline_s)
+        start_and_report(self._after_gate(options, take), done)
+
+    async def _after_gate(self, options, call):
+        await self._reached(options)
+        return await await_callback_result(call)
 
     def _merge(self, document_id, record, options):
         stored = super()._merge(document_id, record, options)

@@ -77,7 +77,8 @@ PURE = """
     kvnode.coordinator.quorum kvnode.coordinator.placement
     kvnode.clocks kvnode.coordinator.timestamps
     kvnode.services.background_throttle docservice.session docservice.documents cluster.sizing
-    docservice.creates docservice.reads docservice.deletes docservice.session_rules
+    docservice.creates docservice.reads docservice.deletes docservice.takes
+    docservice.tenant_check docservice.session_rules
     cluster.edge
 """
 #: Run in one worker, so that the source is parsed only once.

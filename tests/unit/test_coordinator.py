@@ -16,7 +16,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from kvnode.coordinator import batching, coordinator, handlers, write, write_starter
+from kvnode.coordinator import coordinator, handlers, write, write_starter
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.placement import PeerLatencyEstimator, Placement
@@ -177,9 +177,12 @@ class Region:
         results = self.coordinator.create(records, options, self._deadline_s)
         return await self._timed(results, single_result_or_raise)
 
+    async def store_tombstone(self, *arguments):
+        return await await_callback_result(partial(self.coordinator.delete, *arguments))
+
     async def delete(self, quorum, **more):
         options = WriteOptions(quorum, **more)
-        return await self._timed(self.coordinator.delete(self.id, GONE, options, self._deadline_s))
+        return await self._timed(self.store_tombstone(self.id, GONE, options, self._deadline_s))
 
     @property
     def _deadline_s(self):
@@ -338,12 +341,11 @@ async def test_batch_that_spans_partitions_stores_each_document_only_on_its_own_
 
 
 @virtually
-async def test_concurrent_deletes_are_batched_into_one_write(monkeypatch):
+async def test_concurrent_deletes_are_batched_into_one_write():
     """A delete for the same document or with an earlier deadline is not batched.
 
     Each client gets its own response.
     """
-    monkeypatch.setattr(batching, "_QUEUES_MAX", 3)
     region, sizes = Region(A1), []
     write = region.coordinator.writes.start
     region.coordinator.writes.start = lambda records, *more: (
@@ -355,7 +357,7 @@ async def test_concurrent_deletes_are_batched_into_one_write(monkeypatch):
         until_s = region.clock.monotonic_s() + DEADLINE_S / (1 + (one == ids[-1]))
         try:
             options = WriteOptions(quorum, sloppy=False)
-            return type(await region.coordinator.delete(one, GONE, options, until_s))
+            return type(await region.store_tombstone(one, GONE, options, until_s))
         except Unavailable as error:
             return type(error)
 
@@ -366,7 +368,7 @@ async def test_concurrent_deletes_are_batched_into_one_write(monkeypatch):
         assert region.having(GONE) == {*OWNERS}
     region.begin(a2=Fate.DOWN, a3=Fate.DOWN)
     assert await run_concurrently([delete(3, one) for one in ids]) == [Unavailable] * 5
-    assert len(region.coordinator._batcher._queues) <= 3, "clients may send any number of timeouts"
+    assert not region.coordinator._batcher._batches, "clients may send any number of timeouts"
 
 
 @virtually
@@ -380,7 +382,7 @@ async def test_error_in_a_delete_batch_reaches_every_caller():
         options = WriteOptions(2, sloppy=False)
         with pytest.raises(ZeroDivisionError):
             async with asyncio.timeout(DEADLINE_S):
-                await region.coordinator.delete(region.id, GONE, options, until_s)
+                await region.store_tombstone(region.id, GONE, options, until_s)
 
     await asyncio.gather(delete(), delete())
 
@@ -1066,15 +1068,13 @@ async def test_new_ids_are_spread_over_all_local_partitions():
 @virtually
 async def test_delete_batch_is_split_when_its_replicas_change():
     region = Region(A3)
-    plan_for_document = region.coordinator.writes.plan_for_document
-    region.coordinator.writes.plan_for_document = lambda _, sloppy: plan_for_document(
-        region.id, sloppy=sloppy
-    )
+    write_plan = region.placement.write_plan
+    region.placement.write_plan = lambda _, sloppy: write_plan(0, sloppy=sloppy)
     ids = [region.id[:14] + bytes([128 * (number % 2), number]) for number in range(4)]
     options, results = WriteOptions(1, sloppy=False), []
     for one in ids:
-        start(region.coordinator.delete(one, GONE, options, region._deadline_s), results.append)
-    region.coordinator.writes.plan_for_document = plan_for_document
+        start(region.store_tombstone(one, GONE, options, region._deadline_s), results.append)
+    region.placement.write_plan = write_plan
     await region.settled()
     assert [type(result) for result in results] == [WriteResult] * 4
     for number, region.id in enumerate(ids):
@@ -1151,7 +1151,7 @@ async def test_read_queries_other_regions_if_the_document_may_not_have_arrived_y
         (A3, WriteOptions(1, sloppy=True, has_idempotency_key=True), (0, 1), [1, 1]),
         (A3, WriteOptions(2, sloppy=True, has_idempotency_key=True), (0, 0), [2]),
         (A4, WriteOptions(2, sloppy=True), (0, 0), [2]),
-        (A4, WriteOptions(2, sloppy=True, has_idempotency_key=True), (0, 0), [1, 1]),
+        (A4, WriteOptions(2, sloppy=True, has_idempotency_key=True), (0, 0), [2]),
         (A3, WriteOptions(2, sloppy=False, quorum_in_each_region=True), None, [1, 1]),
     ],
 )
@@ -1182,7 +1182,7 @@ async def test_slow_replica_delays_only_its_own_documents_in_a_batch():
 
     async def delete(partition):
         document_id = region.id[:14] + bytes([128 * partition, 0])
-        await region.coordinator.delete(document_id, GONE, options, region._deadline_s)
+        await region.store_tombstone(document_id, GONE, options, region._deadline_s)
         return region.clock.monotonic_s() - started_s < SOON_S
 
     assert await run_concurrently(map(delete, (0, 1))) == [True, False]

@@ -15,7 +15,7 @@ from msgspec.structs import asdict
 from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.coordinator.subject_lookup import SubjectLookup
 from kvnode.errors import IdempotencyKeyReused, Overloaded, StoreError, Unavailable
-from kvnode.model.codec import encode
+from kvnode.model.codec import decode_without_verifying, encode
 from kvnode.model.record import (
     DEFAULT_CONTENT_BYTES_MAX,
     Create,
@@ -132,19 +132,23 @@ class StubCoordinator:
         self.rings = RINGS
         self._error = error
 
-    async def create(self, records, options, deadline_s):
-        return [await self.delete(*one, options, deadline_s) for one in records]
+    def queue_create(self, _, encoded, options, deadline_s, done):
+        self.delete(_, decode_without_verifying(encoded), options, deadline_s, done)
 
-    async def delete(self, _, record, options, __):
-        self._fail(options)
-        return WriteResult(record, 2, 2, 3, 1)
+    def delete(self, _, record, options, __, done):
+        try:
+            self._fail(options)
+        except StoreError as error:
+            done(error)
+        else:
+            done(WriteResult(record, 2, 2, 3, 1))
 
     async def read(self, _, options, __):
         self._fail(options)
         return ReadResult(RECORD, 1, 1, 3)
 
-    async def take(self, _, record, __):
-        return TakeResult(RECORD.create, record, 2, 2, 3)
+    def take(self, _, record, __, done):
+        done(TakeResult(RECORD.create, record, 2, 2, 3))
 
     async def store_from_other_region(self, *_, count_quarantined):
         assert not count_quarantined
@@ -324,6 +328,11 @@ RECORDED = {
     Op.RESERVE_ALL: ([bytes(16), 1, [ID, b"header"]], [[]]),
     Op.CONSUME_ALL: ([bytes(16), [ID, ERASURE]], [[0]]),
     Op.RELEASE: ([ID, bytes(16)], []),
+    Op.FETCH_LIVE: ([[ID]], [[None]]),
+    Op.CREATE_ALL: (
+        [1, 2, False, [ID, ENCODED]],
+        [[[0, [ENCODED, 2, 2, 3, 1], None]], 0, 0, 0],
+    ),
     Op.TAKE: ([ID, ERASURE], [ENCODED, ERASURE, 2, 2, 3]),
     Op.REST: ([], [True]),
     Op.FOLLOW: ([], [["a1"]]),
@@ -395,6 +404,8 @@ CHECKED = {
     Op.ACCEPT: {},
     Op.ACCEPT_FIRST: {},
     Op.VOTES: {},
+    Op.FETCH_LIVE: {},
+    Op.CREATE_ALL: {},
     Op.RESERVE_ALL: {},
     Op.CONSUME_ALL: {},
     Op.SEEN: {},

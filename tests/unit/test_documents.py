@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from docservice.client.arguments import TTL_SECONDS_MAX
 from docservice.creation import NewDocument
+from docservice.deletes import Deletion
 from docservice.documents import DocumentService
 from docservice.outcomes import ContentTooLarge, CreateSuccess, DocumentDeleted
 from docservice.session import Session, SessionTokenCodec
@@ -75,7 +76,7 @@ class World:
 
     def delete(self, document_id, session=None):
         quorums = self.service.default_quorums
-        deleting = self.service.delete(document_id, quorums, 1.0, session or Session())
+        deleting = self.service.delete(Deletion(document_id, quorums, 1.0, session or Session()))
         return done(deleting).record.tombstone
 
 
@@ -210,7 +211,9 @@ def test_conditional_delete_reads_from_at_least_a_majority(quorum, asked):
     wanted = msgspec.structs.replace(quorums.read, quorum=quorum)
     quorums = msgspec.structs.replace(quorums, read=wanted)
     with patch.object(world.store, "read", wraps=world.store.read) as read:
-        deleting = world.service.delete(document_id, quorums, 1.0, Session(), lambda _: True)
+        deleting = world.service.delete(
+            Deletion(document_id, quorums, 1.0, Session(), condition=lambda _: True)
+        )
         assert done(deleting).record.tombstone
     assert read.call_args.args[1].quorum == asked
 

@@ -98,7 +98,7 @@ async def test_failed_requests_free_their_memory_without_a_garbage_collection(
         partial(coordinator.create, [(region.id, LARGE)], keyed),
         partial(coordinator.create, [(region.id, LIVE)], keyed),
         partial(coordinator.create, [(ids(9)[-1], LARGE)], WriteOptions(3, sloppy=False)),
-        partial(coordinator.delete, region.id, GONE, WriteOptions(2, sloppy=False)),
+        partial(region.store_tombstone, region.id, GONE, WriteOptions(2, sloppy=False)),
     ]
     gc.disable()
     try:

@@ -4,8 +4,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.rpc.connection import RpcFailure
-from kvnode.rpc.merges import BATCH_BYTES_MAX, BATCH_DELAY_S, NON_URGENT_BATCH_DELAY_S, MergeBatcher
+from kvnode.rpc.merges import BATCH_DELAY_S, NON_URGENT_BATCH_DELAY_S, MergeBatcher
 from kvnode.rpc.operations import MERGE_RECORDS_MAX, Op
+from kvnode.rpc.peer_batches import BATCH_BYTES_MAX
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
 from tests.support.handcranked import HandCrankedLoop

@@ -271,3 +271,17 @@ def test_hedge_delay_has_a_lower_limit():
     for _ in range(10_000):
         latencies.add(PEER, 0.0)
     assert latencies.hedge_delay_s(PEER) == HEDGE_DELAY_MIN_S
+
+
+@pytest.mark.parametrize("nodes", [3, 6, 12])
+def test_each_node_sends_its_writes_first_to_one_zone_and_all_zones_get_the_same_share(nodes):
+    region, first_zones = Region(nodes, 3, range(nodes), is_client=False), []
+    for node, own in region.zones.items():
+        placement = Placement(region.ring, node, region.zones, region.is_up, {})
+        plans = [placement.write_plan(PartitionId(p), sloppy=False) for p in range(PARTITIONS)]
+        assert {region.zones[plan.nearest_replica] for plan in plans if not plan.local_target} <= {
+            own
+        }
+        [zone] = {region.zones[plan.peer_targets[0].node] for plan in plans if plan.local_target}
+        first_zones.append(zone)
+    assert sorted(first_zones) == sorted(region.zones.values())

@@ -613,7 +613,7 @@ async def test_write_succeeds_when_an_existing_hint_is_unreadable():
         write_timers=DeadlineTracker(loop, clock, 1.0),
         copies=2,
         capacity=new_capacity(),
-        merges=SimpleNamespace(flush=lambda: None),
+        peer_batches=SimpleNamespace(flush=lambda: None),
         replica=replica,
         clock_guard=node_state_of(replica).clock_guard,
     )

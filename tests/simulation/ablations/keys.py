@@ -390,14 +390,14 @@ def tombstones_end_before_their_purge(*_):
 
 @instead(
     Replica,
-    "get_if_key_cannot_be_reused",
+    "has_no_successor",
     "the key has a later document",
     partial(
         test_reused_keys.test_delete_on_a_stale_replica_removes_the_latest_generation, "expiry"
     ),
 )
-def deletes_trust_any_local_generation(self, document_id):
-    return self.get(document_id)[0]
+def deletes_trust_any_local_generation(self, live):
+    return True
 
 
 @instead(

@@ -44,7 +44,7 @@ def _without_fast_path(check):
 
     def ordinary():
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(fast_take.FastTakes, "applies_to", lambda *_: False)
+            patch.setattr(fast_take.FastTakes, "applies", lambda *_: False)
             check()
 
     return ordinary

@@ -1,0 +1,187 @@
+"""``Takes`` serves a tenant's *takes*, which read a document and erase it in one step.
+
+Like a delete, a take passes through callbacks, and needs a coroutine only if it must read first.
+
+Rules
+-----
+1. A take returns a document to at most one caller. It has no choice of consistency level: if
+   several callers race, a majority of the replicas must agree on the winner.
+2. A take by id first checks the document's tenant (``docservice.tenant_check``).
+3. Every successful take is logged as a delete (``docservice.events``).
+"""
+
+from functools import partial
+
+import msgspec
+
+from docservice.consistency import at_least_majority
+from docservice.events import DocumentEventLogger, GetLogFields
+from docservice.outcomes import DocumentDeleted, DocumentNotFound, FoundDocument, SessionUnreachable
+from docservice.reads import Reads
+from docservice.session import Session, SessionEntry
+from docservice.session_rules import SessionRules
+from docservice.tenant_check import belongs_to_other_tenant, is_own_document
+from docservice.tenants import TenantStore
+from kvnode.model.codec import decode_without_verifying
+from kvnode.model.record import Record, Tombstone
+from kvnode.runtime.ports import Clock
+from kvnode.runtime.work import await_callback_result, start_and_report
+from kvnode.store import (
+    LocalReplica,
+    ReadOptions,
+    ReadResult,
+    ResultCallback,
+    TakeResult,
+    WriteResult,
+)
+from kvnode.topology.ids import DocumentId
+from kvnode.topology.settings import ClusterSettings
+
+
+class Taking(msgspec.Struct, frozen=True):
+    """A request to take a document."""
+
+    document_id: DocumentId
+    deadline_s: float
+    session: Session
+    get_log_fields: GetLogFields = dict
+    #: Whether the id comes from ``id_of_key``, and not from the client.
+    by_key: bool = False
+
+
+class Takes:
+    """Takes the documents of one tenant."""
+
+    def __init__(
+        self,
+        store: TenantStore,
+        settings: ClusterSettings,
+        sessions: SessionRules,
+        clock: Clock,
+        reads: Reads,
+        local_replica: LocalReplica | None,
+        events: DocumentEventLogger | None,
+    ) -> None:
+        self._store, self._sessions, self._reads = store, sessions, reads
+        self._clock, self._wall_ms = clock, clock.wall_ms
+        self._local_replica, self._events = local_replica, events
+        self._copies = settings.replication.copies
+        self._tombstone_retention_ms = int(settings.lifecycle.tombstone_retention_s * 1000)
+        self._clock_skew_ms = int(settings.lifecycle.clock_skew_max_s * 1000)
+
+    async def take(self, wanted: Taking) -> FoundDocument:
+        """Take a document as ``start`` does, and raise its error."""
+        found: FoundDocument = await await_callback_result(partial(self.start, wanted))
+        return found
+
+    def start(self, wanted: Taking, done: ResultCallback[FoundDocument]) -> None:
+        """Read a document and erase it in one step. Nothing is written if it does not exist.
+
+        ``done`` gets the document, DocumentNotFound, DocumentDeleted, SessionUnreachable, or an
+        error of the store. After WriteTimeout the document may be erased although nobody got it.
+        """
+        store, replica = self._store, self._local_replica
+        checks_tenant = store.recorded_tenant is not None and not wanted.by_key
+        if checks_tenant and replica is not None:
+            stored_id = store.to_stored_document_id(wanted.document_id)
+            replica.find_live(stored_id, wanted.deadline_s, partial(self._on_lookup, wanted, done))
+        else:
+            self._proceed(wanted, checks_tenant, done)
+
+    def _on_lookup(
+        self, wanted: Taking, done: ResultCallback[FoundDocument], encoded: bytes | Exception | None
+    ) -> None:
+        if isinstance(encoded, Exception):
+            done(encoded)
+            return
+        is_own = encoded and is_own_document(self._store, decode_without_verifying(encoded))
+        self._proceed(wanted, not is_own, done)
+
+    def _proceed(
+        self, wanted: Taking, checks_tenant: bool, done: ResultCallback[FoundDocument]
+    ) -> None:
+        entry = wanted.session.get_document_entry(wanted.document_id)
+        if entry is not None and self._sessions.may_have_been_purged(entry):
+            entry = None
+        if checks_tenant or (entry is not None and entry.deleted):
+            start_and_report(self._read_and_take(wanted, entry, checks_tenant=checks_tenant), done)
+        else:
+            self._take(wanted, entry, done)
+
+    async def _read_and_take(
+        self, wanted: Taking, entry: SessionEntry | None, *, checks_tenant: bool
+    ) -> FoundDocument:
+        document_id, deadline_s = wanted.document_id, wanted.deadline_s
+        if checks_tenant and await belongs_to_other_tenant(
+            self._store, self._clock, document_id, deadline_s
+        ):
+            raise DocumentNotFound(acked=1, required=1)
+        if entry is not None:
+            self._sessions.raise_if_finally_deleted(document_id, entry)
+            if entry.may_hide_unexpired_document(self._wall_ms() - self._clock_skew_ms):
+                # The take would erase that document without returning it. The read raises instead.
+                options = ReadOptions(1, sloppy=False, quorum_in_each_region=True)
+                everywhere = msgspec.structs.replace(
+                    at_least_majority(options, self._copies), sloppy=False
+                )
+                await self._reads.read(document_id, everywhere, deadline_s, wanted.session)
+        found: FoundDocument = await await_callback_result(partial(self._take, wanted, entry))
+        return found
+
+    def _take(
+        self, wanted: Taking, entry: SessionEntry | None, done: ResultCallback[FoundDocument]
+    ) -> None:
+        now_ms = self._wall_ms()
+        erasure = Record(None, Tombstone(now_ms, now_ms + self._tombstone_retention_ms, True))
+        on_taken = partial(self._on_taken, wanted, entry, done)
+        self._store.take(wanted.document_id, erasure, wanted.deadline_s, on_taken)
+
+    def _on_taken(
+        self,
+        wanted: Taking,
+        entry: SessionEntry | None,
+        done: ResultCallback[FoundDocument],
+        taken: TakeResult | Exception,
+    ) -> None:
+        try:
+            result = (
+                taken if isinstance(taken, Exception) else self._acknowledge(wanted, entry, taken)
+            )
+        except Exception as error:  # noqa: BLE001 (the callback gets it)
+            done(error)
+        else:
+            done(result)
+
+    def _acknowledge(
+        self, wanted: Taking, entry: SessionEntry | None, taken: TakeResult
+    ) -> FoundDocument:
+        """Record a take's outcome in the session, and return its document or raise its error."""
+        document_id, store = wanted.document_id, self._store
+        record, acked, required = taken.record, taken.acked, taken.required
+        if record is None:
+            if entry is not None and not entry.deleted:
+                raise SessionUnreachable(
+                    "the session token shows that the document was created, but no replica that "
+                    "responded has received it yet",
+                    acked=acked,
+                    required=required,
+                )
+            raise DocumentNotFound(acked=acked, required=required)
+        seen = self._sessions.entry_for_deletion(record)
+        wanted.session.add_entry(document_id, seen)
+        document = taken.taken_document
+        if (
+            document is None
+            or (not wanted.by_key and store.names_other_tenant(document))
+            or (entry is not None and entry.saw_deletion_of(document))
+        ):
+            reason = self._sessions.deleted_message(document_id, seen)
+            raise DocumentDeleted(reason, acked=acked, required=required, record=record)
+        if self._events is not None:
+            stored = WriteResult(record, acked, required, taken.copies, 0)
+            self._events.log_delete(
+                store.tenant, document_id, stored, wanted.get_log_fields, erased=True, taken=True
+            )
+        return FoundDocument(
+            document, ReadResult(record, acked, required, taken.copies, taken.memory)
+        )

@@ -154,21 +154,22 @@ def entry_for_deleted_document(
     observed_at_s = _to_uint32_seconds(now_ms)
     if record is None:
         return SessionEntry(True, region, observed_at_s, now_ms + clock_skew_ms)
-    tombstone, generation = record.tombstone, record.generation
+    tombstone, document = record.tombstone, record.document
+    generation = document.generation
     if tombstone is not None and not (tombstone.expires_at_ms and record.has_expired(now_ms)):
         until_ms = max(tombstone.purge_at_ms, tombstone.deleted_at_ms + clock_skew_ms)
     else:
         until_ms = max(record.expires_at_ms, record.created_at_ms)
         until_ms += retention_ms if generation else 0
-    if not (generation or (tombstone is not None and tombstone.is_named)):
+    if not (generation or (tombstone is document)):
         return SessionEntry(True, region, observed_at_s, until_ms)
     return SessionEntry(
         True,
         region,
         observed_at_s,
         until_ms,
-        record.created_at_ms,
-        generation=min(generation, VersionSeenByClient.GENERATION_MAX),
+        document.created_at_ms,
+        generation=generation and min(generation, VersionSeenByClient.GENERATION_MAX),
     )
 
 
@@ -226,8 +227,8 @@ class Session(msgspec.Struct, gc=False, eq=False):
 
     def add_entry(self, document_id: bytes, entry: SessionEntry) -> None:
         """Record whether a document is live or deleted, for the session token of the response."""
-        before = self.get_document_entry(document_id)
-        if before is not None:
+        has_entries = self.encoded_new_entries or self.encoded_client_entries
+        if has_entries and (before := self.get_document_entry(document_id)) is not None:
             entry = merge_entries(before, entry)
         row, rest = _pack_entry(document_id, entry), self.encoded_new_entries
         self.encoded_new_entries = (

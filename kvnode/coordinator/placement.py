@@ -138,6 +138,9 @@ class Placement:
         self._read_plans: dict[tuple[int, bool], tuple[ReplicaTarget, ...]] = {}
         #: Cached results of ``fraction_of_partitions_with_quorum``, which health checks poll.
         self._quorum_fraction_cache: dict[int, float] = {}
+        self._owns_partition: list[bool] = []
+        #: Returns whether this node is one of a partition's replicas. Every write calls it.
+        self.owns_partition: Callable[[int], bool] = self._owns_partition.__getitem__
         self.switch_to_ring(ring, zones)
 
     def switch_to_ring(self, ring: Ring, zones: Mapping[NodeId, str]) -> None:
@@ -145,7 +148,7 @@ class Placement:
         self.ring = ring
         self._zone_by_node = zones
         owned = frozenset(ring.partitions_of(self.self_node) if self.self_node else ())
-        self._owns_partition = [partition in owned for partition in range(ring.partitions)]
+        self._owns_partition[:] = [partition in owned for partition in range(ring.partitions)]
         every = [PartitionId(partition) for partition in range(ring.partitions)]
         #: By partition, whether reads query this node.
         self.serves_reads_by_partition = [
@@ -184,10 +187,6 @@ class Placement:
     def every_node_stores_all_partitions(self, copies: int) -> bool:
         """Return whether every node stores every partition, so all writes go to the same nodes."""
         return len(self._zone_by_node) == copies and not self.ring.moving_partitions
-
-    def owns_partition(self, partition: int) -> bool:
-        """Whether this node is one of the partition's replicas."""
-        return self._owns_partition[partition]
 
     def write_plan(self, partition: PartitionId, *, sloppy: bool) -> WritePlan:
         """Return the nodes that a write to a partition is sent to."""

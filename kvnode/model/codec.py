@@ -53,6 +53,7 @@ from kvnode.model.record import (
     Record,
     Tombstone,
 )
+from kvnode.native import core
 
 #: The newest record version that this release reads.
 NEWEST_RECORD_VERSION: Final = 3
@@ -144,6 +145,8 @@ def verify(document_id: bytes, encoded: bytes) -> None:
         CorruptRecord: The bytes are not a valid record of this document.
         UnsupportedFormat: The record is intact, but was written by a later release.
     """
+    if core is not None and core.is_small_and_valid(document_id, encoded):
+        return
     size = len(encoded)
     if size < _HEADER_PREFIX_STRUCT.size:
         msg = f"the record has {size} bytes, but its header alone needs {HEADER_BYTES}"

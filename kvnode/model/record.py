@@ -163,6 +163,16 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
 
     def deleting(self, record: "Record | None") -> "Tombstone":
         """Return this tombstone as a client's delete or take of a key's ``record`` (rule 10)."""
+        if (
+            record is not None
+            and record.tombstone is None
+            and (live := record.create) is not None
+            and live.expires_at_ms == NEVER_EXPIRES_MS
+            and 0 < live.created_at_ms < self.purge_at_ms
+        ):
+            # The usual case needs no mark and no later purge, which saves most of the time.
+            times_ms = self.deleted_at_ms, self.purge_at_ms
+            return Tombstone(*times_ms, self.erased, live.generation, live.created_at_ms)
         named = self.naming(record)
         if named.generation or named.expires_at_ms == NEVER_EXPIRES_MS:
             return named

@@ -31,7 +31,7 @@ from importlib.util import find_spec
 from typing import Any, Final
 
 #: Must equal kInterface in core.cc. An older core may be left over after the source is updated.
-_CORE_INTERFACE_VERSION: Final = 17
+_CORE_INTERFACE_VERSION: Final = 18
 
 
 def _load_native_core() -> tuple[Any, str]:

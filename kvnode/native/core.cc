@@ -20,11 +20,12 @@ namespace stele {
 namespace {
 
 // Increase this, here and in __init__.py, whenever the interface to Python changes.
-constexpr int kInterface = 17;
+constexpr int kInterface = 18;
 
 PyMethodDef functions[] = {Method<AddLeaves>("add_leaves", METH_FASTCALL),
                            Method<MergePlain>("merge_plain", METH_VARARGS),
                            Method<AreFirstDocuments>("are_first_documents", METH_O),
+                           Method<IsSmallAndValid>("is_small_and_valid", METH_FASTCALL),
                            Method<NewDocuments>("new_documents", METH_FASTCALL),
                            Method<IdOfKeyInPython>("id_of_key", METH_FASTCALL),
                            Method<ReadLive>("read_live", METH_FASTCALL),

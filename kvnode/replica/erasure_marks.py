@@ -27,6 +27,7 @@ Rules
 
 from collections.abc import Iterable
 from itertools import chain
+from math import inf
 from typing import Final
 
 from kvnode.runtime.ports import Clock
@@ -115,9 +116,18 @@ class ErasureMarks:
         self.mark_range_for_rewrite(MERKLE_LEAF_SNAPSHOT_PREFIX, dropped_ms)
         self.mark_range_for_rewrite(BUCKET_DIGEST_PREFIX, dropped_ms)
 
+    def is_record_marked_since(self, document_id: bytes, since_ms: int) -> bool:
+        """Return whether a record's deletion at that time or later needs no further mark."""
+        marked_ms = self._dirty_since_ms.get
+        return (
+            marked_ms(self.slot_of(document_id), inf) <= since_ms
+            and marked_ms(MERKLE_LEAF_SNAPSHOT_PREFIX, inf) <= since_ms
+            and marked_ms(BUCKET_DIGEST_PREFIX, inf) <= since_ms
+        )
+
     def slot_of(self, document_id: bytes) -> bytes:
         """Return the key range (slot) of a document's record."""
-        tail = int.from_bytes(document_id[14:], "big")
+        tail = document_id[14] << 8 | document_id[15]
         return first_key_of_merkle_leaf(tail - tail % self._leaves_per_slot)
 
     def new_ticket(self) -> int:

@@ -173,6 +173,22 @@ class MerkleForest:
         self.load_bucket_digest(bucket, digest)
         self._changed_buckets[bucket] = None
 
+    def xor_into_bucket_digests(
+        self, family: LifetimeFamily, rows: Iterable[tuple[int, int, int]]
+    ) -> None:
+        """Call ``xor_into_bucket_digest`` for each (partition, bucket number, digest)."""
+        digests, changed = self._bucket_digests, self._changed_buckets
+        for partition, number, digest in rows:
+            bucket = TimeBucket(family, partition, number)
+            changed[bucket] = None
+            before = digests.get(bucket, 0)
+            if before and before != digest:
+                # The bucket stays in use, which is the usual case.
+                digests[bucket] = before ^ digest
+                self._total_digest ^= digest
+            else:
+                self.load_bucket_digest(bucket, digest)
+
     def load_bucket_digest(self, bucket: TimeBucket, digest: int) -> None:
         """XOR ``digest`` into a time bucket's digest, without scheduling a write to disk."""
         self._total_digest ^= digest

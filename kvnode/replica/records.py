@@ -64,6 +64,8 @@ from kvnode.topology.ids import DocumentId, partition_of
 _RECORD_TOTALS_ROW: Final = FixedSizeRowStruct(">QQQQQ")
 #: The value of an expiry index entry: the record's ``deleted_at_ms``.
 _EXPIRY_INDEX_VALUE_FORMAT: Final = struct.Struct(">Q")
+#: An erased document's id, its new record, and its expiry and deletion times.
+ErasedRecord = tuple[bytes, bytes, int, int]
 
 
 class RecordStore:
@@ -117,6 +119,10 @@ class RecordStore:
             return None
         return self._engine.get_including_uncommitted(record_key(document_id))
 
+    def was_just_committed(self, document_id: bytes, encoded: bytes) -> bool:
+        """Return whether the commit that is being reported has stored exactly this record."""
+        return self._engine.just_committed.get(record_key(document_id)) == encoded
+
     def merge_fast_path(
         self,
         pairs: list[tuple[bytes, bytes]],
@@ -124,7 +130,7 @@ class RecordStore:
         created_after_ms: int,
         first_bucket: int,
         first_retained_ttl_bucket: Callable[[], int],
-        on_erased: Callable[[bytes, bytes, bytes], None],
+        on_erased: Callable[[Sequence[ErasedRecord]], None],
         *,
         cluster_format: int,
         is_verified: bool,
@@ -142,7 +148,7 @@ class RecordStore:
             first_bucket: Only tombstones in this time bucket or a later one are merged. Earlier
                 buckets may have been purged.
             first_retained_ttl_bucket: Returns the first time bucket in which TTL records are kept.
-            on_erased: Called with the id, the old record and the new record of an erased document.
+            on_erased: Called with the documents whose content was dropped.
             cluster_format: Only records that this format allows are merged.
             is_verified: Whether the records have already been verified.
 
@@ -169,8 +175,8 @@ class RecordStore:
             self.count += len(rows) - len(deleted)
             self.deleted_count += len(deleted)
             self.forest.add_or_remove_non_expiring_records(rows)
-            for partition, number, digest in deleted:
-                self.forest.xor_into_bucket_digest(TimeBucket(DELETED, partition, number), digest)
+            if deleted:
+                self.forest.xor_into_bucket_digests(DELETED, deleted)
             for partition, number, digest, count in expiring:
                 self._changed_record_count += count
                 self.count += count
@@ -178,8 +184,8 @@ class RecordStore:
             self._engine.put_all(changes)
             for key in obsolete_keys:
                 self._engine.delete(key)
-            for erasure in erased:
-                on_erased(*erasure)
+            if erased:
+                on_erased(erased)
         return others  # type: ignore[no-any-return]
 
     def put(
@@ -569,11 +575,17 @@ class RecordStore:
         leaves, buckets = self.forest.pop_changed_digests()
         if leaves or self._leaf_log.must_delete_history:
             self._leaf_log.put(self.forest, leaves)
-        for bucket, digest in buckets:
-            if digest:
-                self._engine.put(bucket_digest_key(bucket), digest.to_bytes(8, "big"))
-            else:
-                self._engine.delete(bucket_digest_key(bucket))
+        if buckets:
+            self._engine.put_all(
+                {
+                    bucket_digest_key(at): digest.to_bytes(8, "big")
+                    for at, digest in buckets
+                    if digest
+                }
+            )
+            for bucket, digest in buckets:
+                if not digest:
+                    self._engine.delete(bucket_digest_key(bucket))
         self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
         return changed
 

@@ -80,6 +80,7 @@ class TakeReservations:
         self._replica = replica
         self._now_s = clock.monotonic_with_suspend_s
         self._get_layout_epoch = epoch
+        self._partitions = replica.records.forest.partitions
         #: The reservations by document id, oldest first.
         self._reservations: dict[bytes, _Reservation] = {}
 
@@ -94,7 +95,7 @@ class TakeReservations:
         Raises:
             NotPartitionOwner, ReplicaFenced, Overloaded: Nothing was reserved.
         """
-        replica, partition = self._replica, self._partition_of(document_id)
+        replica, partition = self._replica, partition_of(document_id, self._partitions)
         if epoch < self._get_layout_epoch():
             return ReserveResult.BUSY, None
         if not replica.states.owns(partition):
@@ -138,10 +139,7 @@ class TakeReservations:
         except StoreError:
             # The coordinator gets the error when it repeats the reservation with RESERVE.
             return [_REFUSAL] * len(wanted)
-        is_current, partitions = (
-            epoch >= self._get_layout_epoch(),
-            replica.records.forest.partitions,
-        )
+        is_current, partitions = epoch >= self._get_layout_epoch(), self._partitions
         outcomes: list[tuple[ReserveResult, bytes | None]] = []
         for document_id, header in wanted:
             if (
@@ -194,7 +192,7 @@ class TakeReservations:
         before = self._reservations.pop(document_id).record
         return (
             (before is None or not _has_ended(decode_without_verifying(tombstone), before))
-            and self._replica.states.may_vote(self._partition_of(document_id))
+            and self._replica.states.may_vote(partition_of(document_id, self._partitions))
             and self._is_deleted(document_id, tombstone)
         )
 
@@ -204,6 +202,8 @@ class TakeReservations:
         Merging a tombstone does not guarantee that, because the replica may ignore a tombstone that
         is older than the document.
         """
+        if self._replica.records.was_just_committed(document_id, tombstone):
+            return True
         try:
             if self._replica.records.get_durable(document_id) == tombstone:
                 return True
@@ -211,9 +211,6 @@ class TakeReservations:
         except (CorruptRecord, UnsupportedFormat):
             return False
         return held is not None and _has_ended(decode_without_verifying(tombstone), held[0])
-
-    def _partition_of(self, document_id: bytes) -> int:
-        return partition_of(document_id, self._replica.records.forest.partitions)
 
     def _reservation_token(self, document_id: bytes) -> bytes | None:
         held = self._reservations.get(document_id)

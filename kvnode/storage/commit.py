@@ -128,6 +128,7 @@ class Engine(ABC):
         "batch_in_flight",
         "has_failed",
         "is_closed",
+        "just_committed",
         "native_database",
         "out_of_space",
     )
@@ -145,6 +146,8 @@ class Engine(ABC):
         self._pending_barriers: list[Callable[[], None]] = []
         #: The batch that is being written; empty if there is none.
         self.batch_in_flight: KeyValueChanges = {}
+        #: The batch that has become durable, while its barriers fire; otherwise empty.
+        self.just_committed: KeyValueChanges = {}
         self._barriers_in_flight: list[Callable[[], None]] = []
         #: How many records the batch in flight changes.
         self._records_in_flight = 0
@@ -407,11 +410,15 @@ class Engine(ABC):
                 or (self._records_in_flight > 1 and not self._in_flight_has_deferrable_barrier)
             ):
                 self._last_concurrent_load_s = now_s
+        self.just_committed = self.batch_in_flight
         self.batch_in_flight, self._barriers_in_flight = {}, []
         if self._pending:
             self._commit_start_handle = self._loop.call_soon(self._start_or_delay_commit)
-        for done in barriers:
-            done()
+        try:
+            for done in barriers:
+                done()
+        finally:
+            self.just_committed = {}
 
     def _reschedule_commit(self) -> None:
         """Recompute the delay of the next commit, because a client is now waiting for it."""

@@ -20,7 +20,7 @@ from kvnode.topology.ids import DocumentId, NodeId
 MERKLE_LEAF_COUNT: Final = 1 << 16
 
 
-class TimeBucket(msgspec.Struct, frozen=True, order=True):
+class TimeBucket(msgspec.Struct, frozen=True, order=True, gc=False, cache_hash=True):
     """Identifies a *bucket*: a group of a partition's records that covers one time interval.
 
     ``family`` says whether the records are EXPIRING or DELETED (``kvnode.model.codec``), and
@@ -257,11 +257,7 @@ def idempotency_conflict_key(number: int) -> bytes:
 
 
 def _encode_bucket(bucket: TimeBucket) -> bytes:
-    return (
-        bytes((bucket.family,))
-        + bucket.partition.to_bytes(2, "big")
-        + bucket.number.to_bytes(6, "big")
-    )
+    return (bucket.family << 64 | bucket.partition << 48 | bucket.number).to_bytes(9, "big")
 
 
 def prefix_end_key(prefix: bytes) -> bytes:

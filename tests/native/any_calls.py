@@ -162,13 +162,14 @@ def create_anything(random):
         # Whatever is called may change the list.
         terms = 256, lambda partition, pairs=pairs: pairs.clear() or partition, -1, id_filter, True
         assert not core.are_first_documents(pairs)
+        assert not core.is_small_and_valid(*pairs[0])
         merged = core.merge_plain(pairs, *terms, stored.get, 9, 0, int, 5)
         deleted += len(merged[3])
         rows = [random.randbytes(random.randrange(16, 129)) for _ in range(3)]
         assert core.add_leaves(rows, leaves, array("Q", bytes(64)), {})
     assert deleted
     functions = core.merge_plain, core.new_documents, core.add_leaves, core.IdFilter
-    for call in (*functions, core.strings_in, core.are_first_documents):
+    for call in (*functions, core.strings_in, core.are_first_documents, core.is_small_and_valid):
         called(random, call)
 
 

@@ -1,10 +1,15 @@
 """The boundaries at which the core leaves a replica's incoming records to Python."""
 
 from hashlib import sha256
+from unittest.mock import patch
 
 import pytest
+from crc32c import crc32c
+from hypothesis import given
+from hypothesis import strategies as st
 
 from kvnode.capacity.capacity import UNCOUNTED_RECORD_BYTES_MAX
+from kvnode.model import codec
 from kvnode.model.codec import HEADER_BYTES, encode, required_format
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.native import core
@@ -17,6 +22,7 @@ pytestmark = needs_core
 
 CREATED_MS = 1000
 ID = uuid7(CREATED_MS, bytes(range(10)))
+ERASURE = Record(tombstone=Tombstone(2000, 5000, True, 0, CREATED_MS))
 
 
 def created(content=b"text", expires_at_ms=NEVER_EXPIRES_MS, attributes=b""):
@@ -147,3 +153,20 @@ def test_only_small_intact_first_documents_pass_as_such():
     assert not core.are_first_documents([(bytes(16), first)])
     for other in (*others, created(bytes(UNCOUNTED_RECORD_BYTES_MAX))):
         assert not core.are_first_documents([(ID, first), (ID, other)])
+
+
+@given(
+    st.sampled_from([created(), created(attributes=b"a"), deleted(), encode(ID, ERASURE)]),
+    st.dictionaries(st.integers(4, HEADER_BYTES + 26), st.sampled_from([0, 1, 2, 3, 6])),
+    st.integers(-3, 3),
+)
+def test_core_accepts_no_record_that_python_rejects(record, changes, extra_bytes):
+    body = bytearray(record[: len(record) + extra_bytes].ljust(len(record) + extra_bytes, b"\0"))
+    for at, value in changes.items():
+        body[at % len(body)] = value
+    sealed = crc32c(ID + body[4:]).to_bytes(4, "big") + bytes(body[4:])
+    assert core.is_small_and_valid(ID, record)
+    assert not core.is_small_and_valid(bytes(16), record)
+    if core.is_small_and_valid(ID, sealed):
+        with patch.object(codec, "core", None):
+            codec.verify(ID, sealed)

@@ -21,6 +21,7 @@ from tests.simulation.catching_up import caught_up, staying_behind
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import level
+from tests.simulation.machine import WALL_AHEAD_S
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
 from tests.simulation.test_failback import QUORUMS, TWO, A, B, settled, unready
@@ -73,7 +74,8 @@ async def test_winner_of_set_nx_survives_the_return_of_a_gone_region(cluster, le
         await cluster.put("b1", KEY, "old successor", REGIONAL)
     elif left in ("deleted", "erased"):
         await cluster.delete_key("b1", KEY, REGIONAL, erase=left == "erased")
-    await asyncio.sleep(0.5)
+    # The winner must be the later document on every clock.
+    await asyncio.sleep(2 * WALL_AHEAD_S + 0.5)
     await _win_while_b_is_gone(cluster)
     cluster.loop.network.heal_all()
     await _readmit_b(cluster)

@@ -1,10 +1,13 @@
 """An erasure reports what it found, and a repeated erasure does not find what the first did not."""
 
 import asyncio
+from unittest.mock import patch
 
 from kvnode.admin.document_erasure import erase
 from kvnode.admin.lookup import look_up
 from kvnode.errors import AdminRequestRefused
+from kvnode.services.repair.handoff import Handoff
+from kvnode.services.service import RunOutcome
 from kvnode.views.erasure import DocumentSelector, EraseRequest
 from tests.simulation.clients import id_of_key
 from tests.simulation.run import simulated
@@ -111,3 +114,20 @@ async def test_unresponsive_node_does_not_delay_the_lookup_of_a_stored_document(
     assert cluster.loop.time() - started_s < 0.5
     assert list((await lookup_of(cluster, key="typo")).unchecked_nodes) == ["a2"]
     cluster.resume("a2")
+
+
+@simulated(erasing(3, "ab"))
+async def test_blind_tombstone_does_not_hide_the_content_of_a_hint(cluster):
+    cluster.cut_off("b")
+    await cluster.lose("b2")
+    await cluster.create("b1", "a secret", key="k")
+    assert await result_of(cluster, key="k") == "not_found"
+    with patch.object(Handoff, "_start_hint_deliveries", lambda _: RunOutcome.IDLE):
+        cluster.nodes["b2"].start()
+        await asyncio.sleep(3)
+        cluster.loop.network.heal_all()
+        await cluster.until(
+            lambda: cluster.nodes["b1"].stored(id_of_key("k")).tombstone, 10, "no tombstone"
+        )
+        await asyncio.sleep(1)
+        assert not (await lookup_of(cluster, key="k")).is_certainly_missing

@@ -380,3 +380,15 @@ def test_cutoff_stays_provisional_if_a_node_rejects_only_that_document(fake, mon
         patch.setattr(fake, "erase_documents", lambda _: rejected)
         receipt = fake.receipt(IDS[0])
     assert cutoff_of(fake.replay(receipt)) == NOW_MS
+
+
+def test_missing_key_keeps_its_cutoff_once_the_run_has_stored_a_tombstone(fake, monkeypatch):
+    """That tombstone may have erased a recent document on the node that could not be checked."""
+    missing = ErasedDocument(key_id("unknown"), "", "not_found", 0)
+    unchecked = replace(missing, unchecked_nodes={"a2": "unreachable"})
+    responses = [
+        ErasedDocuments("", NOW_MS, [found], 5000) for found in (unchecked, unchecked, missing)
+    ]
+    monkeypatch.setattr(fake, "erase_documents", Mock(side_effect=responses))
+    fake.states = ["interrupted", "confirmed"]
+    assert cutoff_of(fake.receipt("--key", "unknown")) == NOW_MS

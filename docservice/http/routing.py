@@ -43,6 +43,8 @@ class RoutingHints:
         self._cluster_id = settings.cluster_id
         self._now_s = now_s
         self._partition_bitmap, self._cached_until_s = "", -inf
+        #: The last line and its tenant. In a large cluster, most responses need one.
+        self._last_line: tuple[str, bytes] | None = None
 
     def routing_header_line(self, document_id: bytes, tenant: str) -> bytes:
         """Return the Stele-Routing header line, or b"" if this node stores the document itself."""
@@ -60,6 +62,7 @@ class RoutingHints:
             return b""
         if self._now_s() >= self._cached_until_s:
             self._cached_until_s = self._now_s() + _OWNED_PARTITIONS_CACHE_TTL_S
+            self._last_line = None
             # Bits are repeated to fill one digit, which leaves each id with the same bit.
             repeat = max(1, _BITS_PER_HEX_DIGIT // partitions)
             bits = "".join(
@@ -71,6 +74,9 @@ class RoutingHints:
             self._partition_bitmap = f"{int(bits, 2):0{digits}x}" if "1" in bits else ""
         if not self._partition_bitmap:
             return b""
+        if self._last_line is not None and self._last_line[0] == tenant:
+            return self._last_line[1]
         prefix = (len(tenant).to_bytes(2, "big") + tenant.encode()).hex()
         fields = f"partitions={self._partition_bitmap}; salt={self._cluster_id}; prefix={prefix}"
-        return f"Stele-Routing: {fields}\r\n".encode()
+        self._last_line = tenant, f"Stele-Routing: {fields}\r\n".encode()
+        return self._last_line[1]

@@ -11,19 +11,21 @@ Rules
 2. A batch has at most BATCH_RECORDS_MAX items and BATCH_BYTES_MAX bytes, and its items have
    different document ids. An item that does not fit starts the next batch, however large it is.
 3. All waiting batches start together, so that they share messages and disk commits. They normally
-   start in the next iteration of the event loop. If recent batches had several items, the next ones
-   wait BATCH_DELAY_S for more. More items are likely to arrive, because clients that got their
-   responses together tend to send their next requests together. The delay adds little latency
-   overall, because the group commit on disk then skips its own wait for further writes
-   (``kvnode.storage.commit``).
-4. Each *group* of a batch gets its results on its own, so a slow node delays only the documents
+   start in the next iteration of the event loop. Under concurrent load they wait for more items,
+   which are likely to arrive: clients that got their responses together tend to send their next
+   requests together. The delay adds little latency overall, because the group commit on disk then
+   skips its own wait for further writes (``kvnode.storage.commit``).
+4. The delay is a fraction of the time that the quicker writes have recently taken. Those are slow
+   when the nodes are saturated, which is when larger batches raise the throughput.
+5. Each *group* of a batch gets its results on its own, so a slow node delays only the documents
    that it stores. A group has the same replicas, or else goes to the same peer in one request.
-5. An item is written alone if its request is traced or needs a quorum in each region, or if its key
+6. An item is written alone if its request is traced or needs a quorum in each region, or if its key
    needs a full election (``kvnode.coordinator.election``).
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Hashable
+from collections.abc import Callable, Collection, Hashable, Iterable
+from functools import partial
 from math import log2
 from typing import Any, Final, TypeVar
 
@@ -42,11 +44,18 @@ from kvnode.tracing import CURRENT_SPAN
 T = TypeVar("T")
 R = TypeVar("R")
 
-#: How long a batch waits for more items under concurrent load. The event loop's timers have a
-#: resolution of one millisecond.
+#: The least and the most that a batch waits for more items under concurrent load. The event loop's
+#: timers have a resolution of one millisecond.
 BATCH_DELAY_S: Final = 0.002
-#: A batch of this size indicates concurrent load, which is then expected to last for
-#: _HIGH_LOAD_MODE_DURATION_S.
+BATCH_DELAY_MAX_S: Final = 0.016
+_DELAY_PER_WRITE_DURATION: Final = 0.25
+#: The weights of a write in the moving average of durations. A quicker write counts for more, so
+#: that a slow peer or another region does not delay the writes that don't involve it.
+_QUICKER_WRITE_WEIGHT: Final = 0.5
+_SLOWER_WRITE_WEIGHT: Final = 0.05
+#: This many items in flight indicate concurrent load.
+_HIGH_LOAD_ITEMS_IN_FLIGHT_MIN: Final = 12
+#: So does a batch of this size. The load is then expected to last for _HIGH_LOAD_MODE_DURATION_S.
 _HIGH_LOAD_BATCH_SIZE_MIN: Final = 3
 _HIGH_LOAD_MODE_DURATION_S: Final = 0.02
 #: Items share a batch only if their timeouts are within 3 % of each other. A fixed tolerance would
@@ -79,26 +88,24 @@ class _Batch:
         self.group_by_document_id: dict[bytes, Hashable] = {}
         self.size_bytes = 0
 
-    def start(self) -> None:
-        write, options, deadline_s = self.write_function, self.options, self.deadline_s
+    def groups(self) -> Iterable[tuple[list[Any], list[ResultCallback[Any]]]]:
+        """Return the items and the callbacks of each group."""
         groups = self.group_by_document_id.values()
         if len(groups) <= 1 or len({*groups}) == 1:
-            start_batch_write(write, self.items, options, deadline_s, self.callbacks)
-            return
+            return [(self.items, self.callbacks)]
         by_group: dict[Hashable, tuple[list[Any], list[ResultCallback[Any]]]] = {}
         for group, item, done in zip(groups, self.items, self.callbacks, strict=True):
             items, callbacks = by_group.setdefault(group, ([], []))
             items.append(item)
             callbacks.append(done)
-        for items, callbacks in by_group.values():
-            start_batch_write(write, items, options, deadline_s, callbacks)
+        return by_group.values()
 
 
 class WriteBatcher:
     """Queues the writes of one coordinator, and starts them in batches.
 
     Args:
-        group_of: Returns a document's group (rule 4), or None if it must be written alone.
+        group_of: Returns a document's group (rule 5), or None if it must be written alone.
     """
 
     def __init__(
@@ -113,6 +120,8 @@ class WriteBatcher:
         self._batches: dict[Hashable, _Batch] = {}
         self._is_flush_scheduled = False
         self._under_load_until_s = 0.0
+        self._items_in_flight = 0
+        self._write_duration_s = 0.0
 
     def add(
         self,
@@ -175,8 +184,12 @@ class WriteBatcher:
         if self._is_flush_scheduled:
             return
         self._is_flush_scheduled = True
-        if now_s < self._under_load_until_s:
-            self._loop.call_later(BATCH_DELAY_S, self._flush)
+        if (
+            now_s < self._under_load_until_s
+            or self._items_in_flight >= _HIGH_LOAD_ITEMS_IN_FLIGHT_MIN
+        ):
+            delay_s = _DELAY_PER_WRITE_DURATION * self._write_duration_s
+            self._loop.call_later(min(max(delay_s, BATCH_DELAY_S), BATCH_DELAY_MAX_S), self._flush)
         else:
             self._loop.call_soon(self._flush)
 
@@ -185,7 +198,18 @@ class WriteBatcher:
         self._start(batches.values())
 
     def _start(self, batches: Collection[_Batch]) -> None:
+        now_s = self._now_s()
         if sum(len(batch.items) for batch in batches) >= _HIGH_LOAD_BATCH_SIZE_MIN:
-            self._under_load_until_s = self._now_s() + _HIGH_LOAD_MODE_DURATION_S
+            self._under_load_until_s = now_s + _HIGH_LOAD_MODE_DURATION_S
         for batch in batches:
-            batch.start()
+            write, options, deadline_s = batch.write_function, batch.options, batch.deadline_s
+            for items, callbacks in batch.groups():
+                self._items_in_flight += len(items)
+                on_written = partial(self._on_written, len(items), now_s)
+                start_batch_write(write, items, options, deadline_s, callbacks, on_written)
+
+    def _on_written(self, item_count: int, started_s: float, _: None) -> None:
+        self._items_in_flight -= item_count
+        change_s = self._now_s() - started_s - self._write_duration_s
+        weight = _QUICKER_WRITE_WEIGHT if change_s < 0 else _SLOWER_WRITE_WEIGHT
+        self._write_duration_s += weight * change_s

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import asdict, replace
 
-from kvnode.coordinator.batching import BATCH_DELAY_S, WriteBatcher
+from kvnode.coordinator.batching import BATCH_DELAY_MAX_S, BATCH_DELAY_S, WriteBatcher
 from kvnode.store import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, WriteOptions
 from tests.support.owners import virtually
 
@@ -109,3 +109,50 @@ async def test_exception_in_a_batch_reaches_every_caller():
     writes.result_of = lambda _: 1 / 0
     results = await asyncio.gather(*map(writes.add, ["a1", "a2"]), return_exceptions=True)
     assert [type(result) for result in results] == [ZeroDivisionError] * 2
+
+
+@pytest.mark.parametrize(
+    ("durations_s", "delay_s"),
+    [
+        ((0.001,), BATCH_DELAY_S),
+        ((0.04,), 0.01),
+        ((1.0,), BATCH_DELAY_MAX_S),
+        ((0.04, 1e-4), 0.002),
+    ],
+)
+@virtually
+async def test_delay_under_load_follows_the_duration_of_the_quicker_writes(durations_s, delay_s):
+    writes, started_s = Writes(), []
+
+    async def write(items, *_):
+        started_s.append(writes.loop.time())
+        await asyncio.sleep(durations_s[len(started_s) % len(durations_s)])
+        return items
+
+    for _ in range(100):
+        added_s = writes.loop.time()
+        await asyncio.gather(*[writes.add("a", write=write) for _ in range(3)])
+        # The load must still count as recent after a slow write.
+        writes._batcher._under_load_until_s = writes.loop.time() + 1
+    assert started_s[-1] - added_s == pytest.approx(delay_s, abs=0.001)
+
+
+@virtually
+async def test_single_items_wait_for_each_other_only_while_many_are_in_flight():
+    writes, released = Writes(), asyncio.Event()
+
+    async def slow_write(items, *_):
+        await released.wait()
+        return items
+
+    async def waited_s():
+        await asyncio.sleep(1)
+        started_s = writes.loop.time()
+        await writes.add("a")
+        return writes.loop.time() - started_s
+
+    slow = [writes.add("b", write=slow_write) for _ in range(33)]
+    assert await waited_s() >= BATCH_DELAY_S * 0.75
+    released.set()
+    await asyncio.gather(*slow)
+    assert await waited_s() < BATCH_DELAY_S / 4

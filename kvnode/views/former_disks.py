@@ -22,6 +22,8 @@ _REASON_BY_CAUSE: Final = {
 }
 FORMER_DISK_KEY_PREFIX: Final = b"w"
 REMAINS_BYTES_MAX: Final = 253
+#: The ``remains`` of a record that was closed because its region is back, and not by an operator.
+RETURNED: Final = "its region has returned"
 
 
 class FormerDisk(msgspec.Struct, frozen=True):

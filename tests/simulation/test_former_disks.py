@@ -6,19 +6,23 @@ from unittest.mock import patch
 
 import pytest
 
+from kvnode.admin.erasure_routes import erasure_status
 from kvnode.admin.health import findings_by_check
 from kvnode.errors import AdminRequestRefused
+from kvnode.rpc.operations import Op
 from kvnode.services.layout.departure import Departure
 from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.identity import ReplacedDatabaseMarker
 from kvnode.storage.keys import REPLACED_DATABASE_MARKER_KEY, record_key
 from kvnode.topology.settings import AntiEntropySettings, LifecycleSettings
+from kvnode.views.erasure import ErasureStatusRequest
 from kvnode.views.findings import describe_finding
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
 from tests.simulation.test_erasure import keep_old_values, traces
 from tests.simulation.test_rebalancing import begin, changed
+from tests.simulation.test_takes import intercept
 
 REPAIRED = AntiEntropySettings(interval_s=4.0)
 THREE, FOUR = (settings_of(nodes, partitions=4, antientropy=REPAIRED) for nodes in (3, 4))
@@ -183,3 +187,40 @@ async def test_the_nodes_of_a_region_are_named_while_it_is_gone(cluster):
     await until_all_name(cluster)
     say(cluster, "a1", "b", gone=True)
     await until_all_name(cluster, "b1", "b2", "b3", observers=staying)
+
+
+@simulated(settings_of(3, regions="ab"))
+async def test_gone_region_is_named_until_this_node_knows_of_its_return(cluster):
+    """The closed records can arrive before the region's state, by which the node sends requests."""
+    await declare_b_gone(cluster)
+    cluster.cut_off("a2")
+    say(cluster, "a1", "b", gone=False)
+    machine = cluster.nodes["a2"]
+    for disk in cluster.nodes["a1"].serving.former_disks.all():
+        assert disk.wiped_at_s
+        machine.process.context.copy().run(machine.serving.access_sync.set_former_disk, disk)
+    assert [*unwiped(cluster, "a2")] == cluster.region("b"), "region b is not named"
+    cluster.loop.network.heal_all()
+    await until_all_name(cluster)
+
+
+@simulated(settings_of(3, regions="ab"))
+async def test_receipt_names_a_region_that_returns_while_the_others_are_queried(cluster):
+    await declare_b_gone(cluster)
+    machine, held = cluster.nodes["a1"], []
+    intercept(cluster, "a1", Op.ERASURE_PROGRESS, lambda send, _: held.append(send))
+    request = erasure_status(machine.serving, ErasureStatusRequest("00" * 16))
+    response = cluster.loop.spawn(machine.process, request)
+    await cluster.until(lambda: held, 10, "nothing was sent")
+    say(cluster, "a1", "b", gone=False)
+    for send in held:
+        send()
+    receipt = await response
+    named = {entry.node for entry in (*receipt.nodes, *receipt.unwiped_nodes)}
+    assert named == {*cluster.nodes}, "region b is not named"
+
+
+async def declare_b_gone(cluster):
+    cluster.cut_off("b")
+    say(cluster, "a1", "b", gone=True)
+    await until_all_name(cluster, *cluster.region("b"), observers=cluster.region("a"))

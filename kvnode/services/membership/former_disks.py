@@ -25,7 +25,16 @@ from kvnode.services.access import AccessRegistrySync
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.layout import Layout, RebalancePhase
-from kvnode.views.former_disks import COPIED, GONE, LEFT, REPLACED, FormerDisk
+from kvnode.views.erasure import UnwipedNode
+from kvnode.views.former_disks import (
+    COPIED,
+    GONE,
+    LEFT,
+    REPLACED,
+    RETURNED,
+    FormerDisk,
+    unwiped_nodes,
+)
 
 
 class FormerDisks(ServiceBase):
@@ -42,6 +51,17 @@ class FormerDisks(ServiceBase):
 
     def all(self) -> list[FormerDisk]:
         return [disk for _, disk in sorted(self._registry.former_disks.items())]
+
+    def unwiped_nodes(self) -> list[UnwipedNode]:
+        """Return the former nodes whose disks may still have content."""
+        counter_of = self._node_state.region_states.state_counter_of
+        return unwiped_nodes(
+            # Until this node learns of the return too, it sends the region no erasure.
+            replace(disk, remains="", wiped_at_s=0)
+            if disk.remains == RETURNED and disk.number == counter_of(disk.region)
+            else disk
+            for disk in self._registry.former_disks.values()
+        )
 
     def confirm_wiped(self, node: str) -> list[FormerDisk]:
         """Record that a node's former disks are wiped, and return their records.
@@ -88,7 +108,7 @@ class FormerDisks(ServiceBase):
         for disk in self.all():
             is_back = disk.cause == GONE and disk.number < states.state_counter_of(disk.region)
             if is_back and not disk.wiped_at_s and disk.node in self._rings.nodes:
-                self._record(disk, is_wiped=True)
+                self._record(replace(disk, remains=RETURNED), is_wiped=True)
         for region in states.gone_regions:
             for node in self._rings.nodes_of(region) if region != self._region else ():
                 self._record(FormerDisk(node, region, GONE, states.state_counter_of(region)))

@@ -158,7 +158,7 @@ class ErasureCoordinator(ServiceBase):
     ) -> dict[NodeId, _Response | RpcFailure]:
         """Send a request to this node and all members, except in regions that are declared gone.
 
-        The ``skipped`` nodes count as unreachable.
+        The ``skipped`` nodes count as unreachable. So do those that join or return meanwhile.
         """
         requester, size_bytes = (
             Requester(self._transport, self._clock, timeout_s),
@@ -178,7 +178,7 @@ class ErasureCoordinator(ServiceBase):
             outcomes[self._node] = RpcFailure(error.code, str(error), may_have_executed=False)
         for node, outcome in sent.items():
             outcomes[node] = decode_response(await outcome, expected)
-        return outcomes
+        return dict.fromkeys(self._active_members(), _NOT_ASKED) | outcomes
 
     async def search(self, request: SearchRequest, timeout_s: float) -> Search:
         """Search all nodes (rule 1). Raises StoreError."""
@@ -433,6 +433,8 @@ class ErasureCoordinator(ServiceBase):
         outcomes: Mapping[NodeId, NodeProgress | RpcFailure],
         deadline_s: float,
     ) -> SubjectErasure:
+        # A region may return during the search, and would then be missing from both counts.
+        unwiped_count = len(self._list_unwiped_nodes())
         final = await self.search_finally(order, outcomes, self._round_timeout_s(deadline_s))
         reports = [outcome for outcome in outcomes.values() if isinstance(outcome, NodeProgress)]
         return SubjectErasure(
@@ -442,7 +444,7 @@ class ErasureCoordinator(ServiceBase):
             len(outcomes),
             sum(report.is_dropped for report in reports),
             sum(report.is_clean and not report.old_database_directories for report in reports),
-            len(self._list_unwiped_nodes()),
+            max(unwiped_count, len(self._list_unwiped_nodes())),
             order,
             final.remaining_count,
         )

@@ -132,11 +132,19 @@ def _converged_documents(history, stored, evidence, now_s):
         gone = gone and op.document_id in deleted
         # Deleting an id that can't exist stores no tombstone.
         is_made_up = isinstance(op.answer, WriteResult) and not op.answer.acked
-        if gone and live and not expired and not is_made_up:
+        if gone and live and not (expired or is_made_up or _only_seemed_expired(op, evidence)):
             yield Violation("I4", f"not deleted everywhere: {op}", op.document_id)
         has_content = any(record is not None and record.create is not None for record in held)
         if op.erases and op.acknowledged and has_content and not is_made_up and purged_s == inf:
             yield Violation("I35", f"not erased everywhere: {op}", op.document_id)
+
+
+def _only_seemed_expired(op, evidence):
+    """Whether a wrong clock, and no tombstone, explains the response "deleted"."""
+    if not isinstance(op.answer, DocumentDeleted):
+        return False
+    record = op.answer.record
+    return not (record and record.tombstone) and _misjudges_expiry(op, evidence)
 
 
 def _by_document(history):

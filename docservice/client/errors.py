@@ -167,7 +167,7 @@ _ERROR_CATALOGUE_TEXT: Final = """
 409 upgrade-not-finalized: The cluster upgrade is not finalized
     Erasure, subjects, read-once, binary content, attributes and content over 2,048 bytes need a
     newer format. Nothing was written. Upgrade every node, then run `stele upgrade finalize`.
-409 object-conflict: The key already has different content
+409 object-conflict: The key has other content, or was deleted recently
     Documents never change, so PUT /objects/KEY stores nothing if the key has other bytes, lacks one
     of the subjects, or had a document that was deleted recently. Use another key. With
     documents.reuse_deleted_keys, a deleted key can be set again at once.

@@ -141,8 +141,9 @@ class PartitionStates:
 
     def may_vote(self, partition: int) -> bool:
         """Return whether this replica counts toward the majority of a take or a key's election."""
-        on_probation = self.probation.started_at_s
-        return self.owns(partition) and self.is_trusted(partition) and partition not in on_probation
+        return (
+            self.owns(partition) and self.is_trusted(partition) and partition not in self.probation
+        )
 
     def why_no_vote(self, partition: int) -> StoreError:
         """Return the error for a partition in which this replica may not vote."""

@@ -279,7 +279,7 @@ async def _put_with_a_late_first_attempt(cluster, key, between, **how):
     request, held = transport.request, []
 
     def first_create_held(peer, op, deadline_s, fields, size_bytes, done):
-        if op is not Op.CREATE_ALL or held:
+        if op is not Op.CREATE or held:
             return request(peer, op, deadline_s, fields, size_bytes, done)
         held.append(lambda: request(peer, op, deadline_s + 100, fields, size_bytes, lambda _: None))
         return cluster.loop.call_soon(done, RpcFailure("timeout", "slow", may_have_executed=True))

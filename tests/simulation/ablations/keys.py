@@ -294,7 +294,7 @@ def expired_generations_removed(_):
 _MANY_TIMES = _scenario("key_is_set_and_removed_many_times_in_one_session")
 
 
-@instead(Tombstone, "naming", "unknown|may or may not|is None", _MANY_TIMES)
+@instead(Tombstone, "deleting", "unknown|may or may not|is None", _MANY_TIMES)
 def tombstones_name_the_first_generation(self, original, record):
     return original(self, Record())
 

@@ -16,7 +16,7 @@ from kvnode.replica.probation import Probation
 from kvnode.replica.reservations import TakeReservations
 from kvnode.services.repair import probation
 from kvnode.services.repair.probation import ProbationReview
-from tests.simulation import test_memory_shortage, test_takes
+from tests.simulation import test_memory_shortage, test_takes, test_write_batches
 from tests.simulation.ablations import ablation, first_failing, instead, played, trusting_replicas
 
 _TWO_WINNERS = "I34: |'won'"
@@ -222,3 +222,14 @@ def take_ignores_the_memory_limit(patch):
     """A take erases a document although there is no memory for its response."""
     test_memory_shortage.count_every_record_as_large(patch)
     patch.setattr(Capacity, "reserve_for_record", Capacity.count_record)
+
+
+@instead(
+    fast_take.FastTakes,
+    "_shared_token",
+    "share a token",
+    _played(test_write_batches.test_two_takes_of_one_document_never_share_a_token),
+)
+def rival_takes_share_a_token(self, _):
+    """All takes that start together get one token, even if two want the same document."""
+    return bytes(16)

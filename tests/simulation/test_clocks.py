@@ -137,6 +137,28 @@ async def test_node_with_a_wrong_clock_still_serves_reads_of_documents_without_a
         await cluster.nodes["a2"].serving.clocks.accept_current_time()
 
 
+@simulated(brief())
+async def test_node_with_a_wrong_clock_does_not_decide_on_expiry(cluster):
+    created = await cluster.create("a1", "lives for an hour", ttl_s=3600, write=3)
+    jump(cluster, YEAR_S, "a2")
+    await asyncio.sleep(NOTICED_S)
+    with pytest.raises((ClockWrong, DocumentDeleted)) as raised:
+        await cluster.read("a2", created.document_id)
+    assert raised.type is ClockWrong, "I31: expired by a clock that is known to be wrong"
+
+
+@simulated(brief())
+async def test_backward_jump_of_all_clocks_does_not_shorten_a_ttl(cluster):
+    """No tombstone has been purged, so the replicas would accept a document of any age."""
+    await settled(cluster)
+    earlier = await cluster.create("a1", "before the jump", ttl_s=3600, write=3)
+    jump(cluster, -HOUR_S / 2)
+    await asyncio.sleep(NOTICED_S)
+    later = await attempt(cluster.create("a1", "during the jump", ttl_s=3600))
+    due_ms = earlier.stored_document.expires_at_ms
+    assert later is None or later.stored_document.expires_at_ms >= due_ms, "I32: expires early"
+
+
 @pytest.mark.parametrize("kind", ["delete", "create", "expiring create"])
 @simulated(brief(4))
 async def test_write_during_a_backward_clock_jump_is_not_lost(cluster, kind):

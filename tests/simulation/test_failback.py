@@ -188,7 +188,9 @@ async def test_repairs_deliver_the_writes_of_a_coordinator_that_is_down(cluster)
     """Its outbox has them, so its region's watermark has stalled."""
     erased_id = await _fail_over_four(cluster)
     await cluster.lose("b1")
-    await cluster.restart(*cluster.region("a"))
+    # ``restart`` would wait for readiness, so the time limit below would not apply.
+    for name in cluster.region("a"):
+        cluster.nodes[name].start()
     await cluster.until_none(lambda: unready(cluster, ["a1"]), READY_AFTER_STALL_S - 2.0)
     owners = cluster.owners_in_region("a", erased_id)
     assert all(cluster.nodes[name].stored(erased_id).tombstone for name in owners)

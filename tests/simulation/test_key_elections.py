@@ -714,8 +714,9 @@ async def test_tombstone_of_format_5_does_not_hide_the_next_document(cluster, mi
     key = Key(cluster, "key")
     await cluster.create(A1, "first", key=key.name, write=3)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Tombstone, "naming", lambda unnamed, _: unnamed)
+        patch.setattr(Tombstone, "deleting", lambda unnamed, _: unnamed)
         await cluster.delete(A1, key.id, write=3)
+    assert not cluster.nodes[A2].stored(key.id).tombstone.is_named
 
     async def stall():
         return RunOutcome.IDLE

@@ -5,7 +5,7 @@ from itertools import count
 
 import pytest
 
-from kvnode.errors import Unavailable, WriteTimeout
+from kvnode.errors import StoreError, Unavailable, WriteTimeout
 from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.rpc.operations import Op
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX, key_vote_key
@@ -87,6 +87,17 @@ async def test_cut_off_region_keeps_a_document_that_follows_the_response(cluster
     await cluster.heal()
     await asyncio.sleep(20)
     assert cluster.nodes["b1"].stored(later_id).tombstone is None, "I45: it was erased"
+
+
+@with_erasers()
+async def test_subject_can_store_documents_again_after_an_erasure(cluster):
+    await create(cluster, "a1", "earlier", write=3)
+    await complete(cluster, start(cluster, "subject", "a1"))
+    try:
+        later = await create(cluster, "a1", "later", write=3)
+    except StoreError as error:
+        pytest.fail(f"I46: the later document cannot be created: {error}")
+    await cluster.read("a2", later.document_id, read=3)
 
 
 @with_erasers()

@@ -123,8 +123,9 @@ async def test_rebuild_keeps_a_generation_that_one_peer_lacks(cluster):
     assert cluster.nodes["a1"].stored(id_of_key(KEY)).create.content == b"second"
 
 
-@simulated(settings_of(**UNREPAIRED), seeds=2)
+@simulated(settings_of(antientropy=UNREPAIRED["antientropy"]), seeds=2)
 async def test_node_with_one_broken_link_confirms_its_reads(cluster):
+    """Hints are held, because a2 would start a repair of its own if they were dropped."""
     before, during = await secret(cluster), await secret(cluster)
     await caught_up(cluster)
     cluster.note("the link between a1 and a2 is cut")

@@ -47,18 +47,23 @@ def jumps_confirmed_at_once(*_):
     """The wall clock is trusted immediately after any jump."""
 
 
-@instead(
-    write,
-    "adjust_timestamps_after_clock_jump",
-    "I32: |I18: ",
-    played("clocks", purges=1, long=1, transient=0),
+@ablation(
+    "I32: ",
+    partial(test_clocks.test_backward_jump_of_all_clocks_does_not_shorten_a_ttl, 0),
 )
-def writes_dated_by_a_suspect_clock(records, *_):
+def writes_dated_by_a_suspect_clock(patch):
     """A node coordinates writes although its clock has jumped back."""
-    return records
+    # The check runs when a request arrives, and again when its write starts.
+    for module in (coordinator, write):
+        patch.setattr(module, "adjust_timestamps_after_clock_jump", lambda records, *_: records)
 
 
-@instead(coordinator, "require_clock_independent_result", "I31: ", _HISTORIES)
+@instead(
+    coordinator,
+    "require_clock_independent_result",
+    "I31: ",
+    partial(test_clocks.test_node_with_a_wrong_clock_does_not_decide_on_expiry, 0),
+)
 def expiry_decided_by_a_wrong_clock(fetched, *_):
     """A node that knows that its clock is wrong serves all reads."""
     return fetched

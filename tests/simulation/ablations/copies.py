@@ -75,9 +75,9 @@ def document_service_sends_no_level(options):
 
 
 @instead(regions, "_quorum_for_other_regions", "an outdated quorum", _REGIONS)
-def own_majority_required_in_other_regions(context, options):
+def own_majority_required_in_other_regions(options):
     """A read at ``each_quorum`` requires this region's majority everywhere."""
-    return context.copies // 2 + 1
+    return options.quorum
 
 
 @instead(PartitionTransfer, "_lacks_needed_vote", "on probation", _TAKES)

@@ -49,7 +49,12 @@ _ON_A_CUT_OFF_NODE = _scenario(
 # What an order covers ---------------------------------------------------------------------
 
 
-@instead(ErasureOrders, "covering", "I46: .* cannot be created", _ERASING)
+@instead(
+    ErasureOrders,
+    "covering",
+    "I46: .* cannot be created",
+    _scenario(test_receipts.test_subject_can_store_documents_again_after_an_erasure),
+)
 def order_covers_later_documents(self, original, create):
     return original(self, create and replace(create, created_at_ms=0))
 

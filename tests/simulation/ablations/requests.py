@@ -387,19 +387,11 @@ def deadline_reset_by_each_retry(patch):
 )
 def watermark_sent_before_it_is_durable(patch):
     """A watermark is sent to another region before it is on disk."""
-    original = WatermarkAggregator._send_watermarks_directly
 
     async def at_once():
         pass
 
-    async def tell(self):
-        disk, self._disk = self._disk, SimpleNamespace(wait_until_durable=at_once)
-        try:
-            await original(self)
-        finally:
-            self._disk = disk
-
-    patch.setattr(WatermarkAggregator, "_send_watermarks_directly", tell)
+    patch.setattr(WatermarkAggregator, "_disk", SimpleNamespace(wait_until_durable=at_once))
 
 
 class _Unlisted(list[Any]):

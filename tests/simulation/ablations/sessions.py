@@ -11,11 +11,11 @@ from kvnode.coordinator.regions import CrossRegionReader
 from kvnode.model.record import VersionSeenByClient, region_name_hash
 from kvnode.rpc.request_types import SeenVersion
 from kvnode.rpc.requests import request_with_failover
+from kvnode.services.regions.catchup import RegionCatchUp
 from kvnode.topology.rings import Rings
 from tests.simulation import test_sessions
 from tests.simulation.ablations import (
     ablation,
-    first_failing,
     instead,
     played,
     trusting_replicas,
@@ -117,15 +117,16 @@ async def only_the_region_of_the_token_asked(self, original, regions, document_i
 @ablation(
     "not found, though it can be reached",
     trusting_replicas(
-        first_failing(
-            test_sessions.test_cross_region_session_read_tries_all_replicas_in_the_remote_region,
-            seeds=24,
+        partial(
+            test_sessions.test_cross_region_session_read_tries_all_replicas_in_the_remote_region, 0
         )
     ),
 )
 def session_not_sent_to_other_region(patch):
     """The other region does not receive the session's state, and reads only one replica."""
     without_comparing(patch)
+    # A region that is still catching up would read a majority of the other region's replicas.
+    patch.setattr(RegionCatchUp, "_has_watermark_passed", lambda *_: True)
     patch.setattr(SeenVersion, "of", lambda _: None)
 
 

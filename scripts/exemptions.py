@@ -97,7 +97,7 @@ EXEMPTIONS: Final = {
         "A load or a wrong clock can give an earlier document a later date.",
     ),
     "future_date": Exemption(
-        "a receipt stays incomplete while one of its documents is dated in the future",
+        "an erasure must be repeated if it finds a document that is dated in the future",
         "reference/erasure.md",
         "has a document that a wrong clock dated in the future",
     ),

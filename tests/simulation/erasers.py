@@ -318,7 +318,8 @@ class Erasers(Trouble):
 
     async def _as_application(self, erasure, is_polled):
         subject_hash, state = erasure.subject_hash, None
-        while not erasure.is_over:
+        # An order that has failed for a future date stays failed after that date has passed.
+        while not (erasure.is_over or self._has_reported_future_document(erasure)):
             with contextlib.suppress(*FAILURES):
                 if state is None:
                     state = await self._ask_eraser("erase_subject", erasure.tenant, subject_hash)

@@ -274,3 +274,19 @@ async def test_returning_region_does_not_quarantine_a_document_that_an_order_cov
     assert not list(
         cluster.erasers.receipts.copies(cluster.erasers.all[0].documents, in_files=False)
     )
+
+
+@with_erasers(erasure_deadline_s=4.0)
+async def test_application_repeats_an_erasure_that_a_future_date_has_failed(cluster):
+    await asyncio.sleep(6)
+    jump(cluster, 20)
+    await asyncio.sleep(3)
+    await create(cluster, "a1", "misdated", write=3)
+    jump(cluster, -20)
+    await asyncio.sleep(3)
+    failed = start(cluster, "application", "a1")
+    await asyncio.sleep(25)
+    assert (failed.status.is_complete, failed.status.remaining_count) == (False, 1)
+    await complete(cluster, repeat := start(cluster, "application", "a1"))
+    assert repeat.remaining == 0
+    await cluster.erasers.finish()

@@ -27,7 +27,7 @@ ERASURES = Conditions(erasures=True, tick_ms=1)
 
 
 def with_erasers(nodes=3, regions="a", **lifecycle):
-    settings = erasing(nodes, regions, erasure_deadline_s=86_400.0, **lifecycle)
+    settings = erasing(nodes, regions, **{"erasure_deadline_s": 86_400.0} | lifecycle)
     return simulated(settings, conditions=ERASURES)
 
 

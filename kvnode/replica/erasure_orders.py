@@ -75,6 +75,8 @@ class ErasureOrders:
         self.states: dict[bytes, OrderState] = {}
         #: Called with each order that is added.
         self.on_added: list[Callable[[OrderState], None]] = []
+        #: Called with each order that must drop a new vote.
+        self.on_reopened: list[Callable[[OrderState], None]] = []
         #: The serial number of the last order that was added in this process.
         self.last_serial = 0
         self._serials_and_ids: list[tuple[int, bytes]] = []
@@ -118,6 +120,24 @@ class ErasureOrders:
                 if not state.spared_counts and order.is_for_subject(subject_hash):
                     state.spared_counts = {0: 1}
                     self.save(state)
+
+    def note_vote(self, create: Create) -> None:
+        """Withdraw the confirmations of the orders that cover a new vote, in the current batch.
+
+        A vote cannot be filtered: another replica's vote for it may have been chosen.
+        """
+        if self.covering(create) is None:
+            return
+        attributes = decode_attributes(create.attributes)
+        for subject_hash in (b"", *attributes.subjects):
+            key = attributes.tenant or "", subject_hash[:SUBJECT_PREFIX_BYTES]
+            for order in self._by_tenant_and_prefix.get(key, ()):
+                if create.created_at_ms <= order.created_until_ms and order.concerns(attributes):
+                    state = self.states[order.id]
+                    state.confirmed_at_ms = None
+                    self.save(state)
+                    for call in self.on_reopened:
+                        call(state)
 
     def covers_new_document(self, encoded: bytes) -> bool:
         """Return whether an order covers a document that a client is creating (rule 2)."""

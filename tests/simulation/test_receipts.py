@@ -2,12 +2,14 @@
 
 import asyncio
 from itertools import count
+from unittest.mock import AsyncMock
 
 import pytest
 
 from kvnode.errors import StoreError, Unavailable, WriteTimeout
 from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.rpc.operations import Op
+from kvnode.services.vote_settler import VoteSettler
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX, key_vote_key
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key
@@ -365,3 +367,26 @@ async def test_create_through_a_node_that_lacks_the_order_has_an_unknown_outcome
     await asyncio.sleep(0.1)
     with pytest.raises(WriteTimeout, match="has just been erased"):
         await create(cluster, "a1", "from a slow clock", write=3)
+
+
+@with_erasers()
+async def test_vote_that_spreads_after_a_confirmation_leaves_the_files_too(cluster):
+    key, disk = cluster.key_of("a1", "a2", "a3"), cluster.nodes["a1"].disk
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(VoteSettler, "_settle", AsyncMock())
+        intercept(cluster, "a2", Op.ACCEPT_FIRST, lambda send, peer: peer == "a1" and send())
+        intercept(cluster, "a2", Op.MERGE, lambda *_: None)
+        creating = asyncio.ensure_future(create(cluster, "a2", "in a vote", key=key, write=2))
+        await cluster.until(
+            lambda: key_vote_key(id_of_key(key)) in disk.values, 1.0, "no vote", 0.0001
+        )
+        cluster.kill("a2")
+        with pytest.raises(NoAnswer):
+            await creating
+        await cluster.restart("a2")
+        await asyncio.sleep(3)
+        erasure = start(cluster, "subject", "a3", tenant="", is_polled=True)
+        await stays_incomplete(erasure, "has yet to finish")
+    await complete(cluster, erasure)
+    for name, machine in cluster.nodes.items():
+        assert b"in a vote" not in repr(machine.disk.old_values).encode(), f"I43: {name} has it"

@@ -9,7 +9,8 @@ Rules
 1. The rewrite covers every key range that is marked. Content that a take, a TTL or a delete had
    dropped before the order is in one of them, and nothing shows in which.
 2. A vote may have been chosen, so it is never dropped. The order waits until the election has
-   stored a record, which the replica's filter then erases.
+   stored a record, which the replica's filter then erases. That election may bring the vote to
+   nodes that have confirmed the order, and they carry it out again.
 3. A replica that does not serve its partition may have a key's document from before a purge. A new
    tombstone for it could erase the key's current document, so the order waits for the rebuild.
 4. A record that cannot be read may be covered. The order fails until it has been repaired.
@@ -93,7 +94,7 @@ class _SearchQueue:
             yield
 
 
-class _Job(msgspec.Struct):
+class _Job(msgspec.Struct, eq=False):
     """An order that this node has yet to confirm, or a dry run of one."""
 
     state: OrderState
@@ -104,6 +105,8 @@ class _Job(msgspec.Struct):
     is_dropped: bool = False
     #: Why some partitions remain, or why the copies must be searched again.
     obstacle: str = ""
+    #: Whether a covered vote was stored since the search of the copies started.
+    has_new_vote: bool = False
     retry_at_s: float = 0.0
     rewrite: PendingRewrite | None = None
 
@@ -129,6 +132,7 @@ class OrderExecutor(ServiceBase):
         self._waiting_for_rewrite: deque[_Job] = deque()
         self._sleeper = Sleeper()
         self._orders.on_added.append(self._start)
+        self._orders.on_reopened.append(self._reopen)
 
     def start_dry_run(self, order: ErasureOrder) -> None:
         """Start counting the records that an order would erase."""
@@ -229,6 +233,17 @@ class OrderExecutor(ServiceBase):
     def _start(self, state: OrderState) -> None:
         if state.confirmed_at_ms is None:
             self._start_job(state)
+
+    def _reopen(self, state: OrderState) -> None:
+        """Return an order to the search of the copies, which waits for its new vote (rule 2)."""
+        job = self._jobs_by_id.get(state.order.id)
+        if job is not None and job.rewrite is None:
+            job.has_new_vote = True
+            return
+        if job is not None:
+            self._waiting_for_rewrite.remove(job)
+        self._jobs_by_id[state.order.id] = job = _Job(state, (), is_dropped=True)
+        self._queue_next_step(job)
 
     def _start_job(self, state: OrderState) -> None:
         self._jobs_by_id[state.order.id] = job = _Job(state, range(self._rings.partitions))
@@ -405,6 +420,7 @@ class OrderExecutor(ServiceBase):
         counts.
         """
         replica, order, found, job.obstacle = self._replica, job.state.order, False, ""
+        job.has_new_vote = False
         if order.subject_prefix:
             pages = pages_of_subject_copies(replica, order.subject_prefix)
         else:
@@ -423,7 +439,7 @@ class OrderExecutor(ServiceBase):
         replica.conflicts.erase_fingerprints(lambda _: True)
         if job.obstacle:
             self._retry_later(job)
-        elif found:
+        elif found or job.has_new_vote:
             self._queue_next_step(job)
             return
         else:

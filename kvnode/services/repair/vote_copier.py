@@ -73,6 +73,7 @@ class VoteCopier(ServiceBase):
             return False
         promised, _ = replica.promises.get(document_id)
         header = replica.votes.put(document_id, encoded)
+        replica.erasure_orders.note_vote(vote.proposal.create)
         replica.promises.put(max(promised, vote.ballot), [document_id], [header])
         return True
 

@@ -28,7 +28,7 @@ PACKAGES = ("kvnode", "docservice", "cluster")
 #: The layers, lowest first. A module may import from its own line and from earlier lines. Entry
 #: points (``__main__``) are above all layers.
 LAYERS = """
-    kvnode.errors kvnode.runtime kvnode.topology
+    kvnode.errors kvnode.native kvnode.runtime kvnode.topology
     kvnode.security kvnode.views
     kvnode.model
     kvnode

@@ -1,7 +1,10 @@
-"""Creates that a4, which is not a replica of the key, forwards to the first replica."""
+"""Creates that a4, which is not a replica of the key, forwards to the nearest replica."""
+
+import asyncio
 
 import pytest
 
+from docservice.consistency import RequestedConsistency
 from docservice.keys import object_quorums
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
 from kvnode.rpc.operations import Op
@@ -56,3 +59,17 @@ async def test_repeat_is_not_rejected_because_its_own_document_was_taken(cluster
     put = await key.start_set("a4", "first", STEP_S, quorums=quorums, create_only=False)
     assert await key.take("a1") == "first"
     assert await put == "unknown"
+
+
+@simulated(settings_of(4))
+async def test_repeat_of_a_put_at_level_one_stores_no_second_generation(cluster):
+    key = Key(cluster)
+    quorums = object_quorums(cluster.settings, RequestedConsistency(None, None, 1, None))
+    await key.set("a1", "first", ttl_s=1)
+    await asyncio.sleep(1.1)
+    key.hold("a4", [Op.CREATE_ALL], *OWNERS)
+    key.lose("a4", [*ELECTION, Op.FETCH], *OWNERS)
+    assert await key.set("a4", "second", quorums, create_only=False) == "unknown"
+    assert not any(cluster.hints_of("a4", owner, key.id) for owner in OWNERS)
+    await key.release(ops=[Op.CREATE_ALL])
+    assert await key.get("a1") == "second"

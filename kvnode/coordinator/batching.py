@@ -24,7 +24,7 @@ Rules
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from functools import partial
 from math import log2
 from typing import Any, Final, TypeVar
@@ -197,11 +197,12 @@ class WriteBatcher:
         batches, self._batches, self._is_flush_scheduled = self._batches, {}, False
         self._start(batches.values())
 
-    def _start(self, batches: Collection[_Batch]) -> None:
-        now_s = self._now_s()
-        if sum(len(batch.items) for batch in batches) >= _HIGH_LOAD_BATCH_SIZE_MIN:
-            self._under_load_until_s = now_s + _HIGH_LOAD_MODE_DURATION_S
+    def _start(self, batches: Iterable[_Batch]) -> None:
+        now_s, item_count = self._now_s(), 0
         for batch in batches:
+            item_count += len(batch.items)
+            if item_count >= _HIGH_LOAD_BATCH_SIZE_MIN:
+                self._under_load_until_s = now_s + _HIGH_LOAD_MODE_DURATION_S
             write, options, deadline_s = batch.write_function, batch.options, batch.deadline_s
             for items, callbacks in batch.groups():
                 self._items_in_flight += len(items)

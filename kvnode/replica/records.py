@@ -16,6 +16,7 @@ Rules
 import contextlib
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import lru_cache
 from typing import Final
 
 from kvnode.errors import CannotStart, CorruptBlock, CorruptRecord, UnsupportedFormat
@@ -66,6 +67,8 @@ _RECORD_TOTALS_ROW: Final = FixedSizeRowStruct(">QQQQQ")
 _EXPIRY_INDEX_VALUE_FORMAT: Final = struct.Struct(">Q")
 #: An erased document's id, its new record, and its expiry and deletion times.
 ErasedRecord = tuple[bytes, bytes, int, int]
+#: Each delete changes a bucket's row, and most are in the latest bucket of their partition.
+_cached_bucket_digest_key: Final = lru_cache(4096)(bucket_digest_key)
 
 
 class RecordStore:
@@ -578,7 +581,7 @@ class RecordStore:
         if buckets:
             self._engine.put_all(
                 {
-                    bucket_digest_key(at): digest.to_bytes(8, "big")
+                    _cached_bucket_digest_key(at): digest.to_bytes(8, "big")
                     for at, digest in buckets
                     if digest
                 }

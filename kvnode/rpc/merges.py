@@ -14,7 +14,6 @@ PROTOCOL.md has the fields of MERGE and of its response.
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
-from functools import partial
 from typing import Final, Protocol
 
 from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
@@ -67,7 +66,7 @@ class MergeResponseFuture:
 
 
 class _MergeBatch(PeerBatch):
-    """Records with the same recipient, the same replica to store hints for, and the same claim."""
+    """Records with the same recipient, the same ``hint_for`` and the same ``sender_purged``."""
 
     __slots__ = ("_sender_purged", "_target", "deadline_s", "deferrable", "senders", "spans")
 
@@ -161,8 +160,7 @@ class MergeBatcher(PeerBatcher):
         count, size_bytes = len(flat) // 2, size_in_message(flat)
         pause_s = BATCH_DELAY_S if awaited > 0 else NON_URGENT_BATCH_DELAY_S
         for target in targets:
-            new_batch = partial(_MergeBatch, target, sender_purged)
-            batch = self.add((target, sender_purged), new_batch, flat, size_bytes)
+            batch = self.add(_MergeBatch, (target, sender_purged), flat, size_bytes)
             batch.senders.append((sender, count))
             if deadline_s > batch.deadline_s:  # noqa: PLR1730 (half the time of a call)
                 batch.deadline_s = deadline_s

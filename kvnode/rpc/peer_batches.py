@@ -20,7 +20,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from math import inf
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 from kvnode.rpc.connection import ResponseCallback, ResponseOrFailure, RpcFailure
 from kvnode.rpc.operations import MERGE_RECORDS_MAX
@@ -77,15 +77,20 @@ class PeerBatcher:
     ) -> None:
         """Send a request of at most MERGE_RECORDS_MAX records. ``done`` gets its outcome."""
         *fields, flat = op.flatten(request)
-        key = peer, op, deadline_s, *fields
-        new_batch = partial(_RequestBatch, peer, op, deadline_s, fields)
-        self.add(key, new_batch, flat, size_in_message(flat)).senders.append((done, len(flat) // 2))
+        batch = self.add(
+            _RequestBatch, (peer, op, deadline_s, *fields), flat, size_in_message(flat)
+        )
+        batch.senders.append((done, len(flat) // 2))
         self.schedule_flush(0.0)
 
     def add(
-        self, key: Hashable, new_batch: Callable[[], _Batch], flat: Sequence[bytes], size_bytes: int
+        self,
+        kind: Callable[..., _Batch],
+        key: tuple[Hashable, ...],
+        flat: Sequence[bytes],
+        size_bytes: int,
     ) -> _Batch:
-        """Add records to the batch with ``key``, and return it. Then call ``schedule_flush``."""
+        """Add records to the batch ``kind(*key)``, and return it. Then call ``schedule_flush``."""
         batch = self._batches.get(key)
         if batch is not None and (
             batch.size_bytes + size_bytes > BATCH_BYTES_MAX
@@ -94,10 +99,10 @@ class PeerBatcher:
             batch.send(self._transport)
             batch = None
         if batch is None:
-            batch = self._batches[key] = new_batch()
+            batch = self._batches[key] = kind(*key)
         batch.flat += flat
         batch.size_bytes += size_bytes
-        return cast("_Batch", batch)
+        return batch  # type: ignore[return-value]
 
     def schedule_flush(self, pause_s: float) -> None:
         """Send all batches soon, or after ``pause_s`` if the last flush was that recent."""
@@ -135,7 +140,7 @@ class _RequestBatch(PeerBatch):
     __slots__ = ("_deadline_s", "_fields", "_op", "_peer", "senders")
 
     def __init__(
-        self, peer: NodeId, op: Operation[Any], deadline_s: float, fields: Sequence[object]
+        self, peer: NodeId, op: Operation[Any], deadline_s: float, *fields: object
     ) -> None:
         super().__init__()
         self._peer, self._op, self._deadline_s, self._fields = peer, op, deadline_s, fields

@@ -135,6 +135,7 @@ class ErasureOrders:
                 if create.created_at_ms <= order.created_until_ms and order.concerns(attributes):
                     state = self.states[order.id]
                     state.confirmed_at_ms = None
+                    state.locations = [*dict.fromkeys((*state.locations, "vote"))]
                     self.save(state)
                     for call in self.on_reopened:
                         call(state)

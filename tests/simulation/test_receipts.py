@@ -8,6 +8,7 @@ import pytest
 
 from kvnode.errors import StoreError, Unavailable, WriteTimeout
 from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
+from kvnode.rpc.erasure_messages import ProgressQuery
 from kvnode.rpc.operations import Op
 from kvnode.services.vote_settler import VoteSettler
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX, key_vote_key
@@ -369,24 +370,53 @@ async def test_create_through_a_node_that_lacks_the_order_has_an_unknown_outcome
         await create(cluster, "a1", "from a slow clock", write=3)
 
 
+async def leave_a_vote_on_a1(cluster, patch):
+    """Interrupt an election, which stays unfinished until ``patch`` is undone."""
+    key, disk = cluster.key_of("a1", "a2", "a3"), cluster.nodes["a1"].disk
+    patch.setattr(VoteSettler, "_settle", AsyncMock())
+    intercept(cluster, "a2", Op.ACCEPT_FIRST, lambda send, peer: peer == "a1" and send())
+    intercept(cluster, "a2", Op.MERGE, lambda *_: None)
+    creating = asyncio.ensure_future(create(cluster, "a2", "in a vote", key=key, write=2))
+    await cluster.until(lambda: key_vote_key(id_of_key(key)) in disk.values, 1.0, "no vote", 0.0001)
+    cluster.kill("a2")
+    with pytest.raises(NoAnswer):
+        await creating
+    await cluster.restart("a2")
+    await asyncio.sleep(3)
+
+
 @with_erasers()
 async def test_vote_that_spreads_after_a_confirmation_leaves_the_files_too(cluster):
-    key, disk = cluster.key_of("a1", "a2", "a3"), cluster.nodes["a1"].disk
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(VoteSettler, "_settle", AsyncMock())
-        intercept(cluster, "a2", Op.ACCEPT_FIRST, lambda send, peer: peer == "a1" and send())
-        intercept(cluster, "a2", Op.MERGE, lambda *_: None)
-        creating = asyncio.ensure_future(create(cluster, "a2", "in a vote", key=key, write=2))
-        await cluster.until(
-            lambda: key_vote_key(id_of_key(key)) in disk.values, 1.0, "no vote", 0.0001
-        )
-        cluster.kill("a2")
-        with pytest.raises(NoAnswer):
-            await creating
-        await cluster.restart("a2")
-        await asyncio.sleep(3)
+        await leave_a_vote_on_a1(cluster, patch)
         erasure = start(cluster, "subject", "a3", tenant="", is_polled=True)
         await stays_incomplete(erasure, "has yet to finish")
     await complete(cluster, erasure)
     for name, machine in cluster.nodes.items():
         assert b"in a vote" not in repr(machine.disk.old_values).encode(), f"I43: {name} has it"
+
+
+@with_erasers()
+async def test_poll_reports_no_confirmation_that_a_vote_has_withdrawn_meanwhile(cluster):
+    with pytest.MonkeyPatch.context() as patch:
+        await leave_a_vote_on_a1(cluster, patch)
+        start(cluster, "subject", "a3", tenant="", is_polled=False)
+        await asyncio.sleep(10)
+        node, held = cluster.nodes["a3"].serving, []
+        (order_id,) = node.replica.erasure_orders.states
+        intercept(
+            cluster,
+            "a3",
+            Op.ERASURE_PROGRESS,
+            lambda send, peer: held.append(send) if peer == "a1" and not held else send(),
+        )
+        polling = asyncio.ensure_future(node.erasures.poll(ProgressQuery(order_id, None), 30.0))
+        await asyncio.sleep(1)
+    states = {
+        name: machine.serving.replica.erasure_orders.states[order_id]
+        for name, machine in cluster.nodes.items()
+    }
+    await cluster.until(lambda: states["a1"].confirmed_at_ms, 20.0, "a1 does not confirm")
+    held[0]()
+    for name, report in (await polling).items():
+        assert "vote" in report.locations_with_content, f"I43: {name}'s report predates its vote"

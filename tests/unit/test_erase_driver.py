@@ -392,3 +392,27 @@ def test_missing_key_keeps_its_cutoff_once_the_run_has_stored_a_tombstone(fake, 
     monkeypatch.setattr(fake, "erase_documents", Mock(side_effect=responses))
     fake.states = ["interrupted", "confirmed"]
     assert cutoff_of(fake.receipt("--key", "unknown")) == NOW_MS
+
+
+@pytest.mark.parametrize(
+    ("polls", "is_complete"),
+    [
+        (["running running", "confirmed running", "unreachable confirmed"], True),
+        (["running running", "confirmed voted", "unreachable confirmed"], False),
+        # A node that lacks the order may finish an election without noting the vote.
+        (["confirmed unreachable", "unreachable confirmed"], False),
+        (["confirmed running", "unreachable confirmed"], False),
+    ],
+)
+def test_confirmation_outlasts_its_node_only_if_no_vote_can_have_followed(fake, polls, is_complete):
+    def node(name, state):
+        if state == "voted":
+            return NodeErasureReceipt(name, "a", "running", removed_from=["vote"], is_dropped=True)
+        return NodeErasureReceipt(name, "a", state, is_dropped=state != "unreachable")
+
+    status, fake.states = fake.status, [*polls]
+    fake.status = lambda erasure, states: replace(
+        status(erasure, "running"),
+        nodes=[*map(node, ("a1", "a2"), states.split() if " " in states else ["unreachable"] * 2)],
+    )
+    assert fake.receipt("--subject", "anna")["complete"] == is_complete

@@ -27,6 +27,12 @@ Rules for the final search
    report of an order includes a search without a cutoff, again in two rounds.
 7. That search reads rows, not files. It proves that nothing remains only if no node has met a
    spared document since its rewrite was requested (``kvnode.services.removal.order_execution``).
+
+Rule for polls
+--------------
+8. An election can copy a vote from a node that a poll reads late to a node that it has read early,
+   which withdraws that node's confirmation. So an order is complete only if two rounds in a row
+   return the same confirmations.
 """
 
 import asyncio
@@ -356,8 +362,22 @@ class ErasureCoordinator(ServiceBase):
     async def poll(
         self, query: ProgressQuery, timeout_s: float, skipped: Collection[NodeId] = ()
     ) -> dict[NodeId, NodeProgress | RpcFailure]:
-        peers = {*skipped} - {self._node}
-        return await self.query_all(Op.ERASURE_PROGRESS, query, NodeProgress, timeout_s, peers)
+        """Collect the nodes' reports. If all confirm an order, they did so at once (rule 8)."""
+        peers, deadline_s = {*skipped} - {self._node}, self._clock.monotonic_s() + timeout_s
+        collect = partial(self.query_all, Op.ERASURE_PROGRESS, query, NodeProgress)
+        first = await collect(timeout_s, peers)
+        confirmed_at_ms = {
+            node: report.ended_at_ms
+            for node, report in first.items()
+            if isinstance(report, NodeProgress) and report.order and report.is_clean
+        }
+        if len(confirmed_at_ms) < len(first):
+            return first
+        second = await collect(deadline_s - self._clock.monotonic_s(), peers)
+        for node, report in second.items():
+            if isinstance(report, NodeProgress) and report.ended_at_ms != confirmed_at_ms.get(node):
+                second[node] = msgspec.structs.replace(report, ended_at_ms=None)
+        return second
 
     # Applications -------------------------------------------------------------------------
 

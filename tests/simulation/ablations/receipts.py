@@ -14,10 +14,12 @@ from kvnode.replica.erasure_marks import NON_RECORD_KEY_RANGES, ErasureMarks
 from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.replica.replica import Replica
 from kvnode.replica.subject_index import SubjectIndex
+from kvnode.rpc.operations import Op
 from kvnode.services.removal import order_execution, receipts, subject_search
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator, Search
 from kvnode.services.removal.order_execution import OrderExecutor
 from kvnode.services.removal.order_sync import OrderSync
+from kvnode.services.removal.progress import NodeProgress
 from kvnode.services.removal.receipts import SetEraser
 from kvnode.services.removal.rewrites import UrgentRewriter
 from tests.simulation import (
@@ -351,3 +353,23 @@ def cutoff_spares_a_key_from_the_future(record, _):
 )
 def backup_run_after_a_loss_advances_the_time(patch):
     patch.setattr(BackupLayer, "has_all_writes_to_ms", property(lambda layer: layer.complete_to_ms))
+
+
+@instead(
+    ErasureOrders,
+    "note_vote",
+    _FALSE_RECEIPT,
+    _scenario(test_receipts.test_vote_that_spreads_after_a_confirmation_leaves_the_files_too),
+)
+def new_vote_leaves_the_confirmation(*_):
+    pass
+
+
+@instead(
+    ErasureCoordinator,
+    "poll",
+    _FALSE_RECEIPT,
+    _scenario(test_receipts.test_poll_reports_no_confirmation_that_a_vote_has_withdrawn_meanwhile),
+)
+async def poll_has_one_round(self, _, query, timeout_s, skipped=()):
+    return await self.query_all(Op.ERASURE_PROGRESS, query, NodeProgress, timeout_s, skipped)

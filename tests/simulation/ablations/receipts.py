@@ -371,5 +371,5 @@ def new_vote_leaves_the_confirmation(*_):
     _FALSE_RECEIPT,
     _scenario(test_receipts.test_poll_reports_no_confirmation_that_a_vote_has_withdrawn_meanwhile),
 )
-async def poll_has_one_round(self, _, query, timeout_s, skipped=()):
+async def poll_has_one_round(self, query, timeout_s, skipped=()):
     return await self.query_all(Op.ERASURE_PROGRESS, query, NodeProgress, timeout_s, skipped)

@@ -25,6 +25,9 @@ Rules
    the peers that have the same wall time, so a restart does not turn a jump into downtime.
 7. During that timeout (rule 5), a peer may disagree with the node's clock, or may have the same
    time after a jump of unknown size. The node then assumes that its clock has jumped back.
+8. Downtime looks like a forward jump, so it hides that much of a backward jump. A node therefore
+   keeps a backward jump across a restart, and such a jump overrides a peer's downtime, despite
+   rule 4. Only a peer that reports no jump at all ends the wait early.
 """
 
 from collections.abc import Callable
@@ -245,8 +248,7 @@ class ClockGuard:
         """Record a peer's reply to a clock probe that was sent at local time ``sent_ms``.
 
         The reply includes how far the peer's wall clock has jumped. If the two clocks agree, this
-        node adopts that value when its own jump is larger or of unknown size (see rules 4 and 5 in
-        the module docstring).
+        node may adopt that value (see rules 4, 5 and 8 in the module docstring).
         """
         self.record_peer_time(peer, sent_ms, reply.wall_ms)
         # The stored bounds may predate a jump, so use only this exchange.
@@ -264,9 +266,9 @@ class ClockGuard:
             if self.has_jumped_while_running and self.jump_ms > 0:
                 return
             theirs_ms = 0
-        if not self._is_jump_size_known or abs(theirs_ms) + self.tolerance_ms < abs(self.jump_ms):
+        if self._should_adopt_jump(theirs_ms, was_seen=reply.has_jumped_while_running):
             self._set_jump_size(theirs_ms)
-        if reply.has_jumped_while_running and theirs_ms > 0 and self.jump_ms > 0:
+        if reply.has_jumped_while_running and theirs_ms * self.jump_ms > 0:
             self.has_jumped_while_running = True
 
     def accept_current_time(self) -> None:
@@ -314,7 +316,7 @@ class ClockGuard:
             self._last_check_wall_ms - jump.size_ms,
             jump.size_awaiting_confirmation_ms,
             jump.confirmation_waited_ms,
-            self.has_jumped_while_running and self.jump_ms > 0,
+            self.has_jumped_while_running,
             self.may_have_missed_jump,
         )
 
@@ -322,17 +324,35 @@ class ClockGuard:
         """Load the state saved before a restart.
 
         The downtime is treated as a forward jump of the wall clock, because the node cannot tell
-        the two apart.
+        the two apart. A clock that is still behind the last trusted time has not been corrected,
+        so its backward jump keeps its size (rule 8).
         """
+        size_ms = self._last_check_wall_ms - stored.last_trusted_wall_ms
+        if size_ms < -self.tolerance_ms:
+            size_ms = min(size_ms, stored.jump_awaiting_confirmation_ms)
         self._jump = ClockJump(
-            self._last_check_wall_ms - stored.last_trusted_wall_ms,
-            stored.jump_awaiting_confirmation_ms,
-            stored.jump_confirmation_waited_ms,
+            size_ms, stored.jump_awaiting_confirmation_ms, stored.jump_confirmation_waited_ms
         )
         self._jump.advance_confirmation_wait(0, 0, self._jump_wait_max_ms)
-        self.has_jumped_while_running = stored.has_jumped_while_running
+        # What follows a corrected backward jump is only downtime.
+        is_corrected = stored.jump_awaiting_confirmation_ms < 0 <= size_ms
+        self.has_jumped_while_running = stored.has_jumped_while_running and not is_corrected
         self._is_jump_size_known = not stored.may_have_missed_jump
         self._update_clock_status()
+
+    def _should_adopt_jump(self, theirs_ms: int, *, was_seen: bool) -> bool:
+        """Return whether the jump of a peer with the same wall time replaces this node's.
+
+        ``was_seen`` says whether a running node saw the peer's jump.
+        """
+        if not self._is_jump_size_known:
+            return True
+        ours_ms, is_downtime = self.jump_ms, self.jump_ms > 0 and not self.has_jumped_while_running
+        if theirs_ms < 0 and (ours_ms < 0 or (was_seen and is_downtime)):
+            return theirs_ms + self.tolerance_ms < ours_ms
+        if ours_ms < 0 < theirs_ms and self.has_jumped_while_running and not was_seen:
+            return False
+        return abs(theirs_ms) + self.tolerance_ms < abs(ours_ms)
 
     def _set_jump_size(self, jump_ms: int) -> None:
         self._jump.reset(jump_ms)

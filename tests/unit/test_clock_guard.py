@@ -171,6 +171,40 @@ def test_node_adopts_a_peers_smaller_clock_jump_estimate_if_their_clocks_agree()
     assert machine.guard.jump_ms == 0, "an older release vouches for downtime"
 
 
+@given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 5)), max_size=5))
+def test_restarts_do_not_shrink_a_backward_jump(runs):
+    machine = Machine()
+    machine.ahead_ms = -60_000
+    machine.guard.check_for_jump()
+    for down_s, up_s in runs:
+        machine.restart(1000 * down_s)
+        machine.run(1000 * up_s)
+        assert machine.guard.latest_possible_now_ms() == machine.true_ms
+    machine.ahead_ms = 0
+    machine.restart()
+    assert not machine.guard.is_wrong_or_jumped_back, "corrected while the node was down"
+
+
+@pytest.mark.parametrize("down_s", [10, 30, 50, 70, 3600])
+def test_downtime_of_a_peer_does_not_hide_a_backward_jump(down_s):
+    witness, absent = Machine(), Machine()
+    witness.run(1000 * down_s)
+    witness.ahead_ms = -40_000
+    witness.guard.check_for_jump()
+    witness.restart()
+    saved = absent.guard.state_to_save()
+    absent.true_ms, absent.ahead_ms = witness.true_ms, witness.ahead_ms
+    absent.guard = ClockGuard(absent, LifecycleSettings())
+    absent.guard.restore_saved_state(saved)
+    for asking, asked in ((witness, absent), (absent, witness)):
+        asking.probe(asked.guard.jump_size_to_report_ms(), asked.guard.has_jumped_while_running)
+        assert asking.guard.jump_ms == -40_000
+    witness.guard.accept_current_time()
+    witness.probe(absent.guard.jump_size_to_report_ms(), True)
+    absent.probe(witness.guard.jump_size_to_report_ms(), False)
+    assert witness.guard.jump_ms == absent.guard.jump_ms == 0, "a confirmation still spreads"
+
+
 def test_node_with_a_new_disk_distrusts_its_clock_until_peers_agree():
     machine = Machine()
     machine.restart(wiped=True)

@@ -21,6 +21,7 @@ from kvnode.services.removal.sweep import Sweep
 from tests.simulation import test_clocks, test_receipts, test_wiped_clocks
 from tests.simulation.ablations import ablation, instead, played
 from tests.simulation.clocks import HOUR_S
+from tests.unit import test_clock_guard
 
 _HISTORIES = played("clocks", purges=1, transient=0)
 _LEAP = partial(test_clocks.test_forward_jump_of_all_clocks_removes_no_data, 0, restarts=True)
@@ -185,6 +186,24 @@ def jump_seen_by_peers_counts_as_downtime(self, original, peer, sent_ms, reply):
 @instead(ClockGuard, "restore_saved_state", "an hour ahead", _restart_after_a_jump("all restart"))
 def jump_before_a_restart_counts_as_downtime(self, original, stored):
     original(self, replace(stored, has_jumped_while_running=False))
+
+
+_HIDDEN = partial(test_clock_guard.test_downtime_of_a_peer_does_not_hide_a_backward_jump, 30)
+
+
+@instead(ClockGuard, "_should_adopt_jump", "== -40000", _HIDDEN)
+def downtime_of_a_peer_hides_a_backward_jump(self, theirs_ms, **_):
+    return abs(theirs_ms) < abs(self.jump_ms)
+
+
+@instead(
+    ClockGuard,
+    "restore_saved_state",
+    "latest_possible_now_ms",
+    test_clock_guard.test_restarts_do_not_shrink_a_backward_jump,
+)
+def downtime_shrinks_a_backward_jump(self, original, stored):
+    original(self, replace(stored, jump_awaiting_confirmation_ms=0))
 
 
 @ablation(

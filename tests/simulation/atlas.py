@@ -179,8 +179,12 @@ class Spoken:
         if region not in self._now_away():
             self._away.append((region, self._true_s(), inf))
 
-    def heard(self, machine, key, value, changes):
-        """Check a region state that a disk is about to store. Returns the violation, if any."""
+    def heard(self, machine, key, value, changes, ring):
+        """Check a region state that a disk is about to store. Returns the violation, if any.
+
+        ``ring`` is the one that the machine knows. It fences a gained partition when it learns of
+        it.
+        """
         region, word = node_or_region_in_key(key), int.from_bytes(value, "big")
         if word > self._latest.get(region, 0):
             self._latest[region] = word
@@ -197,7 +201,7 @@ class Spoken:
         self._risen.setdefault(machine, []).append((self._true_s(), word))
         believed = [
             partition
-            for partition in self._rings.partitions_of(node)
+            for partition in ring.partitions_of(node)
             if not (
                 state := changes.get(purge_state_key(partition))
                 or self._purge_state(machine, partition)

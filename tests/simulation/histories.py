@@ -56,6 +56,8 @@ _REBUILT_S = 60.0
 _FAULTS_S = (7.0, 12.0)
 _SLOW_FEATURES, _SLOW_S = {"disks", "layouts", "copies"}, 6.0
 _LONG_S = 20.0
+#: A change of owners has four phases of over 6 s each. Clients and faults must meet the last too.
+_PHASED_FEATURES, _PHASES_S = {"layouts", "copies"}, 26.0
 _SLOW_LINK_S = (0.001, 0.08)
 _WINDOWS_BYTES = (WINDOW_BYTES, WINDOW_BYTES, 2048, 256)
 
@@ -73,7 +75,7 @@ def random_history(kind, seed, plan=None, **shares):
     # Usually pick a real cluster's callback order, sometimes any order. Code must work in both.
     order = chance.choice([Order.PROCESSES, Order.PROCESSES, Order.UNIFORM])
     faults_s = chance.uniform(*_FAULTS_S) + _SLOW_S * bool(features & _SLOW_FEATURES)
-    faults_s += _LONG_S * ("long" in features)
+    faults_s += max(_LONG_S * ("long" in features), _PHASES_S * bool(features & _PHASED_FEATURES))
     rounds = 1 + ("twice" in features)
 
     async def scenario(cluster):

@@ -229,7 +229,8 @@ class DiskWatch:
                 case b"a" if value is not None:
                     self._told(disk, key[1:].decode(), value)
                 case b"g" if value is not None:
-                    fault = self.spoken.heard(disk.name, key, value, changes)
+                    ring = self._ring_known_to(disk, changes)
+                    fault = self.spoken.heard(disk.name, key, value, changes, ring)
                     if fault:
                         self._violated("I22", fault, None)
                 case b"k" if value is not None:
@@ -337,15 +338,18 @@ class DiskWatch:
 
     def _owners_by(self, disk, document_id):
         """The owners of a document in the layout that a node knows."""
-        region = self._rings.region_of[NodeId(disk.name)]
-        encoded = disk.values.get(layout_key(region))
-        if encoded is None:
-            ring = self._first_rings[region]
-        elif encoded in self._stored_rings:
-            ring = self._stored_rings[encoded]
-        else:
-            ring = self._stored_rings[encoded] = decode_layout(encoded).ring()
+        ring = self._ring_known_to(disk, {})
         return ring.primaries(partition_of(document_id, ring.partitions))
+
+    def _ring_known_to(self, disk, changes):
+        """The ring of a node's own region, in the layout that its disk has after ``changes``."""
+        region = self._rings.region_of[NodeId(disk.name)]
+        encoded = changes.get(layout_key(region)) or disk.values.get(layout_key(region))
+        if encoded is None:
+            return self._first_rings[region]
+        if encoded not in self._stored_rings:
+            self._stored_rings[encoded] = decode_layout(encoded).ring()
+        return self._stored_rings[encoded]
 
     def _handed_over(self, disk, document_id, old):
         """Check that a node may remove a record of a partition that it no longer owns."""
@@ -404,6 +408,9 @@ class DiskWatch:
         """Whether an owner has a record, or validly lacks it (expired or purged)."""
         disk = self._disks[owner]
         held = readable(document_id, disk.values.get(record_key(document_id)))
+        if held is not None and held.tombstone is not None and self._expired(disk, held):
+            # Each replica erases an expired document's content by itself, without a message.
+            held = Record(tombstone=msgspec.structs.replace(held.tombstone, erased=True))
         return (
             covers(held, wanted)
             # Only the winner of a conflict is sent on. It may in turn lose to a third document.

@@ -49,19 +49,19 @@ _SEARCHED_SEEDS = 80
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("kind", "shares", "count", "seldom"),
+    ("kind", "shares", "count"),
     [
-        ("histories", {}, met_in_history, ()),
-        ("lifetimes", {}, met_in_lifetimes, ()),
-        ("sessions", {}, met_with_tokens, ()),
-        ("regions", {"gone": 1, "purges": 1}, met_with_words, ()),
-        ("layouts", {}, met_in_changes, ("crash in RETIRE",)),
+        ("histories", {}, met_in_history),
+        ("lifetimes", {}, met_in_lifetimes),
+        ("sessions", {}, met_with_tokens),
+        ("regions", {"gone": 1, "purges": 1}, met_with_words),
+        ("layouts", {}, met_in_changes),
     ],
     ids=["histories", "lifetimes", "sessions", "regions", "layouts"],
 )
-def test_random_histories_take_the_expected_rare_paths(kind, shares, count, seldom):
+def test_random_histories_take_the_expected_rare_paths(kind, shares, count):
     """A checker sees only what happens, so each of these paths must sometimes be taken."""
-    met = Counter(seldom)
+    met = Counter()
     for seed in range(_SEARCHED_SEEDS):
         met.update(count(random_history(kind, seed, **shares)))
         if all(met.values()):

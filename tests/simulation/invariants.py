@@ -39,7 +39,14 @@ from math import inf
 
 import msgspec
 
-from kvnode.model.record import NEVER_EXPIRES_MS, Record, merge, presumes_purge_of, supersedes
+from kvnode.model.record import (
+    NEVER_EXPIRES_MS,
+    Create,
+    Record,
+    merge,
+    presumes_purge_of,
+    supersedes,
+)
 from kvnode.replica.conflicts import decode_conflict_row
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
@@ -355,7 +362,7 @@ class DiskWatch:
         """Check that a node may remove a record of a partition that it no longer owns."""
         partition = partition_of(document_id, self._rings.partitions)
         encoded = disk.values.get(purge_state_key(partition))
-        if old is None:
+        if old is None or self._is_tombstone_of_order(document_id, old):
             return
         what = f"{disk.name} gave up {describe(old)}"
         if encoded is not None and decode_purge_state(encoded).fenced:
@@ -437,6 +444,14 @@ class DiskWatch:
         """Whether an erasure order may remove a live document, so its copies need not arrive."""
         is_live = record is not None and record.tombstone is None
         return is_live and self.receipts is not None and self.receipts.may_erase(record.create)
+
+    def _is_tombstone_of_order(self, document_id, record):
+        """Whether each replica makes this tombstone by itself, when it gets an erasure order."""
+        if record.tombstone is None or not record.tombstone.erased:
+            return False
+        creates = [part for part in self.stored_s.get(document_id, ()) if isinstance(part, Create)]
+        erased = [Record(create) for create in creates if deletes(record.tombstone, create)]
+        return bool(erased) and all(map(self._is_ordered_erased, erased))
 
     def _skips_quarantine(self, disk, document_id, record):
         """Whether a record may be a stale copy, and an order forbids to keep it in quarantine.

@@ -10,7 +10,9 @@ Rules
    also rejected if tombstones from its creation time may already have been purged. The replicas
    would mistake it for an old copy of a deleted document, and quarantine it.
 3. A document service dates its documents itself, and may not know yet that its clock is behind. So
-   the coordinator rejects a document with a TTL that is dated too long ago.
+   the coordinator rejects a document with a TTL that is dated too long ago. It also rejects any
+   document that is dated before the retention period. An erasure order from that time may have
+   expired here, and still erase the document on another replica.
 """
 
 from typing import Final
@@ -53,16 +55,17 @@ def require_clock_independent_result(
     return fetched
 
 
-def require_recent_timestamp(encoded: bytes, guard: ClockGuard) -> None:
-    """Raise Unavailable if another process has dated a document so that it expires early."""
+def require_recent_timestamp(encoded: bytes, guard: ClockGuard, retention_ms: int) -> None:
+    """Raise Unavailable if another process has dated a document so that it may be lost (rule 3)."""
     lifetime = lifetime_of(encoded)
-    if lifetime.family is not EXPIRING:
-        return
     age_ms = guard.wall_ms() - lifetime.created_at_ms
     # Two clocks that are both accepted may be twice the tolerance apart.
-    if age_ms > 2 * guard.tolerance_ms + _TRANSIT_MAX_MS and not guard.is_wrong:
+    if age_ms <= 2 * guard.tolerance_ms + _TRANSIT_MAX_MS or guard.is_wrong:
+        return
+    if lifetime.family is EXPIRING or age_ms > retention_ms:
+        risk = "would expire early" if lifetime.family is EXPIRING else "could be lost"
         raise Unavailable(
-            f"the document is dated {age_ms // 1000:,} s ago, so it would expire early: retry, and "
+            f"the document is dated {age_ms // 1000:,} s ago, so it {risk}: retry, and "
             "check the clock of the document service"
         )
 

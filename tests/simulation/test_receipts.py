@@ -209,6 +209,25 @@ async def test_downtime_of_all_nodes_does_not_delay_an_erasure(cluster):
     assert cluster.nodes["a1"].serving.state.clock_guard.jump_ms > 0
 
 
+@with_erasers(tombstone_retention_s=20)
+async def test_create_dated_before_an_order_that_only_its_coordinator_has_dropped(cluster):
+    await create(cluster, "a1", "earlier", write=3)
+    await complete(cluster, start(cluster, "subject", "a1"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cluster.nodes["a3"].serving.replica.erasure_orders, "expire", lambda _: None)
+        await asyncio.sleep(40)
+        cluster.loop.network.cut(DOCS, "a3")
+        for name in ("a1", "a2"):
+            cluster.loop.network.latency_s[name, "a3"] = (0.05, 0.08)
+        await asyncio.sleep(10)
+        patch.setattr(cluster.docs._client.clock_guard, "_update_clock_status", lambda: None)
+        jump(cluster, -HOUR_S, DOCS)
+        with pytest.raises(Unavailable, match="check the clock"):
+            await create(cluster, DOCS, "later", write=1)
+        jump(cluster, HOUR_S, DOCS)
+    await cluster.heal()
+
+
 @with_erasers(regions="ab", tombstone_retention_s=20)
 async def test_order_outlasts_its_retention_for_a_region_that_is_declared_gone(cluster):
     await create(cluster, "a1", "known to both regions", write=3)

@@ -126,7 +126,9 @@ class StubCoordinator:
         self.clock = SystemClock()
         self.context = SimpleNamespace(
             copies=3,
-            clock_guard=None,
+            # The recorded requests date their documents at 1 ms.
+            clock_guard=SimpleNamespace(wall_ms=lambda: 1, tolerance_ms=5000),
+            replica=replica,
             reservations=TakeReservations(replica, self.clock, lambda: 1),
         )
         self.rings = RINGS

@@ -41,7 +41,6 @@ import msgspec
 
 from kvnode.model.record import (
     NEVER_EXPIRES_MS,
-    Create,
     Record,
     merge,
     presumes_purge_of,
@@ -155,6 +154,10 @@ class DiskWatch:
         self._created_ms = {}
         #: For each create that has lost a conflict on some disk, the record that replaced it.
         self._displaced_by = {}
+        #: What a former owner had before it erased a record, by disk, id and erased record. Every
+        #: replica does that by itself, for a TTL, a recovery window or an order, so only the
+        #: earlier record must be handed over.
+        self._before_own_erasure = {}
         self.atlas = Atlas(disks, true_s)
         #: The judge of erasures, in a history that has them (``checker.receipts``).
         self.receipts = None
@@ -315,6 +318,8 @@ class DiskWatch:
         is_erasure = before is not None and new.create is None and new.tombstone.erased
         if disk.name not in owners and not is_erasure:
             self._violated("I19", f"{disk.name} stores what it does not own", document_id)
+        elif disk.name not in owners and old and (old.tombstone or self._is_ordered_erased(old)):
+            self._before_own_erasure.setdefault((disk.name, document_id, new), old)
         if disk.name in self.purged.get(document_id, ()):
             # It was deleted once more.
             self.purged[document_id].remove(disk.name)
@@ -362,8 +367,9 @@ class DiskWatch:
         """Check that a node may remove a record of a partition that it no longer owns."""
         partition = partition_of(document_id, self._rings.partitions)
         encoded = disk.values.get(purge_state_key(partition))
-        if old is None or self._is_tombstone_of_order(document_id, old):
+        if old is None:
             return
+        old = self._before_own_erasure.pop((disk.name, document_id, old), old)
         what = f"{disk.name} gave up {describe(old)}"
         if encoded is not None and decode_purge_state(encoded).fenced:
             if not self._is_with_an_owner(document_id, old):
@@ -415,9 +421,6 @@ class DiskWatch:
         """Whether an owner has a record, or validly lacks it (expired or purged)."""
         disk = self._disks[owner]
         held = readable(document_id, disk.values.get(record_key(document_id)))
-        if held is not None and held.tombstone is not None and self._expired(disk, held):
-            # Each replica erases an expired document's content by itself, without a message.
-            held = Record(tombstone=msgspec.structs.replace(held.tombstone, erased=True))
         return (
             covers(held, wanted)
             # Only the winner of a conflict is sent on. It may in turn lose to a third document.
@@ -444,14 +447,6 @@ class DiskWatch:
         """Whether an erasure order may remove a live document, so its copies need not arrive."""
         is_live = record is not None and record.tombstone is None
         return is_live and self.receipts is not None and self.receipts.may_erase(record.create)
-
-    def _is_tombstone_of_order(self, document_id, record):
-        """Whether each replica makes this tombstone by itself, when it gets an erasure order."""
-        if record.tombstone is None or not record.tombstone.erased:
-            return False
-        creates = [part for part in self.stored_s.get(document_id, ()) if isinstance(part, Create)]
-        erased = [Record(create) for create in creates if deletes(record.tombstone, create)]
-        return bool(erased) and all(map(self._is_ordered_erased, erased))
 
     def _skips_quarantine(self, disk, document_id, record):
         """Whether a record may be a stale copy, and an order forbids to keep it in quarantine.

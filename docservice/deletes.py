@@ -45,7 +45,7 @@ from docservice.session import Session
 from docservice.session_rules import SessionRules
 from docservice.tenant_check import belongs_to_other_tenant, is_own_document
 from docservice.tenants import TenantStore
-from kvnode.errors import Unavailable
+from kvnode.errors import ReadTimeout, Unavailable
 from kvnode.model.codec import decode_without_verifying
 from kvnode.model.erasure_receipt import DocumentClaim, ReceiptSigner
 from kvnode.model.generations import may_have_successor
@@ -208,7 +208,15 @@ class Deletes:
             stored = WriteResult(record, 0, quorums.write.quorum, self._copies, 0)
             self._log(wanted, stored)
             return stored
+        self._require_time_left(deadline_s)
         return await await_callback_result(partial(self._write, wanted, found, is_confirmed))
+
+    def _require_time_left(self, deadline_s: float) -> None:
+        """Raise ReadTimeout after the deadline. Each further step could end a timer's tick late."""
+        if self._clock.monotonic_s() >= deadline_s:
+            raise ReadTimeout(
+                "the read before the delete took until the deadline, so nothing was deleted: retry"
+            )
 
     def _new_tombstone(self, wanted: Deletion, found: Record | None) -> Record:
         now_ms = self._wall_ms()
@@ -336,6 +344,7 @@ class Deletes:
         now_s = self._clock.monotonic_s
         strict = self._strict_majority(ReadOptions(1, False, quorums.write.quorum_in_each_region))
         for options in (strict, ReadOptions(1, sloppy=True)):
+            self._require_time_left(deadline_s)
             until_s = now_s() + (attempt_deadline_s(now_s(), deadline_s) - now_s()) / 2
             with suppress(Unavailable):
                 found, _ = await self._read_before_delete(document_id, options, until_s, session)

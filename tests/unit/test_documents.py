@@ -17,7 +17,7 @@ from docservice.deletes import Deletion
 from docservice.documents import DocumentService
 from docservice.outcomes import ContentTooLarge, CreateSuccess, DocumentDeleted
 from docservice.session import Session, SessionTokenCodec
-from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
+from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, ReadTimeout, StoreError
 from kvnode.model.record import FINGERPRINT_BYTES, Create, Record
 from kvnode.runtime.work import await_callback_result
 from kvnode.topology.ids import DocumentId, id_from_idempotency_key, partition_of
@@ -50,6 +50,7 @@ class World:
     def __init__(self, *, partition=None, copies=3):
         self.store = MemoryStore(copies=copies, partition=partition)
         self.clock = StoppedWallClock()
+        self.clock.monotonic_s = lambda: 0.0
         settings = ClusterSettings(
             cluster_id=CLUSTER_ID.hex(),
             replication=ReplicationSettings(copies=copies, partitions=PARTITIONS),
@@ -216,6 +217,27 @@ def test_conditional_delete_reads_from_at_least_a_majority(quorum, asked):
         )
         assert done(deleting).record.tombstone
     assert read.call_args.args[1].quorum == asked
+
+
+@pytest.mark.parametrize("is_read_successful", [False, True])
+def test_delete_of_a_key_starts_no_step_after_its_deadline(is_read_successful):
+    """Each step may end a timer's tick late, and those delays would add up."""
+    world = World()
+    document_id, read = world.create("text", key="k").document_id, world.store.read
+
+    async def read_slowly(*arguments):
+        world.clock.monotonic_s = lambda: 1.1
+        if not is_read_successful:
+            raise ReadTimeout("too late")
+        return await read(*arguments)
+
+    with (
+        patch.object(world.store, "read", side_effect=read_slowly) as reading,
+        pytest.raises(ReadTimeout),
+    ):
+        world.delete(document_id)
+    assert reading.call_count == 1
+    assert world.read(document_id).content == b"text"
 
 
 TOKENS = SessionTokenCodec(SECRET)

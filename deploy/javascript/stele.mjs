@@ -366,7 +366,8 @@ export class Stele {
       // The rest of a full response has not failed, so it needs neither a pause nor a retry.
       const isFull = pending.every((index) => results[index].problem.code === "response-full");
       if (isFull && pending.length < sent.length) continue;
-      if (!(await this.#backOff(call, retry++, 0))) break;
+      // Sending a delete with its generation is no retry, so it needs no budget.
+      if (!(await this.#backOff(call, retry++, 0))) pending = [...limited];
     }
     for (const index of maybeApplied) {
       const { problem } = results[index];

@@ -590,7 +590,7 @@ class ClientCore(ABC):
                     results[index] = error
                 break
             self._update_session_from_bulk(sent, found, response)
-            limited_count = 0
+            limited: dict[int, wire.Operation] = {}
             for (index, operation), (result, _) in zip(tuple(pending.items()), found, strict=True):
                 results[index] = result
                 if isinstance(result, SteleError) and (
@@ -599,11 +599,10 @@ class ClientCore(ABC):
                     maybe_applied[index] = operation["op"] != "get"
                 generation = wire.requested_generation(result)
                 if generation is not None and "generation" not in operation:
-                    pending[index] = operation | {"generation": generation}
-                    limited_count += 1
+                    pending[index] = limited[index] = operation | {"generation": generation}
                 elif not isinstance(result, SteleError) or not result.is_transient:
                     del pending[index]
-            if pending and limited_count == len(pending):
+            if pending and len(limited) == len(pending):
                 continue
             if 0 < len(pending) < len(sent) and all(
                 type(results[i]) is ResponseFull for i in pending
@@ -615,7 +614,8 @@ class ClientCore(ABC):
             if not pending or not await self._back_off(
                 retries, deadline_s, f"{len(pending)} failed"
             ):
-                break
+                # Sending a delete with its generation is no retry, so it needs no budget.
+                pending = limited
             retries += 1
         _mark_unknown_outcomes(results, maybe_applied)
         return results

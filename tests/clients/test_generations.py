@@ -8,7 +8,7 @@ import stele.testing
 
 from docservice.client.session import BULK_KNOWN
 from scripts.stage.cluster import call
-from tests.clients.proxy import Hangup, Proxy, Request
+from tests.clients.proxy import Hangup, Proxy, Request, fail_operations, problem
 from tests.clients.test_conformance import driver, failure  # noqa: F401 (a fixture)
 
 # ruff: noqa: F811
@@ -96,6 +96,17 @@ def test_late_attempts_spare_the_next_generation(driver, name, delete, reuse_del
         assert status(api, name) == 200
         assert delete(driver, name, stored) is None
         assert status(api, name) == 404
+
+
+def test_bulk_delete_sends_its_generation_without_a_retry_budget(reusing, client, proxy, name):
+    ids = [put(reusing, f"{name}-{number}").json["id"] for number in range(2)]
+    proxy.otherwise = problem("unavailable")
+    client.concurrently(*[("create", "text", {})] * 40)
+    proxy.otherwise = Request.forward
+    proxy.script.append(fail_operations("unavailable", None))
+    first, second = client.delete_many(ids)
+    assert (failure(first)[0], second) == ("unavailable", None)
+    assert status(reusing, f"{name}-1") == 404
 
 
 def test_checksum_matches_any_generation_and_a_number_matches_one(reusing, client, name):

@@ -156,6 +156,8 @@ def test_no_read_returns_a_document_once_a_later_one_was_purged():
         (REUSED, Record(X, tombstone(X, 5)), ["I1"]),
         ([put(X), delete(5, X)], Record(X), ["I4"]),
         ([put(X), delete(5, X, erases=True)], Record(X, tombstone(X, 5)), ["I35"]),
+        ([put(BRIEF), delete(15, BRIEF, erases=True)], Record(BRIEF), ["I35"]),
+        ([put(BRIEF), put(Y), delete(15, Y, erases=True)], Record(BRIEF), []),
     ],
 )
 def test_repaired_replicas_hold_the_last_document_and_no_earlier_one(steps, held, invariants):

@@ -55,7 +55,13 @@ def judge_converged_generations(operations, held, evidence, now_s):
             if live and now_s < document.expires_s:
                 what = f"{document} is not deleted everywhere: {op}"
                 yield from key.survival("I4", what, document, op)
-            if op.erases and copies:
+            # An earlier generation that had expired is not this delete's document. Repair skips it,
+            # and each replica erases it within the deadline after its TTL.
+            had_ended = document.expires_s < op.invoked_s and any(
+                later.generation > document.generation and later.sent_s < op.invoked_s
+                for later in key.documents.values()
+            )
+            if op.erases and copies and not had_ended:
                 what = f"{document} is not erased everywhere: {op}"
                 yield from key.survival("I35", what, document, op)
 

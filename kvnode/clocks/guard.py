@@ -306,17 +306,21 @@ class ClockGuard:
         return list(self._skew_measured_at_ms)
 
     def state_to_save(self) -> SavedClockState | None:
-        """Return the state to save on disk, or None if this clock has not been verified yet."""
-        if not self._is_jump_size_known and (
-            self._first_agreed_with_peers_ms is None or self.is_wrong
-        ):
+        """Return the state to save on disk, or None if this clock has not been verified yet.
+
+        A backward jump is saved in any case (rule 8).
+        """
+        is_unverified = self._first_agreed_with_peers_ms is None or self.is_wrong
+        if not self._is_jump_size_known and is_unverified and self.jump_ms >= 0:
             return None
+        # A new node may only have been corrected, so after a restart it must still ask its peers.
+        may_be_correction = self.jump_ms < 0 and self.may_have_missed_jump
         jump = self._jump
         return SavedClockState(
             self._last_check_wall_ms - jump.size_ms,
             jump.size_awaiting_confirmation_ms,
             jump.confirmation_waited_ms,
-            self.has_jumped_while_running,
+            self.has_jumped_while_running and not may_be_correction,
             self.may_have_missed_jump,
         )
 

@@ -205,6 +205,21 @@ def test_downtime_of_a_peer_does_not_hide_a_backward_jump(down_s):
     assert witness.guard.jump_ms == absent.guard.jump_ms == 0, "a confirmation still spreads"
 
 
+def test_new_node_remembers_a_backward_jump_although_no_peer_has_verified_its_clock():
+    machine = Machine()
+    machine.restart(wiped=True)
+    assert machine.guard.state_to_save() is None
+    machine.ahead_ms = -HOUR_MS
+    machine.run(1000)
+    saved = machine.guard.state_to_save()
+    assert (saved.has_jumped_while_running, saved.may_have_missed_jump) == (False, True)
+    machine.restart(1000)
+    assert machine.guard.is_wrong_or_jumped_back
+    assert machine.guard.jump_size_to_report_ms() is None, "it may have started ahead"
+    machine.probe(0)
+    assert not machine.guard.is_wrong_or_jumped_back
+
+
 def test_node_with_a_new_disk_distrusts_its_clock_until_peers_agree():
     machine = Machine()
     machine.restart(wiped=True)

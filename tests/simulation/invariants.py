@@ -60,6 +60,7 @@ from kvnode.storage.keys import (
     idempotency_vote_key,
     key_vote_key,
     layout_key,
+    node_or_region_in_key,
     own_incarnation_key,
     peer_incarnation_key,
     pending_repair_key,
@@ -243,6 +244,8 @@ class DiskWatch:
                     fault = self.spoken.heard(disk.name, key, value, changes, ring)
                     if fault:
                         self._violated("I22", fault, None)
+                    if node_or_region_in_key(key) == self.bounds.region_of[disk.name]:
+                        self._outbox_dropped(disk)
                 case b"k" if value is not None:
                     layout = decode_layout(value)
                     if layout.sort_key() > self._rings.layouts[layout.region].sort_key():
@@ -391,6 +394,18 @@ class DiskWatch:
         for region in self._rings.other_regions(NodeId(disk.name)):
             untold = self._untold.setdefault((disk.name, region), [])
             untold.append((appended_at_ms, document_id, record))
+
+    def _outbox_dropped(self, disk):
+        """Forget the failed writes that only this outbox had, which no repair can deliver."""
+
+        def is_stored(document_id, record):
+            return record and (record.tombstone or record.create) in self.stored_s.get(
+                document_id, ()
+            )
+
+        for region in self._rings.other_regions(NodeId(disk.name)):
+            untold = self._untold.get((disk.name, region), [])
+            self._untold[disk.name, region] = [entry for entry in untold if is_stored(*entry[1:])]
 
     def _told(self, disk, region, value):
         """Check a watermark that is about to be sent to another region."""

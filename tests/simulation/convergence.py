@@ -56,7 +56,8 @@ async def converge(cluster):
                 else:
                     await cluster.read(owner, document_id)
     await settle(cluster)
-    await cluster.until_none(lambda: wrong_books(cluster), _LEVEL_S)
+    # A late erasure may be followed by a create, which must not be judged while it is in flight.
+    await cluster.until_none(lambda: wrong_books(cluster) or differences(cluster), _LEVEL_S)
     _judge(cluster)
 
 

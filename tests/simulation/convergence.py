@@ -50,7 +50,8 @@ async def converge(cluster):
     await cluster.until_none(lambda: hints(cluster), _DELIVERED_S)
     for document_id in list(cluster.watch.commits):
         for owner in cluster.owners(document_id):
-            with contextlib.suppress(DocumentDeleted):
+            # An expired document may have left every disk. The checker judges each response.
+            with contextlib.suppress(DocumentDeleted, DocumentNotFound):
                 if difference(cluster, document_id) or _is_partly_erased(cluster, document_id):
                     await _read_from_all(cluster, owner, document_id)
                 else:
@@ -77,7 +78,7 @@ async def delivered(cluster):
     await cluster.until_none(lambda: hints(cluster), _DELIVERED_S)
     stranded = [key for key in cluster.watch.commits if _is_stranded_keyed_create(cluster, key)]
     for document_id in stranded:
-        with contextlib.suppress(DocumentDeleted):
+        with contextlib.suppress(DocumentDeleted, DocumentNotFound):
             await _read_from_all(cluster, cluster.owners(document_id)[0], document_id)
     await cluster.until_none(lambda: [key for key in stranded if difference(cluster, key)], 10.0)
     assert differences(cluster) == [], differences(cluster)

@@ -111,6 +111,13 @@ class _Document:
         #: From when on its TTL or a delete explains that it is absent or replaced.
         self.may_end_s = inf
 
+    def earliest_expiry_s(self, bounds):
+        """Return when its TTL may end. A date from a clock far ahead promises no longer life."""
+        expires_s = self.expires_s
+        if self.created_s > self.stored_s + 2 * bounds.clock_error_s:
+            expires_s += self.sent_s - bounds.clock_error_s - self.created_s
+        return expires_s - bounds.clock_error_s
+
     def __str__(self):
         return f"{self.create.content!r} (generation {self.generation})"
 
@@ -141,7 +148,7 @@ class _Key:
                 document.writes += [op] * (op.kind is Kind.CREATE)
         for document in self.documents.values():
             ends_s = [s for op, s in self._deletes_stored(document) if _may_remove(op, document)]
-            document.may_end_s = min([document.expires_s - self.bounds.clock_error_s, *ends_s])
+            document.may_end_s = min([document.earliest_expiry_s(self.bounds), *ends_s])
             document.removals = [op for op in self.deletes if _must_remove(op, document)]
 
     def _deletes_stored(self, document):

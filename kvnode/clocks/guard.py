@@ -12,7 +12,8 @@ Rules
 2. If the nodes' clocks form two groups of equal size, the group whose clocks did not jump keeps
    serving. Otherwise a bad time server in one of two regions would stop both.
 3. *Confirmed time* is the wall clock minus any unconfirmed forward jump, so it has certainly
-   passed. While the clock is wrong, there is no confirmed time.
+   passed. There is no confirmed time while the clock is wrong, or while the node has only heard of
+   a jump, but not of its size.
 4. If a peer has the same wall time but a smaller unconfirmed jump, this node adopts the smaller
    jump. Downtime counts as a jump, so this saves a restarted node the waiting period. It also
    spreads an operator's confirmation from one node to the others.
@@ -128,9 +129,9 @@ class ClockGuard:
         return self._last_check_wall_ms
 
     def earliest_possible_now_ms(self) -> int:
-        """Return a Unix time that has certainly passed, or 0 while the clock is wrong."""
+        """Return a Unix time that has certainly passed, or 0 if there is none (rule 3)."""
         wall_ms = self.wall_ms()
-        if self.is_wrong:
+        if self.is_wrong or (not self._is_jump_size_known and self._has_only_heard_of_jump):
             return 0
         return wall_ms - self.jump_ms if self.jump_ms > 0 else wall_ms
 
@@ -168,8 +169,12 @@ class ClockGuard:
     @property
     def may_have_missed_jump(self) -> bool:
         """Whether other nodes may know of a jump that preceded this node's first start (rule 5)."""
-        has_only_heard_of_jump = self._has_heard_of_jump and not self._has_seen_jump
-        return not self._is_jump_size_known and (has_only_heard_of_jump or not self._is_cluster_new)
+        is_jump_possible = self._has_only_heard_of_jump or not self._is_cluster_new
+        return not self._is_jump_size_known and is_jump_possible
+
+    @property
+    def _has_only_heard_of_jump(self) -> bool:
+        return self._has_heard_of_jump and not self._has_seen_jump
 
     @property
     def is_suspect(self) -> bool:

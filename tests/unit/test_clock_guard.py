@@ -220,6 +220,16 @@ def test_new_node_remembers_a_backward_jump_although_no_peer_has_verified_its_cl
     assert not machine.guard.is_wrong_or_jumped_back
 
 
+def test_new_node_has_no_confirmed_time_while_it_has_only_heard_of_a_jump():
+    machine = Machine()
+    machine.ahead_ms = HOUR_MS
+    machine.restart(wiped=True)
+    machine.probe(None, True)
+    assert machine.guard.earliest_possible_now_ms() <= machine.true_ms
+    machine.probe(HOUR_MS, True)
+    assert machine.guard.earliest_possible_now_ms() == machine.true_ms
+
+
 def test_node_with_a_new_disk_distrusts_its_clock_until_peers_agree():
     machine = Machine()
     machine.restart(wiped=True)

@@ -59,11 +59,13 @@ class Node:
             regions=["b" if region == "a" else "a"],
         )
         self.absent = []
+        #: The nodes that only the proposer cannot reach.
+        self.reaches = set()
         purge = TombstonePurger(
             context_of(name, replica=self.replica, rings=self.rings),
             knows_region_states=lambda _: True,
         )
-        purge.long_absent_nodes = lambda: self.absent
+        purge.long_absent_nodes = lambda: [*self.absent, *sorted(net.away - self.reaches)]
         self.handlers = purge.handlers()
 
     async def delete(self, partition, number, delete_at_ms=1_002_000, deleted_ms=None):
@@ -242,6 +244,10 @@ REFUSALS = {
         (A1, "fenced"),
     ),
     "it has not heard from itself": (lambda net: net.away.update({A1, A3}), None),
+    "only this one cannot reach the absent one": (
+        lambda net: (net.away.add(A3), net.nodes[A4].reaches.add(A3)),
+        (A3, "returned"),
+    ),
     "an absent one returns": (
         lambda net: (net.away.add(A3), setattr(net, "meanwhile", net.away.clear)),
         (A3, "returned"),

@@ -273,7 +273,7 @@ class TombstonePurger(ServiceBase):
         if remote_veto is not None:
             self._record_veto(proposal, *remote_veto)
             return
-        if returned := [node for node in absent if not self._is_down_beyond_retention(node)]:
+        if returned := [node for node in absent if not self._is_absent_for_all(node, responses)]:
             self._record_veto(proposal, returned[0], "returned")
             return
         if (
@@ -341,6 +341,20 @@ class TombstonePurger(ServiceBase):
         return [
             node for node in region if node != self._node and self._is_down_beyond_retention(node)
         ]
+
+    def _is_absent_for_all(
+        self, node: NodeId, responses: Sequence[tuple[NodeId, ResponseOrFailure]]
+    ) -> bool:
+        """Return whether this node and all voters of its region find a node absent (rule 4).
+
+        A node that another one still reaches may have promised the same buckets to that proposer,
+        with other tombstones. It would then not be fenced, and would keep deleted documents.
+        """
+        return self._is_down_beyond_retention(node) and all(
+            node in response[1]
+            for voter, response in responses
+            if self._rings.region_of[voter] == self._region and not isinstance(response, RpcFailure)
+        )
 
     def _has_majority(self, region: str, partition: int, missing: Container[NodeId]) -> bool:
         owners = self._rings.owners_in_region(region, partition)

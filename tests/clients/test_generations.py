@@ -102,8 +102,14 @@ def test_bulk_delete_sends_its_generation_without_a_retry_budget(reusing, client
     ids = [put(reusing, f"{name}-{number}").json["id"] for number in range(2)]
     proxy.otherwise = problem("unavailable")
     client.concurrently(*[("create", "text", {})] * 40)
-    proxy.otherwise = Request.forward
-    proxy.script.append(fail_operations("unavailable", None))
+
+    def fail_first_document(request):
+        # The budget may have room for one more retry, which must fail too.
+        sent = [one for one in ids if one.encode() in request.body]
+        codes = ["unavailable" if one == ids[0] else None for one in sent]
+        return fail_operations(*codes)(request)
+
+    proxy.otherwise = fail_first_document
     first, second = client.delete_many(ids)
     assert (failure(first)[0], second) == ("unavailable", None)
     assert status(reusing, f"{name}-1") == 404

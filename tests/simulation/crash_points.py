@@ -20,9 +20,9 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from kvnode.errors import IdempotencyKeyReused, StoreError
+from kvnode.model.codec import DELETED
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.rpc.request_types import PhaseProgress
-from kvnode.services.removal.purge import PurgeVoter
 from kvnode.topology.ids import partition_of
 from kvnode.topology.layout import RebalancePhase
 from kvnode.topology.settings import (
@@ -213,8 +213,10 @@ async def purge(cluster, crash):
     await cluster.delete("a1", doomed.document_id, write=3)
     leader = cluster.nodes[cluster.owners(doomed.document_id)[0]].serving
     partition = partition_of(doomed.document_id, cluster.ring.partitions)
-    voter = PurgeVoter(leader.replica, leader.state.region_states, leader.rings)
-    await cluster.until(lambda: voter.propose(partition) is not None, _WITHIN_S, "not due")
+    lifecycle, forest = leader.replica.lifecycle, leader.replica.records.forest
+    due_ms = (forest.oldest_bucket_number(DELETED, partition) + 1) * lifecycle.bucket_ms
+    # The crash points start just before the proposal is due, so that they cover all of it.
+    await asyncio.sleep((due_ms - lifecycle.time_passed_on_all_clocks_ms()) / 1000 - _BEHIND_S)
     await crash.during(purged(cluster, doomed.document_id))
 
 

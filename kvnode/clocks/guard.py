@@ -27,8 +27,8 @@ Rules
 7. During that timeout (rule 5), a peer may disagree with the node's clock, or may have the same
    time after a jump of unknown size. The node then assumes that its clock has jumped back.
 8. Downtime looks like a forward jump, so it hides that much of a backward jump. A node therefore
-   keeps a backward jump across a restart, and such a jump overrides a peer's downtime, despite
-   rule 4. Only a peer that reports no jump at all ends the wait early.
+   keeps a backward jump across a restart. If a running node saw that jump, it overrides a peer's
+   downtime, despite rule 4, and only a peer that reports no jump at all ends the wait early.
 """
 
 from collections.abc import Callable

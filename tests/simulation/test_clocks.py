@@ -147,6 +147,16 @@ async def test_node_with_a_wrong_clock_does_not_decide_on_expiry(cluster):
     assert raised.type is ClockWrong, "I31: expired by a clock that is known to be wrong"
 
 
+@simulated(brief(), seeds=2)
+async def test_new_cluster_detects_a_backward_jump_during_its_first_outage(cluster):
+    """The nodes lose power as soon as they have served a request."""
+    await cluster.create("a1", "first", write=3)
+    cluster.power_off(*cluster.nodes)
+    jump(cluster, -HOUR_S)
+    await cluster.restart(*cluster.nodes)
+    assert all(guard_of(cluster, name).jump_ms < 0 for name in cluster.nodes)
+
+
 @simulated(brief())
 async def test_backward_jump_of_all_clocks_does_not_shorten_a_ttl(cluster):
     """No tombstone has been purged, so the replicas would accept a document of any age."""

@@ -13,7 +13,8 @@ Rules
 2. On a new connection, the node probes the peer's clock before it requests a lease
    (``kvnode.services.membership.lease_manager``). So a node that starts with a wrong clock detects
    this before it serves any partition.
-3. The last accepted time is stored regularly, so that a jump is still detected after a restart.
+3. The last accepted time is stored regularly, so that a jump is still detected after a restart. A
+   new node stores it as soon as a peer's clock agrees, and so before its first document.
 4. The timestamps that record the progress of tombstone purges and cross-region replication normally
    only increase. If they were stored while a clock was ahead, they would stay in the future after
    that clock is corrected. So the node moves them back as soon as its clock agrees with its peers'
@@ -87,12 +88,8 @@ class ClockSkewMonitor(ServiceBase):
             self._probe_peer_clocks(
                 islice(self._filter_connected(guard.peers_by_measurement_age()), 1)
             )
-        if (guard.has_jumped_while_running, guard.may_have_missed_jump) != self._stored_flags:
-            # Store the change now, because after a crash a jump would look like downtime.
-            self._checkpoint_stored_at_s = -inf
         self._log_clock_jump()
-        if self._clock.monotonic_s() >= self._checkpoint_stored_at_s + self._checkpoint_interval_s:
-            self._store_clock_checkpoint()
+        self._store_clock_checkpoint_if_due()
         if guard.is_reliable:
             self._rewind_future_timestamps()
         return RunOutcome.IDLE
@@ -153,6 +150,7 @@ class ClockSkewMonitor(ServiceBase):
             return
         self._clock_guard.record_clock_probe_reply(peer, sent_ms, reply)
         self._detect_new_cluster()
+        self._store_clock_checkpoint_if_due()
         self._log_skew(peer)
 
     def _detect_new_cluster(self) -> None:
@@ -206,10 +204,16 @@ class ClockSkewMonitor(ServiceBase):
             self._log.info("clock.settled")
         self._has_logged_jump = guard.has_jumped_while_running
 
-    def _store_clock_checkpoint(self) -> None:
-        if self._node_state.store_clock_checkpoint(disk_low=self._replica.disk_low):
-            self._checkpoint_stored_at_s, guard = self._clock.monotonic_s(), self._clock_guard
-            self._stored_flags = guard.has_jumped_while_running, guard.may_have_missed_jump
+    def _store_clock_checkpoint_if_due(self) -> None:
+        guard, now_s = self._clock_guard, self._clock.monotonic_s()
+        flags = guard.has_jumped_while_running, guard.may_have_missed_jump
+        # A change is stored at once, because after a crash a jump would look like downtime.
+        is_due = (
+            flags != self._stored_flags
+            or now_s >= self._checkpoint_stored_at_s + self._checkpoint_interval_s
+        )
+        if is_due and self._node_state.store_clock_checkpoint(disk_low=self._replica.disk_low):
+            self._checkpoint_stored_at_s, self._stored_flags = now_s, flags
 
     def _rewind_future_timestamps(self) -> None:
         """Correct future timestamps that were stored while a clock was ahead.

@@ -39,13 +39,7 @@ from math import inf
 
 import msgspec
 
-from kvnode.model.record import (
-    NEVER_EXPIRES_MS,
-    Record,
-    merge,
-    presumes_purge_of,
-    supersedes,
-)
+from kvnode.model.record import NEVER_EXPIRES_MS, Record, merge, presumes_purge_of, supersedes
 from kvnode.replica.conflicts import decode_conflict_row
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
@@ -586,7 +580,12 @@ class DiskWatch:
     def _was_absent(self, owner, document_id, record):
         """Whether an owner has been away, or has lost its copy, since a record was first stored."""
         part = record and (record.tombstone or record.create)
-        since_s = self.stored_s.get(document_id, {}).get(part, 0.0)
+        stored_s = self.stored_s.get(document_id, {})
+        since_s = stored_s.get(part, 0.0)
+        if record and record.tombstone:
+            # A replica that erases the content of a deleted document stores no new deletion.
+            unerased = msgspec.structs.replace(record.tombstone, erased=False)
+            since_s = min(since_s, stored_s.get(unerased, inf))
         partition = partition_of(document_id, self._rings.partitions)
         return bool(
             owner in self.undoubted

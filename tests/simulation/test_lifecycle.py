@@ -31,11 +31,12 @@ RETENTION_S = 20.0
 PURGED_WITHIN_S = RETENTION_S + 25.0
 
 
-def ending(nodes=3, hints=None, partitions=16, sweep_interval_s=1.0):
+def ending(nodes=3, hints=None, partitions=16, sweep_interval_s=1.0, copies=3):
     """Return settings with retention times of seconds instead of months."""
     return settings_of(
         nodes,
         partitions=partitions,
+        copies=copies,
         hints=hints,
         antientropy=AntiEntropySettings(interval_s=2.0),
         lifecycle=LifecycleSettings(
@@ -147,6 +148,30 @@ async def test_isolated_replica_purges_nothing(cluster):
     partition = partition_of(document_id, cluster.ring.partitions)
     veto = cluster.nodes["a3"].serving.background.purge.vetoes[partition]
     assert (veto.node, veto.reason) == ("a3", "minority")
+
+
+@simulated(ending(5, hints=HintSettings(window_s=5.0), partitions=1, copies=5), seeds=1)
+async def test_isolated_replicas_do_not_promise_a_purge_to_each_other(cluster):
+    """The promise would keep the voter from being fenced when it learns of the majority's purge.
+
+    The proposer restarts, so that it finds no node absent and keeps proposing.
+    """
+    earlier = await cluster.create("a1", "deleted everywhere", write=3)
+    document_id = (await cluster.create("a1", "deleted by the majority", write=3)).document_id
+    await cluster.delete("a1", earlier.document_id, write=3)
+    proposer, voter, *majority = cluster.owners(document_id)
+    cluster.loop.network.partition([proposer, voter], majority)
+    await cluster.delete(majority[0], document_id, write=2)
+    await asyncio.sleep(RETENTION_S)
+    cluster.kill(proposer)
+    cluster.nodes[proposer].start()
+    await cluster.until(
+        lambda: set(holders(cluster, document_id)) == {proposer, voter},
+        PURGED_WITHIN_S,
+        "the majority has not purged",
+    )
+    await cluster.heal()
+    await purged(cluster, document_id)
 
 
 @pytest.mark.parametrize("commit_latency_s", [COMMIT_LATENCY_S, (0.3, 0.3)])

@@ -1,6 +1,7 @@
 """A purge needs every node's agreement, and each veto is recorded with its node and reason."""
 
 import asyncio
+from math import inf
 from types import SimpleNamespace
 
 import msgpack
@@ -244,13 +245,13 @@ REFUSALS = {
         (A1, "fenced"),
     ),
     "it has not heard from itself": (lambda net: net.away.update({A1, A3}), None),
-    "only this one cannot reach the absent one": (
-        lambda net: (net.away.add(A3), net.nodes[A4].reaches.add(A3)),
-        (A3, "returned"),
+    "an owner has no lease": (
+        lambda net: net.nodes[A2].replica.states.set_lease(0, -inf),
+        (A2, "unconfirmed"),
     ),
     "an absent one returns": (
         lambda net: (net.away.add(A3), setattr(net, "meanwhile", net.away.clear)),
-        (A3, "returned"),
+        (A3, "unreachable"),
     ),
     "one knows less of regions": (lambda net: net.unaware.add(A4), (A4, "unaware")),
     "a clock is behind": (
@@ -289,6 +290,17 @@ async def test_one_node_can_veto_a_purge(case):
         return
     assert net.why()[0] == refusal
     assert all(node.purges()[0] in {0, 7} for node in net.nodes.values())
+
+
+@virtually
+async def test_purge_waits_for_a_node_that_another_voter_reaches():
+    net = Net()
+    await net.fill()
+    net.away.add(A3)
+    net.nodes[A4].reaches.add(A3)
+    await net.one_pass()
+    assert net.first.purges()[0] == 0, "purged without a3"
+    assert net.why()[0] == (A3, "unreachable")
 
 
 @virtually

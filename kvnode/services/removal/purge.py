@@ -17,12 +17,12 @@ Rules for voting
 ----------------
 1. A purge is due when a bucket's retention has ended, with a margin for clock skew. An unconfirmed
    clock jump does not count as elapsed time (``kvnode.clocks.guard``).
-2. A replica promises a purge only if it is not fenced, and its disk has exactly the same records in
-   those buckets as the proposer's. Any node, replica or not, vetoes while it holds a hint for the
-   partition. A node also vetoes while its outbox (the queue of writes for other regions) has a
-   write that may predate one of the tombstones. Delivering such a hint or write after the purge
-   could resurrect a document. A missing response counts as a veto, because that node may hold a
-   hint or lack a tombstone.
+2. A replica promises a purge only if it has a lease, is not fenced, and has exactly the same
+   records in those buckets on its disk as the proposer. Any node, replica or not, vetoes while it
+   holds a hint for the partition. A node also vetoes while its outbox (the queue of writes for
+   other regions) has a write that may predate one of the tombstones. Delivering such a hint or
+   write after the purge could resurrect a document. A missing response counts as a veto, because
+   that node may hold a hint or lack a tombstone.
 3. The purge is announced only after all nodes have promised it. The records are then removed
    (``kvnode.services.removal.sweep``).
 
@@ -30,10 +30,11 @@ Rules for unreachable nodes and regions
 ---------------------------------------
 4. Tombstones can't be kept forever, so a purge excludes *absent* nodes: those that have been
    unreachable for longer than the tombstone retention. An absent node has not promised the purge,
-   so it is fenced and rebuilt when it returns (``kvnode.services.membership.lease_manager``). Only
-   a node's own region can declare it absent, because other regions can't tell a failed node from a
-   network partition. All responding nodes of that region must agree that the node is absent. So an
-   unreachable region blocks every purge until it returns or an operator declares it gone.
+   because its lease expired before the last of those buckets was due. So it is fenced and rebuilt
+   when it returns (``kvnode.services.membership.lease_manager``). Only a node's own region can
+   declare it absent, because other regions can't tell a failed node from a network partition. All
+   responding nodes of that region must agree that the node is absent. So an unreachable region
+   blocks every purge until it returns or an operator declares it gone.
 5. A purge excludes a gone region only after all other nodes have confirmed that they know it is
    gone. A node that did not know could still accept that region's copy of a purged document. The
    region's own nodes fence themselves when they learn of the declaration
@@ -166,6 +167,9 @@ class PurgeVoter:
             # This clock is wrong or has jumped, or the proposer's is ahead.
             return "clock"
         veto = self.replica_veto_reason(proposal)
+        if veto is None and not self._replica.states.is_trusted(proposal.partition):
+            # The others may be purging these buckets without this node (rule 4).
+            return "unconfirmed"
         if veto is None:
             state = self._lifecycle.purge_state(proposal.partition)
             self._replica.states.set_purge_state(
@@ -269,12 +273,9 @@ class TombstonePurger(ServiceBase):
         assert layouts is not None, "otherwise this node has vetoed"
         request = Promise(**msgspec.structs.asdict(proposal), layouts=layouts)
         responses = await self._requester.send_all(others, Op.PROMISE, request)
-        remote_veto = self._find_veto(proposal.partition, responses, informed_nodes)
+        remote_veto = self._find_veto(proposal.partition, responses, informed_nodes, absent)
         if remote_veto is not None:
             self._record_veto(proposal, *remote_veto)
-            return
-        if returned := [node for node in absent if not self._is_absent_for_all(node, responses)]:
-            self._record_veto(proposal, returned[0], "returned")
             return
         if (
             self._region_states.change_count != state_changes
@@ -300,6 +301,7 @@ class TombstonePurger(ServiceBase):
         partition: int,
         responses: Sequence[tuple[NodeId, ResponseOrFailure]],
         informed_nodes: Container[NodeId],
+        absent: Sequence[NodeId],
     ) -> tuple[NodeId, str] | None:
         """Return a node that blocks the purge and the reason, or None if the purge may proceed.
 
@@ -307,12 +309,14 @@ class TombstonePurger(ServiceBase):
 
         - A node vetoes it.
         - A node may not know which regions are declared gone (it is not in ``informed_nodes``).
-        - A node does not respond, and its region does not report it as down for longer than the
-          tombstone retention.
+        - A node does not respond, or was left out as ``absent``, and some voter of its region does
+          not report it as absent. Such a node may have promised the same buckets to another
+          proposer, with other tombstones. It would not be fenced, and would keep deleted documents.
         - In some region, no majority of the replicas has responded.
         """
-        unresponsive: dict[NodeId, str] = {}
-        absent_in: dict[str, list[list[str]]] = {}
+        unresponsive = dict.fromkeys(absent, "unreachable")
+        # An absent node may have returned to this one during the vote.
+        absent_in = {self._region: [self.long_absent_nodes()]}
         for node, response in responses:
             if isinstance(response, RpcFailure):
                 unresponsive[node] = response.code
@@ -323,11 +327,10 @@ class TombstonePurger(ServiceBase):
             else:
                 absent_in.setdefault(self._rings.region_of[node], []).append(response[1])
         for node, code in unresponsive.items():
-            region = self._rings.region_of[node]
-            reports = absent_in.get(region, []) if region != self._region else []
-            if not reports or not all(node in absent for absent in reports):
+            reports = absent_in.get(self._rings.region_of[node])
+            if not reports or not all(node in report for report in reports):
                 return node, code
-        for region in self._region_states.other_active_regions:
+        for region in (self._region, *self._region_states.other_active_regions):
             if not self._has_majority(region, partition, unresponsive):
                 return self._rings.owners_in_region(region, partition)[0], "minority"
         return None
@@ -341,20 +344,6 @@ class TombstonePurger(ServiceBase):
         return [
             node for node in region if node != self._node and self._is_down_beyond_retention(node)
         ]
-
-    def _is_absent_for_all(
-        self, node: NodeId, responses: Sequence[tuple[NodeId, ResponseOrFailure]]
-    ) -> bool:
-        """Return whether this node and all voters of its region find a node absent (rule 4).
-
-        A node that another one still reaches may have promised the same buckets to that proposer,
-        with other tombstones. It would then not be fenced, and would keep deleted documents.
-        """
-        return self._is_down_beyond_retention(node) and all(
-            node in response[1]
-            for voter, response in responses
-            if self._rings.region_of[voter] == self._region and not isinstance(response, RpcFailure)
-        )
 
     def _has_majority(self, region: str, partition: int, missing: Container[NodeId]) -> bool:
         owners = self._rings.owners_in_region(region, partition)

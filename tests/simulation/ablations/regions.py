@@ -137,12 +137,12 @@ async def outbox_entry_dropped_before_delivery(_merges, records, _deadline_s):
 
 
 @instead(TombstonePurger, "_find_veto", "I6|I4|assert", first_failing(_PURGE))
-def purged_without_the_other_region(self, original, partition, answers, aware):
+def purged_without_the_other_region(self, original, partition, answers, aware, absent):
     """A purge does not wait for a region that can't be reached."""
     mine = [one for one in answers if self._rings.region_of[one[0]] == self._region]
     with pytest.MonkeyPatch.context() as alone:
         alone.setattr(Rings, "other_regions", lambda rings, node: [])
-        return original(self, partition, mine, aware)
+        return original(self, partition, mine, aware, absent)
 
 
 @instead(Write, "__init__", r"assert \d{3,} == ", first_failing(_THREE))

@@ -3,10 +3,9 @@
 from functools import partial
 from math import inf
 from types import SimpleNamespace
-from typing import Any
+from unittest import mock
 
 import msgspec
-import pytest
 
 import kvnode.coordinator.write
 import kvnode.model.codec
@@ -30,7 +29,7 @@ from kvnode.rpc.timers import DeadlineTracker
 from kvnode.rpc.transport import Transport
 from kvnode.services.delivery import deliver_records_to_replicas
 from kvnode.services.regions.watermark_tree import WatermarkAggregator
-from kvnode.services.removal.purge import TombstonePurger
+from kvnode.services.removal.purge import PurgeVoter, TombstonePurger
 from kvnode.services.repair import handoff
 from kvnode.services.repair.exchange import RepairSession
 from kvnode.services.repair.handoff import Handoff
@@ -59,7 +58,7 @@ from tests.simulation.ablations import (
     without_comparing,
 )
 from tests.support.memory import MemoryEngine
-from tests.unit import test_liveness
+from tests.unit import test_liveness, test_purge
 
 
 @instead(Engine, "call_when_durable", "I18: ", played("histories"))
@@ -335,6 +334,8 @@ _LOST = test_python_client.test_retried_create_with_lost_responses_stores_one_do
 _DEADLINE = test_python_client.test_retries_stop_at_the_call_deadline
 _STANDS_IN = test_rebalancing.test_newly_joined_node_acts_as_fallback_for_a_failed_node
 _RETURNS = test_lifecycle.test_purge_is_postponed_if_an_absent_node_returns_during_the_vote
+_ONLY_THE_PROPOSER_MISSES = test_purge.test_purge_waits_for_a_node_that_another_voter_reaches
+_TWO_ISOLATED = test_lifecycle.test_isolated_replicas_do_not_promise_a_purge_to_each_other
 
 
 @instead(
@@ -394,17 +395,21 @@ def watermark_sent_before_it_is_durable(patch):
     patch.setattr(WatermarkAggregator, "_disk", SimpleNamespace(wait_until_durable=at_once))
 
 
-class _Unlisted(list[Any]):
-    """A list that supports membership tests, but yields nothing when iterated."""
-
-    def __iter__(self):
-        return iter(())
-
-
-@instead(TombstonePurger, "_run_proposal", "assert|I6: ", partial(_RETURNS, 0))
-async def purged_without_a_node_that_has_returned(self, original, proposal):
+@instead(TombstonePurger, "_find_veto", "assert|I6: ", partial(_RETURNS, 0))
+def purged_without_a_node_that_has_returned(self, original, partition, answers, aware, absent):
     """A purge does not check after the vote whether the absent nodes have returned."""
-    absent = _Unlisted(TombstonePurger.long_absent_nodes(self))
-    with pytest.MonkeyPatch.context() as during:
-        during.setattr(self, "long_absent_nodes", lambda: absent)
-        await original(self, proposal)
+    return original(self, partition, answers, aware, [])
+
+
+@instead(TombstonePurger, "_find_veto", "purged without a3", _ONLY_THE_PROPOSER_MISSES)
+def absence_decided_by_the_proposer_alone(self, original, partition, answers, aware, absent):
+    """A purge leaves out a node that another voter still reaches."""
+    agreeing = [(node, [answer[0], absent]) for node, answer in answers]
+    return original(self, partition, agreeing, aware, absent)
+
+
+@instead(PurgeVoter, "vote_on_proposal", "still: .*'a1', 'a2', 'a3'", partial(_TWO_ISOLATED, 0))
+def purge_promised_without_a_lease(self, original, proposal):
+    """Two isolated replicas promise each other the buckets that the majority purges."""
+    with mock.patch.object(self._replica.states, "is_trusted", return_value=True):
+        return original(self, proposal)

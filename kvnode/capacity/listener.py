@@ -20,6 +20,7 @@ import ssl
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
+from math import inf
 from typing import Final, Protocol
 
 from kvnode.capacity.capacity import Capacity, Resource
@@ -53,6 +54,9 @@ _CLIENTS_TRACKED_DURING_DRAIN_MAX: Final = 8
 _CLOSING_CONNECTIONS_FRACTION_MAX: Final = 0.75
 #: A connection may be evicted after this idle time. Shorter pauses are normal in active use.
 EVICT_AFTER_IDLE_S: Final = 2.0
+#: A draining node keeps idle connections for this long, because a load balancer reuses them until
+#: its next health check. It evicts them before the default ``edge.drain_s`` has passed.
+_EVICT_AFTER_DRAINING_S: Final = 1.25
 
 
 class ClientConnection(Protocol):
@@ -158,6 +162,8 @@ class ClientListener:
         self._should_shed_clients: Callable[[], bool] = lambda: False
         #: Whether each connection is closed after its next response, to stop or to shed clients.
         self.closes_after_response = False
+        #: From this monotonic time, idle connections are closed too.
+        self.evicts_idle_from_s = inf
         #: The addresses of clients that sent requests while being shed, with the time; newest last.
         self._lingering_clients: dict[str, float] = {}
         #: The coarse clock: the monotonic time of the last tick. This is exact enough for
@@ -307,6 +313,10 @@ class ClientListener:
             self.capacity.measure_memory()
             self._heap_trimmer.trim_if_due(self.now_s)
         self.closes_after_response = self.draining or self._should_shed_clients()
+        if not self.closes_after_response:
+            self.evicts_idle_from_s = inf
+        elif self.evicts_idle_from_s == inf:
+            self.evicts_idle_from_s = self.now_s + _EVICT_AFTER_DRAINING_S
         for connection in tuple(self.connections):
             connection.check_deadlines()
 

@@ -7,9 +7,11 @@ import asyncio
 import json
 import socket
 from contextlib import AsyncExitStack
+from unittest.mock import Mock
 
 import pytest
 
+from cluster.edge.policy import IDLE_BACKEND_HEALTH_CHECK_INTERVAL_S
 from docservice.http.bodies import Document
 from docservice.http.replies import DOCUMENT_BY_ID_ROUTE
 from docservice.http.server import connection
@@ -385,6 +387,7 @@ async def test_burst_of_connections_over_the_limit_gets_503_without_resets():
 async def test_draining_server_closes_keep_alive_connections(monkeypatch):
     """Programs keep their connections indefinitely, and don't check whether a node is ready."""
     monkeypatch.setattr(connection, "EVICT_AFTER_IDLE_S", 0.05)
+    monkeypatch.setattr("kvnode.capacity.listener._EVICT_AFTER_DRAINING_S", 0.0)
     async with serving(http=HttpSettings(header_timeout_s=0.1)) as served:  # for a finer clock
         async with await served.connect() as busy, await served.connect() as idle:
             for wire in (busy, idle):
@@ -403,6 +406,26 @@ async def test_draining_server_closes_keep_alive_connections(monkeypatch):
         async with asyncio.timeout(PATIENCE_S):
             while "connection" in (await served.ask(GET)).headers:
                 pass
+
+
+async def test_draining_server_keeps_idle_connections_until_load_balancers_have_noticed():
+    """A load balancer that reused a connection during its eviction passed the 408 to a client."""
+    async with serving() as served:
+        listener = served.listener
+        async with await served.connect() as reused, await served.connect() as idle:
+            for wire in (reused, idle):
+                await wire.ask(GET)
+            now_s = listener.now_s + connection.EVICT_AFTER_IDLE_S + 1
+            listener.clock = Mock(wraps=listener.clock, monotonic_s=lambda: now_s)
+            listener.disconnect_clients_while(lambda: True)
+            listener.run_periodic_checks()
+            now_s += IDLE_BACKEND_HEALTH_CHECK_INTERVAL_S
+            listener.run_periodic_checks()
+            response = await reused.ask(GET)
+            assert (response.status, response.headers["connection"]) == (404, "close")
+            now_s += 0.5
+            listener.run_periodic_checks()
+            assert (await idle.receive()).status == 408
 
 
 async def test_requests_over_the_limit_get_429():

@@ -251,7 +251,7 @@ class Connection(FlowControl):
             if waited_s > http.idle_timeout_s:
                 self._close_idle()
             elif (
-                listener.closes_after_response and waited_s > EVICT_AFTER_IDLE_S
+                listener.now_s >= listener.evicts_idle_from_s and waited_s > EVICT_AFTER_IDLE_S
             ) or self._should_free_tls_buffers(self.idle_since_s):
                 self.evict()
         elif self._phase is _READING_HEADERS:

@@ -650,6 +650,7 @@ async def test_replica_that_missed_a_generation_does_not_hide_it(cluster):
 async def test_old_document_stays_deleted_after_its_successor_has_expired(cluster):
     key = Key(cluster, "key")
     await key.set(A1, "first")
+    await cluster.until(lambda: cluster.nodes[A3].stored(key.id) is not None, 5.0, "not on a3")
     await cluster.lose(A3)
     assert await key.take(A1) == "first"
     assert await key.set(A1, "second", ttl_s=1) == "created"

@@ -145,7 +145,9 @@ async def test_each_take_of_a_batch_has_its_own_outcome(cluster):
     await cluster.delete("a2", missed, write=2)
 
     def lose_reservation(send, peer):
-        cluster.nodes[peer].serving.coordinator.context.reservations._reservations.pop(unreserved)
+        # The takes may be consumed in several messages.
+        reservations = cluster.nodes[peer].serving.coordinator.context.reservations
+        reservations._reservations.pop(unreserved, None)
         send()
 
     def later(send, peer):

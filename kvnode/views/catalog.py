@@ -507,6 +507,9 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice_by_kind={
                 "fenced": "keep all nodes up and wait: it is being rebuilt from them",
+                "lease": (
+                    "restore its connections to the other replicas: they have not renewed its lease"
+                ),
                 "floor": (
                     "wait: it has yet to learn from its peers which deletions were already purged"
                 ),

@@ -247,7 +247,7 @@ REFUSALS = {
     "it has not heard from itself": (lambda net: net.away.update({A1, A3}), None),
     "an owner has no lease": (
         lambda net: net.nodes[A2].replica.states.set_lease(0, -inf),
-        (A2, "unconfirmed"),
+        (A2, "lease"),
     ),
     "an absent one returns": (
         lambda net: (net.away.add(A3), setattr(net, "meanwhile", net.away.clear)),

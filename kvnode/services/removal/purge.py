@@ -29,12 +29,13 @@ Rules for voting
 Rules for unreachable nodes and regions
 ---------------------------------------
 4. Tombstones can't be kept forever, so a purge excludes *absent* nodes: those that have been
-   unreachable for longer than the tombstone retention. An absent node has not promised the purge,
-   because its lease expired before the last of those buckets was due. So it is fenced and rebuilt
-   when it returns (``kvnode.services.membership.lease_manager``). Only a node's own region can
-   declare it absent, because other regions can't tell a failed node from a network partition. All
-   responding nodes of that region must agree that the node is absent. So an unreachable region
-   blocks every purge until it returns or an operator declares it gone.
+   unreachable for longer than the tombstone retention, plus one bucket and a margin for clock skew.
+   An absent node has not promised the purge, because its lease expired before the last of those
+   buckets was due. So it is fenced and rebuilt when it returns
+   (``kvnode.services.membership.lease_manager``). Only a node's own region can declare it absent,
+   because other regions can't tell a failed node from a network partition. All responding nodes of
+   that region must agree that the node is absent. So an unreachable region blocks every purge until
+   it returns or an operator declares it gone.
 5. A purge excludes a gone region only after all other nodes have confirmed that they know it is
    gone. A node that did not know could still accept that region's copy of a purged document. The
    region's own nodes fence themselves when they learn of the declaration
@@ -169,7 +170,7 @@ class PurgeVoter:
         veto = self.replica_veto_reason(proposal)
         if veto is None and not self._replica.states.is_trusted(proposal.partition):
             # The others may be purging these buckets without this node (rule 4).
-            return "unconfirmed"
+            return "lease"
         if veto is None:
             state = self._lifecycle.purge_state(proposal.partition)
             self._replica.states.set_purge_state(

@@ -409,7 +409,7 @@ async def test_draining_server_closes_keep_alive_connections(monkeypatch):
 
 
 async def test_draining_server_keeps_idle_connections_until_load_balancers_have_noticed():
-    """A load balancer that reused a connection during its eviction passed the 408 to a client."""
+    """A load balancer that reuses a connection during its eviction passes the 408 to a client."""
     async with serving() as served:
         listener = served.listener
         async with await served.connect() as reused, await served.connect() as idle:

@@ -41,6 +41,8 @@ from tests.simulation.test_rebalancing import begin, changed, phases
 
 #: Crashes also hit the work that continues for this long after the response.
 _BEHIND_S = 0.02
+#: The crash points of a purge start this long before its proposal is due, to cover all of it.
+_LEAD_S = 0.02
 #: After a strike, the result of the operation is clear by then: clients have given up.
 _PATIENCE_S = 3.0
 _WITHIN_S = 30.0
@@ -215,8 +217,7 @@ async def purge(cluster, crash):
     partition = partition_of(doomed.document_id, cluster.ring.partitions)
     lifecycle, forest = leader.replica.lifecycle, leader.replica.records.forest
     due_ms = (forest.oldest_bucket_number(DELETED, partition) + 1) * lifecycle.bucket_ms
-    # The crash points start just before the proposal is due, so that they cover all of it.
-    await asyncio.sleep((due_ms - lifecycle.time_passed_on_all_clocks_ms()) / 1000 - _BEHIND_S)
+    await asyncio.sleep((due_ms - lifecycle.time_passed_on_all_clocks_ms()) / 1000 - _LEAD_S)
     await crash.during(purged(cluster, doomed.document_id))
 
 

@@ -14,7 +14,8 @@ Rules
    (``kvnode.services.membership.lease_manager``). So a node that starts with a wrong clock detects
    this before it serves any partition.
 3. The last accepted time is stored regularly, so that a jump is still detected after a restart. A
-   new node stores it as soon as a peer's clock agrees, and so before its first document.
+   new node stores it as soon as a peer's clock agrees, and so before its first document. A node
+   without peers stores it in this service's first run.
 4. The timestamps that record the progress of tombstone purges and cross-region replication normally
    only increase. If they were stored while a clock was ahead, they would stay in the future after
    that clock is corrected. So the node moves them back as soon as its clock agrees with its peers'

@@ -11,6 +11,8 @@ Rules
    region finds the same record.
 2. A keyed create returns the stored record, which may come from an earlier request.
 3. Every acknowledged create is logged (``docservice.events``), except a replay.
+4. A keyed create is not acknowledged if the client's session supersedes its document. The replicas
+   that accepted it were stale, so a tombstone or a later generation will replace the document.
 """
 
 from collections.abc import Sequence
@@ -202,6 +204,8 @@ class Creates:
             self._store.id_mask,
         )
         stored = await self._store.create(EncodedRecords(flat), options, deadline_s)
+        if options.has_idempotency_key:
+            stored = list(map(_fail_if_superseded, creations, built, stored))
         return self._build_and_log_create_results(creations, built, stored)
 
     def _build_and_log_create_results(
@@ -241,6 +245,24 @@ class Creates:
                 ended = Record(tombstone=Tombstone(*fields)) if fields else None
                 session.add_entry(document_id, self._sessions.entry_for_deletion(ended))
         return results
+
+
+def _fail_if_superseded(
+    creation: _CreateBatchItem, built: tuple[DocumentId, Create], result: WriteResultOrError
+) -> WriteResultOrError:
+    """Replace a successful write with an error if the client has seen a later state (rule 4)."""
+    (_, session, _), (document_id, _) = creation, built
+    entry = session.get_document_entry(document_id)
+    if entry is None or not isinstance(result, WriteResult):
+        return result
+    create = result.record.create
+    if create is None or not entry.supersedes(create):
+        return result
+    return WriteTimeout(
+        "the session token shows a later state of the key than the replicas that stored this "
+        "document have: retry once they have caught up, or with a new session if that state was "
+        "lost"
+    )
 
 
 def _to_create_result(

@@ -124,6 +124,13 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
             and _position(create.generation, create.created_at_ms) <= self.position
         )
 
+    def supersedes(self, create: Create) -> bool:
+        """Return whether the client has seen the delete of ``create``, or a later generation."""
+        return self.saw_deletion_of(create) or (
+            create.created_at_ms <= self.id_reuse_cutoff_ms
+            and _position(create.generation, create.created_at_ms) < self.position
+        )
+
 
 def _position(generation: int, created_at_ms: int) -> tuple[int, int]:
     highest = VersionSeenByClient.GENERATION_MAX

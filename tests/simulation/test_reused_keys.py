@@ -5,8 +5,9 @@ from contextlib import suppress
 
 import pytest
 
+from docservice.consistency import DEFAULT_CONSISTENCY
 from docservice.keys import object_quorums, redis_quorums
-from kvnode.errors import StoreError
+from kvnode.errors import StoreError, WriteTimeout
 from kvnode.rpc.operations import Op
 from kvnode.topology.settings import HintSettings
 from tests.simulation.ablations import without_comparing
@@ -17,6 +18,7 @@ from tests.simulation.conditions import Conditions
 from tests.simulation.run import simulate, simulated
 from tests.simulation.test_key_elections import Key
 from tests.simulation.test_lifecycle import RETENTION_S, ending, purged
+from tests.simulation.test_regions import COMPARED
 
 KEY = "the key"
 REUSING = Conditions(reuses_deleted_keys=True)
@@ -118,3 +120,26 @@ async def test_downtime_blocks_no_expired_key(cluster):
     await asyncio.sleep(6)
     await cluster.put("a1", KEY, "second", quorums)
     await cluster.put("a1", "earlier", "after", quorums)
+
+
+@pytest.mark.parametrize("last_seen", ["a later generation", "the delete"])
+@simulated(COMPARED, conditions=REUSING)
+async def test_put_is_not_acknowledged_if_its_session_shows_that_it_is_obsolete(cluster, last_seen):
+    """Region b has missed the key's history, so it takes the put for the key's first use."""
+    quorums = object_quorums(cluster.settings, DEFAULT_CONSISTENCY._replace(w=2))
+    session = SimSession()
+    cluster.cut_off("b")
+    await cluster.put("a1", KEY, "first", quorums, session=session)
+    await cluster.delete("a1", id_of_key(KEY), write=2, session=session)
+    if last_seen == "a later generation":
+        await cluster.put("a1", KEY, "second", quorums, ttl_s=1, session=session)
+    await asyncio.sleep(2)
+    # The second attempt is a replay of the first.
+    for _ in range(2):
+        with pytest.raises(WriteTimeout, match="session token shows a later state"):
+            await cluster.put("b1", KEY, "obsolete", quorums, session=session)
+    await cluster.heal()
+    await caught_up(cluster)
+    await cluster.put("b1", KEY, "next", quorums, session=session)
+    found = await cluster.get("a1", KEY, quorums, session=session)
+    assert found.stored_document.content == b"next"

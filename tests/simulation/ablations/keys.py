@@ -375,6 +375,20 @@ def takes_erase_documents_that_they_hide(*_):
 
 
 @instead(
+    SessionEntry,
+    "supersedes",
+    "DID NOT RAISE",
+    partial(
+        test_reused_keys.test_put_is_not_acknowledged_if_its_session_shows_that_it_is_obsolete,
+        0,
+        last_seen="a later generation",
+    ),
+)
+def creates_ignore_their_session(*_):
+    return False
+
+
+@instead(
     ExpiryAndPurgePolicy,
     "keep_unpurged_tombstone",
     "the erased document has returned",

@@ -150,6 +150,24 @@ async def test_joining_node_keeps_accepting_writes_across_rebalancing_phases(clu
     assert refused == []
 
 
+@pytest.mark.parametrize("has_left", [False, True])
+@simulated(TWO_REGIONS)
+async def test_node_outside_the_layout_rejects_writes_from_its_start(cluster, has_left):
+    """The node would keep a copy in its outbox, which no erasure reaches and no purge waits for."""
+    if has_left:
+        for change in ({"add": ("a4",)}, {"remove": ("a4",)}):
+            begin(cluster, **change)
+            await changed(cluster)
+    outsider = cluster.nodes["a4"]
+    await cluster.lose("a4")
+    outsider.start()
+    await cluster.until(lambda: outsider.documents is not None, 5.0, "a4 is down", poll_s=0.001)
+    for number in range(50):
+        with pytest.raises(StoreError):
+            await cluster.create("a4", f"number {number}")
+        await asyncio.sleep(0.01)
+
+
 @simulated(TWO_REGIONS, seeds=2)
 async def test_queued_write_reaches_the_other_region_after_its_partition_moves(cluster):
     """Regression: the write's coordinator had no copy left, and treated it as expired."""

@@ -68,14 +68,14 @@ def _is_partly_erased(cluster, document_id):
 
 
 async def delivered(cluster):
-    """Wait until no hints remain, and check that all replicas are then equal.
+    """Wait until no write is in flight and no hints remain, and check that all replicas are equal.
 
     This needs neither read repair nor anti-entropy, if there was room for every hint, and if every
     coordinator has lived to keep its own. The exception is a keyed create that failed with an
     unknown outcome. A peer may have stored it in a fast election, but a coordinator that has not
     learned in time that the body won keeps no hint for it. A read must repair such a document.
     """
-    await cluster.until_none(lambda: hints(cluster), _DELIVERED_S)
+    await cluster.until_none(lambda: hints(cluster) or _writes_in_flight(cluster), _DELIVERED_S)
     stranded = [key for key in cluster.watch.commits if _is_stranded_keyed_create(cluster, key)]
     for document_id in stranded:
         with contextlib.suppress(DocumentDeleted, DocumentNotFound):
@@ -83,6 +83,15 @@ async def delivered(cluster):
     await cluster.until_none(lambda: [key for key in stranded if difference(cluster, key)], 10.0)
     assert differences(cluster) == [], differences(cluster)
     _judge(cluster)
+
+
+def _writes_in_flight(cluster):
+    """Writes that some replica has yet to acknowledge, and for which no hint is stored yet."""
+    return [
+        f"{machine.name} coordinates {count} writes"
+        for machine in cluster.alive()
+        if (count := len(machine.serving.coordinator.context.write_timers))
+    ]
 
 
 def _is_stranded_keyed_create(cluster, document_id):

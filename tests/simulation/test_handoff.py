@@ -14,7 +14,7 @@ from kvnode.topology.ids import partition_of
 from kvnode.topology.settings import HintSettings
 from tests.simulation.catching_up import staying_behind
 from tests.simulation.cluster import settings_of
-from tests.simulation.convergence import hints, settle
+from tests.simulation.convergence import delivered, hints, settle
 from tests.simulation.run import simulated
 from tests.support.owners import Fate, virtually
 from tests.unit.test_hinted_handoff import A2, A4, SHARES, Region
@@ -226,3 +226,13 @@ async def test_each_batch_is_logged_and_within_the_size_budget():
     told = [{"target": A2, "hints": count} for count in (2, 2, 1)]
     told.append({"target": A4, "hints": 2, "moved": True})
     assert region.events == [("hint.delivered", one) for one in told]
+
+
+@simulated()
+async def test_check_of_delivery_waits_for_a_write_that_is_still_in_flight(cluster):
+    """A replica that is slow to receive a write has neither the document nor a hint."""
+    cluster.pause("a2")
+    created = await cluster.create("a1", "in flight")
+    cluster.loop.call_later(0.05, cluster.loop.resume, "a2")
+    await delivered(cluster)
+    assert cluster.nodes["a2"].stored(created.document_id) is not None

@@ -10,7 +10,8 @@ Rules
    measurements are kept when the local clock jumps, so a node whose clock jumps alone notices
    immediately. If all clocks jumped together, the next measurements show that they still agree.
 2. If the nodes' clocks form two groups of equal size, the group whose clocks did not jump keeps
-   serving. Otherwise a bad time server in one of two regions would stop both.
+   serving. Otherwise a bad time server in one of two regions would stop both. A node that may have
+   missed a jump (rule 5) counts as one whose clock has jumped.
 3. *Confirmed time* is the wall clock minus any unconfirmed forward jump, so it has certainly
    passed. There is no confirmed time while the clock is wrong, or while the node has only heard of
    a jump, but not of its size.
@@ -24,8 +25,9 @@ Rules
    new disks that are cut off from the others are no new cluster: they would confirm any jump.
 6. Only a running node can tell a jump from downtime. It stores that knowledge, and reports it to
    the peers that have the same wall time, so a restart does not turn a jump into downtime.
-7. During that timeout (rule 5), a peer may disagree with the node's clock, or may have the same
-   time after a jump of unknown size. The node then assumes that its clock has jumped back.
+7. While a node waits for a report (rule 5), it assumes that its clock has jumped back if a peer
+   disagrees with it. During the timeout, it also assumes that if a peer has the same time after a
+   jump of unknown size.
 8. Downtime looks like a forward jump, so it hides that much of a backward jump. A node therefore
    keeps a backward jump across a restart. If a running node saw that jump, it overrides a peer's
    downtime, despite rule 4, and only a peer that reports no jump at all ends the wait early.
@@ -384,9 +386,10 @@ class ClockGuard:
             self.skewed_peers.pop(peer, None)
 
     def _may_have_jumped_before_start(self, disagreeing_count: int) -> bool:
-        return (
-            not self._is_jump_size_known
-            and (self._has_heard_of_jump or disagreeing_count > 0)
+        if self._is_jump_size_known:
+            return False
+        return disagreeing_count > 0 or (
+            self._has_heard_of_jump
             and not self._has_agreed_with_peers_for(PEER_JUMP_REPORT_TIMEOUT_MS)
         )
 
@@ -403,9 +406,10 @@ class ClockGuard:
         agreeing = len(self.skews) - disagreeing
         if agreeing and disagreeing <= agreeing and self._first_agreed_with_peers_ms is None:
             self._first_agreed_with_peers_ms = self._last_check_elapsed_ms
-        is_stable = self._first_agreed_with_peers_ms is not None and not self.jump_ms
+        may_have_jumped = bool(self.jump_ms) or self.may_have_missed_jump
+        is_stable = self._first_agreed_with_peers_ms is not None and not may_have_jumped
         was_wrong, self.is_wrong = self.is_wrong, disagreeing > agreeing + is_stable
-        may_have_jumped = self._may_have_jumped_before_start(disagreeing)
-        self.is_wrong_or_jumped_back = self.is_wrong or self.jump_ms < 0 or may_have_jumped
+        may_be_behind = self.jump_ms < 0 or self._may_have_jumped_before_start(disagreeing)
+        self.is_wrong_or_jumped_back = self.is_wrong or may_be_behind
         if self.is_wrong != was_wrong:
             self.on_is_wrong_change()

@@ -100,7 +100,7 @@ def adjust_timestamps_after_clock_jump(
             if guard.jump_ms >= 0:
                 raise Unavailable(
                     "this server has just started, and cannot tell yet whether its clock has been "
-                    "set back: retry in a moment"
+                    "set back: retry in a moment, and check `stele clocks` if this persists"
                 )
             raise Unavailable(
                 f"the clocks have jumped back by {-guard.jump_ms // 1000:,} s, so this document "

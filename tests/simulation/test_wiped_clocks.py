@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from kvnode.clocks.guard import PEER_JUMP_REPORT_TIMEOUT_MS
+from kvnode.errors import Unavailable
 from tests.simulation.clocks import HOUR_S, jump
 from tests.simulation.test_clocks import guard_of
 from tests.simulation.test_receipts import complete, create, start, with_erasers
@@ -58,3 +59,31 @@ async def test_operator_can_confirm_the_time_of_a_wiped_region(cluster):
     await cluster.until(lambda: cluster.erasers.receipts.orders, 10.0, "no order was issued")
     await cluster.heal()
     await complete(cluster, erasure)
+
+
+async def start_wiped_and_behind(cluster, names):
+    await asyncio.sleep(_WAIT_S)
+    cluster.wipe(*names)
+    jump(cluster, -HOUR_S, *names)
+    for name in names:
+        cluster.nodes[name].start()
+    await asyncio.sleep(_WAIT_S)
+
+
+@with_erasers(regions="ab")
+async def test_wiped_half_of_the_nodes_does_not_win_a_tie_of_clocks(cluster):
+    await start_wiped_and_behind(cluster, cluster.region("a"))
+    wrong = [name for name in cluster.nodes if guard_of(cluster, name).is_wrong]
+    assert wrong == list(cluster.region("a")), "both halves serve"
+    jump(cluster, HOUR_S, *wrong)
+
+
+@with_erasers(regions="abc")
+async def test_wiped_majority_rejects_ttls_while_the_other_clocks_disagree(cluster):
+    wiped = [*cluster.region("a"), *cluster.region("b")]
+    await start_wiped_and_behind(cluster, wiped)
+    with pytest.raises(Unavailable, match="set back"):
+        await cluster.create("a1", "would expire early", ttl_s=600)
+    jump(cluster, HOUR_S, *wiped)
+    await asyncio.sleep(_WAIT_S)
+    await cluster.create("a1", "lasts", ttl_s=600)

@@ -69,6 +69,7 @@ from scripts.exemptions import Exemptions
 from tests.simulation.atlas import Atlas, Spoken, covers, deletes, readable
 from tests.simulation.checker.checks import Bounds, Violation
 from tests.simulation.checker.generations import is_expiry
+from tests.simulation.checker.history import Kind
 from tests.simulation.erasure_marks import unmarked_drops
 from tests.simulation.machine import WALL_AHEAD_S
 from tests.simulation.ports import START_MS
@@ -732,7 +733,8 @@ class DiskWatch:
     def acknowledged(self, operation):
         """Check a write at the moment when its client learns that it succeeded."""
         stored, document_id = operation.stored, operation.document_id
-        self.acknowledged_ids.add(document_id)
+        if operation.kind is not Kind.READ:
+            self.acknowledged_ids.add(document_id)
         if stored is None:
             return
         assert document_id is not None

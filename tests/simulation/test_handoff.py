@@ -236,3 +236,12 @@ async def test_check_of_delivery_waits_for_a_write_that_is_still_in_flight(clust
     cluster.loop.call_later(0.05, cluster.loop.resume, "a2")
     await delivered(cluster)
     assert cluster.nodes["a2"].stored(created.document_id) is not None
+
+
+@simulated()
+async def test_check_of_delivery_does_not_take_a_read_for_an_acknowledged_write(cluster):
+    """A read at level one can return a document whose election is still being finished."""
+    created = await cluster.create("a1", "only read", write=3)
+    cluster.watch.acknowledged_ids.remove(created.document_id)
+    await cluster.read("a1", created.document_id)
+    assert not cluster.watch.acknowledged_ids

@@ -5,7 +5,7 @@ that started it, so the driver needs no thread and the run stays deterministic.
 """
 
 import asyncio
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 
 import pytest
@@ -86,6 +86,13 @@ async def run_on(machine, call):
     raise NoAnswer(f"{machine.name} did not answer")
 
 
+def _ignore_late_rejection(task):
+    """Discard the 400 that a node sends after the command has given up. Other errors are bugs."""
+    if not task.cancelled():
+        with suppress(ValueError):
+            task.result()
+
+
 class SimNodes:
     """The nodes of a simulated cluster, with the interface that a backup uses."""
 
@@ -113,6 +120,7 @@ class SimNodes:
         )
         await asyncio.sleep(self._chance.uniform(0.0, LATENCY_S))
         if not task.done():
+            task.add_done_callback(_ignore_late_rejection)
             self.errors_by_node[node] = "it does not answer"
             raise NodeFailed(self.errors_by_node[node])
         try:

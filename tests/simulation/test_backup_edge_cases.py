@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import fcntl
+import gc
 import os
 import stat
 from pathlib import Path
@@ -12,11 +13,13 @@ import pytest
 
 from cluster.backup import taking
 from cluster.backup.comparing import BackupComparison, compare_with_cluster
+from cluster.backup.nodes import NodeFailed
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError
 from kvnode.services.backup.reading import BackupReader
 from kvnode.services.repair.handoff import Handoff
 from kvnode.topology.ids import format_document_id
+from kvnode.views.backup import HintedWritesRequest
 from kvnode.views.nodes import Quota
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.commands import SimNodes
@@ -241,3 +244,13 @@ def test_backup_includes_a_hint_delivered_while_the_backup_runs(monkeypatch):
         assert {format_document_id(one.document_id) for one in made} <= found.keys()
 
     simulate(scenario, 1, settings_of(5))
+
+
+@simulated()
+async def test_request_that_a_paused_node_rejects_too_late_is_no_background_failure(cluster):
+    nodes = SimNodes(cluster)
+    cluster.pause("a3")
+    with pytest.raises(NodeFailed, match="does not answer"):
+        await nodes.query("a3", HintedWritesRequest(partition=1 << 20), None)
+    await cluster.calm()
+    gc.collect()

@@ -167,8 +167,10 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
     )
     lag_s = node.background_throttle.lag_s
     contradicted = background.removal_verifier.surviving_copy_count
-    corrupt, healed = background.scrub.corrupt_count, background.scrub.healed_count
-    damage: FindingCode = "damage" if healed >= corrupt else "damage-left"
+    healed, unrepaired = background.scrub.healed_count, background.scrub.unrepaired_count
+    # A write may have replaced a corrupt record before the scrub could.
+    corrupt = healed + unrepaired or min(background.scrub.corrupt_count, 1)
+    damage: FindingCode = "damage-left" if unrepaired else "damage"
     why = certificates.identity_provider_warning() if certificates else ""
     guard = node.state.clock_guard
     # A wrong clock is reported by the clock check, and not also as a jump.

@@ -5,6 +5,8 @@ from random import Random
 
 import msgspec
 
+from kvnode.admin.health import run_checks
+from kvnode.admin.reports import report_quarantine
 from kvnode.errors import AdminRequestRefused
 from kvnode.storage.keys import record_key
 from kvnode.topology.settings import (
@@ -17,8 +19,9 @@ from tests.simulation import sizes
 from tests.simulation.changes import strays
 from tests.simulation.cluster import settings_of
 from tests.simulation.conditions import Conditions
-from tests.simulation.convergence import fenced, hints, unlevel, unshipped, wrong_books
+from tests.simulation.convergence import fenced, hints, level, unlevel, unshipped, wrong_books
 from tests.simulation.run import simulated
+from tests.simulation.test_lifecycle import ending
 from tests.simulation.test_rebalancing import begin, changed
 
 INTERVAL_S = 2.0
@@ -79,6 +82,43 @@ async def test_corrupt_document_is_eventually_purged_after_it_is_deleted(cluster
         lambda: [machine.serving.background.purge.vetoes for machine in cluster.alive()],
     )
     await cluster.until_none(lambda: wrong_books(cluster), 5.0)
+
+
+@simulated(
+    msgspec.structs.replace(
+        ending(hints=NO_HINTS), antientropy=AntiEntropySettings(interval_s=INTERVAL_S)
+    )
+)
+async def test_corrupt_copy_of_a_document_that_was_purged_meanwhile_is_quarantined(cluster):
+    """No replica can repair the copy, so it would keep the trees different forever."""
+    document_id = (await cluster.create("a1", "deleted later", write=3)).document_id
+    sick = cluster.nodes["a3"]
+    sick.damage(document_id)
+    await cluster.lose("a3")
+    await cluster.delete("a1", document_id, write=2)
+    await cluster.until(
+        lambda: not any(node.stored(document_id) for node in cluster.alive()), 120.0, "no purge"
+    )
+    await cluster.restart("a3")
+    await level(cluster)
+    assert sick.serving.replica.quarantine.state_of(document_id) == "orphan"
+    assert report_quarantine(sick.serving).orphaned_copy_count == 1
+
+
+@simulated(comparing())
+async def test_corrupt_record_is_reported_as_repaired_although_earlier_passes_failed(cluster):
+    def damage_findings():
+        found = (finding for check in run_checks(sick.serving) for finding in check.findings)
+        return [finding.code for finding in found if finding.code.startswith("damage")]
+
+    document_id = (await cluster.create("a1", "text", write=3)).document_id
+    sick = cluster.nodes["a3"]
+    await cluster.lose("a1", "a2")
+    sick.damage(document_id)
+    await cluster.until(lambda: len(sick.events("record.damaged")) > 1, 60.0, "no second pass")
+    assert damage_findings() == ["damage-left"]
+    await cluster.restart("a1", "a2")
+    await cluster.until(lambda: damage_findings() == ["damage"], 60.0, damage_findings)
 
 
 @simulated(comparing(), seeds=2)

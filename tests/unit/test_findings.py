@@ -78,7 +78,7 @@ def node():
         ),
         background_throttle=Fake(lag_s=0.0),
         background=Fake(
-            scrub=Fake(corrupt_count=0, healed_count=0),
+            scrub=Fake(corrupt_count=0, healed_count=0, unrepaired_count=0),
             removal_verifier=Fake(surviving_copy_count=0),
             purge=Fake(vetoes={}),
             own_erasure_overdue_s=0.0,
@@ -132,11 +132,11 @@ def test_healthy_node_has_no_findings():
             {"count": 1},
         ),
         (
-            {"background.scrub": Fake(corrupt_count=2, healed_count=1)},
+            {"background.scrub": Fake(corrupt_count=2, healed_count=1, unrepaired_count=1)},
             *("damage-left", "critical", {"count": 2, "replaced": 1}),
         ),
         (
-            {"background.scrub": Fake(corrupt_count=2, healed_count=2)},
+            {"background.scrub": Fake(corrupt_count=2, healed_count=2, unrepaired_count=0)},
             *("damage", "warning", {"count": 2, "replaced": 2}),
         ),
         (

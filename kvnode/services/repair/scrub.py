@@ -9,7 +9,8 @@ Rules
 1. A pass reads all records, a few at a time, and then waits for the interval.
 2. A corrupt record is replaced by a valid copy from another replica, and never merged with it.
    Until a copy is found, the record stays on disk and is counted as corrupt. This node responds to
-   reads of it with "unknown".
+   reads of it with "unknown". No copy will ever be found if all other replicas lack the record and
+   may have purged its document. The record is then quarantined, as an intact copy would be.
 3. Each digest is recomputed from the records on disk. A record that the disk has lost is then
    missing from the digest, so anti-entropy fetches it again. A leaf is skipped while a write to it
    is in flight. Buckets are checked after the leaves, because a corrupt record and its replacement
@@ -30,11 +31,11 @@ from kvnode.model.codec import LASTING, lifetime_of, verify
 from kvnode.replica.hashtree import DIGEST_BYTES, LeafRange, digest_of, leaf_number_of
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, is_last_page
 from kvnode.services.context import ServiceBase, ServiceContext
-from kvnode.services.delivery import record_from_response
+from kvnode.services.delivery import record_from_response, response_confirms_record_absent
 from kvnode.services.integrity import is_record_corrupt, is_record_valid
 from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import MERKLE_LEAF_COUNT, TimeBucket
-from kvnode.topology.ids import DocumentId, format_document_id
+from kvnode.topology.ids import DocumentId, creation_time_ms, format_document_id, partition_of
 
 #: The most leaves read per call of ``run_once``.
 _LEAVES_PER_RUN: Final = 16_384
@@ -69,8 +70,14 @@ class Scrub(ServiceBase):
         self._unfinished_bucket_check: _BucketDigestCheck | None = None
         self.completed_pass_count = 0
         self.corrupt_count = 0
-        #: The number of corrupt records that were replaced by a valid copy.
+        #: The number of corrupt records that were replaced by a valid copy, or quarantined.
         self.healed_count = 0
+        self._unrepaired_in_this_pass = self._unrepaired_in_last_pass = 0
+
+    @property
+    def unrepaired_count(self) -> int:
+        """The corrupt records that are left. ``corrupt_count`` counts them again in each pass."""
+        return max(self._unrepaired_in_this_pass, self._unrepaired_in_last_pass)
 
     @property
     def progress(self) -> float:
@@ -105,6 +112,8 @@ class Scrub(ServiceBase):
     def _finish_pass(self) -> RunOutcome:
         self._next_leaf = 0
         self.completed_pass_count += 1
+        self._unrepaired_in_last_pass = self._unrepaired_in_this_pass
+        self._unrepaired_in_this_pass = 0
         return RunOutcome.IDLE
 
     async def _check_buckets(self) -> None:
@@ -212,10 +221,13 @@ class Scrub(ServiceBase):
         self.corrupt_count += 1
         document = format_document_id(document_id)
         state_version = self._staleness_counters(document_id)
-        for owner, pending in self._fetch_from_replicas(document_id).items():
+        responses = self._fetch_from_replicas(document_id)
+        absent_count = 0
+        for owner, pending in responses.items():
             response = await pending
             if self._staleness_counters(document_id) != state_version:
                 break
+            absent_count += response_confirms_record_absent(response)
             encoded = record_from_response(response)
             if encoded is None:
                 continue
@@ -229,3 +241,28 @@ class Scrub(ServiceBase):
             self._log.warning("record.healed", document=document, source=owner)
             return
         self._log.warning("record.damaged", document=document)
+        if 0 < absent_count == len(responses) and self._quarantine_if_maybe_purged(document_id):
+            await self._disk.wait_until_durable()
+            self.healed_count += 1
+            self._log.warning("orphan.quarantined", orphans=1)
+        else:
+            self._unrepaired_in_this_pass += 1
+
+    def _quarantine_if_maybe_purged(self, document_id: DocumentId) -> bool:
+        """Quarantine a corrupt record that no other replica has, and return whether it did."""
+        replica, partition = self._replica, partition_of(document_id, self._rings.partitions)
+        # The record's own timestamps cannot be trusted.
+        if replica.lifecycle.has_all_tombstones_since(partition, creation_time_ms(document_id)):
+            return False
+        records = replica.records
+        try:
+            # A write may have replaced the record while the replicas were queried.
+            stored = records.get_including_uncommitted(document_id)
+            if stored is None or not is_record_corrupt(document_id, stored):
+                return False
+            replica.quarantine.add_orphan(document_id, stored)
+        except CorruptRecord:
+            # The disk cannot read a block, so the next pass tries again.
+            return False
+        records.remove_corrupt(document_id, records.find_bucket_in_expiry_index(document_id))
+        return True

@@ -58,6 +58,7 @@ def may_have_successor(record: Record, latest_now_ms: int, *, reuses_deleted_key
     return tombstone is not None and (
         # A put that missed the delete may have found the document expired.
         tombstone.expiry_mark is not None
+        or NEVER_EXPIRES_MS != tombstone.expires_at_ms <= latest_now_ms
         or latest_now_ms >= min(tombstone.purge_at_ms, record.ends_at_ms)
     )
 

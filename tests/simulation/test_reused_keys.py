@@ -7,7 +7,7 @@ import pytest
 
 from docservice.consistency import DEFAULT_CONSISTENCY
 from docservice.keys import object_quorums, redis_quorums
-from kvnode.errors import StoreError, WriteTimeout
+from kvnode.errors import StoreError, Unavailable, WriteTimeout
 from kvnode.rpc.operations import Op
 from kvnode.topology.settings import HintSettings
 from tests.simulation.ablations import without_comparing
@@ -143,3 +143,22 @@ async def test_put_is_not_acknowledged_if_its_session_shows_that_it_is_obsolete(
     await cluster.put("b1", KEY, "next", quorums, session=session)
     found = await cluster.get("a1", KEY, quorums, session=session)
     assert found.stored_document.content == b"next"
+
+
+@pytest.mark.parametrize("generation", [0, 1])
+@simulated()
+async def test_tombstone_that_a_put_has_missed_does_not_end_a_take(cluster, generation):
+    """Deleted keys are not reused here, but the put finds the document expired."""
+    quorums = redis_quorums(cluster.settings)
+    for _ in range(generation):
+        await cluster.put("a1", KEY, "earlier", quorums, ttl_s=1)
+        await asyncio.sleep(6)
+    await cluster.put("a1", KEY, "first", quorums, ttl_s=20)
+    await caught_up(cluster)
+    cluster.cut_off("a1")
+    await cluster.delete("a1", id_of_key(KEY))
+    await asyncio.sleep(25)
+    await cluster.put("a2", KEY, "second", quorums)
+    with pytest.raises(Unavailable):
+        await cluster.take_key("a1", KEY)
+    await cluster.heal()

@@ -40,7 +40,7 @@ import msgspec
 
 from kvnode import native
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, VersionSeenByClient
-from kvnode.topology.ids import DOCUMENT_ID_BYTES
+from kvnode.topology.ids import DOCUMENT_ID_BYTES, is_derived_from_key
 
 #: The maximum number of documents that a session token lists.
 ENTRIES_MAX: Final = 32
@@ -211,6 +211,13 @@ def merge_entries(a: SessionEntry, b: SessionEntry) -> SessionEntry:
     )
 
 
+def _merge_entries_of_id(document_id: bytes, a: SessionEntry, b: SessionEntry) -> SessionEntry:
+    """Merge two entries. Only a key's id is reused, however late a wrong clock dated a document."""
+    if a.deleted != b.deleted and not is_derived_from_key(document_id):
+        return a if a.deleted else b
+    return merge_entries(a, b)
+
+
 class Session(msgspec.Struct, gc=False, eq=False):
     """The document states that a client has observed, for read-your-writes consistency.
 
@@ -236,7 +243,7 @@ class Session(msgspec.Struct, gc=False, eq=False):
         """Record whether a document is live or deleted, for the session token of the response."""
         has_entries = self.encoded_new_entries or self.encoded_client_entries
         if has_entries and (before := self.get_document_entry(document_id)) is not None:
-            entry = merge_entries(before, entry)
+            entry = _merge_entries_of_id(document_id, before, entry)
         row, rest = _pack_entry(document_id, entry), self.encoded_new_entries
         self.encoded_new_entries = (
             row + _without_entry(rest, document_id)[:_OLDER_ENTRIES_BYTES_MAX] if rest else row
@@ -249,7 +256,9 @@ class Session(msgspec.Struct, gc=False, eq=False):
             for at in range(0, len(rows), _ENTRY_STRUCT.size):
                 document_id, entry = rows[at : at + DOCUMENT_ID_BYTES], _unpack_entry(rows, at)
                 before = entries.get(document_id)
-                entries[document_id] = entry if before is None else merge_entries(before, entry)
+                if before is not None:
+                    entry = _merge_entries_of_id(document_id, before, entry)
+                entries[document_id] = entry
         newest = sorted(entries.items(), key=lambda item: (-item[1].observed_at_s, item[0]))
         self.encoded_client_entries = b"".join(_pack_entry(*item) for item in newest)
 

@@ -13,6 +13,7 @@ from kvnode.replica.replica import Replica
 from kvnode.topology.settings import HintSettings, RegionSettings
 from tests.simulation.catching_up import caught_up
 from tests.simulation.clients import SimSession, id_of_key
+from tests.simulation.clocks import NOTICED_S, jump
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.convergence import level
 from tests.simulation.histories import random_history
@@ -289,3 +290,18 @@ async def test_session_read_reaches_the_other_region_in_time_despite_a_hung_loca
     cluster.pause("b3")
     for via in ("b1", "b2"):
         await must_read(cluster, via, created, session)
+
+
+@simulated()
+async def test_session_keeps_the_delete_of_a_document_that_is_dated_after_its_purge(cluster):
+    session, ahead_s = SimSession(), 2 * cluster.settings.lifecycle.tombstone_retention_s
+    jump(cluster, ahead_s)
+    await asyncio.sleep(NOTICED_S)
+    created = await cluster.create("a1", "from the future", write=3, session=session)
+    jump(cluster, -ahead_s)
+    await asyncio.sleep(NOTICED_S)
+    cluster.cut_off("a3")
+    await cluster.delete("a1", created.document_id, write=2, session=session)
+    with pytest.raises(DocumentDeleted):
+        await cluster.read("a3", created.document_id, session=session)
+    await cluster.heal()

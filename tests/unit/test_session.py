@@ -33,7 +33,9 @@ RETENTION_MS = 100
 SKEW_MS = 30
 
 # A few ids with shared bytes, to provoke any possible mix-up of rows.
-ids = st.sampled_from([bytes(16), bytes([1] * 16), bytes([0] * 15 + [1]), bytes([1] + [0] * 15)])
+IDS = [bytes(16), bytes([1] * 16), bytes([0] * 15 + [1]), bytes([1] + [0] * 15)]
+ID_OF_KEY = bytes([0x80] * 16)
+ids = st.sampled_from([*IDS, ID_OF_KEY])
 times = st.integers(0, 50)
 creates = st.builds(
     lambda content, created, ttl: Create(
@@ -224,14 +226,21 @@ def test_session_entry_expires_with_the_documents_ttl(create):
     assert shown(create).id_reuse_cutoff_ms == min(purge_ms, create.expires_at_ms or purge_ms)
 
 
+def merged(document_id, *entries):
+    """Only a key can have a document after a deletion."""
+    deletions = [entry for entry in entries if entry.deleted]
+    is_final = document_id != ID_OF_KEY and len(deletions) == 1
+    return deletions[0] if is_final else merge_entries(*entries)
+
+
 @given(st.lists(st.tuples(ids, knowns)))
 def test_session_merges_all_observations_of_a_document(notes):
     session = session_of(notes)
     expected = {}
     for document_id, known in notes:
         before = expected.get(document_id)
-        expected[document_id] = known if before is None else merge_entries(before, known)
-    for document_id in (bytes(16), bytes([1] * 16), bytes([0] * 15 + [1]), bytes([2] * 16)):
+        expected[document_id] = known if before is None else merged(document_id, before, known)
+    for document_id in (*IDS, ID_OF_KEY, bytes([2] * 16)):
         assert session.get_document_entry(document_id) == expected.get(document_id)
 
 
@@ -253,7 +262,7 @@ def test_reading_two_tokens_merges_their_sessions(one, other):
     for document_id, _ in one + other:
         known = [session.get_document_entry(document_id) for session in apart]
         there = [each for each in known if each is not None]
-        joined = there[0] if len(there) == 1 else merge_entries(there[0], there[1])
+        joined = there[0] if len(there) == 1 else merged(document_id, *there)
         assert both.get_document_entry(document_id) == joined
 
 

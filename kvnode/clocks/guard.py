@@ -175,6 +175,11 @@ class ClockGuard:
         return not self._is_jump_size_known and is_jump_possible
 
     @property
+    def may_have_jumped_ahead(self) -> bool:
+        """Whether the clock is ahead by an unconfirmed jump, and some running node saw a jump."""
+        return self.jump_ms > 0 and (self.has_jumped_while_running or self._has_heard_of_jump)
+
+    @property
     def _has_only_heard_of_jump(self) -> bool:
         return self._has_heard_of_jump and not self._has_seen_jump
 

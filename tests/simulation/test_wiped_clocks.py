@@ -6,7 +6,7 @@ import pytest
 
 from kvnode.clocks.guard import PEER_JUMP_REPORT_TIMEOUT_MS
 from kvnode.errors import Unavailable
-from tests.simulation.clocks import HOUR_S, jump
+from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
 from tests.simulation.test_clocks import guard_of
 from tests.simulation.test_receipts import complete, create, start, with_erasers
 
@@ -87,3 +87,20 @@ async def test_wiped_majority_rejects_ttls_while_the_other_clocks_disagree(clust
     jump(cluster, HOUR_S, *wiped)
     await asyncio.sleep(_WAIT_S)
     await cluster.create("a1", "lasts", ttl_s=600)
+
+
+@with_erasers()
+async def test_restarted_node_issues_no_order_after_hearing_of_a_jump_of_unknown_size(cluster):
+    """a2 has seen the jump, but reports no size while it takes its own clock for wrong."""
+    await asyncio.sleep(_WAIT_S)
+    await cluster.lose("a1", "a3")
+    jump(cluster, HOUR_S)
+    await asyncio.sleep(NOTICED_S)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(guard_of(cluster, "a2"), "jump_size_to_report_ms", lambda: None)
+        await cluster.restart("a1", "a3")
+        erasure = start(cluster, "tenant", "a1")
+        await asyncio.sleep(3)
+        assert not cluster.erasers.receipts.orders, "the cutoff is an hour ahead"
+    jump(cluster, -HOUR_S)
+    await complete(cluster, erasure)

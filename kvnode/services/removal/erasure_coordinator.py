@@ -275,7 +275,7 @@ class ErasureCoordinator(ServiceBase):
         """Build the order for what a search looked for (rule 2). Raises Unavailable (rule 4)."""
         request, guard = search.request, self._node_state.clock_guard
         now_ms, results = guard.latest_possible_now_ms(), search.responses
-        if guard.has_jumped_while_running and guard.jump_ms > 0:
+        if guard.may_have_jumped_ahead:
             raise Unavailable(
                 f"the erasure was not started, because the clocks have jumped ahead by "
                 f"{guard.jump_ms / 1000:,.0f} s: correct the clocks, or run "

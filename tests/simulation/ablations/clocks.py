@@ -170,7 +170,7 @@ def future_watermarks_kept(patch):
 )
 def orders_dated_by_a_jumped_clock(self, original, search, **options):
     """After the clocks are corrected, a cutoff in the future blocks the subject's creates."""
-    with mock.patch.object(self._node_state.clock_guard, "has_jumped_while_running", new=False):
+    with mock.patch.object(ClockGuard, "may_have_jumped_ahead", new=False):
         return original(self, search, **options)
 
 

@@ -510,6 +510,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "lease": (
                     "restore its connections to the other replicas: they have not renewed its lease"
                 ),
+                "sweep": "wait: it is still removing documents that expired long ago",
                 "floor": (
                     "wait: it has yet to learn from its peers which deletions were already purged"
                 ),

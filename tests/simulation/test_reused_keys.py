@@ -9,6 +9,8 @@ from docservice.consistency import DEFAULT_CONSISTENCY
 from docservice.keys import object_quorums, redis_quorums
 from kvnode.errors import StoreError, Unavailable, WriteTimeout
 from kvnode.rpc.operations import Op
+from kvnode.services.removal.sweep import Sweep
+from kvnode.services.service import RunOutcome
 from kvnode.topology.settings import HintSettings
 from tests.simulation.ablations import without_comparing
 from tests.simulation.catching_up import caught_up
@@ -162,3 +164,33 @@ async def test_tombstone_that_a_put_has_missed_does_not_end_a_take(cluster, gene
     with pytest.raises(Unavailable):
         await cluster.take_key("a1", KEY)
     await cluster.heal()
+
+
+@simulated(ending(hints=HintSettings(total_bytes_max=0), partitions=1), conditions=REUSING)
+async def test_purge_waits_for_the_tombstones_of_expired_generations(cluster):
+    """The sweep is behind, as after a long downtime, and a3 still has the key's first document."""
+
+    async def idle(_):
+        return RunOutcome.IDLE
+
+    key = Key(cluster, KEY)
+    await key.set("a1", "first")
+    await cluster.until(lambda: cluster.nodes["a3"].stored(key.id) is not None, 5.0, "not on a3")
+    key.lose("a1", [Op.MERGE, Op.PREPARE, Op.ACCEPT, Op.CONSUME, Op.CONSUME_ALL], "a3")
+    with pytest.MonkeyPatch.context() as patch:
+        without_comparing(patch)
+        assert await key.take("a1") == "first"
+        assert await key.set("a1", "second", ttl_s=1) == "created"
+        with pytest.MonkeyPatch.context() as lagging:
+            lagging.setattr(Sweep, "run_once", idle)
+            await asyncio.sleep(10)
+            other = await cluster.create("a2", "starts a purge", write=3)
+            await cluster.delete("a2", other.document_id, write=3)
+            await asyncio.sleep(2 * RETENTION_S)
+        await asyncio.sleep(5)
+        assert cluster.nodes["a3"].stored(key.id).create.content == b"first"
+        # Read repair would offer the old document to the others, which then query a3.
+        with suppress(Unavailable):
+            await key.get("a3")
+        await asyncio.sleep(5)
+        assert await key.get("a3") is None

@@ -18,11 +18,11 @@ Rules for voting
 1. A purge is due when a bucket's retention has ended, with a margin for clock skew. An unconfirmed
    clock jump does not count as elapsed time (``kvnode.clocks.guard``).
 2. A replica promises a purge only if it has a lease, is not fenced, and has exactly the same
-   records in those buckets on its disk as the proposer. Any node, replica or not, vetoes while it
-   holds a hint for the partition. A node also vetoes while its outbox (the queue of writes for
-   other regions) has a write that may predate one of the tombstones. Delivering such a hint or
-   write after the purge could resurrect a document. A missing response counts as a veto, because
-   that node may hold a hint or lack a tombstone.
+   records in those buckets on its disk as the proposer. Its sweep must not be able to add any. Any
+   node, replica or not, vetoes while it holds a hint for the partition. A node also vetoes while
+   its outbox (the queue of writes for other regions) has a write that may predate one of the
+   tombstones. Delivering such a hint or write after the purge could resurrect a document. A missing
+   response counts as a veto, because that node may hold a hint or lack a tombstone.
 3. The purge is announced only after all nodes have promised it. The records are then removed
    (``kvnode.services.removal.sweep``).
 
@@ -58,7 +58,7 @@ from operator import xor
 
 import msgspec
 
-from kvnode.model.codec import DELETED
+from kvnode.model.codec import DELETED, EXPIRING
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_partition
 from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
@@ -139,6 +139,8 @@ class PurgeVoter:
             return "fenced"
         if state.purged_up_to_bucket != proposal.already_purged_up_to_bucket:
             return "floor"
+        if self._may_gain_tombstones(proposal):
+            return "sweep"
         if proposal.tombstones_digest != self._tombstones_digest(
             partition, state.purged_up_to_bucket, proposal.purge_up_to_bucket
         ):
@@ -184,6 +186,18 @@ class PurgeVoter:
         self._replica.states.set_purge_state(
             proposal.partition,
             state.with_purged_up_to(proposal.purge_up_to_bucket, proposal.newest_tombstone_time_ms),
+        )
+
+    def _may_gain_tombstones(self, proposal: PurgeProposal) -> bool:
+        """Return whether the sweep may still add a tombstone to the proposed buckets.
+
+        A key's later generation becomes a tombstone when the sweep finds it expired. After a long
+        downtime, that tombstone would be purged although no replica has compared it.
+        """
+        lifecycle = self._lifecycle
+        oldest = self._replica.records.forest.oldest_bucket_number(EXPIRING, proposal.partition)
+        return oldest is not None and (
+            oldest + lifecycle.retention_ms // lifecycle.bucket_ms < proposal.purge_up_to_bucket
         )
 
     def _tombstones_digest(self, partition: int, after: int, bucket: int) -> int:

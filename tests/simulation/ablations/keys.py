@@ -27,6 +27,7 @@ from kvnode.replica.probation import Probation
 from kvnode.replica.replica import Replica
 from kvnode.replica.votes import KeyVotes, Promises
 from kvnode.rpc import failures
+from kvnode.services.removal.purge import PurgeVoter
 from kvnode.services.repair.vote_copier import VoteCopier
 from kvnode.services.service import RunOutcome
 from kvnode.services.vote_settler import VoteSettler
@@ -432,3 +433,13 @@ def repeat_of_a_forwarded_create_may_be_rejected(error):
 )
 def repeat_of_a_forwarded_create_is_a_replay(_, stored):
     return stored
+
+
+@instead(
+    PurgeVoter,
+    "_may_gain_tombstones",
+    "'first' is None",
+    partial(test_reused_keys.test_purge_waits_for_the_tombstones_of_expired_generations, 0),
+)
+def purges_overtake_the_sweep(*_):
+    return False

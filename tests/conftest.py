@@ -13,6 +13,7 @@ from hypothesis import settings
 
 from scripts.stage.processes import kill_all_under
 from tests.suites import is_slow
+from tests.support.tools import require
 
 # As in a shell with the environment activated: commands are printed as ``stele``, not by its path.
 os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
@@ -91,6 +92,11 @@ def pytest_collection_modifyitems(items):
             uses = {*item.fixturenames, item.path.parent.name}
             line = "two" if uses & {"two", "edge"} else "shared" if "shared" in uses else "own"
             item.add_marker(pytest.mark.xdist_group(f"real processes: {line}"))
+
+
+def pytest_runtest_setup(item):
+    for marker in item.iter_markers("needs"):
+        require(*marker.args)
 
 
 def pytest_collection_finish():

@@ -16,7 +16,10 @@ jobs:
   check:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    # .ci/run installs Debian packages as root. Without them some tests would be skipped.
+    env:
+      # A test whose program is missing fails, instead of being skipped.
+      STELE_REQUIRE_TOOLS: "1"
+    # .ci/run installs Debian packages as root.
     container:
       image: python:3.11-bookworm
       # An init process reaps the nodes that the tests kill.
@@ -29,5 +32,12 @@ jobs:
           persist-credentials: false
       # The checkout belongs to another user than the container's.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: azure/setup-helm@v4
+      # Debian 12's Node is too old for the JavaScript client.
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
+      # .ci/tools gets Helm, the S3 servers and the other Python versions from conda-forge.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - run: .ci/run

@@ -22,6 +22,8 @@ jobs:
           - consistency EXPLORE=1
     runs-on: ubuntu-24.04
     timeout-minutes: 180
+    env:
+      STELE_REQUIRE_TOOLS: "1"
     # ci.yml explains the container and the first steps.
     container:
       image: python:3.11-bookworm
@@ -32,7 +34,12 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: azure/setup-helm@v4
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - shell: bash
         run: |
           . .ci/tools

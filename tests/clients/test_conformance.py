@@ -1,7 +1,6 @@
 """The Python and the JavaScript client behave alike, also with misbehaving servers and proxies."""
 
 import json
-import shutil
 import socket
 import time
 from base64 import b64encode
@@ -34,7 +33,7 @@ from tests.support.trusted import contexts
 
 #: One worker runs these tests, so that Node and the server start once.
 pytestmark = pytest.mark.xdist_group("client conformance")
-needs_node = pytest.mark.skipif(shutil.which("node") is None, reason="no Node on this machine")
+needs_node = pytest.mark.needs("node")
 
 ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 CALLS = {

@@ -7,15 +7,15 @@ from itertools import count, cycle
 import pytest
 import stele
 
-from cluster.local.balancer import find_envoy
 from cluster.local.credentials import authority_file
-from scripts.browser import chromium, find_chromium, open_page
+from scripts.browser import chromium, open_page
 from scripts.stage.cluster import REUSE_CONFIG, wait_until
 from tests.cluster.conftest import QUICK, Cluster
 from tests.examples.test_accounts import *  # noqa: F403 (these tests run here too)
 from tests.examples.test_accounts import Accounts
+from tests.support.tools import require
 
-pytestmark = [pytest.mark.cluster, pytest.mark.skipif(find_envoy() is None, reason="no Envoy")]
+pytestmark = [pytest.mark.cluster, pytest.mark.needs("envoy")]
 
 _VICTIMS = cycle(("a1", "a2", "a3"))
 #: The request of a test during which a node is killed.
@@ -111,8 +111,7 @@ def test_put_command_reuses_a_key_only_if_asked(secure):
 
 @pytest.fixture
 def browser():
-    if find_chromium() is None:
-        pytest.skip("no Chromium on this machine")
+    require("chromium")
     with chromium() as started, started.new_context(ignore_https_errors=True) as context:
         yield context
 

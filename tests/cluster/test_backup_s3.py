@@ -5,7 +5,6 @@ The servers are Garage and MinIO, which must be on the PATH (conda-forge has bot
 
 import json
 import os
-import shutil
 import socket
 import subprocess
 import time
@@ -18,6 +17,7 @@ import pytest
 from cluster.backup.locations import storage_at
 from cluster.backup.storage import BackupLocked, RetainedCopies
 from scripts.stage.search import search, traces_of
+from tests.support.tools import require
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -50,8 +50,7 @@ def point_boto3_at(monkeypatch, port):
 def minio(tmp_path, monkeypatch):
     """A client of MinIO on loopback. Unlike Garage, MinIO has versioning and Object Lock."""
     boto3 = pytest.importorskip("boto3")
-    if shutil.which("minio") is None:
-        pytest.skip("minio is not installed")
+    require("minio")
     (port,) = free_ports(1)
     point_boto3_at(monkeypatch, port)
     settings = {"ROOT_USER": KEY, "ROOT_PASSWORD": SECRET, "UPDATE": "off", "BROWSER": "off"}
@@ -74,8 +73,7 @@ def minio(tmp_path, monkeypatch):
 def bucket(tmp_path, monkeypatch):
     """A client of Garage on loopback. The environment points ``stele`` at it."""
     boto3 = pytest.importorskip("boto3")
-    if shutil.which("garage") is None:
-        pytest.skip("garage is not installed")
+    require("garage")
     rpc, api = free_ports(2)
     config = tmp_path / "garage.toml"
     config.write_text(

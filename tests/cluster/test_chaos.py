@@ -11,7 +11,6 @@ from scripts.hosts.__main__ import main as break_hosts
 from scripts.hosts.network import missing
 from scripts.scenarios.catalogue import SCENARIOS
 from scripts.scenarios.stage import Stage
-from scripts.stage import balancers
 from scripts.stage.faults import Fault, Kind
 
 pytestmark = pytest.mark.cluster
@@ -53,9 +52,8 @@ def test_chaos_run_loses_and_resurrects_no_document(tmp_path, monkeypatch, capfd
 
 
 @long
+@pytest.mark.needs("envoy")
 def test_keys_are_set_and_taken_again_and_again_under_faults(capfd):
-    if reason := balancers.missing(balancers.ENVOY):
-        pytest.skip(reason)
     reuse_keys(keys=8, rounds=20, seed=0)
     assert "values taken twice: 0" in capfd.readouterr().out
 

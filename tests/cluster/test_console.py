@@ -5,16 +5,12 @@ import re
 import time
 
 import pytest
-
-from scripts.browser import chromium, find_chromium, open_page
-from scripts.stage.cluster import call, wait_until
-
-if find_chromium() is None:
-    pytest.skip("no Chromium here: `apt-get install chromium` brings it", allow_module_level=True)
-
 from playwright.sync_api import Route, expect
 
-pytestmark = pytest.mark.cluster
+from scripts.browser import chromium, open_page
+from scripts.stage.cluster import call, wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.needs("chromium")]
 
 #: Generous, for a browser on a busy machine. ``tests/simulation/test_fault_visibility.py`` checks
 #: how soon a fault is shown.

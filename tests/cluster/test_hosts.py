@@ -29,7 +29,7 @@ from kvnode.security.authority import CertificateAuthority
 from kvnode.security.tokens import Grant, Scope, TokenSigner
 from kvnode.views import routes
 from kvnode.views.doctor import ClusterHealth, assess_cluster_health
-from scripts.browser import chromium, find_chromium, open_page
+from scripts.browser import chromium, open_page
 from scripts.stage.cluster import claim_ports, complete_lines, wait_until
 from tests.cluster.conftest import QUICK
 from tests.cluster.conftest import typed as type_stele
@@ -251,7 +251,7 @@ def test_certificate_renewal_keeps_connections_open(hosts):
     hosts.wait_ready()
 
 
-@pytest.mark.skipif(find_chromium() is None, reason="no Chromium here")
+@pytest.mark.needs("chromium")
 def test_operator_can_sign_in_to_and_out_of_the_console(hosts):
     """This uses a phone's screen.
 

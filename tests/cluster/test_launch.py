@@ -256,7 +256,7 @@ def test_second_stele_up_prints_the_urls_and_does_not_call_a_drained_node_ready(
     assert (printed.returncode, "a1 is running, but is not ready" in printed.stdout) == (1, True)
 
 
-@pytest.mark.skipif(balancer.find_envoy() is None, reason="no Envoy here")
+@pytest.mark.needs("envoy")
 def test_nodes_keep_running_if_only_the_load_balancer_fails(make_cluster, monkeypatch):
     cluster = make_cluster(nodes=1, config=QUICK, edge=True)
     with monkeypatch.context() as patch:

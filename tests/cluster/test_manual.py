@@ -12,13 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from cluster.local.balancer import find_envoy
 from tests.cluster.conftest import QUICK
 from tests.support.pages import README, examples_of, matches_output
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.skipif(find_envoy() is None, reason="needs Envoy"),
+    pytest.mark.needs("envoy"),
 ]
 
 #: The examples do not retry, so a busy machine must not make a request time out.

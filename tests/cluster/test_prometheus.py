@@ -21,10 +21,7 @@ from tests.prometheus.deployed import (
     recorded,
 )
 
-if shutil.which("prometheus") is None:
-    pytest.skip("no Prometheus here: `apt-get install prometheus`", allow_module_level=True)
-
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.needs("prometheus")]
 
 #: The only complaint of promtool. Alerts use the name of this gauge, so it stays.
 KEPT: Final = 'stele_orphans_total non-counter metrics should not have "_total" suffix'

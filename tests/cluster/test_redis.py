@@ -1,7 +1,6 @@
 """The Redis port of real nodes: races across nodes, with all of them up and with one killed."""
 
 import asyncio
-import shutil
 from contextlib import AsyncExitStack, closing
 from secrets import token_hex
 
@@ -101,7 +100,7 @@ class SecureWithRedis(SecureStele):
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not shutil.which("redis-cli"), reason="needs redis-cli")
+@pytest.mark.needs("redis-cli")
 def test_redis_port_of_a_secure_cluster_requires_tls_and_a_token(tmp_path):
     with closing(SecureWithRedis(tmp_path / "cluster")) as cluster:
         cluster.up()

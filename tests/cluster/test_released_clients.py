@@ -11,7 +11,7 @@ from scripts.corebuild.options import ROOT
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.skipif(shutil.which("node") is None, reason="no Node on this machine"),
+    pytest.mark.needs("node"),
 ]
 RELEASES = {"0.2": "823ab657", "0.3": "398e5d28"}
 

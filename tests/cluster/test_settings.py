@@ -84,7 +84,7 @@ def test_redis_port_opens_when_it_is_free_and_closes_again(make_cluster, monkeyp
         socket.create_connection(address, 30)
 
 
-@pytest.mark.skipif(balancer.find_envoy() is None, reason="needs Envoy")
+@pytest.mark.needs("envoy")
 def test_load_balancer_stops_repeating_puts_before_keys_can_be_reused(make_cluster, monkeypatch):
     cluster = make_cluster(nodes=1, config=QUICK, edge=True)
     cluster.up()

@@ -7,13 +7,12 @@ import sys
 import pytest
 
 from cluster.local.balancer import find_envoy
-from scripts.stage.balancers import ENVOY, missing
 from scripts.stage.cluster import call, wait_until
 from tests.cluster.conftest import QUICK, Cluster
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.skipif(bool(missing(ENVOY)), reason=missing(ENVOY) or "there is one"),
+    pytest.mark.needs("envoy"),
 ]
 
 

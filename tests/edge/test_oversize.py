@@ -6,12 +6,11 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from scripts.stage.balancers import ENVOY, missing
 from tests.cluster.conftest import QUICK, Cluster
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.skipif(bool(missing(ENVOY)), reason=missing(ENVOY) or "there is one"),
+    pytest.mark.needs("envoy"),
 ]
 
 

@@ -19,6 +19,7 @@ from scripts.stage.balancers import ENVOY, Balancer, running_balancer
 from scripts.stage.balancers import running as running_program
 from scripts.stage.cluster import call, wait_until
 from tests.edge.fakes import fake_cluster
+from tests.support.tools import skip_or_fail
 
 pytestmark = pytest.mark.cluster
 
@@ -133,7 +134,7 @@ def test_client_gets_an_error_on_a_reused_connection_too(balancer, node, sent):
 def test_http2_client_is_not_told_that_a_sent_request_was_refused(balancer, node, path):
     """After REFUSED_STREAM, a client may repeat any request (RFC 9113, section 8.7)."""
     if not shutil.which("curl") or b"HTTP2" not in subprocess.check_output(["curl", "-V"]):
-        pytest.skip("curl with HTTP/2 is not installed")
+        skip_or_fail("curl with HTTP/2 is not installed")
     node.behaviour = "breaks"
     command = ["curl", "-s", "--noproxy", "*", "--http2-prior-knowledge", "-d", "{}"]
     done = subprocess.run(

@@ -21,7 +21,7 @@ from docservice.http.replies import (
 from kvnode import errors
 from kvnode.errors import StoreError
 from kvnode.state.registry import ClusterRegistry
-from scripts.browser import chromium, find_chromium, open_page
+from scripts.browser import chromium, open_page
 from tests.support.http import bearer, one_loop, serving
 
 OPENAPI = json.loads(openapi_json(secure=True))
@@ -130,7 +130,7 @@ OUT_OF_VIEW = """() => [...document.querySelectorAll("body *")]
 
 @pytest.mark.slow
 @one_loop
-@pytest.mark.skipif(find_chromium() is None, reason="no Chromium on this machine")
+@pytest.mark.needs("chromium")
 async def test_docs_pages_work_on_mobile_and_hide_the_token():
     """Nothing overflows a phone's screen, and each response is scrolled into view.
 

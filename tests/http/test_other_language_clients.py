@@ -17,7 +17,7 @@ import pytest
 
 from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import HttpSettings
-from scripts.browser import chromium, find_chromium, open_page
+from scripts.browser import chromium, open_page
 from tests.support.http import bearer, one_loop, serving
 
 pytestmark = one_loop
@@ -42,7 +42,7 @@ export async function use(url, token, deadlineMs) {
 USED = [True, True, "é\n", 201, 200, "deleted", "give { id } or { key }"]
 
 
-@pytest.mark.skipif(find_chromium() is None, reason="no Chromium on this machine")
+@pytest.mark.needs("chromium")
 async def test_browser_client_works_cross_origin_with_a_token():
     """The browser sends a preflight, and exposes responses only to the configured origins."""
     files = {"/": "<!doctype html><title>App</title>", "/use.mjs": USE}

@@ -11,6 +11,7 @@ import pytest
 
 from scripts.package import pythons
 from tests.native.building import compile_command, needs_core
+from tests.support.tools import skip_or_fail
 
 CHECK = """
 import os, sys, probe
@@ -45,7 +46,7 @@ def installed(version):
 def test_extension_built_with_new_python_headers_runs_on_the_oldest_python(version, tmp_path):
     """3.12's headers return None without a reference, and 3.13's break "#" formats."""
     if installed(version) is None:
-        pytest.skip(f"Python {version} is not installed with its headers")
+        skip_or_fail(f"Python {version} is not installed with its headers")
     _, include = installed(version)
     source = Path(__file__).with_name("headers_probe.cc")
     command = compile_command("-shared", "-isystem", include)

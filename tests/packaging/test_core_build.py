@@ -185,7 +185,7 @@ def test_buffer_overflows_abort_the_process(compiler, source, tmp_path):
 
 
 @needs_core
-@pytest.mark.skipif(shutil.which("readelf") is None, reason="readelf is not installed")
+@pytest.mark.needs("readelf")
 def test_core_has_read_only_relocations_and_no_executable_stack(compiler, source, tmp_path):
     compiler.link(compiler.compile([source / "b.cc"]), tmp_path / MODULE)
     lines = subprocess.check_output(["readelf", "-Wld", tmp_path / MODULE], text=True).splitlines()

@@ -17,8 +17,8 @@ from scripts.corebuild.options import Options
 
 pytestmark = pytest.mark.long  # They download.
 
-needs_apt = pytest.mark.skipif(shutil.which("apt-get") is None, reason="apt-get is not installed")
-needs_gxx = pytest.mark.skipif(shutil.which("g++") is None, reason="g++ is not installed")
+needs_apt = pytest.mark.needs("apt-get")
+needs_gxx = pytest.mark.needs("g++")
 needs_pins = pytest.mark.skipif(
     conda.SUBDIRS.get(platform.machine()) not in json.loads(conda.PINS.read_text()),
     reason="no conda packages are pinned for this machine",

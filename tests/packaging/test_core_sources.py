@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 from dataclasses import replace
@@ -111,7 +110,7 @@ def fake_apt(monkeypatch, tmp_path):
     return Options(tmp_path / "cache", compiler=("true",))
 
 
-@pytest.mark.skipif(shutil.which("dpkg-deb") is None, reason="dpkg-deb is not installed")
+@pytest.mark.needs("dpkg-deb")
 def test_apt_packages_are_unpacked_even_without_system_package_lists(fake_apt, tmp_path):
     files = {
         "DEBIAN/control": "Package: db\nVersion: 1\nArchitecture: all\n",

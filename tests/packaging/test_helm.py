@@ -14,7 +14,7 @@ from tests.prometheus.deployed import alerts
 # Both are development dependencies, which `make test` does not install.
 kubernetes_validate = pytest.importorskip("kubernetes_validate")
 yaml = pytest.importorskip("yaml")
-pytestmark = pytest.mark.skipif(shutil.which("helm") is None, reason="helm is not installed")
+pytestmark = pytest.mark.needs("helm")
 
 CHART = ROOT / "deploy" / "helm"
 #: Every value of chart 0.1.0 that has an effect.

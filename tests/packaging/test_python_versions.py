@@ -15,6 +15,7 @@ from kvnode.native import NO_CORE_WARNING
 from scripts.package import copy_tree, pythons, run
 from tests.packaging.test_installed import QUICK, InstalledCluster
 from tests.support.pages import example_of_readme
+from tests.support.tools import skip_or_fail
 
 #: These tests download each Python, and Stele's dependencies for it.
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -29,7 +30,7 @@ def find(version, to):
     create = ("create", "--yes", "--quiet", "--prefix", str(to), "--channel", "conda-forge")
     if shutil.which("micromamba") and _succeeds("micromamba", *create, f"python={version}"):
         return to / "bin" / "python"
-    pytest.skip(f"there is no Python {version} here, and no micromamba that could bring it")
+    return skip_or_fail(f"neither Python {version} nor micromamba is installed")
 
 
 def _succeeds(*command):

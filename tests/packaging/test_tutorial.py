@@ -5,14 +5,13 @@ import subprocess
 
 import pytest
 
-from cluster.local.balancer import find_envoy
 from scripts.package import build_wheels, copy_tree
 from tests.support.tutorial import ISOLATED, follow_tutorial
 
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.long,
-    pytest.mark.skipif(find_envoy() is None, reason="needs Envoy"),
+    pytest.mark.needs("envoy"),
 ]
 
 

@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 import subprocess
 from unittest.mock import Mock
 
@@ -172,8 +171,7 @@ SteleControllerStuck 1h 6h 7h warning
     stele_controller_failing 0x9
 """  # noqa: E501 (a series is one line)
 
-if shutil.which("promtool") is None:
-    pytest.skip("no Prometheus here: `apt-get install prometheus`", allow_module_level=True)
+pytestmark = pytest.mark.needs("promtool")
 
 
 def promtool(*arguments):

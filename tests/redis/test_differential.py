@@ -5,7 +5,6 @@ docs/reference/redis.md lists the deliberate differences, which the sequences av
 
 import asyncio
 import re
-import shutil
 import subprocess
 from itertools import count
 
@@ -17,9 +16,10 @@ from hypothesis import strategies as st
 from docservice.redis.arguments import to_idempotency_key
 from scripts.stage.cluster import wait_until
 from tests.redis.support import RedisWire, serving
+from tests.support.tools import require
 
-SERVER = shutil.which("valkey-server") or shutil.which("redis-server")
-pytestmark = pytest.mark.skipif(SERVER is None, reason="needs valkey-server or redis-server")
+SERVERS = ("valkey-server", "redis-server")
+pytestmark = pytest.mark.needs(*SERVERS)
 
 KEYS = st.sampled_from(
     [b"a", b"b", b"c", b"", b"\xff\r\n", "é".encode(), b"k" * 256, to_idempotency_key(b"").encode()]
@@ -83,7 +83,7 @@ def reference(tmp_path_factory):
     """The path of the real server's socket."""
     directory = tmp_path_factory.mktemp("redis")
     path = directory / "s"
-    arguments = [SERVER, "--port", "0", "--unixsocket", path, "--save", ""]
+    arguments = [require(*SERVERS), "--port", "0", "--unixsocket", path, "--save", ""]
     with subprocess.Popen(arguments, cwd=directory, stdout=subprocess.DEVNULL) as process:
         try:
             wait_until(path.exists)

@@ -6,7 +6,6 @@ with Prometheus' own evaluation, where that is installed.
 """
 
 import asyncio
-import shutil
 import subprocess
 from collections.abc import Callable
 from functools import partial
@@ -40,9 +39,7 @@ from tests.simulation.cluster import SimCluster, settings_of
 from tests.simulation.run import simulate
 
 pytestmark = pytest.mark.xdist_group("stories")
-needs_promtool = pytest.mark.skipif(
-    shutil.which("promtool") is None, reason="no Prometheus here: `apt-get install prometheus`"
-)
+needs_promtool = pytest.mark.needs("promtool")
 
 WITHIN_S = 5.0
 #: The last second is for the reader: a scrape with its rules, or a command that asks all nodes.

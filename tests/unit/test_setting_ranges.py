@@ -17,6 +17,7 @@ from kvnode.topology.ranges import RANGES_BY_KEY, with_http_limits
 from kvnode.topology.settings import COPIES_KEY, COPIES_MAX, NODES_MAX, EdgeSettings
 from kvnode.views.settings import settings_findings
 from scripts.stage import balancers
+from tests.support.tools import require
 from tests.unit.test_commands import stele
 from tests.unit.test_edge import planned
 
@@ -80,8 +81,7 @@ def test_doctor_warns_exactly_outside_the_working_range():
 @pytest.mark.parametrize("name", ["envoy", "haproxy"])
 @pytest.mark.parametrize("end", ["low", "high", "below", "above", "fraction"])
 def test_load_balancer_accepts_the_limits_and_values_stored_beyond_them(name, end, tmp_path):
-    if reason := balancers.missing(name):
-        pytest.skip(reason)
+    require(name)
     keys = LOAD_BALANCER_KEYS & RANGES_BY_KEY.keys()
     timeouts = [key for key in keys if key.endswith("timeout_s")]
     values = {

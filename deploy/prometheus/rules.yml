@@ -117,10 +117,14 @@ groups:
           do: "Check `stele status`. If the node is down, its last log line has the reason; run `stele start {{ $labels.node }}`. If it hangs, run `stele restart {{ $labels.node }}`."
       - alert: SteleNodeRestarting
         # A node that keeps crashing is never down for long enough to trigger SteleNodeDown.
-        expr: changes(stele:expected_nodes:up[15m]) > 6
+        # Scrapes can miss every outage, but not the new start time. Nodes of releases up to 0.4
+        # do not export their start time.
+        expr: |
+          changes(process_start_time_seconds{job="stele"}[15m]) > 3 and stele:expected_nodes:up
+          or changes(stele:expected_nodes:up[15m]) > 6
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} has been down more than three times in 15 minutes"
+          summary: "{{ $labels.node }} has restarted or been down more than three times in 15 minutes"
           do: "`stele logs {{ $labels.node }}` shows why it exits. If the log has no reason, check whether the host runs out of memory."
       - alert: SteleNodeDoubted
         # A node that is down explains the suspicion, and has its own alert.

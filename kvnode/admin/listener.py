@@ -34,7 +34,7 @@ import msgspec
 from aiohttp import hdrs, web
 from aiohttp.typedefs import Handler
 from prometheus_client import CollectorRegistry
-from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
+from prometheus_client.exposition import generate_latest
 
 from kvnode.admin.events import EventRingBuffer, LogEventsEndpoint
 from kvnode.admin.health import (
@@ -44,6 +44,7 @@ from kvnode.admin.health import (
     can_serve_degraded,
     failed_check_messages,
 )
+from kvnode.admin.metrics.negotiation import metrics_content_type
 from kvnode.admin.operators import (
     SESSION_COOKIE_NAME,
     SIGN_IN_PATH,
@@ -348,9 +349,12 @@ class AdminListener:
             {"compiled": not NO_CORE_WARNING, "without_core": NO_CORE_WARNING}
         )
 
-    async def _serve_metrics(self, _: web.Request) -> web.Response:
-        body = generate_latest(self._config.metrics_registry)
-        return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
+    async def _serve_metrics(self, request: web.Request) -> web.Response:
+        content_type = metrics_content_type(",".join(request.headers.getall(hdrs.ACCEPT, ())))
+        return web.Response(
+            body=generate_latest(self._config.metrics_registry),
+            headers={hdrs.CONTENT_TYPE: content_type, hdrs.VARY: hdrs.ACCEPT},
+        )
 
     async def _serve_route(self, route: Route, request: web.Request) -> web.StreamResponse:
         arguments: list[object] = [

@@ -22,6 +22,8 @@ PROMISED = """
     stele_under_replicated_partitions stele_fenced_partitions stele_clock_skew_seconds
     stele_probation_partitions stele_catching_up_partitions
     stele_event_readers_dropped_total stele_trace_spans_total stele_trace_spans_held
+    process_start_time_seconds process_cpu_seconds_total process_resident_memory_bytes
+    process_open_fds process_max_fds
 """
 
 
@@ -58,3 +60,10 @@ def test_node_exports_documented_metrics_that_track_activity(two):
 
     cluster.kill("a1")
     wait_until(lambda: metrics(cluster, "a3")["stele_under_replicated_partitions"] == 256)
+
+
+def test_metrics_have_the_version_that_the_scraper_accepts(single):
+    for version in ("0.0.4", "1.0.0"):
+        accept = {"Accept": f"text/plain;version={version}"}
+        response = call("GET", f"{single.ops_url('a1')}/metrics", headers=accept)
+        assert f"version={version};" in response.headers["Content-Type"]

@@ -50,6 +50,10 @@ SteleNodeDown 10s 260s 230s warning
     stele_region_gone{region="b",stele_cluster="other"} 1x99
 SteleNodeRestarting 1m 6m 7m warning
     up{job="stele"} 1 0 1 0 1 0 1 0
+SteleNodeRestarting 1m 6m 7m warning
+    up{job="stele"} 1x9
+    process_start_time_seconds{job="stele"} 0 0 97 97 194 291 291 388
+    process_start_time_seconds{job="other"} 0+60x9
 SteleNodeDoubted 1s 9s 41s warning node_region
     stele_members{state="suspect",region="a"} 0x9 1x99
 SteleNodesApart 1s 9s 13s warning

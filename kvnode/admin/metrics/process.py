@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from prometheus_client import PROCESS_COLLECTOR
 from prometheus_client.core import Metric
 
 from kvnode.admin.events import EventRingBuffer
@@ -20,6 +21,9 @@ def process_metrics(
     certificates: Certificates | None,
 ) -> Iterator[Metric]:
     """Yield the metrics that both nodes and document services have, such as client connections."""
+    # The library's collector reads the boot time once, so setting the clock does not change
+    # ``process_start_time_seconds``, which would count as a restart.
+    yield from PROCESS_COLLECTOR.collect()
     yield counter("stele_events", "Log events since the process started.", events.newest_number)
     yield counter(
         "stele_event_readers_dropped",

@@ -1,7 +1,6 @@
 """``ErasureClient`` looks for documents and erases them through the admin API of any node."""
 
-from collections.abc import Iterable, Sequence
-from typing import Final, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -18,14 +17,11 @@ from kvnode.views.erasure import (
     EraseTenantRequest,
     ErasureStatus,
     ErasureStatusRequest,
-    NodeErasureReceipt,
     ReplayRequest,
 )
 from kvnode.views.routes import AdminRoute
 
 _Response = TypeVar("_Response")
-#: From the worst to the best.
-_STATES_BY_RANK: Final = ("failed", "interrupted", "unreachable", "running", "partial", "confirmed")
 
 
 class ErasureClient:
@@ -70,15 +66,3 @@ class ErasureClient:
         return self.cluster.send_to_any(
             route(body=msgspec.structs.replace(request, **{flag: False}))
         )
-
-
-def combine_node_states(parts: Sequence[Iterable[NodeErasureReceipt]]) -> list[NodeErasureReceipt]:
-    """Return each node's worst state among several erasures, or else its latest confirmation."""
-    by_node: dict[str, list[NodeErasureReceipt]] = {}
-    for part in parts:
-        for state in part:
-            by_node.setdefault(state.node, []).append(state)
-    return [
-        max(states, key=lambda node: (-_STATES_BY_RANK.index(node.state), node.completed_at or ""))
-        for states in by_node.values()
-    ]

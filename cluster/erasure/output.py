@@ -51,7 +51,11 @@ def format_receipt(
     receipt: Receipt, pending: Sequence[str], has_tenants: bool
 ) -> list[str | Table]:
     """Return the lines and tables of a receipt."""
-    parts: list[str | Table] = [
+    parts: list[str | Table] = []
+    if not receipt.is_successful:
+        kind = "dry run" if receipt.dry_run else "erasure"
+        parts += [f'This {kind} is INCOMPLETE. See "Pending" below.', ""]
+    parts += [
         f"{name:<13} {escape_control_characters(fact)}"
         for name, fact in _list_facts(receipt, has_tenants)
         if fact
@@ -80,7 +84,7 @@ def _list_facts(receipt: Receipt, has_tenants: bool) -> Iterator[tuple[str, str]
         yield "tenant", _format_tenant(target, has_tenants)
         yield "result", _format_result(target, receipt)
         if isinstance(target, SubjectTarget | TenantTarget):
-            yield "documents", f"{target.document_count:,}"
+            yield "documents", _format_document_count(target)
     else:
         kinds: dict[str, Sequence[Target]] = {
             "documents": receipt.documents,
@@ -106,6 +110,10 @@ def _format_subject(order: SubjectTarget | TenantTarget) -> str:
     if isinstance(order, TenantTarget):
         return "(all)"
     return order.subject or f"erasure {order.erasure}"
+
+
+def _format_document_count(order: SubjectTarget | TenantTarget) -> str:
+    return f"{order.document_count:,}" if order.result else "unknown"
 
 
 def _format_tenant(target: Target, has_tenants: bool) -> str:
@@ -142,7 +150,7 @@ def _tabulate_targets(receipt: Receipt, has_tenants: bool) -> Iterator[Table]:
         yield _truncated(("document", "tenant", "result", "from"), rows)
     if receipt.orders and not is_single:
         rows = [
-            (_format_subject(order), *describe(order), f"{order.document_count:,}")
+            (_format_subject(order), *describe(order), _format_document_count(order))
             for order in sorted(receipt.orders, key=lambda item: item.is_found)
         ]
         yield _truncated(("subject", "tenant", "result", "documents"), rows, ("documents",))
@@ -188,14 +196,16 @@ def _summarise(receipt: Receipt) -> Iterator[str]:
         yield "This was a dry run, so nothing was erased."
     elif receipt.nodes:
         confirmed = sum(node.state == "confirmed" for node in receipt.nodes)
-        claim = "the content is gone from their files"
-        if receipt.remaining != 0:
-            claim = "the content that this erasure covers is gone from their files"
+        claim = "that the content is gone from their files"
+        if not receipt.has_all_results:
+            claim = "only a part of this erasure"
+        elif receipt.remaining != 0:
+            claim = "that the content that this erasure covers is gone from their files"
         elif not any(target.is_found for target in receipt.targets):
-            claim = "their files have no such content"
+            claim = "that their files have no such content"
         elif not all(target.is_found for target in receipt.targets):
-            claim = "the content that was found is gone from their files"
-        yield f"{confirmed} of {format_count(len(receipt.nodes), 'node')} confirmed that {claim}."
+            claim = "that the content that was found is gone from their files"
+        yield f"{confirmed} of {format_count(len(receipt.nodes), 'node')} confirmed {claim}."
     elif all(target.result == "not_found" for target in receipt.targets) and not receipt.error:
         yield "No node has such a document, so nothing was erased from the cluster."
     else:

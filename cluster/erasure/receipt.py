@@ -206,9 +206,12 @@ class Receipt(msgspec.Struct, kw_only=True):
         return "pending" if self.last_backup_at else "none_known"
 
     @property
+    def has_all_results(self) -> bool:
+        """Whether the cluster has accepted the request for every target."""
+        has_failed = any(document.error for document in self.documents)
+        return all(target.result for target in self.targets) and not has_failed
+
+    @property
     def _are_targets_settled(self) -> bool:
-        return (
-            not self.error
-            and all(target.result and not target.is_missing for target in self.targets)
-            and not any(document.error for document in self.documents)
-        )
+        is_any_missing = any(target.is_missing for target in self.targets)
+        return self.has_all_results and not (self.error or is_any_missing)

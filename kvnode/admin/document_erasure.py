@@ -54,6 +54,7 @@ from kvnode.views.erasure import (
     NodeErasureReceipt,
 )
 from kvnode.views.formatting import format_iso_time, format_tenant
+from kvnode.views.verdict import combine_node_reports
 
 _REQUEST_TIMEOUT_S: Final = 4.0
 #: How long after its start an erasure can be polled.
@@ -211,7 +212,7 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureRece
     outcomes = await asyncio.gather(
         *(_send_erase_to_all_nodes(node, *pair) for pair in plan.tombstones.items())
     )
-    nodes = [_least_advanced(*receipts) for receipts in zip(*outcomes, strict=False)]
+    nodes = combine_node_reports(receipt for receipts in outcomes for receipt in receipts)
     for receipt in nodes:
         if receipt.node in plan.unread_nodes and receipt.completed_at:
             receipt.state, receipt.completed_at = "running", None
@@ -303,13 +304,6 @@ async def _send_erase_to_all_nodes(
         outcomes[own] = RpcFailure(error.code, str(error), may_have_executed=False)
     names = dict.fromkeys(name for name in (*node.rings.nodes, *outcomes) if name in outcomes)
     return [build_node_receipt(node, name, outcomes[name]) for name in names]
-
-
-def _least_advanced(*receipts: NodeErasureReceipt) -> NodeErasureReceipt:
-    """Return the first of a node's receipts that is no confirmation, or else its first."""
-    return min(
-        receipts, key=lambda receipt: (receipt.state == "confirmed", receipt.state == "partial")
-    )
 
 
 def build_node_receipt(

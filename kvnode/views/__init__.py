@@ -11,6 +11,7 @@ its types, and the ``stele`` command starts quickly. ``kvnode.admin`` serves the
     rates.py        request rates and latency percentiles
     backup.py       the messages of backups and restores
     erasure.py      the request and the receipt of an erasure
+    verdict.py      what the nodes' reports prove about an erasure
     settings.py     a node's settings, and the findings from comparing them
     credentials.py  the stage of a rotation, and the tokens in use
     former_disks.py the disks that have left the cluster

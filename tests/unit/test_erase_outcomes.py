@@ -2,10 +2,12 @@
 
 import json
 from itertools import combinations
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
+from cluster.admin.cluster import ClusterUnreachable
 from cluster.backup.forgetting import BackupErasure
 from cluster.erasure.driver import Erasure
 from cluster.erasure.receipt import DocumentTarget, Receipt, SubjectTarget, TenantTarget
@@ -148,3 +150,102 @@ def test_command_does_not_wait_until_its_timeout_for_a_node_that_stays_down(fake
     fake.states = ["unreachable"]
     assert not fake.receipt(IDS[0], "--timeout-s", 60)["complete"]
     assert fake.now_s < 15
+
+
+@pytest.mark.parametrize("targets", [[IDS[0]], IDS[:2], ["--subject", "ann"]], ids=" ".join)
+@pytest.mark.parametrize("state", ["confirmed", "partial", "unreachable"])
+def test_first_line_of_an_incomplete_receipt_says_so(fake, targets, state):
+    fake.states = [state]
+    first_line = fake.run(*targets).stdout.splitlines()[0]
+    assert ("INCOMPLETE" in first_line) == (state != "confirmed")
+
+
+def test_first_line_of_a_dry_run_says_that_a_node_was_not_searched(fake):
+    fake.order_erasure = lambda _: fake.status(None, "unreachable")
+    assert "INCOMPLETE" in fake.run("--subject", "ann", "--dry-run").stdout.splitlines()[0]
+
+
+def test_confirmations_are_not_claimed_for_a_document_that_failed(fake):
+    respond = fake.erase_documents
+
+    def fail_the_second(request):
+        response = respond(request)
+        response.documents[1].result, response.documents[1].error = None, "no quorum"
+        return response
+
+    fake.erase_documents = fail_the_second
+    assert "confirmed only a part of this erasure" in fake.run(*IDS[:2]).stdout
+
+
+def test_subject_without_a_result_has_no_count(fake):
+    fake.order_erasure = Mock(side_effect=CommandError("rejected"))
+    assert "documents     unknown" in fake.run("--subject", "ann").stdout
+
+
+def script_polls(fake, *changes):
+    """Change the fields of each poll's status in turn."""
+    poll, remaining = fake.poll, iter(changes)
+    fake.poll = lambda request: replace(poll(request), **next(remaining, {}))
+
+
+def replay_of_a_tenant():
+    tenants = [{"tenant": "shop", "created_until_ms": NOW_MS}]
+    return {"cluster": "ab" * 6, "secret_id": "secret", "requested_by": "", "tenants": tenants}
+
+
+WORKED = replace(CONFIRMED, completed_at="1", removed_from=["record"], rewritten_bytes=900)
+IDLE = replace(CONFIRMED, completed_at="2")
+
+
+def work_of(receipt):
+    [node] = receipt["nodes"]
+    return node["completed_at"], node["removed_from"], node["rewritten_bytes"]
+
+
+def test_receipt_shows_a_nodes_work_for_all_subjects(fake):
+    hinted = replace(WORKED, removed_from=["hint", "record"], rewritten_bytes=5)
+    script_polls(fake, *({"nodes": [node]} for node in (WORKED, IDLE, hinted)))
+    receipt = fake.receipt("--subjects-from", "-", stdin="ann\nbob\ncem")
+    assert work_of(receipt) == ("2", ["record", "hint"], 900)
+
+
+def test_receipt_shows_a_nodes_work_before_the_set_was_sent_again(fake):
+    restarted = replace(CONFIRMED, state="interrupted")
+    nodes = replace(WORKED, state="running"), restarted, IDLE
+    script_polls(fake, *({"nodes": [node]} for node in nodes))
+    assert work_of(fake.receipt(IDS[0])) == ("2", ["record"], 900)
+
+
+def test_receipt_shows_a_nodes_work_before_a_tenants_second_scan(fake):
+    script_polls(fake, *({"nodes": [node], "spared_count": 0} for node in (WORKED, IDLE)))
+    assert work_of(fake.replay(replay_of_a_tenant())) == ("2", ["record"], 900)
+
+
+def test_content_counts_as_dropped_only_if_it_is_for_all_subjects(fake):
+    failed = replace(CONFIRMED, state="failed", is_dropped=True)
+    script_polls(fake, {"nodes": [failed]}, {"nodes": [replace(CONFIRMED, state="running")]})
+    receipt = fake.receipt("--subject", "ann", "--subject", "bob", "--timeout-s", 0)
+    assert not receipt["nodes"][0]["is_dropped"]
+
+
+def test_region_that_returns_after_one_subjects_last_poll_has_not_confirmed_it(fake):
+    gone = {"nodes": [CONFIRMED], "unwiped_nodes": [UnwipedNode("a2", "b", "it is gone")]}
+    script_polls(fake, gone)
+    assert not fake.receipt("--subject", "ann", "--subject", "bob")["complete"]
+
+
+def test_second_scan_that_could_not_be_sent_confirms_nothing(fake):
+    change_status(fake, lambda _: {"spared_count": 0})
+    status = fake.order_erasure(None)
+    fake.order_erasure = Mock(side_effect=[status, ClusterUnreachable("down"), status])
+    assert fake.replay(replay_of_a_tenant())["remaining"] == 0
+    assert fake.order_erasure.call_count == 3
+
+
+def test_files_are_rewritten_for_a_key_that_only_a_repeated_page_skips(fake):
+    receipt = fake.receipt("--key", "k")
+    fake.states = ["interrupted", "confirmed"]
+    change_documents(fake, {}, {"is_skipped": True})
+    assert fake.replay(receipt)["complete"]
+    assert [order.created_until_ms for order in fake.orders] == [1]
+    assert fake.polls[-1].pages is None

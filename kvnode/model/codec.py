@@ -155,7 +155,8 @@ def verify(document_id: bytes, encoded: bytes) -> None:
     # For a small record, copying the body costs a third as much as creating a memoryview.
     computed = _crc32c(encoded[_CRC_STRUCT.size :], _crc32c(document_id))
     if computed != crc:
-        msg = f"the record's stored CRC is {crc:08x}, but its bytes have CRC {computed:08x}"
+        # The message reaches logs and receipts, where a CRC would confirm a guess of the content.
+        msg = "the record's bytes do not match its stored CRC"
         raise CorruptRecord(msg)
     if version != 1:
         _verify_non_v1_record(version, flags, encoded)

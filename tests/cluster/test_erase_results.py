@@ -1,6 +1,8 @@
 """``stele erase`` and ``stele rm`` report what they found, with nodes of either release."""
 
+import hashlib
 import json
+from base64 import b64encode
 from contextlib import closing
 from uuid import uuid4
 
@@ -73,6 +75,25 @@ def test_receipt_for_a_missing_document_has_every_field_and_confirms_nothing(sin
     assert missing.keys() == found.keys()
     assert (missing["complete"], missing["nodes"], missing["erased_at"]) == (False, [], None)
     assert call("POST", f"{single.ops_url('a1')}/admin/erase", {"id": missing["id"]}).status == 409
+
+
+def test_output_has_neither_the_content_nor_its_checksum(single):
+    content, key, subject = b"code 493817", str(uuid4()), str(uuid4())
+    digest = hashlib.sha256(content).digest()
+    traces = (
+        "493817",
+        b64encode(content)[:12].decode(),
+        digest.hex()[:8],
+        b64encode(digest)[:8].decode(),
+    )
+    for target in (["--key", key], ["--subject", subject]):
+        single.stele("put", *target, content=content)
+        printed = ""
+        for options in (["--dry-run"], ["--generation", "9"], []):
+            done = single.stele("erase", *target, *options, "-o", "json", exit_code=None)
+            printed += done.stdout + done.stderr
+        assert '"complete":true' in printed.replace(" ", "")
+        assert [trace for trace in traces if trace in printed] == []
 
 
 def test_rm_erases_the_other_documents_before_it_fails(single):

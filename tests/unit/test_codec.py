@@ -335,3 +335,14 @@ def test_format_doc_example_matches_the_encoder():
         hint_key(NodeId("a3"), document_id),
         hint.removesuffix(record),
     ]
+
+
+def test_error_for_a_corrupt_record_does_not_depend_on_its_content():
+    """The error reaches logs and receipts, where a CRC would confirm a guess of the content."""
+    messages = set()
+    for content in (b"123456", b"654321"):
+        encoded = encode(bytes(16), Record(Create(content, 1, 0, bytes(32))))
+        with pytest.raises(CorruptRecord) as raised:
+            decode(bytes(16), encoded + b"!")
+        messages.add(str(raised.value))
+    assert len(messages) == 1

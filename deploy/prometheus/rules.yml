@@ -249,7 +249,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.node }} found corrupt records"
-          do: "Check the disk's health, and keep the other replicas up so that the records can be repaired. If it recurs, run `stele replace {{ $labels.node }}`."
+          do: "Check the disk's health, and keep the other replicas up. `stele doctor` shows whether the records were repaired. If it recurs, run `stele replace {{ $labels.node }}`."
 
   - name: stele-regions
     rules:
@@ -264,8 +264,8 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: "replication from region {{ $labels.region }} to region {{ $labels.node_region }} lags by {{ $value | humanizeDuration }}"
-          do: "A node is down or cut off with unsent writes. `stele status` names it; start or replace it."
+          summary: "region {{ $labels.node_region }} may lack writes that region {{ $labels.region }} accepted in the last {{ $value | humanizeDuration }}"
+          do: "A node has not confirmed that all its writes have arrived, because it is down, cut off or slow. `stele doctor` names it."
       - alert: SteleOutboxDropped
         expr: increase(stele_outbox_dropped_total[10m]) > 0
         labels: {severity: warning}
@@ -336,7 +336,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} has quarantined stale copies that no replica knows ({{ $value }})"
-          do: "These copies are not served, and usually come from a restored backup. /admin/quarantine on the node's operations port lists them."
+          do: "These copies are not served, and usually come from a restored backup. `stele doctor` shows whether any is corrupt, so that its document may be lost. /admin/quarantine on the node's operations port lists them."
 
   - name: stele-backups
     rules:

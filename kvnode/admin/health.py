@@ -167,10 +167,8 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
     )
     lag_s = node.background_throttle.lag_s
     contradicted = background.removal_verifier.surviving_copy_count
-    healed, unrepaired = background.scrub.healed_count, background.scrub.unrepaired_count
-    # A write may have replaced a corrupt record before the scrub could.
-    corrupt = healed + unrepaired or min(background.scrub.corrupt_count, 1)
-    damage: FindingCode = "damage-left" if unrepaired else "damage"
+    # These have their own finding.
+    orphans -= len(replica.quarantine.corrupt_orphan_ids)
     why = certificates.identity_provider_warning() if certificates else ""
     guard = node.state.clock_guard
     # A wrong clock is reported by the clock check, and not also as a jump.
@@ -219,7 +217,7 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
             list(certificate_findings(own, certificates.warnings(now_s))) if certificates else []
         ),
         "purge": list(_blocked_purge_findings(node)),
-        "damage": finding_if(damage, corrupt, count=corrupt, replaced=healed),
+        "damage": list(_corruption_findings(node)),
         "orphans": [
             *finding_if("orphans", orphans, count=orphans),
             *finding_if("quarantine", quarantined, count=quarantined),
@@ -387,6 +385,22 @@ def _clock_findings(node: Node) -> Iterator[Finding]:
         severity = Severity.CRITICAL if apart_s > most_s else Severity.WARNING
         values = FindingValues(apart_s=apart_s, others=sorted(far), most_s=most_s)
         yield make_finding("clock", node.own_settings.id, severity=severity, **values)
+
+
+def _corruption_findings(node: Node) -> Iterator[Finding]:
+    """Report the corrupt records that were repaired, that are left, and that are in quarantine."""
+    own, scrub = node.own_settings.id, node.background.scrub
+    healed, unrepaired = scrub.healed_count, scrub.unrepaired_count
+    if unrepaired:
+        values = FindingValues(count=healed + unrepaired, replaced=healed)
+        if scrub.only_copy_count:
+            values["kind"] = "only-copy"
+        yield make_finding("damage-left", own, **values)
+    # A write may have replaced a corrupt record before the scrub could.
+    elif healed or (scrub.corrupt_count and not scrub.quarantined_count):
+        yield make_finding("damage", own, count=healed or 1, replaced=healed)
+    if quarantined := len(node.replica.quarantine.corrupt_orphan_ids):
+        yield make_finding("damage-quarantined", own, count=quarantined)
 
 
 def _probation_findings(node: Node) -> Iterator[Finding]:

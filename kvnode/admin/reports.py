@@ -222,6 +222,7 @@ def report_expiry_purge_and_repair(node: Node) -> nodes.RecordLifecycleView:
         scrub={
             "corrupt": scrub.corrupt_count,
             "healed": scrub.healed_count,
+            "quarantined": scrub.quarantined_count,
             "passes": scrub.completed_pass_count,
             "progress": round(scrub.progress, 3),
         },

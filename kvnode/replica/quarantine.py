@@ -6,15 +6,18 @@ Once a document's tombstone is purged, merging a stale copy would resurrect the 
 record of the document, the copy is merged after all. Otherwise the copy becomes an *orphan*, which
 is evidence of a restored disk or of a bug. An orphan is kept, counted and listed until an operator
 decides what to do with it. A document that a rebuilt replica has set aside for its peers' is an
-orphan too (``kvnode.replica.replica``, rule 10).
+orphan too (``kvnode.replica.replica``, rule 10). So is a corrupt record that no other replica has
+(``kvnode.services.repair.scrub``, rule 2).
 """
 
+from contextlib import suppress
 from enum import IntEnum
 from typing import Final, Literal
 
 import msgspec
 
-from kvnode.errors import CorruptBlock
+from kvnode.errors import CorruptBlock, CorruptRecord, UnsupportedFormat
+from kvnode.model.codec import verify
 from kvnode.replica.copy_index import CopyIndex
 from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, Clock
@@ -58,6 +61,8 @@ class Quarantine:
         self._clock = clock
         #: The number of copies in each state.
         self.counts = dict.fromkeys(QuarantineState, 0)
+        #: The orphans that fail their checksum. Each may have been a live document's only copy.
+        self.corrupt_orphan_ids: set[DocumentId] = set()
         self.subjects = CopyIndex()
 
     def load_from_disk(self) -> None:
@@ -66,7 +71,7 @@ class Quarantine:
         while copies := self.copies(after, _COPIES_PER_RESTORE_PAGE):
             for copy in copies:
                 self.counts[copy.state] += 1
-                self.subjects.add(copy.document_id, copy.encoded_record)
+                self._index(copy.document_id, copy.state, copy.encoded_record)
             after = copies[-1].document_id
 
     def add(self, document_id: bytes, encoded: bytes) -> None:
@@ -129,6 +134,7 @@ class Quarantine:
             return False
         _, state, encoded = decode_quarantine_row(value)
         self.subjects.remove(copy.document_id, encoded)
+        self.corrupt_orphan_ids.discard(copy.document_id)
         self._engine.delete(key)
         self._erasure_marks.mark_range_for_rewrite(QUARANTINE_PREFIX)
         self.counts[state] -= 1
@@ -137,11 +143,20 @@ class Quarantine:
     def _put(
         self, document_id: bytes, quarantined_at_ms: int, state: QuarantineState, encoded: bytes
     ) -> None:
-        self.subjects.add(document_id, encoded)
+        self._index(document_id, state, encoded)
         self._engine.put(
             quarantine_key(document_id),
             _QUARANTINE_ROW_HEADER.pack(quarantined_at_ms, state) + encoded,
         )
+
+    def _index(self, document_id: bytes, state: QuarantineState, encoded: bytes) -> None:
+        self.subjects.add(document_id, encoded)
+        if state is QuarantineState.ORPHAN:
+            try:
+                with suppress(UnsupportedFormat):
+                    verify(document_id, encoded)
+            except CorruptRecord:
+                self.corrupt_orphan_ids.add(DocumentId(document_id))
 
 
 def decode_quarantine_row(value: bytes) -> tuple[int, QuarantineState, bytes]:

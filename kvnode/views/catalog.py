@@ -39,7 +39,7 @@ FindingCode = Literal[
     "recoverable", "aside", "suspected", "any-host", "probation", "erasure-overdue",
     "erasure-undelivered", "unwiped", "few-copies", "settings-unread", "settings-overridden",
     "settings-restart", "settings-failed", "settings-range", "edge-settings", "one-host",
-    "restored-copies", "erasure-ahead", "erasure-limit",
+    "restored-copies", "erasure-ahead", "erasure-limit", "damage-quarantined",
     "token-expiring", "rotation-unfinished", "rotation-lagging", "rotation-missed",
 ]  # fmt: skip
 
@@ -414,9 +414,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
         ),
         "damage": FindingType(
             Severity.WARNING,
-            symptom=lambda v: (
-                f"found {format_counts(v['count'], 'corrupt record')} and repaired all of them"
-            ),
+            symptom=lambda v: f"found and repaired {format_counts(v['count'], 'corrupt record')}",
             advice="check the disk's health",
             cause="Records failed their checksum, and were fetched again from other replicas.",
             degrades_cluster=False,
@@ -428,9 +426,33 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 f"{format_numbers(v['replaced'], ',')}"
             ),
             advice="start all other replicas and wait",
+            advice_by_kind={
+                "only-copy": lambda v: (
+                    "no other replica has a copy, so restore the documents with `stele restore "
+                    "BACKUP`, or give each up with `stele rm --erase ID`; the `record.damaged` "
+                    f"events in `stele logs {v['nodes']}` have the ids"
+                ),
+            },
             cause=(
                 "Records failed their checksum, and no replica with an intact copy has responded "
                 "yet."
+            ),
+            degrades_cluster=False,
+        ),
+        "damage-quarantined": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: (
+                f"has quarantined {format_counts(v['count'], 'corrupt record')} that no other "
+                "replica has; each document is lost, unless it had been deleted"
+            ),
+            advice=(
+                "check the disk's health, and restore the documents with `stele restore BACKUP`, "
+                "or give each up with `stele rm --erase ID`; /admin/quarantine on the node's "
+                "operations port lists them"
+            ),
+            cause=(
+                "Records failed their checksum. The other replicas have either purged these "
+                "documents or never received them, and the node cannot tell which."
             ),
             degrades_cluster=False,
         ),
@@ -892,8 +914,8 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             Severity.WARNING,
             symptom=lambda v: (
                 f"has had no connection to region {format_values(v['region'])} since "
-                f"{format_utc_times(v['since_ms'])}; it has queued "
-                f"{format_counts(v['count'], 'write')} for that region, and tombstones cannot be "
+                f"{format_utc_times(v['since_ms'])}; the two have queued "
+                f"{format_counts(v['count'], 'write')} for each other, and tombstones cannot be "
                 "purged"
             ),
             advice=lambda v: (
@@ -906,17 +928,23 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
         "region-behind": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"is missing the writes that {format_values(v['slowest'])} accepted in the last "
-                f"{format_durations(v['lag_s'])}: replication from region "
-                f"{format_values(v['region'])} has stalled"
+                f"may lack writes from region {format_values(v['region'])}, because "
+                f"{format_values(v['slowest'])} has not confirmed for "
+                f"{format_durations(v['lag_s'])} that all its own writes have arrived"
             ),
             advice=lambda v: (
-                f"start or replace {format_values(v['slowest'])}; if it is running, check its log "
-                "and its network"
+                f"check `stele logs {format_command_arguments(v['slowest'])}`, and the network "
+                "between the regions"
             ),
+            advice_by_kind={
+                "unresponsive": lambda v: (
+                    f"bring back or replace {format_values(v['slowest'])}; the other nodes send "
+                    "their writes without it"
+                ),
+            },
             cause=(
-                "Replication lag. A region's watermark cannot advance while one of its nodes is "
-                "down with unsent writes."
+                "A region's watermark advances only as far as that of its slowest node. A node "
+                "that is down stops the watermark, even if it has no unsent writes."
             ),
             degrades_cluster=False,
         ),

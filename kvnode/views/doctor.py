@@ -535,10 +535,15 @@ def cross_region_findings(
     for pair in region_replication_states(views):
         source, is_cut = f"region {pair.source}", frozenset((pair.source, pair.target)) in cut
         if pair.lag_s is not None and pair.lag_s > REPLICATION_LAG_WARNING_S and not is_cut:
-            slowest, lag_s = pair.slowest_node or source, pair.lag_s
-            about = f"region {pair.target}"
+            slowest = pair.slowest_node or source
+            is_responding = any(view.status for view in views if view.node.id == slowest)
             yield make_finding(
-                "region-behind", about, region=pair.source, slowest=slowest, lag_s=lag_s
+                "region-behind",
+                f"region {pair.target}",
+                region=pair.source,
+                slowest=slowest,
+                lag_s=pair.lag_s,
+                kind="running" if is_responding else "unresponsive",
             )
         if pair.outbox_fullness >= _OUTBOX_FULLNESS_WARNING_RATIO:
             yield make_finding(

@@ -303,8 +303,8 @@ class RecordLifecycleView(msgspec.Struct):
     fenced_partitions: list[int] = msgspec.field(name="fenced")
     #: The progress of anti-entropy repair, by peer.
     repair_progress_by_peer: dict[str, RepairProgress] = msgspec.field(name="comparisons")
-    #: The numbers of ``corrupt`` and ``healed`` records, the completed ``passes`` over all records,
-    #: and the ``progress`` of the current pass.
+    #: The numbers of ``corrupt``, ``healed`` and ``quarantined`` records, the completed ``passes``
+    #: over all records, and the ``progress`` of the current pass. Older releases omit the third.
     scrub: dict[str, float]
     uptime_s: float = msgspec.field(name="up_s")
     #: All records on this disk, tombstones included.

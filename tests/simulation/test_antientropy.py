@@ -34,6 +34,11 @@ def comparing(nodes=3, hints=None):
     return settings_of(nodes, hints=hints, antientropy=AntiEntropySettings(interval_s=INTERVAL_S))
 
 
+def damage_findings(machine):
+    found = (finding for check in run_checks(machine.serving) for finding in check.findings)
+    return [finding.code for finding in found if finding.code.startswith(("damage", "orphans"))]
+
+
 def repairs(cluster):
     """Records that all nodes have sent or fetched to repair partitions."""
     totals = [machine.serving.background.antientropy.totals for machine in cluster.nodes.values()]
@@ -103,22 +108,29 @@ async def test_corrupt_copy_of_a_document_that_was_purged_meanwhile_is_quarantin
     await level(cluster)
     assert sick.serving.replica.quarantine.state_of(document_id) == "orphan"
     assert report_quarantine(sick.serving).orphaned_copy_count == 1
+    scrub = sick.serving.background.scrub
+    assert (scrub.healed_count, scrub.quarantined_count) == (0, 1)
+    assert damage_findings(sick) == ["damage-quarantined"]
+    await cluster.lose("a3")
+    await cluster.restart("a3")
+    assert damage_findings(sick) == ["damage-quarantined"]
+
+    await level(cluster)
+    await cluster.delete("a1", document_id, write=3, erase=True)
+    await cluster.until(lambda: not damage_findings(sick), 120.0, "the copy is not erased")
+    assert sick.serving.replica.quarantine.state_of(document_id) is None
 
 
 @simulated(comparing())
 async def test_corrupt_record_is_reported_as_repaired_although_earlier_passes_failed(cluster):
-    def damage_findings():
-        found = (finding for check in run_checks(sick.serving) for finding in check.findings)
-        return [finding.code for finding in found if finding.code.startswith("damage")]
-
     document_id = (await cluster.create("a1", "text", write=3)).document_id
     sick = cluster.nodes["a3"]
     await cluster.lose("a1", "a2")
     sick.damage(document_id)
     await cluster.until(lambda: len(sick.events("record.damaged")) > 1, 60.0, "no second pass")
-    assert damage_findings() == ["damage-left"]
+    assert damage_findings(sick) == ["damage-left"]
     await cluster.restart("a1", "a2")
-    await cluster.until(lambda: damage_findings() == ["damage"], 60.0, damage_findings)
+    await cluster.until(lambda: damage_findings(sick) == ["damage"], 60.0, "not repaired")
 
 
 @simulated(comparing(), seeds=2)

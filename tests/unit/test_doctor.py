@@ -573,3 +573,16 @@ def test_replication_factor_of_the_layouts_replaces_that_of_the_file():
     assert codes(views, settings) == [("few-copies", "documents")]
     views["a2"] = NodeView(nodes[1], NodeState.READY, replace(views["a2"].status, copies=3), None)
     assert codes(views, settings) == []
+
+
+def test_node_that_is_down_is_not_claimed_to_have_stopped_replication():
+    """Only that node knows whether it has unsent writes, and the other nodes keep sending."""
+    views = sound(TWO)
+    of_b(replace(SEEN, lag_s=45.0, slowest_node="b2"), *ALL)(views)
+    views["b2"] = NodeView(views["b2"].node, NodeState.DOWN, None, make_finding("down", "b2"))
+    (behind,) = (found for found in findings(views, TWO) if found.code == "region-behind")
+    assert str(describe_finding(behind)) == (
+        "region a may lack writes from region b, because b2 has not confirmed for 45 s that all "
+        "its own writes have arrived; bring back or replace b2; the other nodes send their writes "
+        "without it"
+    )

@@ -39,6 +39,12 @@ from kvnode.views.rejections import advice_for_rejection
 from kvnode.views.templates import FindingValues
 
 NOW_MS = 10_000_000_000
+ORPHAN = QuarantineState.ORPHAN
+
+
+def scrub(**counts):
+    names = ("corrupt", "healed", "quarantined", "unrepaired", "only_copy")
+    return Fake(**{f"{name}_count": counts.get(name, 0) for name in names})
 
 
 def node():
@@ -72,13 +78,13 @@ def node():
             disk=Fake(average_commit_duration_s=lambda: 0.1),
             conflicts=[],
             erasure_orders=Fake(created_until_ms=-1, fullest_tenant=lambda: ("", 0, 10)),
-            quarantine=Fake(counts=dict.fromkeys(QuarantineState, 0)),
+            quarantine=Fake(counts=dict.fromkeys(QuarantineState, 0), corrupt_orphan_ids=set()),
             hints=Fake(pending_repairs=list),
             states=Fake(probation=Fake(started_at_s={})),
         ),
         background_throttle=Fake(lag_s=0.0),
         background=Fake(
-            scrub=Fake(corrupt_count=0, healed_count=0, unrepaired_count=0),
+            scrub=scrub(),
             removal_verifier=Fake(surviving_copy_count=0),
             purge=Fake(vetoes={}),
             own_erasure_overdue_s=0.0,
@@ -132,11 +138,23 @@ def test_healthy_node_has_no_findings():
             {"count": 1},
         ),
         (
-            {"background.scrub": Fake(corrupt_count=2, healed_count=1, unrepaired_count=1)},
+            {"background.scrub": scrub(corrupt=1, unrepaired=1, only_copy=1)},
+            *("damage-left", "critical", {"count": 1, "replaced": 0, "kind": "only-copy"}),
+        ),
+        (
+            {
+                "background.scrub": scrub(corrupt=2, quarantined=1),
+                "replica.quarantine.counts": {**dict.fromkeys(QuarantineState, 0), ORPHAN: 1},
+                "replica.quarantine.corrupt_orphan_ids": {bytes(16)},
+            },
+            *("damage-quarantined", "critical", {"count": 1}),
+        ),
+        (
+            {"background.scrub": scrub(corrupt=2, healed=1, unrepaired=1)},
             *("damage-left", "critical", {"count": 2, "replaced": 1}),
         ),
         (
-            {"background.scrub": Fake(corrupt_count=2, healed_count=2, unrepaired_count=0)},
+            {"background.scrub": scrub(corrupt=2, healed=2)},
             *("damage", "warning", {"count": 2, "replaced": 2}),
         ),
         (

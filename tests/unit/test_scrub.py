@@ -154,8 +154,10 @@ async def test_corrupt_record_without_an_intact_copy_is_kept_and_counted(disks, 
     assert disks.here.disk.values[record_key(lone)] == damaged
     assert (disks.scrub.corrupt_count, disks.scrub.healed_count) == (1, 0)
     assert disks.logged == ["record.damaged"]
+    assert disks.scrub.only_copy_count == 1
     disks.there.serve = lambda _, __, on_outcome: on_outcome([FetchResult.FOUND, b"damaged"])
     await disks.one_pass()
+    assert disks.scrub.only_copy_count == 0
     assert disks.here.disk.values[record_key(lone)] == damaged
 
 

@@ -107,6 +107,11 @@ def _storage_metrics(node: Node) -> Iterator[Metric]:
     yield counter(
         "stele_scrub_healed", "Corrupt records repaired from another replica.", scrub.healed_count
     )
+    yield counter(
+        "stele_scrub_quarantined",
+        "Corrupt records that were quarantined, because no other replica has their document.",
+        scrub.quarantined_count,
+    )
     yield gauge(
         "stele_fenced_partitions",
         "Partitions that this node does not serve until they are rebuilt.",

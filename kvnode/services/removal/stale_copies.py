@@ -15,12 +15,15 @@ Rules
 3. The query is repeated later in two cases. (a) No replica returned a record, but some could not
    confirm that they have none. (b) During the query, a purge happened or a region was declared gone
    or active again, so the responses may no longer be valid.
+4. A corrupt orphan is removed once its document has a record again, because it was restored or
+   erased. Nothing else can remove it, because its timestamps cannot be read.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
-from kvnode.errors import StoreError
+from kvnode.errors import CorruptRecord, StoreError
 from kvnode.model.codec import decode, encode
 from kvnode.model.record import merge_oldest_first
 from kvnode.replica.quarantine import QuarantinedCopy, QuarantineState
@@ -49,6 +52,8 @@ class StaleCopyResolver(ServiceBase):
         self._resume_after_id = b""
 
     async def run_once(self) -> RunOutcome:
+        if self._remove_replaced_corrupt_orphans():
+            await self._disk.wait_until_durable()
         if not self._replica.quarantine.counts[QuarantineState.AWAITING_CHECK]:
             return RunOutcome.IDLE
         copies = self._replica.quarantine.copies(self._resume_after_id, _COPIES_PER_RUN)
@@ -65,6 +70,18 @@ class StaleCopyResolver(ServiceBase):
         if orphans := self._replica.quarantine.counts[QuarantineState.ORPHAN] - orphans_before:
             self._log.warning("orphan.quarantined", orphans=orphans)
         return RunOutcome.BUSY if self._resume_after_id else RunOutcome.IDLE
+
+    def _remove_replaced_corrupt_orphans(self) -> int:
+        """Apply rule 4, and return the number of removed copies."""
+        quarantine, removed = self._replica.quarantine, 0
+        for document_id in sorted(quarantine.corrupt_orphan_ids):
+            # If the disk cannot read a block, the next run tries again.
+            with suppress(CorruptRecord):
+                if self._replica.records.get_durable(document_id) is not None and (
+                    copy := quarantine.copy_of(document_id)
+                ):
+                    removed += quarantine.remove(copy)
+        return removed
 
     def _merge_or_mark_orphan(
         self, copy: QuarantinedCopy, outcomes: Sequence[ResponseOrFailure]

@@ -70,14 +70,21 @@ class Scrub(ServiceBase):
         self._unfinished_bucket_check: _BucketDigestCheck | None = None
         self.completed_pass_count = 0
         self.corrupt_count = 0
-        #: The number of corrupt records that were replaced by a valid copy, or quarantined.
+        #: The number of corrupt records that were replaced by a valid copy.
         self.healed_count = 0
+        self.quarantined_count = 0
         self._unrepaired_in_this_pass = self._unrepaired_in_last_pass = 0
+        self._only_copies_in_this_pass = self._only_copies_in_last_pass = 0
 
     @property
     def unrepaired_count(self) -> int:
         """The corrupt records that are left. ``corrupt_count`` counts them again in each pass."""
         return max(self._unrepaired_in_this_pass, self._unrepaired_in_last_pass)
+
+    @property
+    def only_copy_count(self) -> int:
+        """The unrepaired records that all other replicas lack, so that waiting does not help."""
+        return max(self._only_copies_in_this_pass, self._only_copies_in_last_pass)
 
     @property
     def progress(self) -> float:
@@ -104,6 +111,8 @@ class Scrub(ServiceBase):
         self._background_throttle.spend_bytes(self.name, size_bytes + self._next_leaf - first)
         for document_id in corrupt:
             await self._replace_corrupt_record(document_id)
+            # A record that is counted but has no outcome yet would be reported as repaired.
+            self.corrupt_count += 1
         if self._next_leaf < MERKLE_LEAF_COUNT:
             return RunOutcome.BUSY
         self._buckets_to_check = list(self._replica.records.forest.all_buckets())
@@ -113,7 +122,8 @@ class Scrub(ServiceBase):
         self._next_leaf = 0
         self.completed_pass_count += 1
         self._unrepaired_in_last_pass = self._unrepaired_in_this_pass
-        self._unrepaired_in_this_pass = 0
+        self._only_copies_in_last_pass = self._only_copies_in_this_pass
+        self._unrepaired_in_this_pass = self._only_copies_in_this_pass = 0
         return RunOutcome.IDLE
 
     async def _check_buckets(self) -> None:
@@ -218,7 +228,6 @@ class Scrub(ServiceBase):
         return page, last + 1
 
     async def _replace_corrupt_record(self, document_id: DocumentId) -> None:
-        self.corrupt_count += 1
         document = format_document_id(document_id)
         state_version = self._staleness_counters(document_id)
         responses = self._fetch_from_replicas(document_id)
@@ -243,10 +252,11 @@ class Scrub(ServiceBase):
         self._log.warning("record.damaged", document=document)
         if 0 < absent_count == len(responses) and self._quarantine_if_maybe_purged(document_id):
             await self._disk.wait_until_durable()
-            self.healed_count += 1
+            self.quarantined_count += 1
             self._log.warning("orphan.quarantined", orphans=1)
         else:
             self._unrepaired_in_this_pass += 1
+            self._only_copies_in_this_pass += absent_count == len(responses)
 
     def _quarantine_if_maybe_purged(self, document_id: DocumentId) -> bool:
         """Quarantine a corrupt record that no other replica has, and return whether it did."""

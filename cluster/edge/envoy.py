@@ -2,7 +2,7 @@
 
 The result is a plain value, which Envoy reads as JSON. It implements ``cluster.edge.policy``. Envoy
 can send a request to a second node while it still waits for the first (``hedge_policy``), so a hung
-node delays a request by half a second instead of its entire timeout.
+node delays a read by half a second instead of its entire timeout.
 """
 
 from collections.abc import Iterator, Mapping
@@ -311,17 +311,21 @@ def _retry_settings_by_request(
 ) -> Iterator[tuple[list[JsonObject], JsonObject]]:
     """Yield (header matchers, a route's retry settings) for each kind of request, in order."""
     on_503 = {"retriable_status_codes": [policy.UNAVAILABLE_ERROR["status"]]}
-    repeatable = {
-        "retry_policy": _retry_policy(
-            "connect-failure,reset,refused-stream,retriable-status-codes",
-            **on_503,
-            per_try_timeout=_format_duration(policy.HEDGED_REQUEST_DELAY_S),
-        ),
-        "hedge_policy": {"hedge_on_per_try_timeout": True},
-    }
-    yield [regex_matcher(":method", "|".join(policy.READ_METHODS))], repeatable
+
+    def repeatable(hedge_delay_s: float) -> JsonObject:
+        reasons = "connect-failure,reset,refused-stream,retriable-status-codes"
+        delay = _format_duration(hedge_delay_s)
+        return {
+            "retry_policy": _retry_policy(reasons, **on_503, per_try_timeout=delay),
+            "hedge_policy": {"hedge_on_per_try_timeout": True},
+        }
+
+    soon, late = map(
+        repeatable, (policy.HEDGED_REQUEST_DELAY_S, policy.put_hedge_delay_s(settings))
+    )
+    yield [regex_matcher(":method", "|".join(policy.READ_METHODS))], soon
     for write in policy.repeatable_writes(settings):
-        yield request_matchers(write), repeatable
+        yield request_matchers(write), late if write.method == "PUT" else soon
     unsent = "connect-failure,reset-before-request"
     # A write that got 503 has stored no document.
     rejected = _retry_policy(f"{unsent},retriable-status-codes", **on_503)
@@ -454,16 +458,17 @@ def _service_discovery_settings(
 
 
 def _cluster_endpoints_config(settings: ClusterSettings, region: str) -> JsonObject:
-    """Return the endpoints of a region's Envoy cluster: local nodes, then remote nodes."""
-    remote_nodes = [node for node in settings.node if node.region != region]
+    """Return the endpoints of a region's Envoy cluster, with one priority for each region."""
     return {
         "cluster_name": policy.backend_name(region),
         # Stay in this region as long as one of its nodes is available.
         "policy": {"overprovisioning_factor": 100 * len(settings.node)},
         "endpoints": [
-            {"priority": priority, "lb_endpoints": list(map(_endpoint, nodes))}
-            for priority, nodes in enumerate((settings.region_nodes(region), remote_nodes))
-            if nodes
+            {
+                "priority": priority,
+                "lb_endpoints": list(map(_endpoint, settings.region_nodes(name))),
+            }
+            for priority, name in enumerate(policy.failover_order(settings, region))
         ],
     }
 

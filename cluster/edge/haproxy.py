@@ -178,14 +178,14 @@ def _frontend_section(
     settings: ClusterSettings, listener: LoadBalancerListener, secure: LoadBalancerTlsFiles | None
 ) -> Section:
     tls = f" ssl crt {_quote_path(secure.certificate)} alpn h2,http/1.1" if secure else ""
-    here = policy.backend_name(listener.region)
+    here = _backends_in_order(settings, listener.region)
     return f"frontend {listener.name}", [
         f"bind {host_and_port(settings.edge.host, listener.port)}{tls}",
         f"bind {_relay_address(settings, listener)} accept-proxy name {_RELAY_SOCKET_NAME}",
         *_cors_rules(settings.http.cors_origins),
         f"monitor-uri {policy.READY_PATH}",
-        f"monitor fail if {_all_servers_down_acl(here)}"
-        f" {_all_servers_down_acl(_fallback_backend_name(listener.region))}",
+        *(f"acl has_node nbsrv({backend}) gt 0" for backend in here),
+        "monitor fail unless has_node",
         *(
             f"http-request set-var({_REPEATABLE_VARIABLE_NAME}) bool(true) if {condition}"
             for condition in (
@@ -205,17 +205,31 @@ def _frontend_section(
             for condition in _RELAY_ACLS
         ),
         *(
-            f"use_backend {backend} if {{ req.hdr({policy.REGION_HEADER}) {region} }}{unless}"
+            f"use_backend {backend} if {{ req.hdr({policy.REGION_HEADER}) {region} }}"
+            f" {_has_server_acl(backend)}"
             for region in settings.region_names
-            for ready in [policy.backend_name(region)]
-            for backend, unless in (
-                (_fallback_backend_name(region), f" {_all_servers_down_acl(ready)}"),
-                (ready, ""),
-            )
+            if region != listener.region
+            for backend in _backends_in_order(settings, region)
         ),
-        f"use_backend {_fallback_backend_name(listener.region)} if {_all_servers_down_acl(here)}",
-        f"default_backend {here}",
+        *(f"use_backend {backend} if {_has_server_acl(backend)}" for backend in here[:-1]),
+        f"default_backend {here[-1]}",
     ]
+
+
+def _backends_in_order(settings: ClusterSettings, region: str) -> list[str]:
+    """Return the backends for a region's requests. The first that has a server is used."""
+    # The last region's nodes are the backup servers of the region before it.
+    regions = policy.failover_order(settings, region)[:-1] or (region,)
+    return [*map(policy.backend_name, regions), *map(_fallback_backend_name, regions)]
+
+
+def _nodes_of_backend(settings: ClusterSettings, region: str) -> Iterator[NodeSettings]:
+    """Yield the nodes of a region, and then its backup servers: the nodes of the next region.
+
+    HAProxy treats all backup servers alike, so a third region would share the second one's keys.
+    """
+    for name in policy.failover_order(settings, region)[:2]:
+        yield from settings.region_nodes(name)
 
 
 def _relay_backend_name(listener: LoadBalancerListener) -> str:
@@ -289,8 +303,8 @@ def _fallback_backend_name(region: str) -> str:
     return f"{policy.backend_name(region)}-unready"
 
 
-def _all_servers_down_acl(backend: str) -> str:
-    return f"{{ nbsrv({backend}) lt 1 }}"
+def _has_server_acl(backend: str) -> str:
+    return f"{{ nbsrv({backend}) gt 0 }}"
 
 
 def _statistics_section(settings: ClusterSettings, secure: LoadBalancerTlsFiles | None) -> Section:
@@ -325,7 +339,7 @@ def _fallback_backend_section(settings: ClusterSettings, region: str) -> Section
         *_backend_lines(settings, region),
         *(
             _server_line(settings, node, region, f"{node.id}-as-started", _RESOLVE_DNS_ONCE_OPTIONS)
-            for node in policy.nodes_local_region_first(settings, region)
+            for node in _nodes_of_backend(settings, region)
             if is_dns_name(node.host)
         ),
     ]
@@ -347,7 +361,7 @@ def _backend_lines(settings: ClusterSettings, region: str) -> list[str]:
                 node.id,
                 _RESOLVE_DNS_CONTINUOUSLY_OPTIONS if is_dns_name(node.host) else "",
             )
-            for node in policy.nodes_local_region_first(settings, region)
+            for node in _nodes_of_backend(settings, region)
         ),
     ]
 

@@ -5,7 +5,8 @@
 Rules for routing
 -----------------
 1. A request goes to the nodes of the region in its ``Stele-Region`` header, or by default to those
-   of the listener's region. It goes to another region only if none of these nodes is available.
+   of the listener's region. It goes to another region only if none of these nodes is available,
+   and then always to the same region (``failover_order``), which thus learns each key's history.
 2. The load balancer polls each node's ``/readyz``, which also fails if the node is cut off from the
    other nodes. Between polls, the load balancer briefly ejects a node whose connections fail. An
    error response never ejects a node, because a 503 indicates a problem of the cluster rather than
@@ -19,7 +20,9 @@ Rules for retries and timeouts
    another node if the connection breaks, the node returns 503, or the node is slow to respond. Any
    other request is retried only if no node can have applied it, and has no timeout per attempt. A
    second attempt would store a duplicate, act on a key's next generation, or get 404, 410 or 412
-   because of the first attempt.
+   because of the first attempt. A 503 with ``same_region`` never goes to another region, which
+   would acknowledge a write and then lose it: Envoy does not retry it (``NO_ENVOY_RETRY_HEADER``),
+   and HAProxy retries only within a region as long as that has a node.
 4. Retries are limited to a share of the traffic, so that they don't overload a struggling cluster.
 5. Nodes enforce deadlines. The load balancer times out later than any node does.
 
@@ -46,7 +49,7 @@ from docservice.client.errors import CATALOGUE, PROBLEM_TYPE_PREFIX
 from docservice.http.conditions import CONDITIONAL_HEADERS
 from docservice.http.headers import GENERATION_HEADER, TTL_HEADER
 from kvnode.errors import FailedWriteOutcome
-from kvnode.topology.settings import ClusterSettings, NodeSettings, is_ip_address, is_loopback
+from kvnode.topology.settings import ClusterSettings, is_ip_address, is_loopback
 
 #: The interval of health checks. A node that reports "not ready" is taken out of rotation at once,
 #: and an unresponsive node after HEALTH_CHECK_FAILURES_MAX checks.
@@ -230,10 +233,11 @@ def backend_name(region: str) -> str:
     return f"from-{region}"
 
 
-def nodes_local_region_first(settings: ClusterSettings, region: str) -> Iterator[NodeSettings]:
-    """Yield the nodes of a region, and then the nodes of all other regions."""
-    yield from settings.region_nodes(region)
-    yield from (node for node in settings.node if node.region != region)
+def failover_order(settings: ClusterSettings, region: str) -> tuple[str, ...]:
+    """Return a region, and then the others in the order in which they take over its requests."""
+    names = settings.region_names
+    at = names.index(region)
+    return names[at:] + names[:at]
 
 
 def is_dns_name(host: str) -> bool:
@@ -249,6 +253,15 @@ def statistics_bind_address(settings: ClusterSettings, secure: LoadBalancerTlsFi
 def response_timeout_s(settings: ClusterSettings) -> float:
     """Return how long the load balancer waits for a node's response."""
     return settings.http.request_timeout_ms / 1000 + RESPONSE_TIMEOUT_MARGIN_S
+
+
+def put_hedge_delay_s(settings: ClusterSettings) -> float:
+    """Return when Envoy sends a repeatable put to a second node: after the first one's deadline.
+
+    A put that reuses its key waits for the other regions, and is rejected if one is cut off. With
+    an earlier hedge, the last attempt would reach that region before the rejection arrives.
+    """
+    return settings.http.request_timeout_ms / 1000 + RESPONSE_TIMEOUT_MARGIN_S / 4
 
 
 def upstream_idle_timeout_s(settings: ClusterSettings) -> float:

@@ -26,6 +26,13 @@ const CONTENT_BYTES_MAX = 1_000_000;
 const OLD_CONTENT_BYTES_MAX = 2048;
 // JSON escapes can make text six times as long. Beyond this size, base64 is always shorter.
 const ESCAPED_BYTES_MAX = Math.floor((CONTENT_BYTES_MAX * 4) / 3) + 4;
+// The errors that describe the replicas of one request, and not the server that reports them.
+const CODES_OF_ONE_REQUEST = [
+  ...["unavailable", "session-unreachable", "corrupt-record", "unsupported-format"],
+  ...["read-timeout", "write-timeout"],
+];
+// When the Retry-After of an error expires. An error's own fields are those of the API.
+const RETRY_AFTER = new WeakMap();
 // Below nginx's default limit of 1 MiB. A larger operation is sent alone.
 const BULK_BYTES_MAX = 1_000_000;
 const KEY_BYTES_MAX = 255;
@@ -85,6 +92,8 @@ export class SteleError extends Error {
 /** A client that creates, reads and deletes documents, with retries and read-your-writes. */
 export class Stele {
   #servers;
+  // The servers in order of preference, for each kind of request (see kindOf).
+  #order;
   #token;
   #deadlineMs;
   #tryTimeoutMs;
@@ -109,6 +118,7 @@ export class Stele {
     } = checkFields(options, "options", ["token", "deadlineMs", "tryTimeoutMs"]);
     this.#servers = (Array.isArray(urls) ? urls : [urls]).map(parseServer);
     if (!this.#servers.length) throw new TypeError("urls is empty; pass at least one server");
+    this.#order = { stores: this.#servers, others: this.#servers };
     // An unset environment variable is often an empty string.
     this.#token = token == null || token === "" ? undefined : new Token(token);
     if (this.#token && this.#servers.some((server) => server.basicAuth)) {
@@ -401,12 +411,15 @@ export class Stele {
   async #request(call, request) {
     this.#budget = Math.min(this.#budget + BUDGET_SHARE, BUDGET_MAX);
     const untrusted = new Set();
+    const kind = kindOf(request, call);
     let maybeApplied = false,
+      pinned,
       previous;
     for (let retry = 0; ; retry++) {
-      const server = (!retry && this.#ownerOf(request.operation)) || this.#nextServer();
-      const waitMs = server.retryAfter - performance.now();
-      if (waitMs > 0 && server.retryAfter < call.deadline) await sleep(waitMs, call.signal);
+      const server = pinned ?? ((!retry && this.#ownerOf(request, kind)) || this.#nextServer(kind));
+      const { retryAfter } = server[kind];
+      const waitMs = retryAfter - performance.now();
+      if (waitMs > 0 && retryAfter < call.deadline) await sleep(waitMs, call.signal);
       try {
         return { ...(await this.#attempt(server, call, request)), maybeApplied };
       } catch (failure) {
@@ -422,31 +435,45 @@ export class Stele {
         if (maybeApplied && !isConclusive(error, request.method !== "GET"))
           error.outcome = "unknown";
         if (isFinal) throw error;
-        server.failedAt = performance.now();
-        this.#servers = [...this.#servers.filter((other) => other !== server), server];
-        if (!(await this.#backOff(call, retry, this.#nextServer().retryAfter))) throw error;
+        // Another region may lack the key's history, acknowledge the write, and then lose it.
+        if (failure.same_region) pinned = server;
+        for (const each of kindsAffectedBy(failure, kind)) {
+          server[each].failedAt = performance.now();
+          this.#order[each] = [...this.#order[each].filter((other) => other !== server), server];
+        }
+        const notBefore = pinned
+          ? Math.max(pinned[kind].retryAfter, RETRY_AFTER.get(failure) ?? 0)
+          : this.#nextServer(kind)[kind].retryAfter;
+        if (!(await this.#backOff(call, retry, notBefore))) throw error;
       }
     }
   }
 
-  /** Return the first healthy server that owns the document or whose partitions are unknown. */
-  #ownerOf(operation) {
+  /**
+   * Return the first healthy server that owns the document or whose partitions are unknown. It must
+   * be in the region of the preferred server. A server reports its region in each response, and
+   * until then it gets no write of a key that the caller has chosen.
+   */
+  #ownerOf({ operation, method, headers }, kind) {
     if (!this.#routing || !operation) return undefined;
     const { id, key = operation.idempotency_key } = operation;
     const tail = id ? parseInt(id.slice(-4), 16) : this.#routing.tailOfKey(key);
     const now = performance.now();
-    return this.#servers.find(
-      ({ routing, retryAfter, failedAt }) =>
+    const preferred = this.#nextServer(kind);
+    const setsChosenKey = method === "PUT" || Boolean(headers?.Prefer);
+    return this.#order[kind].find(
+      ({ routing, region, [kind]: { retryAfter, failedAt } }) =>
+        (region === preferred.region || !(region || setsChosenKey)) &&
         now >= Math.max(retryAfter, failedAt + ROUTING_MS) &&
         (!routing || now >= routing.expiresAt || routing.owns(tail)),
     );
   }
 
   /** Return the first server without a Retry-After in effect, or the one that is ready first. */
-  #nextServer() {
+  #nextServer(kind) {
     const now = performance.now();
-    const readyAt = (server) => Math.max(server.retryAfter, now);
-    return this.#servers.reduce((best, server) =>
+    const readyAt = (server) => Math.max(server[kind].retryAfter, now);
+    return this.#order[kind].reduce((best, server) =>
       readyAt(server) < readyAt(best) ? server : best,
     );
   }
@@ -505,6 +532,7 @@ export class Stele {
       call.signal?.throwIfAborted();
       throw networkError(server, failure);
     }
+    server.region = response.headers.get("Stele-Region") ?? server.region;
     const routing = Routing.parse(response.headers.get("Stele-Routing"));
     if (routing && this.#servers.length > 1) this.#routing = server.routing = routing;
     const result = { value: parseJson(text), headers: response.headers, sessionTokens };
@@ -522,8 +550,12 @@ export class Stele {
     }
     // Stele never sends a date in Retry-After, so a date counts as no pause.
     const waitMs = 1000 * Number(response.headers.get("Retry-After"));
-    if (Number.isFinite(waitMs))
-      server.retryAfter = Math.max(server.retryAfter, performance.now() + waitMs);
+    if (Number.isFinite(waitMs)) {
+      const until = performance.now() + waitMs;
+      RETRY_AFTER.set(error, until);
+      for (const kind of kindsAffectedBy(error, kindOf(request, call)))
+        server[kind].retryAfter = Math.max(server[kind].retryAfter, until);
+    }
     throw error;
   }
 }
@@ -818,7 +850,8 @@ function parseServer(given) {
     const basicAuth =
       username || password ? `Basic ${btoa(unescape(`${username}:${password}`))}` : undefined;
     const url = origin + pathname.replace(/\/+$/, "").replace(/\/documents$/, "");
-    return { url, basicAuth, retryAfter: -Infinity, failedAt: -Infinity };
+    const healthy = { retryAfter: -Infinity, failedAt: -Infinity };
+    return { url, basicAuth, stores: { ...healthy }, others: { ...healthy } };
   } catch {
     throw invalid;
   }
@@ -998,6 +1031,23 @@ function randomKey() {
 }
 
 // Requests and responses. `accepts` checks that a response really comes from the document API.
+
+/**
+ * Return "stores" for a request that may store a document with the consent of a single region, and
+ * else "others". Each kind fails over by itself. A take, for example, fails while any region is
+ * unreachable, and that must not send later puts to a region that lacks their keys' history.
+ */
+function kindOf({ method, path, headers }, { consistency }) {
+  const isPut = method === "PUT" && !headers["If-None-Match"];
+  const isCreate = method === "POST" && ["/documents", "/documents/_bulk"].includes(path);
+  return (isPut || isCreate) && consistency !== "each_quorum" ? "stores" : "others";
+}
+
+/** Return the kinds of request that should avoid a server, after it has failed one of `kind`. */
+function kindsAffectedBy({ code, same_region }, kind) {
+  if (same_region) return [];
+  return kind === "others" && CODES_OF_ONE_REQUEST.includes(code) ? [kind] : ["stores", "others"];
+}
 
 function requestFor(operation) {
   const { op, id, key, erase } = operation;

@@ -64,7 +64,7 @@ from docservice.client.model import (
     NewDocument,
     SubjectDocuments,
 )
-from docservice.client.retrying import Budget, Endpoint, Endpoints, Retrying
+from docservice.client.retrying import Budget, Endpoint, Endpoints, Retrying, forbids_failover
 from docservice.client.routing import Routing, parse_routing
 from docservice.client.session import BULK_KNOWN, Session
 from docservice.client.wire import Answer, Operation, Request, Result
@@ -643,9 +643,12 @@ class ClientCore(ABC):
         maybe_applied = False
         untrusted = 0
         previous: SteleError | None = None
-        id_low_bits = self._routing_key(request)
+        id_low_bits, stores = self._routing_key(request), wire.is_regional_store(request)
+        pinned: Endpoint | None = None
         for retry in count():
-            endpoint, ready_in_s = self._endpoints.choose(self._now(), tried, id_low_bits)
+            endpoint, ready_in_s = self._endpoints.choose(
+                self._now(), tried, id_low_bits, stores=stores, pinned=pinned
+            )
             if ready_in_s and self._now() + ready_in_s < deadline_s:
                 await self._sleep(ready_in_s)
             try:
@@ -676,7 +679,12 @@ class ClientCore(ABC):
                 # The other servers of this region would return the same error.
                 is_shared = isinstance(error, SessionUnreachable)
                 tried += self._endpoints.in_region(endpoint.region) if is_shared else [endpoint]
-                _, ready_in_s = self._endpoints.choose(self._now(), tried)
+                pinned = endpoint if forbids_failover(failure) else pinned
+                _, ready_in_s = self._endpoints.choose(
+                    self._now(), tried, stores=stores, pinned=pinned
+                )
+                if pinned is not None:
+                    ready_in_s = max(ready_in_s, failure.retry_after_s)
                 if not await self._back_off(retry, deadline_s, failure, ready_in_s):
                     raise error from failure.__cause__
         raise AssertionError("unreachable: the retry loop returns or raises")
@@ -791,7 +799,9 @@ class ClientCore(ABC):
             error = self._reject_stale_read(error, *request.document_ids)
         if wire.shows(error):
             self._update_session(request.document_ids, response)
-        self._endpoints.rests(endpoint, self._now() + error.retry_after_s)
+        self._endpoints.rejected(
+            endpoint, error, self._now(), stores=wire.is_regional_store(request)
+        )
         raise error
 
     def _reread_ca_file(self, transport: Transport, rejection: Untrusted) -> "SSLContext | None":

@@ -100,6 +100,8 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     trace_id: str = ""
     #: The generation to send, in the error ``generation-required``.
     generation: int | None = None
+    #: Whether the write must not be sent to another region, which could lose it.
+    same_region: bool = False
 
 
 #: Each entry has the status, the code, flags and the title of a problem. "retryable" means that the
@@ -233,7 +235,8 @@ _ERROR_CATALOGUE_TEXT: Final = """
     document (Stele-Generation or If-Match). Do not repeat a take.
 503 unavailable (retryable): Too few replicas are available
     Fewer replicas are reachable than the request needs. Nothing was written. Retry after a moment,
-    or request a lower consistency level.
+    or request a lower consistency level. If the field same_region is true, do not send the request
+    to another region, which could acknowledge the write and then lose it.
 503 session-unreachable (retryable): No reachable replica is up to date for this session
     The session has seen this document, but no reachable replica has received it yet. Retry after
     a moment, or omit the session token to accept an older state.

@@ -17,6 +17,11 @@ Rules
 6. Among the healthy servers of the nearest region, the document's replicas are preferred
    (``docservice.client.routing``). The client picks two candidates at random, and uses the one with
    the lower latency. This spreads the load, and sends few requests to a slow server.
+7. A region that lacks a key's history would acknowledge a put or a create, and later lose it. So
+   after an error with ``same_region``, all retries go to the server that sent it, and other
+   requests do not avoid that server.
+8. For the same reason, puts and creates do not avoid a server because it lacked the replicas for
+   another kind of request. A take, for example, fails while any region is unreachable.
 
 Sources: Brooker, "Exponential backoff and jitter", 2015; Beyer et al., "Site Reliability
 Engineering", chapter 21; Mitzenmacher, "The power of two choices in randomized load balancing",
@@ -30,6 +35,7 @@ from typing import Final
 import msgspec
 
 from docservice.client import arguments
+from docservice.client.errors import ProblemError, SteleError, Unavailable
 from docservice.client.routing import Routing
 from docservice.client.threads import STATE_LOCK
 
@@ -45,6 +51,15 @@ _LATENCY_EWMA_WEIGHT: Final = 0.2
 #: How long a server's partitions are cached. The cache must expire, because a node that gains
 #: partitions does not announce them.
 ROUTING_CACHE_TTL_S: Final = 60.0
+#: The errors that describe the replicas of one request, and not the server that reports them.
+_CODES_OF_ONE_REQUEST: Final = frozenset(
+    {"unavailable", "session-unreachable", "corrupt-record", "unsupported-format"}
+)
+
+
+def forbids_failover(error: SteleError) -> bool:
+    """Whether another region could acknowledge the rejected write, and then lose it (rule 7)."""
+    return isinstance(error, Unavailable) and error.problem.same_region
 
 
 class Retrying(msgspec.Struct, frozen=True, kw_only=True):
@@ -118,12 +133,18 @@ class Endpoint(msgspec.Struct, eq=False):
     suspect_until_s: float = 0.0
     #: When the server's latest Retry-After expires.
     rests_until_s: float = 0.0
+    #: When the latest Retry-After that applies to puts and creates expires (rule 8).
+    stores_rest_until_s: float = 0.0
     #: The moving average of the server's response times, or 0 before its first response.
     latency_s: float = 0.0
     #: The partitions that the server owns, cached from its latest Stele-Routing header.
     routing: Routing | None = None
     #: When the cached list of the server's partitions (``routing``) expires.
     routing_expires_at_s: float = 0.0
+
+    def ready_at_s(self, *, stores: bool) -> float:
+        """Return when Retry-After expires, for puts and creates or for the other requests."""
+        return self.stores_rest_until_s if stores else self.rests_until_s
 
     def cache_routing(self, routing: Routing, now_s: float) -> None:
         """Cache the list of partitions that this server owns, as reported in its response."""
@@ -172,7 +193,13 @@ class Endpoints:
         return len(self._all_endpoints)
 
     def choose(
-        self, now_s: float, tried: Sequence[Endpoint] = (), id_low_bits: int | None = None
+        self,
+        now_s: float,
+        tried: Sequence[Endpoint] = (),
+        id_low_bits: int | None = None,
+        *,
+        stores: bool = False,
+        pinned: Endpoint | None = None,
     ) -> tuple[Endpoint, float]:
         """Choose the server for the next attempt. Returns (server, seconds to wait first).
 
@@ -180,13 +207,15 @@ class Endpoints:
             tried: The servers on which this request has failed. They are tried again only after all
                 servers have failed.
             id_low_bits: The last 16 bits of the document's id, if they are known.
+            stores: Whether the request is a put or a create that needs only one region.
+            pinned: The server that has forbidden this request's failover, if any.
         """
         best = self._nearest_endpoints
-        if tried or now_s < self._all_available_at_s:
-            best = self._best_ranked_endpoints(now_s, tried)
-            first_ready = min(best, key=lambda endpoint: endpoint.rests_until_s)
-            if first_ready.rests_until_s > now_s:
-                return first_ready, first_ready.rests_until_s - now_s
+        if tried or pinned or now_s < self._all_available_at_s:
+            best = [pinned] if pinned else self._best_ranked_endpoints(now_s, tried, stores=stores)
+            first_ready = min(best, key=lambda endpoint: endpoint.ready_at_s(stores=stores))
+            if (ready_at_s := first_ready.ready_at_s(stores=stores)) > now_s:
+                return first_ready, ready_at_s - now_s
         if id_low_bits is not None:
             best = [
                 endpoint for endpoint in best if endpoint.may_be_replica(id_low_bits, now_s)
@@ -199,9 +228,16 @@ class Endpoints:
         second = best[index - 1 - int(self._random.random() * (len(best) - 1))]
         return (first if first.latency_s <= second.latency_s else second), 0.0
 
-    def _best_ranked_endpoints(self, now_s: float, tried: Sequence[Endpoint]) -> list[Endpoint]:
+    def _best_ranked_endpoints(
+        self, now_s: float, tried: Sequence[Endpoint], *, stores: bool
+    ) -> list[Endpoint]:
         ranks = [
-            (e.suspect_until_s > now_s, e.rests_until_s > now_s, tried.count(e), e.distance)
+            (
+                e.suspect_until_s > now_s,
+                e.ready_at_s(stores=stores) > now_s,
+                tried.count(e),
+                e.distance,
+            )
             for e in self._all_endpoints
         ]
         best = min(ranks)
@@ -233,7 +269,22 @@ class Endpoints:
         self._all_available_at_s = max(self._all_available_at_s, endpoint.suspect_until_s)
         return endpoint.failures == 1
 
-    def rests(self, endpoint: Endpoint, until_s: float) -> None:
-        """Avoid a server until ``until_s``, because it sent Retry-After."""
+    def rejected(
+        self, endpoint: Endpoint, error: SteleError, now_s: float, *, stores: bool
+    ) -> None:
+        """Apply the Retry-After of a server's error to the requests that it concerns.
+
+        Args:
+            stores: Whether the rejected request was a put or a create that needs only one region.
+        """
+        if forbids_failover(error):
+            return
+        is_specific = isinstance(error, ProblemError) and error.code in _CODES_OF_ONE_REQUEST
+        self.rests(endpoint, now_s + error.retry_after_s, stores=stores or not is_specific)
+
+    def rests(self, endpoint: Endpoint, until_s: float, *, stores: bool = True) -> None:
+        """Avoid a server until ``until_s``; with ``stores``, also for puts and creates."""
+        if stores:
+            endpoint.stores_rest_until_s = max(endpoint.stores_rest_until_s, until_s)
         endpoint.rests_until_s = max(endpoint.rests_until_s, until_s)
         self._all_available_at_s = max(self._all_available_at_s, until_s)

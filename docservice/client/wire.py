@@ -542,6 +542,16 @@ def for_generation(delete: Request, generation: int) -> Request:
     return msgspec.structs.replace(delete, headers=headers)
 
 
+def is_regional_store(request: Request) -> bool:
+    """Whether a request may store a document with the consent of a single region."""
+    path, _, query = request.target.partition("?")
+    if "consistency=each_quorum" in query.split("&"):
+        return False
+    if request.method == "PUT":
+        return "If-None-Match" not in request.headers
+    return request.method == "POST" and path in {"/documents", "/documents/_bulk"}
+
+
 def requested_generation(result: Result) -> int | None:
     """Return the generation with which a delete must be sent again, or else None."""
     return result.problem.generation if isinstance(result, GenerationRequired) else None

@@ -23,11 +23,15 @@ from kvnode.errors import (
     FailedWriteOutcome,
     IdempotencyKeyDeleted,
     IdempotencyKeyReused,
+    RejectedByRegion,
     StoreError,
 )
 
 #: The Content-Type of error responses.
 MEDIA_TYPE: Final = "application/problem+json"
+#: Sent with ``same_region``. Envoy cannot read the body, and by default never retries a response
+#: that has this header.
+NO_ENVOY_RETRY_HEADER: Final = "x-envoy-ratelimited"
 _QUOTED_INPUT_LENGTH_MAX: Final = 60
 #: The codes of problems that occur only in a secure cluster.
 SECURE_CLUSTER_ERROR_CODES: Final = (
@@ -66,6 +70,8 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     trace_id: str
     #: The generation to send, in the error ``generation-required``.
     generation: int | UnsetType = UNSET
+    #: Present and true if the write must not be sent to another region, which could lose it.
+    same_region: bool | UnsetType = UNSET
 
 
 def quote_safely(text: str, length_max: int = _QUOTED_INPUT_LENGTH_MAX) -> str:
@@ -118,4 +124,5 @@ def problem_from_exception(error: Exception, *, instance: str, trace_id: str) ->
         required=getattr(store_error, "required", None),
         trace_id=trace_id,
         generation=getattr(store_error, "generation", UNSET),
+        same_region=isinstance(error, RejectedByRegion) or UNSET,
     )

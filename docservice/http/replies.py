@@ -20,7 +20,12 @@ from docservice.http.conditions import etag_of
 from docservice.http.cors import Cors
 from docservice.http.credentials import www_authenticate_header
 from docservice.http.headers import trace_id
-from docservice.http.problems import MEDIA_TYPE, Problem, problem_from_exception
+from docservice.http.problems import (
+    MEDIA_TYPE,
+    NO_ENVOY_RETRY_HEADER,
+    Problem,
+    problem_from_exception,
+)
 from docservice.http.server.messages import Headers, Request, RequestRefused, Response
 from docservice.outcomes import CreateSuccess, EraseResult, FoundDocument
 from docservice.quotas import QuotaAccount, QuotaExceeded
@@ -349,6 +354,8 @@ class ReplyWriter:
         extra = (
             error.headers if isinstance(error, RequestRefused) else www_authenticate_header(error)
         )
+        if problem.same_region:
+            extra += f"{NO_ENVOY_RETRY_HEADER}: true\r\n"
         retry_after_s = error.retry_after_s if isinstance(error, QuotaExceeded) else 0
         if session is not None:
             extra += self._session_header(session)

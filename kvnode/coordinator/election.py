@@ -41,6 +41,8 @@ Rules for reuse across regions
     key's first use stays in its region.
 12. A ballot may find rival documents of one generation. The next generation would hide the loser,
     so the winner is first sent to the loser's replicas, which record the conflict.
+13. A region that has not received the key's history would take the request for a first use. So
+    once the request has met that history, its failure forbids a failover (``RejectedByRegion``).
 
 Source: Lamport, "Paxos Made Simple" (2001).
 """
@@ -59,6 +61,7 @@ from kvnode.errors import (
     CorruptRecord,
     IdempotencyKeyDeleted,
     IdempotencyKeyReused,
+    RejectedByRegion,
     StoreError,
     Unavailable,
     UnsupportedFormat,
@@ -121,6 +124,8 @@ class KeyElection:
         self._undecided: Proposal | None = None
         #: Whether the ballots are global only because the key has been used (rule 11).
         self._is_global_reuse = False
+        #: Whether a ballot has met a record, a vote or a rival (rule 13).
+        self._has_met_history = False
 
     async def create(self, wanted: Create, options: WriteOptions, *, was_sent: bool) -> WriteResult:
         """Create a document if its key is free, as ``kvnode.store.DocumentStore.create`` describes.
@@ -142,9 +147,9 @@ class KeyElection:
         except StoreError as error:
             if self._was_sent:
                 raise with_unknown_outcome(error) from None
-            if self._is_global_reuse and type(error) is Unavailable:
-                detail = f"{error}. {_REUSE_REMEDY}"
-                raise Unavailable(detail, acked=error.acked, required=error.required) from None
+            if type(error) is Unavailable and (self._is_global_reuse or self._has_met_history):
+                detail = f"{error}. {_REUSE_REMEDY}" if self._is_global_reuse else str(error)
+                raise RejectedByRegion(detail, acked=error.acked, required=error.required) from None
             raise
         return result
 
@@ -206,6 +211,7 @@ class KeyElection:
                 self._context, self._document_id, self._deadline_s, is_global=needs_global
             )
             await ballot.prepare(self._rank, awaits_all=self._was_sent)
+            self._has_met_history |= ballot.record is not None or bool(ballot.votes)
             own = self._context.replica.votes.get(self._document_id) if settles else None
             uncovered = [
                 vote
@@ -231,7 +237,7 @@ class KeyElection:
 
     async def _pause_after(self, ballot: Ballot) -> None:
         """Wait before the next ballot. Raises Unavailable if no time is left for one."""
-        clock = self._context.clock
+        clock, self._has_met_history = self._context.clock, True
         # A pause that is shorter than a ballot would not let any of the rivals finish.
         ballot_s = clock.monotonic_with_suspend_s() - ballot.started_s
         self._pause_s = min(max(2 * self._pause_s, ballot_s), _RETRY_DELAY_MAX_S)

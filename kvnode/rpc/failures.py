@@ -11,6 +11,7 @@ from kvnode.errors import (
     NotActiveMember,
     Overloaded,
     ReadTimeout,
+    RejectedByRegion,
     ShortOfMemory,
     StoreError,
     Unavailable,
@@ -41,7 +42,8 @@ def error_response_fields(error: StoreError) -> tuple[str, str, list[int]]:
     counts = (error.acked, error.required) if isinstance(error, Unavailable) else (0, 0)
     code = error.rpc_code if isinstance(error, NotActiveMember) else error.code
     tombstone = error.tombstone_fields if isinstance(error, IdempotencyKeyDeleted) else ()
-    return code, str(error), [*counts, *tombstone]
+    same_region = [1] if isinstance(error, RejectedByRegion) else []
+    return code, str(error), [*counts, *tombstone, *same_region]
 
 
 def to_store_error(lost: RpcFailure) -> StoreError:
@@ -50,7 +52,9 @@ def to_store_error(lost: RpcFailure) -> StoreError:
         return error_class(lost.detail)
     if lost.code == IdempotencyKeyDeleted.code:
         return IdempotencyKeyDeleted(lost.detail, _tombstone_fields(lost))
-    acked, required = (*lost.acked_and_required_counts, 0, 0)[:2]
+    acked, required, same_region = (*lost.acked_and_required_counts, 0, 0, 0)[:3]
+    if lost.code == Unavailable.code and same_region == 1:
+        return RejectedByRegion(lost.detail, acked=acked, required=required)
     return _QUORUM_ERRORS_BY_CODE.get(lost.code, Unavailable)(
         lost.detail, acked=acked, required=required
     )

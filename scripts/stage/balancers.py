@@ -128,9 +128,9 @@ def _haproxy_rotation(settings: ClusterSettings) -> list[str]:
     url = f"http://{settings.edge.host}:{settings.edge.admin_port}/;csv"
     with urllib.request.urlopen(url, timeout=1) as response:
         rows = csv.DictReader(response.read().decode().removeprefix("# ").splitlines())
-    backend, nodes = backend_name(settings.region_names[0]), [node.id for node in settings.node]
-    return [
-        row["svname"]
-        for row in rows
-        if row["pxname"] == backend and row["svname"] in nodes and row["status"].startswith("UP")
-    ]
+    backends = set(map(backend_name, settings.region_names))
+    statuses: dict[str, str] = {}
+    for row in rows:
+        if row["pxname"] in backends:
+            statuses.setdefault(row["svname"], row["status"])
+    return [node.id for node in settings.node if statuses.get(node.id, "").startswith("UP")]

@@ -106,9 +106,10 @@ def page(status, headers=None):
     return response(status, b"<html>Hello</html>", {"Content-Type": "text/html", **(headers or {})})
 
 
-def problem(code, headers=None):
+def problem(code, headers=None, **fields):
     headers = {"Content-Type": "application/problem+json", **(headers or {})}
-    return response(CATALOGUE[code].status, msgspec.json.encode(CATALOGUE[code]), headers)
+    body = msgspec.json.encode(msgspec.structs.replace(CATALOGUE[code], **fields))
+    return response(CATALOGUE[code].status, body, headers)
 
 
 def fail_operations(*codes):

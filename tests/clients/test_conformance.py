@@ -378,6 +378,64 @@ def test_client_fails_over_to_another_server(driver, new_proxy, closed_port):
     assert len(resting.requests) <= 1
 
 
+@pytest.fixture
+def regions(driver, new_proxy):
+    """The servers of the client's own region and of another one."""
+    own, other = new_proxy(), new_proxy()
+    is_list = isinstance(driver, JavaScriptDriver)
+    driver.connect([own.url, other.url] if is_list else {"a": [own.url], "b": [other.url]})
+    return own, other
+
+
+@pytest.mark.parametrize("method", ["put", "create"])
+def test_write_that_its_region_rejects_never_goes_to_another_region(driver, regions, key, method):
+    own, other = regions
+    write, rejection = getattr(driver, method), {"code": "unavailable", "same_region": True}
+    own.script.append(problem(**rejection, headers={"Retry-After": "3600"}))
+    assert failure(write("text", key=key)) == ("unavailable", "not_applied")
+    own.script += [problem(**rejection, headers={"Retry-After": "0.1"}), problem("overloaded")]
+    assert write("text", key=key)["id"]
+    assert own.requests[2].received_s - own.requests[1].received_s >= 0.09
+    assert other.requests == []
+
+
+@pytest.mark.parametrize(
+    "rejected",
+    [
+        lambda client: client.take({"key": "k"}),
+        lambda client: client.get({"id": ID}),
+        lambda client: client.put("text", key="k", create_only=True),
+        lambda client: client.put("text", key="k", consistency="each_quorum"),
+    ],
+    ids=["take", "get", "create-only", "each_quorum"],
+)
+def test_503_for_another_kind_of_request_does_not_move_puts(driver, regions, key, rejected):
+    """These requests fail while the regions are cut off, although both regions serve puts."""
+    own, other = regions
+    own.script.append(problem("unavailable", {"Retry-After": "3600"}))
+    other.script.append(problem("scope-missing"))
+    assert rejected(driver).code == "scope-missing"
+    assert driver.put("text", key=key)["id"]
+    assert (len(own.requests), len(other.requests)) == (2, 1)
+
+
+@pytest.mark.parametrize("code", ["unavailable", "overloaded", "short-of-memory"])
+def test_puts_fail_over_from_a_region_that_cannot_serve_them(driver, regions, key, code):
+    own, other = regions
+    own.otherwise = problem(code, {"Retry-After": "3600"})
+    assert all(driver.put("text", key=key)["id"] for _ in range(2))
+    assert (len(own.requests), len(other.requests)) == (1, 2)
+
+
+def test_routing_does_not_send_a_put_to_a_replica_in_another_region(driver, regions):
+    for region, node in zip("ab", regions, strict=True):
+        # The node of region a reports that it owns no partition.
+        headers = {"Stele-Region": region, "Stele-Routing": "partitions=0; salt=00; prefix="}
+        node.otherwise = problem("object-conflict", headers)
+    assert [driver.put("text", key="k").code for _ in range(2)] == ["object-conflict"] * 2
+    assert regions[1].requests == []
+
+
 def test_only_transient_failures_of_a_bulk_request_are_retried(client, proxy):
     proxy.script.append(fail_operations(None, "write-timeout", "key-reused", "overloaded"))
     results = client.create_many([{"content": text} for text in "abcd"])

@@ -12,6 +12,7 @@ from math import inf
 import msgspec
 
 from cluster.edge.policy import IDEMPOTENCY_KEY_HEADER, READY_PATH, SERVING_HEALTH_CHECK_PATH
+from docservice.http.problems import NO_ENVOY_RETRY_HEADER
 from kvnode.topology.settings import ClusterSettings, EdgeSettings, HttpSettings, NodeSettings
 from kvnode.views.nodes import ENVOY_DEGRADED_HEADER
 from scripts.stage.cluster import claim_edge_ports, edge_ports
@@ -34,8 +35,9 @@ class FakeNode:
     """A node that counts its requests. ``behaviour`` selects how it handles them.
 
     ``behaviour`` is what becomes of a request. "serves": success, with the node's name. "refuses":
-    503. "breaks": it is read, and the connection closed. "hangs": it is read, and no response is
-    sent. "waits": success, once ``released`` is set.
+    503. "rejects": 503 with ``same_region``, after ``rejects_after_s``. "breaks": it is read, and
+    the connection closed. "hangs": it is read, and no response is sent. "waits": success, once
+    ``released`` is set.
     """
 
     def __init__(self, name, tls=None):
@@ -44,6 +46,7 @@ class FakeNode:
         #: Whether it may be sent requests though it is not ready.
         self.serves = False
         self.behaviour = "serves"
+        self.rejects_after_s = 0.0
         #: Request counts by method and by whether there was a key.
         self.received = Counter()
         #: The Host headers of all requests, including health checks.
@@ -119,15 +122,20 @@ def _handler(node):
                 node.released.wait(_HANGS_S)
             if node.behaviour in {"hangs", "breaks"}:
                 self.close_connection = True
+            elif node.behaviour == "rejects":
+                node.released.wait(node.rejects_after_s)
+                self.say(503, same_region=True)
             else:
                 made = 201 if self.command == "POST" else 200
                 self.say(503 if node.behaviour == "refuses" else made)
 
-        def say(self, status, *, degraded=False):
+        def say(self, status, *, degraded=False, same_region=False):
             body = json.dumps({"node": node.name}).encode()
             self.send_response(status)
             self.send_header("Content-Length", str(len(body)))
             self.send_header("Location", "/documents/019b76da-a800-7abc-9def-0123456789ab")
+            if same_region:
+                self.send_header(NO_ENVOY_RETRY_HEADER, "true")
             if degraded:
                 self.send_header(ENVOY_DEGRADED_HEADER, "true")
             with suppress(ConnectionError):  # whoever asked may have lost its patience

@@ -7,7 +7,7 @@ import pytest
 
 from kvnode.admin import erasure_routes
 from kvnode.admin.recovery import recover_deleted_document
-from kvnode.errors import Unavailable
+from kvnode.errors import RejectedByRegion
 from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.model.record import Create, Record
 from kvnode.rpc.erasure_messages import ProgressQuery, SearchRequest
@@ -174,7 +174,7 @@ async def test_create_from_a_slow_clock_is_rejected_instead_of_acknowledged_and_
     await create(cluster, "a1", "x", "ann")
     cluster.nodes["a2"].clock.jump(2)
     await erase_subject(cluster, "a2", "ann")
-    with pytest.raises(Unavailable, match="has just been erased"):
+    with pytest.raises(RejectedByRegion, match="has just been erased"):
         await create(cluster, "a1", "too early", "ann")
     await create(cluster, "a1", "another person", "bob")
     await asyncio.sleep(5)

@@ -21,6 +21,7 @@ from kvnode.admin.reports import report_document_replicas
 from kvnode.errors import (
     IdempotencyKeyDeleted,
     IdempotencyKeyReused,
+    RejectedByRegion,
     Unavailable,
     WriteTimeout,
 )
@@ -58,6 +59,7 @@ _OUTCOMES = {
     IdempotencyKeyReused: "exists",
     IdempotencyKeyDeleted: "deleted",
     Unavailable: "unavailable",
+    RejectedByRegion: "unavailable",
     WriteTimeout: "unknown",
     NoAnswer: "unknown",
 }

@@ -7,7 +7,7 @@ import pytest
 from docservice.consistency import DEFAULT_CONSISTENCY
 from docservice.keys import object_quorums
 from docservice.outcomes import DocumentDeleted
-from kvnode.errors import IdempotencyKeyDeleted, Unavailable, WriteTimeout
+from kvnode.errors import IdempotencyKeyDeleted, RejectedByRegion, Unavailable, WriteTimeout
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.topology.settings import LifecycleSettings
@@ -60,7 +60,7 @@ async def test_only_a_reuse_at_the_default_level_needs_the_other_region(cluster,
     key = Object(cluster)
     await key.expire_everywhere()
     await separate(cluster)
-    with pytest.raises(Unavailable, match=r"region b reached 0 .*\?consistency=quorum"):
+    with pytest.raises(RejectedByRegion, match=r"region b reached 0 .*\?consistency=quorum"):
         await cluster.put(via, KEY, "refused", key.quorums)
     assert await key.get(via) is None
     await cluster.put(via, "unused", "first use", key.quorums)
@@ -77,6 +77,17 @@ async def test_only_a_reuse_at_the_default_level_needs_the_other_region(cluster,
     await cluster.delete(via, key.id)
     await cluster.heal()
     await level(cluster)
+
+
+@simulated(LEVELLED)
+async def test_region_without_a_majority_lets_a_put_fail_over(cluster):
+    key = Object(cluster)
+    cluster.kill(*A[1:])
+    await asyncio.sleep(EXPIRED_S)
+    with pytest.raises(Unavailable) as rejected:
+        await cluster.put("a1", KEY, "first use", key.quorums)
+    assert type(rejected.value) is Unavailable
+    assert await key.set("b1", "first use") == "created"
 
 
 @pytest.mark.parametrize("via", ["a1", "a2", "a3", "a4"])
@@ -133,7 +144,7 @@ async def test_region_that_has_only_voted_for_a_reuse_takes_no_first_document(cl
         lambda: not any(cluster.nodes[name].stored(key.id) for name in B), 30.0, "still stored"
     )
     assert await key.set("b1", "put") == "unavailable"
-    with pytest.raises(Unavailable):
+    with pytest.raises(RejectedByRegion):
         await cluster.create("b2", "posted", key=KEY)
     await cluster.heal()
     await key.release(ops=(Op.SHIP, Op.COMPARE, Op.WRITE_HERE))

@@ -96,8 +96,10 @@ def test_envoy_lists_all_nodes_with_the_local_region_first(settings):
             for priority in assignment["endpoints"]
             for one in priority["lb_endpoints"]
         }
+        order = policy.failover_order(settings, region)
+        assert (order[0], sorted(order)) == (region, sorted(settings.region_names))
         assert known == {
-            node.id: (int(node.region != region), node.http_port, node.ops_port)
+            node.id: (order.index(node.region), node.http_port, node.ops_port)
             for node in settings.node
         }
         # A single healthy node must be enough to keep all traffic in its region.

@@ -108,7 +108,8 @@ ingress:
   host: ""
   class: ""
   # Nodes serve HTTPS. Ingress controllers other than nginx need their own annotation for that.
-  # The chart also turns off nginx's retries, which would repeat conditional writes (docs/edge.md).
+  # The chart also turns off nginx's retries and buffering, and allows bodies of 6 MiB. See
+  # "Connect" in docs/kubernetes.md for its limit on headers.
   annotations: {nginx.ingress.kubernetes.io/backend-protocol: HTTPS}
   # A Secret with the certificate that clients see.
   tlsSecret: ""

@@ -2,10 +2,17 @@
 {{- with .Values.ingress }}
 {{- if .host }}
 {{- /*
-nginx would repeat a PUT or DELETE that a node has received, and the repeat would get 412 or 404.
-This is not a default in values.yaml, because `--reuse-values` would drop it.
+By default, nginx would repeat a PUT or DELETE that a node has received, and the repeat would get 412
+or 404. It would reject bodies over 1 MiB, and buffer large ones on a disk that no erasure reaches.
+These are not defaults in values.yaml, because `--reuse-values` would drop them.
 */}}
-{{- $annotations := merge (dict) (.annotations | default dict) ($.Values.commonAnnotations | default dict) (dict "nginx.ingress.kubernetes.io/proxy-next-upstream" "off") }}
+{{- $nginx := dict
+  "nginx.ingress.kubernetes.io/proxy-next-upstream" "off"
+  "nginx.ingress.kubernetes.io/proxy-body-size" "6m"
+  "nginx.ingress.kubernetes.io/proxy-request-buffering" "off"
+  "nginx.ingress.kubernetes.io/proxy-buffering" "off"
+}}
+{{- $annotations := merge (dict) (.annotations | default dict) ($.Values.commonAnnotations | default dict) $nginx }}
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata: {{- include "stele.metadata" (dict "root" $ "component" "node" "annotations" $annotations) | nindent 2 }}

@@ -20,6 +20,8 @@ _PORT: Final = 8000
 _TIMEOUT_S: Final = 600
 _RETRY_S: Final = 5
 _CONTENT: Final = "helm test"
+#: The name of the test's token and tenant.
+_NAME: Final = "helm-test"
 
 
 def _context(authority: str, release: Release) -> ssl.SSLContext:
@@ -36,11 +38,19 @@ def _context(authority: str, release: Release) -> ssl.SSLContext:
 
 def _check(release: Release) -> None:
     operator = tomllib.loads(Path(os.environ["STELE_CLUSTER"]).read_text(encoding="utf-8"))
-    grant = {"name": "helm-test", "allow": ["create", "read", "delete"], "days": 0.01}
+    grant = {"name": _NAME, "tenant": _NAME, "allow": ["create", "read", "delete"], "days": 0.01}
     admin = Admin(operator, {0: release.host(0)})
-    token = admin.request(0, "POST", "tokens", grant | {"tenant": "helm-test"})["token"]
+    token = admin.request(0, "POST", "tokens", grant)["token"]
+    try:
+        _use_document(release, token, operator["trust"]["authority"])
+    finally:
+        # `stele doctor` would warn that a token in use expires, and a rotation would wait for it.
+        admin.request(0, "DELETE", f"tokens/{_NAME}")
+
+
+def _use_document(release: Release, token: str, authority: str) -> None:
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
-    context = _context(operator["trust"]["authority"], release)
+    context = _context(authority, release)
     connection = HTTPSConnection(release.name, _PORT, timeout=10, context=context)
 
     def request(method: str, path: str, body: object = None) -> Any:  # noqa: ANN401

@@ -46,10 +46,11 @@ from msgspec.structs import replace
 from cluster.admin import api
 from cluster.errors import UsageError
 from kvnode.config.clusterfile import read_cluster_file
-from kvnode.config.commands import LocalCommandRewriter, stele_executable_command
+from kvnode.config.commands import LocalCommandRewriter, own_helm_release, stele_executable_command
 from kvnode.config.tomlfile import read_text
 from kvnode.errors import ConfigError
 from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSettings
+from kvnode.views.chart import HelmRelease
 from kvnode.views.pasting import (
     RemoteCommandRewriter,
     WholeClusterCommand,
@@ -115,7 +116,13 @@ class ClusterDirectory:
         # Without a valid file, the advice has a placeholder instead of each host.
         with suppress(ConfigError):
             nodes = self._current_nodes or read_cluster_file(self.cluster_file).node
-        return RemoteCommandRewriter(stele_executable_command(), shlex.quote(str(self.root)), nodes)
+        program, root = stele_executable_command(), shlex.quote(str(self.root))
+        return RemoteCommandRewriter(program, root, nodes, own_helm_release())
+
+    @property
+    def helm_release(self) -> HelmRelease | None:
+        """The release that suggested commands address, if the Helm chart runs the cluster."""
+        return self._remote_command_rewriter.helm_release() if self.is_remote else None
 
     def use_hosts_in_advice(self, nodes: Sequence[NodeSettings]) -> None:
         """Make suggested ssh and kubectl commands name these nodes' hosts, and not the file's."""

@@ -21,7 +21,7 @@ from kvnode.admin.metrics.node import node_metrics
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.admin.traces import PEER_TIMEOUT_S, TraceEndpoints
 from kvnode.config.clusterfile import find_node
-from kvnode.config.commands import LocalCommandRewriter
+from kvnode.config.commands import LocalCommandRewriter, own_helm_release
 from kvnode.config.credentials import read_credentials
 from kvnode.config.nodefile import credentials_owner_name
 from kvnode.config.overrides import read_pinned_keys
@@ -335,7 +335,7 @@ async def _run_node(arguments: argparse.Namespace, program: LogAndSignals) -> No
         process.registry.register(MetricCollector(partial(node_metrics, node)))
         process.registry.register(calls)
         typing = (
-            RemoteCommandRewriter("stele", "DIR", settings.node)
+            RemoteCommandRewriter("stele", "DIR", settings.node, own_helm_release())
             if settings.secure
             else LocalCommandRewriter(home)
         )

@@ -29,6 +29,7 @@ from cluster.backup.reading import open_backup
 from cluster.backup.storage import Storage, TarStreamStorage
 from cluster.backup.taking import BackupRunResult, take_backup
 from cluster.commands.options import Invocation, path
+from cluster.commands.restore_helm import reject_backup_of_other_cluster
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, translate_keyboard_interrupt
 from cluster.terminal import create_console, print_stderr, print_text, progress_bars
 from kvnode.config.commands import quote_path
@@ -95,6 +96,8 @@ def backup(
     else:
         target = storage_at(arguments[-1])
         with explain_write_errors(target, f"fix that, then {_RESUME_ADVICE}"):
+            if release := call.var.helm_release:
+                reject_backup_of_other_cluster(release, cluster, target, arguments[-1])
             result = run_backup(cluster, target, call.console, interrupt_advice=_RESUME_ADVICE)
     record_backup_run(cluster, result)
     for problem in result.retained_copies.problems if result.erased_record_count else ():
@@ -227,6 +230,8 @@ def _restore_advice(call: Invocation, location: str) -> str:
     quoted = shlex.quote(location) if is_url(location) else quote_path(Path(location))
     # Rewriting would collapse the spaces in a path.
     command = call.var.rewrite_command("stele restore BACKUP")
+    if call.var.helm_release:
+        return f"run {command}"
     command = command.replace(" restore BACKUP", f" restore {quoted}", 1)
     return f"run {command}, and pass the receipts of later erasures to its option --replay"
 

@@ -1,6 +1,5 @@
 """``stele erase`` erases documents, a subject or a tenant from every node, and prints a receipt."""
 
-import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Final
@@ -183,26 +182,23 @@ def erase(
 
 
 def replay(
-    call: Invocation, erasure: Erasure, backup: str, *, can_update: bool
+    call: Invocation, erasure: Erasure, backup: str, remedy: str
 ) -> tuple[dict[str, object], Sequence[Printable], bool]:
     """Run an erasure from ``read_receipts``, after a restore from ``backup``.
 
-    ``can_update`` is whether this cluster can add a run to that backup. Returns the receipt as JSON
-    and as text, and whether it is complete.
+    ``remedy`` is how to remove the content from that backup. Returns the receipt as JSON and as
+    text, and whether it is complete.
     """
     _run(call, erasure, _DEFAULT_TIMEOUT_S)
     is_complete = erasure.receipt.is_complete
     repeat = "To repeat only the erasures, pass the receipts to `stele erase --receipt FILE`."
-    reminder = _describe_restored_backup(erasure.receipt, backup, can_update)
+    reminder = _describe_restored_backup(erasure.receipt, backup, remedy)
     return *_present(call, erasure.receipt, "" if is_complete else repeat, reminder), is_complete
 
 
-def _describe_restored_backup(receipt: Receipt, backup: str, can_update: bool) -> str:
+def _describe_restored_backup(receipt: Receipt, backup: str, remedy: str) -> str:
     """Name the backup that a restore has read, which the replay did not change."""
     is_certain = any(target.result == "erased" for target in receipt.targets)
-    remedy = f"Remove it there with `stele erase --receipt FILE --backup {shlex.quote(backup)}`."
-    if not can_update:
-        remedy = "This cluster cannot update it, so take a new backup and delete this one."
     name = "on standard input" if backup == "-" else backup
     has = "still has" if is_certain else "may still have"
     return f"The backup {name} {has} the content. {remedy}"

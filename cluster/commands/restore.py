@@ -1,6 +1,7 @@
 """``stele restore``: restores a backup into a cluster. Also implements ``load --with-ids``."""
 
 import asyncio
+import shlex
 import sys
 import tempfile
 import time
@@ -33,6 +34,7 @@ from cluster.backup.restoring import (
     documents_then_tombstones,
 )
 from cluster.backup.storage import INDEX_SUFFIX
+from cluster.commands import restore_helm
 from cluster.commands.backup import (
     TEMP_FILE_WRITE_ERROR_ADVICE,
     backup_completeness_json,
@@ -47,7 +49,6 @@ from cluster.commands.erase_backup import is_tar_backup
 from cluster.commands.options import Invocation, path
 from cluster.commands.restore_configuration import restore_configuration, trust_empty_founders
 from cluster.commands.tables import Printable
-from cluster.erasure.driver import Erasure
 from cluster.erasure.replay import read_receipts
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, translate_keyboard_interrupt
 from cluster.loading.files import InputFile
@@ -156,16 +157,20 @@ def restore(
     disks, it also gets its members and its replication factor. All differences are listed.
     """
     cluster = call.cluster
-    erasure = _read_receipts(cluster, source, receipts or [], more_receipts or [])
+    receipts = _list_receipts(source, receipts or [], more_receipts or [])
     cluster_info = cluster.send_to_any(routes.BACKUP_INFO())
     started_s = time.monotonic()
     with open_backup_source(source) as backup:
         manifest = backup.manifest
+        if receipts and not new_identity and manifest.cluster_id != cluster_info.cluster_id:
+            # The receipts would be rejected too, but not for a reason that names the release.
+            _reject_other_helm_release(call, source, "id")
+        erasure = read_receipts(cluster, receipts) if receipts else None
         _check_record_version_supported(cluster_info, manifest.version)
         check_backup_intact(backup)
         losses = count_identity_losses(backup, cluster_info)
         if not new_identity:
-            _reject_other_identity(backup, cluster_info, losses, secure=cluster.is_secure)
+            _reject_other_identity(call, source, backup, cluster_info, losses)
         _reject_retired_credentials(manifest, cluster_info)
         # Restore revocations first, so that a revoked token cannot read the restored documents.
         has_access = _restore_revocations_and_quotas(cluster, manifest.access)
@@ -180,8 +185,8 @@ def restore(
     receipt_text: Sequence[Printable] = ()
     if erasure:
         mismatch = describe_cluster_mismatch(backup.storage, manifest, cluster_info)
-        can_update = not (mismatch or is_tar_backup(source))
-        receipt, receipt_text, is_erased = replay(call, erasure, source, can_update=can_update)
+        remedy = _advise_on_erased_content(call, source, is_of_this_cluster=not mismatch)
+        receipt, receipt_text, is_erased = replay(call, erasure, source, remedy)
     _print_result(
         call,
         total,
@@ -217,17 +222,24 @@ def _reject_retired_credentials(manifest: Manifest, cluster_info: BackupClusterI
         )
 
 
-def _read_receipts(
-    cluster: Cluster, source: str, receipts: Sequence[Path], more: Sequence[Path]
-) -> Erasure | None:
-    """Validate the receipts of ``--replay``. A shell expands ``--replay *.json`` into ``more``."""
+def _advise_on_erased_content(call: Invocation, source: str, *, is_of_this_cluster: bool) -> str:
+    """Return how to remove the content of replayed erasures from the restored backup."""
+    if release := call.var.helm_release:
+        return restore_helm.advise_on_erased_content(release, source)
+    if not is_of_this_cluster or is_tar_backup(source):
+        return "This cluster cannot update it, so take a new backup and delete this one."
+    return f"Remove it there with `stele erase --receipt FILE --backup {shlex.quote(source)}`."
+
+
+def _list_receipts(source: str, receipts: Sequence[Path], more: Sequence[Path]) -> list[Path]:
+    """Return the files of ``--replay``. A shell expands ``--replay *.json`` into ``more``."""
     if more and not receipts:
         raise UsageError(
             f"unexpected argument {more[0]}. Pass one backup, and receipts to --replay."
         )
     if Path(source) == STDIN_OR_STDOUT_PATH and STDIN_OR_STDOUT_PATH in (*receipts, *more):
         raise UsageError("standard input cannot have both the backup and receipts. Use a file.")
-    return read_receipts(cluster, [*receipts, *more]) if receipts else None
+    return [*receipts, *more]
 
 
 def _describe_known_erasures(manifest: Manifest, *, is_replayed: bool) -> list[str]:
@@ -261,6 +273,11 @@ def load_exported_documents_with_ids(
             f"{first} into a cluster that you create with `stele cluster new NEW --like OLD`. To "
             "load here anyway, pass --new-identity."
         )
+        if release := call.var.helm_release:
+            advice = (
+                f"{restore_helm.advise_on_identity(release, sources[0].name)} To load here anyway, "
+                "pass --new-identity."
+            )
         raise UsageError("\n".join([problem, *_describe_identity_losses(losses), advice]))
     items = (RecordToRestore(line, 0) for line in read_exported_lines(sources))
     total = send_documents(call, [items], versions.total(), retry_for_s=retry_for_s)
@@ -314,14 +331,26 @@ def _check_record_version_supported(cluster_info: BackupClusterInfo, record_vers
         )
 
 
+def _describe_other_identity(differs: str) -> str:
+    return f"nothing was restored, because this cluster's {differs} differs from the backup's."
+
+
+def _reject_other_helm_release(call: Invocation, source: str, differs: str, *losses: str) -> None:
+    """Raise UsageError about a backup with another identity, if the Helm chart runs the cluster."""
+    if release := call.var.helm_release:
+        advice = restore_helm.advise_on_identity(release, source)
+        raise UsageError("\n".join([_describe_other_identity(differs), *losses, advice]))
+
+
 def _reject_other_identity(
+    call: Invocation,
+    source: str,
     backup: Backup,
     cluster_info: BackupClusterInfo,
     losses: IdentityLosses,
-    *,
-    secure: bool,
 ) -> None:
     """Raise UsageError if a restore would lose keys, subjects or tenants' documents."""
+    secure = call.cluster.is_secure
     has_other_id = backup.manifest.cluster_id != cluster_info.cluster_id
     if losses.keys_lost or losses.deleted_keys_lost or (has_other_id and losses.subjects_lost):
         differs, like = "id", "the old cluster's directory or the backup"
@@ -334,8 +363,9 @@ def _reject_other_identity(
         differs, like, secure = "secret", "the old cluster's directory", True
     else:
         return
+    _reject_other_helm_release(call, source, differs, *_describe_identity_losses(losses))
     command = "stele cluster new NEW" if secure else "stele up --var NEW"
-    problem = f"nothing was restored, because this cluster's {differs} differs from the backup's."
+    problem = _describe_other_identity(differs)
     advice = (
         f"Restore into a cluster that you create with `{command} --like OLD`, where OLD is {like}. "
         "To restore here anyway, pass --new-identity."

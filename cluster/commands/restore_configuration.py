@@ -231,7 +231,8 @@ def _restore_settings(
             )
         if outcome.awaiting_restart:
             result.notes.append("some settings take effect only after `stele restart --all`")
-        if call.var.is_remote and any(key in LOAD_BALANCER_KEYS for key in result.applied):
+        has_load_balancer = call.var.is_remote and not call.var.helm_release
+        if has_load_balancer and any(key in LOAD_BALANCER_KEYS for key in result.applied):
             result.notes.append("update your load balancer with the output of `stele edge config`")
     return [
         replace(item, reason=rejected.get(item.name, item.reason))

@@ -1,10 +1,13 @@
-"""Formats suggested ``stele`` commands for a local cluster, so that users can paste them."""
+"""Formats suggested ``stele`` commands for this installation, so that users can paste them."""
 
+import os
 import shlex
 import shutil
 import sys
 from pathlib import Path
 from typing import Final
+
+from kvnode.views.chart import HelmRelease
 
 DEFAULT_CLUSTER_DIRECTORY: Final = Path("var")
 
@@ -21,6 +24,12 @@ class LocalCommandRewriter:
         if self._cluster_directory != DEFAULT_CLUSTER_DIRECTORY:
             command += f" --var {shlex.quote(str(self._cluster_directory))}"
         return f"`{command}`"
+
+
+def own_helm_release() -> HelmRelease | None:
+    """Return the release in one of whose pods this process runs, as the Helm chart reports it."""
+    namespace, _, name = os.environ.get("STELE_HELM_RELEASE", "").partition("/")
+    return HelmRelease(namespace, name) if name else None
 
 
 def quote_path(path: Path) -> str:

@@ -28,6 +28,7 @@ its types, and the ``stele`` command starts quickly. ``kvnode.admin`` serves the
     expiry.py       warnings about certificates
     formatting.py   counts, durations, sizes and times
     pasting.py      adapts suggested commands to a cluster, and wraps text around them
+    chart.py        their equivalents in a release of the Helm chart
 
 Invariant: a field that a released node sends keeps its key and meaning.
 """

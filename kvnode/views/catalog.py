@@ -870,7 +870,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             advice=lambda v: (
                 "once there are enough nodes, raise it with `stele config set replication.copies "
                 f"{v['count']}`, or accept it with `stele config set replication.copies "
-                f"{v['copies']}`"
+                f"{v['copies']} --no-wait`"
             ),
             cause="A backup was restored into a cluster with fewer copies.",
             degrades_cluster=False,

@@ -11,6 +11,7 @@ from collections.abc import Collection, Sequence
 from typing import Final, Literal, Protocol
 
 from kvnode.topology.settings import NodeSettings
+from kvnode.views.chart import HelmRelease
 from kvnode.views.formatting import format_list
 
 _BACKQUOTED_COMMAND_PATTERN: Final = re.compile(r"`[^`]*`")
@@ -71,20 +72,16 @@ _SYSTEMD_COMMAND_BY_VERB: Final = {
 }
 #: The commands that interrupt a node's service.
 _NODE_STOPPING_COMMANDS: Final = ("stop", "restart", "replace")
-#: The changes of the Helm chart's values that do the work of these commands.
-_CHART_VALUES_BY_COMMAND: Final = {
-    "add": "raise the value nodes",
-    "leave": "lower the value nodes",
-    "config set replication.copies": "raise replication.copies in the value config",
-    "rotate start": "set rotation.start to the rotation's number",
-    "rotate finish": "set rotation.finish to the value of rotation.start",
-}
-#: The DNS name of a pod, as the Helm chart writes it.
-_POD_DNS_NAME_PATTERN: Final = re.compile(r"(?P<name>[^.]+)\.[^.]+\.(?P<namespace>[^.]+)\.svc")
+#: The DNS name of a pod, as the Helm chart or a multi-cluster Service writes it.
+_POD_DNS_NAME_PATTERN: Final = re.compile(
+    r"(?P<name>[^.]+)\.(?:[^.]+\.){1,2}(?P<namespace>[^.]+)\.svc(?:\.clusterset\.local)?"
+)
 
 
 def copy_node_file_command(file: str, host: str) -> str:
-    """Return the command that installs a node file on a host."""
+    """Return the command that installs a node file on a host. A new pod gets the current one."""
+    if _POD_DNS_NAME_PATTERN.fullmatch(host):
+        return _ssh_or_kubectl_command("restart", host)
     target = shlex.quote(f"root@[{host}]" if ":" in host else f"root@{host}")
     source = shlex.quote(f"./{file}" if file.startswith("-") else file)
     return f"scp {source} {target}:{DEFAULT_NODE_FILE_PATH}"
@@ -100,9 +97,19 @@ def host_part_of_node_id(node: str) -> str:
 
 
 class RemoteCommandRewriter:
-    """Rewrites ``stele`` commands for a cluster whose nodes run on other hosts."""
+    """Rewrites ``stele`` commands for a cluster whose nodes run on other hosts.
 
-    def __init__(self, program: str, directory: str, nodes: Sequence[NodeSettings]) -> None:
+    ``own_release`` is the Helm release in one of whose pods this process runs, if any.
+    """
+
+    def __init__(
+        self,
+        program: str,
+        directory: str,
+        nodes: Sequence[NodeSettings],
+        own_release: HelmRelease | None = None,
+    ) -> None:
+        self._own_release = own_release
         self._command_prefix = f"{program} --cluster {directory}"
         self._nodes = nodes
         self._host_by_name = {host_part_of_node_id(node.id): node.host for node in nodes}
@@ -116,32 +123,28 @@ class RemoteCommandRewriter:
         _, verb, *rest = text.split()
         # `stele replace NODE=HOST` prepares another host, and runs on the operator's machine.
         names_host = any("=" in argument for argument in rest)
-        if equivalent := self._chart_equivalent(verb, rest):
-            return equivalent
         if verb not in _SYSTEMD_COMMAND_BY_VERB or rest in ([], ["--all"]) or names_host:
+            if release := self.helm_release((verb, *rest)):
+                return release.translate(" ".join((verb, *rest)))
             return f"`{' '.join((self._command_prefix, verb, *rest))}`"
         hosts = dict.fromkeys(self._host_by_name.get(name, "HOST") for name in rest)
         commands = "; ".join(_ssh_or_kubectl_command(verb, host) for host in hosts)
         return f"`{commands}`{self._describe_command_side_effects(verb, rest, hosts)}"
 
-    def _chart_equivalent(self, verb: str, arguments: Sequence[str]) -> str:
-        """Return what replaces a command that only the Helm chart's controller may run, or ""."""
+    def helm_release(self, arguments: Sequence[str] = ()) -> HelmRelease | None:
+        """Return the release that runs a command with these arguments; None without the chart."""
         pods = {node.id: _POD_DNS_NAME_PATTERN.fullmatch(node.host) for node in self._nodes}
-        if not pods or not all(pods.values()):
-            return ""
-        command = " ".join((verb, *arguments))
-        for prefix, values in _CHART_VALUES_BY_COMMAND.items():
-            if f"{command} ".startswith(f"{prefix} ") and "--service" not in arguments:
-                return f"`helm upgrade` ({values})"
-        if verb in ("renew", "forget") or (verb == "replace" and "=" in command):
-            # A region that is to be forgotten has no controller any more.
-            named = [pods.get(name) for name in arguments if verb == "renew"]
-            others = [pod for name, pod in pods.items() if name not in arguments]
-            pod = next(filter(None, (*named, *others, *pods.values())))
-            deployment = f"deployment/{host_part_of_node_id(pod['name'])}-controller"
-            logs = f"kubectl --namespace {pod['namespace']} logs {deployment}"
-            return f"the chart's controller (it follows the Helm values; see `{logs}`)"
-        return ""
+        releases = {
+            node: HelmRelease(pod["namespace"], host_part_of_node_id(pod["name"]))
+            for node, pod in pods.items()
+            if pod
+        }
+        if not pods or len(releases) < len(pods):
+            return self._own_release
+        named = [releases.get(name) for name in arguments if arguments[0] == "renew"]
+        # A region that is to be forgotten has no controller any more.
+        others = [release for node, release in releases.items() if node not in arguments]
+        return next(filter(None, (*named, self._own_release, *others, *releases.values())))
 
     def _describe_command_side_effects(
         self, verb: str, names: Sequence[str], hosts: Collection[str]

@@ -14,7 +14,7 @@ import typer
 
 from kvnode.topology.formats import OLDEST_SERVED_FORMAT
 from scripts.command import run
-from scripts.kubernetes import changes, lifecycle, loss, monitoring, recovery
+from scripts.kubernetes import advice, changes, lifecycle, loss, monitoring, recovery
 from scripts.kubernetes.release import Setup
 from scripts.stage.cluster import ClusterError
 from scripts.stage.releases import LAST_RELEASE, RELEASES
@@ -36,6 +36,10 @@ _SCENARIOS: Final[dict[str, tuple[Callable[[Setup], bool], str]]] = {
     "secrets": (recovery.own_secrets, ""),
     "backup": (recovery.backup, "s3"),
     "restore": (loss.restore, ""),
+    "uninstalled": (loss.uninstalled, ""),
+    "reinstalled": (loss.reinstalled, ""),
+    "swapped-secret": (loss.swapped_secret, ""),
+    "advice": (advice.advice, ""),
     "regions": (recovery.regions, ""),
     "upgrade": (partial(lifecycle.upgrade, gitops=False), "previous"),
     "upgrade-apply": (partial(lifecycle.upgrade, gitops=True), "previous"),

@@ -16,7 +16,7 @@ from scripts.stage.report import print_raw
 from scripts.stage.workload.history import Operation
 from scripts.stage.workload.target import Target
 
-_POD: Final = "clients"
+POD: Final = "clients"
 #: With this pause, the clients send about 40 requests per second.
 _PAUSE_S: Final = 0.5
 _SECRETS: Final = {application: f"{NAME}-token-{application}" for application in TOKENS}
@@ -25,7 +25,7 @@ _SECRETS: Final = {application: f"{NAME}-token-{application}" for application in
 def start_pod(release: Release) -> None:
     """Start a pod that mounts each application's Secret at /stele/APPLICATION."""
     container = {
-        "name": _POD,
+        "name": POD,
         "image": release.setup.image,
         "imagePullPolicy": "IfNotPresent",
         "command": ["sleep", "86400"],
@@ -39,8 +39,8 @@ def start_pod(release: Release) -> None:
         "securityContext": {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}},
         "terminationGracePeriodSeconds": 0,
     }
-    release.create("Pod", _POD, spec=spec)
-    release.kubectl("wait", "--for=condition=ready", f"pod/{_POD}", f"--timeout={TIMEOUT_S}s")
+    release.create("Pod", POD, spec=spec)
+    release.kubectl("wait", "--for=condition=ready", f"pod/{POD}", f"--timeout={TIMEOUT_S}s")
 
 
 def python(release: Release, program: str, *arguments: str, stdin: str = "") -> str:
@@ -48,9 +48,7 @@ def python(release: Release, program: str, *arguments: str, stdin: str = "") -> 
     # `kubectl exec` does not always pass on the end of the input, so the input is sent as one line.
     program = f"import io, json, sys; sys.stdin = io.StringIO(json.loads(input()))\n{program}"
     line = f"{json.dumps(stdin)}\n"
-    return release.kubectl(
-        "exec", "-i", _POD, "--", "python", "-c", program, *arguments, stdin=line
-    )
+    return release.kubectl("exec", "-i", POD, "--", "python", "-c", program, *arguments, stdin=line)
 
 
 def _target(release: Release, host: str, port_field: str, secrets: str) -> Target:
@@ -72,7 +70,7 @@ def _target(release: Release, host: str, port_field: str, secrets: str) -> Targe
 
 
 def _in_pod(release: Release) -> tuple[Target, Launcher]:
-    execute = ("kubectl", f"--namespace={release.namespace}", "exec", "-i", _POD, "--")
+    execute = ("kubectl", f"--namespace={release.namespace}", "exec", "-i", POD, "--")
     return _target(release, NAME, "port", "/stele"), Launcher(execute, python="python")
 
 

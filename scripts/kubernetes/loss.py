@@ -1,17 +1,21 @@
-"""A scenario that loses all volumes, and restores the release as docs/kubernetes.md describes."""
+"""Scenarios that lose all volumes or the whole release, and recover with the manual's commands."""
 
 import json
 import tomllib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from scripts.kubernetes import clients
+from scripts.kubernetes import clients, runbook
 from scripts.kubernetes.lifecycle import expect_failure
 from scripts.kubernetes.recovery import new_identity
 from scripts.kubernetes.release import NAME, TIMEOUT_S, Object, Release, Setup, namespace, until
+from scripts.kubernetes.runbook import LOST_RELEASE, LOST_VOLUMES
+from scripts.kubernetes.shell import Shell, advice_in, operator_shell
 from scripts.stage.expect import expect
 from scripts.stage.report import print_raw, say
-from scripts.stage.workload.history import documents_of
+from scripts.stage.workload.history import Operation, documents_of
 
 #: The last of these takes effect only after a restart.
 _SETTINGS: Final = {
@@ -83,9 +87,8 @@ def _state(release: Release) -> Object:
     }
 
 
-def _back_up(release: Release, *people: str) -> None:
-    """Take a backup, whose files must then have the content of exactly these people."""
-    print_raw(release.run_job("backup").strip())
+def _expect_in_backup(release: Release, *people: str) -> None:
+    """Check that the backup's files have the content of exactly these people."""
     found = set(release.run_job("backup", "python", "-c", _SEARCH_BACKUP).split())
     expect(found == set(people), f"the backup has the content of {people}, not {found}")
     say(f"the backup's files have the content of {', '.join(people)} only")
@@ -122,61 +125,150 @@ def _configure(release: Release) -> str:
     return token
 
 
-def _start_on_empty_volumes(release: Release) -> None:
-    """Take steps 1 and 2 of the manual, once the Secret with the receipts exists."""
-    pods = sorted(release.pods())
-    release.kubectl("scale", "statefulset", NAME, "--replicas=0")
-    release.kubectl("wait", "--for=delete", *(f"pod/{pod}" for pod in pods), "--timeout=5m")
-    release.kubectl("delete", "pvc", *(f"data-{pod}" for pod in pods))
-    say("all volumes are lost")
-    options = ["--wait", f"--timeout={TIMEOUT_S}s"]
-    if not release.run("helm", "version", "--short").startswith("v3."):
-        options.append("--force-conflicts")
-    release.submit({"restore": {"inPlace": True, "receiptsSecret": "receipts"}}, *options)
+@dataclass(frozen=True)
+class _Before:
+    """What a release had before the loss. The documents are given by their paths."""
+
+    state: Object
+    written: Sequence[Operation]
+    erased: str
+    kept: str
+    #: The shop's token and CA certificate, and a revoked token.
+    application: Mapping[str, str]
+    revoked: str
+
+
+def _fill_and_back_up(release: Release, shell: Shell) -> _Before:
+    """Configure and fill a release, back it up, and then erase a person and save the receipt."""
+    revoked = _configure(release)
+    clients.start_pod(release)
+    written = clients.write_ledger(release)
+    erased, kept = _create(release, "user:42"), _create(release, "user:7")
+    print_raw(release.run_job("backup").strip())
+    _expect_in_backup(release, "user:7", "user:42")
+    state = _state(release)
+    status, receipt = _send(release, "/subjects/erase", {"subject": "user:42"})
+    expect(status == 202, f"the person is erased, not {status} {receipt}")
+    (shell.directory / "receipts").mkdir()
+    (shell.directory / "receipts" / "user-42.json").write_text(receipt)
+    return _Before(state, written, erased, kept, release.secret(f"{NAME}-token-shop"), revoked)
+
+
+def _restore_and_admit_clients(release: Release, shell: Shell) -> None:
+    """Take steps 3 to 5 of the restore after the loss of all volumes."""
     release.check()
-
-
-def _restore_and_admit_clients(release: Release) -> None:
-    """Take steps 3 to 5 of the manual."""
-    print_raw(release.run_job("restore").strip())
-    _restart_nodes(release)
+    shell.follow(LOST_VOLUMES, 3)
+    suggested = advice_in(release.wait_for_job("restore-all"))
+    manual = "\n".join(runbook.commands(LOST_VOLUMES, 4, 5))
+    for command in suggested:
+        words = command.replace(f" --namespace {release.namespace}", "")
+        expect(words in manual, f"the log's command `{words}` is in the manual's next steps")
+    expect(len(suggested) == 2, f"the log advises a restart and a backup, not {suggested}")
+    shell.follow(LOST_VOLUMES, 4)
     connect = partial(_send, release, "/documents?key=absent")
     expect_failure(connect, "ConnectionRefusedError")
-    release.deploy(restore={"inPlace": False, "receiptsSecret": ""})
+    shell.follow(LOST_VOLUMES, 5)
     until("the Service admits clients", connect)
-    _back_up(release, "user:7", "user:9")
-    until("`stele doctor` reports no problem", partial(release.stele, "doctor"))
+
+
+def _is_restored(release: Release, before: _Before) -> bool:
+    for name, value in _state(release).items():
+        expect(value == before.state[name], f"the {name} are {before.state[name]}, not {value}")
+    say(f"equal to those at the backup: {', '.join(before.state)}")
+    authority = release.secret(f"{NAME}-token-shop")["ca.crt"]
+    expect(authority == before.application["ca.crt"], "applications can keep their ca.crt")
+    token = before.application["token"]
+    _expect_status(release, "the erased person's document", before.erased, 410)
+    _expect_status(release, "another person's document, old token", before.kept, 200, token)
+    _expect_status(release, "the revoked token", before.kept, 401, before.revoked)
+    wrong = clients.wrong_documents(release, before.written)
+    say(f"restored: {wrong} of {len(documents_of(before.written)):,} documents are wrong")
+    return not wrong
 
 
 def restore(setup: Setup) -> bool:
     """Grow and configure a release, back it up, erase a person, lose all volumes, and restore."""
-    with namespace("restore", setup) as release:
+    with namespace("restore", setup) as release, operator_shell(release) as shell:
         _grow(release)
-        revoked = _configure(release)
-        clients.start_pod(release)
-        written = clients.write_ledger(release)
-        erased, kept = _create(release, "user:42"), _create(release, "user:7")
-        _back_up(release, "user:7", "user:42")
-        before = _state(release)
-        status, receipt = _send(release, "/subjects/erase", {"subject": "user:42"})
-        expect(status == 202, f"the person is erased, not {status} {receipt}")
-
-        release.create("Secret", "receipts", stringData={"user-42.json": receipt})
-        _start_on_empty_volumes(release)
-        lost = [name for name, value in _state(release).items() if value != before[name]]
+        before = _fill_and_back_up(release, shell)
+        shell.follow(LOST_VOLUMES, 1)
+        shell.follow(LOST_VOLUMES, 2)
+        lost = [name for name, value in _state(release).items() if value != before.state[name]]
         expect(lost == ["settings", "quotas", "revocations"], f"the cluster has regrown: {lost}")
-        _expect_status(release, "a document before the restore", kept, 404)
+        _expect_status(release, "a document before the restore", before.kept, 404)
         # A client may have reached the empty nodes before the operator closed the Service.
         early = _create(release, "user:9", pod=f"{NAME}-0")
-        _restore_and_admit_clients(release)
-
-        for name, value in _state(release).items():
-            expect(value == before[name], f"the {name} are {before[name]}, not {value}")
-        say(f"equal to those at the backup: {', '.join(before)}")
-        _expect_status(release, "the erased person's document", erased, 410)
-        _expect_status(release, "another person's document", kept, 200)
+        _restore_and_admit_clients(release, shell)
+        _expect_in_backup(release, "user:7", "user:9")
         _expect_status(release, "a document from after the loss", early, 200)
-        _expect_status(release, "the revoked token", kept, 401, revoked)
-        wrong = clients.wrong_documents(release, written)
-        say(f"restored: {wrong} of {len(documents_of(written)):,} documents are wrong")
-        return not wrong
+        return _is_restored(release, before)
+
+
+def _lose_release(release: Release, shell: Shell) -> _Before:
+    """Install and fill a release, and then remove everything but its backup volume."""
+    release.deploy(backup={"size": "1Gi"})
+    shell.follow(runbook.SAVING)
+    before = _fill_and_back_up(release, shell)
+    release.kubectl("delete", "pod", clients.POD)
+    release.lose_all_but_the_backup()
+    say("the release, its Secrets and its nodes' volumes are lost")
+    return before
+
+
+def _recover(release: Release, shell: Shell) -> None:
+    """Take steps 2 to 5 of the restore after the loss of the release."""
+    shell.follow(LOST_RELEASE, 2, 3, 4)
+    clients.start_pod(release)
+    _restore_and_admit_clients(release, shell)
+    _expect_in_backup(release, "user:7")
+
+
+def uninstalled(setup: Setup) -> bool:
+    """Lose the release, its Secrets and its nodes' volumes, and recover by the manual."""
+    with namespace("uninstalled", setup) as release, operator_shell(release) as shell:
+        before = _lose_release(release, shell)
+        _recover(release, shell)
+        return _is_restored(release, before)
+
+
+def _expect_secret_in_advice(log: str) -> None:
+    advice_in(log, cites=LOST_RELEASE)
+    expect(f"Secret {NAME}-cluster" in " ".join(log.split()), "the advice names the Secret")
+
+
+def reinstalled(setup: Setup) -> bool:
+    """Install a lost release again without its Secret, and follow the advice of its failed Jobs."""
+    with namespace("reinstalled", setup) as release, operator_shell(release) as shell:
+        before = _lose_release(release, shell)
+        release.deploy()
+        release.put("written to the wrong cluster", "--tenant=shop", "--key=interim")
+        backup = f"kubectl create job nightly --from=cronjob/{NAME}-backup"
+        _expect_secret_in_advice(shell.run([backup], job_fails=True, in_namespace=True))
+        shell.follow(LOST_VOLUMES, 3, job_fails=True)
+        _expect_secret_in_advice(release.wait_for_job("restore-all", fails=True))
+        # With receipts, the restore fails for a second reason.
+        shell.follow(LOST_VOLUMES, 2)
+        shell.follow(LOST_VOLUMES, 3, job_fails=True)
+        _expect_secret_in_advice(release.wait_for_job("restore-all", fails=True))
+
+        shell.follow(LOST_RELEASE, 1)
+        _recover(release, shell)
+        shell.follow(LOST_RELEASE, 6)
+        _expect_status(release, "the interim document", "/documents?key=interim", 200)
+        return _is_restored(release, before)
+
+
+def swapped_secret(setup: Setup) -> bool:
+    """Put the Secret back under a reinstalled release, and follow the controller's advice."""
+    with namespace("swapped", setup) as release, operator_shell(release) as shell:
+        before = _lose_release(release, shell)
+        release.deploy()
+        mounted = release.secret(f"{NAME}-nodes")
+        shell.follow(LOST_RELEASE, 3)
+        message = release.wait_for_log("volumes belong to cluster")
+        expect(release.secret(f"{NAME}-nodes") == mounted, "the running nodes keep their files")
+        shell.run(advice_in(message, cites=LOST_VOLUMES))
+        shell.follow(LOST_VOLUMES, 2)
+        clients.start_pod(release)
+        _restore_and_admit_clients(release, shell)
+        return _is_restored(release, before)

@@ -83,7 +83,9 @@ def monitoring(setup: Setup) -> bool:
         with clients.inside(release) as load:
             monitor, fail = LoadMonitor({"inside": load}), partial(_fail_backup, release)
             monitor.run_step("controller fails", partial(_fail_controller, release))
-            monitor.run_step("backup fails", partial(fail, "fails", "TARGET=/absent", "/absent"))
+            monitor.run_step(
+                "backup fails", partial(fail, "fails", "STELE_HELM_BACKUP=/absent", "/absent")
+            )
             monitor.run_step("backup hangs", partial(fail, "hangs", "echo hung; sleep 999", "hung"))
             monitor.run_step("backup", partial(_back_up, release))
             return succeeded(monitor)

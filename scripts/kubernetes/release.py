@@ -119,6 +119,19 @@ class Release:
     def stele(self, *words: str) -> str:
         return self.kubectl("exec", f"{NAME}-0", "--", "stele", *words)
 
+    def put(self, content: str, *options: str) -> None:
+        """Store a document with `stele put`, which reads the content from standard input."""
+        script = f"printf %s {shlex.quote(content)} | {shlex.join(('stele', 'put', *options))}"
+        self.kubectl("exec", f"{NAME}-0", "--", "sh", "-c", script)
+
+    def lose_all_but_the_backup(self) -> None:
+        """Uninstall the release, and delete all Secrets and the nodes' claims."""
+        claims = [f"data-{pod}" for pod in self.pods()]
+        self.run("helm", "uninstall", NAME, "--wait")
+        until("the nodes are gone", lambda: not self.pods())
+        self.kubectl("delete", "secrets", "--all")
+        self.kubectl("delete", "pvc", *claims)
+
     def submit(self, changes: Mapping[str, object], *options: str) -> None:
         """Change top-level values, and install or upgrade the release without waiting."""
         self.values |= changes
@@ -188,8 +201,10 @@ class Release:
     def controller_log(self) -> str:
         return self.kubectl("logs", f"deployment/{NAME}-controller")
 
-    def wait_for_log(self, text: str) -> None:
+    def wait_for_log(self, text: str) -> str:
+        """Wait until the controller logs a text, and return the last line that has it."""
         until(f"the controller logs {text!r}", lambda: text in self.controller_log())
+        return [line for line in self.controller_log().splitlines() if text in line][-1]
 
     def restart(self, pod: str, *command: str) -> None:
         """Delete a pod, by default with `kubectl delete`, and wait until its successor is ready."""
@@ -208,6 +223,10 @@ class Release:
             self.kubectl("create", "--filename=-", stdin=json.dumps(manifest))
         else:
             self.kubectl(*create)
+        return self.wait_for_job(job)
+
+    def wait_for_job(self, job: str, *, fails: bool = False) -> str:
+        """Wait until a Job has finished with the expected result, and return its log."""
 
         def outcome() -> set[str]:
             conditions = self.get("job", job)["status"].get("conditions", ())
@@ -216,7 +235,8 @@ class Release:
         until(f"the Job {job} has finished", outcome)
         # A Job that was retried has several pods.
         log = self.kubectl("logs", f"--selector=job-name={job}", "--tail=-1")
-        expect(outcome() == {"Complete"}, f"the Job {job} succeeds:\n{log}")
+        wanted = "Failed" if fails else "Complete"
+        expect(outcome() == {wanted}, f"the Job {job} is {wanted}:\n{log}")
         return log
 
     def remove(self) -> None:

@@ -34,6 +34,7 @@ def commands_of(tmp_path, monkeypatch):
         commands, store, admin = [], MagicMock(), MagicMock()
         formats = {"format": cluster_format, "newest_format": 6}
         store.load.return_value = Cluster(files, State(accepted={}, renewed_s=4e9, **state))
+        store.published_id.return_value = ""
         admin.layout.return_value = Layout(1, dict.fromkeys(range(3), "z"), known_by={0, 1, 2})
         admin.request.return_value = {"revoked": []}
         store.save = lambda cluster: setattr(store.load, "return_value", cluster)

@@ -1,13 +1,22 @@
 """The Helm chart's rendered manifests. `make kubernetes` tests the chart on a cluster."""
 
 import json
+import os
 import re
 import shutil
+import subprocess
+import sys
 from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
+from cluster.errors import EXIT_USAGE
 from deploy.helm.stele_chart.release import Release
+from docservice.http.server.parser import HEADER_LINE_BYTES_MAX
+from kvnode.views.chart import HelmRelease
+from scripts.kubernetes import runbook
 from scripts.package import ROOT, run
 from tests.prometheus.deployed import alerts
 
@@ -79,6 +88,94 @@ def test_ingress_turns_off_nginx_retries_unless_the_values_set_them():
     for values, expected in (([], "off"), (["ingress.annotations=null"], "off"), ([own], "error")):
         ingress = rendered("ingress.host=a.example", *values)["Ingress", "docs"]
         assert ingress["metadata"]["annotations"][name] == expected
+
+
+def ingress_settings(*values):
+    annotations = rendered("ingress.host=a.example", *values)["Ingress", "docs"]["metadata"]
+    return {
+        name.removeprefix("nginx.ingress.kubernetes.io/"): value
+        for name, value in annotations["annotations"].items()
+    }
+
+
+@pytest.mark.parametrize("values", [[], ["ingress.annotations=null"]])
+def test_ingress_allows_the_bodies_that_the_manual_requires_and_keeps_them_off_its_disk(values):
+    (size,) = set(re.findall(r"client_max_body_size (\w+)", (ROOT / "docs/edge.md").read_text()))
+    settings = ingress_settings(*values)
+    assert settings["proxy-body-size"] == size
+    assert settings["proxy-request-buffering"] == settings["proxy-buffering"] == "off"
+
+
+@cache
+def notes(*values):
+    """Return what `helm install` prints. `helm template` omits that."""
+    with TemporaryDirectory() as directory:
+        # Rendering the notes as a manifest needs no Kubernetes cluster, unlike a dry run.
+        chart = Path(shutil.copytree(CHART, Path(directory, "stele")))
+        text = (chart / "templates/NOTES.txt").read_text()
+        manifest = '{kind: Notes, metadata: {name: notes}, text: {{ include "notes" . | toJson }}}'
+        template = f'{{{{- define "notes" }}}}{text}{{{{ end }}}}\n{manifest}'
+        (chart / "templates/notes.yaml").write_text(template)
+        return rendered(*values, chart=chart)["Notes", "notes"]["text"]
+
+
+def without_namespace(text):
+    return [command.replace(" -n prod", "") for command in runbook.indented_commands(text)]
+
+
+def test_notes_name_the_header_limit_that_an_ingress_cannot_set():
+    setting = f'large-client-header-buffers: "4 {HEADER_LINE_BYTES_MAX // 1024}k"'
+    assert setting in notes("ingress.host=a.example")
+    assert setting in runbook.section("Connect")
+    assert setting not in notes()
+
+
+def test_notes_have_the_manuals_commands_for_saving_and_restoring():
+    assert without_namespace(notes())[-2:] == runbook.commands(runbook.SAVING)
+    assert runbook.cited_sections(notes()) == [runbook.LOST_RELEASE]
+    assert "get secret identity " in notes("existingSecret=identity")
+    restoring = notes("backup.size=1Gi", "restore.inPlace=true")
+    assert without_namespace(restoring)[-4:] == runbook.commands(runbook.LOST_VOLUMES, 3)
+    assert runbook.cited_sections(restoring) == [runbook.LOST_VOLUMES]
+
+
+def test_manual_and_advice_name_only_objects_that_the_chart_creates():
+    manifests = rendered("backup.size=1Gi")
+    names = {f"{kind.lower()}/{name}" for kind, name in manifests}
+    commands = ("backup X", "backup verify X", "renew", "restart --all", "doctor")
+    texts = [HelmRelease("prod", "docs").translate(command) for command in commands]
+    texts += [*runbook.commands(runbook.LOST_VOLUMES), *runbook.commands(runbook.LOST_RELEASE)]
+    used = set(re.findall(r"(?:cronjob|deployment|statefulset)/[\w-]+", " ".join(texts)))
+    assert len(used) == 5
+    assert used <= names
+
+
+def test_every_pod_tells_stele_its_release_and_only_jobs_tell_it_the_backup():
+    for spec in pod_specs(rendered(*RELEASED)):
+        container = spec["containers"][0]
+        env = {variable["name"]: variable.get("value") for variable in container["env"]}
+        assert env["STELE_HELM_RELEASE"] == "prod/docs"
+        has_backup = container["name"] in ("backup", "restore", "verify")
+        assert env.get("STELE_HELM_BACKUP") == ("/backup/stele" if has_backup else None)
+        if has_backup:
+            assert {"name": "backup", "mountPath": "/backup"} in container["volumeMounts"]
+
+
+def test_only_the_backup_is_scheduled():
+    jobs = {
+        name: found["spec"] for (kind, name), found in rendered(S3).items() if kind == "CronJob"
+    }
+    assert [name for name, spec in jobs.items() if not spec["suspend"]] == ["docs-backup"]
+
+
+def test_config_hook_names_the_value_and_no_temporary_file(tmp_path):
+    specs = pod_specs(rendered("config=[http]\nabsent = 1"))
+    (hook,) = (spec["containers"][0] for spec in specs if spec["containers"][0]["name"] == "check")
+    env = {variable["name"]: variable["value"] for variable in hook["env"]}
+    env["PATH"] = f"{Path(sys.executable).parent}:{os.defpath}"
+    command = [word.replace("/tmp", str(tmp_path)) for word in hook["command"]]
+    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr[:15]) == (EXIT_USAGE, "stele: config: ")
 
 
 def test_the_charts_own_storage_class_mounts_the_volumes_with_discard():
@@ -276,7 +373,7 @@ def test_backup_and_restore_jobs_have_their_own_account_unless_that_would_break_
 ):
     manifests = rendered(*values)
     jobs = {key: found for key, found in manifests.items() if key[0] == "CronJob"}
-    assert [spec["serviceAccountName"] for spec in pod_specs(jobs)] == [expected] * 2
+    assert [spec["serviceAccountName"] for spec in pod_specs(jobs)] == [expected] * 3
     assert (("ServiceAccount", "docs-backup") in manifests) == (expected == "docs-backup")
     bindings = [found["subjects"] for found in manifests.values() if "subjects" in found]
     assert "docs-backup" not in json.dumps(bindings)

@@ -391,7 +391,7 @@ def test_advice_uses_kubectl_for_pods_and_systemctl_for_hosts():
         ("replace shop-0", "delete pvc/data-shop-0 pod/shop-0` (this discards the volume)"),
         ("rotate finish", "`helm upgrade` (set rotation.finish"),
         ("config set replication.copies 3", "`helm upgrade` (raise replication.copies"),
-        ("rotate status", "`stele --cluster prod rotate status`"),
+        ("rotate status", "exec statefulset/shop -- stele rotate status`"),
     ],
 )
 def test_advice_in_a_pod_leaves_the_clusters_files_to_the_controller(command, expected):

@@ -1,4 +1,7 @@
-"""Runs `stele` commands on a temporary copy of the cluster's files."""
+"""Runs `stele` commands on a temporary copy of the cluster's files.
+
+The copy is gone when somebody reads a command's message, so the messages name its source instead.
+"""
 
 import os
 import subprocess
@@ -31,7 +34,7 @@ def run(files: Mapping[str, str], *words: str) -> Result:
     """Run a `stele` command on a copy of an existing cluster's files."""
     with TemporaryDirectory() as scratch:
         _write(Path(scratch), files)
-        output, error = stele(words, scratch)
+        output, error = (_name_secret(text, scratch) for text in stele(words, scratch))
         return Result(_read(Path(scratch)), output, error)
 
 
@@ -47,8 +50,15 @@ def create(
             _write(old, like)
             words.append(f"--like={old}")
         if error := stele(words, str(directory))[1]:
-            raise Blocked(error)
+            error = error.replace(str(config), "config").replace(str(old), "the identity's Secret")
+            raise Blocked(_name_secret(error, str(directory)))
         return _read(directory)
+
+
+def _name_secret(text: str, directory: str) -> str:
+    # The image of release 0.4 and earlier puts the directory into the commands that it suggests.
+    text = text.replace(f" --cluster {directory}", "")
+    return text.replace(f"{directory}/", "").replace(directory, "the cluster's Secret")
 
 
 def stele(words: Sequence[str], cluster: str) -> tuple[str, str]:

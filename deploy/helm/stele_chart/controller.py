@@ -27,7 +27,7 @@ from .release import Release, zone_name
 from .reporting import Reporter, log, serve_metrics
 from .rotation import Stage, describe_obstacles, is_forced
 from .settings import copies_of, with_copies
-from .state import Cluster, State, check_can_create, has_key, stamp_of
+from .state import Cluster, State, check_can_create, check_claims, has_key, stamp_of
 from .store import Store
 from .tokens import LIFETIME_DAYS, Change, changes_for, read_token, rights_of
 
@@ -95,6 +95,7 @@ class Reconciliation:
         seen = Observed(replicas, pods, time.time(), revision, claims)
         if cluster is None:
             return seen
+        check_claims(release, cluster.id, claims, self._store.published_id())
         self._cluster = cluster
         self._connect(pods)
         layout = self._admin.layout()
@@ -238,9 +239,13 @@ class Reconciliation:
         release, seen, tables = self._release, self._seen, self._release.tables()
         cluster_id, identity_files = self._store.identity() or ("", None)
         derived = bool(release.existing_secret)
+        stamps = set(filter(None, seen.claims.values()))
+        if mounted := self._store.published_id():
+            # The pods do not wait for new files if an earlier installation has left some.
+            stamps.add(stamp_of(mounted, derived=derived))
         check_can_create(
             release,
-            set(filter(None, seen.claims.values())),
+            stamps,
             running=any(pod.address for pod in seen.pods.values()),
             stamp=stamp_of(cluster_id, derived=True) if derived else "",
         )
@@ -336,7 +341,9 @@ class Reconciliation:
         if result.error:
             is_waiting = '"phase"' in result.output
             raise Transient(
-                describe_obstacles(json.loads(result.output)) if is_waiting else result.error
+                describe_obstacles(release, json.loads(result.output))
+                if is_waiting
+                else result.error.replace(file.name, f"ca.key of {release.existing_secret}")
             )
         self._save(self._cluster.rotated(result.files))
         for n in self._seen.pods:

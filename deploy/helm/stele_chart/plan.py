@@ -200,7 +200,7 @@ def _membership_step(release: Release, seen: Observed, layout: Layout) -> Step |
     if seen.undrained:
         return Step(Action.DRAIN, tuple(sorted(seen.undrained)))
     if not layout.stable:
-        return _wait("the rebalancing to finish (`stele layout` shows its progress)")
+        return _wait(f"the rebalancing to finish ({release.stele('layout')} shows its progress)")
     missing = [n for n in range(release.nodes) if n not in layout.members]
     if unknown := [n for n in missing if n not in seen.files]:
         return _when_scheduled(Action.ADD, (unknown[0],), release, seen)

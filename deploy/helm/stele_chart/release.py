@@ -68,6 +68,14 @@ class Release:
     def own_region(self) -> str:
         return self.region or _DEFAULT_REGION
 
+    def kubectl(self, words: str) -> str:
+        """Format a command for a message, so that it works in any shell that has kubectl."""
+        return f"`kubectl --namespace {self.namespace} {words}`"
+
+    def stele(self, words: str) -> str:
+        """Format a `stele` command for a message. kubectl runs it in a ready pod."""
+        return self.kubectl(f"exec statefulset/{self.name} -- stele {words}")
+
     def tables(self) -> Tables:
         """Return all settings that the values specify. Raises ValueError for invalid TOML."""
         return parse_config(self.config, self.settings)

@@ -60,7 +60,7 @@ def is_forced(release: Release, stage: Stage, command: str) -> bool:
     return bool(command) and release.rotation_force == stage.generation + is_new
 
 
-def describe_obstacles(progress: Mapping[str, Any]) -> str:
+def describe_obstacles(release: Release, progress: Mapping[str, Any]) -> str:
     """Explain the JSON output of a `stele rotate` command that could not continue."""
     if lagging := [f"{name} {why}" for name, why in progress.get("lagging", {}).items()]:
         problem = f"{'; '.join(lagging[:3])}. Check these pods, and the values of all regions"
@@ -68,7 +68,7 @@ def describe_obstacles(progress: Mapping[str, Any]) -> str:
         names = ", ".join(sorted({token["name"] for token in progress["old_tokens"]}))
         problem = (
             f"old tokens of {names} are in use. Let these applications load their new token and "
-            "ca.crt, or run `stele token revoke NAME`"
+            f"ca.crt, or run {release.stele('token revoke NAME')}"
         )
     return (
         f"the rotation cannot continue: {problem}. To continue without them, set "

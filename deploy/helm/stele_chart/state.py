@@ -159,7 +159,7 @@ class Cluster:
         """
         existing = self.node_files(release)
         if not existing:
-            raise Blocked("The cluster's Secret has no node file. Restore it from your copy.")
+            raise Blocked(f"The cluster's Secret has no node file. {advise_restoring(release)}")
         model = tomllib.loads(existing[min(existing)])
         files, nodes = dict(self.files), {node["id"]: node for node in self.operator["node"]}
         for n, zone in zones.items():
@@ -195,6 +195,12 @@ def stamp_of(cluster_id: str, *, derived: bool) -> str:
     return f"{cluster_id}/derived" if derived else cluster_id
 
 
+def advise_restoring(release: Release, secret: str = "") -> str:
+    """Return how to put back a Secret, by default the cluster's, from the manual's copy of it."""
+    file = f"{secret or f'{release.name}-cluster'}.json"
+    return f"Restore it from your copy: {release.kubectl(f'replace --force -f {file}')}."
+
+
 def is_cluster(data: Mapping[str, str]) -> bool:
     """Return whether a Secret holds a cluster's identity, rather than something unrelated."""
     return all(name in data for name in IDENTITY_FILES)
@@ -219,13 +225,41 @@ def check_can_create(release: Release, stamps: set[str], *, running: bool, stamp
     """Raise Blocked if new files would replace the identity of a cluster that still exists.
 
     Args:
-        stamps: The annotations on the release's volume claims.
+        stamps: The annotations on the release's volume claims, and the stamp of the files that its
+            pods mount.
         running: Whether any node runs.
         stamp: The stamp of the new files if they are derived from `existingSecret`, else empty.
     """
     if (running or stamps) and stamps != {stamp}:
         raise Blocked(
-            f"The Secret {release.name}-cluster is missing, but the release has running nodes or "
-            "volumes with data. Restore the Secret from your copy. To start with an empty cluster "
-            "instead, uninstall the release and delete its volume claims and Secrets."
+            f"The Secret {release.name}-cluster is missing, but the release has running nodes, "
+            f"node files or volumes with data. {advise_restoring(release)} To start with an empty "
+            "cluster instead, uninstall the release and delete its nodes' claims and its Secrets."
         )
+
+
+def check_claims(
+    release: Release, cluster_id: str, claims: Mapping[int, str], mounted: str
+) -> None:
+    """Raise Blocked if a volume holds the data of another cluster, on which no node could start.
+
+    Args:
+        claims: The stamp of each volume claim, by ordinal; empty if it has none yet.
+        mounted: The id of the cluster whose files the pods mount, if any. A pod may have started
+            with those files, so a claim without a stamp counts as that cluster's.
+    """
+    owners = {n: stamp.partition("/")[0] or mounted for n, stamp in sorted(claims.items())}
+    foreign = {n: owner for n, owner in owners.items() if owner not in ("", cluster_id)}
+    if not foreign:
+        return
+    # The files go first, because the new pods would otherwise start with them.
+    objects = [f"secret/{release.name}-nodes"]
+    objects += [f"pvc/{release.claim(n)} pod/{release.pod(n)}" for n in foreign]
+    discard = release.kubectl(f"delete --ignore-not-found {' '.join(objects)}")
+    raise Blocked(
+        f"The Secret {release.name}-cluster is of cluster {cluster_id}, but {len(foreign)} of the "
+        f"volumes belong to cluster {min(foreign.values())}, so nothing was changed. To keep their "
+        "data, put that cluster's Secret back. If they come from an installation without the "
+        f"original Secret, discard them and their documents: {discard}. Then follow "
+        '"Restore after the loss of all volumes" in docs/kubernetes.md from step 2.'
+    )

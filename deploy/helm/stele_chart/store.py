@@ -24,7 +24,16 @@ from .errors import Blocked
 from .kube import Kubernetes, Object, data_of
 from .release import Release
 from .rotation import Stage
-from .state import IDENTITY_FILES, OPERATOR_FILE, OWNER_FILE, Cluster, foreign_owner, is_cluster
+from .settings import Tables
+from .state import (
+    IDENTITY_FILES,
+    OPERATOR_FILE,
+    OWNER_FILE,
+    Cluster,
+    advise_restoring,
+    foreign_owner,
+    is_cluster,
+)
 
 
 class Store:
@@ -63,10 +72,10 @@ class Store:
             return None
         if not is_cluster(data):
             raise Blocked(
-                f"The Secret {name} lacks {' or '.join(IDENTITY_FILES)}. Restore it from your "
-                "copy, or set fullnameOverride if it belongs to something else."
+                f"The Secret {name} lacks {' or '.join(IDENTITY_FILES)}. If it belongs to "
+                f"something else, set fullnameOverride. {advise_restoring(release, name)}"
             )
-        cluster = _parse(name, data)
+        cluster = _parse(release, name, data)
         if owner := foreign_owner(cluster, release):
             raise Blocked(
                 f"The Secret {name} belongs to {owner}, so nothing was changed. If this release "
@@ -76,12 +85,19 @@ class Store:
         self.check_not_retired(cluster, name)
         return cluster
 
+    def _published_operator(self) -> Tables:
+        """Return the operator file that the release's pods mount; empty if they have none."""
+        published = data_of(self.read(f"{self._release.name}-nodes"))
+        is_own = published.get(OWNER_FILE) == self._release.owner
+        return tomllib.loads(published.get(OPERATOR_FILE, "")) if is_own else {}
+
+    def published_id(self) -> str:
+        """Return the id of the cluster whose files the pods mount; empty if they have none."""
+        return str(self._published_operator().get("cluster_id", ""))
+
     def check_not_retired(self, cluster: Cluster, source: str) -> None:
         """Raise Blocked if the pods have newer credentials than the Secret `source` (rule 3)."""
-        published = data_of(self.read(f"{self._release.name}-nodes"))
-        if published.get(OWNER_FILE) != self._release.owner:
-            return
-        operator = tomllib.loads(published.get(OPERATOR_FILE, ""))
+        operator = self._published_operator()
         stage = Stage.of(operator.get("trust", {}))
         if operator.get("cluster_id") == cluster.id and cluster.stage.number < stage.number:
             raise Blocked(
@@ -101,7 +117,7 @@ class Store:
                 continue
             if name == release.name:
                 return secret
-            if not foreign_owner(_parse(name, data), replace(release, name=name)):
+            if not foreign_owner(_parse(release, name, data), replace(release, name=name)):
                 raise Blocked(
                     f"This release already has a cluster named {name}, and would now create an "
                     f"empty one named {release.name}. Set fullnameOverride={name}."
@@ -130,7 +146,7 @@ class Store:
             ) from error
         # Two clusters with one authority would accept each other's nodes when a pod address is
         # reused. A Secret with files for pods was written by a release, so check who owns it.
-        source = _parse(name, data)
+        source = _parse(release, name, data)
         has_pods = any(
             node["host"].endswith(".svc") and f"{node['id']}.stele" in source.files
             for node in source.operator.get("node", ())
@@ -143,10 +159,10 @@ class Store:
         return cluster_id, files
 
 
-def _parse(name: str, data: Mapping[str, str]) -> Cluster:
+def _parse(release: Release, name: str, data: Mapping[str, str]) -> Cluster:
     try:
         return Cluster.from_secret(data)
     except ValueError as error:
         raise Blocked(
-            f"The Secret {name} is corrupt: {error}. Restore it from your copy."
+            f"The Secret {name} is corrupt: {error}. {advise_restoring(release, name)}"
         ) from error

@@ -35,6 +35,11 @@ securityContext: {{ toJson (.Values.securityContext | default dict) }}
   value: {{ last . | replace "$" "$$" | toJson }}
 {{- end }}
 
+{{- /* Makes `stele` suggest kubectl commands for this release, whatever the nodes' host names. */}}
+{{- define "stele.helmReleaseEnv" -}}
+- {name: STELE_HELM_RELEASE, value: "{{ .Release.Namespace }}/{{ include "stele.fullname" . }}"}
+{{- end }}
+
 {{- /* Renders the items of a list so that they continue the YAML list above them. */}}
 {{- define "stele.items" -}}
 {{- range . }}
@@ -100,6 +105,7 @@ spec:
       {{- end }}
       env:
         - {name: PYTHONUNBUFFERED, value: "1"}
+        {{- include "stele.helmReleaseEnv" $root | nindent 8 }}
         {{- with .release }}
         - {name: PYTHONPATH, value: /chart}
         {{- include "stele.literalEnv" (list "STELE_RELEASE" .) | nindent 8 }}
@@ -183,6 +189,7 @@ spec:
 
 {{- define "stele.nodeEnv" -}}
 - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+{{ include "stele.helmReleaseEnv" . }}
 {{ include "stele.literalEnv" (list "STELE_RELEASE" (include "stele.nodeRelease" .)) }}
 {{- include "stele.items" .Values.extraEnv }}
 {{- end }}

@@ -41,8 +41,9 @@ apiVersion: v1
 kind: ServiceAccount
 metadata: {{- include "stele.metadata" (dict "root" . "component" "backup" "suffix" "-backup" "annotations" $account.annotations) | nindent 2 }}
 {{- end }}
-{{- $restore := prepend (include "stele.restoreOptions" . | fromJsonArray) `stele restore "$TARGET"` | join " " }}
-{{- $commands := dict "backup" `stele backup "$TARGET" && stele backup verify "$TARGET"` "restore" $restore }}
+{{- $restore := prepend (include "stele.restoreOptions" . | fromJsonArray) `stele restore "$STELE_HELM_BACKUP"` | join " " }}
+{{- $verify := `stele backup verify "$STELE_HELM_BACKUP"` }}
+{{- $commands := dict "backup" (print `stele backup "$STELE_HELM_BACKUP" && ` $verify) "restore" $restore "verify" $verify }}
 {{- range $component, $command := $commands }}
 ---
 apiVersion: batch/v1
@@ -50,8 +51,8 @@ kind: CronJob
 metadata: {{- include "stele.metadata" (dict "root" $ "component" $component "suffix" (print "-" $component)) | nindent 2 }}
 spec:
   schedule: {{ quote $backup.schedule }}
-  # The restore is never scheduled. It is a template for `kubectl create job --from`.
-  suspend: {{ or (eq $component "restore") (not (empty $.Values.restore.inPlace)) }}
+  # Only the backup is scheduled. The others are templates for `kubectl create job --from`.
+  suspend: {{ or (ne $component "backup") (not (empty $.Values.restore.inPlace)) }}
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
@@ -70,7 +71,7 @@ spec:
           "root" $ "component" $component "restartPolicy" "Never" "account" "backup"
           "deadline" $deadline
           "operator" true "claim" $claim "s3" (not $claim) "receipts" (eq $component "restore")
-          "env" (dict "TARGET" ($backup.url | default "/backup/stele"))
+          "env" (dict "STELE_HELM_BACKUP" ($backup.url | default "/backup/stele"))
           "command" (list "sh" "-c" $command)
         ) | nindent 8 }}
 {{- end }}

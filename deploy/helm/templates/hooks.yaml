@@ -7,7 +7,7 @@ include a hash of their content.
 {{- $pod := include "stele.jobPod" (dict
   "root" . "component" "check" "restartPolicy" "Never" "bare" true
   "env" (dict "CONFIG" .Values.config)
-  "command" (list "sh" "-c" "printenv CONFIG > /tmp/config.toml && stele config check /tmp/config.toml")
+  "command" (list "sh" "-c" "cd /tmp && printenv CONFIG > config && stele config check config")
 ) }}
 {{- $annotations := dict
   "helm.sh/hook" "pre-install,pre-upgrade"

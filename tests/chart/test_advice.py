@@ -1,0 +1,164 @@
+"""Messages in the chart's pods suggest what works with kubectl, and agree with the manual.
+
+`make kubernetes NAME=advice` runs such commands.
+"""
+
+import re
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from cluster import __main__ as entry
+from cluster.admin.cluster import Cluster
+from cluster.commands import backup, restore
+from cluster.commands.options import Invocation
+from cluster.directory import ClusterDirectory
+from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
+from deploy.helm.stele_chart import cli
+from deploy.helm.stele_chart.errors import Blocked
+from deploy.helm.stele_chart.release import Release
+from kvnode.topology.ids import format_document_id, id_from_idempotency_key
+from kvnode.views.backup import BackupClusterInfo, BackupLine
+from kvnode.views.catalog import FINDING_TYPES_BY_CODE
+from kvnode.views.chart import HelmRelease
+from kvnode.views.findings import describe_finding, make_finding
+from kvnode.views.pasting import RemoteCommandRewriter, rewrite_commands_for_cluster
+from scripts.kubernetes import runbook
+from scripts.kubernetes.release import TREE
+from scripts.kubernetes.shell import advice_in
+from scripts.reference.troubleshooting import _EXAMPLE_VALUES
+from tests.support.backups import write_backup
+
+RELEASE = Release("docs", "prod")
+CLUSTER_ID, LOST_ID = "ab" * 16, "5e" * 16
+SETTINGS, _ = plan_secure_cluster(
+    CLUSTER_ID, [parse_host_spec(RELEASE.place(n, "z")) for n in range(3)]
+)
+#: The findings about what a release lacks: a local directory, a load balancer, or a former host.
+NOT_IN_A_RELEASE = ("no-databases", "edge-settings", "returned")
+
+
+def in_manual(command, heading, step):
+    return command.replace(" --namespace prod", "") in " ".join(runbook.commands(heading, step))
+
+
+@pytest.fixture
+def stele(tmp_path, monkeypatch, capsys):
+    """Run a command that fails in a Job whose backup is another cluster's. Returns its message."""
+    keyed = BackupLine(format_document_id(id_from_idempotency_key(bytes(16), "", "k")), "text", 1)
+    for name in ("own", "other"):
+        write_backup(tmp_path / name, [keyed], cluster_id=LOST_ID, secret_id="old")
+    (tmp_path / "operator.stele").touch()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("STELE_CLUSTER", str(tmp_path / "operator.stele"))
+    monkeypatch.setenv("STELE_HELM_RELEASE", "prod/docs")
+    monkeypatch.setenv("STELE_HELM_BACKUP", "own")
+    info = BackupClusterInfo("docs-0", "a", CLUSTER_ID, 1, 1, 1, 0, {}, "new", 1000, None, 2)
+    monkeypatch.setattr(ClusterDirectory, "settings", lambda _: SETTINGS)
+    monkeypatch.setattr(Cluster, "send_to_any", lambda *_: info)
+
+    def run(*words):
+        monkeypatch.setattr("sys.argv", ["stele", *words])
+        with pytest.raises(SystemExit) as ended:
+            entry.main()
+        assert ended.value.code
+        return capsys.readouterr().err
+
+    return run
+
+
+@pytest.mark.parametrize("command", ["restore own", "restore own --replay=receipts", "backup own"])
+def test_jobs_of_a_release_that_was_installed_without_its_secret_name_that_secret(stele, command):
+    message = stele(*command.split())
+    assert advice_in(message, cites=runbook.LOST_RELEASE) == []
+    assert "Secret docs-cluster" in " ".join(message.split())
+
+
+def test_restore_of_another_releases_backup_advises_its_identity_secret(stele):
+    assert advice_in(stele("restore", "other"), cites=runbook.NEW_RELEASE) == []
+
+
+@pytest.mark.usefixtures("stele")
+def test_erased_content_is_removed_by_the_backup_job_and_only_from_the_own_backup():
+    call = Invocation(Path("operator.stele"))
+    own, other = (
+        restore._advise_on_erased_content(call, source, is_of_this_cluster=True)
+        for source in ("own", "other")
+    )
+    (command,) = advice_in(own)
+    assert in_manual(command, runbook.LOST_VOLUMES, 5)
+    assert advice_in(other) == []
+    lost = backup._restore_advice(call, "own")
+    assert advice_in(lost, cites=runbook.LOST_VOLUMES) == []
+    assert "--replay" not in lost
+
+
+@pytest.mark.parametrize("code", sorted(FINDING_TYPES_BY_CODE.keys() - NOT_IN_A_RELEASE))
+def test_findings_advise_only_kubectl_and_helm(code):
+    pod = SETTINGS.node[0]
+    nodes = [replace(pod, id=name) for name in ("a1", "a2", "a3", "b1", "b2")]
+    style = RemoteCommandRewriter("stele", "DIR", nodes)
+    for kind in ["", *FINDING_TYPES_BY_CODE[code].advice_by_kind]:
+        values = _EXAMPLE_VALUES | {"host": pod.host, "kind": kind}
+        advice = describe_finding(make_finding(code, "a1", **values)).advice
+        for command in advice_in(rewrite_commands_for_cluster(advice, style)):
+            assert command.startswith(("kubectl --namespace prod ", "helm upgrade"))
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("restart --all", "rollout restart statefulset/docs"),
+        ("backup verify X", "create job verify-$(date +%s) --from=cronjob/docs-verify"),
+        ("erase --receipt FILE", "exec -i statefulset/docs -- stele erase --receipt - < FILE"),
+        ("backup - > FILE", "exec statefulset/docs -- stele backup - > FILE"),
+        (
+            "config set replication.copies 1 --no-wait",
+            "exec statefulset/docs -- stele config set replication.copies 1 --no-wait",
+        ),
+    ],
+)
+def test_commands_get_their_kubectl_equivalents(command, expected):
+    rewritten = RemoteCommandRewriter("stele", "DIR", SETTINGS.node).rewrite_command(
+        f"stele {command}"
+    )
+    assert rewritten == f"`kubectl --namespace prod {expected}`"
+
+
+def test_commands_run_in_the_pods_own_region_whatever_the_host_names():
+    for host in ("docs-0.docs-nodes.eu.svc", "eu-0.example.com"):
+        nodes = [replace(SETTINGS.node[0], host=host)]
+        style = RemoteCommandRewriter("stele", "DIR", nodes, HelmRelease("us", "docs"))
+        assert style.rewrite_command("stele doctor").startswith("`kubectl --namespace us exec ")
+    nodes = [replace(SETTINGS.node[0], host="docs-0.us.docs-nodes.db.svc.clusterset.local")]
+    restart = RemoteCommandRewriter("stele", "DIR", nodes).rewrite_command("stele restart docs-0")
+    assert restart == "`kubectl --namespace db delete pod docs-0`"
+
+
+def test_controller_messages_name_no_temporary_file(monkeypatch):
+    def fail(words, cluster):
+        files = [word.partition("=")[2] for word in words if "=" in word]
+        text = f"{' '.join(files)} {cluster}/ca.key in {cluster}: `stele --cluster {cluster} top`"
+        return text, text
+
+    monkeypatch.setattr(cli, "stele", fail)
+    result = cli.run({}, "restore")
+    assert result.output == result.error == " ca.key in the cluster's Secret: `stele top`"
+    with pytest.raises(Blocked, match=r"^config the identity's Secret ca\.key in the cluster's"):
+        cli.create("docs", [], {}, {})
+
+
+def test_every_cited_section_of_the_manual_exists():
+    sources = [
+        path.read_text()
+        for folder in ("deploy/helm", "cluster/commands", "kvnode/views")
+        for path in (TREE / folder).rglob("*")
+        if path.suffix in (".py", ".txt", ".yaml")
+    ]
+    text = "\n".join(sources).replace("\n#", "\n")
+    cited = {*runbook.cited_sections(text), *re.findall(r"cite_runbook\(['\"](.+?)['\"]\)", text)}
+    cited.discard("{heading}")
+    assert cited >= {runbook.LOST_RELEASE, runbook.LOST_VOLUMES, runbook.NEW_RELEASE}
+    for heading in cited:
+        assert runbook.section(heading)

@@ -21,7 +21,6 @@ def _follow_doctor(release: Release, shell: Shell) -> None:
     release.stele("config", "set", "lifecycle.tombstone_retention_s", str(40 * 86_400))
     until("doctor advises a backup", lambda: "create job" in _doctor(release))
     shell.run(advice_in(_doctor(release)))
-    release.kubectl("rollout", "status", f"statefulset/{NAME}", "--timeout=20m")
     until("doctor has no more advice", lambda: not runbook.suggested_commands(_doctor(release)))
 
 
@@ -53,7 +52,6 @@ def _restore_into_new_release(release: Release, shell: Shell) -> None:
     suggested = advice_in(release.controller_log())
     expect(len(suggested) == 2, f"the log advises a replay and a restart, not {suggested}")
     shell.run(suggested)
-    release.kubectl("rollout", "status", f"statefulset/{NAME}", "--timeout=20m")
     expect(release.stele("get", "--key=kept").strip() == "kept", "the documents are restored")
     expect_failure(lambda: release.stele("get", "--key=erased"), "erased")
 

@@ -52,7 +52,7 @@ class Shell:
     def run(
         self, commands: Iterable[str], *, job_fails: bool = False, in_namespace: bool = False
     ) -> str:
-        """Run commands, wait for each Job that they create, and return their output."""
+        """Run commands, wait for each Job and restart that they start, and return their output."""
         environment = {**os.environ, **({"KUBECONFIG": str(self._config)} if in_namespace else {})}
         outputs = []
         for command in commands:
@@ -60,6 +60,8 @@ class Shell:
             outputs.append(output := self._run(command, environment))
             if job := re.match(r"job\.batch/(\S+) created", output):
                 outputs.append(self._release.wait_for_job(job[1], fails=job_fails))
+            elif restarted := re.match(r"(\S+) restarted", output):
+                self._release.kubectl("rollout", "status", restarted[1], f"--timeout={TIMEOUT_S}s")
         return "\n".join(outputs)
 
     def _run(self, command: str, environment: dict[str, str]) -> str:

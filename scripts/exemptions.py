@@ -29,16 +29,15 @@ EXEMPTIONS: Final = {
         "the earliest one wins and the others are discarded",
     ),
     "unseen_delete": Exemption(
-        "a delete also removes a value whose put could not see that delete or its document",
+        "a delete also removes a value whose put met no replica that had the delete",
         "consistency.md",
         "A region that has received neither the document nor the delete accepts a `PUT`, and the "
         "delete then removes that document too.",
     ),
     "weak_write": Exemption(
-        "a value that no majority has elected loses to a later generation of its key",
+        "a value loses to a later generation of its key while no majority has it",
         "consistency.md",
-        "The key stays deleted meanwhile, even if a node that could not reach its replicas has "
-        "acknowledged a create below a majority.",
+        "no create is lost unless both sides have [used the same key](#races)",
     ),
     "regional_reuse": Exemption(
         "a put that has chosen a regional level sets a key again, and a value or a delete in "
@@ -54,10 +53,10 @@ EXEMPTIONS: Final = {
         "expired.",
     ),
     "unread_delete": Exemption(
-        "a delete that could read no replica blocks an expired key",
+        "a delete that could read neither the document nor a majority blocks an expired key",
         "consistency.md",
-        "A delete that can read none of the key's replicas takes the key for unused, even if its "
-        "document has expired.",
+        "A delete that can read neither the document nor a majority of its replicas takes the key "
+        "for unused, even if the document has expired.",
     ),
     "weak_loser": Exemption(
         "a create below a majority is stored before it is rejected for its key",

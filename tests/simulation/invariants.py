@@ -70,6 +70,7 @@ from tests.simulation.atlas import Atlas, Spoken, covers, deletes, readable
 from tests.simulation.checker.checks import Bounds, Violation
 from tests.simulation.checker.generations import is_expiry
 from tests.simulation.checker.history import Kind
+from tests.simulation.checker.holdings import Holdings
 from tests.simulation.erasure_marks import unmarked_drops
 from tests.simulation.machine import WALL_AHEAD_S
 from tests.simulation.ports import START_MS
@@ -109,7 +110,13 @@ class DiskWatch:
         life_s = max(lifecycle.tombstone_retention_s, lifecycle.clock_skew_max_s)
         reuses = settings.documents.reuse_deleted_keys
         self.bounds = msgspec.structs.replace(
-            BOUNDS, region_of=region_of, life_s=life_s, reuses_deleted_keys=reuses
+            BOUNDS,
+            region_of=region_of,
+            life_s=life_s,
+            reuses_deleted_keys=reuses,
+            expired_content_s=lifecycle.erasure_deadline_s
+            + lifecycle.purge_bucket_s
+            + lifecycle.clock_skew_max_s,
         )
         #: Contents that were ever durable anywhere, and documents that a request has deleted.
         self.contents = {}
@@ -128,8 +135,11 @@ class DiskWatch:
         self.wrong_clocks = []
         #: By machine, since when a fault has kept its clock ahead.
         self.ahead_since_s = {}
-        #: When the first fault was injected.
-        self.first_fault_s = inf
+        #: When faults started or ended, in order.
+        self.faults_s = []
+        #: The deletes whose machine could read a majority of the replicas when they started.
+        self.started_unhindered = set()
+        self.holdings = Holdings()
         #: All documents that ever had a content.
         self.ids_of = {}
         #: Deleted documents that have left disks, with those disks; and when the first of them did.
@@ -434,7 +444,7 @@ class DiskWatch:
         return (
             covers(held, wanted)
             # Only the winner of a conflict is sent on. It may in turn lose to a third document.
-            or covers(held, self._displaced_by.get(wanted.create, wanted))
+            or covers(held, self._after_conflict(wanted))
             or self._has_ignored(owner, document_id, wanted)
             or quarantine_key(document_id) in disk.values
             or owner in self.purged.get(document_id, ())
@@ -442,6 +452,11 @@ class DiskWatch:
             or self._is_ordered_erased(wanted)
             or self.is_purged(disk, document_id, wanted)
         )
+
+    def _after_conflict(self, record):
+        """Return a record whose document has lost a conflict as the winner, with its tombstone."""
+        winner = self._displaced_by.get(record.create)
+        return record if winner is None else merge(winner, Record(tombstone=record.tombstone))
 
     def _has_ignored(self, owner, document_id, wanted):
         """Whether a delete may have met an overdue tombstone, which has been replaced since.
@@ -475,8 +490,8 @@ class DiskWatch:
         return 0 < expires_at_ms <= (self._latest_ms or self._wall_ms[disk.name])()
 
     def _expired_or_displaced(self, disk, record):
-        """Whether a record has expired, or has lost its key to a document that has expired."""
-        winner = self._displaced_by.get(record.create, record)
+        """Whether a record has expired, or is live and has lost to a document that has expired."""
+        winner = record if record.tombstone else self._after_conflict(record)
         return self._expired(disk, record) or self._expired(disk, winner)
 
     def _purged(self, disk, document_id):
@@ -674,6 +689,8 @@ class DiskWatch:
         is_record = what.endswith("record")
         commit = Commit(self._true_s(), disk.name, is_record, record is None, says)
         self.commits.setdefault(document_id, []).append(commit)
+        if is_record:
+            self.holdings.note(document_id, disk.name, self._true_s(), record)
         if record is not None and record.create is not None:
             self.contents[record.create.content] = document_id
             self.ids_of.setdefault(record.create.content, {})[document_id] = None
@@ -713,7 +730,9 @@ class DiskWatch:
         self.spoken.forget(machine, values)
         if self._rings.partitions_of(NodeId(machine)) and self._is_behind(machine, values):
             self.undoubted[machine] = self._true_s()
-        for commits in self.commits.values():
+        for document_id, commits in self.commits.items():
+            record = readable(document_id, values.get(record_key(document_id)))
+            self.holdings.note(document_id, machine, self._true_s(), record)
             commits[:] = [commit for commit in commits if commit.machine != machine]
 
     def _is_behind(self, machine, values):
@@ -803,19 +822,20 @@ class DiskWatch:
         return [name for name in found if name in readers]
 
     def _readers_during(self, document_id, start_s, end_s):
-        """Return the readers common to all layouts in use. No node lags by more than one phase."""
-        partition = partition_of(document_id, self._rings.partitions)
+        """Return the readers common to all layouts in use."""
         found = []
-        for region, first in self._first_layouts.items():
-            known = [first] + [
-                one for at_s, one in self.layouts if one.region == region and at_s < end_s
-            ]
-            before = sum(one.region == region and at_s <= start_s for at_s, one in self.layouts)
-            readers = [
-                one.ring().replicas_serving_reads(partition) for one in known[max(0, before - 1) :]
-            ]
+        for region in self._first_layouts:
+            readers = self.replica_sets(document_id, region, start_s, end_s)
             found += [name for name in readers[0] if all(name in one for one in readers)]
         return found
+
+    def replica_sets(self, document_id, region, start_s, end_s):
+        """Return a region's readers in each layout in use. No node lags by more than one phase."""
+        partition = partition_of(document_id, self._rings.partitions)
+        later = [(at_s, one) for at_s, one in self.layouts if one.region == region]
+        known = [self._first_layouts[region], *(one for at_s, one in later if at_s < end_s)]
+        before = sum(at_s <= start_s for at_s, _ in later)
+        return [one.ring().replicas_serving_reads(partition) for one in known[max(0, before - 1) :]]
 
     def _violated(self, invariant, what, document_id):
         at_s = self._true_s()

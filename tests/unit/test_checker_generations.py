@@ -10,13 +10,18 @@ from msgspec.structs import replace
 from docservice.outcomes import CreateSuccess, DocumentDeleted, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, WriteTimeout
 from kvnode.model import record
-from kvnode.model.record import Create, Record, Tombstone
+from kvnode.model.codec import encode
+from kvnode.model.record import Create, Record, Tombstone, merge
+from kvnode.storage.keys import record_key
 from kvnode.store import ReadOptions, ReadResult, WriteOptions, WriteResult
+from kvnode.topology.rings import build_initial_rings
 from scripts.exemptions import Exemptions
 from tests.simulation.checker import generations
 from tests.simulation.checker.generations import judge_converged_generations, judge_generations
 from tests.simulation.checker.history import Kind, Operation
-from tests.simulation.invariants import BOUNDS
+from tests.simulation.checker.holdings import Holdings
+from tests.simulation.cluster import settings_of
+from tests.simulation.invariants import BOUNDS, DiskWatch
 
 ID = bytes(16)
 UNKNOWN, IN_USE, DELETED = WriteTimeout(""), IdempotencyKeyReused(), IdempotencyKeyDeleted()
@@ -65,14 +70,39 @@ def on_disk(at_s, stored):
     return request(Kind.READ, at_s, UNKNOWN, stored)
 
 
-def evidence_of(steps, *, reuses=True, purged=None, wrong_clocks=()):
+def replicas_of(region):
+    return [f"{region}{number}" for number in (1, 2, 3)]
+
+
+def holdings_of(steps, reached, purged):
+    """Each part reaches all replicas of its request's region, or as many as ``reached`` says."""
+    changes = [(op.invoked_s + 0.1, op.via[0], part) for op, part in steps if part]
+    changes += [(at_s, region, None) for at_s in purged.values() for region in "ab"]
+    holdings = Holdings()
+    for at_s, region, part in sorted(changes, key=lambda change: change[0]):
+        for name in replicas_of(region)[: reached.get(part)]:
+            new = part and (Record(part) if isinstance(part, Create) else Record(tombstone=part))
+            _, old = holdings.at(ID, name, inf)
+            holdings.note(ID, name, at_s, merge(old, new) if old and new else new)
+    return holdings
+
+
+def evidence_of(
+    steps, *, reuses=True, purged=None, wrong_clocks=(), faults_s=(100,), reached=None, cut_off=()
+):
+    """Return what the simulation would know. The machines in ``cut_off`` can read no replica."""
     regions = {"a1": "a", "b1": "b"}
     return SimpleNamespace(
-        bounds=replace(BOUNDS, reuses_deleted_keys=reuses, region_of=regions),
+        bounds=replace(
+            BOUNDS, reuses_deleted_keys=reuses, region_of=regions, expired_content_s=1000
+        ),
         stored_s={ID: {stores: op.invoked_s + 0.1 for op, stores in steps if stores}},
         purged_tombstones_s={ID: purged or {}},
         wrong_clocks=wrong_clocks,
-        first_fault_s=100,
+        faults_s=faults_s,
+        started_unhindered={op for op, _ in steps if op.via not in cut_off},
+        holdings=holdings_of(steps, reached or {}, purged or {}),
+        replica_sets=lambda _, region, *__: [replicas_of(region)],
         level_s=inf,
         listed_conflicts=set(),
         exempt=Exemptions(),
@@ -220,6 +250,123 @@ def test_session_is_judged_unless_a_wrong_clock_has_handled_its_token(span, inva
     deleted = delete(5, X)
     steps = [put(X), deleted, read(6, X, quorum=1, heard_before=(deleted[0],))]
     assert broken(steps, wrong_clocks=[span]) == invariants
+
+
+def verdicts(steps, held=None, now_s=50, **how):
+    """Return the broken invariants, and the exemptions that were granted."""
+    evidence, operations = evidence_of(steps, **how), [op for op, _ in steps]
+    found = list(judge_generations(operations, evidence))
+    if held:
+        found += judge_converged_generations(operations, [held], evidence, now_s)
+    return {violation.invariant for violation in found} | set(evidence.exempt.counts)
+
+
+def sent_at(at_s, step):
+    return replace(step[0], invoked_s=at_s, answered_s=at_s + 0.5), step[1]
+
+
+@pytest.mark.parametrize("dated_s", [0, 18_000])
+@pytest.mark.parametrize(("read_s", "verdict"), [(11, {"I1"}), (1000, {"I1"}), (1011, set())])
+def test_value_lives_for_its_ttl_whatever_the_date_of_its_predecessor(dated_s, read_s, verdict):
+    first = document(b"x", dated_s)
+    second = replace(document(b"y", 10, 1, 1000), created_at_ms=max(ms(10), ms(dated_s) + 1))
+    steps = [sent_at(0, put(first)), delete(5, first), sent_at(10, put(second, ttl_s=1000))]
+    assert verdicts([*steps, read(read_s)]) == verdict
+
+
+@pytest.mark.parametrize(("read_s", "verdict"), [(20, {"I1"}), (31, set())])
+def test_ttl_of_a_value_that_is_dated_ahead_counts_from_its_request(read_s, verdict):
+    misdated = sent_at(0, put(document(b"x", 18_000, ttl_s=30), ttl_s=30))
+    assert verdicts([misdated, read(read_s)]) == verdict
+
+
+@pytest.mark.parametrize("is_merged", [False, True])
+@pytest.mark.parametrize(
+    ("how", "verdict"),
+    [
+        ({}, "I36"),
+        ({"faults_s": ()}, "I36"),
+        ({"cut_off": ["a1"]}, "unread_delete"),
+        ({"faults_s": [500.2]}, "unread_delete"),
+    ],
+    ids=["long after a fault", "without a fault", "cut off", "a fault starts meanwhile"],
+)
+def test_delete_blocks_an_expired_key_only_if_it_cannot_read_the_replicas(is_merged, how, verdict):
+    blind = Tombstone(ms(500), ms(600)).naming(None)
+    stone = replace(blind, created_at_ms=BRIEF.created_at_ms) if is_merged else blind
+    op, _ = request(Kind.DELETE, 500, WriteResult(Record(tombstone=stone), 3, 3, 3, 0), quorum=3)
+    steps = [put(BRIEF), (replace(op, by_key=False), stone), put(document(b"y", 505, 1), DELETED)]
+    assert verdicts(steps, reuses=False, **how) == {verdict}
+
+
+@pytest.mark.parametrize(
+    ("spans", "verdict"),
+    [([("a1", 19, 21)], "wrong_clock"), ([("a1", 9, 11)], "I36"), ([("b1", 19, 21)], "I36")],
+)
+def test_only_the_clock_that_dated_a_delete_can_block_an_expired_key(spans, verdict):
+    steps = [put(BRIEF), delete(20, BRIEF), put(document(b"y", 90, 1), DELETED)]
+    assert verdicts(steps, reuses=False, wrong_clocks=spans) == {verdict}
+
+
+@pytest.mark.parametrize(
+    ("faults_s", "replicas", "quorum", "verdict"),
+    [
+        ((), 3, 2, "I1"),
+        ((), 1, 2, "I1"),
+        ([0.8], 2, 2, "I1"),
+        ([0.8], 1, 2, "unseen_delete"),
+        ([0.8], 3, 1, "I1"),
+        ([0.8], 2, 1, "unseen_delete"),
+    ],
+)
+def test_put_is_lost_to_an_earlier_delete_only_if_it_could_miss_it(
+    faults_s, replicas, quorum, verdict
+):
+    stone = Tombstone(ms(1), ms(101)).deleting(Record(BRIEF))
+    deleted, _ = delete(1, BRIEF, quorum=1)
+    steps = [put(BRIEF), (deleted, stone), put(document(b"z", 30), quorum=quorum)]
+    how = {"faults_s": faults_s, "reached": {stone: replicas}}
+    assert verdicts(steps, Record(BRIEF, stone), **how) == {verdict}
+
+
+@pytest.mark.parametrize(("replicas", "verdict"), [(3, "I1"), (2, "I1"), (1, "weak_write")])
+def test_weak_value_can_be_replaced_only_until_a_majority_has_it(replicas, verdict):
+    steps = [put(X, quorum=1), read(5, X, quorum=3), put(Y), read(11, Y)]
+    assert verdicts(steps, Record(Y), reached={X: replicas}) == {verdict}
+
+
+@pytest.mark.parametrize(("replicas", "verdict"), [(3, "I1"), (2, "weak_write")])
+def test_weak_put_loses_to_an_earlier_put_only_if_some_replica_lacks_it(replicas, verdict):
+    steps = [put(BRIEF), put(Y), put(document(b"z", 30), quorum=1)]
+    assert verdicts(steps, Record(Y), reached={Y: replicas}) == {verdict}
+
+
+def test_purged_generation_excuses_no_loss_of_a_weak_value():
+    steps = [*REUSED, delete(12, Y), put(document(b"z", 200), quorum=1)]
+    purged = {tombstone(X, 5): 150, tombstone(Y, 12): 150}
+    assert verdicts(steps, Record(tombstone=Tombstone(1, 2)), 300, purged=purged) == {"I1"}
+
+
+@pytest.mark.parametrize(
+    ("faults_s", "now_s", "verdict"),
+    [((), 1000, set()), ((), 1010, {"I35"}), ([100], 1010, set()), ([100], 10**6, {"I35"})],
+)
+def test_expired_generation_outlasts_an_erasure_only_until_its_deadline(faults_s, now_s, verdict):
+    steps = [put(BRIEF), put(Y), delete(15, Y, erases=True)]
+    assert verdicts(steps, Record(BRIEF), now_s, faults_s=faults_s) == verdict
+
+
+@pytest.mark.parametrize("winner", [X, BRIEF], ids=["live", "expired"])
+def test_delete_of_a_conflicts_loser_is_delivered_only_with_its_tombstone(winner):
+    settings, loser, stone = settings_of(), document(b"l", 1), Tombstone(ms(5), ms(105))
+    disk = SimpleNamespace(name="a1", values={record_key(ID): encode(ID, Record(winner))})
+    rings, clocks = build_initial_rings(settings), {"a1": lambda: ms(6)}
+    watch = DiskWatch(rings, {"a1": "a"}, settings, {"a1": disk}, clocks, lambda: 6)
+    watch._displaced_by[loser] = Record(winner)
+    assert watch._has_all("a1", ID, Record(loser))
+    assert not watch._has_all("a1", ID, Record(loser, stone))
+    disk.values[record_key(ID)] = encode(ID, Record(winner, stone))
+    assert watch._has_all("a1", ID, Record(loser, stone))
 
 
 def test_checker_imports_only_data_types_from_the_merge_rules():

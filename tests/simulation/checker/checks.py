@@ -403,6 +403,8 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True):
     #: A create under the same key after this time may make a new document, because as far as a
     #: session knows, the old one may have been purged.
     life_s: float = inf
+    #: How long after its TTL a healthy replica may keep a document's content.
+    expired_content_s: float = inf
     #: The cluster's ``documents.reuse_deleted_keys``.
     reuses_deleted_keys: bool = False
     #: The region of each machine if there are several, for quorums are counted within a region.

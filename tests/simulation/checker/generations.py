@@ -35,6 +35,9 @@ from kvnode.model.record import Create, Tombstone
 from tests.simulation.checker.history import Kind, Violation
 from tests.simulation.checker.outcomes import may_lose_late
 
+#: After a restart or a jump of the clocks, nodes remove nothing for at most this long.
+_CLOCK_CONFIRMATION_S = 86_400.0
+
 
 def judge_generations(operations, evidence):
     """Return the violations among all operations on one key."""
@@ -61,7 +64,7 @@ def judge_converged_generations(operations, held, evidence, now_s):
                 later.generation > document.generation and later.sent_s < op.invoked_s
                 for later in key.documents.values()
             )
-            if op.erases and copies and not had_ended:
+            if op.erases and copies and not (had_ended and now_s < key.erasure_due_s(document)):
                 what = f"{document} is not erased everywhere: {op}"
                 yield from key.survival("I35", what, document, op)
 
@@ -113,9 +116,9 @@ class _Document:
 
     def earliest_expiry_s(self, bounds):
         """Return when its TTL may end. A date from a clock far ahead promises no longer life."""
-        expires_s = self.expires_s
-        if self.created_s > self.stored_s + 2 * bounds.clock_error_s:
-            expires_s += self.sent_s - bounds.clock_error_s - self.created_s
+        expires_s, ttl_s = self.expires_s, min(op.ttl_s or inf for op in self.origins)
+        if expires_s > self.stored_s + ttl_s + 2 * bounds.clock_error_s:
+            expires_s = self.sent_s + ttl_s - bounds.clock_error_s
         return expires_s - bounds.clock_error_s
 
     def __str__(self):
@@ -131,6 +134,7 @@ class _Key:
         stored = evidence.stored_s.get(self.document_id, {})
         self.tombstones = {one: at_s for one, at_s in stored.items() if isinstance(one, Tombstone)}
         self.purged_s = evidence.purged_tombstones_s.get(self.document_id, {})
+        self.first_fault_s = min(evidence.faults_s, default=inf)
         self.deletes = [op for op in operations if op.may_delete and not op.refused]
         self.attempts = {}
         for op in operations:
@@ -147,18 +151,18 @@ class _Key:
                 document.witnesses.append(op)
                 document.writes += [op] * (op.kind is Kind.CREATE)
         for document in self.documents.values():
-            ends_s = [s for op, s in self._deletes_stored(document) if _may_remove(op, document)]
+            ends_s = [s for op, _, s in self._deletes_stored(document) if _may_remove(op, document)]
             document.may_end_s = min([document.earliest_expiry_s(self.bounds), *ends_s])
             document.removals = [op for op in self.deletes if _must_remove(op, document)]
 
     def _deletes_stored(self, document):
-        """Yield each delete with the time of each tombstone by which it may affect a document."""
+        """Yield each delete with each tombstone by which it may affect a document, and its time."""
         for tombstone, at_s in self.tombstones.items():
             is_current = self.purged_s.get(tombstone, inf) > document.stored_s
             if is_current and tombstone.generation >= document.generation:
                 for op in () if is_expiry(tombstone) else self.deletes:
                     if op.invoked_s <= at_s:
-                        yield op, at_s
+                        yield op, tombstone, at_s
 
     # Verdicts -----------------------------------------------------------------------------
 
@@ -196,10 +200,12 @@ class _Key:
                 for winner in self._winners(document, at_s)
             ),
             unseen_delete=any(
-                stored_s <= at_s and self._is_unseen(op, document, rivals)
-                for op, stored_s in self._deletes_stored(document)
+                stored_s <= at_s
+                and self._is_unseen(op, document, rivals)
+                and not self._must_find_delete(document, op, tombstone)
+                for op, tombstone, stored_s in self._deletes_stored(document)
             ),
-            weak_write=document.is_weak and any(r.generation > document.generation for r in rivals),
+            weak_write=document.is_weak and any(self._may_displace(r, document) for r in rivals),
             regional_reuse=any(
                 rival.generation >= max(document.generation, 1)
                 and (rival.is_regional_reuse or document.is_regional_reuse)
@@ -241,8 +247,76 @@ class _Key:
             or any(r.generation == document.generation and _may_remove(delete, r) for r in rivals)
         )
 
+    def _must_find_delete(self, document, delete, tombstone):
+        """Whether every request that may have created a document had to find a tombstone."""
+
+        def has_it(record):
+            held = record.tombstone
+            if record.generation != tombstone.generation or held is None:
+                return _is_later(record, tombstone)
+            ends_no_sooner = held.expires_at_ms in (0, tombstone.expires_at_ms)
+            return ends_no_sooner and held.purge_at_ms >= tombstone.purge_at_ms
+
+        def follows_in_healthy_region(op):
+            is_healthy = (op.answered_s or inf) < self.first_fault_s
+            is_after = delete.acknowledged and op.follows(delete)
+            return is_healthy and is_after and not self._are_apart(op, delete)
+
+        return all(
+            follows_in_healthy_region(op) or self._must_find(op, has_it) for op in document.origins
+        )
+
+    def _may_displace(self, rival, weak):
+        """Whether a later generation and a document without an election may have missed each other.
+
+        Every later generation is elected by a majority, whatever the level of its put.
+        """
+        if rival.generation <= weak.generation:
+            return False
+
+        def has_weak(record):
+            return record.create == weak.create
+
+        def has_rival(record):
+            return _is_later(record, rival.create) or (
+                (record.generation, record.created_at_ms)
+                == (rival.generation, rival.create.created_at_ms)
+            )
+
+        return not (
+            all(self.majority_has(op, has_weak) for op in rival.origins)
+            or all(self._must_find(op, has_rival) for op in weak.origins)
+        )
+
+    def _has_left(self, document, at_s):
+        """Whether a document was purged by a given time, and no disk has had its record since."""
+        records = self.evidence.holdings.since(self.document_id, at_s)
+        return self.purge_s(document) < at_s and all(
+            record.created_at_ms != document.create.created_at_ms for record in records
+        )
+
+    def purge_s(self, document):
+        """Return when a disk first purged the tombstone of a document, or of a later one."""
+        purges_s = [
+            at_s
+            for tombstone, at_s in self.purged_s.items()
+            if at_s > document.stored_s and tombstone.generation >= document.generation
+            if (tombstone.created_at_ms or tombstone.deleted_at_ms) >= document.create.created_at_ms
+        ]
+        return min(purges_s, default=inf)
+
+    def erasure_due_s(self, document):
+        """Return by when every replica must have dropped the content of an expired document."""
+        last_fault_s = max(self.evidence.faults_s, default=-inf)
+        recovered_s = last_fault_s + min(self.bounds.life_s, _CLOCK_CONFIRMATION_S)
+        return max(document.expires_s, recovered_s) + self.bounds.expired_content_s
+
     def _present_rivals(self, document, at_s):
-        return [one for one in self._rivals(document, at_s) if not self._was_gone(one, document)]
+        return [
+            one
+            for one in self._rivals(document, at_s)
+            if not (self._was_gone(one, document) or self._has_left(one, document.sent_s))
+        ]
 
     def _rivals(self, document, at_s):
         """Return the documents so far whose elections did not meet that of a document."""
@@ -288,6 +362,27 @@ class _Key:
     def has_wrong_clock(self, *operations):
         return any(op.meets_wrong_clock(self.evidence.wrong_clocks) for op in operations)
 
+    def is_misdated(self, delete):
+        """Whether a wrong clock may have dated a tombstone. Any node may date an erasure's."""
+        spans = self.evidence.wrong_clocks
+        return delete.meets_wrong_clock(
+            [span for span in spans if delete.is_implied or span[0] == delete.via]
+        )
+
+    def could_read(self, delete):
+        """Whether a delete could read from a majority of the replicas for as long as it ran.
+
+        A session may also reject the replicas' records as too old.
+        """
+        until_s, faults_s = delete.answered_s or inf, self.evidence.faults_s
+        if until_s < self.first_fault_s:
+            return True
+        return (
+            delete in self.evidence.started_unhindered
+            and not any(delete.invoked_s <= at_s <= until_s for at_s in faults_s)
+            and all(before.document_id != self.document_id for before in delete.heard_before)
+        )
+
     def has_misdated_token(self, op, earlier):
         """Whether only a session links two operations, and a wrong clock has handled its token."""
         if self._overlaps_quorum(op, earlier) or earlier not in op.heard_before:
@@ -298,6 +393,29 @@ class _Key:
 
     def _are_apart(self, one, other):
         return one.regions(self.evidence).isdisjoint(other.regions(self.evidence))
+
+    def _must_find(self, create, matches):
+        """Whether a create has consulted some replica whose record matched at its start."""
+        if create.options.quorum > self.bounds.copies // 2:
+            return self.majority_has(create, matches)
+        return create.counted > 0 and 1 in self._shares(create, matches, create.invoked_s)
+
+    def majority_has(self, op, matches, at_s=None):
+        """Whether most replicas in a region of an operation matched, by default at its start."""
+        return any(share > 1 / 2 for share in self._shares(op, matches, at_s or op.invoked_s))
+
+    def _shares(self, op, matches, at_s):
+        """Yield, for each region of an operation, the share of replicas with a matching record."""
+        evidence, document_id = self.evidence, self.document_id
+
+        def has_match(name):
+            since_s, record = evidence.holdings.at(document_id, name, at_s)
+            is_destroyed = evidence.atlas.destroyed_since(document_id, since_s, [name])
+            return record is not None and not is_destroyed and matches(record)
+
+        for region in op.regions(evidence):
+            sets = evidence.replica_sets(document_id, region, op.invoked_s, op.answered_s or inf)
+            yield min(sum(map(has_match, names)) / len(names) for names in sets)
 
     def meet(self, one, other):
         """Whether two operations use majorities in a common region."""
@@ -378,6 +496,11 @@ class _Key:
         return op.invoked_s > document.expires_s + self.bounds.clock_error_s
 
 
+def _is_later(record, part):
+    """Whether a record is of a later generation than a create or a tombstone, since one purge."""
+    return record.generation > part.generation and record.created_at_ms >= part.created_at_ms
+
+
 def _may_remove(delete, document):
     """Whether a client that sent this delete or take can have meant the document."""
     if delete.won:
@@ -427,7 +550,7 @@ def _absences(key):
         if not is_absent or op.answered_s >= document.may_end_s:
             continue
         # At any level, a node asks a majority before it reports no value, if it can.
-        reads_majority = op.answered_s < key.evidence.first_fault_s
+        reads_majority = op.answered_s < key.first_fault_s
         may_seem_expired = document.expires_s < inf and key.has_wrong_clock(
             op, *(before for before in op.heard_before if before.document_id == op.document_id)
         )
@@ -440,12 +563,6 @@ def _absences(key):
 
 def _returns(key):
     for document in key.documents.values():
-        purges_s = [
-            at_s
-            for tombstone, at_s in key.purged_s.items()
-            if at_s > document.stored_s and tombstone.generation >= document.generation
-            if (tombstone.created_at_ms or tombstone.deleted_at_ms) >= document.create.created_at_ms
-        ]
         for op in document.witnesses:
             # A create may be acknowledged although its document has ended in flight.
             if op in document.origins and op.invoked_s <= document.stored_s:
@@ -459,7 +576,7 @@ def _returns(key):
             if key.has_expired(document, op):
                 if not key.exempt(wrong_clock=key.has_wrong_clock(op)):
                     yield from key.violation("I17", f"read after its time had passed: {op}")
-            elif op.invoked_s > min(purges_s, default=inf) and not key.exempt(
+            elif op.invoked_s > key.purge_s(document) and not key.exempt(
                 gone_region=key.evidence.is_misled(op.via, op.invoked_s)
             ):
                 yield from key.violation("I4", f"back after it was purged: {op}")
@@ -474,7 +591,7 @@ def _rejections(key):
             deletes = [delete for delete in key.deletes if delete.invoked_s <= op.answered_s]
             holds_key = not key.bounds.reuses_deleted_keys
             if not key.exempt(
-                wrong_clock=holds_key and key.has_wrong_clock(*deletes),
+                wrong_clock=holds_key and any(map(key.is_misdated, deletes)),
                 unread_delete=holds_key and any(_may_have_read_nothing(key, d) for d in deletes),
             ):
                 yield from key.violation("I36", f"the key is blocked: {op}")
@@ -483,7 +600,7 @@ def _rejections(key):
 
 
 def _may_have_read_nothing(key, delete):
-    """Whether a delete during the faults was the first to forget that its document had expired."""
+    """Whether a delete without its replicas may have forgotten that its document had expired."""
     unmarked_s = [
         at_s
         for tombstone, at_s in key.tombstones.items()
@@ -492,8 +609,30 @@ def _may_have_read_nothing(key, delete):
     return (
         delete.kind is Kind.DELETE
         and not (delete.by_key or delete.is_implied)
-        and key.evidence.first_fault_s <= delete.invoked_s <= min(unmarked_s, default=-inf)
-        and min(unmarked_s) <= (delete.answered_s if delete.acknowledged else inf)
+        and not key.could_read(delete)
+        and any(_may_have_stored(delete, at_s) for at_s in unmarked_s)
+    )
+
+
+def _may_have_stored(delete, at_s):
+    """Whether a tombstone that first appeared at a given time may be that of a delete."""
+    return delete.invoked_s <= at_s <= (delete.answered_s if delete.acknowledged else inf)
+
+
+def _overlooks_expiry(key, tombstone, stored_s):
+    """Whether a tombstone takes a key for unused, although a majority had its expired document."""
+    if tombstone.created_at_ms != tombstone.deleted_at_ms or tombstone.expiry_mark:
+        return False
+
+    def has_expired(record):
+        return record.tombstone is None and 0 < record.expires_at_ms <= tombstone.deleted_at_ms
+
+    deletes = [op for op in key.deletes if _may_have_stored(op, stored_s)]
+    return bool(deletes) and all(
+        not op.is_implied
+        and key.majority_has(op, has_expired)
+        and key.majority_has(op, has_expired, stored_s)
+        for op in deletes
     )
 
 
@@ -522,6 +661,7 @@ def _is_held_by_delete(key, put):
     return not key.bounds.reuses_deleted_keys and any(
         at_s <= put.answered_s
         and tombstone.deleted_at_ms < key.expiry_ms_of_deleted(tombstone)
+        and not _overlooks_expiry(key, tombstone, at_s)
         and not any(
             key.must_see(put, write) and not key.is_destroyed_since(write)
             for later in key.documents.values()

@@ -12,13 +12,14 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from cluster.backup import writing
+from cluster.backup import forgetting, writing
 from cluster.backup.comparing import compare_with_cluster
 from cluster.backup.forgetting import erase_in_backup
+from cluster.backup.nodes import NodeFailed
 from cluster.backup.reading import open_backup, read_lines
 from cluster.backup.scope import ErasureScope, build_scope
 from cluster.backup.storage import BackupError, DirectoryStorage
-from cluster.backup.taking import check_is_backup_of
+from cluster.backup.taking import check_is_backup_of, take_backup
 from kvnode.admin import erasure_routes
 from kvnode.admin.stored_names import translate_to_stored_names
 from kvnode.model.codec import encode
@@ -218,6 +219,51 @@ def test_erasure_is_pending_while_replicas_are_behind_or_down(tmp_path):
         await cluster.restart("a2", "a3")
 
     simulate_with_tokens(scenario, settings_of())
+
+
+@pytest.mark.parametrize(
+    ("erased", "responses", "page_size", "unerased"),
+    [
+        (5, {"a1": 9}, 2, 0),
+        (2, {"a1": 9}, 2, 3),
+        (5, {}, 2, 5),
+        (5, {"a1": 1}, 2, 3),
+        (5, {"a1": 1, "a3": 9}, 2, 0),
+        (0, {"a1": 1, "a3": 9}, 2, 5),
+        (5, {"a1": 9}, 1, 0),
+        (5, {"a1": 2}, 1, 3),
+    ],
+)
+def test_backup_is_clean_only_if_nodes_confirm_the_erasure_of_each_document(
+    tmp_path, monkeypatch, erased, responses, page_size, unerased
+):
+    """After the backup run, documents are erased, and each node fails after some responses."""
+
+    async def scenario(cluster):
+        documents = [await create(cluster, f"<{number}>", subjects=["ann"]) for number in range(5)]
+        await backed_up(cluster, tmp_path)
+
+        async def run_then_fail(nodes, *arguments, **options):
+            run = await take_backup(nodes, *arguments, **options)
+            for document in documents[:erased]:
+                await document.delete(cluster, "&erase=true")
+            nodes.query = partial(query_until_failure, nodes.query, dict(responses))
+            return run
+
+        monkeypatch.setattr(forgetting, "take_backup", run_then_fail)
+        pending = (await erase(cluster, tmp_path, EraseSubjectRequest(subject="ann"))).pending
+        assert len(pending) == bool(unerased)
+        assert all(f"may still have {unerased} documents" in line for line in pending)
+
+    async def query_until_failure(query, left, node, request, kind):
+        left[node] = left.get(node, 0) - 1
+        if left[node] < 0:
+            raise NodeFailed("it does not listen")
+        page = await query(node, replace(request, ids=request.ids[:page_size]), kind)
+        return replace(page, skipped_id_count=len(request.ids[page_size:]))
+
+    monkeypatch.setattr(forgetting, "IDS_PER_REQUEST_MAX", 2)
+    simulate_with_tokens(scenario, settings_of(partitions=2))
 
 
 def test_restore_counts_the_documents_that_the_cluster_has_erased_as_deleted(tmp_path):

@@ -20,11 +20,11 @@ from kvnode.topology.settings import AntiEntropySettings, HintSettings
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import DOCS, REGION, settings_of
-from tests.simulation.convergence import fenced, settle
+from tests.simulation.convergence import fenced, level, settle
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
 from tests.simulation.test_lifecycle import ending, purged
-from tests.simulation.test_rebalancing import begin, phases
+from tests.simulation.test_rebalancing import begin, changed, phases
 
 RACERS = 8
 ONE_WINNER = {"won": 1, "deleted": RACERS - 1}
@@ -431,3 +431,29 @@ async def test_replicas_reject_a_take_request_if_its_coordinator_has_an_outdated
     assert await take(cluster, "b1", document_id, timeout_s=1.0) == "unavailable"
     rings.by_region[REGION] = current
     assert await take(cluster, "b1", document_id) == "won"
+
+
+@simulated(settings_of(regions="ab", partitions=1))
+async def test_take_needs_a_region_again_once_it_is_back(cluster):
+    say(cluster, "a1", "b", gone=True)
+    await asyncio.sleep(2)
+    assert await take(cluster, "a1", await secret(cluster)) == "won"
+    say(cluster, "a1", "b", gone=False)
+    await asyncio.sleep(3)
+    await level(cluster)
+    document_id = await secret(cluster)
+    await settle(cluster)
+    cluster.cut_off("b")
+    assert await take(cluster, "a1", document_id) == "unavailable"
+
+
+@pytest.mark.slow
+@simulated(settings_of(spares=1, partitions=1))
+async def test_take_asks_only_the_new_replicas_after_a_layout_change(cluster):
+    assert await take(cluster, "a1", await secret(cluster)) == "won"
+    begin(cluster, add=["a4"], remove=["a3"])
+    await changed(cluster)
+    document_id, asked = await secret(cluster), []
+    intercept(cluster, "a1", Op.RESERVE, lambda send, peer: (asked.append(peer), send()))
+    assert await take(cluster, "a1", document_id) == "won"
+    assert sorted(asked) == ["a2", "a4"]

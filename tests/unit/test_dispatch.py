@@ -1,7 +1,7 @@
 """RPC dispatch: valid requests get responses, invalid ones close the connection, none crash."""
 
 import asyncio
-from itertools import product
+from itertools import product, starmap
 from math import inf, nan
 from types import SimpleNamespace
 
@@ -10,7 +10,6 @@ import msgspec
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from msgspec.structs import asdict
 
 from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.coordinator.subject_lookup import SubjectLookup
@@ -539,19 +538,23 @@ def test_operations_have_different_numbers():
     assert len(OPERATIONS) == sum(isinstance(op, Operation) for op in vars(Op).values())
 
 
+def all_options(kind, **values):
+    """Yield every combination of the flags of an options type, and of its other fields' values."""
+    fields = msgspec.structs.fields(kind)
+    choices = [(False, True) if field.type is bool else values[field.name] for field in fields]
+    return starmap(kind, product(*choices))
+
+
 def test_every_option_of_a_read_or_a_create_reaches_the_peer():
-    """A new option fails here until its request carries it, or it is listed as local."""
-    seen = VersionSeenByClient(5, b"abc", b"de", 2)
-    read = ReadOptions(3, True, True, seen, None, "all")
-    flags = {field.name: True for field in msgspec.structs.fields(WriteOptions)}
-    write = WriteOptions(**flags | {"quorum": 3, "level": "all"})
-    local = {"peer_request_to_reuse"}
-    for op, options, request in (
-        (Op.READ, read, ReadRequest.of(ID, read)),
-        (Op.CREATE, write, CreateRequest.of(ID, ENCODED, write)),
+    """A new option fails here until its request carries it, whatever its default is."""
+    values = {"quorum": [1, 3], "level": ["", "quorum", "all"], "peer_request_to_reuse": [None]}
+    values["version_seen_by_client"] = [None, VersionSeenByClient(5, b"abc", b"de", 2)]
+    for op, kind, request_for in (
+        (Op.READ, ReadOptions, lambda options: ReadRequest.of(ID, options)),
+        (Op.CREATE, WriteOptions, lambda options: CreateRequest.of(ID, ENCODED, options)),
     ):
-        assert {name for name, value in asdict(options).items() if not value} <= local
-        assert parse_fields(fields_of(op, request), op.request).options == options
+        for options in all_options(kind, **values):
+            assert parse_fields(fields_of(op, request_for(options)), op.request).options == options
 
 
 def test_inspect_request_responds_at_once_and_does_not_show_uncommitted_writes():

@@ -282,6 +282,54 @@ def test_later_receipt_for_an_earlier_generation_does_not_replace_the_other(fake
     assert sorted(sent) == [(2, NOW_MS + 1), (3, NOW_MS)]
 
 
+def replay_targets(fake, kind, targets):
+    """Replay a receipt with these targets, and return the targets of the new receipt."""
+    receipt = fake.receipt("--subject", "user:42") | {"subjects": []}
+    del fake.orders[:]
+    defaults = {"tenant": "", "created_until_ms": NOW_MS, "result": "erased"}
+    return fake.replay(receipt | {kind: [defaults | target for target in targets]})[kind]
+
+
+@pytest.mark.parametrize(
+    ("kind", "first", "second"),
+    [
+        ("subjects", {"tenant": "shop", "subject": "ann"}, {"tenant": "bank"}),
+        ("subjects", {"tenant": "shop", "subject": "ann"}, {"subject": "bob"}),
+        ("tenants", {"tenant": "shop"}, {"tenant": "bank"}),
+        ("documents", {"tenant": "shop", "id": IDS[0]}, {"tenant": "bank"}),
+        ("documents", {"tenant": "shop", "id": IDS[0]}, {"id": IDS[1]}),
+    ],
+)
+def test_replay_merges_two_targets_only_if_they_are_the_same(fake, kind, first, second):
+    replayed = replay_targets(fake, kind, [first, first | second, first])
+    sent = [*fake.orders, *(document for page in fake.pages for document in page.documents)]
+    assert [{name: target[name] for name in first} for target in replayed] == [
+        first,
+        first | second,
+    ]
+    assert [{name: getattr(one, name) for name in first} for one in sent] == [first, first | second]
+
+
+@pytest.mark.parametrize("found_ms", [NOW_MS - 1, NOW_MS + 1])
+def test_replay_accepts_a_missing_document_if_any_of_its_receipts_had_found_it(fake, found_ms):
+    fake.generations.clear()
+    found = {"id": IDS[0], "created_until_ms": found_ms}
+    [document] = replay_targets(fake, "documents", [found, {"id": IDS[0], "result": "not_found"}])
+    assert (document["missing_ok"], document["created_until_ms"]) == (True, max(found_ms, NOW_MS))
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "kept"), [(2, 3, {3}), (2, None, {None}), (None, 2, {None, 2})]
+)
+def test_replay_drops_an_erasure_only_if_a_later_one_covers_its_generations(
+    fake, earlier, later, kept
+):
+    targets = [{"id": key_id("k"), "generation": generation} for generation in (earlier, later)]
+    targets[0]["created_until_ms"] = NOW_MS - 1
+    replay_targets(fake, "documents", targets)
+    assert {document.generation for document in fake.pages[-1].documents} == kept
+
+
 def test_replay_of_a_subject_uses_its_latest_cutoff(fake):
     receipts = [fake.receipt("--subject", "user:42") for _ in range(2)]
     [subject] = fake.replay(*receipts, receipts[0])["subjects"]

@@ -1,5 +1,7 @@
 """A replica's erasure orders outlast a restart, and filter the copies that they cover."""
 
+from itertools import permutations, product
+
 import pytest
 
 from kvnode.model.attributes import StoredAttributes, encode_attributes
@@ -41,3 +43,40 @@ async def test_old_covered_copy_becomes_a_tombstone_unless_its_key_may_have_been
     copy = encode(document_id, Record(Create(b"secret", 1, 0, bytes(32), bytes(16), attributes)))
     filtered = node.replica.erasure_filter.filter_copy(document_id, copy)
     assert filtered is None if has_key else decode(document_id, filtered).tombstone.erased
+
+
+ANN, BOB = b"a" * 16, b"b" * 16
+#: The tenant, the subject or None, and the cutoff of each order.
+SCOPES = [("shop", None, 100), ("bank", None, 300), ("shop", ANN, 200), ("shop", ANN, 400)]
+
+
+@pytest.mark.parametrize("then", ["nothing", "a restart", "an expiry"])
+@virtually
+async def test_each_order_covers_its_documents_whatever_order_arrives_next(then):
+    for scopes in permutations(SCOPES, 3):
+        node = Voter()
+        start_ms = node.clock.wall_ms() - 1000
+        for number, (tenant, subject, until_ms) in enumerate(scopes):
+            order = ErasureOrder(bytes([number]) * 16, tenant, number, start_ms + until_ms)
+            node.replica.erasure_orders.add(order.for_subject(subject) if subject else order)
+        if then == "an expiry":
+            node.replica.erasure_orders.expire([bytes(16)])
+        await node.replica.disk.wait_until_durable()
+        if then == "a restart":
+            node.restart()
+        documents = product(["shop", "bank"], [None, ANN, BOB], [100, 101, 200, 300, 400, 401])
+        for number, (tenant, subject, at_ms) in enumerate(documents):
+            is_covered = any(
+                tenant == of_tenant and of_subject in (None, subject) and at_ms <= until_ms
+                for of_tenant, of_subject, until_ms in scopes[then == "an expiry" :]
+            )
+            stored = StoredAttributes(tenant=tenant, subjects=(subject,) if subject else ())
+            attributes = encode_attributes(stored)
+            create = Create(b"secret", start_ms + at_ms, 0, bytes(32), bytes(16), attributes)
+            document_id = uuid7(create.created_at_ms, bytes([number]) * 10)
+            encoded, case = encode(document_id, Record(create)), (scopes, tenant, subject, at_ms)
+            assert node.replica.erasure_orders.covers_new_document(encoded) == is_covered, case
+            node.replica.merge_all([(document_id, encoded)], lambda _: None)
+            await node.replica.disk.wait_until_durable()
+            record, _ = node.replica.get(document_id)
+            assert (record.create is None) == is_covered, case

@@ -1,9 +1,10 @@
-"""Makes the command-line parser use every option that it is given, or reject the command.
+"""Decides what repeated options mean, and where on the command line an option may stand.
 
 Rules
 -----
-1. An option that takes one value may be repeated only with the same value. Typer would keep the
-   last one, so ``--tenant a --tenant b`` would silently skip a tenant.
+1. The last value of a repeated option wins, so that a caller can override a wrapper's defaults.
+   But two values are rejected if they select documents, a tenant or a cluster to change, because
+   ``--tenant a --tenant b`` would silently skip a tenant.
 2. An option before a subcommand, as in ``stele --cluster DIR layout -o json plan``, counts as an
    option of that subcommand. Only ``--cluster`` may precede a command that has no use for it, so
    that a shell alias can include it.
@@ -23,6 +24,27 @@ from cluster.errors import UsageError
 # ruff: noqa: ANN401
 
 _CLUSTER_OPTION: Final = "--cluster"
+#: The options that select documents or a tenant, alone or after their command's name.
+_SELECTING_OPTIONS: Final = frozenset(
+    {
+        "--key",
+        "--tenant",
+        "erase --column",
+        "erase --generation",
+        "export --since",
+        "export --until",
+    }
+)
+#: The options that select a cluster, or a part of it.
+_CLUSTER_OPTIONS: Final = frozenset({_CLUSTER_OPTION, "--directory", "--region"})
+#: The commands that change no cluster. A command that is not listed counts as changing it.
+_READING_COMMANDS: Final = frozenset(
+    {
+        *("status", "doctor", "logs", "top", "events", "ring", "hints", "owners", "traces"),
+        *("trace", "get", "export", "backup", "config get", "layout plan", "upgrade status"),
+        *("rotate status", "token list", "edge config", "prometheus targets", "prometheus config"),
+    }
+)
 _MINUS_SIGN_PATTERN: Final = re.compile(r"^-(?=\.?\d[\d_.eE+-]*$)")
 #: The key in ``context.meta`` of the options that preceded the subcommand.
 _EARLIER_OPTIONS: Final = f"{__name__}.earlier"
@@ -38,7 +60,7 @@ class StrictGroup(TyperGroup):
 
 
 class StrictCommand(TyperCommand):
-    """A command that rejects conflicting values of an option."""
+    """A command that rejects two values of an option that selects what it acts on."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         args = [*_take_earlier_options(self, ctx), *args]
@@ -78,10 +100,24 @@ def _check_options(command: TyperCommand | TyperGroup, context: Any, args: list[
             for value in values
         ]
         distinct = {*map(os.path.realpath, values)} if name == _CLUSTER_OPTION else {*words}
-        if len(distinct) > 1 and not (option.multiple or context.resilient_parsing):
+        # A group passes its options on, so its subcommand decides.
+        is_checked = isinstance(command, TyperCommand) and not context.resilient_parsing
+        if len(distinct) > 1 and is_checked and not option.multiple and _selects(name, context):
             raise UsageError(
                 f"{' and '.join(dict.fromkeys(words))} conflict, because {name} takes one value. "
                 "Pass only one of them, or run the command once for each."
             )
         given += words
     return given
+
+
+def _selects(option: str, context: Any) -> bool:
+    """Return whether a command's option selects documents, a tenant or a cluster to change."""
+    names = []
+    while context.parent is not None:
+        names.append(context.info_name)
+        context = context.parent
+    command = " ".join(reversed(names))
+    if option in _CLUSTER_OPTIONS:
+        return command not in _READING_COMMANDS
+    return not _SELECTING_OPTIONS.isdisjoint((option, f"{command} {option}"))

@@ -1,4 +1,4 @@
-"""Every option of every command is used, or the command is rejected before it runs."""
+"""The last value of an option wins, unless the option selects what the command acts on."""
 
 import pytest
 from typer.core import TyperOption
@@ -28,27 +28,53 @@ def parse(root, *words):
     return root.main([*words], "stele", standalone_mode=False)
 
 
-def test_every_single_value_option_rejects_two_values(root):
-    lines = []
+def test_repeated_option_is_rejected_only_if_it_selects_something(root):
+    rejected, count = set(), 0
     for path, command in walk(root):
         for option in command.params:
-            if not isinstance(option, TyperOption) or option.multiple:
-                continue
-            lines += [(*path, option.opts[0], opposite) for opposite in option.secondary_opts]
-            if not option.is_flag:
-                lines += [(*path, option.opts[0], "1", alias, "2") for alias in option.opts]
-            if "--cluster" in option.opts:
-                lines.append(("--cluster=1", *path, "--cluster=2"))
-    assert len(lines) > 300
-    for words in lines:
-        with pytest.raises(UsageError, match="takes one value"):
-            parse(root, *words)
+            if isinstance(option, TyperOption) and not (option.multiple or option.is_flag):
+                count += 1
+                name = max(option.opts, key=len)
+                try:
+                    parse(root, *path, option.opts[0], "1", name, "2", "--help")
+                except UsageError as error:
+                    if "takes one value" in str(error):
+                        rejected.add((" ".join(path), name))
+                else:
+                    assert name not in {"--tenant", "--key"}
+    assert count > 200
+    assert {name for _, name in rejected} == {
+        *("--cluster", "--region", "--directory", "--tenant", "--key"),
+        *("--since", "--until", "--column", "--generation"),
+    }
+    changing = {command for command, name in rejected if name == "--cluster"}
+    assert {"up", "clean", "put", "take", "rm", "erase", "restore", "layout commit"} <= changing
+    assert not {"status", "get", "layout", "layout plan"} & changing
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "--cluster a clean --var b",
+        "--cluster a --cluster b clean",
+        "--cluster a layout --cluster b commit",
+        "export --since 2026-01-01 --since 2026-01-02 -",
+    ],
+)
+def test_selection_is_not_overridden_from_another_position(root, line):
+    with pytest.raises(UsageError, match="takes one value"):
+        parse(root, *line.split())
 
 
 @pytest.mark.parametrize(
     ("line", "name", "value"),
     [
         ("erase --tenant a --tenant=a", "tenant", "a"),
+        ("up --nodes 3 --nodes 4", "nodes", "4"),
+        ("repair --wait --no-wait", "wait", "False"),
+        ("layout -o table plan --output json", "output", "json"),
+        ("--cluster a --cluster b status", "var", "b"),
+        ("--cluster a layout --cluster b", "var", "b"),
         ("erase --key a --key b", "keys", "('a', 'b')"),
         ("rm --erase --erase --key --key", "key", "--key"),
         ("--cluster ./prod/ status --var prod", "var", "prod"),

@@ -133,7 +133,12 @@ class DocumentInvocation(Invocation):
     def connect(self) -> Iterator[Callable[[Operation], tuple[str, Answer]]]:
         """Yield a function that sends an operation, and returns its node's id and the response."""
         nodes, options = self._nodes_and_options
-        with closing(BlockingCore(list(nodes), **options)) as client:
+        # Successive commands use one region, because another may lack a key's latest writes.
+        region_of = {node.id: node.region for node in self.cluster.addressable_nodes}
+        by_region: dict[str, list[str]] = {}
+        for url, name in nodes.items():
+            by_region.setdefault(region_of[name], []).append(url)
+        with closing(BlockingCore(by_region, **options)) as client:
 
             def send(operation: Operation) -> tuple[str, Answer]:
                 response = client.send(single_request(operation, self._consistency))

@@ -14,7 +14,12 @@ import typer
 
 import docservice.client as stele
 from cluster.commands.access import DocumentInvocation, explain_client_errors
-from cluster.commands.selection import DocumentIdArgument, DocumentKeyOption, check_id_or_key
+from cluster.commands.selection import (
+    DocumentIdArgument,
+    DocumentKeyOption,
+    advising_on_tenant,
+    check_id_or_key,
+)
 from cluster.errors import CommandError, UsageError
 from cluster.terminal import print_json, print_stderr
 from docservice.client.wire import (
@@ -41,7 +46,7 @@ def get(
     With -o json, prints all of the document's fields.
     """
     check_id_or_key(document, key)
-    with explain_client_errors():
+    with advising_on_tenant(call, document, key, call.tenant), explain_client_errors():
         read = about("get", document, key)
         [(_, response)] = call.send_operations([read])
         document_read = cast("stele.Document", result_in(response, read)[0])
@@ -67,7 +72,7 @@ def take(
             f"cannot write to standard output ({error.strerror}), so the document was not taken. "
             "Redirect the output elsewhere, and repeat the command."
         ) from error
-    with explain_client_errors():
+    with advising_on_tenant(call, document, key, call.tenant), explain_client_errors():
         operation = about("take", document, key)
         [(_, response)] = call.send_operations([operation])
         document_read = cast("stele.Document", result_in(response, operation)[0])

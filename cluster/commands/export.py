@@ -177,7 +177,8 @@ def export(
     else:
         print_stderr(f"{format_count(counts.written, 'document')} written")
     _warn_of_losses(counts, export_format)
-    for warning in selection.warnings:
+    is_empty = not (counts.written or counts.left_out)
+    for warning in (*selection.warnings, *(selection.advise_if_empty(origin) if is_empty else ())):
         print_stderr(f"stele: {warning}")
     if counts.left_out or incomplete:
         raise typer.Exit(EXIT_DEGRADED)

@@ -32,7 +32,7 @@ from kvnode.views.backup import (
     StoredNames,
     StoredNamesRequest,
 )
-from kvnode.views.formatting import format_count
+from kvnode.views.formatting import format_count, format_tenant
 
 _RETRY_FOR_S: Final = 10.0
 _REPEAT_ADVICE: Final = "Repeat the export once `stele status` shows all nodes as ready."
@@ -67,6 +67,17 @@ class Selection:
                 f"left out {format_count(unattributed, 'document')} with an unknown tenant, from "
                 "before cluster format 6. To export all documents, omit --tenant."
             )
+
+    def advise_if_empty(self, origin: Origin) -> list[str]:
+        """Return what to check if nothing was selected, provided that a name can be wrong."""
+        if self.tenant is None or (origin.secure is False and self.subject is None):
+            return []
+        if origin.secure is False:
+            return ["found no document. Check the subject's exact spelling."]
+        names = (
+            "subject's exact spelling, and --tenant" if self.subject else "tenant's exact spelling"
+        )
+        return [f"found no document in {format_tenant(self.tenant)}. Check the {names}."]
 
     def hash_subject(self, origin: Origin, cluster: Callable[[], Cluster]) -> bytes | None:
         """Return the subject's hash in ``origin``. Only a named tenant's needs the cluster."""

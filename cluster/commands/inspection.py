@@ -19,7 +19,12 @@ from cluster.commands.options import (
     TenantOption,
     parse_address,
 )
-from cluster.commands.selection import DocumentIdArgument, DocumentKeyOption, selected_id
+from cluster.commands.selection import (
+    DocumentIdArgument,
+    DocumentKeyOption,
+    advise_on_tenant,
+    selected_id,
+)
 from cluster.commands.tables import (
     AutoFitTable,
     Printable,
@@ -34,6 +39,7 @@ from cluster.terminal import print_stderr
 from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes, tables
+from kvnode.views.erasure import has_content
 from kvnode.views.findings import describe_finding, group_findings, make_finding
 from kvnode.views.formatting import (
     LARGE_CLUSTER_THRESHOLD,
@@ -149,9 +155,19 @@ def show_owners(
         replica.has_responded and replica.record == owners[0].record for replica in owners
     )
     doubtful = any(replica.not_serving_reason or replica.is_corrupt for replica in owners)
-    call.print_final_result(
-        replicas_view, *_format_replicas(replicas_view), exit_code=doubtful or not are_equal
-    )
+    call.print_final_result(replicas_view, *_format_replicas(replicas_view))
+    _print_tenant_advice(call, replicas_view, key, tenant)
+    if doubtful or not are_equal:
+        raise typer.Exit(EXIT_DEGRADED)
+
+
+def _print_tenant_advice(
+    call: Invocation, found: DocumentReplicasView, key: str | None, tenant: str
+) -> None:
+    if not has_content(found.replicas) and (
+        advice := advise_on_tenant(call, found.id, key, tenant)
+    ):
+        print_stderr(advice)
 
 
 def _format_replicas(replicas_view: DocumentReplicasView) -> list[Printable]:
@@ -268,6 +284,8 @@ def show_trace(
     history = {"events": events, "owners": owners} if owners else {}
     call.print_final_result(msgspec.to_builtins(result) | history, *output)
     _print_trace_not_found_advice(call, result, wanted)
+    if owners:
+        _print_tenant_advice(call, owners, key, tenant)
     is_known = events or (owners and any(replica.record for replica in owners.replicas))
     if not result.traces and not is_known:
         raise typer.Exit(EXIT_DEGRADED)

@@ -19,7 +19,7 @@ from cluster.commands.options import (
     TenantOption,
     WaitOption,
 )
-from cluster.commands.selection import DocumentKeyOption, selected_id
+from cluster.commands.selection import DocumentKeyOption, advising_on_tenant, selected_id
 from cluster.commands.status import print_start_or_stop_result
 from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.local import launch, processes
@@ -242,11 +242,12 @@ def recover(
         return
     document = selected_id(call, document, key, tenant)
     body = {"by": getpass.getuser()}
-    recovered = call.cluster.send_to_any(
-        routes.TENANT_RECOVER(tenant, document, body=body)
-        if tenant
-        else routes.RECOVER(document, body=body)
-    )
+    with advising_on_tenant(call, document, key, tenant):
+        recovered = call.cluster.send_to_any(
+            routes.TENANT_RECOVER(tenant, document, body=body)
+            if tenant
+            else routes.RECOVER(document, body=body)
+        )
     call.write(recovered, recovered.id)
     if not call.is_json:
         if recovered.generation:

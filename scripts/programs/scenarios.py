@@ -42,7 +42,8 @@ def _spawn(setting: Setting, *command: str | Path, **variables: str) -> subproce
 
 def _client(setting: Setting, *command: str | Path, **variables: str) -> Iterator[str]:
     """Run a script that prints a line, waits for a line of input, and prints another."""
-    process = _spawn(setting, *command, setting.redis_url, **variables)
+    lossy_url = f"redis://127.0.0.1:{setting.lossy_port}"
+    process = _spawn(setting, *command, setting.redis_url, LOSSY_URL=lossy_url, **variables)
     assert process.stdout is not None
     if name := process.stdout.readline().strip():
         yield name
@@ -58,6 +59,10 @@ def redis_py(setting: Setting) -> Iterator[str]:
 
 def node_redis(setting: Setting) -> Iterator[str]:
     return _client(setting, "node", _CLIENTS / "node_redis.cjs", NODE_PATH=str(NODE_MODULES))
+
+
+def ioredis(setting: Setting) -> Iterator[str]:
+    return _client(setting, "node", _CLIENTS / "ioredis.cjs", NODE_PATH=str(NODE_MODULES))
 
 
 def django(setting: Setting) -> Iterator[str]:
@@ -223,6 +228,7 @@ SCENARIOS: Final[tuple[Callable[[Setting], Iterator[str]], ...]] = (
     redis_cli,
     django,
     django_cache_page,
+    ioredis,
     node_redis,
     redis_py,
 )

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from scripts.bench.peers.hosting import free_ports
+from scripts.programs.lossy import lossy_relay
 from scripts.stage.balancers import running
 from scripts.stage.cluster import ClusterError, LocalCluster, call, wait_until
 
@@ -22,7 +23,7 @@ PYTHON: Final = INSTALLED / "python/bin/python"
 NODE_MODULES: Final = INSTALLED / "node/node_modules"
 #: SnapPass imports distutils, which only setuptools provides since Python 3.12.
 _PYTHON_PACKAGES: Final = ("snappass==1.6.2", "setuptools", "redis==8.2.1", "django>=5.2,<5.3")
-_NODE_PACKAGES: Final = ("redis@6.4.0", "turbo@2.11.14")
+_NODE_PACKAGES: Final = ("redis@6.4.0", "ioredis@6.2.0", "turbo@2.11.14")
 #: The programs that must be on the path, and their Debian packages.
 _REQUIRED_PROGRAMS: Final = {
     "cc": "gcc",
@@ -50,6 +51,8 @@ class Setting(NamedTuple):
     #: The ports of HAProxy, which sends all clients to the first node that is up.
     redis_port: int
     http_port: int
+    #: The port of a relay to ``redis_port`` that loses marked replies.
+    lossy_port: int
     #: Stops the programs' processes at the end of the run.
     cleanup: ExitStack
 
@@ -120,7 +123,8 @@ def started(directory: Path) -> Iterator[Setting]:
         file.write_text(_proxy(cluster, redis_port, PORT_OFFSET) + _proxy(cluster, http_port, 0))
         cleanup.enter_context(running(["haproxy", "-f", str(file)], directory / "haproxy.log"))
         wait_until(lambda: responds(f"http://127.0.0.1:{http_port}/docs"))
-        yield Setting(cluster, redis_port, http_port, cleanup)
+        lossy_port = cleanup.enter_context(lossy_relay(redis_port))
+        yield Setting(cluster, redis_port, http_port, lossy_port, cleanup)
 
 
 def responds(url: str) -> bool:

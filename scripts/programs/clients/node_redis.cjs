@@ -9,6 +9,13 @@ async function main() {
   const clients = [2, 3].map((RESP) => createClient({ url: process.argv[2], RESP }));
   // The client reports a lost connection here, and reconnects.
   for (const client of clients) await client.on("error", () => {}).connect();
+  const lossy = await createClient({ url: process.env.LOSSY_URL }).on("error", () => {}).connect();
+  await clients[0].set("lose-reply:js", "secret");
+  await assert.rejects(lossy.getDel("lose-reply:js"), /Socket closed/);
+  assert.equal(await clients[0].exists("lose-reply:js"), 0);
+  // The client is reconnecting, and destroying it meanwhile would leave that socket open.
+  await lossy.ping();
+  await lossy.close();
   const stored = [];
   const failures = [];
   let count = 0;

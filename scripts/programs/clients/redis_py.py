@@ -5,12 +5,36 @@
 import os
 import select
 import sys
+from urllib.parse import urlsplit
 
 import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+
+def connect(url: str, protocol: int) -> redis.Redis:
+    """Connect as docs/redis.md shows. Without ``retry``, this client would repeat commands."""
+    address = urlsplit(url)
+    return redis.Redis(
+        address.hostname, address.port, protocol=protocol, retry=Retry(NoBackoff(), 0)
+    )
+
+
+def expect_lost_reply_to_fail(client: redis.Redis, protocol: int) -> None:
+    key = f"lose-reply:py:{protocol}"
+    assert client.set(key, "secret")
+    try:
+        repeated = connect(os.environ["LOSSY_URL"], protocol).getdel(key)
+    except redis.ConnectionError:
+        assert not client.exists(key)
+    else:
+        sys.exit(f"GETDEL was repeated after a lost reply, and returned {repeated}")
 
 
 def main() -> None:
-    clients = [redis.Redis.from_url(sys.argv[1], protocol=protocol) for protocol in (2, 3)]
+    clients = [connect(sys.argv[1], protocol) for protocol in (2, 3)]
+    for protocol, client in enumerate(clients, 2):
+        expect_lost_reply_to_fail(client, protocol)
     stored, failures = {}, []
 
     def write() -> None:

@@ -16,6 +16,8 @@
     consistency.py     how many replicas a request needs
     session.py         read-your-writes session tokens
     session_rules.py   what a session proves about a document
+    session_masking.py keeps a token from revealing content
+    session_loss.py    finds out whether the cluster has lost what a session has seen
     events.py          logs creates and deletes
     tenants.py         a tenant's view of the store, which counts and traces calls
     http/              serves the API                  client/     the Python client

@@ -18,9 +18,11 @@ Rules
    The cutoff is at least ``clock_skew_ms`` after the delete, because clock skew can make the old
    document appear to have been created after it was deleted.
    Before the cutoff, only a later generation of the key is new (``kvnode.model.record``).
-4. A token is authenticated but not encrypted. It contains the ids that the client knows, never the
-   ids under which a tenant's documents are stored.
-5. A client may use one session for several tenants, because their document ids differ.
+4. An end user may hold a token, so it reveals nothing about content
+   (``docservice.session_masking``). The rest is authenticated but not encrypted. It contains the
+   ids that the client knows, never the ids under which a tenant's documents are stored.
+5. An entry is dropped if the cluster has lost its state (``docservice.session_loss``).
+6. A client may use one session for several tenants, because their document ids differ.
 
 A token is the base64 encoding of MAGIC, one fixed-size row per entry (newest first), and an HMAC
 tag. The total size is always a multiple of three, so the base64 text needs no padding. A row can be
@@ -38,6 +40,7 @@ from typing import Final, Self
 
 import msgspec
 
+from docservice.session_masking import ChecksumMask
 from kvnode import native
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, VersionSeenByClient
 from kvnode.topology.ids import DOCUMENT_ID_BYTES, is_derived_from_key
@@ -91,6 +94,11 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
         return _position(self.generation, self.created_at_ms)
 
     @property
+    def observed_before_ms(self) -> int:
+        """The end of the second in which the client saw the document."""
+        return 1000 * (self.observed_at_s + 1)
+
+    @property
     def seen_version(self) -> VersionSeenByClient | None:
         """The version of the document that the client has seen, or None if it saw a deletion."""
         if self.deleted:
@@ -110,8 +118,17 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     def may_hide_unexpired_document(self, slowest_now_ms: int) -> bool:
         """Return whether a faster clock may have shown the client a document as expired."""
-        # The time of the observation was rounded down.
-        return self.deleted and 1000 * (self.observed_at_s + 1) > slowest_now_ms
+        return self.deleted and self.observed_before_ms > slowest_now_ms
+
+    def contradicts(self, record: Record | None) -> bool:
+        """Return whether ``record`` lacks a create or a delete that the client has seen."""
+        if self.is_newer_than(record):
+            return True
+        if record is None or record.create is None or record.tombstone is not None:
+            return False
+        # An expiry is not stored, so its record looks the same to a slower clock.
+        saw_expiry = self.deleted and record.has_expired(self.observed_before_ms)
+        return self.supersedes(record.create) and not saw_expiry
 
     def saw_deletion_of(self, create: Create) -> bool:
         """Return whether a read must hide ``create``, because the client has seen it deleted.
@@ -249,6 +266,11 @@ class Session(msgspec.Struct, gc=False, eq=False):
             row + _without_entry(rest, document_id)[:_OLDER_ENTRIES_BYTES_MAX] if rest else row
         )
 
+    def drop_entry(self, document_id: bytes) -> None:
+        """Remove a document's entry, from this request and from the response's token."""
+        self.encoded_client_entries = _without_entry(self.encoded_client_entries, document_id)
+        self.encoded_new_entries = _without_entry(self.encoded_new_entries, document_id)
+
     def merge(self, other: Self) -> None:
         """Merge the entries of another token from the same request into this session."""
         entries: dict[bytes, SessionEntry] = {}
@@ -281,6 +303,7 @@ class SessionTokenCodec:
         block = key.ljust(_SHA256_BLOCK_BYTES, b"\0")
         self._hmac_inner = hashlib.sha256(bytes(byte ^ 0x36 for byte in block))
         self._hmac_outer = hashlib.sha256(bytes(byte ^ 0x5C for byte in block))
+        self._mask = ChecksumMask(key)
         self._native_codec = native.core.Tokens(key) if native.core is not None else None
 
     def write(self, session: Session) -> str:
@@ -290,7 +313,7 @@ class SessionTokenCodec:
                 session.encoded_new_entries, session.encoded_client_entries
             )
             return token
-        body = MAGIC + session.encoded_entries
+        body = MAGIC + self._mask.mask(session.encoded_entries)
         return b2a_base64(body + self._hmac_tag(body), newline=False).decode()
 
     def read(self, tokens: str) -> Session:
@@ -321,7 +344,7 @@ class SessionTokenCodec:
             raise InvalidToken
         if not body.startswith(MAGIC) or (len(body) - len(MAGIC)) % _ENTRY_STRUCT.size:
             raise InvalidToken
-        return Session(body[len(MAGIC) :])
+        return Session(self._mask.unmask(body[len(MAGIC) :]))
 
     def _hmac_tag(self, body: bytes) -> bytes:
         inner = self._hmac_inner.copy()

@@ -49,6 +49,12 @@ class Fields {
   bool is_complete_ = true;
 };
 
+// Reads a big-endian number from a buffer that is long enough.
+template <typename Number>
+Number NumberAt(const char* from) {
+  return Fields({from, sizeof(Number)}).TakeNumber<Number>();
+}
+
 // Writes a big-endian number to a buffer that has space for it.
 template <typename Number>
 void PutNumber(char* to, Number number) {

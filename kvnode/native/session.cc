@@ -24,6 +24,9 @@ constexpr size_t kDeletedAt = 16, kRegionAt = 17, kSeenAt = 19, kUntilAt = 23, k
                  kChecksumAt = 39, kRegionBytes = kSeenAt - kRegionAt;
 // The generation shares eight bytes with the creation time.
 constexpr uint64_t kGenerationMax = 0xFFFF, kTimeBits = 48;
+// The constants of docservice/session_masking.py, which has the reasons.
+constexpr uint32_t kMaskedBit = 1U << 31, kMaskedEpochS = 1U << 30, kHalfBits = 12;
+constexpr string_view kMaskLabel = "stele session checksums";
 // A longer text is not a single token.
 constexpr size_t kTextBytesMax = (kMagic.size() + kRowsBytesMax + kTagBytes) / 3 * 4;
 
@@ -112,6 +115,49 @@ SHA256_CTX Keyed(const Slice& key, uint8_t pad) {
   return hash;
 }
 
+// Moves the creation time of a row, unless the row has the highest generation.
+void ShiftCreationTime(char* row, int by_ms) {
+  constexpr uint64_t kTimeMask = (1ULL << kTimeBits) - 1;
+  const auto both = NumberAt<uint64_t>(row + kCreatedAt);
+  if (both >> kTimeBits == kGenerationMax) return;
+  const uint64_t shifted = both + static_cast<uint64_t>(by_ms);
+  PutNumber(row + kCreatedAt, (both & ~kTimeMask) | (shifted & kTimeMask));
+}
+
+// Encrypts or decrypts the checksum prefix of a row, whose other fields are in their masked form.
+void PermutePrefix(SHA256_CTX hash, bool decrypts, char* row) {
+  std::array<char, SHA256_DIGEST_LENGTH> keys;
+  SHA256_Update(&hash, row, kChecksumAt);
+  SHA256_Final(reinterpret_cast<uint8_t*>(keys.data()), &hash);
+  // The prefix ends the row, so it is the low end of the row's last four bytes.
+  char* const last = row + kRowBytes - sizeof(uint32_t);
+  const auto word = NumberAt<uint32_t>(last);
+  constexpr uint32_t kHalf = (1U << kHalfBits) - 1;
+  uint32_t left = word >> kHalfBits & kHalf, right = word & kHalf;
+  for (size_t round = 0; round < 4; round++) {
+    const char* const key = &keys[8 * (decrypts ? 3 - round : round)];
+    left ^= (NumberAt<uint32_t>(key) * right + NumberAt<uint32_t>(key + 4)) >> (32 - kHalfBits);
+    std::swap(left, right);
+  }
+  PutNumber(last, (word & 0xFF000000U) | right << kHalfBits | left);
+}
+
+void MaskRow(const SHA256_CTX& keyed, char* row) {
+  if (row[kDeletedAt] != 0) return;
+  const uint32_t seen_s = std::max(NumberAt<uint32_t>(row + kSeenAt), kMaskedEpochS);
+  PutNumber(row + kSeenAt, std::min(seen_s - kMaskedEpochS, kMaskedBit - 1) | kMaskedBit);
+  ShiftCreationTime(row, 1);
+  PermutePrefix(keyed, false, row);
+}
+
+void UnmaskRow(const SHA256_CTX& keyed, char* row) {
+  const auto seen_s = NumberAt<uint32_t>(row + kSeenAt);
+  if (row[kDeletedAt] != 0 || (seen_s & kMaskedBit) == 0) return;
+  PermutePrefix(keyed, true, row);
+  ShiftCreationTime(row, -1);
+  PutNumber(row + kSeenAt, seen_s - kMaskedBit + kMaskedEpochS);
+}
+
 // Tokens(key)
 PyObject* NewTokens(PyTypeObject* type, PyObject* positional, PyObject*) {
   Slice key;
@@ -141,7 +187,10 @@ PyMethodDef kMethods[] = {Method<Read>("read", METH_O), Method<Write>("write", M
 
 }  // namespace
 
-Tokens::Tokens(const Slice& key) : inner_(Keyed(key, 0x36)), outer_(Keyed(key, 0x5C)) {}
+Tokens::Tokens(const Slice& key)
+    : inner_(Keyed(key, 0x36)),
+      outer_(Keyed(key, 0x5C)),
+      mask_(Keyed(Slice(Tag(kMaskLabel).data(), SHA256_DIGEST_LENGTH), 0x36)) {}
 
 std::array<char, SHA256_DIGEST_LENGTH> Tokens::Tag(string_view body) const {
   std::array<char, SHA256_DIGEST_LENGTH> digest;
@@ -157,6 +206,9 @@ std::array<char, SHA256_DIGEST_LENGTH> Tokens::Tag(string_view body) const {
 
 void Tokens::Write(const Session& session, std::string* to) {
   AppendMerged(&token_.assign(kMagic), ViewOf(session.noted), ViewOf(session.received));
+  for (size_t at = kMagic.size(); at + kRowBytes <= token_.size(); at += kRowBytes) {
+    MaskRow(mask_, &token_[at]);
+  }
   // The size of a token is a multiple of three, so it gets no padding.
   AppendBase64(to, token_.append(Tag(token_).data(), kTagBytes));
 }
@@ -169,8 +221,12 @@ bool Tokens::Read(const Slice& text, std::string* rows) {
   }
   const string_view body = string_view(token).substr(0, token.size() - kTagBytes);
   rows->assign(body.substr(kMagic.size()));
-  return CRYPTO_memcmp(Tag(body).data(), token.data() + body.size(), kTagBytes) == 0 &&
-         body.substr(0, kMagic.size()) == kMagic && rows->size() % kRowBytes == 0;
+  if (CRYPTO_memcmp(Tag(body).data(), token.data() + body.size(), kTagBytes) != 0 ||
+      body.substr(0, kMagic.size()) != kMagic || rows->size() % kRowBytes != 0) {
+    return false;
+  }
+  for (size_t at = 0; at < rows->size(); at += kRowBytes) UnmaskRow(mask_, &(*rows)[at]);
+  return true;
 }
 
 bool NoteShown(const Session& session, const Sighting& sighting, const Create& create,

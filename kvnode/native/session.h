@@ -22,7 +22,8 @@ struct Session {
   leveldb::Slice noted, received;
 };
 
-// Signs and verifies tokens with HMAC-SHA256. The key is hashed in advance.
+// Signs and verifies tokens with HMAC-SHA256, and masks their checksum prefixes. The keys are
+// hashed in advance.
 class Tokens {
  public:
   explicit Tokens(const leveldb::Slice& key);
@@ -36,7 +37,7 @@ class Tokens {
  private:
   std::array<char, SHA256_DIGEST_LENGTH> Tag(std::string_view body) const;
 
-  const SHA256_CTX inner_, outer_;
+  const SHA256_CTX inner_, outer_, mask_;
   // The bytes of the last token. The buffer is kept, so that a request allocates nothing here.
   std::string token_;
 };

@@ -61,7 +61,8 @@ knowns = st.builds(
         False, region, seen_s, created_ms + lasts_ms, created_ms, head
     ),
     regions,
-    st.integers(0, 2**32 - 1),
+    # A token has the observation of a live document from the year 2004 to 2072.
+    st.integers(2**30, 3 * 2**30 - 1),
     st.integers(0, 5) | st.integers(0, 2**48 - 1),
     st.integers(0, 5) | st.integers(0, 2**62),
     st.binary(min_size=3, max_size=3),

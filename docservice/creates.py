@@ -12,7 +12,8 @@ Rules
 2. A keyed create returns the stored record, which may come from an earlier request.
 3. Every acknowledged create is logged (``docservice.events``), except a replay.
 4. A keyed create is not acknowledged if the client's session supersedes its document. The replicas
-   that accepted it were stale, so a tombstone or a later generation will replace the document.
+   that accepted it were stale, so a tombstone or a later generation will replace the document. The
+   exception is a state that the cluster has lost (``docservice.session_loss``).
 """
 
 from collections.abc import Sequence
@@ -33,7 +34,9 @@ from docservice.events import DocumentEventLogger, GetLogFields
 from docservice.outcomes import ContentTooLarge, CreateSuccess, DocumentDeleted
 from docservice.session import (
     Session,
+    SessionEntry,
 )
+from docservice.session_loss import LossCheck
 from docservice.session_rules import SessionRules
 from docservice.tenants import TenantStore
 from kvnode.errors import IdempotencyKeyDeleted, StoreError, Unavailable, WriteTimeout
@@ -84,6 +87,7 @@ class Creates:
         self._partitions = settings.replication.partitions
         self._content_bytes_max = settings.documents.content_bytes_max
         self._build_records = select_record_builder()
+        self._loss_check = LossCheck(store, clock, settings.replication.copies)
 
     def create(
         self,
@@ -205,8 +209,34 @@ class Creates:
         )
         stored = await self._store.create(EncodedRecords(flat), options, deadline_s)
         if options.has_idempotency_key:
-            stored = list(map(_fail_if_superseded, creations, built, stored))
+            stored = list(stored)
+            entries = list(map(_superseding_entry, creations, built, stored))
+            if any(entries):
+                stored = await run_concurrently(
+                    self._fail_unless_lost(session, document_id, entry, result, deadline_s)
+                    for (_, session, _), (document_id, _), entry, result in zip(
+                        creations, built, entries, stored, strict=True
+                    )
+                )
         return self._build_and_log_create_results(creations, built, stored)
+
+    async def _fail_unless_lost(
+        self,
+        session: Session,
+        document_id: DocumentId,
+        superseding: SessionEntry | None,
+        result: WriteResultOrError,
+        deadline_s: float,
+    ) -> WriteResultOrError:
+        """Replace a successful write with an error if a later state will replace it (rule 4)."""
+        if superseding is None or await self._loss_check.drop_if_lost(
+            session, document_id, superseding, deadline_s
+        ):
+            return result
+        return WriteTimeout(
+            "the session token shows a later state of the key than the replicas that stored this "
+            "document have: retry once all nodes are up and have caught up"
+        )
 
     def _build_and_log_create_results(
         self,
@@ -247,22 +277,16 @@ class Creates:
         return results
 
 
-def _fail_if_superseded(
+def _superseding_entry(
     creation: _CreateBatchItem, built: tuple[DocumentId, Create], result: WriteResultOrError
-) -> WriteResultOrError:
-    """Replace a successful write with an error if the client has seen a later state (rule 4)."""
+) -> SessionEntry | None:
+    """Return the session's entry if it has a later state than a successful write (rule 4)."""
     (_, session, _), (document_id, _) = creation, built
     entry = session.get_document_entry(document_id)
     if entry is None or not isinstance(result, WriteResult):
-        return result
+        return None
     create = result.record.create
-    if create is None or not entry.supersedes(create):
-        return result
-    return WriteTimeout(
-        "the session token shows a later state of the key than the replicas that stored this "
-        "document have: retry once they have caught up, or with a new session if that state was "
-        "lost"
-    )
+    return entry if create is not None and entry.supersedes(create) else None
 
 
 def _to_create_result(

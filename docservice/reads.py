@@ -17,7 +17,8 @@ Rules
 2. A client with a session never gets an older state than it has already received. If the session
    lists the document as deleted, the service responds without reading a replica. If the session
    lists the document as live and the first replicas lack it, more replicas are read. If a key may
-   have been reused, neither a session nor a single replica proves that it has no value.
+   have been reused, neither a session nor a single replica proves that it has no value. The
+   exception is a state that the cluster has lost (``docservice.session_loss``).
 3. A document that names another tenant counts as absent (``docservice.tenants``).
 """
 
@@ -32,7 +33,9 @@ from docservice.consistency import at_least_majority
 from docservice.outcomes import DocumentDeleted, DocumentNotFound, FoundDocument, SessionUnreachable
 from docservice.session import (
     Session,
+    SessionEntry,
 )
+from docservice.session_loss import LossCheck
 from docservice.session_rules import SessionRules
 from docservice.tenants import TenantStore
 from kvnode import native
@@ -106,6 +109,7 @@ class Reads:
         self._store, self._sessions, self._local_replica = store, sessions, local_replica
         self._clock, self._now_s, self._wall_ms = clock, clock.monotonic_s, clock.wall_ms
         self._copies = settings.replication.copies
+        self._loss_check = LossCheck(store, clock, self._copies)
         self._reuses_deleted_keys = settings.documents.reuse_deleted_keys
         self._clock_skew_ms = int(settings.lifecycle.clock_skew_max_s * 1000)
         #: The latency histograms by quorum. The store counts only full reads.
@@ -207,6 +211,9 @@ class Reads:
                 raise
             counts = {"acked": error.acked, "required": error.required}
             raise SessionUnreachable(error.detail, **counts) from error
+        if entry is not None and self._may_be_lost(document_id, entry, fetched):
+            left = await self._loss_check.drop_if_lost(session, document_id, entry, deadline_s)
+            entry, fetched = (entry, fetched) if left is None else (None, left)
         record, acked, required = fetched.record, fetched.response_count, fetched.required
         if record is not None and self._store.names_other_tenant(record.create):
             raise DocumentNotFound(acked=acked, required=required)
@@ -241,6 +248,19 @@ class Reads:
             raise DocumentDeleted(reason, acked=acked, required=required, record=record)
         self._sessions.record_live(session, document_id, create, self._wall_ms())
         return FoundDocument(create, fetched)
+
+    def _may_be_lost(
+        self, document_id: DocumentId, entry: SessionEntry, fetched: ReadResult
+    ) -> bool:
+        """Return whether the replicas lack a session's state, and its client would be stuck.
+
+        An id without a key is never used again, so it can stay deleted for the session.
+        """
+        if not entry.contradicts(fetched.record):
+            return False
+        if entry.deleted:
+            return is_derived_from_key(document_id)
+        return not self._sessions.may_have_been_purged(entry)
 
     def _may_be_stale(self, document_id: DocumentId, fetched: ReadResult) -> bool:
         """Return whether a read has found a dead document whose key may have a later one."""

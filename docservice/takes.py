@@ -7,7 +7,9 @@ Rules
 1. A take returns a document to at most one caller. It has no choice of consistency level: if
    several callers race, a majority of the replicas must agree on the winner.
 2. A take by id first checks the document's tenant (``docservice.tenant_check``).
-3. Every successful take is logged as a delete (``docservice.events``).
+3. A take returns the document that it erases, or reports an unknown outcome. It does the latter if
+   its session may have seen that very document deleted.
+4. Every take that erases a document is logged as a delete (``docservice.events``).
 """
 
 from functools import partial
@@ -19,11 +21,13 @@ from docservice.events import DocumentEventLogger, GetLogFields
 from docservice.outcomes import DocumentDeleted, DocumentNotFound, FoundDocument, SessionUnreachable
 from docservice.reads import Reads
 from docservice.session import Session, SessionEntry
+from docservice.session_loss import LossCheck
 from docservice.session_rules import SessionRules
 from docservice.tenant_check import belongs_to_other_tenant, is_own_document
 from docservice.tenants import TenantStore
+from kvnode.errors import WriteTimeout
 from kvnode.model.codec import decode_without_verifying
-from kvnode.model.record import Record, Tombstone
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.runtime.ports import Clock
 from kvnode.runtime.work import await_callback_result, start_and_report
 from kvnode.store import (
@@ -66,6 +70,7 @@ class Takes:
         self._clock, self._wall_ms = clock, clock.wall_ms
         self._local_replica, self._events = local_replica, events
         self._copies = settings.replication.copies
+        self._loss_check = LossCheck(store, clock, self._copies)
         self._tombstone_retention_ms = int(settings.lifecycle.tombstone_retention_s * 1000)
         self._clock_skew_ms = int(settings.lifecycle.clock_skew_max_s * 1000)
 
@@ -143,14 +148,33 @@ class Takes:
         done: ResultCallback[FoundDocument],
         taken: TakeResult | Exception,
     ) -> None:
-        try:
-            result = (
-                taken if isinstance(taken, Exception) else self._acknowledge(wanted, entry, taken)
-            )
-        except Exception as error:  # noqa: BLE001 (the callback gets it)
-            done(error)
+        if isinstance(taken, Exception):
+            done(taken)
+        elif taken.record is None and entry is not None and not entry.deleted:
+            start_and_report(self._fail_for_missing_document(wanted, entry, taken), done)
         else:
-            done(result)
+            try:
+                found = self._acknowledge(wanted, entry, taken)
+            except Exception as error:  # noqa: BLE001 (the callback gets it)
+                done(error)
+            else:
+                done(found)
+
+    async def _fail_for_missing_document(
+        self, wanted: Taking, entry: SessionEntry, taken: TakeResult
+    ) -> FoundDocument:
+        """Raise the error of a take that has not found the document that its session has seen."""
+        left = await self._loss_check.drop_if_lost(
+            wanted.session, wanted.document_id, entry, wanted.deadline_s
+        )
+        if left is not None and left.record is None:
+            raise DocumentNotFound(acked=taken.acked, required=taken.required)
+        raise SessionUnreachable(
+            "the session token shows that the document was created, but no replica that "
+            "responded has received it yet",
+            acked=taken.acked,
+            required=taken.required,
+        )
 
     def _acknowledge(
         self, wanted: Taking, entry: SessionEntry | None, taken: TakeResult
@@ -159,22 +183,11 @@ class Takes:
         document_id, store = wanted.document_id, self._store
         record, acked, required = taken.record, taken.acked, taken.required
         if record is None:
-            if entry is not None and not entry.deleted:
-                raise SessionUnreachable(
-                    "the session token shows that the document was created, but no replica that "
-                    "responded has received it yet",
-                    acked=acked,
-                    required=required,
-                )
             raise DocumentNotFound(acked=acked, required=required)
         seen = self._sessions.entry_for_deletion(record)
         wanted.session.add_entry(document_id, seen)
         document = taken.taken_document
-        if (
-            document is None
-            or (not wanted.by_key and store.names_other_tenant(document))
-            or (entry is not None and entry.saw_deletion_of(document))
-        ):
+        if document is None or (not wanted.by_key and store.names_other_tenant(document)):
             reason = self._sessions.deleted_message(document_id, seen)
             raise DocumentDeleted(reason, acked=acked, required=required, record=record)
         if self._events is not None:
@@ -182,6 +195,19 @@ class Takes:
             self._events.log_delete(
                 store.tenant, document_id, stored, wanted.get_log_fields, erased=True, taken=True
             )
+        if entry is not None and self._may_have_seen_deleted(entry, document):
+            raise WriteTimeout(
+                "this take has erased a document that the session token shows as deleted, so it "
+                "is not returned: its delete had not reached these replicas, or has been lost",
+                acked=acked,
+                required=required,
+            )
         return FoundDocument(
             document, ReadResult(record, acked, required, taken.copies, taken.memory)
         )
+
+    def _may_have_seen_deleted(self, entry: SessionEntry, document: Create) -> bool:
+        """Return whether a deletion in a session can be that of this very document."""
+        existed_then = document.created_at_ms <= entry.observed_before_ms + self._clock_skew_ms
+        is_named = entry.created_at_ms == document.created_at_ms
+        return entry.saw_deletion_of(document) and (existed_then or is_named)

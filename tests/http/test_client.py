@@ -94,12 +94,12 @@ async def test_many_documents_are_created_read_and_deleted(client):
 
 
 async def test_a_session_reads_its_own_writes(client_once, served):
-    """If the store has lost the writes, single and bulk reads fail with a retryable error."""
+    """If no replica has the writes yet, single and bulk reads fail with a retryable error."""
     client = client_once
     with client.session() as session:
         created = await client.create("text")
         many = await client.create_many([f"{number}" for number in range(50)])
-        served.store.records.clear()
+        served.store.delay_all_writes()
         ids = [one.id for one in many if not isinstance(one, SteleError)]
         lost = await client.get_many([created.id, *ids])
         assert [type(one) for one in lost] == [SessionUnreachable] * 51
@@ -183,7 +183,7 @@ async def test_client_keeps_one_session_across_threads_unless_sessions_are_disab
     with Client([url(served)], retrying=ONCE, session=remembers) as client:
         created = await asyncio.to_thread(client.create, "text", key="a b")
         many = await asyncio.to_thread(client.create_many, [f"{number}" for number in range(200)])
-        served.store.records.clear()
+        served.store.delay_all_writes()
         for named in ({"document_id": created.id}, {"key": "a b"}):
             with pytest.raises(error):
                 await asyncio.to_thread(client.get, **named)

@@ -84,7 +84,7 @@ async def test_take_request_fails_for_an_absent_or_expired_document_and_does_not
 
 async def test_take_request_never_returns_404_for_a_document_seen_in_the_session(served):
     created = await create(served)
-    served.store.records.clear()
+    served.store.delay_all_writes()
     target, session = f"{created.headers['location']}/take", created.headers["stele-session"]
     problem = (await served.call("POST", target, Stele_Session=session)).problem
     assert (problem.code, problem.outcome) == ("session-unreachable", "not_applied")

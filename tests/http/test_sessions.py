@@ -70,7 +70,7 @@ async def test_session_gets_503_instead_of_404_for_a_document_it_has_seen(served
     """The replicas lack the document, but it can't have been purged. A 404 would be wrong."""
     document_id, created = await create(served)
     path, token = f"/documents/{document_id}", created.headers["stele-session"]
-    served.store.records.clear()
+    served.store.delay_all_writes()
     assert (await served.call("GET", path)).problem.code == "not-found"
     for later_ms in (0, LAST_MS):
         served.clock.now_ms += later_ms
@@ -109,7 +109,7 @@ async def test_create_is_rejected_if_the_session_has_seen_its_key_deleted(served
     met = await served.call("POST", "/documents", body, Idempotency_Key="k")
     for answer in (deleted, met):
         token = answer.headers["stele-session"]
-        served.store.records.clear()
+        served.store.delay_all_writes()
         headers = {"Idempotency_Key": "k", "Stele_Session": token}
         again = await served.call("POST", "/documents", body, **headers)
         assert (again.problem.code, served.store.records) == ("deleted", {})
@@ -126,7 +126,7 @@ async def test_bulk_operations_share_one_session(served):
     known = [known_of(answer, str(document_id)) is not None for document_id in ids]
     assert known == [False] * 3 + [True] * ENTRIES_MAX
     token = answer.headers["stele-session"]
-    served.store.records.clear()
+    served.store.delay_all_writes()
     gets = [{"op": "get", "id": ids[0]}, {"op": "get", "id": ids[-1]}]
     body = msgspec.json.encode({"operations": gets})
     answer = await served.call("POST", "/documents/_bulk", body, Stele_Session=token)

@@ -32,6 +32,17 @@ class MemoryStore(standin.MemoryStore):
         self.more = self.hints = 0
         #: The options of the last call.
         self.asked = None
+        #: Whether a node may have writes that no replica has, so that none counts as lost.
+        self.may_be_hinted = False
+
+    def delay_all_writes(self):
+        """Act as if only hints had the records, and were not delivered."""
+        self.records.clear()
+        self.may_be_hinted = True
+
+    async def find_subject(self, query, deadline_s):
+        candidates = await super().find_subject(query, deadline_s)
+        return replace(candidates, may_be_hinted=self.may_be_hinted)
 
     def partition_for_new_id(self):
         """Choose a partition for a new id."""

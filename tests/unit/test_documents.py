@@ -295,7 +295,7 @@ def test_session_token_of_one_tenant_does_not_affect_another(*, deleted):
     bank.delete(created.document_id, sent)
     assert answer(bank, created.document_id, sent) == "deleted"
     # The other tenant's document is never returned, though the error may vary.
-    assert answer(bank, seen.document_id, sent) in ("deleted", "session-unreachable")
+    assert answer(bank, seen.document_id, sent) in ("deleted", "not-found")
     assert answer(shop, seen.document_id, sent) == ("deleted" if deleted else "shop's")
 
 

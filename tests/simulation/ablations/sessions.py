@@ -5,6 +5,9 @@ from itertools import islice
 
 from docservice.reads import Reads
 from docservice.session import Session
+from docservice.session_loss import LossCheck
+from docservice.takes import Takes
+from docservice.tenants import TenantStore
 from kvnode.coordinator import regions
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.regions import CrossRegionReader
@@ -13,7 +16,7 @@ from kvnode.rpc.request_types import SeenVersion
 from kvnode.rpc.requests import request_with_failover
 from kvnode.services.regions.catchup import RegionCatchUp
 from kvnode.topology.rings import Rings
-from tests.simulation import test_sessions
+from tests.simulation import test_session_loss, test_sessions
 from tests.simulation.ablations import (
     ablation,
     instead,
@@ -153,3 +156,46 @@ async def one_node_of_the_other_region_asked(transport, clock, nodes, *rest):
 def no_time_left_for_other_regions(now_s, deadline_s):
     """The read waits for this region until the request's deadline."""
     return deadline_s
+
+
+@instead(
+    LossCheck,
+    "drop_if_lost",
+    "session token shows a later state",
+    partial(
+        test_session_loss.test_session_uses_its_key_again_after_a_loss,
+        0,
+        history="put take",
+        via="a2",
+    ),
+)
+async def session_never_accepts_a_loss(*_):
+    """A session insists on a state that no node has any more."""
+
+
+@instead(
+    TenantStore,
+    "may_have_hints",
+    "DocumentNotFound",
+    partial(
+        test_sessions.test_session_read_does_not_report_a_document_absent_while_it_exists_only_as_a_hint,
+        0,
+    ),
+)
+async def hinted_state_counts_as_lost(*_):
+    """A state counts as lost if the replicas lack it, although a fallback node may have it."""
+    return False
+
+
+@instead(
+    Takes,
+    "_may_have_seen_deleted",
+    "DID NOT RAISE",
+    partial(
+        test_session_loss.test_take_that_erases_a_document_without_returning_it_has_an_unknown_outcome,
+        0,
+    ),
+)
+def take_returns_what_its_session_saw_deleted(*_):
+    """A take returns a document although its session has seen that document deleted."""
+    return False

@@ -1,0 +1,93 @@
+"""A session outlives the loss of what it has seen, and tells such a loss from a delay."""
+
+import asyncio
+
+import pytest
+
+from docservice.keys import KeyNotFound, object_quorums
+from docservice.outcomes import DocumentNotFound, SessionUnreachable
+from kvnode.errors import WriteTimeout
+from tests.simulation.catching_up import caught_up
+from tests.simulation.clients import SimSession, id_of_key
+from tests.simulation.cluster import DOCS, settings_of
+from tests.simulation.conditions import Conditions
+from tests.simulation.run import simulated
+
+KEY = "code/ann"
+REUSING = Conditions(reuses_deleted_keys=True)
+each_history = pytest.mark.parametrize(
+    "history", ["put", "put take", "put take put", "put take put take put take"]
+)
+
+
+async def session_that_outlived(cluster, history):
+    """Return a session whose documents are gone, as after a restore from an earlier backup."""
+    quorums, session = object_quorums(cluster.settings), SimSession()
+    for number, step in enumerate(history.split()):
+        if step == "put":
+            await cluster.put("a1", KEY, f"lost {number}", quorums, session=session)
+        else:
+            await cluster.take("a1", id_of_key(KEY), session=session)
+    nodes = list(cluster.nodes)
+    cluster.wipe(*nodes)
+    await cluster.restart(*nodes)
+    await caught_up(cluster)
+    await asyncio.sleep(10)
+    return quorums, session
+
+
+@each_history
+@pytest.mark.parametrize("via", ["a2", DOCS])
+@simulated(settings_of(4), conditions=REUSING, seeds=1)
+async def test_session_uses_its_key_again_after_a_loss(cluster, history, via):
+    quorums, session = await session_that_outlived(cluster, history)
+    for code in ("first", "second"):
+        await cluster.put(via, KEY, code, quorums, create_only=True, session=session)
+        found = await cluster.get(via, KEY, quorums, session=session)
+        taken = await cluster.take(via, id_of_key(KEY), session=session)
+        assert found.stored_document.content == taken.stored_document.content == code.encode()
+
+
+@each_history
+@pytest.mark.parametrize("step", ["get", "take"])
+@simulated(settings_of(), conditions=REUSING, seeds=1)
+async def test_session_gets_the_value_that_another_client_has_set_after_a_loss(
+    cluster, history, step
+):
+    quorums, session = await session_that_outlived(cluster, history)
+    await cluster.put("a1", KEY, "new", quorums)
+    if step == "get":
+        found = await cluster.get("a2", KEY, quorums, session=session)
+    else:
+        found = await cluster.take("a2", id_of_key(KEY), session=session)
+    assert found.stored_document.content == b"new"
+
+
+@pytest.mark.parametrize("step", ["read", "take"])
+@simulated(settings_of(4), conditions=REUSING, seeds=1)
+async def test_lost_document_is_not_found_once_every_node_responds(cluster, step):
+    _, session = await session_that_outlived(cluster, "put")
+    request, document_id = getattr(cluster, step), id_of_key(KEY)
+    [fallback], via = cluster.fallbacks(document_id), cluster.owners(document_id)[0]
+    await cluster.lose(fallback)
+    with pytest.raises(SessionUnreachable):
+        await request(via, document_id, session=session)
+    await cluster.restart(fallback)
+    with pytest.raises(DocumentNotFound):
+        await request(via, document_id, session=session)
+
+
+@simulated(settings_of(), conditions=REUSING, seeds=1)
+async def test_take_that_erases_a_document_without_returning_it_has_an_unknown_outcome(cluster):
+    """The only replica with the session's delete is down, so the others still have the document."""
+    quorums, session = object_quorums(cluster.settings), SimSession()
+    await cluster.put("a1", KEY, "deleted", quorums, session=session)
+    await asyncio.sleep(1)
+    cluster.cut_off("a1")
+    with pytest.raises(WriteTimeout):
+        await cluster.delete("a1", id_of_key(KEY), session=session)
+    with pytest.raises(KeyNotFound):
+        await cluster.get("a1", KEY, quorums, session=session)
+    await asyncio.sleep(10)
+    with pytest.raises(WriteTimeout, match="has erased a document"):
+        await cluster.take("a2", id_of_key(KEY), session=session)

@@ -13,7 +13,8 @@ Rules
 2. A conditional delete first reads from a majority of the replicas, at any consistency level,
    because a delete is irreversible. One replica is not enough: it may lack the document, or hold a
    version that loses to a concurrent create with the same key. Repeating a successful conditional
-   delete succeeds too, so a client can retry after a lost response.
+   delete succeeds too, so a client can retry after a lost response. Nobody may read a deleted or
+   expired document, so its condition gets no checksum, and cannot confirm a guess of the content.
 3. A delete by id first checks the document's tenant (``docservice.tenant_check``).
 4. Every acknowledged delete is logged (``docservice.events``).
 """
@@ -70,7 +71,7 @@ class Deletion(msgspec.Struct, frozen=True):
     session: Session
     get_log_fields: GetLogFields = dict
     #: If given, the document is read first, and is deleted only if this predicate returns True. The
-    #: predicate receives None if there is no document.
+    #: predicate receives None if there is no document, and an empty checksum if it is not live.
     condition: Callable[[Create | None], bool] | None = None
     #: Drop the content immediately, so that it cannot be recovered. This also works if the document
     #: is already deleted. The result is then an ``EraseResult``, unless the id cannot be one of
@@ -385,9 +386,10 @@ def _check_delete_condition(
         if not condition(record.create):
             raise ConditionFailed("the document does not match the condition")
     # Nothing is left of an erased document to compare, and nothing to protect.
-    elif not (record.tombstone and record.tombstone.erased) and not (
-        condition(None) or condition(record.create)
-    ):
-        raise ConditionFailed(
-            "the document is already deleted, and the condition does not match the deleted content"
-        )
+    elif not (record.tombstone and record.tombstone.erased) and not condition(None):
+        blind = record.create and msgspec.structs.replace(record.create, content=b"", checksum=b"")
+        if not condition(blind):
+            raise ConditionFailed(
+                "the document is already deleted, and the condition is for another generation or "
+                "an earlier date"
+            )

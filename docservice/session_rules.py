@@ -28,14 +28,15 @@ from kvnode.topology.ids import (
     DocumentId,
     is_derived_from_key,
 )
-from kvnode.topology.settings import LifecycleSettings
+from kvnode.topology.settings import ClusterSettings
 
 
 class SessionRules:
     """Writes and interprets session entries for one region. All tenants share it."""
 
-    def __init__(self, lifecycle: LifecycleSettings, region: str, clock: Clock) -> None:
-        self._wall_ms = clock.wall_ms
+    def __init__(self, settings: ClusterSettings, region: str, clock: Clock) -> None:
+        self._wall_ms, lifecycle = clock.wall_ms, settings.lifecycle
+        self._reuses_deleted_keys = settings.documents.reuse_deleted_keys
         self._tombstone_retention_ms = int(lifecycle.tombstone_retention_s * 1000)
         self._clock_skew_ms = int(lifecycle.clock_skew_max_s * 1000)
         #: The minimum time from a document's creation to its purge, unless it has a TTL.
@@ -94,6 +95,8 @@ class SessionRules:
         """
         if not is_derived_from_key(document_id):
             return DELETED_OR_EXPIRED_REASON
+        if self._reuses_deleted_keys:
+            return f"{DELETED_OR_EXPIRED_REASON}; a put can set its key again at once"
         return deleted_or_expired_message(
             entry.id_reuse_cutoff_ms, self._wall_ms(), entry.generation
         )

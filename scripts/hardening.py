@@ -69,7 +69,7 @@ def call_hot_functions() -> None:
     measure("parse a request's head", parser.parse, [(_HEAD, 0)] * len(creates))
     measure(
         "read a document and format the response",
-        core.ReadResponder(b"key", b"ab", 1, _PARTITIONS, None, *[""] * 6).respond,
+        core.ReadResponder(b"key", b"ab", 1, _PARTITIONS, None, *[""] * 4).respond,
         [(database, mask, _NOW_MS, document_id, None, b"") for document_id in records],
     )
     measure("build a new document's record", core.new_documents, creates)

@@ -171,8 +171,8 @@ _ERROR_CATALOGUE_TEXT: Final = """
     newer format. Nothing was written. Upgrade every node, then run `stele upgrade finalize`.
 409 object-conflict: The key has other content, or was deleted recently
     Documents never change, so PUT /objects/KEY stores nothing if the key has other bytes, lacks one
-    of the subjects, or had a document that was deleted recently. Use another key. With
-    documents.reuse_deleted_keys, a deleted key can be set again at once.
+    of the subjects, would outlive Stele-TTL, or had a document that was deleted recently. Use
+    another key. With documents.reuse_deleted_keys, a deleted key can be set again at once.
 410 deleted: The document is deleted
     The document was deleted or its TTL has expired, and it never comes back. Reads and creates with
     its idempotency key return this error for lifecycle.tombstone_retention_s after a delete (30

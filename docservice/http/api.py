@@ -48,7 +48,7 @@ from docservice.http.headers import (
     require_json_accepted,
     require_json_body,
 )
-from docservice.http.inputs import INPUTS
+from docservice.http.inputs import check_inputs
 from docservice.http.key_hashes import KeyHashApi
 from docservice.http.objects import ObjectApi
 from docservice.http.pages import DocsPages
@@ -181,8 +181,8 @@ class DocumentApi:
                     if SESSION_HEADER in headers
                     else Session()
                 )
-                if (headers or query) and (inputs := INPUTS.get((route, method))):
-                    query = inputs.check(headers, query)
+                if headers or query:
+                    query = check_inputs(route, method, headers, query)
                 if route is DOCUMENT_BY_ID_ROUTE or route is DOCUMENTS_ROUTE:
                     reply = await self._serve_read(
                         request, caller.document_service, session, path, query, fast_path_miss
@@ -248,9 +248,9 @@ class DocumentApi:
         if not CONDITIONAL_HEADERS.isdisjoint(headers) and is_not_modified(
             headers, found.stored_document
         ):
-            reply = replies.not_modified_response(found, session, by_key=by_key)
+            reply = replies.not_modified_response(found, session)
         else:
-            reply = replies.document_response(document_id, found, session, by_key=by_key)
+            reply = replies.document_response(document_id, found, session)
         reply.used_native_core = found.used_native_core
         if by_key:
             replies.add_content_location(reply, document_id)
@@ -281,7 +281,7 @@ class DocumentApi:
         bulk = BulkRequestState(
             caller, session, quorums, deadline_s, headers, get_log_fields, exchange.reserve_memory
         )
-        reply = self.replies.bulk_response(await self._bulk_runner.run(operations, bulk), session)
+        reply = self.replies.json_response(await self._bulk_runner.run(operations, bulk), session)
         reply.used_native_core = (
             self.replies.body_writer.uses_native_core and not bulk.used_slow_path
         )

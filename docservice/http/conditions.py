@@ -11,6 +11,8 @@ Rules
 3. A delete is rejected if its If-Match or If-None-Match can't be parsed, because ignoring the
    header could delete the wrong document. A read ignores such a header. An invalid date is always
    ignored, as the RFC requires.
+4. A delete gets no checksum of a document that is not live (``docservice.deletes``). Any tag of its
+   generation then matches.
 
 Source: RFC 9110 sections 5.6.7 (dates), 8.8.3.2 (comparison) and 13.
 """
@@ -45,6 +47,7 @@ _ENTITY_TAG_LIST_PATTERN = re.compile(
     rf"[ \t,]*{_ENTITY_TAG_REGEX}(?:[ \t]*,[ \t,]*{_ENTITY_TAG_REGEX})*[ \t,]*"
 )
 _ETAG_SEARCH_PATTERN = re.compile(r'(?:W/)?"[^"]*"')
+_CHECKSUM_PATTERN = re.compile("[0-9a-f]{64}")
 _WILDCARD: Final = "*"
 _TIME_OF_DAY_PATTERN = r"[0-9]{2}:[0-9]{2}:[0-9]{2}"
 #: The current form of an HTTP date, and the two obsolete ones that servers must still accept.
@@ -70,7 +73,7 @@ def parse_delete_condition(headers: Headers) -> PreconditionCheck | None:
     excluded = _parse_etags(headers, IF_NONE_MATCH, strict=True)
     return lambda create: (
         (precondition is None or precondition(create))
-        and (create is None or not _etags_match(excluded, etag_of(create), weak=True))
+        and (create is None or not _etags_match(excluded, create, weak=True))
     )
 
 
@@ -86,9 +89,8 @@ def is_not_modified(headers: Headers, create: Create) -> bool:
     if value is None:
         since_s = _parse_date_header_s(headers, IF_MODIFIED_SINCE)
         return since_s is not None and create.created_at_ms // 1000 <= since_s
-    etag = etag_of(create)
-    return value == etag or _etags_match(
-        _parse_etags(headers, IF_NONE_MATCH, strict=False), etag, weak=True
+    return value == etag_of(create) or _etags_match(
+        _parse_etags(headers, IF_NONE_MATCH, strict=False), create, weak=True
     )
 
 
@@ -98,7 +100,7 @@ def _parse_match_condition(headers: Headers, *, strict: bool) -> PreconditionChe
         tags = _parse_etags(headers, IF_MATCH, strict=strict)
         if not tags:
             return None
-        return lambda create: create is not None and _etags_match(tags, etag_of(create), weak=False)
+        return lambda create: create is not None and _etags_match(tags, create, weak=False)
     since_s = _parse_date_header_s(headers, IF_UNMODIFIED_SINCE)
     if since_s is None:
         return None
@@ -125,8 +127,11 @@ def _parse_etags(headers: Headers, name: str, *, strict: bool) -> Sequence[str]:
     return ()
 
 
-def _etags_match(tags: Sequence[str], etag: str, *, weak: bool) -> bool:
+def _etags_match(tags: Sequence[str], create: Create, *, weak: bool) -> bool:
     """Whether ``tags`` match a document's ETag. A weak tag matches only if ``weak`` is set."""
+    etag = etag_of(create)
+    if not create.checksum:
+        tags = [_CHECKSUM_PATTERN.sub("", tag) for tag in tags]
     return _WILDCARD in tags or etag in tags or (weak and f"W/{etag}" in tags)
 
 

@@ -204,7 +204,7 @@ class _RequestState(msgspec.Struct):
             reply = replies.deleted_response(result, session, self.request_id)
         else:
             # As after a read by key, no cache may store the response.
-            reply = replies.document_response(document_id, result, session, by_key=True)
+            reply = replies.document_response(document_id, result, session)
         tenant = self.caller.document_service.tenant
         reply.head += self.api.routing_hints.routing_header_line(document_id, tenant)
         if self.route is DOCUMENTS_ROUTE or self.route is TAKE_BY_KEY_ROUTE:

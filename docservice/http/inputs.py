@@ -11,6 +11,7 @@ Rules
    create uses it, and the other writes leave no document that could outlive it.
 3. An unknown query parameter is rejected. Only /objects ignores foreign ones, because build tools
    add their own. It still rejects those that resemble an input of Stele.
+4. Every read ignores the parameter ``_``, which jQuery adds to bypass caches.
 """
 
 import re
@@ -74,6 +75,7 @@ _INPUT_BY_STEM: Final = {
     **dict.fromkeys(("ttl", "timetolive", "time_to_live", "time-to-live", "expir"), "ttl"),
     **{name: name for name in ("subject", "tenant", "timeout", "session")},
 }
+_CACHE_BUSTER: Final = "_"
 #: Signed URLs have this parameter, which is not about the document.
 _SIGNED_URL_EXPIRY: Final = "Expires"
 #: Matches the parts of a name that do not identify an input.
@@ -135,6 +137,19 @@ class Inputs:
         return RequestRefused("invalid-query", f"{cause}; {advice}")
 
 
+def check_inputs(route: str, method: str, headers: Headers, query: str) -> str:
+    """Return a request's query string without foreign parameters. Raises RequestRefused."""
+    if _CACHE_BUSTER in query and method in _READS:
+        query = without_parameter(query, _CACHE_BUSTER)
+    inputs = INPUTS.get((route, method))
+    return query if inputs is None else inputs.check(headers, query)
+
+
+def without_parameter(query: str, name: str) -> str:
+    """Return a query string without any parameter of this name."""
+    return "&".join(item for item in query.split("&") if item.partition("=")[0] != name)
+
+
 def _reject_header_unless_foreign(name: str) -> None:
     if name in _HEADER_ADVICE:
         detail = f"{name.title()} is not allowed in this request; {_HEADER_ADVICE[name]}"
@@ -181,19 +196,22 @@ INPUTS: Final[dict[tuple[str, str], Inputs]] = {
     (TAKE_BY_KEY_ROUTE, "POST"): Inputs(("key",), ()),
     (TAKE_BY_ID_ROUTE, "POST"): Inputs((), ()),
     (OBJECT_ROUTE, "PUT"): Inputs(
-        _QUORUMS,
+        ("key", *_QUORUMS),
         (SUBJECT_HEADER, IF_NONE_MATCH, IDEMPOTENCY_KEY),
         guarded=(*_DELETE_PARAMETERS, "tenant", "ttl", "subject"),
     ),
     # A tool that is configured with Stele-Subject for its PUTs also sends it with its DELETEs.
     (OBJECT_ROUTE, "DELETE"): Inputs(
-        _DELETE_PARAMETERS,
+        ("key", *_DELETE_PARAMETERS),
         (*_DELETE_HEADERS, SUBJECT_HEADER),
         guarded=(*_DELETE_PARAMETERS, "tenant", "generation"),
     ),
     (ERASE_SUBJECT_ROUTE, "POST"): Inputs((), _POST_HEADERS),
     (SUBJECT_DOCUMENTS_ROUTE, "POST"): Inputs((), _POST_HEADERS),
     (HASH_KEYS_ROUTE, "POST"): Inputs((), _POST_HEADERS),
-    **{(OBJECT_ROUTE, read): Inputs(_QUORUMS, None, guarded=_DELETE_PARAMETERS) for read in _READS},
+    **{
+        (OBJECT_ROUTE, read): Inputs(("key", *_QUORUMS), None, guarded=_DELETE_PARAMETERS)
+        for read in _READS
+    },
     **{(ERASURE_ROUTE, read): Inputs((), None) for read in _READS},
 }

@@ -41,4 +41,4 @@ class KeyHashApi:
         verify_digests(headers, body)
         hashes = caller.key_hasher.hash_all(self._body_reader.decode_keys_to_hash(body))
         response = KeyHashes(hashes=hashes, subject_key_id=caller.subject_service.key_id)
-        return self._replies.bulk_response(encode_json(response), session)
+        return self._replies.json_response(encode_json(response), session)

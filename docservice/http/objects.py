@@ -6,9 +6,10 @@ tools, which send no session token and know nothing about Stele.
 Rules
 -----
 1. The key is the rest of the path, percent-decoded. Slashes, dots and plus signs are part of it.
+   Proxies rewrite paths, so a request without such a rest has its key in the parameter ``key``.
 2. Unknown query parameters are ignored, unless they resemble one of Stele's own (``inputs``).
 3. ``docservice.keys`` decides every outcome. A key without a value is 404. A PUT returns 201 for a
-   new key, and 200 if the key already has the same content and all of the PUT's subjects. A
+   new key, and 200 if the key already has a document that can stand for the PUT's. A
    conflict is 409, or 412 if the PUT has ``If-None-Match: *`` and the key has a value.
 """
 
@@ -27,8 +28,10 @@ from docservice.http.headers import (
     CONTENT_TYPE,
     IF_NONE_MATCH,
     SUBJECT_HEADER,
+    TTL_HEADER,
     content_coding,
     extract_erase_parameter,
+    extract_key_parameter,
     parse_consistency,
     parse_subjects,
     parse_timeout_ms,
@@ -36,11 +39,18 @@ from docservice.http.headers import (
     percent_decode_key,
     request_log_fields,
 )
+from docservice.http.inputs import without_parameter
 from docservice.http.problems import method_not_allowed, quote_safely
 from docservice.http.ranges import requested_range
 from docservice.http.replies import OBJECTS_PREFIX, Reply, ReplyWriter
 from docservice.http.server.messages import Headers, HttpExchange, Request, RequestRefused
-from docservice.keys import KeyQuorums, KeyService, UnchangedPutResult, object_quorums
+from docservice.keys import (
+    KeyOutlivesTtl,
+    KeyQuorums,
+    KeyService,
+    UnchangedPutResult,
+    object_quorums,
+)
 from docservice.outcomes import ContentTooLarge
 from docservice.service import Caller
 from docservice.session import Session
@@ -78,10 +88,7 @@ class ObjectApi:
         request, keys = exchange.request, caller.key_service
         if request.method not in _ALLOWED_METHODS:
             raise method_not_allowed(request.method, ", ".join(_ALLOWED_METHODS))
-        key = percent_decode_key(path[len(OBJECTS_PREFIX) :])
-        if key is None:
-            detail = f"The path after {OBJECTS_PREFIX} must be a key of {KEY_RULE}, percent-encoded"
-            raise RequestRefused("invalid-id", detail)
+        key, query = _extract_key(path[len(OBJECTS_PREFIX) :], query)
         erase = False
         if request.method == "DELETE":
             erase, query = extract_erase_parameter(query)
@@ -103,7 +110,7 @@ class ObjectApi:
         if not CONDITIONAL_HEADERS.isdisjoint(headers) and is_not_modified(
             headers, found.stored_document
         ):
-            reply = self._replies.not_modified_response(found, session, by_key=True)
+            reply = self._replies.not_modified_response(found, session)
         else:
             part = requested_range(request, found.stored_document)
             reply = self._replies.raw_content_response(found, session, part)
@@ -144,7 +151,20 @@ class ObjectApi:
             partial(request_log_fields, headers, request_id),
         )
         try:
-            result = await caller.key_service.put(new, quorums, deadline_s, session, get_log_fields)
+            result = await caller.key_service.put(
+                new,
+                quorums,
+                deadline_s,
+                session,
+                get_log_fields,
+                has_default_ttl=TTL_HEADER not in headers,
+            )
+        except KeyOutlivesTtl:
+            detail = (
+                "The key already has this content with a longer TTL or none, and documents never "
+                "change; give the TTL in the first put, or use another key"
+            )
+            raise RequestRefused("object-conflict", detail) from None
         except IdempotencyKeyReused:
             if exclusive:
                 raise RequestRefused(
@@ -181,6 +201,21 @@ class ObjectApi:
 
     def _request_timeout_s(self, headers: Headers) -> float:
         return parse_timeout_ms(headers, self._timeout_ms_max) / 1000
+
+
+def _extract_key(rest_of_path: str, query: str) -> tuple[str, str]:
+    """Return a request's key, and its other parameters. Raises RequestRefused."""
+    others = without_parameter(query, "key") if query else query
+    if not rest_of_path and others != query:
+        return extract_key_parameter(query)
+    key = percent_decode_key(rest_of_path)
+    if key is None:
+        raise RequestRefused(
+            "invalid-id",
+            f"The path after {OBJECTS_PREFIX}, or else the 'key' query parameter, must be a key "
+            f"of {KEY_RULE}, percent-encoded",
+        )
+    return key, others
 
 
 async def _read_content(exchange: HttpExchange, bytes_max: int) -> bytes:

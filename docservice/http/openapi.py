@@ -53,7 +53,10 @@ _READ_ERROR_CODES: Final = (
     "precondition-failed",
 )
 
-_COMMON_RESPONSE_HEADERS: Final = ("Stele-Session", "Stele-Region", "X-Request-Id", "traceparent")
+_COMMON_RESPONSE_HEADERS: Final = (
+    *("Stele-Session", "Stele-Region", "X-Request-Id", "traceparent"),
+    "Cache-Control",
+)
 _DOCUMENT_RESPONSE_HEADERS: Final = (*_COMMON_RESPONSE_HEADERS, "Stele-Acks")
 
 
@@ -149,7 +152,7 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
         ],
         body=CreateRequest,
     )
-    headers = ("ETag", "Cache-Control", *_DOCUMENT_RESPONSE_HEADERS)
+    headers = ("ETag", *_DOCUMENT_RESPONSE_HEADERS)
     read = _build_operation(
         "readDocument",
         "Read a document",
@@ -349,7 +352,8 @@ def _build_object_endpoint_operations(common_codes: Sequence[str]) -> _JsonObjec
             *("write-timeout", "disk-low", "short-of-memory", "digest-mismatch"),
         ],
         description="Content-Type is stored as the media type. Unless the query sets a "
-        "consistency, a majority of replicas must acknowledge.",
+        "consistency, a majority of replicas must acknowledge. Behind a proxy that rewrites paths, "
+        "use /objects?key=KEY instead, as with every method of this route.",
     )
     put["requestBody"] = {
         "required": True,
@@ -516,7 +520,8 @@ _RESPONSE_HEADERS: Final[Mapping[str, _JsonObject]] = {
         f'"{"0" * 64}"',
     ),
     "Cache-Control": _response_header(
-        "Tells caches to check with the server before they reuse the response.", "private, no-cache"
+        "No cache may keep the response, because no erasure would reach its copy.",
+        "no-store",
     ),
     "Accept-Ranges": _response_header("A GET may have a Range header.", "bytes"),
     "Content-Range": _response_header(

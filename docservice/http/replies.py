@@ -7,6 +7,8 @@ Rules
 2. The server adds Connection and Date, and omits the body after a HEAD request.
 3. Every response gets a new X-Request-Id, never the client's. In an error body, the field
    ``instance`` ends with this id.
+4. No response may be stored by a cache, because no erasure reaches a browser's or a proxy's disk.
+   Even a response without content may have its checksum.
 """
 
 from collections.abc import Callable
@@ -76,10 +78,6 @@ ERASURES_PREFIX: Final = "/subjects/erasures/"
 TAKE_PATH_SUFFIX: Final = "/take"
 _REQUEST_URN_PREFIX: Final = "urn:stele:request:"
 _JSON_TYPE_HEADER: Final = "Content-Type: application/json\r\n"
-_NO_CACHE_HEADER: Final = "Cache-Control: private, no-cache\r\n"
-#: Forbids caching of reads by key. For another tenant or cluster, the same URL names a different
-#: document, and that document has the same ETag if its content is the same.
-_NO_STORE_HEADER: Final = "Cache-Control: no-store\r\n"
 _REQUEST_ID_HEADER_PREFIX: Final = "X-Request-Id: "
 #: The rarely used routes: those without parameters, and those that end with one.
 _FIXED_ROUTES: Final = (
@@ -91,9 +89,7 @@ _IDEMPOTENCY_REPLAYED_HEADER: Final = "Idempotency-Replayed: true\r\n"
 _PREFERENCE_APPLIED_HEADER: Final = "Preference-Applied: return=representation\r\n"
 #: The headers of an error response. Its body may quote the request, so browsers must not interpret
 #: it as HTML.
-_PROBLEM_HEADERS: Final = (
-    f"Content-Type: {MEDIA_TYPE}\r\nCache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n"
-)
+_PROBLEM_HEADERS: Final = f"Content-Type: {MEDIA_TYPE}\r\nX-Content-Type-Options: nosniff\r\n"
 #: Stored HTML or SVG must never run in a browser: it would share an origin with the API.
 _CSP_SANDBOX_HEADERS: Final = (
     "X-Content-Type-Options: nosniff\r\nContent-Security-Policy: sandbox; default-src 'none'\r\n"
@@ -150,7 +146,10 @@ class ReplyWriter:
         self._request_id_prefix = self._new_request_id_prefix()
         self._request_id_counter = 0
         # The region's name was validated with the settings, so it contains no line break.
-        common_lines = f"Server: stele\r\nStele-Region: {region}\r\n{_REQUEST_ID_HEADER_PREFIX}"
+        common_lines = (
+            f"Server: stele\r\nCache-Control: no-store\r\nStele-Region: {region}\r\n"
+            f"{_REQUEST_ID_HEADER_PREFIX}"
+        )
         self._head_prefix_by_status = {
             status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n{common_lines}"
             for status in HTTPStatus
@@ -170,15 +169,14 @@ class ReplyWriter:
             )
 
     def document_response(
-        self, document_id: bytes, found: FoundDocument, session: Session, *, by_key: bool
+        self, document_id: bytes, found: FoundDocument, session: Session
     ) -> Reply:
         """Build the 200 response to a read, with the document as JSON."""
         create, fetched = found.stored_document, found.read_result
         body = self.body_writer.encode_document(document_id, create)
         head = (
             f"{self._head_prefix_by_status[200]}{self.new_request_id()}\r\n"
-            f"{_JSON_TYPE_HEADER}{_NO_STORE_HEADER if by_key else _NO_CACHE_HEADER}"
-            f"ETag: {etag_of(create)}\r\n"
+            f"{_JSON_TYPE_HEADER}ETag: {etag_of(create)}\r\n"
             f"{_acks_header_for_read(fetched)}"
             f"Stele-Session: {self._session_token_codec.write(session)}\r\n"
             f"Content-Length: {len(body)}\r\n"
@@ -198,7 +196,7 @@ class ReplyWriter:
             _DEFAULT_BINARY_MEDIA_TYPE if stored.binary else _DEFAULT_TEXT_MEDIA_TYPE
         )
         lines = (
-            f"{_NO_STORE_HEADER}{_CSP_SANDBOX_HEADERS}ETag: {etag_of(create)}\r\n"
+            f"{_CSP_SANDBOX_HEADERS}ETag: {etag_of(create)}\r\n"
             f"Accept-Ranges: bytes\r\n{_acks_header_for_read(fetched)}"
             f"{self._session_header(session)}"
         )
@@ -215,27 +213,18 @@ class ReplyWriter:
         )
         return self.ok(created_document_json(document_id, create), "application/json", lines)
 
-    def native_response_template(self) -> tuple[str, ...]:
-        """Return the strings from which the native core builds its responses to reads.
+    def native_response_template(self) -> tuple[str, str]:
+        """Return a new prefix for request ids, and the head of a 200 response up to that id.
 
-        The tuple contains:
-
-        1. A new prefix for request ids.
-        2. The status line, and the headers up to the request id.
-        3. The Content-Type and Cache-Control headers for a read by id.
-        4. The same two headers for a read by key.
+        The native core builds its responses to reads from them.
         """
-        by_id, by_key = _JSON_TYPE_HEADER + _NO_CACHE_HEADER, _JSON_TYPE_HEADER + _NO_STORE_HEADER
-        return self._new_request_id_prefix(), self._head_prefix_by_status[200], by_id, by_key
+        return self._new_request_id_prefix(), self._head_prefix_by_status[200]
 
-    def not_modified_response(
-        self, found: FoundDocument, session: Session, *, by_key: bool
-    ) -> Reply:
+    def not_modified_response(self, found: FoundDocument, session: Session) -> Reply:
         """Build the 304 response to a conditional read."""
         fetched = found.read_result
         head = (
             f"{self._status_and_common_headers(304)}"
-            f"{_NO_STORE_HEADER if by_key else _NO_CACHE_HEADER}"
             f"ETag: {etag_of(found.stored_document)}\r\n"
             f"{_acks_header_for_read(fetched)}{self._session_header(session)}"
         )
@@ -290,19 +279,15 @@ class ReplyWriter:
         reply.head += f"Content-Location: /documents/{format_document_id(document_id)}\r\n".encode()
         return reply
 
-    def bulk_response(self, body: bytes, session: Session) -> Reply:
-        """Build the 200 response to a bulk request from its encoded results."""
+    def json_response(self, body: bytes, session: Session) -> Reply:
+        """Build a 200 response from encoded JSON, with the session's token."""
         return self.ok(body, "application/json", self._session_header(session))
-
-    def private_json_response(self, body: bytes, session: Session) -> Reply:
-        """Build a 200 response with JSON that no cache may store."""
-        return self.ok(body, "application/json", _NO_STORE_HEADER + self._session_header(session))
 
     def erasure_response(
         self, erasure: SubjectErasure, receipt: str | None, session: Session, *, is_new: bool
     ) -> Reply:
         """Build the 202 response to the erasure of a subject, or the 200 response to a poll."""
-        lines = f"{_NO_STORE_HEADER}{self._session_header(session)}"
+        lines = self._session_header(session)
         if is_new:
             lines += f"Location: {ERASURES_PREFIX}{erasure.erasure_id.hex()}\r\n"
         body = erasure_json(erasure, receipt)
@@ -416,7 +401,7 @@ def route_of(path: str) -> str:
         return BULK_ROUTE if path == BULK_ROUTE else DOCUMENT_BY_ID_ROUTE
     if path == DOCUMENTS_ROUTE:
         return DOCUMENTS_ROUTE
-    if path.startswith(OBJECTS_PREFIX):
+    if path.startswith(OBJECTS_PREFIX) or path == OBJECTS_PREFIX[:-1]:
         return OBJECT_ROUTE
     if path in _FIXED_ROUTES:
         return path

@@ -148,7 +148,7 @@ class SubjectDocumentsApi:
         response = self._encode(page)
         if not exchange.reserve_memory(len(response)):
             raise ShortOfMemory
-        return self._replies.private_json_response(response, session)
+        return self._replies.json_response(response, session)
 
     def _encode(self, page: SubjectPage) -> bytes:
         documents = []

@@ -5,8 +5,6 @@ Rules
 1. ``docservice.keys`` decides every outcome. GET is a get, SET a put, and SET NX a create-only put.
 2. GETDEL and DEL are takes, because programs expect only one of several racing commands to succeed.
 3. A command with several keys is not atomic. It handles ``concurrency`` keys at a time.
-4. A SET of the key's own value fails if the key would outlive the requested TTL, because its OK
-   could not show the real expiry. A longer TTL is ignored without an error, as caches expect.
 """
 
 from collections import deque
@@ -18,7 +16,6 @@ from docservice.creation import NewDocument
 from docservice.keys import (
     KeyNotFound,
     KeyService,
-    UnchangedPutResult,
     finish_key_read,
     redis_quorums,
 )
@@ -60,7 +57,6 @@ class KeyCommands:
         self._quorums = redis_quorums(settings)
         self._now_s, self._wall_ms = clock.monotonic_s, clock.wall_ms
         self._timeout_s = settings.http.request_timeout_ms / 1000
-        self._clock_skew_ms = int(settings.lifecycle.clock_skew_max_s * 1000)
         #: How many keys one connection may process concurrently.
         self.concurrency = min(
             _CONCURRENT_KEYS_MAX, _VALUE_BYTES_IN_FLIGHT_MAX // settings.documents.content_bytes_max
@@ -198,23 +194,13 @@ class KeyCommands:
             key_exists_reply: The reply if SET NX finds that the key already exists.
         """
         try:
-            stored = await keys.put(
+            await keys.put(
                 new, self._quorums, self._new_deadline_s(), Session(), _redis_protocol_log_fields
             )
         except IdempotencyKeyReused:
             if not new.fail_if_key_exists:
                 raise
             return key_exists_reply
-        if new.ttl_s is not None and isinstance(stored, UnchangedPutResult):
-            # The node that created the document may have had a faster clock.
-            latest_ms = self._wall_ms() + 1000 * new.ttl_s + self._clock_skew_ms
-            expires_at_ms = stored.stored_document.expires_at_ms
-            if expires_at_ms == NEVER_EXPIRES_MS or expires_at_ms > latest_ms:
-                raise CommandError(
-                    IdempotencyKeyReused.code,
-                    "ERR the key already has this value with a longer TTL or none, and Stele keys "
-                    "are write-once; give the TTL in the first SET, or use a new key",
-                )
         return success_reply
 
     # Deleting.

@@ -10,6 +10,7 @@ Rules
 from typing import Final
 
 from docservice.authentication import ScopeMissing, TokenMissing, TooManyTokens, Unauthorized
+from docservice.keys import KeyOutlivesTtl
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, ShortOfMemory, StoreError
 
 OK: Final = b"+OK\r\n"
@@ -99,6 +100,11 @@ def _error_message(error: Exception) -> str:
             message = f"NOPERM {error}"
         case TooManyTokens():
             message = "TRYAGAIN too many invalid tokens were sent recently; try again in a second"
+        case KeyOutlivesTtl():
+            message = (
+                "ERR the key already has this value with a longer TTL or none, and Stele keys are "
+                "write-once; give the TTL in the first SET, or use a new key"
+            )
         case IdempotencyKeyReused():
             message = (
                 "ERR the key already has a different value, and Stele keys are write-once; use a "

@@ -154,7 +154,7 @@ class AdminListener:
             client_max_size=REQUEST_BYTES_MAX,
         )
         app.on_shutdown.append(streams.stop)
-        app.on_response_prepare.append(self._add_cluster_id_header)
+        app.on_response_prepare.append(self._add_common_headers)
         app.add_routes(
             [
                 web.get("/livez", self._serve_livez),
@@ -282,8 +282,10 @@ class AdminListener:
         finally:
             self._busy_connections.discard(request.protocol)
 
-    async def _add_cluster_id_header(self, _: web.Request, response: web.StreamResponse) -> None:
+    async def _add_common_headers(self, _: web.Request, response: web.StreamResponse) -> None:
         response.headers[CLUSTER_ID_HEADER] = self._config.cluster_id
+        # Some routes return content, and no erasure reaches a browser's or a proxy's cache.
+        response.headers.setdefault("Cache-Control", "no-store")
 
     @web.middleware
     async def _authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:

@@ -101,7 +101,7 @@ bool ParseName(PyObject* name, DocumentId* id) {
 
 // The constant parts of a response: `ReplyWriter.native_response_template`.
 struct Parts {
-  std::string start, by_id, by_key;
+  std::string start;
   // The line Stele-Acks at R=1 and at R=2.
   std::string acks, confirmed_acks;
 };
@@ -183,7 +183,7 @@ class ReadResponder {
     }
     response_.assign(parts_.start);
     writer_.AppendNextId(&response_);
-    response_.append("\r\n").append(by_key ? parts_.by_key : parts_.by_id);
+    response_.append("\r\nContent-Type: application/json\r\n");
     writer_.AppendTail(&response_, lookup_.create, acks, {lookup_.noted, received_}, body_.size());
     if (by_key) {
       AppendId(&response_.append("Content-Location: /documents/"), sighting.id);
@@ -214,22 +214,21 @@ class ReadResponder {
   std::string received_, body_, response_;
 };
 
-// ReadResponder(key, region, kept_ms, partitions, attributes_encoder, id_prefix, start, by_id,
-//               by_key, acks, confirmed_acks)
+// ReadResponder(key, region, kept_ms, partitions, attributes_encoder, id_prefix, start, acks,
+//               confirmed_acks)
 PyObject* NewResponder(PyTypeObject* type, PyObject* positional, PyObject*) {
   Slice key, region;
   uint64_t kept_ms, partitions;
   PyObject* encoder;
-  Text id_prefix, start, by_id, by_key, acks, confirmed_acks;
+  Text id_prefix, start, acks, confirmed_acks;
   if (!UnpackTuple(positional, &key, &region, &kept_ms, &partitions, &encoder, &id_prefix, &start,
-                   &by_id, &by_key, &acks, &confirmed_acks)) {
+                   &acks, &confirmed_acks)) {
     return nullptr;
   }
   return Object<ReadResponder>::New(
       type, HeadWriter(key, id_prefix.utf8), region, kept_ms, partitions,
       Reference(Py_NewRef(encoder)),
-      Parts{start.utf8.ToString(), by_id.utf8.ToString(), by_key.utf8.ToString(),
-            acks.utf8.ToString(), confirmed_acks.utf8.ToString()});
+      Parts{start.utf8.ToString(), acks.utf8.ToString(), confirmed_acks.utf8.ToString()});
 }
 
 // Converts the arguments of `Wanted`, and any that follow. Returns false after it has set an error.

@@ -68,7 +68,7 @@ async def test_create_and_read_responses_have_expected_fields_and_headers(served
     }
     assert (created.status, created.json(dict)) == (201, fields)
     assert (read.status, read.json(dict)) == (200, fields | {"content": "hello"})
-    assert read.headers["cache-control"] == "private, no-cache"
+    assert read.headers["cache-control"] == "no-store"
     for answer in (created, read):
         assert answer.headers["etag"] == ETAG
         assert answer.headers["stele-acks"] == "1/1; n=3; hints=0"

@@ -332,7 +332,7 @@ async def test_read_preconditions_are_evaluated_in_rfc_order(served):
             assert ("content-length" in read.headers) == (status != 304)
             if status < 400:
                 told = read.headers["etag"], read.headers["cache-control"]
-                assert told == (ETAG, "private, no-cache")
+                assert told == (ETAG, "no-store")
             assert (await served.call(method, UNKNOWN, **headers)).status == 404
 
 

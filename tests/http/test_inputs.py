@@ -201,3 +201,16 @@ def test_testing_server_has_the_same_rules():
 
         assert create("Stele-TTL")["delete_at"]
         assert create("Stele-TTL-Seconds")["code"] == "invalid-header"
+
+
+@one_loop
+async def test_every_read_ignores_the_cache_buster_of_jquery(served):
+    body = b'{"content": "text", "subjects": ["ann", "bob"]}'
+    created = await served.call("POST", "/documents", body, Idempotency_Key="note")
+    for target in ("/objects/note?", "/documents?key=note&", f"{created.headers['location']}?r=1&"):
+        for method in ("GET", "HEAD"):
+            assert (await served.call(method, f"{target}_=1700000000000")).status == 200
+    for target in ("/documents?key=note&_r=1", "/documents?key=note&__=1"):
+        assert (await served.call("GET", target)).problem.code == "invalid-query"
+    erasure = await served.call("POST", "/subjects/erase", b'{"subject": "ann"}')
+    assert (await served.call("GET", f"{erasure.headers['location']}?_=1")).status == 200

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from docservice.http.bodies import CreatedDocument, Document
 from kvnode.security.tokens import Scope
 from kvnode.state.registry import ClusterRegistry
+from kvnode.topology.settings import DocumentSettings
 from tests.http.test_bulk import bulk, results_of
 from tests.support.http import NOW_MS, RETENTION_S, bearer, one_loop, request, serving
 
@@ -182,3 +183,17 @@ async def test_trace_of_a_request_by_key_is_found_by_document_id(served):
     trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
     await served.call("GET", by_key("k"), traceparent=trace)
     assert served.traces.traces_of_document(document_id)
+
+
+@pytest.mark.parametrize("reuses", [False, True])
+@pytest.mark.parametrize("ending", ["delete", "expiry"])
+async def test_410_mentions_a_put_exactly_if_a_put_can_set_the_key_at_once(reuses, ending):
+    async with serving(documents=DocumentSettings(reuse_deleted_keys=reuses)) as served:
+        await served.call("PUT", "/objects/code", b"1", Stele_TTL=60)
+        if ending == "delete":
+            await served.call("DELETE", "/objects/code")
+        else:
+            served.clock.now_ms += 60_000
+        detail = (await served.call("GET", "/documents?key=code")).problem.detail
+        is_free = (await served.call("PUT", "/objects/code", b"2")).status == 201
+        assert ("at once" in detail, "reused after 2026" in detail) == (is_free, not is_free)

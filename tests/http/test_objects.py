@@ -158,7 +158,7 @@ async def test_object_requests_require_scopes_and_are_limited_to_their_tenant():
         assert (await put(served, "/objects/k", b"x")).status == 401
         assert (await put(served, "/objects/k", b"x", **bearer(Scope.READ))).status == 403
         assert (await put(served, "/objects/k", b"\xff", **shop)).status == 201
-        assert (await put(served, "/objects/k", b"\xff", Stele_TTL=9, **shop)).status == 200
+        assert (await put(served, "/objects/k", b"\xff", **shop)).status == 200
         assert len(served.store.records) == 1
         assert (await served.call("GET", "/objects/k", **bearer(tenant="other"))).status == 404
         assert (await served.call("GET", "/objects/k", **shop)).body == b"\xff"
@@ -225,3 +225,31 @@ async def test_token_is_accepted_as_the_basic_password_but_never_requested_as_on
             assert response.problem.status == 401
             assert response.headers["www-authenticate"].startswith("Bearer ")
             assert token.encode() not in response.raw
+
+
+@one_loop
+@pytest.mark.parametrize("path", ["/objects", "/objects/"])
+async def test_key_may_be_in_the_query_instead_of_the_path(served, path):
+    target, in_path = f"{path}?key=a//b+%2B&tool=x", "/objects/a//b%20+"
+    assert (await put(served, target, b"text")).status == 201
+    assert [(await served.call("GET", url)).body for url in (target, in_path)] == [b"text"] * 2
+    # Some tools add such a parameter of their own to the path of an object.
+    assert (await served.call("GET", f"{in_path}?key=other")).body == b"text"
+    assert (await served.call("DELETE", f"{target}&erase=true")).status == 204
+    assert (await served.call("GET", in_path)).status == 404
+    for query, code in (
+        ("", "invalid-id"),
+        ("key=", "invalid-query"),
+        ("key=a&key=b", "invalid-query"),
+    ):
+        assert (await put(served, f"{path}?{query}", b"text")).problem.code == code
+
+
+@one_loop
+async def test_only_a_ttl_that_the_put_states_must_not_be_outlived():
+    async with serving(documents=DocumentSettings(object_ttl_s=60)) as served:
+        assert (await put(served, "/objects/k", b"text", Stele_TTL=3600)).status == 201
+        assert (await put(served, "/objects/k", b"text")).status == 200
+        rejected = await put(served, "/objects/k", b"text", Stele_TTL=60)
+        assert rejected.problem.code == "object-conflict"
+        assert "longer TTL" in rejected.problem.detail

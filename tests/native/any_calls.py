@@ -86,7 +86,7 @@ def read_anything(random, database):
     """Fuzz reads with untrusted tokens, sessions and records that pass the first checks."""
     tokens, document_id = core.Tokens(b"key"), bytes.fromhex("0123abcd") + bytes(12)
     content = random.randbytes(random.randrange(99))
-    responder = core.ReadResponder(b"key", b"ab", 1, 8, bytes, *[""] * 6)
+    responder = core.ReadResponder(b"key", b"ab", 1, 8, bytes, *[""] * 4)
     created = core.CreateResponder(b"key", "", "").respond
     path = b"/documents/0123abcd-0000-0000-0000-000000000000"
     rows = (document_id + bytes(26)) * random.choice([1, 2, 40])

@@ -51,7 +51,7 @@ class Model:
         self.written = os.eventfd(0)
         self.writer = core.Writer(self.written)
         self.responder = core.ReadResponder(
-            b"key", REGION, KEPT_MS, PARTITIONS, client_attributes_json, *[""] * 6
+            b"key", REGION, KEPT_MS, PARTITIONS, client_attributes_json, *[""] * 4
         )
         self.id_filter = core.IdFilter(0)
         self.open()

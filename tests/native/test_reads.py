@@ -239,7 +239,7 @@ def test_read_is_declined_if_its_attributes_are_corrupt_or_it_starts_inside_anot
         return client_attributes_json(attributes)
 
     terms = b"key", REGION, KEPT_MS, PARTITIONS, encode_and_read_again
-    responder = core.ReadResponder(*terms, *[""] * 6)
+    responder = core.ReadResponder(*terms, *[""] * 4)
     for attributes, is_served in (b"\xc1", False), (b"\x80", True):
         create = Create(b"", 1, NEVER_EXPIRES_MS, bytes(32), attributes=attributes)
         write(database, {record_key(document_id): encode(document_id, Record(create))})

@@ -41,6 +41,10 @@ const CONSISTENCIES = ["one", "two", "quorum", "all", "local_quorum", "each_quor
 const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 const ERASURE_ID = /^[0-9a-f]{32}$/;
 const PRINTABLE_ASCII = /^[ -~]+$/;
+// An empty, "." or ".." segment of a path. Some proxies take a backslash for a slash.
+const UNSAFE_IN_PATH = /(^|[/\\])(\.{0,2}[/\\]|\.{1,2}$)/;
+// What console.log shows of a document. Logs must not get its content, checksum or key.
+const LOGGED_FIELDS = ["status", "id", "created_at", "delete_at", "generation", "replayed"];
 const CALL_OPTIONS = ["consistency", "sloppy", "signal"];
 // These fields are allowed so that a returned document can be passed to get, delete and take.
 const DOCUMENT_FIELDS = [
@@ -162,9 +166,10 @@ export class Stele {
   /**
    * Set a key that has no live document. Unlike `create`, this can use a key again: at once after
    * its expiry, and with documents.reuse_deleted_keys also after a delete or a take. Other content
-   * under the key throws "object-conflict". With `createOnly`, any live document throws
-   * "precondition-failed", and at most one of several racing calls succeeds in the whole cluster.
-   * After an error whose `outcome` is "unknown", read the key.
+   * under the key throws "object-conflict", and so does a document that would outlive `ttlSeconds`.
+   * With `createOnly`, any live document throws "precondition-failed", and at most one of several
+   * racing calls succeeds in the whole cluster. After an error whose `outcome` is "unknown", read
+   * the key.
    */
   async put(content, options = {}) {
     const { key, ttlSeconds, mediaType, subjects, createOnly } = checkFields(options, "options", [
@@ -178,19 +183,27 @@ export class Stele {
     const bytes = new Uint8Array(bytesOf(content));
     const headers = putHeaders(ttlSeconds, mediaType, subjects, createOnly);
     const operation = { op: "put", key: checkKey(key, "invalid-id") };
-    if (key === "." || key === "..") {
-      const detail = "HTTP libraries and proxies remove it from a path; use another key";
-      throw rejection("invalid-id", detail, "A put cannot have a key of one or two dots");
-    }
     checkContentSize(bytes);
-    const request = { method: "PUT", path: `/objects/${encodeURIComponent(key)}`, headers, bytes };
-    return this.#store(call, { ...request, operation, operations: [operation], isSentOnce: true });
+    const put = { method: "PUT", headers, bytes, operation, operations: [operation] };
+    const send = (target) => this.#store(call, { ...put, ...target, isSentOnce: true });
+    const encoded = encodeURIComponent(key);
+    // Proxies rewrite paths, but leave query strings alone.
+    return send({ path: "/objects/", query: [`key=${encoded}`] }).catch((error) => {
+      // This is how a server of release 0.4 or earlier rejects that form.
+      if (!["invalid-id", "no-such-page"].includes(error?.code)) throw error;
+      if (!UNSAFE_IN_PATH.test(key)) return send({ path: `/objects/${encoded}` });
+      const detail =
+        "release 0.4 needs the key in the path, where proxies remove repeated slashes and dot " +
+        "segments; upgrade the server, or use another key";
+      throw rejection("invalid-id", detail, "The server cannot put this key");
+    });
   }
 
   async #store(call, request) {
     const response = await this.#request(call, { ...request, accepts: isCreated });
     this.#session.record([[request.operation, response.value.id]], response);
-    return { ...response.value, replayed: response.headers.get("Idempotency-Replayed") === "true" };
+    const replayed = response.headers.get("Idempotency-Replayed") === "true";
+    return redacted({ ...response.value, replayed });
   }
 
   /**
@@ -356,7 +369,10 @@ export class Stele {
           : [],
       );
       this.#session.record(known, response);
-      for (const { document } of received) if (document) withAccessors(document);
+      for (const result of received) {
+        if (result.document) withAccessors(result.document);
+        else if (result.checksum) redacted(result);
+      }
       pending.forEach((index, at) => (results[index] = received[at]));
       const limited = new Set();
       for (const index of pending) {
@@ -972,7 +988,9 @@ function splitByBytes(operations) {
 }
 
 function namedOperation(op, name, keyCode) {
-  const { id, key } = name ?? {};
+  const { id, checksum } = name ?? {};
+  // A subject's documents have both names.
+  const key = id != null && checksum != null ? undefined : name?.key;
   if ((id == null) === (key == null)) throw new TypeError("give { id } or { key }");
   checkFields(name, "the document's name", ["id", "key", ...DOCUMENT_FIELDS]);
   if (key != null) return { op, key: checkKey(key, keyCode) };
@@ -1090,9 +1108,19 @@ function isErasure(value) {
 function withAccessors(document) {
   let data;
   const decode = () => (document.encoding === "base64" ? fromBase64 : bytesOf)(document.content);
-  return Object.defineProperties(document, {
+  return Object.defineProperties(redacted(document), {
     data: { get: () => (data ??= decode()) },
     mediaType: { value: document.attributes?.media_type ?? null },
+  });
+}
+
+/** Limit what Node's console.log and util.inspect show of a document. */
+function redacted(document) {
+  return Object.defineProperty(document, Symbol.for("nodejs.util.inspect.custom"), {
+    value() {
+      const show = ([name, value]) => [name, LOGGED_FIELDS.includes(name) ? value : "[redacted]"];
+      return Object.fromEntries(Object.entries(this).map(show));
+    },
   });
 }
 

@@ -10,6 +10,7 @@ The client depends on msgspec, and ``AsyncClient`` also on aiohttp. It imports n
     aio.py         the asynchronous client          transport.py   async HTTP transport (aiohttp)
     sync.py        the blocking client              blocking.py    blocking HTTP transport
     responses.py   parses HTTP responses            threads.py     locking and background calls
+    binary.py      binary documents as JSON         redaction.py   keeps secrets out of ``repr``
     tokens.py      bearer tokens on asyncio         worker.py      the deprecated ``Worker``
 """
 

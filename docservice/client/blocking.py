@@ -12,6 +12,9 @@ Rules
 3. A connection is reused only if its last response was complete, with no extra bytes after it.
 4. The transport waits only on sockets and ``threading`` objects. gevent patches both, so a waiting
    request does not block other greenlets.
+5. A signal handler may raise an exception between any two steps, even inside a ``finally`` block.
+   So all that a request holds is in its ``_Slot``, whose release is safe to repeat, and is repeated
+   after any exception.
 """
 
 import select
@@ -95,6 +98,14 @@ class _Connection:
             duplicate.shutdown(socket.SHUT_RDWR)
 
 
+class _Slot:
+    """One request's share of a server's connection limit, and the connection that it uses."""
+
+    connection: _Connection | None = None
+    #: Whether the connection has a complete response, and can serve another request.
+    keeps_alive = False
+
+
 class _ServerConnectionPool:
     """The address of one server, and its connection pool."""
 
@@ -115,10 +126,10 @@ class _ServerConnectionPool:
             self.header_lines += f"Authorization: Basic {b64encode(credentials).decode()}\r\n"
         #: The pooled connections. The most recently used connection is last.
         self.idle_connections: list[_Connection] = []
-        #: How many requests have a connection or are opening one.
-        self.active_count = 0
+        #: The requests that have a connection or are opening one.
+        self.active: set[_Slot] = set()
         #: The requests that wait for a free slot, in order of arrival.
-        self.waiters: list[object] = []
+        self.waiters: list[_Slot] = []
         self.slot_freed = threading.Condition(lock)
 
     def encode(self, request: Request, headers: Mapping[str, str]) -> bytes:
@@ -150,7 +161,6 @@ class BlockingTransport:
         self.tls_context = trust
         self._lock = threading.RLock()
         self._servers: dict[str, _ServerConnectionPool] = {}
-        self._busy_connections: set[_Connection] = set()
         self._closed_event = threading.Event()
 
     def __del__(self) -> None:
@@ -170,9 +180,10 @@ class BlockingTransport:
         """Close all connections. Calls in other threads raise TransportClosed."""
         with self._lock:
             self._closed_event.set()
-            for connection in self._busy_connections:
-                connection.interrupt()
             for server in tuple(self._servers.values()):
+                for slot in tuple(server.active):
+                    if slot.connection is not None:
+                        slot.connection.interrupt()
                 server.slot_freed.notify_all()
             self._close_idle_connections()
 
@@ -195,80 +206,88 @@ class BlockingTransport:
         )
         data = server.encode(request, headers)
         connect_s = request.connect_timeout_s or timeout_s
-        connection, keeps_alive = self._acquire_connection_slot(server, started_s, connect_s), False
+        slot = _Slot()
         try:
-            if connection is None:
-                connection = self._connect(server, started_s, connect_s)
-            connection.deadline_s = started_s + timeout_s
+            try:
+                self._acquire(server, slot, started_s, connect_s)
+                connection = slot.connection or self._connect(server, slot, started_s, connect_s)
+                connection.deadline_s = started_s + timeout_s
+                response, slot.keeps_alive = self._exchange(connection, data, url, timeout_s)
+            finally:
+                self._release(server, slot)
+        except BaseException:
+            self._release(server, slot)
+            raise
+        return response
+
+    def _exchange(
+        self, connection: _Connection, data: bytes, url: str, timeout_s: float
+    ) -> tuple[Answer, bool]:
+        """Send a request. Return the response, and whether the connection can be reused."""
+        try:
             try:
                 connection.send(data)
             except TimeoutError:
                 raise
             except OSError:
                 # A server that rejects a large body responds, and closes without reading the rest.
-                return read_response(connection.receive)[0]
-            response, keeps_alive = read_response(connection.receive)
+                return read_response(connection.receive)[0], False
+            return read_response(connection.receive)
         except (OSError, MalformedResponse) as error:
             if self._closed_event.is_set():
                 raise TransportClosed from error
             if isinstance(error, TimeoutError):
                 raise sockets.response_timeout_error(url, timeout_s) from error
             raise sockets.broken_connection_error(url, error) from error
-        finally:
-            self._release_connection_slot(server, connection, keeps_alive)
-        return response
 
-    def _acquire_connection_slot(
-        self, server: _ServerConnectionPool, started_s: float, timeout_s: float
-    ) -> _Connection | None:
-        """Wait until the server is below its connection limit, and reserve a connection slot.
+    def _acquire(
+        self, server: _ServerConnectionPool, slot: _Slot, started_s: float, timeout_s: float
+    ) -> None:
+        """Wait until the server is below its connection limit, and make the slot active.
 
-        Returns an idle connection to reuse, or None if the caller must open a new one.
+        The slot gets an idle connection, if there is one to reuse.
         """
         with self._lock:
-            if server.active_count >= self._connections_max or server.waiters:
-                self._wait_for_connection_slot(server, started_s, timeout_s)
+            if len(server.active) >= self._connections_max or server.waiters:
+                self._wait_for_turn(server, slot, started_s, timeout_s)
             if self._closed_event.is_set():
                 raise TransportClosed
-            server.active_count += 1
-            while server.idle_connections:
+            server.active.add(slot)
+            while slot.connection is None and server.idle_connections:
                 connection = server.idle_connections.pop()
                 if connection.is_reusable(started_s):
-                    self._busy_connections.add(connection)
-                    return connection
-                connection.socket.close()
-        return None
+                    slot.connection = connection
+                else:
+                    connection.socket.close()
 
-    def _wait_for_connection_slot(
-        self, server: _ServerConnectionPool, started_s: float, timeout_s: float
+    def _wait_for_turn(
+        self, server: _ServerConnectionPool, slot: _Slot, started_s: float, timeout_s: float
     ) -> None:
-        """Wait for a connection slot in FIFO order, so that a busy thread cannot starve others."""
-        ticket = object()
-        server.waiters.append(ticket)
+        """Wait for a free slot in FIFO order, so that a busy thread cannot starve others."""
+        server.waiters.append(slot)
 
         def can_proceed() -> bool:
-            is_free = server.active_count < self._connections_max
-            return self._closed_event.is_set() or (is_free and server.waiters[0] is ticket)
+            is_free = len(server.active) < self._connections_max
+            return self._closed_event.is_set() or (is_free and server.waiters[0] is slot)
 
-        try:
-            left_s = min(started_s + timeout_s - monotonic(), _SOCKET_TIMEOUT_S_MAX)
-            if not server.slot_freed.wait_for(can_proceed, left_s):
-                raise sockets.connect_timeout_error(server.url, timeout_s)
-        finally:
-            server.waiters.remove(ticket)
-            server.slot_freed.notify_all()
+        left_s = min(started_s + timeout_s - monotonic(), _SOCKET_TIMEOUT_S_MAX)
+        if not server.slot_freed.wait_for(can_proceed, left_s):
+            raise sockets.connect_timeout_error(server.url, timeout_s)
+        server.waiters.remove(slot)
+        server.slot_freed.notify_all()
 
-    def _release_connection_slot(
-        self, server: _ServerConnectionPool, connection: _Connection | None, keeps_alive: bool
-    ) -> None:
+    def _release(self, server: _ServerConnectionPool, slot: _Slot) -> None:
+        """Release what a slot holds: its place in the queue or the limit, and its connection."""
         with self._lock:
-            server.active_count -= 1
+            server.active.discard(slot)
             if server.waiters:
+                if slot in server.waiters:
+                    server.waiters.remove(slot)
                 server.slot_freed.notify_all()
+            connection, slot.connection = slot.connection, None
             if connection is None:
                 return
-            self._busy_connections.discard(connection)
-            if not keeps_alive or self._closed_event.is_set():
+            if not slot.keeps_alive or self._closed_event.is_set():
                 connection.socket.close()
                 return
             connection.idle_since_s = now_s = monotonic()
@@ -277,9 +296,9 @@ class BlockingTransport:
                 server.idle_connections.pop(0).socket.close()
 
     def _connect(
-        self, server: _ServerConnectionPool, started_s: float, timeout_s: float
+        self, server: _ServerConnectionPool, slot: _Slot, started_s: float, timeout_s: float
     ) -> _Connection:
-        """Open a connection to a server. Raises NoAnswer if that fails; nothing was sent then."""
+        """Open a slot's connection. Raises NoAnswer if that fails; nothing was sent then."""
         deadline_s = started_s + timeout_s
         try:
             connected = _connect_tcp(server.host, server.port, deadline_s)
@@ -289,13 +308,11 @@ class BlockingTransport:
             raise sockets.connect_timeout_error(server.url, timeout_s) from error
         except (OSError, UnicodeError) as error:
             raise sockets.unreachable_error(server.url, error) from error
-        connection = _Connection(connected, deadline_s)
         with self._lock:
+            slot.connection = _Connection(connected, deadline_s)
             if self._closed_event.is_set():
-                connected.close()
                 raise TransportClosed
-            self._busy_connections.add(connection)
-        return connection
+            return slot.connection
 
     def _tls_handshake(
         self, server: _ServerConnectionPool, tcp_socket: socket.socket, deadline_s: float

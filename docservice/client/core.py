@@ -287,7 +287,8 @@ class ClientCore(ABC):
                 replicas in every region.
 
         Raises:
-            ObjectConflict: The key has other content, or is deleted and not yet free.
+            ObjectConflict: The key has other content, would outlive ``ttl_seconds``, or is deleted
+                and not yet free.
             PreconditionFailed: With ``create_only``, the key has a live document.
             SteleError: Any other error. If its ``outcome`` is "unknown", read the key.
         """
@@ -623,14 +624,18 @@ class ClientCore(ABC):
     # Sending one request.
 
     async def _send_single(self, request: Request) -> Answer:
-        """Send a non-bulk request, and again if it needs a generation. Raises SteleError."""
+        """Send a non-bulk request, and again in another form if needed. Raises SteleError."""
         deadline_s = self._now() + self._deadline_s
         try:
             return await self._send_with_retries(request, deadline_s)
         except SteleError as error:
-            if (generation := wire.requested_generation(error)) is None:
+            if (generation := wire.requested_generation(error)) is not None:
+                request = wire.for_generation(request, generation)
+            elif (older := wire.for_older_server(request, error)) is not None:
+                request = older
+            else:
                 raise
-        return await self._send_with_retries(wire.for_generation(request, generation), deadline_s)
+        return await self._send_with_retries(request, deadline_s)
 
     async def _send_with_retries(self, request: Request, deadline_s: float) -> Answer:
         """Send a request, with retries and failover. Raises SteleError."""

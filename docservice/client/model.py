@@ -1,22 +1,24 @@
 """The client's data types: documents, and the consistency options of a request.
 
 Returned documents are also dataclasses, so that web frameworks can serialize them to JSON.
+``docservice.client.binary`` has the subclasses for content that is not text.
 """
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import asdict, dataclass
 from datetime import datetime
 from typing import Any, Literal, get_args
 
 import msgspec
 
 from docservice.client import arguments
+from docservice.client.redaction import Redacted, ShownFields
 
 #: How many replicas a request needs. The server's documentation explains each level.
 Consistency = Literal["one", "two", "quorum", "all", "local_quorum", "each_quorum"]
 
 
-def _set_frozen_field(struct: msgspec.Struct, field: str, value: object) -> None:
+def set_frozen_field(struct: msgspec.Struct, field: str, value: object) -> None:
     """Set a field of a frozen struct while the struct is being constructed.
 
     This replaces ``msgspec.structs.force_setattr``, which the oldest supported msgspec lacks.
@@ -39,13 +41,13 @@ class How(msgspec.Struct, frozen=True):
                 raise ValueError(
                     f"consistency is {level!r}, but must be one of: {', '.join(levels)}"
                 )
-            _set_frozen_field(self, "consistency", level)
+            set_frozen_field(self, "consistency", level)
         if self.sloppy is not None:
             arguments.instance(self.sloppy, "sloppy", bool)
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)
-class Document(msgspec.Struct, frozen=True, kw_only=True):
+class Document(Redacted, frozen=True, kw_only=True):  # type: ignore[misc]
     """A stored document, as ``get`` and ``take`` return it."""
 
     id: str
@@ -76,6 +78,19 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     def generation(self) -> int:
         """How many documents the key had before this one. It is 0 unless the key was reused."""
         return 0
+
+    def __rich_repr__(self) -> ShownFields:
+        times = ("created_at", self.created_at), ("delete_at", self.delete_at)
+        return [("id", self.id), ("size", len(self.data)), *times]
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source: type, build: Callable[[type], Any]) -> object:
+        """Have pydantic, which FastAPI uses for annotated routes, serialize binary content too."""
+        return {**build(source), "serialization": {"type": "function-wrap", "function": _serialize}}
+
+
+def _serialize(document: Document, default: Callable[[Document], object]) -> object:
+    return asdict(document) if hasattr(document, "encoding") else default(document)
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)
@@ -131,7 +146,7 @@ class SubjectDocuments(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)
-class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
+class CreatedDocument(Redacted, frozen=True, kw_only=True):  # type: ignore[misc]
     """The result of a create: the document's metadata, without its content."""
 
     id: str
@@ -142,6 +157,10 @@ class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
     checksum: str
     #: Whether an earlier request with the same key had created the document.
     replayed: bool = False
+
+    def __rich_repr__(self) -> ShownFields:
+        times = ("created_at", self.created_at), ("delete_at", self.delete_at)
+        return [("id", self.id), *times, ("replayed", self.replayed)]
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)
@@ -172,7 +191,7 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     remaining: int | None = None
 
 
-class NewDocument(msgspec.Struct, frozen=True):
+class NewDocument(Redacted, frozen=True):
     """A document to create, with its TTL, idempotency key, attributes and subjects.
 
     If a value is out of range, the create fails with the error that a server would return.
@@ -202,28 +221,32 @@ class NewDocument(msgspec.Struct, frozen=True):
     subject_hashes: Iterable[str] | None = None
     subject_key_id: str | None = None
 
+    def __rich_repr__(self) -> ShownFields:
+        data = self.content.encode() if isinstance(self.content, str) else self.content
+        return [("size", len(data)), ("ttl_seconds", self.ttl_seconds)]
+
     def __post_init__(self) -> None:
         # Subclasses of str and int are replaced by plain values.
-        _set_frozen_field(self, "content", arguments.content(self.content))
+        set_frozen_field(self, "content", arguments.content(self.content))
         if self.attributes is not None:
-            _set_frozen_field(
+            set_frozen_field(
                 self, "attributes", arguments.attributes(self.attributes, self.media_type)
             )
         elif self.media_type is not None:
-            _set_frozen_field(self, "media_type", arguments.text(self.media_type, "media_type"))
+            set_frozen_field(self, "media_type", arguments.text(self.media_type, "media_type"))
         if self.key is not None:
-            _set_frozen_field(self, "key", arguments.text(self.key, "key") or None)
+            set_frozen_field(self, "key", arguments.text(self.key, "key") or None)
         if self.ttl_seconds is not None:
-            _set_frozen_field(self, "ttl_seconds", arguments.whole(self.ttl_seconds, "ttl_seconds"))
+            set_frozen_field(self, "ttl_seconds", arguments.whole(self.ttl_seconds, "ttl_seconds"))
         arguments.instance(self.reuse_expired_key, "reuse_expired_key", bool)
         if self.expires_at_ms is not None:
             expires_at_ms = arguments.whole(self.expires_at_ms, "expires_at_ms")
-            _set_frozen_field(self, "expires_at_ms", expires_at_ms)
+            set_frozen_field(self, "expires_at_ms", expires_at_ms)
         if self.subjects is not None:
-            _set_frozen_field(self, "subjects", arguments.texts(self.subjects, "subjects"))
+            set_frozen_field(self, "subjects", arguments.texts(self.subjects, "subjects"))
         if self.subject_hashes is not None:
             hashes = arguments.texts(self.subject_hashes, "subject_hashes")
-            _set_frozen_field(self, "subject_hashes", hashes)
+            set_frozen_field(self, "subject_hashes", hashes)
             if hashes:
                 key_id = arguments.text(self.subject_key_id, "subject_key_id")
-                _set_frozen_field(self, "subject_key_id", key_id)
+                set_frozen_field(self, "subject_key_id", key_id)

@@ -13,6 +13,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractContextManager
 from functools import partial, wraps
+from math import inf
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -105,16 +106,15 @@ class BlockingCore(ClientCore):
         self, batches: Iterable[Batch], run: BatchRunner, progress: Progress, concurrency: int
     ) -> None:
         finished: queue.Queue[BackgroundCall[int]] = queue.Queue()
-        in_flight = 0
+        in_flight: set[BackgroundCall[int]] = set()
 
         def run_batch(number: int, batch: Batch) -> int:
             _run_to_completion(run(number, batch))
             return len(batch)
 
         def wait_for_one_batch() -> None:
-            nonlocal in_flight
             call = finished.get()
-            in_flight -= 1
+            in_flight.remove(call)
             progress(call.result())
 
         try:
@@ -122,16 +122,16 @@ class BlockingCore(ClientCore):
                 if batch.is_last or concurrency == 1:
                     progress(run_batch(number, batch))
                     continue
-                BackgroundCall(partial(run_batch, number, batch)).start(finished.put)
-                in_flight += 1
-                while in_flight == concurrency or not finished.empty():
+                in_flight.add(BackgroundCall(partial(run_batch, number, batch)).start(finished.put))
+                while len(in_flight) == concurrency or not finished.empty():
                     wait_for_one_batch()
             while in_flight:
                 wait_for_one_batch()
         except Exception:
             # No request may outlive the call. Each one stops at its deadline at the latest.
-            for _ in range(in_flight):
-                finished.get()
+            # A signal may have cost the queue an item, so each request is awaited by itself.
+            for call in in_flight:
+                call.wait(inf)
             raise
 
 

@@ -71,6 +71,9 @@ class HttpTransport:
             raise sockets.connect_timeout_error(
                 url, request.connect_timeout_s or timeout_s
             ) from error
+        except aiohttp.ClientResponseError:
+            # Its message has the URL, with the key, and may quote the content.
+            raise sockets.broken_connection_error(url, "the response is not valid HTTP") from None
         except aiohttp.ClientError as error:
             raise sockets.broken_connection_error(url, error) from error
 

@@ -24,6 +24,7 @@ from uuid import UUID
 import msgspec
 
 from docservice.client import arguments
+from docservice.client.binary import BinaryDocument, BinaryReusedKeyDocument, BinarySubjectDocument
 from docservice.client.errors import (
     CATALOGUE,
     BodyTooLarge,
@@ -37,6 +38,7 @@ from docservice.client.errors import (
     InvalidSession,
     NoAnswer,
     NoSuchErasure,
+    NoSuchPage,
     NotFound,
     NotStele,
     Problem,
@@ -60,6 +62,7 @@ from docservice.client.model import (
     SubjectDocument,
     SubjectDocuments,
 )
+from docservice.client.redaction import Redacted, ShownFields
 from docservice.client.session import Session, name_of
 
 T = TypeVar("T")
@@ -83,6 +86,12 @@ BULK_REQUEST_BYTES_MAX: Final = 1_000_000
 _BASE64_THRESHOLD_BYTES: Final = arguments.CONTENT_BYTES_MAX * 4 // 3 + 4
 _RANDOM_IDEMPOTENCY_KEY_BYTES: Final = 16
 _UUID_PATTERN = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+#: Matches an empty, "." or ".." segment of a path. Some proxies take a backslash for a slash.
+_UNSAFE_IN_PATH_PATTERN = re.compile(r"(?:^|[/\\])(?:\.{0,2}[/\\]|\.{1,2}\Z)")
+_OLDER_SERVER_DETAIL: Final = (
+    "release 0.4 needs the key in the path, where proxies remove repeated slashes and dot "
+    "segments; upgrade the server, or use another key"
+)
 _PROBLEM_MEDIA_TYPE: Final = "application/problem+json"
 _CHECKSUM_PATTERN = re.compile(r"[0-9a-f]{64}")
 _ERASURE_ID_PATTERN = re.compile(r"[0-9a-f]{32}")
@@ -114,7 +123,7 @@ class _CreateWithChosenKey(Operation):
     """A create whose key comes from the caller, so that another caller may use it too."""
 
 
-class Request(msgspec.Struct, frozen=True, kw_only=True):
+class Request(Redacted, frozen=True, kw_only=True):
     """An encoded HTTP request. Retries send it again unchanged."""
 
     method: str
@@ -123,7 +132,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     #: The ids or key placeholders that select the session tokens to send. A create has none.
     document_ids: tuple[str, ...] = ()
     #: The headers that are specific to this request.
-    headers: dict[str, str] = {}
+    headers: dict[str, str] = msgspec.field(default_factory=dict)
     #: The id or the key of a single request's document, by which the request is routed.
     document_id: str | None = None
     key: str | None = None
@@ -133,8 +142,11 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     #: The connect timeout, if it is shorter than the timeout of the attempt.
     connect_timeout_s: float | None = None
 
+    def __rich_repr__(self) -> ShownFields:
+        return [("method", self.method), ("size", len(self.body or b""))]
 
-class Answer(msgspec.Struct, frozen=True):
+
+class Answer(Redacted, frozen=True):
     """An HTTP response. Its header names are in lower case."""
 
     status: int
@@ -146,6 +158,9 @@ class Answer(msgspec.Struct, frozen=True):
     brought: str = ""
     #: Whether an earlier attempt may have taken effect, although it failed.
     maybe_applied: bool = False
+
+    def __rich_repr__(self) -> ShownFields:
+        return [("status", self.status), ("size", len(self.body)), ("server", self.server)]
 
 
 class _DocumentBody(msgspec.Struct):
@@ -174,33 +189,28 @@ class _DocumentBody(msgspec.Struct):
                 delete_at=self.delete_at,
                 checksum=self.checksum,
             )
-        document = ExtendedDocument(
-            id=self.id,
-            content=self.content if self.encoding is None else self.data,
-            created_at=self.created_at,
-            delete_at=self.delete_at,
-            checksum=self.checksum,
-            attributes=self.attributes or {},
-        )
         if self.generation:
-            return ReusedKeyDocument(**msgspec.structs.asdict(document), generation=self.generation)
-        return document
+            reused = BinaryReusedKeyDocument if self.encoding else ReusedKeyDocument
+            return reused(**self.extended_fields(), generation=self.generation)
+        return (BinaryDocument if self.encoding else ExtendedDocument)(**self.extended_fields())
+
+    def extended_fields(self) -> dict[str, Any]:
+        return {
+            "id": self.id,
+            "content": self.content if self.encoding is None else self.data,
+            "created_at": self.created_at,
+            "delete_at": self.delete_at,
+            "checksum": self.checksum,
+            "attributes": self.attributes or {},
+        }
 
 
 class _SubjectDocumentBody(_DocumentBody):
     key: str | None = None
 
     def to_document(self) -> SubjectDocument:
-        return SubjectDocument(
-            id=self.id,
-            content=self.content if self.encoding is None else self.data,
-            created_at=self.created_at,
-            delete_at=self.delete_at,
-            checksum=self.checksum,
-            attributes=self.attributes or {},
-            generation=self.generation,
-            key=self.key,
-        )
+        kind = BinarySubjectDocument if self.encoding else SubjectDocument
+        return kind(**self.extended_fields(), generation=self.generation, key=self.key)
 
 
 class _SubjectPage(msgspec.Struct, frozen=True):
@@ -263,9 +273,6 @@ def putting(document: NewDocument, create_only: object) -> Operation:
     content, media_type, ttl_seconds = document.content, document.media_type, document.ttl_seconds
     is_create_only = arguments.instance(create_only, "create_only", bool)
     _check_key(document.key or "", InvalidId)
-    if document.key in (".", ".."):
-        detail = "HTTP libraries and proxies remove it from a path; use another key"
-        raise refusal(InvalidId, detail, title="A put cannot have a key of one or two dots")
     # Without the header, documents.object_ttl_s would apply, which a create does not have.
     headers = {"Stele-TTL": str(0 if ttl_seconds is None else _checked_ttl(ttl_seconds))}
     if media_type is not None:
@@ -491,7 +498,8 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
     if name == "put":
         return Request(
             method="PUT",
-            target=f"/objects/{quote(operation['key'], safe='')}{_query_string(how)}",
+            # Proxies rewrite paths, but leave query strings alone.
+            target=f"/objects/{_query_string(how, _key_parameter(operation['key']))}",
             body=operation["content"],
             document_ids=(_session_lookup_key(operation),),
             headers=operation["headers"],
@@ -500,7 +508,7 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
             is_idempotent=False,
         )
     path = "/documents" if key else f"/documents/{document_id}"
-    parameters = ["key=" + quote(key, safe="")] if key else []
+    parameters = [_key_parameter(key)] if key else []
     if "erase" in operation:
         parameters.append("erase=true")
     headers = {"If-Match": if_match} if if_match is not None else {}
@@ -522,6 +530,26 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
     return (
         for_generation(request, operation["generation"]) if "generation" in operation else request
     )
+
+
+def _key_parameter(key: str) -> str:
+    return "key=" + quote(key, safe="")
+
+
+def for_older_server(request: Request, rejection: SteleError) -> Request | None:
+    """Return a put with its key in the path, if a server of release 0.4 or earlier needs that.
+
+    Returns None after any other rejection. Raises InvalidId if a proxy could turn that path into
+    another key's.
+    """
+    if request.method != "PUT" or not isinstance(rejection, InvalidId | NoSuchPage):
+        return None
+    assert request.key is not None
+    if _UNSAFE_IN_PATH_PATTERN.search(request.key):
+        raise refusal(InvalidId, _OLDER_SERVER_DETAIL, title="The server cannot put this key")
+    others = request.target.partition("&")[2]
+    target = f"/objects/{quote(request.key, safe='')}{others and '?'}{others}"
+    return msgspec.structs.replace(request, target=target)
 
 
 def preferring_election(request: Request, operations: Iterable[Operation], how: How) -> Request:

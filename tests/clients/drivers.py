@@ -75,6 +75,12 @@ class Driver:
     def delete_many(self, ids, **options):
         return self.concurrently(("delete_many", ids, options))[0]
 
+    def get_keys(self, keys):
+        return self.concurrently(("get_keys", list(keys), {}))[0]
+
+    def delete_keys(self, keys):
+        return self.concurrently(("delete_keys", list(keys), {}))[0]
+
     def concurrently(self, *calls):
         """Run calls of the form (method, argument, options), and return their results."""
         raise NotImplementedError
@@ -116,6 +122,8 @@ class PythonDriver(Driver):
             )
         if method == "create_many":
             return self._client.create_many([stele.NewDocument(**fields) for fields in argument])
+        if method in ("get_keys", "delete_keys"):
+            return getattr(self._client, method.replace("keys", "many"))(keys=argument)
         if method not in ("get", "delete", "take"):
             return getattr(self._client, method)(argument, **options)
         name = {"document_id" if field == "id" else field: v for field, v in argument.items()}
@@ -235,6 +243,8 @@ def _javascript_call(method, argument, options):
         renamed[_JAVASCRIPT_NAMES.get(name, name)] = 1000 * value if is_duration else value
     if method in ("get_many", "delete_many"):
         return ["bulk", [{"op": method[:-5], "id": id_, **options} for id_ in argument]]
+    if method in ("get_keys", "delete_keys"):
+        return ["bulk", [{"op": method[:-5], "key": key} for key in argument]]
     if method != "create_many":
         return [_JAVASCRIPT_NAMES.get(method, method), argument, renamed]
     operations = [

@@ -1,5 +1,6 @@
 """The blocking client: its HTTP parser, connection pool, threads and imports."""
 
+import gc
 import subprocess
 import sys
 import threading
@@ -7,7 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
-from itertools import pairwise
+from itertools import count, pairwise
 
 import pytest
 import stele
@@ -189,3 +190,44 @@ client.get(client.create_many(["text"])[0].id)
 assert "aiohttp" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+class Interrupt(Exception):
+    """What a signal handler raises, for example at a task's time limit."""
+
+
+def interrupt_at(step):
+    """Return a trace function that raises before the transport's ``step``-th line."""
+    steps = count()
+
+    def trace(frame, event, _):
+        if frame.f_code.co_filename != blocking.__file__:
+            return None
+        if event == "line" and next(steps) == step:
+            raise Interrupt
+        return trace
+
+    return trace
+
+
+# An interrupted call may leave its socket to the garbage collector.
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.parametrize("reuses_connection", [False, True])
+def test_an_exception_at_any_line_leaks_no_connection_slot(api, reuses_connection):
+    for step in count():
+        with connect(api, connections_max=1, deadline_s=PATIENCE_S / 10) as client:
+            # This opens the transport, whose constructor holds no slot.
+            document_id = client.create("text").id
+            if not reuses_connection:
+                client._core._transport._close_idle_connections()
+            sys.settrace(interrupt_at(step))
+            try:
+                client.get(document_id)
+                break
+            except Interrupt:
+                pass
+            finally:
+                sys.settrace(None)
+            assert client.get(document_id).content == "text"
+    gc.collect()
+    assert step > 30

@@ -1,7 +1,10 @@
 """Every client returns a person's documents, and can erase a person who has none."""
 
+import subprocess
+
 import pytest
 
+from scripts.corebuild.options import ROOT
 from tests.clients import proxy as faults
 from tests.clients.test_conformance import driver, failure  # noqa: F401 (a fixture)
 from tests.clients.test_generations import client, name, proxy, reusing  # noqa: F401 (fixtures)
@@ -9,6 +12,34 @@ from tests.clients.test_generations import client, name, proxy, reusing  # noqa:
 # ruff: noqa: F811
 
 pytestmark = pytest.mark.xdist_group("client conformance")
+
+RETURNED_VALUES = """
+import assert from "node:assert/strict";
+import { Stele } from "./deploy/javascript/stele.mjs";
+
+const client = new Stele(process.argv[1]);
+const key = "..";
+const sources = [
+  (stored) => stored,
+  () => client.get({ key }),
+  async () => (await client.getSubjectDocuments("returned")).documents[0],
+  async () => (await client.bulk([{ op: "get", key }]))[0].document,
+];
+const endings = [
+  (value) => client.take(value),
+  (value) => client.delete(value, { ifMatch: value.checksum, generation: value.generation }),
+];
+for (const source of sources) {
+  for (const end of endings) {
+    const stored = await client.put(Uint8Array.of(255), { key, subjects: ["returned"] });
+    const value = await source(stored);
+    const { data, attributes, mediaType } = await client.get(value);
+    await client.get(await client.create(data, { attributes, mediaType }));
+    await end(value);
+    await assert.rejects(client.get(value), { code: "deleted" });
+  }
+}
+"""
 
 
 def test_fetches_all_pages_and_repeats_a_lost_one(client, proxy, name):
@@ -61,3 +92,9 @@ def test_erasure_reports_remaining_documents_and_a_repeat_is_a_new_erasure(clien
     assert first["id"] != second["id"]
     client.create("later", subjects=[name])
     assert client.get_erasure(first["id"])["remaining"] == 1
+
+
+@pytest.mark.needs("node")
+def test_javascript_calls_accept_whatever_another_call_has_returned(reusing):
+    command = ["node", "--input-type=module", "-e", RETURNED_VALUES, reusing]
+    subprocess.run(command, cwd=ROOT, timeout=60, check=True)

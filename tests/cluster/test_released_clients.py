@@ -1,19 +1,22 @@
-"""The clients of earlier releases, from the git history, work with a secure cluster of this one."""
+"""The clients of earlier releases, from the git history, work with a cluster of this one."""
 
 import os
 import shutil
+import signal
 import subprocess
 import sys
 
 import pytest
 
+from cluster.local import processes
 from scripts.corebuild.options import ROOT
+from scripts.stage.cluster import REUSE_CONFIG, call, wait_until
 
 pytestmark = [
     pytest.mark.long,
     pytest.mark.needs("node"),
 ]
-RELEASES = {"0.2": "823ab657", "0.3": "398e5d28"}
+RELEASES = {"0.2": "823ab657", "0.3": "398e5d28", "0.4": "f115b4ac"}
 
 PYTHON = """
 import asyncio, inspect, os, sys
@@ -68,14 +71,97 @@ if (client.eraseSubject) {
   assert.equal((await client.eraseSubject("ann")).documents, 1);
 }
 """
+#: Each call goes to the next node, with the session token of the previous one.
+PYTHON_ACROSS_NODES = """
+import itertools, os, sys
+import docservice.client as stele
+
+assert stele.__file__.startswith(os.getcwd())
+name, *urls = sys.argv[1:]
+clients = itertools.cycle([stele.Client(url, deadline_s=60) for url in urls])
+token = ""
+
+def call(method, *arguments, **options):
+    global token
+    client = next(clients)
+    with client.session(token) as session:
+        try:
+            return getattr(client, method)(*arguments, **options)
+        except stele.Deleted:
+            return None
+        finally:
+            # The newest token includes the one that was sent.
+            token = session.token.split(",")[-1]
+
+for number in range(24):
+    key, code = f"{name}/{number % 4}", f"{number:06}"
+    call("put", code, key=key, ttl_seconds=600)
+    assert [call("get", key=key).content for _ in urls] == [code] * len(urls)
+    assert call("take", key=key).content == code
+    assert [call("get", key=key) for _ in urls] == [None] * len(urls)
+    assert call("get", call("create", code).id).content == code
+assert not any(next(clients).retry_count for _ in urls)
+"""
+JAVASCRIPT_ACROSS_NODES = """
+import assert from "node:assert/strict";
+import { Stele } from "./deploy/javascript/stele.mjs";
+
+const [name, ...urls] = process.argv.slice(1);
+// One client keeps its session, while its requests go to the nodes in turn.
+const send = fetch;
+let turn = 0;
+globalThis.fetch = (url, init) => send(url.replace(urls[0], urls[(turn += 1) % urls.length]), init);
+const client = new Stele(urls[0], { deadlineMs: 60000, tryTimeoutMs: 60000 });
+for (let number = 0; number < 24; number++) {
+  const key = `${name}/js/${number % 4}`;
+  await client.put(`${number}`, { key });
+  for (const _ of urls) assert.equal((await client.get({ key })).content, `${number}`);
+  assert.equal((await client.take({ key })).content, `${number}`);
+  await assert.rejects(client.get({ key }), { code: "deleted" });
+}
+"""
+
+
+def released_tree(commit, directory, *paths):
+    archive, tree = directory / "release.tar", directory / "release"
+    subprocess.run(["git", "archive", "--output", archive, commit, *paths], cwd=ROOT, check=True)
+    shutil.unpack_archive(archive, tree, filter="data")
+    return tree
+
+
+def test_clients_and_session_tokens_of_both_releases_work_in_a_half_upgraded_cluster(
+    make_cluster, tmp_path
+):
+    paths = "kvnode", "docservice", "cluster", "deploy/javascript"
+    tree = released_tree(RELEASES["0.4"], tmp_path, *paths)
+    cluster = make_cluster(config=REUSE_CONFIG)
+    released = [sys.executable, "-m", "cluster", "up", *cluster.up_options]
+    environment = os.environ | {"PYTHONPATH": str(tree)}
+    subprocess.run(
+        [*released, "--var", cluster.var.root], cwd=tree, env=environment, timeout=120, check=True
+    )
+    cluster.stop("a1")
+    # The supervisor would start the node from its own release.
+    os.kill(processes.supervisor_pid(cluster.var), signal.SIGKILL)
+    wait_until(lambda: processes.supervisor_pid(cluster.var) is None)
+    cluster.start("a1")
+    cluster.wait_settled()
+    urls = [cluster.http_url(node) for node in cluster.nodes]
+    # Only this release has keys in the query.
+    assert [call("GET", f"{url}/objects/?key=unused").status for url in urls] == [404, 400, 400]
+    for directory in (tree, ROOT):
+        for program in (
+            [sys.executable, "-c", PYTHON_ACROSS_NODES],
+            ["node", "--input-type=module", "-e", JAVASCRIPT_ACROSS_NODES],
+        ):
+            subprocess.run(
+                [*program, directory.name, *urls], cwd=directory, timeout=300, check=True
+            )
 
 
 @pytest.mark.parametrize("commit", RELEASES.values())
 def test_released_clients_work(make_cluster, tmp_path, commit):
-    archive, tree = tmp_path / "release.tar", tmp_path / "release"
-    paths = "docservice", "deploy/javascript"
-    subprocess.run(["git", "archive", "--output", archive, commit, *paths], cwd=ROOT, check=True)
-    shutil.unpack_archive(archive, tree, filter="data")
+    tree = released_tree(commit, tmp_path, "docservice", "deploy/javascript")
     cluster = make_cluster(nodes=1)
     cluster.stele("up", "--secure", *cluster.up_options)
     token = cluster.stele("token", "new", "shop", "--tenant", "shop").stdout.strip()

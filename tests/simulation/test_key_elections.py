@@ -585,7 +585,7 @@ async def test_only_an_expired_key_is_reusable_by_default(cluster):
         assert await key.set(A1, f"first {key.name}", ttl_s=10) == "created"
     assert await taken.take(A2) == "first taken"
     await asyncio.sleep(15)
-    with pytest.raises(IdempotencyKeyReused):
+    with pytest.raises(IdempotencyKeyDeleted):
         await cluster.create(A1, "posted", key="expiring", write=2)
     assert await expiring.set(A2, "second") == "created"
     assert await taken.set(A2, "third") == "deleted"

@@ -87,7 +87,7 @@ class Creates:
         self._partitions = settings.replication.partitions
         self._content_bytes_max = settings.documents.content_bytes_max
         self._build_records = select_record_builder()
-        self._loss_check = LossCheck(store, clock, settings.replication.copies)
+        self._loss_check = LossCheck(store, settings, clock)
 
     def create(
         self,

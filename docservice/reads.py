@@ -109,7 +109,7 @@ class Reads:
         self._store, self._sessions, self._local_replica = store, sessions, local_replica
         self._clock, self._now_s, self._wall_ms = clock, clock.monotonic_s, clock.wall_ms
         self._copies = settings.replication.copies
-        self._loss_check = LossCheck(store, clock, self._copies)
+        self._loss_check = LossCheck(store, settings, clock)
         self._reuses_deleted_keys = settings.documents.reuse_deleted_keys
         self._clock_skew_ms = int(settings.lifecycle.clock_skew_max_s * 1000)
         #: The latency histograms by quorum. The store counts only full reads.

@@ -1,13 +1,14 @@
 """``LossCheck`` tells a state that the cluster has lost from one that is still in transit.
 
-A session keeps its client from going back to an older state. But a restore, or the loss of a region
-or of a write's only copy, can remove the state that the session has seen. The session would then
-reject the document's id until its entry expires, and the application would have to be restarted.
+A session keeps its client from going back to an older state. But a restore, or the loss of a
+write's only copy, can remove the state that the session has seen. The session would then reject the
+document's id until its entry expires, and the application would have to be restarted.
 
 Rules
 -----
-1. A state is lost only if every replica in every active region lacks it, and no node can have it as
-   a hint. If any node does not respond, the state still counts as in transit.
+1. A state is lost only if every replica in every region lacks it, and no node can have it as a
+   hint. If any node does not respond, the state still counts as in transit. That includes a region
+   that is declared gone, because it may come back with the state.
 2. The replicas are read again after the search for hints, because a hint may have been delivered in
    between.
 3. A session drops an entry whose state is lost. Its client then sees what all other clients see.
@@ -19,13 +20,16 @@ from kvnode.errors import StoreError
 from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.runtime.ports import Clock
 from kvnode.store import ReadOptions, ReadResult
+from kvnode.topology.settings import ClusterSettings
 
 
 class LossCheck:
     """Checks the session entries of one tenant's clients against the whole cluster."""
 
-    def __init__(self, store: TenantStore, clock: Clock, copies: int) -> None:
+    def __init__(self, store: TenantStore, settings: ClusterSettings, clock: Clock) -> None:
         self._store, self._now_s = store, clock.monotonic_s
+        copies = settings.replication.copies
+        self._replica_count = copies * len(settings.region_names)
         self._everywhere = ReadOptions(
             copies, sloppy=False, quorum_in_each_region=True, level="all"
         )
@@ -40,13 +44,17 @@ class LossCheck:
         store, until_s = self._store, attempt_deadline_s(self._now_s(), deadline_s)
         try:
             fetched = await store.read_uncounted(document_id, self._everywhere, until_s)
-            if not entry.contradicts(fetched.record) or await store.may_have_hints(until_s):
+            if not self._is_on_no_replica(entry, fetched) or await store.may_have_hints(until_s):
                 return None
             fetched = await store.read_uncounted(document_id, self._everywhere, until_s)
         except StoreError:
             # The caller fails the request with the session's own error, which names the remedy.
             return None
-        if not entry.contradicts(fetched.record):
+        if not self._is_on_no_replica(entry, fetched):
             return None
         session.drop_entry(document_id)
         return fetched
+
+    def _is_on_no_replica(self, entry: SessionEntry, fetched: ReadResult) -> bool:
+        # The read leaves out a region that is declared gone.
+        return fetched.response_count >= self._replica_count and entry.contradicts(fetched.record)

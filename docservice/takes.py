@@ -70,7 +70,7 @@ class Takes:
         self._clock, self._wall_ms = clock, clock.wall_ms
         self._local_replica, self._events = local_replica, events
         self._copies = settings.replication.copies
-        self._loss_check = LossCheck(store, clock, self._copies)
+        self._loss_check = LossCheck(store, settings, clock)
         self._tombstone_retention_ms = int(settings.lifecycle.tombstone_retention_s * 1000)
         self._clock_skew_ms = int(settings.lifecycle.clock_skew_max_s * 1000)
 

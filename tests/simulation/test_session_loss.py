@@ -50,7 +50,7 @@ async def test_session_uses_its_key_again_after_a_loss(cluster, history, via):
 
 @each_history
 @pytest.mark.parametrize("step", ["get", "take"])
-@simulated(settings_of(), conditions=REUSING, seeds=1)
+@simulated(settings_of(regions="ab"), conditions=REUSING, seeds=1)
 async def test_session_gets_the_value_that_another_client_has_set_after_a_loss(
     cluster, history, step
 ):

@@ -368,7 +368,7 @@ def rejections_do_not_name_the_deleted_document(_):
 @instead(
     SessionEntry,
     "may_hide_unexpired_document",
-    "None == 'first'",
+    "has erased a document",
     _scenario("take_does_not_erase_a_document_that_a_fast_clock_has_hidden_from_it"),
 )
 def takes_erase_documents_that_they_hide(*_):

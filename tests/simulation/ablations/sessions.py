@@ -176,7 +176,7 @@ async def session_never_accepts_a_loss(*_):
 @instead(
     TenantStore,
     "may_have_hints",
-    "DocumentNotFound",
+    "a majority of its replicas do not have it",
     partial(
         test_sessions.test_session_read_does_not_report_a_document_absent_while_it_exists_only_as_a_hint,
         0,

@@ -31,7 +31,7 @@ _MAC_LABEL: Final = b"stele erasure receipt "
 _MAC_BYTES: Final = 16
 _CRC_BYTES: Final = 4
 _CORRUPT: Final = "the receipt is truncated or edited; use it exactly as the API returned it"
-_OTHER_IDENTITY_REMEDY: Final = (
+OTHER_IDENTITY_REMEDY: Final = (
     "check --cluster; to replay it after a restore, create the cluster with --like OLD, where OLD "
     "is the old cluster's directory"
 )
@@ -94,11 +94,11 @@ class ReceiptSigner:
         has_id, has_secret = map(hmac.compare_digest, macs, self._macs(payload))
         if not has_id:
             raise InvalidReceipt(
-                f"the receipt is from another cluster, or was edited; {_OTHER_IDENTITY_REMEDY}"
+                f"the receipt is from another cluster, or was edited; {OTHER_IDENTITY_REMEDY}"
             )
         if not has_secret and (is_secure or claim.tenant):
             raise InvalidReceipt(
-                f"the receipt was not signed with this cluster's secret; {_OTHER_IDENTITY_REMEDY}"
+                f"the receipt was not signed with this cluster's secret; {OTHER_IDENTITY_REMEDY}"
             )
         return claim
 

@@ -231,25 +231,19 @@ def uninstalled(setup: Setup) -> bool:
         return _is_restored(release, before)
 
 
-def _expect_secret_in_advice(log: str) -> None:
-    advice_in(log, cites=LOST_RELEASE)
-    expect(f"Secret {NAME}-cluster" in " ".join(log.split()), "the advice names the Secret")
-
-
 def reinstalled(setup: Setup) -> bool:
     """Install a lost release again without its Secret, and follow the advice of its failed Jobs."""
     with namespace("reinstalled", setup) as release, operator_shell(release) as shell:
         before = _lose_release(release, shell)
         release.deploy()
         release.put("written to the wrong cluster", "--tenant=shop", "--key=interim")
-        backup = f"kubectl create job nightly --from=cronjob/{NAME}-backup"
-        _expect_secret_in_advice(shell.run([backup], job_fails=True, in_namespace=True))
-        shell.follow(LOST_VOLUMES, 3, job_fails=True)
-        _expect_secret_in_advice(release.wait_for_job("restore-all", fails=True))
-        # With receipts, the restore fails for a second reason.
+        release.kubectl("create", "job", "nightly", f"--from=cronjob/{NAME}-backup")
         shell.follow(LOST_VOLUMES, 2)
         shell.follow(LOST_VOLUMES, 3, job_fails=True)
-        _expect_secret_in_advice(release.wait_for_job("restore-all", fails=True))
+        for job in ("nightly", "restore-all"):
+            log = release.wait_for_job(job, fails=True)
+            advice_in(log, cites=LOST_RELEASE)
+            expect(f"Secret {NAME}-cluster" in log, f"the log of {job} names the Secret")
 
         shell.follow(LOST_RELEASE, 1)
         _recover(release, shell)

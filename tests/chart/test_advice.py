@@ -3,8 +3,10 @@
 `make kubernetes NAME=advice` runs such commands.
 """
 
+import json
 import re
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 from msgspec.structs import replace
@@ -18,6 +20,7 @@ from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
 from deploy.helm.stele_chart import cli
 from deploy.helm.stele_chart.errors import Blocked
 from deploy.helm.stele_chart.release import Release
+from kvnode.model.erasure_receipt import DocumentClaim, InvalidReceipt, ReceiptSigner
 from kvnode.topology.ids import format_document_id, id_from_idempotency_key
 from kvnode.views.backup import BackupClusterInfo, BackupLine
 from kvnode.views.catalog import FINDING_TYPES_BY_CODE
@@ -35,6 +38,7 @@ CLUSTER_ID, LOST_ID = "ab" * 16, "5e" * 16
 SETTINGS, _ = plan_secure_cluster(
     CLUSTER_ID, [parse_host_spec(RELEASE.place(n, "z")) for n in range(3)]
 )
+KEYED = BackupLine(format_document_id(id_from_idempotency_key(bytes(16), "", "k")), "text", 1)
 #: The findings about what a release lacks: a local directory, a load balancer, or a former host.
 NOT_IN_A_RELEASE = ("no-databases", "edge-settings", "returned")
 
@@ -46,9 +50,8 @@ def in_manual(command, heading, step):
 @pytest.fixture
 def stele(tmp_path, monkeypatch, capsys):
     """Run a command that fails in a Job whose backup is another cluster's. Returns its message."""
-    keyed = BackupLine(format_document_id(id_from_idempotency_key(bytes(16), "", "k")), "text", 1)
     for name in ("own", "other"):
-        write_backup(tmp_path / name, [keyed], cluster_id=LOST_ID, secret_id="old")
+        write_backup(tmp_path / name, [KEYED], cluster_id=LOST_ID, secret_id="old")
     (tmp_path / "operator.stele").touch()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("STELE_CLUSTER", str(tmp_path / "operator.stele"))
@@ -73,6 +76,22 @@ def test_jobs_of_a_release_that_was_installed_without_its_secret_name_that_secre
     message = stele(*command.split())
     assert advice_in(message, cites=runbook.LOST_RELEASE) == []
     assert "Secret docs-cluster" in " ".join(message.split())
+
+
+@pytest.mark.parametrize("is_signed", [True, False])
+def test_receipt_of_another_cluster_names_the_secret(stele, monkeypatch, is_signed):
+    info = Cluster.send_to_any(None)
+    text = json.dumps({"cluster_id": LOST_ID, "id": KEYED.id, "tenant": "", "erased_at_ms": 1})
+    if is_signed:
+        claim = DocumentClaim("", 1, bytes(16), None)
+        text = ReceiptSigner(b"old", bytes.fromhex(LOST_ID)).sign(claim)
+        with pytest.raises(InvalidReceipt) as rejected:
+            ReceiptSigner(b"new", bytes.fromhex(CLUSTER_ID)).verify(text, is_secure=True)
+        info = MagicMock(errors=[str(rejected.value)], secret_id="new")
+    monkeypatch.setattr(Cluster, "send_to_any", lambda *_: info)
+    Path("receipt").write_text(text)
+    message = stele("erase", "--receipt", "receipt")
+    assert advice_in(message, cites=runbook.LOST_RELEASE) == []
 
 
 def test_restore_of_another_releases_backup_advises_its_identity_secret(stele):

@@ -46,7 +46,12 @@ from msgspec.structs import replace
 from cluster.admin import api
 from cluster.errors import UsageError
 from kvnode.config.clusterfile import read_cluster_file
-from kvnode.config.commands import LocalCommandRewriter, own_helm_release, stele_executable_command
+from kvnode.config.commands import (
+    LOCAL_CREDENTIALS_DIRECTORY,
+    LocalCommandRewriter,
+    own_helm_release,
+    stele_executable_command,
+)
 from kvnode.config.tomlfile import read_text
 from kvnode.errors import ConfigError
 from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSettings
@@ -66,7 +71,6 @@ _CLUSTER_FILE_CREATION_TEMP_NAME: Final = "cluster.toml.unfinished"
 #: The temporary file for a change of cluster.toml.
 _CLUSTER_FILE_REWRITE_TEMP_NAME: Final = "cluster.toml.rewritten"
 _SECRET_FILE: Final = "cluster.secret"  # noqa: S105 (a file's name)
-_CREDENTIALS_DIRECTORY: Final = "cluster.credentials"
 _INHERITED_CA_KEY_FILE: Final = "cluster.inherited"
 OPERATOR_CREDENTIALS_FILE: Final = "operator.stele"
 #: Suffixes of the files that ``--var`` accepts in place of a directory: an operator file, or
@@ -79,7 +83,7 @@ _FILE_NAMES_CREATED_BY_STELE: Final = (
         _CLUSTER_FILE_REWRITE_TEMP_NAME,
         _SECRET_FILE,
         _INHERITED_CA_KEY_FILE,
-        _CREDENTIALS_DIRECTORY,
+        LOCAL_CREDENTIALS_DIRECTORY,
     ),
     *("nodes", "log", "run"),
 )
@@ -155,7 +159,7 @@ class ClusterDirectory:
     @property
     def credentials(self) -> "ClusterDirectory":
         """The directory with a secure cluster's node files, operator files and CA key."""
-        return self if self.is_remote else ClusterDirectory(self.root / _CREDENTIALS_DIRECTORY)
+        return self if self.is_remote else ClusterDirectory(self.root / LOCAL_CREDENTIALS_DIRECTORY)
 
     def node_file(self, node: str) -> Path:
         """Return the file from which a node of a secure local cluster runs."""

@@ -21,7 +21,7 @@ from kvnode.admin.metrics.node import node_metrics
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.admin.traces import PEER_TIMEOUT_S, TraceEndpoints
 from kvnode.config.clusterfile import find_node
-from kvnode.config.commands import LocalCommandRewriter, own_helm_release
+from kvnode.config.commands import console_command_rewriter
 from kvnode.config.credentials import read_credentials
 from kvnode.config.nodefile import credentials_owner_name
 from kvnode.config.overrides import read_pinned_keys
@@ -58,7 +58,6 @@ from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import NodeSettings, StorageSettings
 from kvnode.views import routes
 from kvnode.views.nodes import DrainState
-from kvnode.views.pasting import RemoteCommandRewriter
 
 
 def _parse_arguments(argv: list[str]) -> argparse.Namespace:
@@ -334,11 +333,7 @@ async def _run_node(arguments: argparse.Namespace, program: LogAndSignals) -> No
         node.config.watch(lambda settings: calls.set_copies(settings.replication.copies))
         process.registry.register(MetricCollector(partial(node_metrics, node)))
         process.registry.register(calls)
-        typing = (
-            RemoteCommandRewriter("stele", "DIR", settings.node, own_helm_release())
-            if settings.secure
-            else LocalCommandRewriter(home)
-        )
+        style_for = partial(console_command_rewriter, home, settings.secure)
         async with process.serving(
             node.coordinator,
             node.access,
@@ -359,7 +354,7 @@ async def _run_node(arguments: argparse.Namespace, program: LogAndSignals) -> No
             jobs=node.jobs,
             pages=lambda operators: (
                 Console(
-                    node, process.request_counts, process.events, traces, typing, operators
+                    node, process.request_counts, process.events, traces, style_for, operators
                 ).add_routes
             ),
             directory=arguments.directory,

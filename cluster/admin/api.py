@@ -12,17 +12,22 @@ Rules
    node's address, the connection fails.
 5. The client-facing HTTP API may use the operator's own certificate instead of the node's.
    Connections to that API then verify the certificate's host name, as a browser does.
+6. In TLS 1.3, a client completes its handshake before the server checks the client's certificate. A
+   node that rejects the certificate then just closes the connection, so further requests are needed
+   to find that cause.
 """
 
 import http.client
 import ssl
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from email.utils import mktime_tz, parsedate_tz
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar, cast
 
 import msgspec
 
+from cluster.admin.operator_file import OperatorFile
 from cluster.errors import CommandError, UsageError
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.nodefile import read_trust_bundle
@@ -30,7 +35,9 @@ from kvnode.security.contexts import client_context
 from kvnode.security.identity import peer_subject
 from kvnode.topology.ids import CLUSTER_ID_HEADER
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
+from kvnode.views.findings import make_finding
 from kvnode.views.routes import Request
+from kvnode.views.templates import FindingValues
 
 _RESPONSE_BYTES_MAX: Final = 4 * 1024 * 1024
 #: A longer cluster id in a response is truncated for the error message.
@@ -39,6 +46,8 @@ _REQUEST_REJECTED_STATUSES: Final = (http.HTTPStatus.BAD_REQUEST, http.HTTPStatu
 _AUTH_ERROR_STATUSES: Final = (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FORBIDDEN)
 #: The text of an error response is truncated to this length for the error message.
 _ERROR_TEXT_CHARS_MAX: Final = 200
+#: The errors of a connection that the other side has closed.
+_DISCONNECT_ERRORS: Final = (ConnectionResetError, BrokenPipeError, ssl.SSLEOFError)
 _Response = TypeVar("_Response")
 
 
@@ -53,6 +62,8 @@ class _TLSContexts(NamedTuple):
     admin_api_context: ssl.SSLContext
     #: For the HTTP API. It is the same context, unless the operator supplied a certificate.
     http_api_context: ssl.SSLContext
+    #: The source of the credentials, unless the command has issued them to itself.
+    operator_file: OperatorFile | None = None
 
 
 class NodeCertificateMismatch(OSError):
@@ -69,7 +80,8 @@ def open_cluster_file(
         allow_expired: Whether expired node certificates are accepted.
     """
     settings = read_cluster_file(file)
-    bundle = read_trust_bundle(operator_file if operator_file and settings.secure else file)
+    source = operator_file if operator_file and settings.secure else file
+    bundle = read_trust_bundle(source)
     if bundle is not None:
         if bundle.credentials[0].kind != "operator":
             names = ", ".join(credentials.name for credentials in bundle.credentials)
@@ -84,8 +96,9 @@ def open_cluster_file(
         if settings.tls.certificate:
             clients = ssl.create_default_context()
             clients.load_verify_locations(cadata=bundle.authority)
+        own = OperatorFile(source, bundle.authority, bundle.credentials[0])
         for node in settings.node:
-            node.__dict__[_TLS_CONTEXTS_ATTRIBUTE] = _TLSContexts(operations, clients)
+            node.__dict__[_TLS_CONTEXTS_ATTRIBUTE] = _TLSContexts(operations, clients, own)
     elif settings.secure:
         raise UsageError(
             f"{file} has no credentials, but the cluster is secure. Use the cluster's "
@@ -122,6 +135,12 @@ def client_tls_context(node: NodeSettings) -> ssl.SSLContext | None:
     """Return the TLS context for a node's HTTP API, or None if the cluster has no TLS."""
     contexts = cast("_TLSContexts | None", node.__dict__.get(_TLS_CONTEXTS_ATTRIBUTE))
     return None if contexts is None else contexts.http_api_context
+
+
+def operator_file_of(node: NodeSettings) -> OperatorFile | None:
+    """Return the file whose credentials are used to reach a node, if there is one."""
+    contexts = cast("_TLSContexts | None", node.__dict__.get(_TLS_CONTEXTS_ATTRIBUTE))
+    return None if contexts is None else contexts.operator_file
 
 
 def base_url(node: NodeSettings, port: int) -> str:
@@ -198,12 +217,39 @@ class WrongCluster(NoResponse):
 class AccessDenied(NoResponse):
     """The node is reachable, but the TLS handshake or the operator's authentication failed.
 
-    Pass ``reason`` to ``kvnode.views.rejections.remedy`` to get advice on how to fix it.
+    Args:
+        values: The values of the finding, if the reason alone does not select the right advice.
     """
 
-    def __init__(self, node: NodeSettings, reason: str) -> None:
+    def __init__(
+        self, node: NodeSettings, reason: str, values: FindingValues | None = None
+    ) -> None:
         super().__init__(f"{node.id} cannot be queried: {reason}")
         self.reason = reason
+        self.finding = make_finding("barred", node.id, **values or FindingValues(why=reason))
+
+
+def _raise_if_certificate_rejected(node: NodeSettings, timeout_s: float) -> None:
+    """Raise AccessDenied if a node responds only without the operator's certificate (rule 6)."""
+    if (file := operator_file_of(node)) is None:
+        return
+
+    def fetch_date(context: ssl.SSLContext) -> str:
+        with closing(_NodeConnection(node, node.ops_port, timeout_s, context)) as connection:
+            connection.request("GET", "/livez")
+            return connection.getresponse().getheader("Date", "")
+
+    try:
+        date = parsedate_tz(fetch_date(client_context(file.authority, allow_expired=True)))
+    except (OSError, http.client.HTTPException):
+        # The certificate is not the cause, and the caller reports the original error.
+        return
+    try:
+        fetch_date(client_context(file.authority, file.credentials, allow_expired=True))
+    except (OSError, http.client.HTTPException) as error:
+        if isinstance(error, _DISCONNECT_ERRORS) or "ALERT" in str(getattr(error, "reason", "")):
+            values = file.explain_rejection(mktime_tz(date) if date else None)
+            raise AccessDenied(node, str(values["why"]), values) from error
 
 
 @contextmanager
@@ -225,7 +271,7 @@ def open_response(
         reuse: An existing connection to send the request on. It stays open after a success.
     """
     connection = reuse or connect(node, node.ops_port, timeout_s)
-    keep_open = False
+    keep_open, is_new, response = False, connection.sock is None, None
     headers = {CLUSTER_ID_HEADER: node.cluster_id} if node.cluster_id else {}
     try:
         connection.request(method, path, body, headers)
@@ -250,6 +296,8 @@ def open_response(
     except ssl.SSLError as error:
         from kvnode.security.listener import handshake_failure_reason  # noqa: PLC0415 (it imports asyncio)
 
+        if is_new and response is None and not isinstance(error, ssl.SSLCertVerificationError):
+            _raise_if_certificate_rejected(node, timeout_s)
         raise AccessDenied(node, handshake_failure_reason(error)) from error
     except TimeoutError as error:
         was_connected = connection.sock is not None
@@ -257,6 +305,8 @@ def open_response(
             ResponseTimeout() if was_connected else error
         )
     except (OSError, http.client.HTTPException) as error:
+        if is_new and response is None and isinstance(error, _DISCONNECT_ERRORS):
+            _raise_if_certificate_rejected(node, timeout_s)
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
         raise NoResponse(reason) from error
     except (msgspec.MsgspecError, ValueError) as error:

@@ -23,9 +23,9 @@ from cluster.admin.api import AccessDenied, NoResponse, RequestRejected, WrongCl
 from cluster.directory import ClusterDirectory, select_by_name
 from cluster.errors import EXIT_UNREACHABLE, CommandError, UsageError
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
+from kvnode.views.findings import describe_finding
 from kvnode.views.formatting import format_list
 from kvnode.views.members import ClusterView, Roster
-from kvnode.views.rejections import advice_for_rejection
 from kvnode.views.routes import Request
 
 _Result = TypeVar("_Result")
@@ -298,7 +298,7 @@ def unreachable_error(nodes: Sequence[NodeSettings], *reasons: NoResponse) -> Cl
                 "clusters different ports."
             )
         if isinstance(reason, AccessDenied):
-            return ClusterDenied(f"{reason}; {advice_for_rejection(reason.reason)}.")
+            return ClusterDenied(f"{reason}; {describe_finding(reason.finding).advice}.")
     failures = (str(reason) for reason in reasons if isinstance(reason, api.RequestFailed))
     problem = next(failures, f"no node responds (tried {', '.join(node.id for node in nodes)})")
     return ClusterUnreachable(f"{problem}. Check the cluster with `stele status`.")

@@ -35,6 +35,7 @@ from cluster.terminal import create_console, print_stderr, print_text, progress_
 from kvnode.config.commands import quote_path
 from kvnode.views import routes
 from kvnode.views.backup import encode_last_backup_time
+from kvnode.views.findings import describe_finding
 from kvnode.views.formatting import format_count, format_size, format_time
 
 #: The target that means standard output.
@@ -100,11 +101,19 @@ def backup(
                 reject_backup_of_other_cluster(release, cluster, target, arguments[-1])
             result = run_backup(cluster, target, call.console, interrupt_advice=_RESUME_ADVICE)
     record_backup_run(cluster, result)
+    _warn_if_operator_file_expires(call)
     for problem in result.retained_copies.problems if result.erased_record_count else ():
         print_stderr(f"stele: {problem}.")
     _print_result(
         call, result, str(target) if arguments[-1] == _STDOUT_PATH else arguments[-1], started_s
     )
+
+
+def _warn_if_operator_file_expires(call: Invocation) -> None:
+    """Warn on standard error, because nobody may run ``stele doctor`` on a backup host."""
+    file = api.operator_file_of(call.cluster.file.node[0])
+    if finding := file and file.expiry_finding(time.time()):
+        print_stderr(f"stele: {describe_finding(finding, call.var)}.")
 
 
 def record_backup_run(cluster: Cluster, run: BackupRunResult) -> None:

@@ -13,6 +13,7 @@ import typer
 from cluster.admin import api, jobs
 from cluster.admin.api import NoResponse, RequestRejected
 from cluster.admin.cluster import Cluster
+from cluster.admin.operator_file import CA_KEY_FILE, OperatorFile
 from cluster.commands.copies import advise_more_copies
 from cluster.commands.like import is_backup, read_identity
 from cluster.commands.options import (
@@ -30,7 +31,6 @@ from cluster.hosts import members
 from cluster.hosts.ca_key import CaKeyFile
 from cluster.hosts.files import (
     CA_CERTIFICATE_FILE,
-    CA_KEY_FILE,
     ClusterFiles,
     create_cluster_directory,
     read_cluster_id_and_secret,
@@ -43,12 +43,14 @@ from cluster.hosts.plan import (
     plan_secure_cluster,
     plan_secure_cluster_from_local,
 )
+from cluster.hosts.rotation_status import expiring_operator_file_findings, fetch_reports
 from cluster.local.startup import wait_for_remote_nodes
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.commands import quote_path, stele_executable_command
 from kvnode.config.secret import ClusterIdentity
 from kvnode.topology.settings import ClusterSettings, ReplicationSettings
 from kvnode.views import routes
+from kvnode.views.findings import describe_finding
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_count, format_list
 from kvnode.views.pasting import copy_node_file_command
 
@@ -328,7 +330,8 @@ def renew(
     """Renew the nodes' TLS certificates without a restart.
 
     This works even if the certificates have expired. If you name no NODE, the command renews the
-    certificates of all nodes and your own operator certificate.
+    certificates of all nodes and your own operator certificate. Replace the copies of your operator
+    file afterwards, such as the backup host's.
 
     Host names that you added earlier with --name stay in the certificates. To replace them, pass
     --name again. Exits with code 1 if a node could not be reached.
@@ -374,7 +377,23 @@ def renew(
             call.report(f"{node} still has its old certificate: {error}; {advice}")
         else:
             call.report(f"{node} uses a new certificate")
+    if not nodes:
+        _report_certificates_not_renewed(call, cluster, cluster_files.operator_file())
     renewed = [node.id for node in selected if node.id not in unreachable]
     call.print_final_result(
         {"renewed": renewed, "silent": unreachable}, exit_code=bool(unreachable)
     )
+
+
+def _report_certificates_not_renewed(call: Invocation, cluster: Cluster, own: OperatorFile) -> None:
+    """Name the certificates that ``stele renew`` cannot reach."""
+    call.report(
+        f"copies of {own.path.name}, such as the backup host's, keep their old certificate; "
+        "replace them with the new file"
+    )
+    reports = fetch_reports(cluster, cluster.responding)
+    for finding in expiring_operator_file_findings(own, reports):
+        message = describe_finding(finding)
+        call.report(message.summary if finding.values["file"] == own.path.name else str(message))
+    if call.var.load_balancer_config_file.exists() and not cluster.file.tls.certificate:
+        call.report("the load balancer keeps its certificate until `stele restart edge`")

@@ -9,6 +9,7 @@ import typer
 from msgspec.structs import replace
 
 from cluster.admin.cluster import Cluster
+from cluster.admin.operator_file import CA_KEY_FILE
 from cluster.commands.options import (
     ClusterDirectoryOption,
     Invocation,
@@ -19,7 +20,7 @@ from cluster.commands.options import (
 from cluster.commands.tables import AutoFitTable, Printable
 from cluster.directory import OPERATOR_CREDENTIALS_FILE
 from cluster.hosts import members
-from cluster.hosts.files import CA_CERTIFICATE_FILE, CA_KEY_FILE, ClusterFiles
+from cluster.hosts.files import CA_CERTIFICATE_FILE, ClusterFiles
 from cluster.hosts.rotation import Progress, Rotation, fetch_progress
 from cluster.hosts.rotation_status import (
     left_behind_finding,

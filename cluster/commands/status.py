@@ -1,6 +1,5 @@
 """Commands that report the cluster's health: ``status`` and ``doctor``."""
 
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -29,7 +28,6 @@ from cluster.commands.tables import (
 )
 from cluster.directory import ClusterDirectory
 from cluster.hosts import members
-from cluster.hosts.files import ClusterFiles
 from cluster.hosts.rotation_status import credentials_findings
 from cluster.local import balancer, survey
 from cluster.local.balancer_settings import is_outdated
@@ -43,7 +41,6 @@ from kvnode.views.doctor import (
     diagnose_node_subset,
     suspected_peers,
 )
-from kvnode.views.expiry import certificate_findings
 from kvnode.views.findings import Finding, Severity, describe_finding, group_findings, make_finding
 from kvnode.views.formatting import (
     LARGE_CLUSTER_THRESHOLD,
@@ -155,8 +152,6 @@ def _settings_and_certificate_findings(
         if unread := [node.id for node in responding if node.id not in received]:
             yield make_finding("settings-unread", *unread)
     if cluster.is_secure:
-        expiring = ClusterFiles(var).expiring_certificates(time.time())
-        yield from certificate_findings(str(var.cluster_file), expiring)
         unresponsive = [view.node for view in views if not view.status]
         yield from credentials_findings(cluster, responding, unresponsive)
 

@@ -125,8 +125,8 @@ def _send_token_or_quota_request(call: Invocation, request: Request[_Response]) 
 def _require_secure_cluster(call: Invocation) -> None:
     if not call.cluster.is_secure:
         raise UsageError(
-            f"{call.var.root} is not a secure cluster, so it has no tokens or tenants. Create a "
-            "secure cluster with `stele cluster new`."
+            f"{call.var.root} is not a secure cluster, so it has no tokens or tenants. Secure a "
+            "local cluster with `stele up --secure`."
         )
 
 

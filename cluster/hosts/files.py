@@ -20,6 +20,7 @@ Rules
 """
 
 import shutil
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from tempfile import mkdtemp
@@ -27,6 +28,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from cluster.admin.operator_file import CA_KEY_FILE, OperatorFile
 from cluster.directory import OPERATOR_CREDENTIALS_FILE, ClusterDirectory
 from cluster.errors import UsageError
 from cluster.hosts.ca_key import CaKeyFile
@@ -37,6 +39,7 @@ from kvnode.config.nodefile import TrustBundle, read_raw_settings_and_credential
 from kvnode.config.secret import ClusterIdentity, read_secret
 from kvnode.config.writing import write_credentials_file
 from kvnode.security.identity import (
+    DEFAULT_OPERATOR_NAME,
     VALID_NAME_HELP_TEXT,
     TlsCredentials,
     is_valid_name,
@@ -44,17 +47,12 @@ from kvnode.security.identity import (
 )
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.expiry import CertificateWarning, certificate_expiry_warning
 
 # ``kvnode.security.authority`` takes longer to import than most commands take to run.
 # ruff: noqa: PLC0415
 
-CA_KEY_FILE: Final = "ca.key"
 CA_CERTIFICATE_FILE: Final = "ca.crt"
 CREDENTIALS_FILE_SUFFIX: Final = ".stele"
-_DEFAULT_OPERATOR_NAME: Final = "operator"
-#: How long before an operator's certificate expires ``stele doctor`` starts to warn.
-_CERTIFICATE_EXPIRY_WARNING_S: Final = 30 * 86_400
 
 
 def read_cluster_id_and_secret(var: ClusterDirectory) -> ClusterIdentity:
@@ -125,7 +123,7 @@ def create_cluster_directory(
         write_credentials_file(
             draft / OPERATOR_CREDENTIALS_FILE,
             settings,
-            signing.issue_operator_bundle(settings, _DEFAULT_OPERATOR_NAME),
+            signing.issue_operator_bundle(settings, DEFAULT_OPERATOR_NAME),
         )
         for host in hosts:
             _write_node_file(draft, settings, signing, host, names)
@@ -169,15 +167,10 @@ class ClusterFiles:
         #: The directory that holds the node files, the operator files and the CA key.
         self.root = self._directory.cluster_file.parent
 
-    def expiring_certificates(self, now_s: float) -> list[CertificateWarning]:
-        """Return one warning if the operator's certificate expires soon, or else an empty list."""
-        from kvnode.security.authority import expires_at_s
-
-        left_s = expires_at_s(self.operator_bundle().credentials[0].certificate) - now_s
-        expiring = certificate_expiry_warning(
-            _DEFAULT_OPERATOR_NAME, "has a certificate", left_s, _CERTIFICATE_EXPIRY_WARNING_S
-        )
-        return [] if expiring is None else [expiring]
+    def operator_file(self) -> OperatorFile:
+        """Return the file of the operator who runs this command."""
+        bundle = self.operator_bundle()
+        return OperatorFile(self._directory.cluster_file, bundle.authority, bundle.credentials[0])
 
     def read_ca_key_file(self) -> CaKeyFile:
         """Read ``ca.key``. Raises UsageError if it is missing, corrupt or obsolete."""
@@ -344,9 +337,14 @@ class ClusterFiles:
         """Create a credentials file for an additional operator, and return its path."""
         if not is_valid_name(name):
             raise UsageError(f"{name!r} is not a valid operator name: {VALID_NAME_HELP_TEXT}.")
-        path = self.root / f"{_DEFAULT_OPERATOR_NAME}-{name}{CREDENTIALS_FILE_SUFFIX}"
+        path = self.root / f"{DEFAULT_OPERATOR_NAME}-{name}{CREDENTIALS_FILE_SUFFIX}"
         existing = read_trust_bundle(path) if path.exists() else None
-        is_obsolete = existing and existing.generation < self.operator_bundle().generation
+        is_obsolete = existing and (
+            existing.generation < self.operator_bundle().generation
+            or OperatorFile(path, existing.authority, existing.credentials[0]).expiry_finding(
+                time.time()
+            )
+        )
         if path.exists() and not is_obsolete:
             raise UsageError(f"{path} already exists. Remove it first, or choose another name.")
         settings = read_cluster_file(self._directory.cluster_file)

@@ -1,13 +1,15 @@
-"""Compares the nodes' credentials with the operator's files, for ``rotate`` and ``doctor``."""
+"""Compares the nodes' credentials with the operator's files, for ``rotate`` and others."""
 
 import shlex
 import ssl
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from cluster.admin import api, discovery
 from cluster.admin.api import NoResponse
 from cluster.admin.cluster import Cluster, map_in_threads
+from cluster.admin.operator_file import OperatorFile
 from cluster.directory import ClusterDirectory
 from cluster.hosts.files import ClusterFiles
 from kvnode.security.trust import Stage, newest_authority_fingerprint
@@ -76,6 +78,24 @@ def old_operator_files(reports: Reports, generation: int) -> list[OperatorFileUs
     return [latest[key] for key in sorted(latest)]
 
 
+def expiring_operator_file_findings(own: OperatorFile, reports: Reports) -> Iterator[Finding]:
+    """Yield a finding for each operator file that the nodes have seen, and that expires soon.
+
+    Copies of ``own`` are omitted, because the advice on that file covers them.
+    """
+    uses = (use for view in received_views(reports) for use in view.operator_files)
+    expiring = {(use.name, use.client, use.expires_at_s): use for use in uses if use.expires_soon}
+    for (name, client, expires_at_s), use in sorted(expiring.items()):
+        if (name, expires_at_s) != (own.credentials.name, own.expires_at_s):
+            end = f"expires in {format_duration(use.left_s)}" if use.left_s > 0 else "has expired"
+            yield make_finding(
+                "certificate",
+                f"the file of {name} on {client}",
+                severity=None if use.left_s > 0 else Severity.CRITICAL,
+                **own.values_to_replace_copy(name) | {"why": f"has a certificate that {end}"},
+            )
+
+
 def token_arguments(use: TokenUse) -> str:
     """Return the arguments of ``stele token new`` that replace a token."""
     tenant = ["--tenant", use.tenant] if use.tenant else []
@@ -105,8 +125,11 @@ def left_behind_finding(var: ClusterDirectory, node: NodeSettings, file: Path) -
 def credentials_findings(
     cluster: Cluster, responding: Sequence[NodeSettings], unresponsive: Sequence[NodeSettings]
 ) -> Iterator[Finding]:
-    """Yield the findings about expiring tokens, an unfinished rotation, and processes that lag."""
+    """Yield the findings about expiring credentials, an unfinished rotation, and lagging nodes."""
     files, reports = ClusterFiles(cluster.var), fetch_reports(cluster, responding)
+    if expiring := files.operator_file().expiry_finding(time.time()):
+        yield expiring
+    yield from expiring_operator_file_findings(files.operator_file(), reports)
     for use in used_tokens(reports):
         if use.expires_soon:
             yield make_finding(

@@ -96,7 +96,7 @@ def _query_node(
         name, reason = node.id, str(error)
         trouble = findings.diagnose_connection_error(node, error.__cause__)
         if isinstance(error, AccessDenied):
-            trouble = make_finding("barred", name, why=error.reason)
+            trouble = error.finding
         elif isinstance(error, WrongCluster):
             trouble = make_finding("taken", name, why=reason)
         elif process_error:

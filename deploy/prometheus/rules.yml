@@ -229,6 +229,13 @@ groups:
         annotations:
           summary: "a certificate of {{ $labels.node }} expires in {{ $value | humanizeDuration }} ({{ $labels.certificate }})"
           do: "Run `stele renew {{ $labels.node }}`; no restart is needed. For the CA, run `stele rotate start`. For the certificate that clients see, replace the files named under [tls]. `stele doctor` has details."
+      - alert: SteleOperatorFileExpires
+        # Nodes export this only for files that are in use and expire within 30 days.
+        expr: min by (stele_cluster, operator, client) (stele_expiring_operator_file_seconds)
+        labels: {severity: warning}
+        annotations:
+          summary: "the operator file that {{ $labels.client }} uses expires in {{ $value | humanizeDuration }} ({{ $labels.operator }})"
+          do: "Backups and commands that use this file will then fail. `stele doctor` shows how to replace it."
       - alert: SteleTokenExpires
         # Nodes export this only for tokens that are in use and near the end of their lifetime.
         expr: min by (stele_cluster, token) (stele_expiring_token_seconds)
@@ -288,7 +295,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the tenant {{ $labels.tenant }} has been exceeding its quota"
-          do: "Other tenants are not affected. `stele token list` shows the quota. Slow the application down, or raise the quota with `stele tenant limit`."
+          do: "Other tenants are not affected. `stele token list` shows the quota. Slow the application down, or raise the quota with `stele tenant limit {{ $labels.tenant }} --requests-per-s NUMBER --bytes-per-s NUMBER`."
       - alert: SteleShortOfMemory
         # The second condition also holds while no client happens to send a large request.
         expr: |

@@ -85,7 +85,7 @@ def _require_secure_cluster(node: Node) -> None:
     if not node.settings.secure:
         raise AdminRequestRefused(
             "this cluster has no authentication, so it has no tokens or tenants; "
-            "create a secure cluster with `stele cluster new`"
+            "secure a local cluster with `stele up --secure`"
         )
 
 

@@ -32,6 +32,7 @@ from kvnode.security.identity import (
     VALID_NAME_HELP_TEXT,
     is_valid_name,
     operator_revocation_key,
+    peer_certificate_expires_at_s,
     peer_certificate_issued_at_s,
     peer_generation,
     peer_subject,
@@ -165,7 +166,8 @@ class OperatorAuthenticator:
                     is_from_certificate=True,
                 )
                 if subject.kind == "operator" and not grant.holds_ca_key:
-                    self._record_use(grant, address)
+                    expires_at_s = peer_certificate_expires_at_s(certificate)
+                    self._record_use(replace(grant, expires_at_s=expires_at_s), address)
                 return grant
             text = f"The certificate of {subject.kind} {subject.name} grants no access here."
             raise AuthError(f"{text} {_HOW_TO_AUTHENTICATE_MESSAGE}", 403)

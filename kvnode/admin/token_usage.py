@@ -21,13 +21,13 @@ class TokenUsage:
         self._access, self._clock = access, clock
         #: The time and the client's address, least recently used first.
         self._last_uses: dict[Grant, tuple[int, str]] = {}
-        #: The same times for operator files, by name, address and generation. Only the address
-        #: distinguishes the copies of a file, such as the one on the backup host.
-        self._last_file_uses_s: dict[tuple[str, str, int], int] = {}
+        #: The same times for operator files, by name, address, generation and expiry. Only the
+        #: address distinguishes the copies of a file, such as the one on the backup host.
+        self._last_file_uses_s: dict[tuple[str, str, int, int], int] = {}
 
     def record(self, grant: Grant, address: str) -> None:
         if grant.is_from_certificate:
-            self._record_operator_file(grant.name, address, grant.generation)
+            self._record_operator_file(grant, address)
             return
         if grant.is_self_renewing or grant.name == COMMAND_TOKEN_NAME:
             return
@@ -39,13 +39,14 @@ class TokenUsage:
         if len(self._last_uses) > TRACKED_TOKENS_MAX:
             del self._last_uses[next(iter(self._last_uses))]
 
-    def _record_operator_file(self, name: str, address: str, generation: int) -> None:
+    def _record_operator_file(self, grant: Grant, address: str) -> None:
         uses = self._last_file_uses_s
-        if uses.pop((name, address, generation), None) is None:
+        key = grant.name, address, grant.generation, grant.expires_at_s
+        if uses.pop(key, None) is None:
             # A new file replaces its predecessors, unless they are used again afterwards.
-            for earlier in range(generation):
-                uses.pop((name, address, earlier), None)
-        uses[name, address, generation] = self._clock.wall_ms() // 1000
+            for earlier in [other for other in uses if other[:2] == key[:2] and other < key]:
+                del uses[earlier]
+        uses[key] = self._clock.wall_ms() // 1000
         if len(uses) > TRACKED_TOKENS_MAX:
             del uses[next(iter(uses))]
 
@@ -53,8 +54,8 @@ class TokenUsage:
         """Return the recently used operator files that were not replaced or revoked since."""
         now_s = self._clock.wall_ms() // 1000
         return [
-            OperatorFileUse(name, address, generation, now_s - used_s)
-            for (name, address, generation), used_s in self._last_file_uses_s.items()
+            OperatorFileUse(name, address, generation, now_s - used_s, expires_s, expires_s - now_s)
+            for (name, address, generation, expires_s), used_s in self._last_file_uses_s.items()
             if now_s < used_s + TOKEN_IN_USE_S
             and not self._access.is_revoked(operator_revocation_key(name), used_s)
         ]

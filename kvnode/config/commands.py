@@ -4,24 +4,35 @@ import os
 import shlex
 import shutil
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from kvnode.topology.settings import NodeSettings
 from kvnode.views.chart import HelmRelease
+from kvnode.views.pasting import CommandRewriter, RemoteCommandRewriter, needs_cluster_option
 
 DEFAULT_CLUSTER_DIRECTORY: Final = Path("var")
+#: The directory in which a secure local cluster keeps its node files.
+LOCAL_CREDENTIALS_DIRECTORY: Final = "cluster.credentials"
+#: These replace the default of ``--var``.
+_CLUSTER_ENVIRONMENT_VARIABLES: Final = ("STELE_CLUSTER", "STELE_VAR")
 
 
 class LocalCommandRewriter:
     """Rewrites suggested ``stele`` commands to address the local cluster in directory ``root``."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, program: str = "") -> None:
         self._cluster_directory = root
+        self._program = program
 
     def rewrite_command(self, words: str) -> str:
         """Rewrite a command such as ``stele start a2`` for this cluster, and add backquotes."""
-        command = f"{stele_executable_command()} {words.partition(' ')[2]}"
-        if self._cluster_directory != DEFAULT_CLUSTER_DIRECTORY:
+        command = f"{self._program or stele_executable_command()} {words.partition(' ')[2]}"
+        is_default = self._cluster_directory == DEFAULT_CLUSTER_DIRECTORY and not any(
+            map(os.environ.get, _CLUSTER_ENVIRONMENT_VARIABLES)
+        )
+        if needs_cluster_option(words) and not is_default:
             command += f" --var {shlex.quote(str(self._cluster_directory))}"
         return f"`{command}`"
 
@@ -32,16 +43,28 @@ def own_helm_release() -> HelmRelease | None:
     return HelmRelease(namespace, name) if name else None
 
 
+def console_command_rewriter(
+    home: Path, is_secure: bool, nodes: Sequence[NodeSettings]
+) -> CommandRewriter:
+    """Return the rewriter for the console of a node whose file is in the directory ``home``."""
+    if is_secure and home.name != LOCAL_CREDENTIALS_DIRECTORY:
+        return RemoteCommandRewriter("stele", "DIR", nodes, own_helm_release())
+    # The reader's working directory is unknown.
+    root = (home.parent if is_secure else home).absolute()
+    return LocalCommandRewriter(root, stele_executable_command(is_relative=False))
+
+
 def quote_path(path: Path) -> str:
     """Shell-quote a path for a suggested command. The result never starts with a dash."""
     text = str(path)
     return shlex.quote(f"./{text}" if text.startswith("-") else text)
 
 
-def stele_executable_command() -> str:
+def stele_executable_command(*, is_relative: bool = True) -> str:
     """Return the shell command that runs this installation of ``stele``.
 
-    This is just ``stele`` if PATH leads to this installation. Otherwise it contains a path.
+    This is just ``stele`` if PATH leads to this installation. Otherwise it contains a path, which
+    ``is_relative`` allows to be relative to the working directory.
     """
     program = Path(sys.executable).with_name("stele")
     if not program.exists():
@@ -51,7 +74,7 @@ def stele_executable_command() -> str:
         return program.name
     try:
         # A service runs in /, but the operator reads its log in some other directory.
-        directory = Path.cwd()
+        directory = Path.cwd() if is_relative else Path("/")
         return quote_path(program if directory == Path("/") else program.relative_to(directory))
     except (ValueError, OSError):
         # The program is not below the working directory, or that directory is gone.

@@ -156,8 +156,12 @@ def certificate_generation(certificate: str) -> int:
 
 def issued_at_s(certificate: str) -> float:
     """Return when a certificate was issued, as Unix time."""
-    parsed = x509.load_pem_x509_certificate(certificate.encode())
-    return parsed.not_valid_before_utc.timestamp() + CERTIFICATE_BACKDATING_S
+    return valid_from_s(certificate) + CERTIFICATE_BACKDATING_S
+
+
+def valid_from_s(certificate: str) -> float:
+    """Return the start of a certificate's validity, as Unix time."""
+    return x509.load_pem_x509_certificate(certificate.encode()).not_valid_before_utc.timestamp()
 
 
 def expires_at_s(certificate: str) -> float:

@@ -25,6 +25,8 @@ GENERATION_UNIT_PREFIX: Final = "generation "
 #: Starts the operator name with which ``stele rotate`` proves that it has the CA key. No operator
 #: file can have such a name (``is_valid_name``).
 CA_KEY_HOLDER_PREFIX: Final = "_rotate-"
+#: The name in ``operator.stele``.
+DEFAULT_OPERATOR_NAME: Final = "operator"
 _SUBJECT_URI_SCHEME: Final = "stele"
 _NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 #: The advice in an error message about a name that fails ``is_valid_name``.
@@ -151,5 +153,13 @@ def peer_host_identity(peer: Mapping[str, Any] | None) -> HostIdentity | None:
 
 def peer_certificate_issued_at_s(peer: Mapping[str, Any]) -> int:
     """Return when a peer's certificate was issued, as Unix time."""
-    not_before = datetime.strptime(peer["notBefore"], "%b %d %H:%M:%S %Y GMT").replace(tzinfo=UTC)
-    return int(not_before.timestamp()) + CERTIFICATE_BACKDATING_S
+    return _parse_certificate_time_s(peer["notBefore"]) + CERTIFICATE_BACKDATING_S
+
+
+def peer_certificate_expires_at_s(peer: Mapping[str, Any]) -> int:
+    """Return when a peer's certificate expires, as Unix time."""
+    return _parse_certificate_time_s(peer["notAfter"])
+
+
+def _parse_certificate_time_s(text: str) -> int:
+    return int(datetime.strptime(text, "%b %d %H:%M:%S %Y GMT").replace(tzinfo=UTC).timestamp())

@@ -10,11 +10,12 @@ and run ``make reference`` to update docs/troubleshooting.md.
 from collections.abc import Mapping
 from typing import Final, Literal
 
-from kvnode.views.pasting import copy_node_file_command
+from kvnode.views.pasting import copy_node_file_command, ssh_command
 from kvnode.views.rejections import advice_for_rejection
 from kvnode.views.templates import (
     FindingType,
     Severity,
+    Template,
     first_value,
     format_command_arguments,
     format_counts,
@@ -43,6 +44,15 @@ FindingCode = Literal[
     "token-expiring", "rotation-unfinished", "rotation-lagging", "rotation-missed",
 ]  # fmt: skip
 
+#: How to replace an operator file that is beside ca.key, or that is somewhere else.
+_OPERATOR_FILE_ADVICE: Final[Mapping[str, Template]] = {
+    "operator": "renew it with `stele renew`, then replace its copies, such as the backup host's",
+    "operator-copy": lambda v: (
+        f"on the machine that has ca.key, run `stele {first_value(v['arguments'])}`, then replace "
+        f"the file with the new {first_value(v['file'])}"
+    ),
+}
+
 #: The findings under their headings in the manual.
 FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]] = {
     "A node's process, seen from outside": {
@@ -64,7 +74,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
         "hangs": FindingType(
             Severity.CRITICAL,
             symptom=lambda v: f"is running but does not respond ({format_values(v['why'])})",
-            advice=lambda v: f"check its log with `tail {format_values(v['log'])}`",
+            advice=lambda v: f"check its log with `tail {format_command_arguments(v['log'])}`",
             cause="The process is paused, overloaded or blocked on its disk.",
         ),
         "silent": FindingType(
@@ -80,6 +90,13 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             Severity.CRITICAL,
             symptom=lambda v: f"cannot be queried: {format_values(v['why'])}",
             advice=lambda v: advice_for_rejection(first_value(v["why"])),
+            advice_by_kind={
+                **_OPERATOR_FILE_ADVICE,
+                "clock": (
+                    "correct the clock of the node, or that of the machine that has ca.key and "
+                    "then issue the file again"
+                ),
+            },
             cause="The node and your operator file do not trust each other.",
         ),
         "moved": FindingType(
@@ -94,7 +111,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 f"accepts connections on {format_ports(v['port'])} but does not respond"
             ),
             advice=lambda v: (
-                f"check for an MTU problem (`ping -M do -s 1472 {format_values(v['host'])}` must "
+                f"check for an MTU problem (`ping -M do -s 1472 {first_value(v['host'])}` must "
                 f"get replies); otherwise the node hangs, so run `stele restart {v['nodes']}`"
             ),
             cause="The network drops large packets, or the process hangs.",
@@ -259,9 +276,12 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             Severity.WARNING,
             symptom=lambda v: format_values(v["why"]),
             advice=lambda v: f"renew it with `stele renew {v['nodes']}`; no restart is needed",
-            cause="A certificate expires soon, has expired (critical), or cannot be loaded.",
+            cause=(
+                "A certificate expires soon, has expired (critical), or cannot be loaded. An "
+                "operator file on another host is reported until that host uses a newer one."
+            ),
             advice_by_kind={
-                "operator": "renew it with `stele renew`, on the machine that has ca.key",
+                **_OPERATOR_FILE_ADVICE,
                 "clients": (
                     "replace the files named under [tls] in its cluster file; the node reloads them"
                 ),
@@ -332,7 +352,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice=(
                 "allow only trusted machines to reach its ports, or create a secure cluster with "
-                "`stele cluster new`"
+                "`stele cluster new NAME --node NODE=HOST`"
             ),
             cause="The cluster listens beyond loopback without TLS or tokens.",
         ),
@@ -427,10 +447,9 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice="start all other replicas and wait",
             advice_by_kind={
-                "only-copy": lambda v: (
-                    "no other replica has a copy, so restore the documents with `stele restore "
-                    "BACKUP`, or give each up with `stele rm --erase ID`; the `record.damaged` "
-                    f"events in `stele logs {v['nodes']}` have the ids"
+                "only-copy": (
+                    "no other replica has a copy, so only `stele restore BACKUP` can repair them; "
+                    "the record.damaged events in its log have the ids"
                 ),
             },
             cause=(
@@ -447,8 +466,8 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice=(
                 "check the disk's health, and restore the documents with `stele restore BACKUP`, "
-                "or give each up with `stele rm --erase ID`; /admin/quarantine on the node's "
-                "operations port lists them"
+                "or give each up with `stele rm --erase --missing-ok ID`; /admin/quarantine on the "
+                "node's operations port lists them"
             ),
             cause=(
                 "Records failed their checksum. The other replicas have either purged these "
@@ -463,7 +482,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "live"
             ),
             advice=(
-                "keep the logs (the `purge.contradicted` events have the ids) and report this as a "
+                "keep the logs (the purge.contradicted events have the ids) and report this as a "
                 "bug"
             ),
             cause="A bug in Stele: the check that follows each purge failed.",
@@ -599,7 +618,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             advice=(
                 "erase further subjects with `stele erase --subjects-from FILE`; erasures expire "
                 "after lifecycle.tombstone_retention_s, but only while all nodes are up, so remove "
-                "lost nodes with `stele forget`"
+                "lost nodes with `stele forget NODE`"
             ),
             cause="Nodes keep each erasure of a subject, and limit their number for each tenant.",
             degrades_cluster=False,
@@ -646,8 +665,8 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "and is being rejected"
             ),
             advice=lambda v: (
-                f"disable the old host with `ssh {format_values(v['host'])} systemctl disable "
-                "--now stele`"
+                f"disable the old host with `{ssh_command(first_value(v['host']))} systemctl "
+                "disable --now stele`"
             ),
             cause="A host that was replaced has started again.",
             degrades_cluster=False,
@@ -778,7 +797,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             advice=lambda v: f"correct its cluster file, then run `stele restart {v['nodes']}`",
             advice_by_kind={
                 "override": (
-                    "a change by `stele config set` has not reached all nodes; fix their "
+                    "a change of the settings has not reached all nodes; fix their "
                     "connections, and compare the values with `stele config get`"
                 ),
             },
@@ -1055,7 +1074,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice=lambda v: (
                 f"start all peers of {format_values(v['slowest'])}; if a region is permanently "
-                "lost, declare that with `stele region gone`"
+                "lost, declare that with `stele region gone REGION`"
             ),
             cause="A node cannot hand over its data or its hints.",
         ),

@@ -7,6 +7,7 @@ import msgspec
 
 from kvnode.security.identity import SubjectKind, TlsCredentials
 from kvnode.security.trust import Stage, Trust
+from kvnode.views.expiry import OPERATOR_EXPIRY_WARNING_S
 
 #: The name of the tokens that commands such as ``stele put`` issue to themselves, and renew.
 COMMAND_TOKEN_NAME: Final = "stele"  # noqa: S105 (a name)
@@ -60,6 +61,14 @@ class OperatorFileUse(msgspec.Struct, frozen=True):
     client: str
     generation: int
     idle_s: int
+    #: The Unix time at which the file's certificate expires; 0 from releases that do not report it.
+    expires_at_s: int = 0
+    #: The time until then, by the clock of the reporting process.
+    left_s: int = 0
+
+    @property
+    def expires_soon(self) -> bool:
+        return bool(self.expires_at_s) and self.left_s < OPERATOR_EXPIRY_WARNING_S
 
 
 class CredentialsView(msgspec.Struct, frozen=True):

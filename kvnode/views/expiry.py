@@ -1,11 +1,15 @@
 """Warnings about certificates that expire soon, have expired, or cannot be loaded."""
 
 from collections.abc import Iterable, Iterator
+from typing import Final
 
 import msgspec
 
 from kvnode.views.findings import Finding, Severity, make_finding
 from kvnode.views.formatting import format_count
+
+#: How long before an operator's certificate expires the warnings start.
+OPERATOR_EXPIRY_WARNING_S: Final = 30 * 86_400
 
 
 class CertificateWarning(msgspec.Struct, frozen=True):
@@ -36,10 +40,7 @@ def certificate_expiry_warning(
 
 
 def certificate_findings(name: str, warnings: Iterable[CertificateWarning]) -> Iterator[Finding]:
-    """Convert certificate warnings into findings.
-
-    ``name`` identifies the certificates' holder: a node, or an operator's credentials file.
-    """
+    """Convert the certificate warnings of the node ``name`` into findings."""
     for warning in warnings:
         severity = Severity.CRITICAL if warning.has_expired else Severity.WARNING
         yield make_finding(

@@ -17,6 +17,11 @@ from kvnode.views.formatting import format_list
 _BACKQUOTED_COMMAND_PATTERN: Final = re.compile(r"`[^`]*`")
 DEFAULT_NODE_FILE_PATH: Final = "/etc/stele/node.stele"
 _CLUSTER_OPTION_PATTERN: Final = re.compile(r"--var|--cluster")
+#: The commands that have no option ``--cluster``.
+COMMANDS_WITHOUT_CLUSTER: Final = (
+    *("capacity", "cluster new", "config check", "prometheus backup", "run", "unit"),
+    "upgrade migrate",
+)
 
 #: The commands that start or stop all nodes.
 WholeClusterCommand = Literal["up", "down", "clean"]
@@ -29,16 +34,21 @@ class CommandRewriter(Protocol):
         """Rewrite a command such as ``stele start a2`` for this cluster, and add backquotes."""
 
 
+def needs_cluster_option(command: str) -> bool:
+    """Return whether a ``stele`` command acts on a cluster, and does not name one yet."""
+    _, *rest = command.split()
+    return not any(map(_CLUSTER_OPTION_PATTERN.match, rest)) and not any(
+        rest[: len(words)] == words for words in map(str.split, COMMANDS_WITHOUT_CLUSTER)
+    )
+
+
 def rewrite_commands_for_cluster(text: str, style: CommandRewriter) -> str:
-    """Rewrite each ``stele`` command in a text, unless it already names a cluster."""
+    """Rewrite each ``stele`` command in a text."""
 
     def rewrite(match: re.Match[str]) -> str:
         command = match[0][1:-1]
         program, *rest = command.split() or [""]
-        is_rewritten = (
-            program == "stele" and rest and not any(map(_CLUSTER_OPTION_PATTERN.match, rest))
-        )
-        return style.rewrite_command(command) if is_rewritten else match[0]
+        return style.rewrite_command(command) if program == "stele" and rest else match[0]
 
     return _BACKQUOTED_COMMAND_PATTERN.sub(rewrite, text)
 
@@ -87,6 +97,11 @@ def copy_node_file_command(file: str, host: str) -> str:
     return f"scp {source} {target}:{DEFAULT_NODE_FILE_PATH}"
 
 
+def ssh_command(host: str) -> str:
+    """Return the start of a command that runs as root on a host."""
+    return f"ssh {shlex.quote(f'root@{host}')}"
+
+
 def host_part_of_node_id(node: str) -> str:
     """Return the host's name from a node id of the form HOST-NUMBER, such as "a1" for "a1-3".
 
@@ -110,6 +125,7 @@ class RemoteCommandRewriter:
         own_release: HelmRelease | None = None,
     ) -> None:
         self._own_release = own_release
+        self._program = program
         self._command_prefix = f"{program} --cluster {directory}"
         self._nodes = nodes
         self._host_by_name = {host_part_of_node_id(node.id): node.host for node in nodes}
@@ -121,6 +137,12 @@ class RemoteCommandRewriter:
         If the replacement has side effects, a remark in parentheses describes them.
         """
         _, verb, *rest = text.split()
+        if not needs_cluster_option(text):
+            # DIR stands for the directory that has ca.key, which only the chart's controller has.
+            is_placeholder = [verb, *rest[:1]] == ["--cluster", "DIR"] and len(rest) > 1
+            if is_placeholder and (release := self.helm_release(rest[1:])):
+                return release.translate(" ".join(rest[1:]))
+            return f"`{self._program} {text.partition(' ')[2]}`"
         # `stele replace NODE=HOST` prepares another host, and runs on the operator's machine.
         names_host = any("=" in argument for argument in rest)
         if verb not in _SYSTEMD_COMMAND_BY_VERB or rest in ([], ["--all"]) or names_host:
@@ -206,7 +228,7 @@ def _ssh_or_kubectl_command(verb: str, host: str) -> str:
     """
     pod = _POD_DNS_NAME_PATTERN.fullmatch(host)
     if pod is None:
-        return f"ssh {shlex.quote(f'root@{host}')} {_SYSTEMD_COMMAND_BY_VERB[verb]}"
+        return f"{ssh_command(host)} {_SYSTEMD_COMMAND_BY_VERB[verb]}"
     if verb == "replace":
         # A new pod would get the same volume.
         objects = f"pvc/data-{pod['name']} pod/{pod['name']}"

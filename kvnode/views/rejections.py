@@ -75,11 +75,16 @@ _CODE_BY_REASON_PREFIX: Final = {
     "it takes only TLS": HandshakeRejection.TLS_REQUIRED,
 }
 
+#: The hosts of a secure cluster have only their node file.
+_OR_NODE_FILE: Final = ", or with its own node file from this cluster"
+
 ADVICE_BY_REJECTION: Final[Mapping[HandshakeRejection, str]] = {
-    HandshakeRejection.SECRET: "start it with the same cluster.secret as the other nodes",
+    HandshakeRejection.SECRET: (
+        f"start it with the same cluster.secret as the other nodes{_OR_NODE_FILE}"
+    ),
     HandshakeRejection.CLUSTER_ID: (
         "its cluster file belongs to another cluster; start it with the same cluster.toml as the "
-        "other nodes"
+        f"other nodes{_OR_NODE_FILE}"
     ),
     HandshakeRejection.PROTOCOL_VERSION: (
         "the releases are too far apart; upgrade the older one, a release at a time"
@@ -89,21 +94,25 @@ ADVICE_BY_REJECTION: Final[Mapping[HandshakeRejection, str]] = {
     ),
     HandshakeRejection.LAYOUT: (
         "its cluster file has different copies, partitions or nodes; start it with the same "
-        "cluster.toml as the other nodes"
+        f"cluster.toml as the other nodes{_OR_NODE_FILE}"
     ),
     HandshakeRejection.NO_HANDSHAKE: (
         "it hangs, or another program listens on its RPC port; restart it"
     ),
-    HandshakeRejection.CERTIFICATE_EXPIRED: "issue new certificates with `stele renew`",
+    HandshakeRejection.CERTIFICATE_EXPIRED: (
+        "if the clocks are right, issue new certificates with `stele renew`"
+    ),
     HandshakeRejection.CERTIFICATE_NOT_YET_VALID: (
-        "correct its clock, and check that NTP is running"
+        "correct the clock of the side that reports this; if that clock is right, correct the one "
+        "on the machine that has ca.key, and run `stele renew`"
     ),
     HandshakeRejection.WRONG_CERTIFICATE: (
         "start it with its own node file from this cluster; if your operator file predates a "
         "rotation, get a new one"
     ),
     HandshakeRejection.OPERATOR_NOT_ACCEPTED: (
-        "create a new operator file with `stele operator new NAME`, on the machine that has ca.key"
+        "create a new operator file with `stele --cluster DIR operator new NAME`, on the machine "
+        "that has ca.key"
     ),
     HandshakeRejection.OWN_CERTIFICATE_NOT_ACCEPTED: (
         "check its log for the reason; `stele renew` issues new certificates"
@@ -114,14 +123,16 @@ ADVICE_BY_REJECTION: Final[Mapping[HandshakeRejection, str]] = {
         "pass the directory of the secure cluster, as in `stele --cluster DIR status`"
     ),
     HandshakeRejection.UNKNOWN_NODE: (
-        "its peers do not know this node; check that all nodes use the same cluster.toml"
+        "its peers do not know this node; check that all nodes use the same cluster.toml, or node "
+        "files of the same cluster"
     ),
     HandshakeRejection.NAME_IN_USE: "two processes use the same node file; stop one of them",
     HandshakeRejection.HOST_REPLACED: (
         "the node was moved to another host; stop it on its former host"
     ),
     HandshakeRejection.OTHER: (
-        "check that all nodes use the same cluster.toml, and that its ports are correct"
+        "check that all nodes use the same cluster.toml, or node files of the same cluster, and "
+        "that its ports are correct"
     ),
 }
 

@@ -13,7 +13,7 @@ from scripts.reference.markdown import paragraph, table
 
 RULES: Final = Path(__file__).parents[2] / "deploy" / "prometheus" / "rules.yml"
 #: Example values for the findings' messages.
-_EXAMPLE_VALUES: Final = FindingValues(
+EXAMPLE_VALUES: Final = FindingValues(
     kind="REASON", why="REASON", reasons="REASONS", others=["a2", "a3"], names=["b1", "b2"],
     fullest="a3", slowest="b2", region="b", zones=["z1", "z2"], host="HOST", hosts="HOSTS",
     port=10101, ports=[9101, 9102], log="LOG", directory="DIR", root="var", keys="KEYS",
@@ -21,6 +21,9 @@ _EXAMPLE_VALUES: Final = FindingValues(
     apart_s=3.0, commit_s=0.5, for_s=600.0, jump_s=7_200.0, lag_s=20.0, left_s=600.0, most_s=5.0,
     at_ms=1_767_225_600_000, since_ms=1_767_225_600_000, file="FILE", arguments="NAME",
 )  # fmt: skip
+EXAMPLE_VALUES_BY_KIND: Final = {
+    "operator-copy": FindingValues(arguments="--cluster DIR renew", file="operator.stele"),
+}
 _INTRODUCTION: Final = """
 Start with `stele doctor`. It lists each problem, worst first, with a command that you can paste.
 This page explains every [finding](#findings) that it reports and every [Prometheus alert](#alerts).
@@ -77,14 +80,15 @@ def blocks() -> list[str]:
 
 
 def _finding_rows(code: FindingCode, entry: FindingType) -> Iterator[tuple[str, ...]]:
-    message = describe_finding(make_finding(code, "a1", **_EXAMPLE_VALUES))
+    message = describe_finding(make_finding(code, "a1", **EXAMPLE_VALUES))
     advice = _as_sentence(message.advice) or "None needed."
     if message.advice == ADVICE_BY_REJECTION[HandshakeRejection.OTHER]:
         advice = "See [rejected connections](#rejected-connections)."
     yield f"`{code}`", entry.severity.value, message.symptom, entry.cause, advice
     for kind in entry.advice_by_kind:
-        values = _EXAMPLE_VALUES.copy()
+        values = EXAMPLE_VALUES.copy()
         values["kind"] = kind
+        values.update(EXAMPLE_VALUES_BY_KIND.get(kind, {}))
         yield (
             "",
             "",

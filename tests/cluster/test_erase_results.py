@@ -12,7 +12,7 @@ from cluster.admin import api
 from docservice.client import Client
 from kvnode.security.tokens import Scope
 from scripts.stage.cluster import call
-from tests.cluster.test_hosts import PLACES, Hosts
+from tests.cluster.hosts import PLACES, Hosts
 
 pytestmark = pytest.mark.cluster
 ERASING_COMMANDS = [["erase"], ["rm", "--erase"]]

@@ -7,7 +7,7 @@ import pytest
 
 from kvnode.model.attributes import StoredAttributes, encode_attributes
 from scripts.stage.search import search, traces_of
-from tests.cluster.test_hosts import PLACES, Hosts
+from tests.cluster.hosts import PLACES, Hosts
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 

@@ -19,7 +19,7 @@ from cluster.hosts.files import ClusterFiles
 from kvnode.views import routes
 from scripts.stage.cluster import wait_until
 from tests.cluster.conftest import typed
-from tests.cluster.test_hosts import Hosts
+from tests.cluster.hosts import Hosts
 
 pytestmark = pytest.mark.cluster
 

@@ -16,7 +16,8 @@ from kvnode.storage import migration
 from kvnode.storage.migration import read_identity
 from scripts.stage.cluster import call, wait_until
 from tests.cluster.conftest import QUICK, routing, typed
-from tests.cluster.test_hosts import Hosts, start_document_service
+from tests.cluster.hosts import Hosts
+from tests.cluster.test_hosts import start_document_service
 
 pytestmark = pytest.mark.cluster
 

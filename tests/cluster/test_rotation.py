@@ -24,7 +24,7 @@ from kvnode.security.tokens import Grant, Scope, TokenSigner
 from kvnode.views.credentials import CredentialsUpdate
 from scripts.stage.cluster import wait_until
 from tests.cluster.conftest import QUICK
-from tests.cluster.test_hosts import WITHIN_S, Hosts
+from tests.cluster.hosts import WITHIN_S, Hosts
 
 pytestmark = pytest.mark.cluster
 

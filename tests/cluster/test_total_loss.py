@@ -14,7 +14,7 @@ from kvnode.views import routes
 from kvnode.views.former_disks import REPLACED, FormerDisk, encode_former_disk
 from scripts.stage.cluster import wait_until
 from tests.cluster.conftest import QUICK
-from tests.cluster.test_hosts import Hosts
+from tests.cluster.hosts import Hosts
 
 pytestmark = pytest.mark.cluster
 

@@ -84,6 +84,8 @@ SteleProviderAway 1s 120s 131s warning
 SteleCertificateEnds 1s 9s 13s warning
     stele_certificate_expires_timestamp_seconds{certificate="node"} 2592010x99
     stele_certificate_expires_timestamp_seconds{certificate="clients"} 2592010x99
+SteleOperatorFileExpires 1m 1m 3m warning operator client
+    stele_expiring_operator_file_seconds{operator="operator",client="10.0.0.9"} _ _ 9000x5
 SteleTokenExpires 1m 6m 8m warning token
     stele_expiring_token_seconds{token="shop"} _ _ 1740-60x9
     stele_expiring_token_seconds{token="shop",node="a2"} _ _ 1740-60x9

@@ -211,7 +211,7 @@ async def test_insecure_cluster_explains_how_to_enable_tokens():
         ]:
             status, text = await said(client, method, path, **body)
             assert status == 409
-            assert "create a secure cluster with `stele cluster new`" in text
+            assert "secure a local cluster with `stele up --secure`" in text
 
 
 @pytest.mark.parametrize("secure", [True, False])

@@ -319,11 +319,11 @@ def test_unknown_finding_from_another_release_gets_a_generic_description():
 
 
 def test_suggested_commands_include_the_option_that_selects_the_cluster():
-    """Commands that already name a cluster, and commands of other programs, are left unchanged."""
+    """Commands of other programs are left unchanged."""
     said = describe_finding(make_finding("copy", "a1", "a2", at_ms=0), OfProd())
     assert "`stele restore BACKUP --var prod` replays" in said.advice
     assert said.suggested_command == "stele restore BACKUP --var prod"
-    kept = "`stele stop a2 --var y`, `make fast`, `tail x`, ``, `stele`"
+    kept = "`make fast`, `tail x`, ``, `stele`"
     assert rewrite_commands_for_cluster(kept, OfProd()) == kept
     assert rewrite_commands_for_cluster("a `stele status", OfProd()) == "a `stele status"
 
@@ -347,7 +347,7 @@ def test_adding_the_cluster_option_to_commands_leaves_other_text_unchanged(text)
         ("a3 answers where a2 is looked for", "its ports are correct"),
         ("cluster format is 5, and a3 supports 4", "docs/upgrade.md"),
         (listener.CERTIFICATE_EXPIRED_REASON, "`stele renew`"),
-        (listener.CERTIFICATE_NOT_YET_VALID_REASON, "correct its clock"),
+        (listener.CERTIFICATE_NOT_YET_VALID_REASON, "the side that reports this"),
         (listener.CERTIFICATE_OF_OTHER_CLUSTER, "its own node file"),
         (listener.NO_CERTIFICATE_REASON, "its own node file"),
         ("a3 shows the certificate of node a2", "its own node file"),
@@ -419,12 +419,14 @@ def test_expiry_advice_depends_on_the_kind_of_certificate():
 
 
 def test_warning_is_shown_before_the_certificate_in_the_operator_file_expires(tmp_path):
-    """No node can report this, so the command checks the file itself."""
+    """The command checks the file itself, because nodes know only of files that they accept."""
     settings, hosts = plan_secure_cluster("ab" * 16, [parse_host_spec("a1=10.0.0.1")])
     create_cluster_directory(tmp_path / "prod", settings, hosts, "cd" * 32)
     files, day_s = ClusterFiles(ClusterDirectory(tmp_path / "prod")), 86_400
-    assert files.expiring_certificates(time.time() + (CERTIFICATE_VALIDITY_DAYS - 31) * day_s) == []
-    soon = files.expiring_certificates(time.time() + (CERTIFICATE_VALIDITY_DAYS - 20) * day_s)
-    (one,) = certificate_findings("FILE", soon)
-    assert describe_finding(one).summary == "FILE has a certificate that expires in 20 days"
-    assert "renew it with `stele renew`," in describe_finding(one).advice
+    file = files.operator_file()
+    assert file.expiry_finding(time.time() + (CERTIFICATE_VALIDITY_DAYS - 31) * day_s) is None
+    soon = describe_finding(
+        file.expiry_finding(time.time() + (CERTIFICATE_VALIDITY_DAYS - 20) * day_s)
+    )
+    assert soon.summary == f"{file.path} has a certificate that expires in 20 days"
+    assert "renew it with `stele renew`," in soon.advice

@@ -28,6 +28,7 @@ from kvnode.admin.console.history import ClusterTrafficHistory, aggregate_plot_p
 from kvnode.admin.console.overview import Overview, build_overview, console_base_url
 from kvnode.runtime.ports import Clock
 from kvnode.security.contexts import NodeTlsContexts
+from kvnode.security.listener import handshake_failure_reason
 from kvnode.topology.rings import Rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.catalog import FindingCode
@@ -75,7 +76,7 @@ class ClusterMonitor:
         self._settings = settings
         self._rings = rings
         self._clock = clock
-        self._poller = Poller(self._members_with_addresses())
+        self._poller = Poller(self.members_with_addresses())
         self._events: deque[ParsedLogEvent] = deque(maxlen=EVENTS_KEPT)
         self._subscriber_count = 0
         self._last_unsubscribed_at_s = 0.0
@@ -142,7 +143,7 @@ class ClusterMonitor:
         round_done, self._poll_round_done = self._poll_round_done, asyncio.Event()
         round_done.set()
 
-    def _members_with_addresses(self) -> list[NodeSettings]:
+    def members_with_addresses(self) -> list[NodeSettings]:
         """Return the nodes of all regions, each with the address at which to poll it.
 
         If a new address was recorded for a node at run time, that address is used. Otherwise the
@@ -194,6 +195,8 @@ class ClusterMonitor:
                     polled, msgspec.json.decode(await response.read(), type=NodeStatusSnapshot)
                 )
                 return
+        except aiohttp.ClientSSLError as error:
+            code, why = "barred", handshake_failure_reason(error.__cause__ or error)
         except aiohttp.ClientConnectorError:
             code = "down"
         except TimeoutError:
@@ -215,7 +218,7 @@ class ClusterMonitor:
     def _update_overview(self) -> None:
         """Rebuild the overview after a round of polling, and add a point to the plots."""
         poller, now_s, tls = self._poller, self._clock.monotonic_s(), self._tls_contexts is not None
-        poller.set_nodes(self._members_with_addresses())
+        poller.set_nodes(self.members_with_addresses())
         self.overview = build_overview(self._settings, self._rings, poller, now_s, tls=tls)
         parts = [
             (polled.traffic_between_responses, polled.time_between_responses_s)

@@ -16,7 +16,7 @@ Rules
 import asyncio
 import json
 import re
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from heapq import nlargest
 from html import escape
 from importlib.resources import files
@@ -44,7 +44,7 @@ from kvnode.admin.traces import TraceEndpoints, trace_view
 from kvnode.errors import MalformedAdminRequest
 from kvnode.node import Node
 from kvnode.topology.ids import DocumentId, format_document_id, parse_document_id
-from kvnode.topology.settings import host_and_port
+from kvnode.topology.settings import NodeSettings, host_and_port
 from kvnode.views import routes
 from kvnode.views.erasure import DocumentSelector
 from kvnode.views.nodes import EVENTS_PER_RESPONSE_MAX
@@ -167,14 +167,15 @@ class Console:
         traffic: Callable[[], Traffic],
         events: EventRingBuffer,
         traces: TraceEndpoints,
-        style: CommandRewriter | None = None,
+        style_for: Callable[[Sequence[NodeSettings]], CommandRewriter | None] = lambda _: None,
         operators: OperatorAuthenticator | None = None,
     ) -> None:
         self._node = node
         self._get_traffic_totals = traffic
         self._events = events
         self._traces = traces
-        self._command_style = style
+        #: Returns the rewriter for the current members, because their hosts can change.
+        self._command_style_for = style_for
         self._authenticator = operators
         self._short_cluster_id = node.settings.cluster_id[:_SHORT_CLUSTER_ID_DIGITS]
         self._history = NodeTrafficHistory()
@@ -293,7 +294,9 @@ class Console:
         if self._rendered_sections_cache[0] is not overview:
             self._rendered_sections_cache = (
                 overview,
-                render_sections(self._monitor, self._command_style),
+                render_sections(
+                    self._monitor, self._command_style_for(self._monitor.members_with_addresses())
+                ),
             )
         return self._rendered_sections_cache[1]
 

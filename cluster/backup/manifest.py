@@ -5,9 +5,9 @@ are Unix milliseconds. Unless stated otherwise, counts are numbers of JSON lines
 """
 
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import IO, Final, Literal
+from typing import IO, Annotated, Final, Literal
 
 import msgspec
 
@@ -15,11 +15,18 @@ from cluster.backup.locations import Location, storage_at
 from cluster.backup.storage import MANIFEST_FILE as MANIFEST_FILE  # noqa: PLC0414 (re-exported)
 from cluster.backup.storage import BackupError as BackupError  # noqa: PLC0414 (re-exported)
 from cluster.backup.storage import Storage
+from kvnode.state.registry_kinds import validate_entry
+from kvnode.topology.settings import COPIES_MAX, PARTITIONS_MAX
 from kvnode.views.backup import AccessEntry, BackupClusterInfo, ClusterConfiguration
+from kvnode.views.former_disks import encode_former_disk
 
 #: The newest format version that this release reads. A backup is written with the lowest version
 #: that supports all its records, so older releases can use it until it has a newer record.
 MANIFEST_VERSION_MAX: Final = 3
+
+#: A later time could not be printed, because its year has five digits.
+_Time = Annotated[int, msgspec.Meta(ge=0, lt=253_402_300_800_000)]
+_Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 class BackupFile(msgspec.Struct, frozen=True):
@@ -55,8 +62,8 @@ class BackupLayer(msgspec.Struct, frozen=True):
 
     #: The start time of the run. This layer and the earlier layers together have every write that
     #: was acknowledged before this time, except in the ``doubtful`` partitions or after a loss.
-    complete_to_ms: int
-    finished_ms: int
+    complete_to_ms: _Time
+    finished_ms: _Time
     #: Older releases also wrote "deletions" layers, which have only tombstones without content.
     kind: Literal["records", "deletions"] = "records"
     parts: list[LayerPart] = []
@@ -72,7 +79,7 @@ class BackupLayer(msgspec.Struct, frozen=True):
     erasure_applied: bool = False
     #: Set if the cluster had lost data: the time up to which the earlier layers were complete. The
     #: cluster may also have lost later writes, erasures among them, that no run has read.
-    complete_before_loss_ms: int | None = None
+    complete_before_loss_ms: _Time | None = None
 
     @property
     def has_all_writes_to_ms(self) -> int:
@@ -96,14 +103,14 @@ class Manifest(msgspec.Struct, frozen=True):
     cluster_id: str
     #: The cluster's number of partitions, which determines the order of lines
     #: (``kvnode.topology.ids``).
-    partitions: int
+    partitions: Annotated[int, msgspec.Meta(ge=1, le=PARTITIONS_MAX)]
     #: The length of a time bucket, the interval by which nodes group expiry and purge times.
-    bucket_ms: int
+    bucket_ms: Annotated[int, msgspec.Meta(ge=1)]
     #: A fingerprint of the cluster secret, on which the ids of tenants' documents depend.
     secret_id: str
     #: The numbers of live documents and of tombstones, over all layers.
-    documents: int = 0
-    deletions: int = 0
+    documents: _Count = 0
+    deletions: _Count = 0
     layers: list[BackupLayer] = []
     #: Token revocations and tenant quotas (``kvnode.views.backup``). None in backups from releases
     #: that did not save them.
@@ -111,7 +118,7 @@ class Manifest(msgspec.Struct, frozen=True):
     #: Whether the cluster was secure in any run, and so may have had tenants. None if unknown.
     secure: bool | None = None
     #: The number of rotations of its credentials that the cluster had completed.
-    rotations: int = 0
+    rotations: _Count = 0
     #: None if the last run, or the nodes that it read, were of a release that did not save it.
     configuration: ClusterConfiguration | None = None
 
@@ -202,7 +209,62 @@ def read_manifest(location: Location) -> Manifest | None:
                 f"{path} names a file outside the backup: {file.name!r}. The manifest is corrupt "
                 "or was edited; use another copy of the backup."
             )
+    if problem := next(_layer_problems(manifest), ""):
+        raise BackupError(
+            f"{path} is not a valid backup manifest: {problem}. Use another copy of the backup."
+        )
+    if manifest.configuration and (problem := next(_shape_problems(manifest.configuration), "")):
+        raise BackupError(
+            f"{path} has an invalid configuration: {problem}. Use another copy of the backup, or "
+            'set "configuration" to null in that file to do without the settings and members.'
+        )
     return manifest
+
+
+def _layer_problems(manifest: Manifest) -> Iterator[str]:
+    """Yield the faults with which a restore would silently skip records or their fields."""
+    for part in (part for layer in manifest.layers for part in layer.parts):
+        if not 0 <= part.first_partition <= part.last_partition < manifest.partitions:
+            yield (
+                f"{part.data.name} has the partitions {part.first_partition} to "
+                f"{part.last_partition}, but there are {manifest.partitions}"
+            )
+        if part.record_version > manifest.version:
+            yield (
+                f"{part.data.name} has record version {part.record_version}, but the backup has "
+                f"version {manifest.version}"
+            )
+
+
+def _shape_problems(configuration: ClusterConfiguration) -> Iterator[str]:
+    """Yield the values in a configuration that no cluster can have had."""
+    for copies in (configuration.initial_copies, *configuration.copies.values()):
+        if not 1 <= copies <= COPIES_MAX:
+            yield f"the replication factor {copies} is not between 1 and {COPIES_MAX}"
+    names = [node.id for node in configuration.members]
+    if not names or len(names) > len(set(names)):
+        yield "it has no members, or lists one twice"
+    for node in configuration.members:
+        if node.region not in configuration.copies:
+            yield f"region {node.region} has no replication factor"
+    for disk in configuration.unwiped_disks:
+        try:
+            validate_entry(*encode_former_disk(disk))
+        except (ValueError, OverflowError):
+            yield f"the former disk of {disk.node!r} is invalid"
+
+
+def describe_invalid_access(manifest: Manifest) -> str:
+    """Return why nodes would reject a backup's revocations and quotas, or "" if they would not.
+
+    This is no error for ``read_manifest``, because the documents can be restored without them.
+    """
+    try:
+        for entry in manifest.access or ():
+            validate_entry(*entry)
+    except ValueError as error:
+        return f"has a token revocation or quota that cannot be restored ({error})"
+    return ""
 
 
 def write_manifest(location: Location, manifest: Manifest) -> Manifest:

@@ -32,6 +32,7 @@ from cluster.backup.locations import Location, storage_at
 from cluster.backup.manifest import (
     MANIFEST_FILE,
     BackupFile,
+    LayerPart,
     Manifest,
     checksum_file,
     read_manifest,
@@ -111,7 +112,7 @@ class Backup:
         layers = [
             chain.from_iterable(
                 [
-                    read_lines(self.storage, part.data, manifest.partitions)
+                    self._read_part(part, manifest.partitions)
                     for part in layer.parts
                     if part.last_partition >= first
                 ]
@@ -124,6 +125,20 @@ class Backup:
             for partition, rows in groupby(ordered, key=itemgetter(0)):
                 if partition >= first:
                     yield partition, _newest_record_per_document(rows, spool)
+
+    def _read_part(
+        self, part: LayerPart, partitions: int
+    ) -> Iterator[tuple[int, BackupLine, bytes]]:
+        """Yield a part's lines. Out of order, an older line could pass for the newest (rule 1)."""
+        previous = part.first_partition
+        for row in read_lines(self.storage, part.data, partitions):
+            if not previous <= row[0] <= part.last_partition:
+                raise BackupError(
+                    f"{self.storage}/{part.data.name} does not match the partitions in "
+                    f"{MANIFEST_FILE}. Use another copy of the backup."
+                )
+            previous = row[0]
+            yield row
 
 
 def _newest_record_per_document(

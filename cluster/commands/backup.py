@@ -23,7 +23,7 @@ from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.backup.comparing import compare_with_cluster
 from cluster.backup.exporting import is_live_document
 from cluster.backup.locations import is_url, storage_at
-from cluster.backup.manifest import BackupLayer, Manifest
+from cluster.backup.manifest import MANIFEST_FILE, BackupLayer, Manifest, describe_invalid_access
 from cluster.backup.nodes import BackupClient
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import Storage, TarStreamStorage
@@ -78,7 +78,7 @@ def backup(
     same TARGET add only the changes. They also remove erased and expired content from it. After an
     interruption, run the same command to continue.
 
-    `stele backup verify TARGET` checks the backup's checksums.
+    `stele backup verify TARGET` checks the backup's manifest and checksums.
     """
     verifying = len(arguments) == 2 and arguments[0] == _VERIFY_SUBCOMMAND
     if not verifying and (len(arguments) != 1 or live):
@@ -249,6 +249,8 @@ def _verify_backup(call: Invocation, storage: Storage, *, live: bool) -> None:
     """Verify a backup's checksums and, if ``live`` is set, compare the backup with the cluster."""
     opened_backup = open_backup(storage)
     faults = {file.name: fault for file, fault in opened_backup.verify_files() if fault}
+    if fault := describe_invalid_access(opened_backup.manifest):
+        faults[MANIFEST_FILE] = fault
     differences, alive, deleted, at_ms = None, 0, 0, now_ms()
     if live and not faults:
         with BackupClient(call.cluster) as nodes, progress_bars(call.console) as start_bar:

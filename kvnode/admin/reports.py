@@ -35,7 +35,7 @@ from kvnode.topology.ids import DocumentId, NodeId, PartitionId, format_document
 from kvnode.topology.membership import Member
 from kvnode.topology.settings import COPIES_KEY, NodeSettings
 from kvnode.views import nodes
-from kvnode.views.backup import BackupClusterInfo, ClusterConfiguration
+from kvnode.views.backup import BackupClusterInfo, ClusterConfiguration, SavedMember
 from kvnode.views.layout import LayoutView, to_region_layout
 from kvnode.views.members import ClusterView, RegionMembers
 
@@ -302,7 +302,11 @@ def _report_configuration(node: Node) -> ClusterConfiguration | None:
         initial_copies=view.file_values[COPIES_KEY],
         copies={layout.region: layout.copies for layout in layouts},
         members=sorted(
-            (member for member in _members_with_addresses(node) if member.id in staying),
+            (
+                SavedMember(**asdict(member))
+                for member in _members_with_addresses(node)
+                if member.id in staying
+            ),
             key=lambda member: member.id,
         ),
         unwiped_disks=[disk for disk in node.former_disks.all() if not disk.wiped_at_s],

@@ -123,6 +123,10 @@ class BackupLine(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.structs.replace(self, content=text, encoding="base64")
 
 
+class SavedMember(NodeSettings, frozen=True, kw_only=True, forbid_unknown_fields=False):
+    """A member in a backup. Unlike ``[[node]]`` in a file, it may have a later release's fields."""
+
+
 class ClusterConfiguration(msgspec.Struct, frozen=True):
     """A cluster's settings and shape, as a backup saves them. Lost regions are left out."""
 
@@ -136,7 +140,7 @@ class ClusterConfiguration(msgspec.Struct, frozen=True):
     initial_copies: int
     #: The replication factor of each region.
     copies: dict[str, int]
-    members: list[NodeSettings]
+    members: list[SavedMember]
     unwiped_disks: list[FormerDisk] = []
     #: A fingerprint of a secure cluster's newest CA, which a cluster created with ``--like`` lacks.
     authority: str = ""

@@ -43,7 +43,7 @@ from cluster.hosts.plan import (
     plan_secure_cluster,
     plan_secure_cluster_from_local,
 )
-from cluster.hosts.rotation_status import expiring_operator_file_findings, fetch_reports
+from cluster.hosts.rotation_status import Reports, expiring_operator_file_findings, fetch_reports
 from cluster.local.startup import wait_for_remote_nodes
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.commands import quote_path, stele_executable_command
@@ -377,23 +377,23 @@ def renew(
             call.report(f"{node} still has its old certificate: {error}; {advice}")
         else:
             call.report(f"{node} uses a new certificate")
-    if not nodes:
-        _report_certificates_not_renewed(call, cluster, cluster_files.operator_file())
     renewed = [node.id for node in selected if node.id not in unreachable]
+    if not nodes:
+        reports = fetch_reports(cluster, cluster.nodes_named(renewed))
+        _report_certificates_not_renewed(call, cluster_files.operator_file(), reports)
     call.print_final_result(
         {"renewed": renewed, "silent": unreachable}, exit_code=bool(unreachable)
     )
 
 
-def _report_certificates_not_renewed(call: Invocation, cluster: Cluster, own: OperatorFile) -> None:
+def _report_certificates_not_renewed(call: Invocation, own: OperatorFile, reports: Reports) -> None:
     """Name the certificates that ``stele renew`` cannot reach."""
     call.report(
         f"copies of {own.path.name}, such as the backup host's, keep their old certificate; "
         "replace them with the new file"
     )
-    reports = fetch_reports(cluster, cluster.responding)
     for finding in expiring_operator_file_findings(own, reports):
         message = describe_finding(finding)
         call.report(message.summary if finding.values["file"] == own.path.name else str(message))
-    if call.var.load_balancer_config_file.exists() and not cluster.file.tls.certificate:
+    if call.var.load_balancer_config_file.exists() and not call.var.settings().tls.certificate:
         call.report("the load balancer keeps its certificate until `stele restart edge`")

@@ -45,7 +45,7 @@ LAYERS = """
     kvnode.client kvnode.process
     docservice
     cluster cluster.edge
-    cluster.admin.api cluster.planner
+    cluster.admin.operator_file cluster.admin.api cluster.planner
     cluster.directory
     cluster.admin
     cluster.hosts.ca_key cluster.hosts.files cluster.hosts.plan

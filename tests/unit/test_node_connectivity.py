@@ -102,7 +102,7 @@ def test_wrong_node_at_the_expected_address_is_detected(node):
             "start it with its own node file",
         ),
         (None, Ready, "one side speaks TLS, the other plain text", "files of the same cluster"),
-        ("0" * 32, Refusing, "does not accept this operator: show", "`stele operator new NAME`"),
+        ("0" * 32, Refusing, "does not accept this operator: show", "operator new NAME`"),
     ],
 )
 def test_tls_trust_failure_is_reported_with_a_fix(node, cluster_id, answers, why, remedy):

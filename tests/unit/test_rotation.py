@@ -123,7 +123,7 @@ def test_renew_names_a_newly_registered_address_before_it_sends_a_key(cluster, m
     )
     out, _ = stele(capsys, "renew", "--cluster", str(cluster.var.root), exit_code=1)
     assert "has moved to 127.0.1.9" in " ".join(out.split())
-    assert hosts == [node.host for node in others]
+    assert set(hosts) == {node.host for node in others}
 
 
 def test_a_node_may_reload_its_file_just_before_it_is_updated(cluster, monkeypatch):

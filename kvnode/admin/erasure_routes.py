@@ -267,6 +267,8 @@ async def _report_progress(
         if order.subject_prefix:
             final = await node.erasures.search_finally(order, outcomes, _REQUEST_TIMEOUT_S)
             status.remaining, status.is_remaining_pending = final
+            # A disk may be replaced during the search.
+            status.unwiped_nodes = max(status.unwiped_nodes, node.unwiped_nodes(), key=len)
         elif not (summary.is_dry_run or node.erasures.unwiped_gone_nodes()):
             status.spared_count = summary.spared_count
     return status

@@ -15,12 +15,13 @@ from cluster.commands.options import EncodingOption, Invocation, TenantOption, p
 from cluster.commands.selection import MissingOkOption
 from cluster.commands.tables import Printable
 from cluster.erasure import advice, output
-from cluster.erasure.driver import Erasure
+from cluster.erasure.driver import INTERRUPTED, Erasure
 from cluster.erasure.lists import ListFormat
 from cluster.erasure.receipt import Receipt
 from cluster.errors import EXIT_DEGRADED, CommandError, Interrupted
 from cluster.terminal import step_progress_bar
 from kvnode.views.erasure import DocumentToErase
+from kvnode.views.erasure_targets import TenantTarget
 
 _DEFAULT_TIMEOUT_S: Final = 600.0
 
@@ -159,17 +160,17 @@ def erase(
             "proceed, repeat the command with --yes."
         )
     erasure = selection.prepare(call)
-    receipt = erasure.receipt
-    receipt.dry_run = dry_run
-    for target in receipt.targets:
+    erasure.observations.dry_run = dry_run
+    for target in erasure.observations.targets:
         target.missing_ok |= missing_ok
-    for tenant_target in receipt.tenants:
-        tenant_target.unattributed_ok |= unattributed_ok
+        if isinstance(target, TenantTarget):
+            target.unattributed_ok |= unattributed_ok
     for backup in backups or ():
         check_backup_target(call.cluster, backup)
         if not dry_run:
-            receipt.backups.append(BackupErasure(backup, [f"{backup} has not been updated."]))
-    error = _run(call, erasure, timeout_s) or _clean_backups(call, receipt)
+            erasure.backups.append(BackupErasure(backup, [f"{backup} has not been updated."]))
+    error = _run(call, erasure, timeout_s) or _clean_backups(call, erasure)
+    receipt = erasure.build_receipt()
     repeat = _advise_on_repeating(call, selection, receipt)
     value, parts = _present(call, receipt, repeat if advice.is_worth_repeating(receipt) else "")
     if selection.is_single_document:
@@ -190,10 +191,11 @@ def replay(
     text, and whether it is complete.
     """
     _run(call, erasure, _DEFAULT_TIMEOUT_S)
-    is_complete = erasure.receipt.is_complete
+    receipt = erasure.build_receipt()
     repeat = "To repeat only the erasures, pass the receipts to `stele erase --receipt FILE`."
-    reminder = _describe_restored_backup(erasure.receipt, backup, remedy)
-    return *_present(call, erasure.receipt, "" if is_complete else repeat, reminder), is_complete
+    reminder = _describe_restored_backup(receipt, backup, remedy)
+    value, parts = _present(call, receipt, "" if receipt.is_complete else repeat, reminder)
+    return value, parts, receipt.is_complete
 
 
 def _describe_restored_backup(receipt: Receipt, backup: str, remedy: str) -> str:
@@ -209,8 +211,11 @@ def _run(call: Invocation, erasure: Erasure, timeout_s: float) -> CommandError |
         return erasure.run(timeout_s, report)
 
 
-def _clean_backups(call: Invocation, receipt: Receipt) -> Interrupted | None:
-    """Erase a receipt's targets from its backups. Returns the interruption, if there was one."""
+def _clean_backups(call: Invocation, erasure: Erasure) -> Interrupted | None:
+    """Erase the targets from the named backups. Returns the interruption, if there was one."""
+    if not erasure.backups:
+        return None
+    receipt = erasure.build_receipt()
     items: list[ErasedItem] = [
         DocumentToErase(name, None, item.tenant, generation, item.created_until_ms)
         for item in receipt.documents
@@ -223,11 +228,11 @@ def _clean_backups(call: Invocation, receipt: Receipt) -> Interrupted | None:
     latest_ms = max(target.created_until_ms or 0 for target in receipt.targets)
     try:
         for index, backup in enumerate(receipt.backups):
-            receipt.backups[index] = erase_from_backup(
+            erasure.backups[index] = erase_from_backup(
                 call.cluster, backup.target, call.console, items, latest_ms
             )
     except KeyboardInterrupt:
-        receipt.error = "the command was interrupted"
+        erasure.observations.backup_error = INTERRUPTED
         return Interrupted("a backup may still have the content")
     return None
 

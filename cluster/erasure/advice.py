@@ -69,12 +69,8 @@ def list_pending_steps(
 
 def is_worth_repeating(receipt: "Receipt") -> bool:
     """Return whether an erasure is incomplete because of the state of the nodes."""
-    return not receipt.dry_run and bool(
-        receipt.error
-        or receipt.unwiped_nodes
-        or any(node.state != "confirmed" for node in receipt.nodes)
-        or any(document.error for document in receipt.documents)
-    )
+    obstacles = receipt.obstacles & {"stopped", "failed", "unconfirmed", "unwiped"}
+    return bool(obstacles) and not receipt.dry_run
 
 
 def _describe_targets(receipt: "Receipt", has_tenants: bool) -> Iterator[str]:
@@ -101,7 +97,7 @@ def _describe_targets(receipt: "Receipt", has_tenants: bool) -> Iterator[str]:
             "Check the tenant's exact spelling. To accept a tenant without documents, repeat with "
             "--missing-ok."
         )
-    if receipt.has_unaccepted_unattributed:
+    if "unattributed" in receipt.obstacles:
         count = receipt.unattributed_count
         yield (
             f"{format_count(count, 'document names', 'documents name')} no tenant, as all "

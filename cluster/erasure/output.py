@@ -6,8 +6,9 @@ from typing import Final
 
 import msgspec
 
-from cluster.erasure.receipt import DocumentTarget, Receipt, SubjectTarget, Target, TenantTarget
+from cluster.erasure.receipt import Receipt
 from cluster.terminal import escape_control_characters
+from kvnode.views.erasure_targets import DocumentTarget, SubjectTarget, Target, TenantTarget
 from kvnode.views.formatting import (
     LARGE_CLUSTER_THRESHOLD,
     format_count,
@@ -25,6 +26,12 @@ _GUESSABLE_KEY_WARNING: Final = (
     "release 0.2 loaded it. Remove that field before you share this receipt."
 )
 _SHOWN_ROWS_MAX: Final = 20
+#: The fields of a receipt that its JSON has unchanged.
+_JSON_FIELDS: Final = (
+    *("cluster", "secret_id", "requested_by", "dry_run", "erased_at_ms"),
+    *("documents", "subjects", "tenants", "nodes", "unwiped_nodes"),
+    *("last_backup_at", "backups", "error"),
+)
 
 
 def receipt_as_json(receipt: Receipt, pending: Sequence[str]) -> dict[str, object]:
@@ -33,7 +40,7 @@ def receipt_as_json(receipt: Receipt, pending: Sequence[str]) -> dict[str, objec
         "complete": receipt.is_complete,
         "remaining": receipt.remaining,
         "erased_at": receipt.erased_at_ms and format_iso_time(receipt.erased_at_ms),
-        **msgspec.to_builtins(receipt),
+        **{name: msgspec.to_builtins(getattr(receipt, name)) for name in _JSON_FIELDS},
         "backup_state": receipt.backup_state,
         "pending": pending,
         "scope": _SCOPE,
@@ -197,7 +204,7 @@ def _summarise(receipt: Receipt) -> Iterator[str]:
     elif receipt.nodes:
         confirmed = sum(node.state == "confirmed" for node in receipt.nodes)
         claim = "that the content is gone from their files"
-        if not receipt.has_all_results:
+        if receipt.obstacles & {"failed", "no_result"}:
             claim = "only a part of this erasure"
         elif receipt.remaining != 0:
             claim = "that the content that this erasure covers is gone from their files"

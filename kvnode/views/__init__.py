@@ -11,7 +11,9 @@ its types, and the ``stele`` command starts quickly. ``kvnode.admin`` serves the
     rates.py        request rates and latency percentiles
     backup.py       the messages of backups and restores
     erasure.py      the request and the receipt of an erasure
-    verdict.py      what the nodes' reports prove about an erasure
+    erasure_targets.py   the documents, subjects and tenants that a receipt lists
+    observations.py what the nodes have reported during an erasure
+    verdict.py      what those reports prove
     settings.py     a node's settings, and the findings from comparing them
     credentials.py  the stage of a rotation, and the tokens in use
     former_disks.py the disks that have left the cluster

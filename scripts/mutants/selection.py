@@ -19,7 +19,7 @@ MODULES: Final = (
     *("kvnode/model/record.py", "kvnode/model/codec.py", "kvnode/coordinator", "kvnode/replica"),
     *("kvnode/model/rivals.py", "kvnode/state"),
     *("kvnode/services", "docservice/session.py", "docservice/client"),
-    *("cluster/erasure", "cluster/backup"),
+    *("cluster/erasure", "cluster/backup", *_files("kvnode/views", "observations verdict")),
     *_files("kvnode/topology", "claim watching layout membership ring rings"),
 )
 TEST_FOLDERS: Final = ("tests/simulation", "tests/unit", "tests/http", "tests/contract")
@@ -45,13 +45,14 @@ GUARANTEE_MODULES: Final = (
     *_files("kvnode/services/removal", "order_execution order_sync"),
     # Whether a receipt is complete, a replay is done, and a backup is clean
     *_files("kvnode/services/removal", "erasure_coordinator receipts rewrites"),
+    *_files("kvnode/views", "observations verdict"),
     *_files("cluster/erasure", "driver receipt replay"),
     *_files("cluster/backup", "erasing forgetting scope s3_leftovers"),
 )
 _GUARANTEE_TOPICS: Final = (
     *("backup", "blind", "coordinator", "elect", "eras", "former_disks"),
     *("forwarding", "generation", "key", "leftovers", "receipt", "subject", "take", "unfinalized"),
-    "vote",
+    *("observations", "verdict", "vote"),
 )
 
 

@@ -21,14 +21,14 @@ from tempfile import TemporaryDirectory
 import msgspec
 
 from cluster.admin.cluster import ClusterUnreachable
-from cluster.erasure import driver, replay
-from cluster.erasure.receipt import DocumentTarget, SubjectTarget, TenantTarget
+from cluster.erasure import driver, output, replay
 from cluster.errors import CommandError
 from kvnode.admin import actions, erasure_routes
 from kvnode.admin.reports import report_backup_info
 from kvnode.errors import StoreError
 from kvnode.model.record import Create
 from kvnode.topology.ids import format_document_id, is_derived_from_key, parse_document_id
+from kvnode.views.erasure_targets import DocumentTarget, SubjectTarget, TenantTarget
 from kvnode.views.former_disks import GONE, LEFT
 from tests.simulation.checker.history import Kind, NoAnswer, Violation
 from tests.simulation.checker.receipts import ReceiptWatch
@@ -249,21 +249,23 @@ class Erasers(Trouble):
         """Run ``stele erase``, or replay its earlier receipt. Returns the receipt to replay."""
         client = _AdminClient(self, self._cluster, erasure)
         run = driver.Erasure(client) if earlier is None else _replay(client, earlier)
-        receipt, erasure.status = run.receipt, (earlier, run.receipt)
+        erasure.status = earlier, run.observations
         # The length of the real user's name would change the course of the run.
-        receipt.requested_by = "operator"
+        run.requested_by = "operator"
         if earlier is not None:
             self.receipts.met["erasure repeated"] += 1
-            for target in receipt.targets:
+            for target in run.observations.targets:
                 target.missing_ok = True
         elif erasure.targets:
-            receipt.documents = list(erasure.targets.values())
+            run.add_targets(erasure.targets.values())
         elif erasure.subject:
-            receipt.subjects = [SubjectTarget(subject=erasure.subject, tenant=erasure.tenant)]
+            run.add_targets([SubjectTarget(subject=erasure.subject, tenant=erasure.tenant)])
         else:
-            receipt.tenants = [TenantTarget(tenant=erasure.tenant, unattributed_ok=True)]
+            run.add_targets([TenantTarget(tenant=erasure.tenant, unattributed_ok=True)])
         error = run.run(timeout_s, lambda *_: None)
+        receipt = run.build_receipt()
         if erasure.targets and earlier is None:
+            erasure.targets = dict(zip(erasure.targets, receipt.documents, strict=True))
             self._first_run_ended(erasure, has_waited=not error and timeout_s == max(_TIMEOUTS_S))
         if receipt.is_complete:
             self._completed(erasure, receipt.remaining)
@@ -366,7 +368,7 @@ class Erasers(Trouble):
 def _replay(client, receipt):
     with TemporaryDirectory() as directory:
         path = Path(directory, "receipt.json")
-        path.write_bytes(msgspec.json.encode(receipt))
+        path.write_bytes(msgspec.json.encode(output.receipt_as_json(receipt, [])))
         return replay.read_receipts(client, [path])
 
 

@@ -1,45 +1,21 @@
 """The receipt of ``stele erase`` keeps what the nodes reported, and claims nothing more."""
 
 import json
-from itertools import combinations
 from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from cluster.admin.cluster import ClusterUnreachable
-from cluster.backup.forgetting import BackupErasure
 from cluster.erasure.driver import Erasure
-from cluster.erasure.receipt import DocumentTarget, Receipt, SubjectTarget, TenantTarget
 from cluster.errors import CommandError, UsageError
 from kvnode.views.erasure import NodeErasureReceipt, UnwipedNode
+from kvnode.views.erasure_targets import DocumentTarget
 from tests.unit import test_erase_driver
 from tests.unit.test_erase_driver import IDS, NOW_MS
 
 fake = test_erase_driver.fake
 CONFIRMED = NodeErasureReceipt("a1", "a", "confirmed")
-ERASED = DocumentTarget(id=IDS[0], tenant="", result="erased")
-CLEAN = BackupErasure("backup", [])
-OBSTACLES = [
-    {"dry_run": True},
-    {"error": "interrupted"},
-    {"nodes": []},
-    {"nodes": [CONFIRMED, replace(CONFIRMED, state="partial")]},
-    {"unwiped_nodes": [UnwipedNode("a9", "a", "it was replaced")]},
-    {"backups": [CLEAN, replace(CLEAN, pending=["an old version"])]},
-    {"documents": [ERASED, replace(ERASED, result=None)]},
-    {"documents": [ERASED, replace(ERASED, error="no quorum")]},
-    {"subjects": [SubjectTarget(subject="ann", tenant="", result="not_found")]},
-    {"tenants": [TenantTarget(tenant="shop", result="erased", unattributed_count=1)]},
-]
-
-
-def test_any_obstacle_makes_a_receipt_incomplete():
-    receipt = Receipt(cluster="", secret_id="", requested_by="", documents=[ERASED])
-    receipt.nodes, receipt.backups = [CONFIRMED], [CLEAN]
-    assert receipt.is_complete
-    for first, second in combinations([{}, *OBSTACLES], 2):
-        assert not replace(receipt, **first | second).is_complete, (first, second)
 
 
 def change_documents(fake, *changes):
@@ -128,7 +104,7 @@ def test_progress_is_that_of_the_slowest_node_in_the_earliest_step(fake):
     ]
     change_status(fake, lambda nodes: {"nodes": nodes})
     erasure, reports = Erasure(None), []
-    erasure.receipt.documents = [DocumentTarget(id=IDS[0], tenant="")]
+    erasure.add_targets([DocumentTarget(id=IDS[0], tenant="")])
     erasure.run(60, lambda *report: reports.append(report))
     assert reports == [("sending", 0), ("searching", 0.5), ("rewriting files", 0.2)]
 

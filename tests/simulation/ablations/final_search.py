@@ -3,12 +3,12 @@
 from functools import partial
 from unittest import mock
 
-from cluster.erasure import driver
 from kvnode.admin import erasure_routes, recovery
 from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.services.removal import erasure_coordinator
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator, FinalSearch, Search
 from kvnode.services.removal.order_execution import OrderExecutor
+from kvnode.views import verdict
 from tests.simulation import test_final_search as tests
 from tests.simulation.ablations import ablation, instead
 
@@ -22,9 +22,9 @@ async def receipt_has_no_final_search(*_):
     return FinalSearch(0)
 
 
-@instead(driver, "_record_remaining", "I43", partial(_MISDATED, 0, "tenant"))
-def tenant_ignores_spared_documents(_job, order, _status):
-    order.remaining = 0
+@instead(verdict, "_read_final_search", "I43", partial(_MISDATED, 0, "tenant"))
+def tenant_ignores_spared_documents(*_):
+    return 0, False
 
 
 @ablation("== 1", _SPARED)

@@ -26,7 +26,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, Literal, NamedTuple, TypeVar
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from kvnode.views.erasure import ErasureResult, ErasureStatus, NodeErasureReceipt, UnwipedNode
 from kvnode.views.erasure_targets import (
@@ -163,7 +163,7 @@ def judge(run: Observations) -> Verdict:
 
     times_ms = [ms for outcome in document_outcomes for ms in outcome.erased_at_ms]
     times_ms += [] if run.dry_run else [ms for job in jobs for ms in _times_of_orders(job[0])]
-    unwiped = {node.node: node for status in last_statuses for node in status.unwiped_nodes}
+    unwiped = {astuple(node): node for status in last_statuses for node in status.unwiped_nodes}
     backup_times = [status.last_backup_at for status in last_statuses if status.last_backup_at]
     remaining = [target.remaining for target in targets]
     return Verdict(

@@ -487,6 +487,13 @@ def test_latest_backup_is_from_the_last_status_of_any_job():
     assert (judge(run).last_backup_at, judge(run).unwiped_nodes) == ("2", [FORMER])
 
 
+def test_each_former_disk_of_a_node_is_listed_once():
+    disks = [FORMER, replace(FORMER, reason="its region is declared gone")]
+    run = of_order(ANN, [status(unwiped_nodes=disks)])
+    run.orders *= 2
+    assert judge(run).unwiped_nodes == disks
+
+
 # Nodes --------------------------------------------------------------------------------------------
 
 VOTED = node("running", "a2", removed_from=["vote"])

@@ -303,36 +303,4 @@ async def _send_erase_to_all_nodes(
     except StoreError as error:
         outcomes[own] = RpcFailure(error.code, str(error), may_have_executed=False)
     names = dict.fromkeys(name for name in (*node.rings.nodes, *outcomes) if name in outcomes)
-    return [build_node_receipt(node, name, outcomes[name]) for name in names]
-
-
-def build_node_receipt(
-    node: Node, name: NodeId, outcome: NodeProgress | RpcFailure
-) -> NodeErasureReceipt:
-    """Convert a node's report, or the failure to get one, to its line of a receipt."""
-    region = node.rings.region_of.get(name, node.region)
-    if isinstance(outcome, RpcFailure):
-        if node.state.region_states.is_gone(region):
-            return NodeErasureReceipt(
-                name, region, "unreachable", reason="its region is declared gone"
-            )
-        is_down = outcome.code in ("unreachable", "timeout")
-        reason = outcome.detail or outcome.code
-        return NodeErasureReceipt(
-            name, region, "unreachable" if is_down else "failed", reason=reason
-        )
-    receipt = NodeErasureReceipt(
-        name,
-        region,
-        "running" if outcome.ended_at_ms is None else "failed",
-        removed_from=outcome.locations_with_content,
-        rewritten_bytes=outcome.rewritten_bytes,
-        reason=outcome.error_message,
-        is_dropped=outcome.is_dropped,
-        progress=outcome.fraction_done,
-    )
-    if outcome.ended_at_ms is not None and not outcome.error_message:
-        receipt.state = "partial" if outcome.old_database_directories else "confirmed"
-        receipt.completed_at = format_iso_time(outcome.ended_at_ms)
-        receipt.old_database_directories = outcome.old_database_directories
-    return receipt
+    return [node.erasures.build_node_receipt(name, outcomes[name]) for name in names]

@@ -12,7 +12,6 @@ from typing import Final
 
 from kvnode.admin.document_erasure import (
     DocumentErasure,
-    build_node_receipt,
     erasure_time_ms,
     last_backup_time,
     look_up_and_delete,
@@ -31,7 +30,7 @@ from kvnode.rpc.erasure_messages import ProgressQuery, SearchRequest, SearchResu
 from kvnode.rpc.operations import Op
 from kvnode.rpc.schema import Empty
 from kvnode.services.removal.erasure_coordinator import Search
-from kvnode.services.removal.progress import NodeProgress, summarize_order
+from kvnode.services.removal.progress import NodeProgress, result_of_order
 from kvnode.topology.ids import DocumentId, NodeId, format_document_id
 from kvnode.views.erasure import (
     DocumentToErase,
@@ -40,7 +39,6 @@ from kvnode.views.erasure import (
     EraseDocumentsRequest,
     EraseSubjectRequest,
     EraseTenantRequest,
-    ErasureResult,
     ErasureStatus,
     ErasureStatusRequest,
     NodeErasureReceipt,
@@ -229,12 +227,16 @@ async def _issue_order(
 def _report_search(node: Node, search: Search, by: str) -> ErasureStatus:
     def receipt(name: NodeId, result: SearchResult | RpcFailure) -> NodeErasureReceipt:
         if isinstance(result, RpcFailure):
-            return build_node_receipt(node, name, result)
-        return build_node_receipt(node, name, NodeProgress(result.now_ms, result.unchecked_reason))
+            return node.erasures.build_node_receipt(name, result)
+        searched = NodeProgress(result.now_ms, result.unchecked_reason)
+        return node.erasures.build_node_receipt(name, searched)
 
     ids, tenant = search.ids, search.request.tenant
-    status = _new_status(node, None, [receipt(*pair) for pair in search.results.items()])
-    status.result = _result(len(ids), has_predecessor=bool(search.earlier_order_ids))
+    nodes = [receipt(*pair) for pair in search.results.items()]
+    status = ErasureStatus(
+        node.settings.cluster_id, None, nodes, node.unwiped_nodes(), last_backup_time(node)
+    )
+    status.result = result_of_order(len(ids), has_predecessor=bool(search.earlier_order_ids))
     status.document_count, status.requested_by = len(ids), by
     status.ids = sorted(
         format_document_id(node.tenant_scoped_document_id(DocumentId(stored_id), tenant))
@@ -246,41 +248,6 @@ def _report_search(node: Node, search: Search, by: str) -> ErasureStatus:
 async def _report_progress(
     node: Node, query: ProgressQuery, outcomes: Mapping[NodeId, NodeProgress | RpcFailure]
 ) -> ErasureStatus:
-    summary = summarize_order(outcomes.values())
-    order = summary.order
-    receipts = [build_node_receipt(node, *pair) for pair in outcomes.items()]
-    for receipt, outcome in zip(receipts, outcomes.values(), strict=True):
-        if isinstance(outcome, NodeProgress) and not outcome.is_known:
-            if order is None or summary.is_dry_run:
-                receipt.state, receipt.reason = (
-                    "interrupted",
-                    "it has restarted or missed a request",
-                )
-            else:
-                receipt.reason = "it has yet to receive the erasure from another node"
-    status = _new_status(node, query.erasure_id.hex(), receipts)
-    if order is not None:
-        status.document_count = max(order.found_count, summary.document_count)
-        status.result = _result(status.document_count, has_predecessor=order.has_predecessor)
-        status.unattributed_count = summary.unattributed_count
-        status.erased_at_ms, status.created_until_ms = order.requested_at_ms, order.created_until_ms
-        if order.subject_prefix:
-            final = await node.erasures.search_finally(order, outcomes, _REQUEST_TIMEOUT_S)
-            status.remaining, status.is_remaining_pending = final
-            # A disk may be replaced during the search.
-            status.unwiped_nodes = max(status.unwiped_nodes, node.unwiped_nodes(), key=len)
-        elif not (summary.is_dry_run or node.erasures.unwiped_gone_nodes()):
-            status.spared_count = summary.spared_count
+    status = await node.erasures.report(query.erasure_id, outcomes, _REQUEST_TIMEOUT_S)
+    status.last_backup_at = last_backup_time(node)
     return status
-
-
-def _new_status(node: Node, erasure: str | None, nodes: list[NodeErasureReceipt]) -> ErasureStatus:
-    return ErasureStatus(
-        node.settings.cluster_id, erasure, nodes, node.unwiped_nodes(), last_backup_time(node)
-    )
-
-
-def _result(document_count: int, *, has_predecessor: bool) -> ErasureResult:
-    if document_count:
-        return "erased"
-    return "already_erased" if has_predecessor else "not_found"

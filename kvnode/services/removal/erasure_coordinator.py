@@ -69,10 +69,13 @@ from kvnode.rpc.schema import (
 )
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.removal.handlers import LocalErasure
-from kvnode.services.removal.progress import NodeProgress, summarize_order
+from kvnode.services.removal.progress import NodeProgress, result_of_order, summarize_order
 from kvnode.store import SubjectErasure
 from kvnode.topology.ids import NodeId
-from kvnode.views.erasure import UnwipedNode
+from kvnode.views.erasure import ErasureStatus, NodeErasureReceipt, UnwipedNode
+from kvnode.views.erasure_targets import SubjectTarget
+from kvnode.views.observations import Attempt, Observations, OrderLog
+from kvnode.views.verdict import judge
 
 _Response = TypeVar("_Response", bound=msgspec.Struct)
 
@@ -379,6 +382,62 @@ class ErasureCoordinator(ServiceBase):
                 second[node] = msgspec.structs.replace(report, ended_at_ms=None)
         return second
 
+    # Reports ------------------------------------------------------------------------------
+
+    def build_node_receipt(
+        self, name: NodeId, outcome: NodeProgress | RpcFailure
+    ) -> NodeErasureReceipt:
+        """Convert a node's report, or the failure to get one, to its line of a receipt."""
+        region = self._rings.region_of.get(name, self._region)
+        if isinstance(outcome, NodeProgress):
+            return outcome.to_receipt(name, region)
+        if self._node_state.region_states.is_gone(region):
+            reason = "its region is declared gone"
+            return NodeErasureReceipt(name, region, "unreachable", reason=reason)
+        is_down, reason = outcome.code in ("unreachable", "timeout"), outcome.detail or outcome.code
+        return NodeErasureReceipt(
+            name, region, "unreachable" if is_down else "failed", reason=reason
+        )
+
+    async def report(
+        self,
+        erasure_id: bytes,
+        outcomes: Mapping[NodeId, NodeProgress | RpcFailure],
+        timeout_s: float,
+        order: ErasureOrder | None = None,
+    ) -> ErasureStatus:
+        """Build the status for a poll's outcomes. For a subject, this includes the final search.
+
+        Args:
+            order: The erasure's order, if the caller has it. Otherwise the nodes report it.
+        """
+        summary = summarize_order(outcomes.values())
+        order = order or summary.order
+        receipts = [self.build_node_receipt(*pair) for pair in outcomes.items()]
+        for receipt, outcome in zip(receipts, outcomes.values(), strict=True):
+            if isinstance(outcome, NodeProgress) and not outcome.is_known:
+                if order is None or summary.is_dry_run:
+                    receipt.state = "interrupted"
+                    receipt.reason = "it has restarted or missed a request"
+                else:
+                    receipt.reason = "it has yet to receive the erasure from another node"
+        cluster_id, unwiped = self._settings.cluster_id, self._list_unwiped_nodes()
+        status = ErasureStatus(cluster_id, erasure_id.hex(), receipts, unwiped, None)
+        if order is None:
+            return status
+        count = status.document_count = max(order.found_count, summary.document_count)
+        status.result = result_of_order(count, has_predecessor=order.has_predecessor)
+        status.unattributed_count = summary.unattributed_count
+        status.erased_at_ms, status.created_until_ms = order.requested_at_ms, order.created_until_ms
+        if order.subject_prefix:
+            final = await self.search_finally(order, outcomes, timeout_s)
+            status.remaining, status.is_remaining_pending = final
+            # During the search, a region may return or a disk be replaced.
+            status.unwiped_nodes = max(unwiped, self._list_unwiped_nodes(), key=len)
+        elif not (summary.is_dry_run or self.unwiped_gone_nodes()):
+            status.spared_count = summary.spared_count
+        return status
+
     # Applications -------------------------------------------------------------------------
 
     async def erase_subject(
@@ -453,18 +512,24 @@ class ErasureCoordinator(ServiceBase):
         outcomes: Mapping[NodeId, NodeProgress | RpcFailure],
         deadline_s: float,
     ) -> SubjectErasure:
-        # A region may return during the search, and would then be missing from both counts.
-        unwiped_count = len(self._list_unwiped_nodes())
-        final = await self.search_finally(order, outcomes, self._round_timeout_s(deadline_s))
-        reports = [outcome for outcome in outcomes.values() if isinstance(outcome, NodeProgress)]
+        """Return the verdict on one poll, as the counts that an application may see."""
+        status = await self.report(order.id, outcomes, self._round_timeout_s(deadline_s), order)
+        subject = SubjectTarget(subject="", tenant=order.tenant, missing_ok=True)
+        verdict = judge(
+            Observations(
+                started_at_ms=order.requested_at_ms,
+                is_for_application=True,
+                orders=[OrderLog(subject, [Attempt([status])])],
+            )
+        )
         return SubjectErasure(
             order.id,
             order.requested_at_ms,
-            max(order.found_count, summarize_order(reports).document_count),
-            len(outcomes),
-            sum(report.is_dropped for report in reports),
-            sum(report.is_clean and not report.old_database_directories for report in reports),
-            max(unwiped_count, len(self._list_unwiped_nodes())),
+            verdict.subjects[0].document_count,
+            len(verdict.nodes),
+            sum(node.is_dropped for node in verdict.nodes),
+            sum(node.state == "confirmed" for node in verdict.nodes),
+            len(verdict.unwiped_nodes),
             order,
-            final.remaining_count,
+            verdict.remaining,
         )

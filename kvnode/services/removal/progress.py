@@ -6,6 +6,8 @@ from typing import Final
 import msgspec
 
 from kvnode.model.erasure_order import ErasureOrder, UnixTimeMs
+from kvnode.views.erasure import ErasureResult, NodeErasureReceipt
+from kvnode.views.formatting import format_iso_time
 
 #: How many fields of ``NodeProgress`` form the response to ERASE, which release 0.2 sends.
 ERASE_RESPONSE_FIELD_COUNT: Final = 5
@@ -49,6 +51,24 @@ class NodeProgress(msgspec.Struct, array_like=True):
     def failed(self, message: str, now_ms: int) -> "NodeProgress":
         return msgspec.structs.replace(self, ended_at_ms=now_ms, error_message=message)
 
+    def to_receipt(self, node: str, region: str) -> NodeErasureReceipt:
+        """Convert this report to its node's line of a receipt."""
+        receipt = NodeErasureReceipt(
+            node,
+            region,
+            "running" if self.ended_at_ms is None else "failed",
+            removed_from=self.locations_with_content,
+            rewritten_bytes=self.rewritten_bytes,
+            reason=self.error_message,
+            is_dropped=self.is_dropped,
+            progress=self.fraction_done,
+        )
+        if self.ended_at_ms is not None and not self.error_message:
+            receipt.state = "partial" if self.old_database_directories else "confirmed"
+            receipt.completed_at = format_iso_time(self.ended_at_ms)
+            receipt.old_database_directories = self.old_database_directories
+        return receipt
+
 
 class OrderSummary(msgspec.Struct):
     """What the nodes' reports show about an order. The counts are lower limits."""
@@ -76,6 +96,12 @@ def summarize_order(outcomes: Iterable[object]) -> OrderSummary:
         _count_without_replicas(report.unattributed_counts for report in reports),
         _count_without_replicas(spared) if len(spared) == len(outcomes) else None,
     )
+
+
+def result_of_order(document_count: int, *, has_predecessor: bool) -> ErasureResult:
+    if document_count:
+        return "erased"
+    return "already_erased" if has_predecessor else "not_found"
 
 
 def _count_without_replicas(counts_by_node: Iterable[list[tuple[int, int]]]) -> int:

@@ -29,7 +29,7 @@ from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.erasure_messages import ProgressQuery, SearchRequest, SearchResult, SetPage
 from kvnode.rpc.operations import Op
 from kvnode.rpc.schema import Empty
-from kvnode.services.removal.erasure_coordinator import Search
+from kvnode.services.removal.cutoff import Search
 from kvnode.services.removal.progress import NodeProgress, result_of_order
 from kvnode.topology.ids import DocumentId, NodeId, format_document_id
 from kvnode.views.erasure import (

@@ -44,13 +44,13 @@ GUARANTEE_MODULES: Final = (
     *_files("kvnode/replica", "erasure_orders erasure_filter"),
     *_files("kvnode/services/removal", "order_execution order_sync"),
     # Whether a receipt is complete, a replay is done, and a backup is clean
-    *_files("kvnode/services/removal", "erasure_coordinator receipts rewrites"),
+    *_files("kvnode/services/removal", "cutoff erasure_coordinator receipts rewrites"),
     *_files("kvnode/views", "observations verdict"),
     *_files("cluster/erasure", "driver receipt replay"),
     *_files("cluster/backup", "erasing forgetting scope s3_leftovers"),
 )
 _GUARANTEE_TOPICS: Final = (
-    *("backup", "blind", "coordinator", "elect", "eras", "former_disks"),
+    *("backup", "blind", "coordinator", "cutoff", "elect", "eras", "former_disks"),
     *("forwarding", "generation", "key", "leftovers", "receipt", "subject", "take", "unfinalized"),
     *("observations", "verdict", "vote"),
 )

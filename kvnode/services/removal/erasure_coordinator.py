@@ -7,16 +7,12 @@ Rules for starting an order
 1. All nodes are searched first. If all respond and none knows the subject, nothing is stored. A
    search that finds nothing is repeated, because a hint may move between two nodes during one. A
    region that is declared gone counts as unresponsive until its disks are wiped.
-2. The cutoff is the latest of the nodes' clocks and the creation times found. After an incomplete
-   search, and for a tenant, an unseen document may be from a faster clock, so the cutoff is later
-   by a *margin* of half the clocks' tolerance. A node that lacks the order may have a slower clock,
-   so the request waits, even beyond its deadline, until the cutoff has passed by that margin. The
-   order thus separates earlier from later documents while all clocks are within the margin.
+2. The search and the clocks decide the cutoff (``kvnode.services.removal.cutoff``). A node that
+   lacks the order may have a slower clock, so the request waits, even beyond its deadline, until
+   the cutoff has passed by a *margin* of half the clocks' tolerance. The order thus separates
+   earlier from later documents while all clocks are within the margin.
 3. A node that does not respond gets the order later (``kvnode.services.removal.order_sync``).
-4. No order is issued after an unconfirmed forward jump of the clock. If the jump were reverted, the
-   cutoff would reject all creates of the subject or tenant until that time came. For the same
-   reason, a node that was down issues no order until a node that stayed up agrees with its
-   clock, or else all nodes do. Nodes on new disks cannot vouch for each other's clocks either.
+4. No order is issued from a clock that may be ahead, or from a receipt that is dated in the future.
 5. The replay of an application's receipt issues the original order again, with a new request time,
    because nodes reject expired orders. The id stays, because it is the salt of the digest. A node
    that still has the order has stored no covered content since, so its confirmation still holds.
@@ -68,6 +64,7 @@ from kvnode.rpc.schema import (
     encoded_size,
 )
 from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.removal.cutoff import CoordinatorClock, Rejection, Search, choose_cutoff
 from kvnode.services.removal.handlers import LocalErasure
 from kvnode.services.removal.progress import NodeProgress, result_of_order, summarize_order
 from kvnode.store import SubjectErasure
@@ -93,45 +90,6 @@ class FinalSearch(NamedTuple):
     remaining_count: int | None = None
     #: Whether the count will be known once some nodes have rewritten their files again (rule 7).
     is_pending: bool = False
-
-
-class Search(msgspec.Struct):
-    """The nodes' results of a search for a subject or a tenant."""
-
-    request: SearchRequest
-    results: dict[NodeId, SearchResult | RpcFailure]
-
-    @property
-    def responses(self) -> list[SearchResult]:
-        return [result for result in self.results.values() if isinstance(result, SearchResult)]
-
-    @property
-    def ids(self) -> list[bytes]:
-        return sorted({document_id for result in self.responses for document_id in result.ids})
-
-    @property
-    def earlier_order_ids(self) -> list[bytes]:
-        return [result.earlier_order_id for result in self.responses if result.earlier_order_id]
-
-    @property
-    def unresponsive_nodes(self) -> list[NodeId]:
-        return [node for node, result in self.results.items() if isinstance(result, RpcFailure)]
-
-    @property
-    def clock_spread_ms(self) -> int:
-        """The difference between the fastest and the slowest clock of the responding nodes."""
-        times_ms = [result.now_ms for result in self.responses]
-        return max(times_ms, default=0) - min(times_ms, default=0)
-
-    @property
-    def is_complete(self) -> bool:
-        """Whether every row of every node was searched. That is never so for a tenant."""
-        is_unchecked = any(result.unchecked_reason for result in self.responses)
-        return not (self.request.subject_hash is None or self.unresponsive_nodes or is_unchecked)
-
-    @property
-    def has_certainly_no_documents(self) -> bool:
-        return self.is_complete and not self.ids
 
 
 class ErasureCoordinator(ServiceBase):
@@ -277,49 +235,28 @@ class ErasureCoordinator(ServiceBase):
     def new_order(self, search: Search, *, is_urgent: bool) -> ErasureOrder:
         """Build the order for what a search looked for (rule 2). Raises Unavailable (rule 4)."""
         request, guard = search.request, self._node_state.clock_guard
-        now_ms, results = guard.latest_possible_now_ms(), search.responses
-        if guard.may_have_jumped_ahead:
-            raise Unavailable(
-                f"the erasure was not started, because the clocks have jumped ahead by "
-                f"{guard.jump_ms / 1000:,.0f} s: correct the clocks, or run "
-                "`stele clocks --confirm` if the time is right"
-            )
-        # A node without peers trusts its clock, but records that only a moment after its start.
-        has_peers = len(self._rings.region_of) > 1
-        if (guard.is_unverified_after_start and has_peers) or (
-            # Two clocks that are both accepted may be twice the tolerance apart.
-            guard.jump_ms > 0 and search.clock_spread_ms > 2 * guard.tolerance_ms
-        ):
-            raise Unavailable(
-                f"the erasure was not started, because {self._node} was down, and its peers have "
-                "not confirmed its clock: check `stele clocks`, and start any nodes that are down"
-            )
-        until_ms = max((result.now_ms for result in results), default=now_ms)
-        until_ms += 0 if search.is_complete else self._margin_ms
-        until_ms = max([until_ms, *(result.newest_created_at_ms for result in results)])
-        # A wrong clock must not block the subject's later documents for long.
-        until_ms = min(until_ms, now_ms + self._replica.lifecycle.clock_skew_max_ms)
-        if request.created_until_ms is not None:
-            until_ms = min(until_ms, request.created_until_ms)
-        may_be_ahead = until_ms > guard.earliest_possible_now_ms() + guard.tolerance_ms
-        if guard.jump_ms > 0 and may_be_ahead and (unseen := search.unresponsive_nodes):
-            raise Unavailable(
-                f"the erasure was not started, because all responding nodes were down, and "
-                f"{unseen[0]} cannot confirm their clocks: start {unseen[0]}, retry in "
-                f"{guard.seconds_until_jump_accepted:,.0f} s, or run `stele clocks --confirm` if "
-                "the time is right"
-            )
-        if guard.may_have_missed_jump and has_peers:
-            raise Unavailable(
-                f"the erasure was not started, because {self._node} has a new disk, and too few "
-                "nodes have confirmed its clock: start any nodes that are down, or run "
-                "`stele clocks --confirm` if the time is right"
-            )
+        clock = CoordinatorClock(
+            self._node,
+            has_peers=len(self._rings.region_of) > 1,
+            latest_now_ms=guard.latest_possible_now_ms(),
+            earliest_now_ms=guard.earliest_possible_now_ms(),
+            tolerance_ms=guard.tolerance_ms,
+            margin_ms=self._margin_ms,
+            skew_max_ms=self._replica.lifecycle.clock_skew_max_ms,
+            jump_ms=guard.jump_ms,
+            seconds_until_jump_accepted=guard.seconds_until_jump_accepted,
+            may_have_jumped_ahead=guard.may_have_jumped_ahead,
+            is_unverified_after_start=guard.is_unverified_after_start,
+            may_have_missed_jump=guard.may_have_missed_jump,
+        )
+        cutoff = choose_cutoff(search, clock)
+        if isinstance(cutoff, Rejection):
+            raise Unavailable(f"the erasure was not started, because {cutoff.reason}")
         order = ErasureOrder(
             self._context.entropy.random_bytes(ERASURE_ID_BYTES),
             request.tenant,
-            now_ms,
-            until_ms,
+            clock.latest_now_ms,
+            cutoff,
             is_urgent,
             found_count=len(search.ids),
             has_predecessor=bool(search.earlier_order_ids),

@@ -16,7 +16,8 @@ from kvnode.replica.outbox import Outbox
 from kvnode.replica.partition_states import PartitionStates
 from kvnode.replica.watermarks import Watermarks
 from kvnode.services.membership.clocks import ClockSkewMonitor
-from kvnode.services.removal.erasure_coordinator import ErasureCoordinator, Search
+from kvnode.services.removal.cutoff import Search
+from kvnode.services.removal.erasure_coordinator import ErasureCoordinator
 from kvnode.services.removal.sweep import Sweep
 from tests.simulation import test_clocks, test_receipts, test_wiped_clocks
 from tests.simulation.ablations import ablation, instead, played

@@ -6,7 +6,8 @@ from unittest import mock
 from kvnode.admin import erasure_routes, recovery
 from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.services.removal import erasure_coordinator
-from kvnode.services.removal.erasure_coordinator import ErasureCoordinator, FinalSearch, Search
+from kvnode.services.removal.cutoff import Search
+from kvnode.services.removal.erasure_coordinator import ErasureCoordinator, FinalSearch
 from kvnode.services.removal.order_execution import OrderExecutor
 from kvnode.views import verdict
 from tests.simulation import test_final_search as tests

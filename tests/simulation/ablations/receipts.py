@@ -16,7 +16,8 @@ from kvnode.replica.replica import Replica
 from kvnode.replica.subject_index import SubjectIndex
 from kvnode.rpc.operations import Op
 from kvnode.services.removal import order_execution, receipts, subject_search
-from kvnode.services.removal.erasure_coordinator import ErasureCoordinator, Search
+from kvnode.services.removal.cutoff import Search
+from kvnode.services.removal.erasure_coordinator import ErasureCoordinator
 from kvnode.services.removal.order_execution import OrderExecutor
 from kvnode.services.removal.order_sync import OrderSync
 from kvnode.services.removal.progress import NodeProgress

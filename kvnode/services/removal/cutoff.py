@@ -1,0 +1,124 @@
+"""``choose_cutoff`` decides up to which time an erasure order covers documents, without IO.
+
+Rules
+-----
+1. The cutoff is the latest of the nodes' clocks and the creation times found. After an incomplete
+   search, and for a tenant, an unseen document may be from a faster clock, so the cutoff is later
+   by a *margin* of half the clocks' tolerance.
+2. No order is issued after an unconfirmed forward jump of the clock. If the jump were reverted, the
+   cutoff would reject all creates of the subject or tenant until that time came. For the same
+   reason, a node that was down issues no order until a node that stayed up agrees with its
+   clock, or else all nodes do. Nodes on new disks cannot vouch for each other's clocks either.
+"""
+
+from typing import NamedTuple
+
+import msgspec
+
+from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.erasure_messages import SearchRequest, SearchResult
+from kvnode.topology.ids import NodeId
+
+
+class Search(msgspec.Struct):
+    """The nodes' results of a search for a subject or a tenant."""
+
+    request: SearchRequest
+    results: dict[NodeId, SearchResult | RpcFailure]
+
+    @property
+    def responses(self) -> list[SearchResult]:
+        return [result for result in self.results.values() if isinstance(result, SearchResult)]
+
+    @property
+    def ids(self) -> list[bytes]:
+        return sorted({document_id for result in self.responses for document_id in result.ids})
+
+    @property
+    def earlier_order_ids(self) -> list[bytes]:
+        return [result.earlier_order_id for result in self.responses if result.earlier_order_id]
+
+    @property
+    def unresponsive_nodes(self) -> list[NodeId]:
+        return [node for node, result in self.results.items() if isinstance(result, RpcFailure)]
+
+    @property
+    def clock_spread_ms(self) -> int:
+        """The difference between the fastest and the slowest clock of the responding nodes."""
+        times_ms = [result.now_ms for result in self.responses]
+        return max(times_ms, default=0) - min(times_ms, default=0)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every row of every node was searched. That is never so for a tenant."""
+        is_unchecked = any(result.unchecked_reason for result in self.responses)
+        return not (self.request.subject_hash is None or self.unresponsive_nodes or is_unchecked)
+
+    @property
+    def has_certainly_no_documents(self) -> bool:
+        return self.is_complete and not self.ids
+
+
+class CoordinatorClock(NamedTuple):
+    """What the coordinating node knows about its clock. ``ClockGuard`` explains most fields."""
+
+    node: NodeId
+    has_peers: bool
+    earliest_now_ms: int
+    latest_now_ms: int
+    tolerance_ms: int
+    margin_ms: int
+    #: How far a cutoff may be in the future.
+    skew_max_ms: int
+    jump_ms: int = 0
+    seconds_until_jump_accepted: float = 0.0
+    may_have_jumped_ahead: bool = False
+    is_unverified_after_start: bool = False
+    may_have_missed_jump: bool = False
+
+
+class Rejection(NamedTuple):
+    """No order may be issued."""
+
+    #: The cause and the remedy.
+    reason: str
+
+
+def choose_cutoff(search: Search, clock: CoordinatorClock) -> int | Rejection:
+    """Return the cutoff of an order for what a search looked for, or why there can be none."""
+    results = search.responses
+    until_ms = max((result.now_ms for result in results), default=clock.latest_now_ms)
+    until_ms += 0 if search.is_complete else clock.margin_ms
+    until_ms = max([until_ms, *(result.newest_created_at_ms for result in results)])
+    # A wrong clock must not block the subject's later documents for long.
+    until_ms = min(until_ms, clock.latest_now_ms + clock.skew_max_ms)
+    if search.request.created_until_ms is not None:
+        until_ms = min(until_ms, search.request.created_until_ms)
+
+    if clock.may_have_jumped_ahead:
+        return Rejection(
+            f"the clocks have jumped ahead by {clock.jump_ms / 1000:,.0f} s: correct the clocks, "
+            "or run `stele clocks --confirm` if the time is right"
+        )
+    # A node without peers trusts its clock, but records that only a moment after its start.
+    if (clock.is_unverified_after_start and clock.has_peers) or (
+        # Two clocks that are both accepted may be twice the tolerance apart.
+        clock.jump_ms > 0 and search.clock_spread_ms > 2 * clock.tolerance_ms
+    ):
+        return Rejection(
+            f"{clock.node} was down, and its peers have not confirmed its clock: check "
+            "`stele clocks`, and start any nodes that are down"
+        )
+    may_be_ahead = until_ms > clock.earliest_now_ms + clock.tolerance_ms
+    if clock.jump_ms > 0 and may_be_ahead and (unseen := search.unresponsive_nodes):
+        return Rejection(
+            f"all responding nodes were down, and {unseen[0]} cannot confirm their clocks: start "
+            f"{unseen[0]}, retry in {clock.seconds_until_jump_accepted:,.0f} s, or run "
+            "`stele clocks --confirm` if the time is right"
+        )
+    if clock.may_have_missed_jump and clock.has_peers:
+        return Rejection(
+            f"{clock.node} has a new disk, and too few nodes have confirmed its clock: start any "
+            "nodes that are down, or run `stele clocks --confirm` if the time is right"
+        )
+    return until_ms

@@ -2,36 +2,18 @@
 
 The node looks for the document (``kvnode.admin.lookup``), and writes an ordinary delete with the
 erase flag. Hinted handoff and cross-region replication deliver that delete later to the nodes that
-are down. The tombstone also goes to all nodes (``kvnode.services.removal.receipts``).
+are down. The tombstone also goes to all nodes (``kvnode.services.removal.receipts``). The caller of
+``POST /admin/erase`` repeats the request to poll.
 
-Rules
------
-1. If no node has the document, nothing is written. The delete is still written if some node could
-   not be checked, or if the caller insists. Its tombstone is then marked as blind, so that a later
-   request does not take it for proof that the document was erased.
-2. A key's tombstone names the newest generation that any node has, unless the caller specifies one.
-3. The copies that ``stele recover`` has created are erased too.
-4. The caller of ``POST /admin/erase`` repeats the request to
-   poll. A poll includes the erasure's timestamp and generation, from which any node can rebuild the
-   tombstone, even if the key has its next document by then.
-5. Replicas that could not be read (``kvnode.admin.newest_record``) may have a later generation or a
-   recovered copy, so they must not confirm the erasure. A generation that was found without them is
-   erased but not reported, because callers limit their later requests to the reported generation.
-6. A cutoff spares a key's later document, but not a document that is dated in the future or after
-   its own deletion. That date is from a wrong clock, so the document may be the one to erase.
-   The report counts a spared document as remaining, because its date proves nothing.
-7. A replay stores no blind tombstone for a key. The key may be free again, or have a new document
-   on a node that could not be checked. Such a node must not confirm the erasure.
+This module only reads and writes. ``kvnode.services.removal.document_plan`` makes the decisions.
 """
 
 import asyncio
 from functools import partial
 from typing import Final
 
-import msgspec
-
 from kvnode.admin.lookup import look_up, selected_document_id
-from kvnode.admin.newest_record import fetch_newest_record
+from kvnode.admin.newest_record import NewestRecord, fetch_newest_record
 from kvnode.admin.recovery import find_recovered_copies
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, StoreError
 from kvnode.model.codec import encode
@@ -42,11 +24,18 @@ from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import RecordRequest
 from kvnode.rpc.requests import Requester, decode_response
 from kvnode.runtime.work import await_callback_result
+from kvnode.services.removal.document_plan import (
+    DocumentPlan,
+    PlanningClock,
+    add_recovered_copies,
+    apply_lookup,
+    is_free_key,
+    plan_document,
+)
 from kvnode.services.removal.progress import NodeProgress
 from kvnode.store import WriteOptions
-from kvnode.topology.ids import DocumentId, NodeId, format_document_id, is_derived_from_key
+from kvnode.topology.ids import format_document_id, is_derived_from_key
 from kvnode.views.erasure import (
-    ERASURE_RESULTS,
     DocumentToErase,
     ErasedDocument,
     EraseRequest,
@@ -61,22 +50,6 @@ _REQUEST_TIMEOUT_S: Final = 4.0
 _PROGRESS_QUERY_WINDOW_MS: Final = 86_400_000
 
 
-class DocumentErasure(msgspec.Struct):
-    """The erasure of one document and its recovered copies, as ``plan_erasure`` prepares it."""
-
-    selector: DocumentToErase
-    report: ErasedDocument
-    #: By stored id, the tombstones for all nodes. The document's own is missing if it is spared.
-    tombstones: dict[DocumentId, Tombstone]
-    stored_id: DocumentId
-    #: Whether the key has a later document than the one to erase.
-    is_replaced: bool = False
-    has_copy_with_content: bool = False
-    spared_copy_count: int = 0
-    #: The nodes that must not confirm this erasure (rule 5).
-    unread_nodes: set[NodeId] = set()
-
-
 def erasure_time_ms(node: Node) -> int:
     """Return the time for a new erasure. Raises AdminRequestRefused if the clock is wrong."""
     guard = node.state.clock_guard
@@ -89,95 +62,62 @@ def erasure_time_ms(node: Node) -> int:
     return now_ms
 
 
-async def plan_erasure(
-    node: Node, selector: DocumentToErase, erased_ms: int, *, is_poll: bool = False
-) -> DocumentErasure:
-    """Build the tombstones for a document. Raises MalformedAdminRequest or AdminRequestRefused."""
+def new_plan(node: Node, selector: DocumentToErase) -> DocumentPlan:
+    """Return a plan that erases nothing yet. Raises MalformedAdminRequest."""
     document_id, tenant = selected_document_id(node, selector), selector.tenant
-    stored_id = node.tenant_scoped_document_id(document_id, tenant)
-    unnamed = Tombstone(erased_ms, erased_ms + node.replica.lifecycle.retention_ms, erased=True)
     report = ErasedDocument(format_document_id(document_id), tenant, None)
-    plan, newest = DocumentErasure(selector, report, {stored_id: unnamed}, stored_id), Record()
-    if is_derived_from_key(stored_id):
-        newest, plan.unread_nodes = await fetch_newest_record(node, stored_id)
-        generation = selector.generation
-        if (until_ms := selector.created_until_ms) is not None:
-            guard = node.state.clock_guard
-            existed_by_ms = _existed_by_ms(newest, guard.latest_possible_now_ms())
-            plan.is_replaced = until_ms < newest.created_at_ms - guard.tolerance_ms <= existed_by_ms
-            last = newest.generation - plan.is_replaced
-            generation = last if generation is None else min(generation, last)
-        if generation == -1:
-            plan.tombstones.clear()
-        else:
-            tombstone = _name_generation(unnamed, newest, generation, is_poll=is_poll)
-            plan.tombstones[stored_id] = tombstone
-            report.generation = selector.generation if plan.unread_nodes else tombstone.generation
-            plan.is_replaced = tombstone.generation < newest.generation
-    elif selector.generation:
-        raise _unknown_generation_error(selector.generation, 0)
+    return DocumentPlan(selector, node.tenant_scoped_document_id(document_id, tenant), report)
+
+
+async def plan_erasure(
+    node: Node, plan: DocumentPlan, erased_ms: int, *, is_poll: bool = False
+) -> DocumentPlan:
+    """Add the tombstones for a document and its copies to a plan. Raises AdminRequestRefused."""
+    document_id, tenant = selected_document_id(node, plan.selector), plan.selector.tenant
+    tombstone = Tombstone(erased_ms, erased_ms + node.replica.lifecycle.retention_ms, erased=True)
+    newest = NewestRecord(Record(), set())
+    if is_derived_from_key(plan.stored_id):
+        newest = await fetch_newest_record(node, plan.stored_id)
+    guard = node.state.clock_guard
+    clock = PlanningClock(guard.latest_possible_now_ms(), guard.tolerance_ms)
+    plan = plan_document(plan, tombstone, *newest, clock, is_poll=is_poll)
     copies, unread_nodes = await find_recovered_copies(
-        node, tenant, document_id, newest.created_at_ms
+        node, tenant, document_id, newest.record.created_at_ms
     )
-    plan.unread_nodes |= unread_nodes
-    for copy_id, copy, recovered_ms in copies:
-        if plan.is_replaced and not _predates_later_documents(node, plan, newest, recovered_ms):
-            plan.spared_copy_count += copy.create is not None
-            continue
-        stored_copy_id = node.tenant_scoped_document_id(copy_id, tenant)
-        is_named = is_derived_from_key(stored_copy_id)
-        plan.tombstones[stored_copy_id] = unnamed.naming(copy) if is_named else unnamed
-        plan.has_copy_with_content |= copy.create is not None
-        report.recovered_copies.append(format_document_id(copy_id))
-    return plan
+    return add_recovered_copies(plan, tombstone, copies, unread_nodes, clock)
 
 
-async def look_up_and_delete(
+async def complete_plan(
     node: Node,
-    plan: DocumentErasure,
-    by: str,
+    plan: DocumentPlan,
     *,
     missing_ok: bool,
-    dry_run: bool,
-    set_size: int,
+    dry_run: bool = False,
     is_replay: bool = False,
-) -> None:
-    """Complete a plan's report, and write its deletes. Raises StoreError.
-
-    The plan's tombstones are removed if there is nothing to erase (rule 1).
-    """
-    report, lookup = plan.report, await look_up(node, plan.selector, set_size)
-    if is_replay and lookup.state == "not_found" and is_derived_from_key(plan.stored_id):
-        # A hint may have moved during the first search, and no tombstone will catch it (rule 7).
+    set_size: int = 1,
+) -> DocumentPlan:
+    """Look for a plan's document on all nodes, and apply the result. Raises StoreError."""
+    lookup = await look_up(node, plan.selector, set_size)
+    if is_replay and is_free_key(plan, lookup):
+        # A hint may have moved during the first search, and no tombstone will catch it.
         lookup = await look_up(node, plan.selector, set_size)
-        if lookup.state == "not_found":
-            plan.tombstones.pop(plan.stored_id, None)
-            plan.unread_nodes.update(map(NodeId, lookup.unchecked_nodes))
-    report.is_skipped = plan.stored_id not in plan.tombstones
-    remaining = plan.spared_copy_count + (plan.is_replaced and lookup.state == "stored")
-    # A tombstone for the newest document reaches every node. Anything else relies on the lookup.
-    is_unchecked = plan.unread_nodes or (
-        lookup.unchecked_nodes and (plan.is_replaced or report.is_skipped)
-    )
-    report.remaining = None if is_unchecked or dry_run else remaining
-    result = "already_erased" if plan.is_replaced else ERASURE_RESULTS[lookup.state]
-    result = "erased" if plan.has_copy_with_content else result
-    report.unchecked_nodes, report.other_tenants = lookup.unchecked_nodes, lookup.other_tenants
-    if dry_run or (lookup.is_certainly_missing and not (missing_ok or report.recovered_copies)):
-        plan.tombstones.clear()
-    for stored_id, tombstone in plan.tombstones.items():
-        # All nodes get the unmarked tombstone, which a poll can rebuild. The mark wins.
-        is_blind = stored_id == plan.stored_id and lookup.state == "not_found"
-        record = Record(tombstone=tombstone.as_blind() if is_blind else tombstone)
+    return apply_lookup(plan, lookup, missing_ok=missing_ok, dry_run=dry_run, is_replay=is_replay)
+
+
+async def write_deletes(node: Node, plan: DocumentPlan, by: str) -> None:
+    """Store the tombstones of a complete plan, and log that. Raises StoreError."""
+    for stored_id, record in plan.deletes():
         deadline_s = node.clock.monotonic_s() + _REQUEST_TIMEOUT_S
         await await_callback_result(
             partial(node.coordinator.delete, stored_id, record, WriteOptions(1, True), deadline_s)
         )
-    report.result = result
     if plan.tombstones:
+        report = plan.report
         optional = {"tenant": report.tenant, "generation": report.generation}
         fields = {name: value for name, value in optional.items() if value}
-        node.log.info("erasure.requested", document=report.id, by=by, result=result, **fields)
+        node.log.info(
+            "erasure.requested", document=report.id, by=by, result=report.result, **fields
+        )
 
 
 async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureReceipt:
@@ -186,7 +126,8 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureRece
     Raises MalformedAdminRequest or AdminRequestRefused.
     """
     selector = DocumentToErase(request.id, request.key, request.tenant, request.generation)
-    id_text = format_document_id(selected_document_id(node, selector))
+    plan = new_plan(node, selector)
+    id_text = plan.report.id
     now_ms, by = erasure_time_ms(node), operator or request.requested_by
     erased_ms = now_ms if request.erased_at_ms is None else request.erased_at_ms
     latest_ms = now_ms + node.state.clock_guard.tolerance_ms
@@ -195,12 +136,11 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureRece
             f"cannot report the progress of this erasure, because erased_at_ms ({erased_ms}) is "
             "not within the last day; omit erased_at_ms to start a new erasure"
         )
-    plan = await plan_erasure(node, selector, erased_ms, is_poll=request.erased_at_ms is not None)
+    plan = await plan_erasure(node, plan, erased_ms, is_poll=request.erased_at_ms is not None)
     try:
         if request.erased_at_ms is None:
-            await look_up_and_delete(
-                node, plan, by, missing_ok=request.missing_ok, dry_run=False, set_size=1
-            )
+            plan = await complete_plan(node, plan, missing_ok=request.missing_ok)
+            await write_deletes(node, plan, by)
     except StoreError as error:
         raise AdminRequestRefused(f"{id_text} could not be erased: {error}") from error
     if not plan.tombstones:
@@ -236,56 +176,6 @@ async def erase(node: Node, request: EraseRequest, operator: str) -> ErasureRece
 def last_backup_time(node: Node) -> str | None:
     backed_up_s = node.access.backup_complete_until_s
     return format_iso_time(backed_up_s * 1000) if backed_up_s else None
-
-
-def _predates_later_documents(
-    node: Node, plan: DocumentErasure, newest: Record, recovered_ms: int
-) -> bool:
-    """Return whether a copy was recovered before any of the key's documents that are spared."""
-    until_ms, tombstone = plan.selector.created_until_ms, plan.tombstones.get(plan.stored_id)
-    if recovered_ms >= newest.created_at_ms:
-        return False
-    if until_ms is not None:
-        return recovered_ms <= until_ms + node.state.clock_guard.tolerance_ms
-    return tombstone is not None and tombstone.generation + 1 == newest.generation
-
-
-def _existed_by_ms(record: Record, now_ms: int) -> int:
-    """Return a time at which a record's document had already been created (rule 6)."""
-    return min(now_ms, record.tombstone.deleted_at_ms) if record.tombstone else now_ms
-
-
-def _name_generation(
-    tombstone: Tombstone, newest: Record, generation: int | None, *, is_poll: bool
-) -> Tombstone:
-    """Return a key's tombstone, named for the generation to erase. Raises AdminRequestRefused."""
-    # The erasure has reached the replicas before any poll, so other content is a later document.
-    may_be_later = is_poll and not (newest.tombstone and newest.tombstone.erased)
-    if generation is None:
-        generation = max(0, newest.generation - may_be_later)
-        if generation < newest.generation and newest.created_at_ms < tombstone.deleted_at_ms:
-            raise AdminRequestRefused(
-                f"this erasure may have missed generation {newest.generation} of the key, which is "
-                "dated before it; poll with the receipt's generation, or if the receipt has none, "
-                "omit erased_at_ms to erase that document"
-            )
-    if generation > newest.generation and not is_poll:
-        raise _unknown_generation_error(generation, newest.generation)
-    if generation != newest.generation:
-        return msgspec.structs.replace(tombstone.naming(None), generation=generation)
-    if may_be_later and newest.created_at_ms > tombstone.deleted_at_ms:
-        raise AdminRequestRefused(
-            "cannot report the progress of this erasure, because the key has a newer document with "
-            f"the same generation ({generation}); to erase that document, omit erased_at_ms"
-        )
-    return tombstone.naming(newest)
-
-
-def _unknown_generation_error(generation: int, newest: int) -> AdminRequestRefused:
-    return AdminRequestRefused(
-        f"nothing was erased, because no responding node has generation {generation}; the newest "
-        f"is {newest}, so check the number on the earlier receipt"
-    )
 
 
 async def _send_erase_to_all_nodes(

@@ -11,11 +11,12 @@ from contextlib import contextmanager
 from typing import Final
 
 from kvnode.admin.document_erasure import (
-    DocumentErasure,
+    complete_plan,
     erasure_time_ms,
     last_backup_time,
-    look_up_and_delete,
+    new_plan,
     plan_erasure,
+    write_deletes,
 )
 from kvnode.admin.lookup import check_tenant, selected_document_id
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, StoreError
@@ -30,11 +31,11 @@ from kvnode.rpc.erasure_messages import ProgressQuery, SearchRequest, SearchResu
 from kvnode.rpc.operations import Op
 from kvnode.rpc.schema import Empty
 from kvnode.services.removal.cutoff import Search
+from kvnode.services.removal.document_plan import DocumentPlan
 from kvnode.services.removal.progress import NodeProgress, result_of_order
 from kvnode.topology.ids import DocumentId, NodeId, format_document_id
 from kvnode.views.erasure import (
     DocumentToErase,
-    ErasedDocument,
     ErasedDocuments,
     EraseDocumentsRequest,
     EraseSubjectRequest,
@@ -177,27 +178,25 @@ def _rejecting_store_errors() -> Iterator[None]:
 
 async def _erase_document(
     node: Node, document: DocumentToErase, request: EraseDocumentsRequest, page: ErasedDocuments
-) -> DocumentErasure:
+) -> DocumentPlan:
     """Erase one document of a page. A failure goes into the document's report."""
+    plan = new_plan(node, document)
     try:
-        plan = await plan_erasure(node, document, page.erased_at_ms)
+        plan = await plan_erasure(node, plan, page.erased_at_ms)
     except AdminRequestRefused as error:
-        document_id, tenant = selected_document_id(node, document), document.tenant
-        report = ErasedDocument(format_document_id(document_id), tenant, None, error=str(error))
-        stored_id = node.tenant_scoped_document_id(document_id, tenant)
-        return DocumentErasure(document, report, {}, stored_id)
+        return plan.failed(str(error))
     try:
-        await look_up_and_delete(
+        plan = await complete_plan(
             node,
             plan,
-            page.requested_by,
             missing_ok=request.missing_ok,
             dry_run=request.dry_run,
-            set_size=len(request.documents),
             is_replay=request.is_replay,
+            set_size=len(request.documents),
         )
+        await write_deletes(node, plan, page.requested_by)
     except StoreError as error:
-        plan.report.error = str(error)
+        return plan.failed(str(error))
     return plan
 
 

@@ -44,7 +44,8 @@ GUARANTEE_MODULES: Final = (
     *_files("kvnode/replica", "erasure_orders erasure_filter"),
     *_files("kvnode/services/removal", "order_execution order_sync"),
     # Whether a receipt is complete, a replay is done, and a backup is clean
-    *_files("kvnode/services/removal", "cutoff erasure_coordinator receipts rewrites"),
+    *_files("kvnode/services/removal", "cutoff document_plan erasure_coordinator"),
+    *_files("kvnode/services/removal", "receipts rewrites"),
     *_files("kvnode/views", "observations verdict"),
     *_files("cluster/erasure", "driver receipt replay"),
     *_files("cluster/backup", "erasing forgetting scope s3_leftovers"),

@@ -10,13 +10,12 @@ from msgspec.structs import replace
 from cluster.backup.exporting import ExportFormat, loses_key
 from cluster.backup.reading import open_backup
 from docservice.keys import redis_quorums
-from kvnode.admin import document_erasure
 from kvnode.admin.document_erasure import erase
 from kvnode.admin.lookup import serve_lookup
 from kvnode.admin.recovery import recover_deleted_document
 from kvnode.errors import AdminRequestRefused
 from kvnode.model.attributes import decode_attributes
-from kvnode.services.removal import erased_copy_cleaner, receipts
+from kvnode.services.removal import document_plan, erased_copy_cleaner, receipts
 from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import DocumentSettings
 from kvnode.views.erasure import EraseRequest, LookupRequest
@@ -145,7 +144,7 @@ async def test_recovery_by_release_0_3_can_be_repeated(cluster, monkeypatch):
 
 
 @instead(
-    document_erasure,
+    document_plan,
     "_name_generation",
     "assert 2 == 1",
     partial(

@@ -75,7 +75,8 @@ PURE = """
     kvnode.replica.hints kvnode.replica.outbox kvnode.replica.quarantine kvnode.replica.records
     kvnode.state.registry kvnode.state.registry_kinds
     kvnode.coordinator.quorum kvnode.coordinator.placement
-    kvnode.clocks kvnode.coordinator.timestamps kvnode.services.removal.cutoff
+    kvnode.clocks kvnode.coordinator.timestamps
+    kvnode.services.removal.cutoff kvnode.services.removal.document_plan
     kvnode.services.background_throttle docservice.session docservice.documents cluster.sizing
     docservice.creates docservice.reads docservice.deletes docservice.takes
     docservice.tenant_check docservice.session_rules

@@ -99,12 +99,12 @@ def nodes_that_were_down_confirm_each_other(self, original, search, **options):
 
 @instead(
     erasure_routes,
-    "look_up_and_delete",
+    "complete_plan",
     "the key is blocked",
     partial(tests.test_replay_leaves_a_free_key_and_an_unseen_document_alone, 0),
 )
 async def replay_stores_a_blind_tombstone(original, *arguments, **options):
-    await original(*arguments, **options | {"is_replay": False})
+    return await original(*arguments, **options | {"is_replay": False})
 
 
 @instead(

@@ -5,7 +5,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from cluster.backup.manifest import BackupLayer
-from kvnode.admin import document_erasure, newest_record
+from kvnode.admin import newest_record
 from kvnode.coordinator.write_starter import WriteStarter
 from kvnode.model.erasure_order import ErasureOrder
 from kvnode.replica.conflicts import IdempotencyConflictLog
@@ -15,7 +15,7 @@ from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.replica.replica import Replica
 from kvnode.replica.subject_index import SubjectIndex
 from kvnode.rpc.operations import Op
-from kvnode.services.removal import order_execution, receipts, subject_search
+from kvnode.services.removal import document_plan, order_execution, receipts, subject_search
 from kvnode.services.removal.cutoff import Search
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator
 from kvnode.services.removal.order_execution import OrderExecutor
@@ -337,7 +337,7 @@ def later_generation_is_committed_at_any_quorum(*arguments):
 
 
 @instead(
-    document_erasure,
+    document_plan,
     "_existed_by_ms",
     "taken for a later one",
     _scenario(test_erasure_quorums.test_cutoff_does_not_spare_a_key_that_a_fast_clock_has_dated),

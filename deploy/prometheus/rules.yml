@@ -212,7 +212,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "the clock of {{ $labels.node }} has jumped together with those of its peers"
-          do: "If the new time is wrong, correct it within a day; if it is right, run `stele clocks --confirm`. `stele doctor` shows the size of the jump."
+          do: "If the new time is wrong, correct it before the nodes accept it; if it is right, run `stele clocks --confirm`. `stele doctor` shows the size of the jump, and the time that is left."
       - alert: SteleProviderAway
         expr: stele_trouble{check="provider"} == 1
         for: 2m

@@ -5,11 +5,12 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from kvnode.errors import ShortOfMemory
+from kvnode.errors import ShortOfMemory, WriteTimeout
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.rpc.operations import Op
 from kvnode.topology.settings import DocumentSettings
-from tests.simulation.cluster import settings_of
+from tests.simulation.clients import id_of_key
+from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.run import simulated
 from tests.simulation.test_takes import intercept, secret, take
 from tests.support.capacity import use_up_memory
@@ -69,3 +70,18 @@ async def test_take_backs_off_while_a_rival_holds_the_reservation(cluster):
     intercept(cluster, "a4", Op.RESERVE, lambda send, peer: (requests.append(peer), send()))
     assert await take(cluster, "a4", document_id) == "won"
     assert 5 < len(requests) < 40
+
+
+@simulated()
+async def test_retried_take_that_finds_nothing_has_an_unknown_outcome(cluster):
+    """The first attempt reaches the only copy after the response, and erases it."""
+    key = cluster.key_of("a1", "a2", "a3")
+    first = cluster.owners(id_of_key(key))[0]
+    cluster.cut_off(first)
+    created = await cluster.create(first, "secret", key=key, write=1)
+    with pytest.raises(WriteTimeout, match="earlier attempt"):
+        await cluster.take(DOCS, created.document_id, timeout_s=0.3)
+    await cluster.heal()
+    await cluster.until(
+        lambda: cluster.nodes[first].stored(created.document_id).tombstone, 1.0, "not erased"
+    )

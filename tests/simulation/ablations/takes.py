@@ -16,7 +16,12 @@ from kvnode.replica.probation import Probation
 from kvnode.replica.reservations import TakeReservations
 from kvnode.services.repair import probation
 from kvnode.services.repair.probation import ProbationReview
-from tests.simulation import test_memory_shortage, test_takes, test_write_batches
+from tests.simulation import (
+    test_memory_shortage,
+    test_take_edge_cases,
+    test_takes,
+    test_write_batches,
+)
 from tests.simulation.ablations import ablation, first_failing, instead, played, trusting_replicas
 
 _TWO_WINNERS = "I34: |'won'"
@@ -233,3 +238,13 @@ def take_ignores_the_memory_limit(patch):
 def rival_takes_share_a_token(self, _):
     """All takes that start together get one token, even if two want the same document."""
     return bytes(16)
+
+
+@instead(
+    client,
+    "_raise_if_earlier_take_may_apply",
+    "no such document",
+    partial(test_take_edge_cases.test_retried_take_that_finds_nothing_has_an_unknown_outcome, 0),
+)
+def retried_take_forgets_its_first_attempt(_):
+    """A take reports that nothing was erased, although its first attempt is still in flight."""

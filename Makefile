@@ -175,9 +175,14 @@ keys: $(INSTALLED_DEV) ## Set, take and reuse keys with competing clients and in
 	  $(if $(SEED),--seed $(SEED))
 
 .PHONY: simulate
-simulate: $(INSTALLED_DEV) ## Run deterministic simulations with faults: make simulate SEEDS=10 SEED=0 KIND=all RESUME=file
+simulate: $(INSTALLED_DEV) ## Run deterministic simulations with faults: make simulate SEEDS=10 SEED=0 KIND=all RESUME=file, or CPU_S=600
 	@$(BIN)/python -m tests.simulate $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED)) \
-	  $(if $(KIND),--kind $(KIND)) $(if $(RESUME),--resume "$(RESUME)")
+	  $(if $(KIND),--kind $(KIND)) $(if $(RESUME),--resume "$(RESUME)") $(if $(CPU_S),--cpu-s $(CPU_S))
+
+.PHONY: yardstick
+yardstick: $(INSTALLED_DEV) ## Measure how soon simulations find reverted fixes: make yardstick KIND=staged CPU_S=120 ONLY=tuning
+	@$(BIN)/python -m tests.simulate.yardstick $(if $(KIND),--kind $(KIND)) $(if $(SEED),--seed $(SEED)) \
+	  $(if $(CPU_S),--cpu-s $(CPU_S)) $(if $(ONLY),--only $(ONLY))
 
 .PHONY: erasure
 erasure: $(INSTALLED_DEV) ## Check that erased content leaves all files, despite faults: make erasure DOCUMENTS=20000

@@ -5,22 +5,24 @@ Exit codes: 0 when no history broke a promise, and every rare path was met;
 """
 
 import os
-import secrets
 import signal
 import sys
 import time
+from contextlib import closing
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import Annotated
 
+import msgspec
 import typer
 
 from tests.simulate import corpus
-from tests.simulate.case import KINDS, Case, parse, play, play_apart
+from tests.simulate.case import KINDS, Case, new_seed, parse, play, play_apart
 from tests.simulate.reduction import reduced
+from tests.simulate.search import Search
 from tests.simulate.tally import TOLD_WHOLE, Tally, duration
 
-#: A run without a seed starts in this range, far from the fixed seeds of the tests.
-_NEW_SEEDS = range(1_000_000, 1_000_000_000)
+_DEFAULT_SEEDS = 100
 #: How often a line of progress is written where it can't overwrite the last one.
 _LINE_EVERY_S = 10.0
 INTERRUPTED = 130
@@ -66,7 +68,7 @@ class Teller:
     def end(self, *, interrupted):
         self._clear()
         verdict = self.tally.verdict(interrupted=interrupted)
-        typer.echo("\n".join([*self.tally.counters(), verdict]))
+        typer.echo("\n".join([*self.tally.counters(), self.tally.bug_rate(), verdict]))
 
     def _clear(self):
         if self._progress.isatty():
@@ -79,19 +81,40 @@ def simulate(chosen, at_once, resume=None):
     If the run is interrupted, ``resume`` gets the first seed that is left, and how many there are.
     """
     tell = Teller(Tally(len(chosen)), sys.stderr)
-    try:
-        for outcome in play_apart(chosen, at_once):
-            tell.done(outcome)
-        for failed in tell.tally.first_of_each():
-            tell.smaller(failed)
-    except KeyboardInterrupt:
-        tell.end(interrupted=True)
+    code = _report(play_apart(chosen, at_once), tell)
+    if code == INTERRUPTED:
         left = [case.seed for case in chosen if case.seed not in tell.tally.digests]
         if left:
             count = chosen[-1].seed + 1 - left[0]
             typer.echo(f"to go on: --seed {left[0]} --seeds {count}")
             if resume is not None:
                 resume.write_text(f"{left[0]} {count}\n")
+    return code
+
+
+def simulate_for(budget_s, search, at_once, seeds_max=None):
+    """Play a search's cases until they have used a CPU budget. Returns the exit code."""
+    tell = Teller(Tally(seeds_max, budget_s=budget_s), sys.stderr)
+    cases = takewhile(lambda _: not tell.tally.is_complete, islice(search, seeds_max))
+
+    def outcomes():
+        for outcome in play_apart(cases, at_once):
+            search.learn(outcome)
+            yield outcome
+
+    return _report(outcomes(), tell)
+
+
+def _report(outcomes, tell):
+    """Report each outcome, shrink the failures, and return the exit code."""
+    try:
+        with closing(outcomes):
+            for outcome in outcomes:
+                tell.done(outcome)
+        for failed in tell.tally.first_of_each():
+            tell.smaller(failed)
+    except KeyboardInterrupt:
+        tell.end(interrupted=True)
         return INTERRUPTED
     tell.end(interrupted=False)
     return 0 if tell.tally.passed else 1
@@ -99,8 +122,8 @@ def simulate(chosen, at_once, resume=None):
 
 def _replay(text):
     try:
-        case = parse(text)
-    except ValueError as error:
+        case = corpus.read(Path(text)).case if text.endswith(".toml") else parse(text)
+    except (OSError, ValueError, msgspec.ValidationError) as error:
         raise typer.BadParameter(str(error)) from None
     outcome = play(case)
     if outcome.failure is not None:
@@ -113,7 +136,13 @@ def _replay(text):
 
 
 def command(
-    seeds: Annotated[int, typer.Option(min=1, help="How many seeds.")] = 100,
+    seeds: Annotated[
+        int | None, typer.Option(min=1, help=f"How many seeds; {_DEFAULT_SEEDS} without --cpu-s.")
+    ] = None,
+    cpu_s: Annotated[
+        float | None,
+        typer.Option(min=1, help="Search for this many CPU seconds."),
+    ] = None,
     seed: Annotated[
         int | None, typer.Option(min=0, help="The first of them; otherwise a new one.")
     ] = None,
@@ -128,7 +157,8 @@ def command(
         ),
     ] = None,
     replay: Annotated[
-        str | None, typer.Option(metavar="KIND:SEED", help="Play this one here, and tell of it.")
+        str | None,
+        typer.Option(metavar="KIND:SEED|FILE", help="Replay one case."),
     ] = None,
 ) -> None:
     """Play seeded histories of whole simulated clusters, and judge each."""
@@ -136,6 +166,8 @@ def command(
         raise typer.Exit(_replay(replay))
     if kind not in KINDS:
         raise typer.BadParameter(f"{kind!r}: there are {', '.join(KINDS)}.")
+    if resume is not None and cpu_s is not None:
+        raise typer.BadParameter("a run with --cpu-s cannot be resumed; use --seeds with --resume")
     if resume is not None and resume.exists():
         try:
             seed, seeds = map(int, resume.read_text().split())
@@ -143,10 +175,15 @@ def command(
             raise typer.BadParameter(f"{resume} has no run; remove it to begin one") from None
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
-    seed = secrets.choice(_NEW_SEEDS) if seed is None else seed
+    seed = new_seed() if seed is None else seed
+    workers = workers or len(os.sched_getaffinity(0))
+    if cpu_s is not None:
+        typer.echo(f"searching for {duration(cpu_s)} of CPU time: KIND={kind} SEED={seed}")
+        raise typer.Exit(simulate_for(cpu_s, Search(kind, seed), workers, seeds))
+    seeds = seeds or _DEFAULT_SEEDS
     typer.echo(f"to repeat this run: make simulate KIND={kind} SEED={seed} SEEDS={seeds}")
     chosen = [Case(kind, each) for each in range(seed, seed + seeds)]
-    code = simulate(chosen, workers or len(os.sched_getaffinity(0)), resume)
+    code = simulate(chosen, workers, resume)
     if resume is not None and code != INTERRUPTED:
         resume.unlink(missing_ok=True)
     raise typer.Exit(code)

@@ -3,6 +3,7 @@
 import hashlib
 import time
 from collections import Counter
+from math import inf, log
 
 from scripts.exemptions import EXEMPTIONS
 
@@ -16,12 +17,14 @@ class Tally:
     """The outcomes of one run so far.
 
     Args:
-        planned: The number of cases.
+        planned: The number of cases; None if only the budget ends the run.
         clock: A clock in seconds.
+        budget_s: The CPU time after which no further case starts.
     """
 
-    def __init__(self, planned, clock=time.monotonic):
-        self.planned = planned
+    def __init__(self, planned, clock=time.monotonic, budget_s=inf):
+        self.planned, self.budget_s = planned, budget_s
+        self.cpu_s = 0.0
         self.done = 0
         self.failures = []
         self.met = Counter[str]()
@@ -35,6 +38,7 @@ class Tally:
 
     def add(self, outcome):
         self.simulated_s += outcome.simulated_s
+        self.cpu_s += outcome.cpu_s
         self.met.update(outcome.met)
         if outcome.failure is not None:
             self.failures.append(outcome)
@@ -61,9 +65,13 @@ class Tally:
         return [name for name, number in self.met.items() if not number]
 
     @property
+    def is_complete(self):
+        return self.done == self.planned or self.cpu_s >= self.budget_s
+
+    @property
     def passed(self):
         """Whether all planned cases were played and nothing is wrong."""
-        return self.done == self.planned and not self.failures and not self.never_met
+        return self.is_complete and not self.failures and not self.never_met
 
     @property
     def rate(self):
@@ -71,12 +79,25 @@ class Tally:
 
     def progress(self):
         """How far the run is, in one line."""
-        left_s = (self.planned - self.done) / self.rate if self.done else 0.0
+        share = max(self.done / (self.planned or inf), self.cpu_s / self.budget_s)
+        left_s = self.took_s * max(0.0, 1 / share - 1) if share else 0.0
         return (
-            f"{self.done} of {self.planned} seeds, {len(self.failures)} failed, "
+            f"{self._seeds()}, {len(self.failures)} failed, "
             f"{self.rate:.2f} seeds/s, {duration(self.simulated_s)} simulated, "
             f"{duration(left_s)} to go"
         )
+
+    def _seeds(self):
+        return f"{self.done}{'' if self.planned is None else f' of {self.planned}'} seeds"
+
+    def bug_rate(self):
+        """Format the bugs per CPU hour. Failures of one invariant count as one bug."""
+        bugs, hours = len(self.first_of_each()), max(self.cpu_s, 1e-9) / 3600
+        found = f"{bugs} bug{'s' * (bugs != 1)} in {duration(self.cpu_s)} of CPU time"
+        if bugs:
+            return f"{found}: {bugs / hours:,.1f} per CPU hour"
+        # At this rate, a Poisson process has no event in one run out of twenty.
+        return f"{found}: under {log(20) / hours:,.1f} per CPU hour, with 95% confidence"
 
     def first_of_each(self):
         """The first failure for each violated invariant."""
@@ -97,7 +118,7 @@ class Tally:
         if interrupted and not self.failures:
             what = "interrupted"
         parts = [
-            f"{self.done} of {self.planned} seeds",
+            self._seeds(),
             f"{len(self.failures)} failed",
             f"{self.rate:.2f} seeds/s",
             f"{duration(self.simulated_s)} simulated in {duration(self.took_s)}",

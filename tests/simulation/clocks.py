@@ -64,11 +64,12 @@ class ClockFaults(Trouble):
             if self._line.admits(what, self._cluster.now_s()):
                 self._cluster.met["long clock fault"] += lasts_s >= _LONG_S[0]
                 each = zip(names, starts_s, strict=True)
-                await asyncio.gather(*(self._move(*one, seconds, lasts_s) for one in each))
+                await asyncio.gather(*(self.move(*one, seconds, lasts_s) for one in each))
             else:
                 await asyncio.sleep(max(starts_s) + lasts_s)
 
-    async def _move(self, name, after_s, seconds, lasts_s):
+    async def move(self, name, after_s, seconds, lasts_s):
+        """Move a machine's clock after a delay, and correct it later."""
         cluster = self._cluster
         await asyncio.sleep(after_s)
         from_s = cluster.now_s()

@@ -86,14 +86,18 @@ class Plan:
         self._only = only
         #: Faults that happened, in the order in which they began.
         self.faults = []
+        #: The states that a staged history has reached, each with the client that reached it.
+        self.reached = {}
 
     def line(self, name):
         """The sequence of one nemesis, or of the strikes."""
         return Line(self, name)
 
+    def includes(self, name):
+        return self._only is None or name in self._only or name.partition(".")[0] in self._only
+
     def admits(self, fault):
-        names = (fault.name, fault.name.partition(".")[0])
-        if self._only is not None and not any(name in self._only for name in names):
+        if not self.includes(fault.name):
             return False
         self.faults.append(fault)
         return True

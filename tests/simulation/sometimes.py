@@ -79,6 +79,7 @@ _COUNTED_BY_FEATURE = {
     "clocks": ("long clock fault",),
     "broken_link": ("one link broken",),
     "failover": ("failover and failback",),
+    "staged": ("disk wiped in a stage", "clocks jumped in a stage", "region gone in a stage"),
 }
 
 

@@ -82,6 +82,12 @@ class Strikes(Trouble):
             self._empty(name)
             self._bring_up(name)
 
+    async def take_down_and_wipe(self, name):
+        """Wipe a machine's disk, and leave it to the caller to start the machine."""
+        await self._taken_down(name)
+        self._empty(name)
+        del self._cluster.in_repair[name]
+
     def _empty(self, name):
         self._cluster.note(f"{name} is wiped")
         self._cluster.wipe(name)
@@ -170,9 +176,9 @@ class Strikes(Trouble):
             self._bring_up(one)
 
     def _over(self, name):
-        return self._stopped or self._sure(name)
+        return self._stopped or self.is_healed(name)
 
-    def _sure(self, name):
+    def is_healed(self, name):
         """Whether all nodes run, none is fenced, and all peers know this machine's incarnation."""
         machine = self._cluster.nodes[name]
         return (
@@ -311,15 +317,17 @@ class Words(Strikes):
             for name in nodes:
                 self._bring_up(name)
 
-    def _sure(self, name):
+    def is_healed(self, name):
         """Also require that every disk has the latest region state.
 
         Until then, some node rebuilds.
         """
+        return self.have_same_region_states() and super().is_healed(name)
+
+    def have_same_region_states(self):
         nodes = self._cluster.nodes.values()
         keys = map(region_state_key, self._cluster.rings.by_region)
-        heard = all(len({machine.disk.values.get(key) for machine in nodes}) == 1 for key in keys)
-        return heard and super()._sure(name)
+        return all(len({machine.disk.values.get(key) for machine in nodes}) == 1 for key in keys)
 
     async def _say(self, region, *, gone):
         if self._happens:

@@ -22,6 +22,7 @@ from tests.simulation.ablations import (
     exports,
     failback,
     final_search,
+    fixes,
     formats,
     keys,
     layouts,
@@ -40,7 +41,7 @@ from tests.simulation.ablations import (
 REGISTERED = (
     *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
     *(exports, applications, subject_api, keys, reuse, receipts, final_search),
-    *(copies, formats, failback),
+    *(copies, formats, failback, fixes),
     *(stale_reads, test_backup, test_backup_generations, test_crash_points, test_leveldb),
     *(test_erasing_generations, test_client_deletes, test_backup_forgetting),
 )

@@ -194,7 +194,7 @@ _HIDDEN = partial(test_clock_guard.test_downtime_of_a_peer_does_not_hide_a_backw
 
 @instead(ClockGuard, "_should_adopt_jump", "== -40000", _HIDDEN)
 def downtime_of_a_peer_hides_a_backward_jump(self, theirs_ms, **_):
-    return abs(theirs_ms) < abs(self.jump_ms)
+    return not self._is_jump_size_known or abs(theirs_ms) + self.tolerance_ms < abs(self.jump_ms)
 
 
 @instead(

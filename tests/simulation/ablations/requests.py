@@ -24,6 +24,7 @@ from kvnode.model.record import merge
 from kvnode.replica.hints import Hints
 from kvnode.replica.replica import Replica
 from kvnode.rpc import liveness
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.rpc.timers import DeadlineTracker
 from kvnode.rpc.transport import Transport
@@ -404,7 +405,10 @@ def purged_without_a_node_that_has_returned(self, original, partition, answers, 
 @instead(TombstonePurger, "_find_veto", "purged without a3", _ONLY_THE_PROPOSER_MISSES)
 def absence_decided_by_the_proposer_alone(self, original, partition, answers, aware, absent):
     """A purge leaves out a node that another voter still reaches."""
-    agreeing = [(node, [answer[0], absent]) for node, answer in answers]
+    agreeing = [
+        (node, [answer[0], absent] if not isinstance(answer, RpcFailure) else answer)
+        for node, answer in answers
+    ]
     return original(self, partition, agreeing, aware, absent)
 
 

@@ -1,0 +1,169 @@
+"""Ablations that undo fixes of real bugs, for the yardstick (``tests.simulate.yardstick``).
+
+The yardstick calls a replaced function and its replacement side by side. So each ablation in
+``FIXES`` must replace only functions without side effects.
+"""
+
+from functools import partial
+from math import inf
+
+from msgspec.structs import replace
+
+import kvnode.client
+from docservice import deletes, reads, session
+from docservice.session import SessionEntry
+from kvnode.clocks.guard import ClockGuard
+from kvnode.coordinator import forwarding, handlers
+from kvnode.model.generations import may_have_successor
+from kvnode.model.record import NEVER_EXPIRES_MS, Tombstone, TombstoneMark
+from kvnode.replica import replica
+from kvnode.store import options_for_repeat
+from kvnode.topology.settings import LifecycleSettings
+from tests.simulation import (
+    test_forwarding,
+    test_receipts,
+    test_reused_keys,
+    test_sessions,
+    test_skewed_expiry,
+    test_wiped_clocks,
+)
+from tests.simulation.ablations import ablation, clocks, failback, instead, keys, requests, reuse
+from tests.unit import test_generations
+
+
+@ablation(
+    "assert",
+    partial(
+        test_generations.test_only_a_delete_before_the_expiry_holds_a_key_in_any_order_with_erasures,
+        5,
+    ),
+)
+def erasure_of_an_expired_document_has_no_mark(patch):
+    """After an erasure, the delete of an expired document holds its key."""
+    naming, deleting = Tombstone.naming, Tombstone.deleting
+
+    def unmarked(self, record):
+        named = naming(self, record)
+        if record is None or named.generation or not record.has_expired(self.deleted_at_ms):
+            return named
+        is_marked = record.tombstone is not None and record.tombstone.expiry_mark is not None
+        return named if is_marked else replace(named, purge_at_ms=self.purge_at_ms)
+
+    def marked(self, record):
+        deleted = deleting(self, record)
+        is_late = deleted.expiry_mark is not None and record.has_expired(self.deleted_at_ms)
+        return deleted.with_mark(TombstoneMark.EXPIRED) if is_late else deleted
+
+    patch.setattr(Tombstone, "naming", unmarked)
+    patch.setattr(Tombstone, "deleting", marked)
+
+
+@instead(
+    SessionEntry,
+    "may_hide_unexpired_document",
+    "None == 'first'",
+    partial(
+        test_skewed_expiry.test_take_does_not_erase_a_document_that_its_session_has_seen_expire,
+        0,
+        "a1",
+        "a2",
+    ),
+)
+def take_allows_for_no_skew(self, slowest_now_ms):
+    """A take erases a value that it then hides, because its session has just seen it expire."""
+    now_ms = slowest_now_ms + 1000 * LifecycleSettings().clock_skew_max_s
+    return self.deleted and 1000 * self.observed_at_s > now_ms
+
+
+@ablation(
+    "assert|I40: ",
+    partial(test_forwarding.test_repeat_of_a_put_at_level_one_stores_no_second_generation, 0),
+)
+def repeat_needs_no_election(patch):
+    """A slow put and its repeat store the same document as two generations."""
+
+    def unelected(options):
+        return replace(options_for_repeat(options), level=options.level)
+
+    for module in (kvnode.client, forwarding):
+        patch.setattr(module, "options_for_repeat", unelected)
+
+
+@instead(
+    handlers,
+    "require_recent_timestamp",
+    "DID NOT RAISE",
+    partial(
+        test_receipts.test_create_dated_before_an_order_that_only_its_coordinator_has_dropped, 0
+    ),
+)
+def permanent_documents_may_have_any_date(original, encoded, guard, _):
+    """An erasure order that has expired only on the coordinator erases a later document."""
+    original(encoded, guard, inf)
+
+
+@ablation(
+    "it was deleted or has expired",
+    partial(test_reused_keys.test_tombstone_that_a_put_has_missed_does_not_end_a_take, 0, 1),
+)
+def tombstone_of_a_later_generation_is_final(patch):
+    """A replica that has a delete reports a key as deleted, although a put has reused it."""
+
+    def ignoring_the_ttl(record, now_ms, *, reuses_deleted_keys):
+        tombstone = record.tombstone
+        if tombstone is None or tombstone.expires_at_ms == NEVER_EXPIRES_MS:
+            return may_have_successor(record, now_ms, reuses_deleted_keys=reuses_deleted_keys)
+        return (
+            reuses_deleted_keys
+            or record.has_expired(now_ms)
+            or tombstone.expiry_mark is not None
+            or now_ms >= min(tombstone.purge_at_ms, record.ends_at_ms)
+        )
+
+    for module in (deletes, reads, replica):
+        patch.setattr(module, "may_have_successor", ignoring_the_ttl)
+
+
+@instead(
+    session,
+    "_merge_entries_of_id",
+    "DID NOT RAISE",
+    partial(
+        test_sessions.test_session_keeps_the_delete_of_a_document_that_is_dated_after_its_purge, 0
+    ),
+)
+def session_takes_any_id_for_reusable(_, a, b):
+    """A session drops the delete of a document that is dated in the future."""
+    return session.merge_entries(a, b)
+
+
+@ablation(
+    "an hour ahead",
+    partial(
+        test_wiped_clocks.test_restarted_node_issues_no_order_after_hearing_of_a_jump_of_unknown_size,
+        0,
+    ),
+)
+def jump_of_unknown_size_counts_as_downtime(patch):
+    """A restarted node dates an erasure order by a clock that has jumped ahead."""
+    seen = property(lambda self: self.jump_ms > 0 and self.has_jumped_while_running)
+    patch.setattr(ClockGuard, "may_have_jumped_ahead", seen)
+
+
+#: The commit of each fix, oldest first, and the ablation that undoes it.
+FIXES = {
+    "177fcdbd": reuse.new_node_ignores_a_jump_of_unknown_size,
+    "0ab558ca": reuse.deletes_end_with_the_ttl,
+    "4b8b33bb": erasure_of_an_expired_document_has_no_mark,
+    "cc28deba": failback.returning_records_merged,
+    "ce463a94": take_allows_for_no_skew,
+    "e4097edd": repeat_needs_no_election,
+    "e50507c2": clocks.downtime_of_a_peer_hides_a_backward_jump,
+    "92673997": permanent_documents_may_have_any_date,
+    "233efcf5": requests.absence_decided_by_the_proposer_alone,
+    "7319f0e7": keys.creates_ignore_their_session,
+    "eb722ee7": tombstone_of_a_later_generation_is_final,
+    "cfe9a122": session_takes_any_id_for_reusable,
+    "56bed9c1": jump_of_unknown_size_counts_as_downtime,
+    "f115b4ac": keys.purges_overtake_the_sweep,
+}

@@ -18,7 +18,8 @@ jobs:
           # These include the ablations.
           - test-long
           # Without SEED, each run picks new seeds and prints them.
-          - simulate SEEDS=500
+          - simulate CPU_S=3600
+          - simulate CPU_S=3600 KIND=staged
           - consistency EXPLORE=1
     runs-on: ubuntu-24.04
     timeout-minutes: 180

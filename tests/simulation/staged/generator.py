@@ -39,15 +39,17 @@ _SHARES = {"purges": 0.45, "clocks": 0.4, "disks": 0.25, "erasures": 0.25, "regi
 _KEYS, _IDS, _STAGES = 20, 5, 3
 #: The share of the clients that stay for another stage. A deleted key may reject all requests.
 _STAYING_SHARE = 0.4
-_FAULTS = {"cut": 5, "link": 2, "kill": 1, "kill most": 1, "pause": 1, "power": 1, "slow": 1}
+_FAULTS = {"cut": 7, "link": 2, "kill": 1, "kill most": 1, "pause": 1, "power": 1, "slow": 1}
 _TTLS_S = (1, 2, 2, 4, 4, 4, 8, 1000, None)
+#: The checks can only miss a value that should still be live, so the last values must last.
+_LAST_TTLS_S = (2, 4, 1000, 1000, 1000, None, None, None)
 _LEVELS = ("objects", "objects", "redis", "w=1", "w=1", "quorum")
 _WAITS_S = (0.05, 0.7, 1.3, 4.3)
 _JUMPS_S = (40.0, 40.0, 5 * HOUR_S, YEAR_S)
 #: What a client sends if it takes its document for live, and otherwise.
 _IF_LIVE = {"delete": 5, "delete key": 1.5, "take": 1.5, "put": 1.5, "get": 1}
 _IF_ENDED = {"put": 7, "put if absent": 1.5, "delete": 1.5, "get": 0.5}
-_LOOKS = (("get",), ("get", "take"), ("get", "take"), ("take",), ("put", "get"), ("read", "put"))
+_LOOKS = (*[("get", "take")] * 4, ("take",), ("put", "get"), ("read", "put"))
 
 
 def draw_script(seed):
@@ -56,8 +58,7 @@ def draw_script(seed):
     writer = _Writer(_draw_setup(seed, features, chance), features, chance)
     writer.warm_up()
     for stage in range(_STAGES):
-        writer.admit_clients(stage)
-        writer.add_stage()
+        writer.add_stage(stage)
     return Script(writer.setup, tuple(writer.steps))
 
 
@@ -99,6 +100,7 @@ class _Writer:
         self._live_until_s = dict.fromkeys(names, -inf)
         #: The clients of the current stage, each with the side that it has used last.
         self._sides = {}
+        self._ttls_s = _TTLS_S
         self._habits = {
             name: {
                 "level": chance.choice(_LEVELS),
@@ -111,25 +113,28 @@ class _Writer:
     def warm_up(self):
         """Let a value of most keys expire, so that their next one is a later generation."""
         for client in self._habits:
-            if client.startswith("k") and self._chance.random() < 0.6:
+            if client.startswith("k") and self._chance.random() < 0.65:
                 self._request(client, "put", self._machines, ttl_s=1)
         self._wait(self._chance.choice([1.3, 4.3]))
 
-    def admit_clients(self, stage):
+    def _admit_clients(self, stage):
         chance = self._chance
         staying = [client for client in self._sides if chance.random() < _STAYING_SHARE]
         self._sides = dict.fromkeys([*staying, *list(self._habits)[stage::_STAGES]])
         for client in self._sides:
-            if self._live_until_s[client] <= self._now_s and chance.random() < 0.75:
+            if self._live_until_s[client] <= self._now_s and chance.random() < 0.85:
                 self._request(client, "put", self._machines)
         self._wait(0.3)
 
-    def add_stage(self):
+    def add_stage(self, stage):
         chance, fault = self._chance, self._chance.choices(*self._weights_of_faults())[0]
         waits_s = [chance.choice([0.7, 2.3, 4.3, 4.3, 6.3]), chance.choice(_WAITS_S)]
         if self.setup.retention_s < HOUR_S and chance.random() < 0.5:
             # Long enough for a purge, and sometimes for one that leaves out an absent node.
             waits_s[chance.randrange(2)] = self.setup.retention_s + chance.choice([4.0, 15.0])
+        # Most of the first values expire in the middle of the fault.
+        self._ttls_s = (*_TTLS_S, *[max(1, min(int(waits_s[0]), 4))] * len(_TTLS_S))
+        self._admit_clients(stage)
         has_jump = "clocks" in self._features and chance.random() < 0.75
         jumps_at = chance.choice(["start", "middle", "end"]) if has_jump else None
         if jumps_at == "start":
@@ -143,6 +148,7 @@ class _Writer:
         for turn, wait_s in enumerate(waits_s):
             if sides:
                 self._write(sides)
+            self._ttls_s = _LAST_TTLS_S
             self._wait(wait_s)
             if jumps_at == ("middle", "end")[turn]:
                 self._jump(sum(waits_s[turn + 1 :]))
@@ -152,6 +158,7 @@ class _Writer:
             self._look(small)
         self.steps += [Heal(), Start(), *[Back()] * (fault == "gone")]
         if not looks_before:
+            self._ttls_s = _TTLS_S
             self._look(small, after_s=(0.02, 0.05, 0.15, 0.8))
         self._wait(chance.choice([0.3, 1.3, 4.3]))
 
@@ -218,7 +225,7 @@ class _Writer:
             self._wait(wait_s)
             for client in list(self._sides)[group :: len(after_s)]:
                 for turn, verb in enumerate(self._chance.choice(_LOOKS)):
-                    stays = turn == 0 or self._chance.random() < 0.6
+                    stays = turn == 0 or self._chance.random() < 0.75
                     self._request(client, verb, side if stays else self._machines)
             self._erase(side, share=0.4 / len(after_s))
         self._wait(0.4)
@@ -231,6 +238,8 @@ class _Writer:
 
     def _request(self, client, verb, side, **fields):
         request = _draw_request(self._chance, client, verb, side, **self._habits[client])
+        if verb.startswith("put"):
+            fields.setdefault("ttl_s", self._chance.choice(self._ttls_s))
         request = replace(request, **fields)
         self.steps.append(request)
         if verb.startswith("put"):

@@ -61,7 +61,7 @@ def erasure_of_an_expired_document_has_no_mark(patch):
 @instead(
     SessionEntry,
     "may_hide_unexpired_document",
-    "None == 'first'",
+    "this take has erased a document",
     partial(
         test_skewed_expiry.test_take_does_not_erase_a_document_that_its_session_has_seen_expire,
         0,

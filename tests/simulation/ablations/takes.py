@@ -243,7 +243,7 @@ def rival_takes_share_a_token(self, _):
 @instead(
     client,
     "_raise_if_earlier_take_may_apply",
-    "no such document",
+    "a majority of its replicas do not have it",
     partial(test_take_edge_cases.test_retried_take_that_finds_nothing_has_an_unknown_outcome, 0),
 )
 def retried_take_forgets_its_first_attempt(_):

@@ -30,7 +30,7 @@ from kvnode.views.pasting import RemoteCommandRewriter, rewrite_commands_for_clu
 from scripts.kubernetes import runbook
 from scripts.kubernetes.release import TREE
 from scripts.kubernetes.shell import advice_in
-from scripts.reference.troubleshooting import _EXAMPLE_VALUES
+from scripts.reference.troubleshooting import EXAMPLE_VALUES, EXAMPLE_VALUES_BY_KIND
 from tests.support.backups import write_backup
 
 RELEASE = Release("docs", "prod")
@@ -39,8 +39,9 @@ SETTINGS, _ = plan_secure_cluster(
     CLUSTER_ID, [parse_host_spec(RELEASE.place(n, "z")) for n in range(3)]
 )
 KEYED = BackupLine(format_document_id(id_from_idempotency_key(bytes(16), "", "k")), "text", 1)
-#: The findings about what a release lacks: a local directory, a load balancer, or a former host.
-NOT_IN_A_RELEASE = ("no-databases", "edge-settings", "returned")
+#: The findings about what a release lacks: a local directory, a load balancer, a former host, or
+#: nodes without authentication.
+NOT_IN_A_RELEASE = ("no-databases", "edge-settings", "returned", "openness")
 
 
 def in_manual(command, heading, step):
@@ -119,7 +120,9 @@ def test_findings_advise_only_kubectl_and_helm(code):
     nodes = [replace(pod, id=name) for name in ("a1", "a2", "a3", "b1", "b2")]
     style = RemoteCommandRewriter("stele", "DIR", nodes)
     for kind in ["", *FINDING_TYPES_BY_CODE[code].advice_by_kind]:
-        values = _EXAMPLE_VALUES | {"host": pod.host, "kind": kind}
+        values = (
+            EXAMPLE_VALUES | {"host": pod.host, "kind": kind} | EXAMPLE_VALUES_BY_KIND.get(kind, {})
+        )
         advice = describe_finding(make_finding(code, "a1", **values)).advice
         for command in advice_in(rewrite_commands_for_cluster(advice, style)):
             assert command.startswith(("kubectl --namespace prod ", "helm upgrade"))

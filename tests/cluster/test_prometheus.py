@@ -125,7 +125,7 @@ def test_rules_and_dashboard_use_only_exported_metrics(two):
     others = ("certificate_expires", "backup_complete")
     known |= {*recorded(), *(f"stele_{name}_timestamp_seconds" for name in others)}
     known |= {"stele_expiring_token_seconds", "stele_credentials_rotating"}
-    known |= {"stele_tenant_throttled_total"}
+    known |= {"stele_tenant_throttled_total", "stele_expiring_operator_file_seconds"}
     known |= set(names_in(Health(0).metrics(0)))
     # The Redis port is off in this cluster.
     known |= {f"{one.name}{suffix}" for one in RedisMetrics().collect() for suffix in suffixes}

@@ -558,6 +558,7 @@ def test_dry_run_is_never_complete_and_succeeds_if_it_has_searched_all(poll, is_
         (node("running", is_dropped=False, progress=0.9), node("running", progress=0.1)),
         (node("running", progress=0.1), node("running", progress=0.9)),
         (node(completed_at="2"), node(completed_at="1")),
+        (node(completed_at="1"), node(completed_at=None)),
     ],
 )
 def test_line_of_a_node_has_its_least_advanced_report(worse, better):

@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, Literal
 
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.coordinator.context import CoordinatorContext
@@ -31,6 +31,8 @@ from kvnode.tracing import CURRENT_SPAN
 
 #: The time limit of a ballot. Probation and layout changes wait this long for earlier ones to end.
 BALLOT_TIMEOUT_MAX_S: Final = TAKE_TIMEOUT_MAX_S
+#: A ballot passes through each phase at most once. A response counts only in its request's phase.
+_Phase = Literal["preparing", "prepared", "accepting"]
 
 
 class Ballot:
@@ -68,6 +70,8 @@ class Ballot:
         self._local: tuple[Record, bytes] | None = None
         self._memory: list[MemoryReservation | None] = []
         self._is_short_of_memory = False
+        self._phase: _Phase = "preparing"
+        #: The voters that have yet to respond in this phase.
         self._pending: list[NodeId] = []
         self._waiter = Waiter(context)
 
@@ -105,7 +109,7 @@ class Ballot:
                 context.straggler_deadline_s(self.deadline_s),
             )
         # Later responses would change the state on which the caller has based its decision.
-        self._pending = []
+        self._phase = "prepared"
         if self._is_short_of_memory:
             raise ShortOfMemory
         if not is_majority(self.records):
@@ -117,6 +121,7 @@ class Ballot:
         vote = Vote(self._number, self.is_global, proposal).encode(self._document_id)
         self._memory.append(context.capacity.count_record(2 * len(vote)))
         build = partial(Accept, self._document_id, vote=vote)
+        self._phase = "accepting"
         self._send(Op.ACCEPT, context.key_voter.accept, build, len(vote), self._on_vote)
         await self._wait_until(partial(self._is_decided, self.accepted_by), self.deadline_s)
         if not (self.may_have_vote or self.electorate.is_majority(self.accepted_by)):
@@ -178,11 +183,11 @@ class Ballot:
         on_response: Callable[[NodeId, ResponseOrFailure], None],
     ) -> None:
         context, voters = self._context, self.electorate.voters_with_epochs
-        self._pending = pending = [node for node, _ in voters]
+        phase, self._pending = self._phase, [node for node, _ in voters]
 
         def on_outcome(node: NodeId, outcome: ResponseOrFailure) -> None:
-            if pending is self._pending:
-                pending.remove(node)
+            if phase == self._phase:
+                self._pending.remove(node)
                 if isinstance(outcome, RpcFailure):
                     self._failures.append(f"{node}: {outcome.detail}")
                 on_response(node, outcome)

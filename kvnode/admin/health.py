@@ -407,7 +407,8 @@ def _probation_findings(node: Node) -> Iterator[Finding]:
     """Report the partitions on probation, except those that are still being rebuilt."""
     replica, own = node.replica, node.own_settings.id
     count = sum(
-        not replica.states.fenced[partition] for partition in replica.states.probation.started_at_s
+        not replica.states.is_fenced(partition)
+        for partition in replica.states.probation.started_at_s
     )
     if not count:
         return

@@ -103,6 +103,10 @@ class PartitionStates:
 
     # What a replica may do.
 
+    def is_fenced(self, partition: int) -> bool:
+        """Return whether a partition is out of service until it is rebuilt."""
+        return self.fenced[partition]
+
     def accepts_writes(self, partition: int) -> bool:
         """Return whether this node stores a partition's records even if nobody vouches for them."""
         return not self.fenced[partition] and self.owns(partition)

@@ -136,15 +136,15 @@ class PartitionTransfer(ServiceBase):
 
     def transfer_progress(self) -> tuple[int, int]:
         """Return how many partitions this node has moved in this layout phase, and the total."""
-        layout, fenced = self._layout, self._states.fenced
+        layout, is_fenced = self._layout, self._states.is_fenced
         gained = layout.partitions_gained_by(self._node)
         if layout.phase is RebalancePhase.FILL:
-            return sum(not fenced[partition] for partition in gained), len(gained)
+            return sum(not is_fenced(partition) for partition in gained), len(gained)
         if layout.phase is RebalancePhase.LEVEL:
             repaired = [
                 partition
                 for partition in gained
-                if not fenced[partition] and not self._peers_left_to_repair_with(partition)
+                if not is_fenced(partition) and not self._peers_left_to_repair_with(partition)
             ]
             return len(repaired), len(gained)
         return len(self._handed_over_partitions), len(self._repair_peers_by_partition)
@@ -259,7 +259,7 @@ class PartitionTransfer(ServiceBase):
         ):
             return RunOutcome.IDLE
         for partition in self._repair_peers_by_partition:
-            fenced = self._states.fenced[partition]
+            fenced = self._states.is_fenced(partition)
             if partition not in self._handed_over_partitions and (
                 fenced or not self._peers_left_to_repair_with(partition)
             ):
@@ -276,7 +276,7 @@ class PartitionTransfer(ServiceBase):
         return [
             partition
             for partition in map(PartitionId, range(self._layout.partitions))
-            if replica.states.fenced[partition]
+            if replica.states.is_fenced(partition)
             and not replica.states.owns(partition)
             and partition not in self._repair_peers_by_partition
             and replica.records.first_page_of_partition(partition, 1)

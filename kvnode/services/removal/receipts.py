@@ -189,7 +189,7 @@ class SetEraser(ServiceBase):
         The sender could not learn of that generation, which may even be from before a purge.
         """
         replica = self._replica
-        if not replica.states.fenced[partition_of(document_id, self._rings.partitions)]:
+        if not replica.states.is_fenced(partition_of(document_id, self._rings.partitions)):
             return False
         stored = replica.records.get_including_uncommitted(document_id)
         return stored is not None and replica.decode_stored(document_id, stored).create is not None

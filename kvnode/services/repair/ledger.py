@@ -217,9 +217,9 @@ class RepairLedger(ServiceBase):
     def partitions_awaiting_repair(self, peer: NodeId) -> list[PartitionId]:
         """Return the sorted partitions that are waiting for a priority repair with a peer."""
         # A fenced partition must be rebuilt first (rule 2).
-        fenced = self._states.fenced
+        is_fenced = self._states.is_fenced
         found = {*self._repairs_for_lost_hints(peer), *self._requested_partitions.get(peer, ())}
-        return [PartitionId(partition) for partition in sorted(found) if not fenced[partition]]
+        return [PartitionId(partition) for partition in sorted(found) if not is_fenced(partition)]
 
     def _repairs_for_lost_hints(self, peer: NodeId) -> dict[int, PendingRepair]:
         """Return the repairs that a peer needs because hints for it were lost, by partition.
@@ -247,7 +247,7 @@ class RepairLedger(ServiceBase):
         """
         peer = attempt.peer
         for partition in (*fenced_on_peer, *complete):
-            if self._states.fenced[partition]:
+            if self._states.is_fenced(partition):
                 if attempt.sequence_number > self._repair_sequence_at_last_fencing:
                     self._rebuild_results_by_partition.setdefault(partition, {})[peer] = (
                         partition in complete
@@ -262,7 +262,7 @@ class RepairLedger(ServiceBase):
     def fenced_partitions(self) -> list[PartitionId]:
         """Return this node's partitions that serve no reads until they have been rebuilt."""
         owned = self._rings.partitions_of(self._node)
-        return [partition for partition in owned if self._states.fenced[partition]]
+        return [partition for partition in owned if self._states.is_fenced(partition)]
 
     def fence_all(self) -> None:
         """Stop serving all of this node's partitions until they have been rebuilt."""

@@ -13,7 +13,16 @@ from hypothesis import settings
 
 from scripts.stage.processes import kill_all_under
 from tests.suites import is_slow
-from tests.support.tools import require
+
+# Failed assertions in helpers show their values, as those in test files do. Some ablations match
+# those messages. This must precede the first import of a helper.
+pytest.register_assert_rewrite(
+    *("tests.support", "tests.simulation.support", "tests.clients.drivers"),
+    *("tests.cluster.documents", "tests.examples.accounts", "tests.http.bulk"),
+    *("tests.packaging.environments", "tests.redis.support"),
+)
+
+from tests.support.tools import require  # noqa: E402
 
 # As in a shell with the environment activated: commands are printed as ``stele``, not by its path.
 os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"

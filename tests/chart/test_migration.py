@@ -7,7 +7,7 @@ import pytest
 from deploy.helm.stele_chart import cli
 from deploy.helm.stele_chart.startup import migrate_if_agreed
 from deploy.helm.stele_chart.state import FORMAT_FILE, Cluster, State
-from tests.chart.test_packing import RELEASE, files_of
+from tests.chart.releases import RELEASE, files_of
 
 
 @pytest.mark.parametrize(

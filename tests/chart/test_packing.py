@@ -7,25 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.hosts.files import create_cluster_directory
-from cluster.hosts.plan import parse_host_spec, plan_secure_cluster
 from deploy.helm.stele_chart.packing import SECRET_BYTES_MAX, pack, size_of, unpack
-from deploy.helm.stele_chart.release import Release
 from deploy.helm.stele_chart.state import FORMAT_FILE, Cluster, State
 from scripts.package import ROOT
+from tests.chart.releases import RELEASE, files_of
 
 SCHEMA = json.loads((ROOT / "deploy" / "helm" / "values.schema.json").read_text())
-#: The longest names that the chart and Kubernetes allow.
-RELEASE = Release("r" * 40, "n" * 63)
-
-
-def files_of(nodes, directory):
-    places = [parse_host_spec(RELEASE.place(n, f"{n:z>32}")) for n in range(nodes)]
-    service = [RELEASE.name, RELEASE.namespace, "svc", "cluster.local"]
-    names = [".".join(service[:length]) for length in range(1, 5)]
-    root = directory / str(nodes)
-    create_cluster_directory(root, *plan_secure_cluster("ab" * 16, places), "cd" * 32, names)
-    return {path.name: path.read_text() for path in root.iterdir()}
 
 
 @pytest.mark.parametrize("nodes", [300, SCHEMA["properties"]["nodes"]["maximum"]])

@@ -15,10 +15,12 @@ from datetime import date
 from pathlib import Path
 
 import msgspec
+import pytest
 import stele
 
 #: The longest wait for what should happen at once. Only a failing test waits this long.
 PATIENCE_S = 30.0
+needs_node = pytest.mark.needs("node")
 
 
 @dataclass
@@ -289,3 +291,8 @@ def _bulk_result(item):
 
 def _with_bytes(value):
     return value | {"data": bytes.fromhex(value["data"])} if "data" in (value or ()) else value
+
+
+def failure(result):
+    assert isinstance(result, Failure), result
+    return result.code, result.outcome

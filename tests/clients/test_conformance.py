@@ -22,18 +22,17 @@ from kvnode.topology.ids import id_from_idempotency_key
 from tests.clients import proxy as faults
 from tests.clients.drivers import (
     PATIENCE_S,
-    AsyncPythonDriver,
     Failure,
     JavaScriptDriver,
-    PythonDriver,
     TokenFunction,
+    failure,
+    needs_node,
 )
 from tests.clients.proxy import Proxy, Request, fail_operations, page, problem, response
 from tests.support.trusted import contexts
 
 #: One worker runs these tests, so that Node and the server start once.
 pytestmark = pytest.mark.xdist_group("client conformance")
-needs_node = pytest.mark.needs("node")
 
 ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 CALLS = {
@@ -47,16 +46,6 @@ CALLS = {
 def api():
     with stele.testing.server() as url:
         yield url
-
-
-@pytest.fixture(
-    scope="module",
-    params=[PythonDriver, AsyncPythonDriver, pytest.param(JavaScriptDriver, marks=needs_node)],
-    ids=["python", "asyncio", "javascript"],
-)
-def driver(request):
-    with closing(request.param()) as started:
-        yield started
 
 
 @pytest.fixture
@@ -87,11 +76,6 @@ def closed_port():
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
         yield f"http://127.0.0.1:{reserved.getsockname()[1]}"
-
-
-def failure(result):
-    assert isinstance(result, Failure), result
-    return result.code, result.outcome
 
 
 # Arguments

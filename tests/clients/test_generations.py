@@ -1,6 +1,5 @@
 """No attempt of a client's delete removes a later generation of its key."""
 
-import re
 from contextlib import closing
 
 import pytest
@@ -8,10 +7,8 @@ import stele.testing
 
 from docservice.client.session import BULK_KNOWN
 from scripts.stage.cluster import call
+from tests.clients.drivers import failure
 from tests.clients.proxy import Hangup, Proxy, Request, fail_operations, problem
-from tests.clients.test_conformance import driver, failure  # noqa: F401 (a fixture)
-
-# ruff: noqa: F811
 
 pytestmark = pytest.mark.xdist_group("client conformance")
 
@@ -24,24 +21,6 @@ DELETES = {
 each_delete = pytest.mark.parametrize("delete", DELETES.values(), ids=DELETES)
 
 
-@pytest.fixture(scope="module")
-def reusing():
-    with stele.testing.server(reuse_deleted_keys=True) as url:
-        yield url
-
-
-@pytest.fixture
-def proxy(reusing):
-    with closing(Proxy(reusing)) as started:
-        yield started
-
-
-@pytest.fixture
-def client(driver, proxy):
-    driver.connect(proxy.url)
-    return driver
-
-
 def put(api, key, **headers):
     """Store the same content every time. Returns the response."""
     return call("PUT", f"{api}/objects/{key}", "same", headers)
@@ -49,12 +28,6 @@ def put(api, key, **headers):
 
 def status(api, key):
     return call("GET", f"{api}/objects/{key}").status
-
-
-@pytest.fixture
-def name(request):
-    """A key that no other test uses."""
-    return re.sub(r"\W", "-", request.node.name)
 
 
 @each_delete

@@ -6,12 +6,8 @@ import pytest
 import stele.testing
 
 from tests.clients import proxy as faults
-from tests.clients.drivers import Failure
+from tests.clients.drivers import Failure, failure
 from tests.clients.proxy import Proxy, problem
-from tests.clients.test_conformance import driver, failure  # noqa: F401 (a fixture)
-from tests.clients.test_generations import client, name, proxy, reusing  # noqa: F401 (fixtures)
-
-# ruff: noqa: F811
 
 pytestmark = pytest.mark.xdist_group("client conformance")
 

@@ -6,10 +6,7 @@ import pytest
 
 from scripts.corebuild.options import ROOT
 from tests.clients import proxy as faults
-from tests.clients.test_conformance import driver, failure  # noqa: F401 (a fixture)
-from tests.clients.test_generations import client, name, proxy, reusing  # noqa: F401 (fixtures)
-
-# ruff: noqa: F811
+from tests.clients.drivers import failure
 
 pytestmark = pytest.mark.xdist_group("client conformance")
 

@@ -1,5 +1,6 @@
 """A secure cluster on several hosts, which loopback addresses stand in for."""
 
+import json
 import shutil
 import signal
 import ssl
@@ -15,12 +16,15 @@ from cluster.admin.cluster import Cluster
 from cluster.directory import ClusterDirectory
 from cluster.hosts.files import ClusterFiles
 from cluster.local.survey import query_nodes
+from kvnode.config.nodefile import TrustBundle
+from kvnode.config.writing import write_credentials_file
+from kvnode.security.authority import CertificateAuthority
 from kvnode.security.tokens import Grant, TokenSigner
 from kvnode.views import routes
 from kvnode.views.doctor import ClusterHealth, assess_cluster_health
 from scripts.stage.cluster import claim_ports, wait_until
-from tests.cluster.conftest import QUICK
-from tests.cluster.conftest import typed as type_stele
+from tests.support.clusters import QUICK
+from tests.support.clusters import typed as type_stele
 
 PLACES = {"a1": "127.0.1.1", "a2": "127.0.1.2", "a3": "127.0.1.3"}
 #: For a busy machine.
@@ -114,3 +118,36 @@ class Hosts:
                 process.kill()
             for claim in self._claims:
                 claim.close()
+
+
+def ask(connection, method, path, body=None, *, bearer=""):
+    """Send a request, and return the status and body of the response."""
+    headers = {"Content-Type": "application/json"}
+    headers |= {"Authorization": f"Bearer {bearer}"} if bearer else {}
+    connection.request(method, path, json.dumps(body) if body else None, headers)
+    answer = connection.getresponse()
+    return answer.status, json.loads(answer.read() or "{}")
+
+
+def start_document_service(hosts):
+    """Start a standalone document service, and return its port."""
+    authority = CertificateAuthority(hosts.signing.certificate, hosts.signing.key)
+    cluster_id, file = hosts.nodes[0].cluster_id, hosts.root / "web.stele"
+    own = authority.issue_credentials(
+        "service", cluster_id, "web", ["127.0.0.1"], now_s=time.time()
+    )
+    trust = TrustBundle(hosts.signing.certificate, (own,), hosts.signing.secret)
+    write_credentials_file(file, hosts.var.settings(), trust)
+    port, ops_port = hosts.port_base + 109, hosts.port_base + 2109
+    ports = ("--port", str(port), "--ops-port", str(ops_port))
+    hosts.run("web", "docservice", "--cluster-file", file, *ports)
+
+    def is_ready():
+        try:
+            with hosts.connection("127.0.0.1", ops_port) as service:
+                return ask(service, "GET", "/readyz")[0] == 200
+        except OSError:
+            return False
+
+    wait_until(is_ready)
+    return port

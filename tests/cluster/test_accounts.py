@@ -10,9 +10,9 @@ import stele
 from cluster.local.credentials import authority_file
 from scripts.browser import chromium, open_page
 from scripts.stage.cluster import REUSE_CONFIG, wait_until
-from tests.cluster.conftest import QUICK, Cluster
-from tests.examples.test_accounts import *  # noqa: F403 (these tests run here too)
-from tests.examples.test_accounts import Accounts
+from tests.examples.accounts import *  # noqa: F403 (these tests run here too)
+from tests.examples.accounts import Accounts
+from tests.support.clusters import QUICK, Cluster
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.cluster, pytest.mark.needs("envoy")]

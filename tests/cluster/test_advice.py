@@ -32,8 +32,8 @@ from kvnode.security.authority import CERTIFICATE_VALIDITY_DAYS, CertificateAuth
 from kvnode.storage.keys import quarantine_key, record_key
 from kvnode.topology.ids import parse_document_id
 from scripts.stage.cluster import ClusterError, wait_until
-from tests.cluster.conftest import QUICK, Cluster, typed
 from tests.cluster.hosts import WITHIN_S, Hosts
+from tests.support.clusters import QUICK, Cluster, typed
 
 pytestmark = pytest.mark.cluster
 #: These depend on the speed of the machine.

@@ -8,8 +8,8 @@ import stele
 
 from scripts.stage.cluster import call
 from scripts.stage.search import search, traces_of
-from tests.cluster.conftest import QUICK
-from tests.cluster.test_erase_sets import erase
+from tests.cluster.erasing import erase
+from tests.support.clusters import QUICK
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 

@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from scripts.stage.cluster import call, wait_until
-from tests.cluster.conftest import QUICK, UNTRACED
+from tests.support.clusters import QUICK, UNTRACED
 
 BACKENDS = ["stele.testing", pytest.param("cluster", marks=pytest.mark.cluster)]
 UNKNOWN_ID = "01890a5d-ac96-774b-bcce-b302099a8057"

@@ -11,9 +11,10 @@ from urllib.error import URLError
 
 import pytest
 
-from scripts.stage.cluster import Answer, call, wait_until
-from tests.cluster.conftest import QUICK
+from scripts.stage.cluster import call, wait_until
+from tests.cluster.documents import check_readable, create
 from tests.native.building import needs_core
+from tests.support.clusters import QUICK
 from tests.support.mounts import fill, small_disk
 
 pytestmark = pytest.mark.cluster
@@ -21,40 +22,10 @@ pytestmark = pytest.mark.cluster
 MIB = 1024 * 1024
 
 
-def create(cluster, node, count, query=""):
-    """Create documents, and return them by id."""
-    documents = {}
-    for number in range(count):
-        content = f"{node} {number} " * 50
-        url = f"{cluster.http_url(node)}/documents{query}"
-        answer = call("POST", url, {"content": content})
-        assert answer.status == 201, answer
-        documents[answer.json["id"]] = content
-    return documents
-
-
 def start(cluster, node):
     """Start a node, and wait until it is ready and connected to all, so that ?w=all works."""
     cluster.start(node)
     cluster.wait_connected()
-
-
-def check_readable(cluster, documents):
-    """Check that every node returns the right content for each document."""
-    for document_id, content in documents.items():
-        for node in cluster.nodes:
-            url = f"{cluster.http_url(node)}/documents/{document_id}"
-            answers: list[Answer] = []
-            wait_until(lambda url=url, answers=answers: _answered(url, answers))
-            assert answers[0].status == 200, (node, answers)
-            assert answers[0].json["content"] == content
-
-
-def _answered(url, answers):
-    # A node whose compaction hits the corruption restarts, and is briefly unreachable.
-    with suppress(URLError, ConnectionError):
-        answers.append(call("GET", url))
-    return bool(answers)
 
 
 def _flip(path, place):

@@ -7,6 +7,7 @@ import pytest
 
 from scripts.stage.cluster import call, wait_until
 from scripts.stage.search import search, traces_of
+from tests.cluster.erasing import erase
 
 pytestmark = pytest.mark.cluster
 
@@ -15,11 +16,6 @@ def put(cluster, *options):
     """Store a unique document, and return its id and the traces that it leaves in files."""
     content = f"secret {uuid4()}".encode()
     return cluster.stele("put", *options, content=content).stdout.strip(), traces_of(content)
-
-
-def erase(cluster, *arguments, exit_code=0):
-    words = map(str, arguments)
-    return json.loads(cluster.stele("erase", *words, "-o", "json", exit_code=exit_code).stdout)
 
 
 def test_list_of_keys_is_erased_from_the_nodes_and_then_from_the_backup(single, tmp_path):

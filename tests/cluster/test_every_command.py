@@ -18,8 +18,8 @@ from cluster.admin.cluster import Cluster
 from cluster.hosts.files import ClusterFiles
 from kvnode.views import routes
 from scripts.stage.cluster import wait_until
-from tests.cluster.conftest import typed
 from tests.cluster.hosts import Hosts
+from tests.support.clusters import typed
 
 pytestmark = pytest.mark.cluster
 

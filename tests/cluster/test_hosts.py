@@ -4,7 +4,6 @@ import json
 import signal
 import subprocess
 import sys
-import time
 from contextlib import closing
 from io import BufferedReader, BytesIO
 from pathlib import Path
@@ -15,48 +14,12 @@ from playwright.sync_api import expect
 
 from cluster.admin import api
 from cluster.backup.reading import open_backup, unpack_tar_backup
-from kvnode.config.nodefile import TrustBundle
-from kvnode.config.writing import write_credentials_file
-from kvnode.security.authority import CertificateAuthority
 from kvnode.security.tokens import Scope
 from scripts.browser import chromium, open_page
 from scripts.stage.cluster import complete_lines, wait_until
-from tests.cluster.hosts import PLACES, WITHIN_S, Hosts
+from tests.cluster.hosts import PLACES, WITHIN_S, Hosts, ask, start_document_service
 
 pytestmark = pytest.mark.cluster
-
-
-def ask(connection, method, path, body=None, *, bearer=""):
-    """Send a request, and return the status and body of the response."""
-    headers = {"Content-Type": "application/json"}
-    headers |= {"Authorization": f"Bearer {bearer}"} if bearer else {}
-    connection.request(method, path, json.dumps(body) if body else None, headers)
-    answer = connection.getresponse()
-    return answer.status, json.loads(answer.read() or "{}")
-
-
-def start_document_service(hosts):
-    """Start a standalone document service, and return its port."""
-    authority = CertificateAuthority(hosts.signing.certificate, hosts.signing.key)
-    cluster_id, file = hosts.nodes[0].cluster_id, hosts.root / "web.stele"
-    own = authority.issue_credentials(
-        "service", cluster_id, "web", ["127.0.0.1"], now_s=time.time()
-    )
-    trust = TrustBundle(hosts.signing.certificate, (own,), hosts.signing.secret)
-    write_credentials_file(file, hosts.var.settings(), trust)
-    port, ops_port = hosts.port_base + 109, hosts.port_base + 2109
-    ports = ("--port", str(port), "--ops-port", str(ops_port))
-    hosts.run("web", "docservice", "--cluster-file", file, *ports)
-
-    def is_ready():
-        try:
-            with hosts.connection("127.0.0.1", ops_port) as service:
-                return ask(service, "GET", "/readyz")[0] == 200
-        except OSError:
-            return False
-
-    wait_until(is_ready)
-    return port
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ import pytest
 from cluster.local import balancer, processes
 from kvnode.native import NO_CORE_WARNING
 from scripts.stage.cluster import call, wait_until
-from tests.cluster.conftest import QUICK, typed
+from tests.support.clusters import QUICK, typed
 
 pytestmark = pytest.mark.cluster
 

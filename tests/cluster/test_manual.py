@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.conftest import QUICK
+from tests.support.clusters import QUICK
 from tests.support.pages import README, examples_of, matches_output
 
 pytestmark = [

@@ -10,7 +10,7 @@ from scripts.memory import clients
 from scripts.memory.clients import BEHAVIOURS, SHARED_KEY, Client, new_keys
 from scripts.memory.nodes import Target
 from scripts.stage.cluster import wait_until
-from tests.cluster.conftest import Cluster
+from tests.support.clusters import Cluster
 
 pytestmark = pytest.mark.cluster
 

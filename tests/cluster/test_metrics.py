@@ -5,6 +5,7 @@ import re
 import pytest
 
 from scripts.stage.cluster import call, wait_until
+from tests.cluster.metrics import exposed, metrics
 
 pytestmark = pytest.mark.cluster
 
@@ -25,17 +26,6 @@ PROMISED = """
     process_start_time_seconds process_cpu_seconds_total process_resident_memory_bytes
     process_open_fds process_max_fds
 """
-
-
-def exposed(cluster, node):
-    """Return a node's metrics as the text that Prometheus scrapes."""
-    return call("GET", f"{cluster.ops_url(node)}/metrics").body.decode()
-
-
-def metrics(cluster, node):
-    """Values by name with labels."""
-    samples = re.findall(r"^([a-z_]+(?:\{.*\})?) (\S+)$", exposed(cluster, node), re.MULTILINE)
-    return {name: float(value) for name, value in samples}
 
 
 def test_node_exports_documented_metrics_that_track_activity(two):

@@ -15,9 +15,8 @@ from msgspec.structs import replace
 from kvnode.storage import migration
 from kvnode.storage.migration import read_identity
 from scripts.stage.cluster import call, wait_until
-from tests.cluster.conftest import QUICK, routing, typed
-from tests.cluster.hosts import Hosts
-from tests.cluster.test_hosts import start_document_service
+from tests.cluster.hosts import Hosts, start_document_service
+from tests.support.clusters import QUICK, routing, typed
 
 pytestmark = pytest.mark.cluster
 

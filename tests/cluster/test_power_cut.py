@@ -8,7 +8,7 @@ import pytest
 
 from kvnode.storage.recovery.replacement import mark_corrupt
 from scripts.stage.cluster import call
-from tests.cluster.test_disks import check_readable, create
+from tests.cluster.documents import check_readable, create
 
 pytestmark = pytest.mark.cluster
 

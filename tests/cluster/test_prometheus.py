@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from deploy.helm.stele_chart.health import Health
 from docservice.redis.metrics import RedisMetrics
 from scripts.stage.cluster import ClusterError, call, wait_until
-from tests.cluster.test_metrics import exposed
+from tests.cluster.metrics import exposed
 from tests.prometheus.deployed import (
     DIRECTORY,
     dashboard_expressions,

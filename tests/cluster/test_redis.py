@@ -9,8 +9,8 @@ import pytest
 from scripts.bench.clusters import SecureStele
 from scripts.programs.setting import PORT_OFFSET, REDIS_ENABLED, redis_port_of, run
 from scripts.stage.cluster import call
-from tests.cluster.conftest import QUICK, routing
-from tests.redis.support import NIL, OK, RedisWire, bulk
+from tests.redis.support import NIL, OK, RedisWire, bulk, each_step_on_another_node
+from tests.support.clusters import QUICK, routing
 
 pytestmark = pytest.mark.cluster
 
@@ -46,13 +46,6 @@ async def race(ports):
         for number in range(KEYS):
             deletes = (["GETDEL"], ["DEL"], ["GETDEL", "DEL"])[number % 3]
             await contest(token_hex(8), token_hex(8), deletes)
-
-
-async def each_step_on_another_node(ports):
-    steps = [("SET k v", OK), ("GET k", bulk("v")), ("GETDEL k", bulk("v")), ("GET k", NIL)]
-    for number, (line, reply) in enumerate(steps):
-        async with await RedisWire.open(ports[number % len(ports)]) as wire:
-            assert await wire.call(*line.split()) == reply
 
 
 def test_stele_up_prints_redis_urls_and_every_node_sees_the_latest_write(make_cluster):

@@ -8,7 +8,7 @@ import pytest
 
 from scripts.bench.regions import lines, probe
 from scripts.stage.cluster import call, wait_until
-from tests.cluster.test_metrics import metrics
+from tests.cluster.metrics import metrics
 
 pytestmark = pytest.mark.cluster
 

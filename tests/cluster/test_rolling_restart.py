@@ -6,7 +6,7 @@ import pytest
 
 from cluster.local import launch
 from scripts.stage.cluster import call
-from tests.cluster.conftest import QUICK, typed
+from tests.support.clusters import QUICK, typed
 
 pytestmark = pytest.mark.cluster
 

@@ -23,8 +23,8 @@ from kvnode.security.contexts import client_context
 from kvnode.security.tokens import Grant, Scope, TokenSigner
 from kvnode.views.credentials import CredentialsUpdate
 from scripts.stage.cluster import wait_until
-from tests.cluster.conftest import QUICK
 from tests.cluster.hosts import WITHIN_S, Hosts
+from tests.support.clusters import QUICK
 
 pytestmark = pytest.mark.cluster
 

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from cluster.local.balancer import find_envoy
-from tests.cluster.conftest import QUICK
+from tests.support.clusters import QUICK
 
 pytestmark = pytest.mark.cluster
 

@@ -3,7 +3,7 @@
 import pytest
 
 from scripts.stage.cluster import call
-from tests.cluster.conftest import routing
+from tests.support.clusters import routing
 
 pytestmark = pytest.mark.cluster
 

@@ -7,7 +7,7 @@ import pytest
 from kvnode.config.overrides import KIND_BY_KEY
 from kvnode.topology.ranges import RANGES_BY_KEY
 from scripts.stage.cluster import call
-from tests.cluster.conftest import QUICK
+from tests.support.clusters import QUICK
 
 pytestmark = pytest.mark.cluster
 KEYS = [

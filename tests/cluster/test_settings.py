@@ -10,7 +10,7 @@ import pytest
 
 from cluster.local import balancer
 from scripts.stage.cluster import call, redis_config, wait_until
-from tests.cluster.conftest import QUICK, routing
+from tests.support.clusters import QUICK, routing
 
 pytestmark = pytest.mark.cluster
 SIZE = "documents.content_bytes_max"

@@ -11,7 +11,7 @@ import pytest
 
 from scripts.programs.setting import PORT_OFFSET, REDIS_ENABLED
 from scripts.stage.cluster import call, wait_until
-from tests.cluster.conftest import QUICK, UNTRACED
+from tests.support.clusters import QUICK, UNTRACED
 
 pytestmark = pytest.mark.cluster
 

@@ -9,8 +9,7 @@ from kvnode.model.subjects import SubjectHasher
 from kvnode.security.tokens import Scope
 from scripts.stage.cluster import wait_until
 from scripts.stage.search import search, traces_of
-from tests.cluster.hosts import PLACES, Hosts
-from tests.cluster.test_hosts import start_document_service
+from tests.cluster.hosts import PLACES, Hosts, start_document_service
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 

@@ -13,8 +13,8 @@ from kvnode.storage import keys
 from kvnode.views import routes
 from kvnode.views.former_disks import REPLACED, FormerDisk, encode_former_disk
 from scripts.stage.cluster import wait_until
-from tests.cluster.conftest import QUICK
 from tests.cluster.hosts import Hosts
+from tests.support.clusters import QUICK
 
 pytestmark = pytest.mark.cluster
 

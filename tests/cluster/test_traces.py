@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from scripts.stage.cluster import call, wait_until
-from tests.cluster.test_metrics import metrics
+from tests.cluster.metrics import metrics
 from tests.support.collector import CAN_EXPORT, attributes
 
 pytestmark = pytest.mark.cluster

@@ -9,8 +9,8 @@ import stele
 from kvnode.native import core
 from scripts.programs.setting import REDIS_ENABLED, redis_port_of
 from scripts.stage.cluster import call
-from tests.cluster.conftest import QUICK
-from tests.cluster.test_redis import each_step_on_another_node
+from tests.redis.support import each_step_on_another_node
+from tests.support.clusters import QUICK
 
 pytestmark = pytest.mark.cluster
 

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from scripts.stage.cluster import LocalCluster
-from tests.cluster.conftest import QUICK
+from tests.support.clusters import QUICK
 
 pytestmark = pytest.mark.cluster
 

@@ -20,7 +20,7 @@ from kvnode.storage.leveldb import ClosedWhileDiskFull, LevelDBEngine
 from kvnode.storage.recovery.replacement import replace_if_corrupt
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import StorageSettings
-from tests.contract.test_recovery import NOW_MS, OWN
+from tests.contract.databases import NOW_MS, OWN
 from tests.native.building import needs_core
 from tests.support.mounts import fill, small_disk
 from tests.support.torn import files_of, rows_in, write

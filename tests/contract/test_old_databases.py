@@ -17,7 +17,7 @@ from kvnode.storage.places import SetAside
 from kvnode.storage.recovery import replacement
 from kvnode.storage.recovery.replacement import replace_if_corrupt
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from tests.contract.test_recovery import NOW_MS, OWN, build
+from tests.contract.databases import NOW_MS, OWN, build
 from tests.support.torn import files_of, write
 
 #: Rows that are taken over as they are.

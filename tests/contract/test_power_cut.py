@@ -18,7 +18,8 @@ from kvnode.storage.recovery.replacement import (
     replace_if_corrupt,
     truncate_torn_writes,
 )
-from tests.contract.test_recovery import NOW_MS, OWN
+from tests.contract.databases import NOW_MS, OWN
+from tests.support.leveldb_logs import BATCHES, log_of
 from tests.support.torn import (
     PAGE_BYTES,
     changed,
@@ -28,7 +29,6 @@ from tests.support.torn import (
     torn_at,
     write,
 )
-from tests.unit.test_parsers import BATCHES, log_of
 
 #: Small, so that a test sees LevelDB switch logs and add tables.
 BUFFER_BYTES = 1 << 16

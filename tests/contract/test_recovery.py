@@ -7,7 +7,6 @@ import sys
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
-from random import Random
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -41,25 +40,8 @@ from kvnode.storage.recovery.mapped import (
     last_fatal_signal,
 )
 from kvnode.storage.recovery.replacement import mark_corrupt, replace_if_corrupt
-from tests.support.torn import files_of, found_at_start, memory_directory, rows_in, write
-
-OWN = DatabaseIdentity("00" * 16, "a1", 256)
-#: 2026-01-01T00:00:00Z
-NOW_MS = 1_767_225_600_000
-
-
-def build(directory, rounds, seed):
-    """Build a node's database, with each round but the last in a table. Returns its records."""
-    create_database(directory, {IDENTITY_KEY: OWN.encode()})
-    random = Random(seed)
-    held = {}
-    for count in rounds:
-        with closing(leveldb.DB(str(directory), compression=None)) as opened:
-            for _ in range(count):
-                key = b"r%03d" % random.randrange(300)
-                held[key] = random.randbytes(random.randrange(400))
-                write(opened, {key: held[key]})
-    return held
+from tests.contract.databases import NOW_MS, OWN, build
+from tests.support.torn import files_of, found_at_start, memory_directory, rows_in
 
 
 def check_replaced(directory, before):

@@ -14,6 +14,7 @@ import pytest
 
 from tests.contract.power_cut_workload import IDENTITY, batches, long_key_batches
 from tests.native.building import needs_core, toolchain
+from tests.support.project import ROOT
 from tests.support.torn import SECTOR_BYTES, changed, files_of, found_at_start
 
 pytestmark = [needs_core, pytest.mark.xdist_group("power cuts")]
@@ -60,7 +61,7 @@ def check_power_cuts(shim, tmp_path, binding, *, has_long_keys):
         "POWER_CUT_DATABASE": str(tmp_path / "database"),
         "POWER_CUT_IMAGES": str(images),
     }
-    root = Path(__file__).parents[2]
+    root = ROOT
     subprocess.run([sys.executable, "-c", program], cwd=root, env=environment, check=True)
 
     commits = long_key_batches() if has_long_keys else batches()

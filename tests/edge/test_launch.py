@@ -8,7 +8,7 @@ import pytest
 
 from cluster.local.balancer import find_envoy
 from scripts.stage.cluster import call, wait_until
-from tests.cluster.conftest import QUICK, Cluster
+from tests.support.clusters import QUICK, Cluster
 
 pytestmark = [
     pytest.mark.cluster,

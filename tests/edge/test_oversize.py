@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.cluster.conftest import QUICK, Cluster
+from tests.support.clusters import QUICK, Cluster
 
 pytestmark = [
     pytest.mark.cluster,

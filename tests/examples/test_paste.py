@@ -1,12 +1,13 @@
 """The pastebin of docs/client.md. Its test needs no cluster."""
 
 import runpy
-from pathlib import Path
 
 import stele.testing
 from fastapi.testclient import TestClient
 
-service = runpy.run_path(str(Path(__file__).parents[2] / "docs/examples/paste.py"))["service"]
+from tests.support.project import ROOT
+
+service = runpy.run_path(str(ROOT / "docs/examples/paste.py"))["service"]
 
 
 def test_a_paste_is_kept_under_its_name():

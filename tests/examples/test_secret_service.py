@@ -2,13 +2,14 @@
 
 import runpy
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 import stele.testing
 from fastapi.testclient import TestClient
 
-EXAMPLE = Path(__file__).parents[2] / "docs/examples/secret_service.py"
+from tests.support.project import ROOT
+
+EXAMPLE = ROOT / "docs/examples/secret_service.py"
 
 
 @pytest.fixture

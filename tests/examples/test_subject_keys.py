@@ -1,13 +1,14 @@
 """The example of a key per subject, from docs/deletion.md. Its test needs no cluster."""
 
 import runpy
-from pathlib import Path
 
 import pytest
 import stele.testing
 from cryptography.exceptions import InvalidTag
 
-EXAMPLE = Path(__file__).parents[2] / "docs/examples/subject_keys.py"
+from tests.support.project import ROOT
+
+EXAMPLE = ROOT / "docs/examples/subject_keys.py"
 
 
 def test_a_copy_is_unreadable_once_its_subject_is_erased():

@@ -31,7 +31,7 @@ from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import HttpSettings, TraceSettings
 from kvnode.views.credentials import TOKEN_USE_SAMPLE_INTERVAL_S
 from kvnode.views.nodes import Quota
-from tests.http.test_connections import until_arrived
+from tests.http.connections import until_arrived
 from tests.support.http import CLUSTER_ID, NOW_MS, SECRET, bearer, one_loop, request, serving
 
 NOW_S = NOW_MS // 1000

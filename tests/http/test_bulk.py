@@ -1,38 +1,21 @@
 """Bulk requests: operations are independent, and their results are in order."""
 
 import asyncio
-import json
 from functools import partial
 
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from docservice.http.bodies import BulkResponse, Document
+from docservice.http.bodies import Document
 from docservice.http.bulk import CONCURRENT_OPERATIONS_MAX
-from docservice.http.problems import CATALOGUE, Problem
+from docservice.http.problems import Problem
 from kvnode.errors import WriteTimeout
 from kvnode.store import WriteOptions
 from kvnode.topology.settings import HttpSettings
+from tests.http.bulk import bulk, results_of
 from tests.support.http import NOW_MS, serving
 
 UNKNOWN = "01890a5d-ac96-774b-bcce-b302099a8057"
-
-
-async def bulk(served, *operations, query="", **headers):
-    body = json.dumps({"operations": operations}).encode()
-    return await served.call("POST", "/documents/_bulk" + query, body, **headers)
-
-
-def results_of(response):
-    """Return the results, after checking them against the response's summary."""
-    assert response.status == 200
-    answer = response.json(BulkResponse)
-    assert answer.errors == any(result.status >= 400 for result in answer.results)
-    for result in answer.results:
-        assert isinstance(result.problem, Problem) == (result.status >= 400)
-        if isinstance(result.problem, Problem):
-            assert result.problem.status == result.status == CATALOGUE[result.problem.code].status
-    return answer.results
 
 
 def create(content, **more):

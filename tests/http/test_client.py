@@ -10,7 +10,6 @@ import sys
 import time
 from asyncio.subprocess import PIPE
 from contextlib import asynccontextmanager
-from pathlib import Path
 
 import pytest
 
@@ -45,10 +44,10 @@ from kvnode.state.registry import ClusterRegistry
 from tests.support.http import CLUSTER_ID, NOW_MS, PATIENCE_S, bearer, one_loop, serving
 from tests.support.names import KEYS
 from tests.support.pages import example_of_readme
+from tests.support.project import ROOT
 
 pytestmark = one_loop
 
-ROOT = Path(__file__).parents[2]
 ABSENT = "01890a5d-ac96-774b-bcce-b302099a8057"
 
 

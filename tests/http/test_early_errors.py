@@ -5,8 +5,7 @@ from contextlib import nullcontext
 import pytest
 
 from docservice.http.server.parser import HEADER_BYTES_MAX
-from tests.http.test_bad_requests import UNREADABLE, get
-from tests.http.test_split_input import head_of_size
+from tests.http.raw_requests import UNREADABLE, get, head_of_size
 from tests.support.http import one_loop, serving, without_core
 
 pytestmark = one_loop

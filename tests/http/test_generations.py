@@ -5,7 +5,7 @@ import json
 import pytest
 
 from kvnode.topology.settings import DocumentSettings
-from tests.http.test_objects import put
+from tests.http.objects import put
 from tests.support.http import one_loop, serving
 
 pytestmark = one_loop

@@ -11,7 +11,7 @@ from docservice.http.bodies import CreatedDocument, Document
 from kvnode.security.tokens import Scope
 from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import DocumentSettings
-from tests.http.test_bulk import bulk, results_of
+from tests.http.bulk import bulk, results_of
 from tests.support.http import NOW_MS, RETENTION_S, bearer, one_loop, request, serving
 
 pytestmark = one_loop

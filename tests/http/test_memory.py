@@ -17,7 +17,7 @@ from kvnode.capacity.scheduler import LARGE_RECORDS_PER_ITERATION
 from kvnode.capacity.sockets import UNCOUNTED_TLS_MESSAGE_BYTES
 from kvnode.errors import ShortOfMemory, WriteTimeout
 from kvnode.topology.settings import DocumentSettings
-from tests.http.test_connections import GET, TARGET, bulk, until_arrived, until_no_connection
+from tests.http.connections import GET, TARGET, bulk, until_arrived, until_no_connection
 from tests.redis.support import until
 from tests.support.capacity import use_up_memory
 from tests.support.http import request, serving

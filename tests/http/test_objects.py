@@ -10,15 +10,8 @@ import pytest
 from kvnode.security.tokens import Scope
 from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import DocumentSettings, HttpSettings
+from tests.http.objects import put
 from tests.support.http import NOW_MS, bearer, one_loop, request, serving
-
-
-def put_request(target, content, **headers):
-    return request("PUT", target, Content_Length=len(content), **headers) + content
-
-
-async def put(served, target, content, **headers):
-    return await served.ask(put_request(target, content, **headers))
 
 
 @pytest.mark.parametrize(

@@ -19,10 +19,11 @@ from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import HttpSettings
 from scripts.browser import chromium, open_page
 from tests.support.http import bearer, one_loop, serving
+from tests.support.project import ROOT
 
 pytestmark = one_loop
 
-MODULE = Path(__file__).parents[2] / "deploy/javascript/stele.mjs"
+MODULE = ROOT / "deploy/javascript/stele.mjs"
 #: Calls each method, and returns the results.
 USE = r"""
 import { Stele } from "./stele.mjs";

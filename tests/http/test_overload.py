@@ -11,7 +11,7 @@ from docservice.http import bulk as bulks
 from docservice.http.server.connection import PIPELINED_REQUESTS_MAX, Connection
 from kvnode.capacity import listener
 from kvnode.topology.settings import HttpSettings
-from tests.http.test_connections import (
+from tests.http.connections import (
     BODY,
     GET,
     TARGET,

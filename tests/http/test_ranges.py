@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from tests.http.test_objects import put
+from tests.http.objects import put
 from tests.support.http import one_loop, request
 
 pytestmark = one_loop

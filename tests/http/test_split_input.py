@@ -10,22 +10,16 @@ from docservice.http.headers import HEADER_NAMES, HEADER_PREFIXES
 from docservice.http.server.flow import FlowControl
 from docservice.http.server.messages import RequestRefused
 from docservice.http.server.parser import HEADER_BYTES_MAX, Parser, ParserConfig
-from tests.http.test_bad_requests import POST, UNREADABLE, chunked, get
-from tests.native.test_http import ODD_FIELDS, valid_request
+from tests.http.raw_requests import POST, UNREADABLE, chunked, get, head_of_size
 from tests.support.capacity import LISTENER
 from tests.support.http import without_core
 from tests.support.mutations import changed
+from tests.support.request_heads import ODD_FIELDS, valid_request
 
 with without_core():
     HTTPTOOLS = ParserConfig(HEADER_NAMES, HEADER_PREFIXES)
 CONFIGS = (ParserConfig(HEADER_NAMES, HEADER_PREFIXES), HTTPTOOLS)
 ORIGIN = "Origin: https://shop.example\r\n"
-
-
-def head_of_size(size):
-    """Return a valid GET of exactly ``size`` bytes, in which no single line is too long."""
-    lines = f"A: {'a' * 9000}\r\n" * ((size - 100) // 9005)
-    return get(more=f"{lines}B: {'b' * (size - len(get(more=lines)) - 5)}\r\n")
 
 
 UNUSUAL = [

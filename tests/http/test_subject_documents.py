@@ -10,7 +10,7 @@ from kvnode.security.tokens import Scope
 from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import DocumentSettings, HttpSettings, TraceSettings
 from kvnode.views.nodes import Quota
-from tests.http.test_subjects import MARK
+from tests.http.subjects import MARK
 from tests.support.http import CLUSTER_ID, NOW_MS, SECRET, bearer, one_loop, serving
 
 pytestmark = one_loop

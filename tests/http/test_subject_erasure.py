@@ -13,7 +13,7 @@ from kvnode.state.registry import ClusterRegistry
 from kvnode.store import SubjectErasure
 from kvnode.topology.settings import TraceSettings
 from kvnode.views.nodes import Quota
-from tests.http.test_subjects import MARK, create
+from tests.http.subjects import MARK, create
 from tests.support.http import CLUSTER_ID, NOW_MS, SECRET, bearer, one_loop, serving
 
 pytestmark = one_loop

@@ -2,7 +2,6 @@
 
 import json
 from contextlib import nullcontext
-from urllib.parse import quote
 
 import pytest
 
@@ -10,24 +9,10 @@ from kvnode.model.attributes import decode_attributes
 from kvnode.model.subjects import SubjectHasher
 from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import TraceSettings
-from tests.support.http import CLUSTER_ID, SECRET, bearer, one_loop, request, serving, without_core
+from tests.http.subjects import HASHER, MARK, create, put
+from tests.support.http import CLUSTER_ID, SECRET, bearer, one_loop, serving, without_core
 
 pytestmark = one_loop
-
-HASHER = SubjectHasher(SECRET, CLUSTER_ID, "")
-#: Part of every subject that must not be shown.
-MARK = "xyzzy"
-
-
-async def create(served, subjects, **headers):
-    body = {"content": "text", "idempotency_key": "k", "subjects": subjects}
-    return await served.call("POST", "/documents", json.dumps(body).encode(), **headers)
-
-
-async def put(served, subjects, **headers):
-    if subjects:
-        headers["Stele_Subject"] = ", ".join(quote(subject, safe=":+") for subject in subjects)
-    return await served.ask(request("PUT", "/objects/k", Content_Length=4, **headers) + b"text")
 
 
 async def bulk(served, subjects, fields=None, **headers):

@@ -12,6 +12,7 @@ import pytest
 import stele
 import stele.testing
 
+from tests.support.project import ROOT
 from tests.support.trusted import authority
 
 
@@ -50,7 +51,7 @@ def test_secure_test_server_requires_a_token():
             client.create("text")
 
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = ROOT / "docs"
 PAGE = (DOCS / "client.md").read_text() + (DOCS / "reference/client.md").read_text()
 #: The pages' indented code blocks, except for shell commands.
 BLOCKS = [

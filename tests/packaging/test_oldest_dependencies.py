@@ -6,7 +6,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from scripts.package import PROJECTS, ROOT, build_wheels, copy_tree
-from tests.packaging.test_installed import PROGRAM, Environment, started
+from tests.packaging.environments import PROGRAM, Environment, started
 
 #: These tests download the libraries.
 pytestmark = [pytest.mark.cluster, pytest.mark.long]

@@ -13,7 +13,7 @@ import pytest
 
 from kvnode.native import NO_CORE_WARNING
 from scripts.package import copy_tree, pythons, run
-from tests.packaging.test_installed import QUICK, InstalledCluster
+from tests.packaging.environments import QUICK, InstalledCluster
 from tests.support.pages import example_of_readme
 from tests.support.tools import skip_or_fail
 

@@ -97,3 +97,10 @@ async def until(condition):
     async with asyncio.timeout(PATIENCE_S):
         while not condition():  # noqa: ASYNC110 (the server signals nothing)
             await asyncio.sleep(0.001)
+
+
+async def each_step_on_another_node(ports):
+    steps = [("SET k v", OK), ("GET k", bulk("v")), ("GETDEL k", bulk("v")), ("GET k", NIL)]
+    for number, (line, reply) in enumerate(steps):
+        async with await RedisWire.open(ports[number % len(ports)]) as wire:
+            assert await wire.call(*line.split()) == reply

@@ -14,6 +14,7 @@ from scripts.bench.requests import Material
 from scripts.bench.tables import balancers_table, default_table, requests_table
 from scripts.bench.traffic import Plan, Result, measure_kinds
 from scripts.bench.versions import THIS_TREE
+from tests.support.project import ROOT
 
 BY_NAME = {kind.name: kind for kind in (*KINDS, *DEFAULT_CLUSTER)}
 MATERIAL = Material(["a", "b", "c"], ["text"], "token", [f"token-{n}" for n in range(100)])
@@ -129,6 +130,6 @@ def test_benchmark_summary_rounds_rates_down_and_is_empty_if_a_result_is_missing
 async def test_real_clusters_accept_every_kind_of_request(tmp_path):
     """A burst fails on any response that is not a success."""
     kinds = [kind for kind in KINDS if not kind.balancer]
-    plan = Plan({THIS_TREE: Path(__file__).parents[2]}, documents=100, rounds=2, requests=50)
+    plan = Plan({THIS_TREE: ROOT}, documents=100, rounds=2, requests=50)
     results = await measure_kinds(tmp_path, kinds, plan, lambda _: None)
     assert [len(result.lanes[THIS_TREE].took_ms) for result in results] == [100] * len(kinds)

@@ -9,48 +9,33 @@ import pytest
 from scripts.exemptions import Exemptions
 from scripts.stage import checker
 from scripts.stage.report import print_kinds
-from scripts.stage.workload.history import Document, Effect, Operation, Quorum, Result
 from scripts.stage.workload.kinds import expected_of
-from scripts.stage.workload.target import Target
-
-TARGET = Target(http={"a": []}, retention_s=100.0, clock_skew_s=0.5)
-OK, NOT_FOUND, GONE, NO_VALUE, IN_USE, NOT_APPLIED, UNKNOWN, UNEXPECTED = Result
-WEAK, REGION, EVERYWHERE = Quorum
-
-
-def request(effect):
-    def build(result=OK, value="", *, tenant="shop", **fields):
-        document = Document(tenant, "key", True, "a")
-        defaults = {"kind": effect.value, "region": "a", "quorum": REGION}
-        return {"effect": effect, "document": document, "result": result, "value": value} | (
-            defaults | fields
-        )
-
-    return build
-
-
-create, read, delete, erase, take = map(request, Effect)
-
+from tests.scripts.histories import (
+    EVERYWHERE,
+    GONE,
+    IN_USE,
+    NO_VALUE,
+    NOT_APPLIED,
+    NOT_FOUND,
+    OK,
+    REGION,
+    TARGET,
+    UNEXPECTED,
+    UNKNOWN,
+    WEAK,
+    X,
+    Y,
+    create,
+    delete,
+    erase,
+    final,
+    history,
+    read,
+    take,
+)
 
 put = partial(create, is_put=True)
 REUSE = object()
-
-
-def final(step):
-    return step | {"is_final": True}
-
-
-def history(*steps):
-    """Run the steps one second apart. A list is a race, and a number is a pause."""
-    operations, now_s = [], 0.0
-    for step in steps:
-        if isinstance(step, int):
-            now_s += step
-            continue
-        racers = step if isinstance(step, list) else [step]
-        operations += [Operation(started_s=now_s, ended_s=now_s + 0.9, **each) for each in racers]
-        now_s += 1
-    return operations
 
 
 def broken_rules(*steps, **fields):
@@ -60,7 +45,6 @@ def broken_rules(*steps, **fields):
     return {violation.rule for violation in found} - {checker.documents_are_readable.__name__}
 
 
-X, Y = create(OK, "x"), create(OK, "y")
 Y_IN_B, GLOBAL_Z = create(OK, "y", region="b"), put(OK, "z", quorum=EVERYWHERE)
 BRIEF = create(OK, "x", ttl_s=3)
 OF_ANNA = create(OK, "x", subjects=("anna", "bob"), quorum=WEAK)

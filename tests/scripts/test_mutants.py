@@ -16,8 +16,8 @@ from scripts.mutants.forks import run_in_forks
 from scripts.mutants.mistakes import Functions, mutations_in
 from scripts.mutants.reach import Coverage
 from scripts.mutants.selection import GUARANTEE_MODULES, MODULES, shuffled
+from tests.support.project import ROOT
 
-ROOT = Path(__file__).parents[2]
 _DEADLINE_S = 60.0
 
 

@@ -5,7 +5,7 @@ import typer
 
 from scripts import recheck
 from scripts.stage.load import idle_load
-from tests.scripts.test_checker import OK, TARGET, X, Y, final, history, read
+from tests.scripts.histories import OK, TARGET, X, Y, final, history, read
 
 
 def save(directory, *steps):

@@ -15,7 +15,7 @@ from scripts.stage.workload import kinds
 from scripts.stage.workload.connections import Connections, NoResponse
 from scripts.stage.workload.history import Result, documents_of
 from scripts.stage.workload.target import Target
-from tests.scripts.test_checker import create, history, read, take
+from tests.scripts.histories import create, history, read, take
 
 
 def test_ledger_matches_its_own_cluster_and_no_other():

@@ -24,7 +24,7 @@ from scripts.bench.results import Table, lines_of, write_to_docs
 from tests.simulation.checker.history import Kind
 from tests.simulation.cluster import DOCS, SimCluster, settings_of
 from tests.simulation.loop import Order, SimLoop
-from tests.simulation.test_rebalancing import begin, changed
+from tests.simulation.support.rebalancing import begin, changed
 
 SIZES = ("1x9", "3x9", "4x25")
 #: By then, startup rounds and the work left over from a load have finished.

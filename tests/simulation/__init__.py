@@ -27,5 +27,7 @@ Checks: ``invariants.py`` watches every commit, with ``atlas.py`` and ``erasure_
 ``sometimes.py`` counts rare paths, ``ablations`` removes safeguards, and ``crash_points.py`` cuts
 operations short.
 
+The ``test_*.py`` files are directed scenarios, and ``support`` has the steps that they share.
+
 The rule: nothing depends on real time, addresses or hashes, so equal seeds give equal runs.
 """

@@ -36,8 +36,8 @@ from tests.simulation.cluster import DOCS, SimCluster, settings_of
 from tests.simulation.convergence import converge, ended, fenced, level, settle
 from tests.simulation.histories import works
 from tests.simulation.run import simulate
-from tests.simulation.test_lifecycle import purged
-from tests.simulation.test_rebalancing import begin, changed, phases
+from tests.simulation.support.lifecycle import purged
+from tests.simulation.support.rebalancing import begin, changed, phases
 
 #: Crashes also hit the work that continues for this long after the response.
 _BEHIND_S = 0.02

@@ -47,8 +47,8 @@ from tests.simulation.returning import Returns
 from tests.simulation.run import simulate
 from tests.simulation.strikes import OldDisks, Strikes, Words
 from tests.simulation.subject_readers import SubjectReaders
+from tests.simulation.support.rebalancing import begin, changed
 from tests.simulation.swarm import draw_settings, features_of, needs_antientropy
-from tests.simulation.test_rebalancing import begin, changed
 
 #: Nodes that were away, or whose disk was struck, are rebuilt by then.
 _REBUILT_S = 60.0

@@ -4,20 +4,15 @@ from inspect import isfunction, signature
 
 import pytest
 
-from tests.simulation import (
-    test_backup,
-    test_backup_forgetting,
-    test_backup_generations,
-    test_client_deletes,
-    test_crash_points,
-    test_erasing_generations,
-    test_leveldb,
-)
 from tests.simulation.ablations import (
     ABLATIONS,
     applications,
+    backups,
+    client_deletes,
     clocks,
     copies,
+    crashes,
+    erasing_generations,
     erasure,
     exports,
     failback,
@@ -26,6 +21,7 @@ from tests.simulation.ablations import (
     formats,
     keys,
     layouts,
+    leveldb,
     lifetimes,
     receipts,
     regions,
@@ -39,11 +35,9 @@ from tests.simulation.ablations import (
 
 #: The modules that register ablations when they are imported.
 REGISTERED = (
-    *(requests, lifetimes, sessions, regions, layouts, clocks, takes, erasure),
-    *(exports, applications, subject_api, keys, reuse, receipts, final_search),
-    *(copies, formats, failback, fixes),
-    *(stale_reads, test_backup, test_backup_generations, test_crash_points, test_leveldb),
-    *(test_erasing_generations, test_client_deletes, test_backup_forgetting),
+    *(applications, backups, client_deletes, clocks, copies, crashes, erasing_generations),
+    *(erasure, exports, failback, final_search, fixes, formats, keys, layouts, leveldb),
+    *(lifetimes, receipts, regions, requests, reuse, sessions, stale_reads, subject_api, takes),
 )
 # In an order that doesn't depend on who imports them.
 ABLATIONS.sort(key=lambda one: (one.patch.__module__, one.patch.__name__))

@@ -12,7 +12,7 @@ from kvnode.views.nodes import NodeAddress, Quota
 from tests.simulation.cluster import DOCS
 from tests.simulation.machine import Machine
 from tests.simulation.run import simulated
-from tests.simulation.test_regions import TWO
+from tests.simulation.support.regions import TWO
 
 #: Every reachable process must know within this many seconds.
 SOON_S = 5.0

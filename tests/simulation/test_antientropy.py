@@ -11,7 +11,6 @@ from kvnode.errors import AdminRequestRefused
 from kvnode.storage.keys import record_key
 from kvnode.topology.settings import (
     AntiEntropySettings,
-    HintSettings,
     LifecycleSettings,
     RegionSettings,
 )
@@ -21,12 +20,11 @@ from tests.simulation.cluster import settings_of
 from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import fenced, hints, level, unlevel, unshipped, wrong_books
 from tests.simulation.run import simulated
-from tests.simulation.test_lifecycle import ending
-from tests.simulation.test_rebalancing import begin, changed
+from tests.simulation.support.lifecycle import ending
+from tests.simulation.support.rebalancing import begin, changed
+from tests.simulation.support.repairs import NO_HINTS, repairs
 
 INTERVAL_S = 2.0
-#: There is no room for any hint.
-NO_HINTS = HintSettings(target_bytes_max=0, total_bytes_max=0)
 
 
 def comparing(nodes=3, hints=None):
@@ -37,12 +35,6 @@ def comparing(nodes=3, hints=None):
 def damage_findings(machine):
     found = (finding for check in run_checks(machine.serving) for finding in check.findings)
     return [finding.code for finding in found if finding.code.startswith(("damage", "orphans"))]
-
-
-def repairs(cluster):
-    """Records that all nodes have sent or fetched to repair partitions."""
-    totals = [machine.serving.background.antientropy.totals for machine in cluster.nodes.values()]
-    return sum(one.pushed + one.pulled for one in totals)
 
 
 @simulated(comparing(), seeds=2)

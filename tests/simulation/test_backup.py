@@ -3,7 +3,6 @@
 import asyncio
 import os
 from collections import Counter
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
@@ -12,7 +11,6 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.backup import comparing, taking, writing
-from cluster.backup.comparing import BackupComparison
 from cluster.backup.manifest import write_manifest
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError, DirectoryStorage
@@ -22,32 +20,19 @@ from kvnode.model.codec import decode, encode
 from kvnode.model.record import merge
 from kvnode.services.backup import reading
 from kvnode.services.backup.lines import record_to_line
-from kvnode.services.backup.reading import BackupReader
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of
 from kvnode.topology.ids import format_document_id
 from kvnode.views.backup import BackupPageRequest
-from tests.simulation.ablations import instead
 from tests.simulation.checker.history import Kind
 from tests.simulation.clients import NoAnswer
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.commands import LATENCY_S, SimNodes
 from tests.simulation.convergence import level
 from tests.simulation.run import simulated
-from tests.simulation.test_lifecycle import PURGED_WITHIN_S, ending
-from tests.simulation.test_rebalancing import FOUR, begin, changed
-from tests.simulation.test_regions import TWO
-
-
-async def backed_up(cluster, directory):
-    return await take_backup(SimNodes(cluster), directory, cluster.nodes["a1"].clock.wall_ms)
-
-
-def states(directory):
-    """The newest state of each document in a backup."""
-    found = list(open_backup(directory).newest_records())
-    assert len({line.id for line in found}) == len(found)
-    assert not any(fault for _, fault in open_backup(directory).verify_files())
-    return {line.id: line for line in found}
+from tests.simulation.support.backups import backed_up, states
+from tests.simulation.support.lifecycle import PURGED_WITHIN_S, ending
+from tests.simulation.support.rebalancing import FOUR, begin, changed
+from tests.simulation.support.regions import TWO
 
 
 async def busy(cluster, chance, made, for_s):
@@ -325,36 +310,3 @@ async def test_backup_rejects_a_directory_that_is_locked_or_contains_unrelated_f
         write_manifest(DirectoryStorage(directory), replace(manifest, cluster_id="another"))
         with pytest.raises(BackupError, match="has a backup of cluster another"):
             await backed_up(cluster, directory)
-
-
-@instead(
-    reading,
-    "record_to_line",
-    "deleted and there",
-    partial(test_backup_contains_every_write_acknowledged_before_it_started, 0),
-)
-def deletions_left_out(document_id, encoded):
-    """The backup records deleted documents without marking them as deleted."""
-    return replace(record_to_line(document_id, encoded), deleted_at_ms=None)
-
-
-@instead(
-    BackupComparison,
-    "_fetch_hinted_records",
-    "only a fallback node has it",
-    partial(test_backup_includes_documents_stored_only_as_hints, 0),
-)
-async def hints_left_out(self):
-    """The backup reads only replicas and ignores hints."""
-    return {}
-
-
-@instead(
-    BackupReader,
-    "_is_absent_on_majority",
-    r"\[BackupLine\(.* == \[\]",
-    partial(test_incremental_backups_together_equal_the_cluster_state, 0),
-)
-def purges_left_out(*_):
-    """A document that the cluster has purged stays in the backup."""
-    return False

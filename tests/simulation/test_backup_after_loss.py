@@ -6,8 +6,8 @@ from tempfile import TemporaryDirectory
 
 from cluster.backup.writing import UNMERGED_LAYERS_MAX
 from tests.simulation.run import simulated
-from tests.simulation.test_lifecycle import ending
-from tests.simulation.test_restore import restore, taken
+from tests.simulation.support.backups import restore, taken
+from tests.simulation.support.lifecycle import ending
 
 
 @simulated(ending())

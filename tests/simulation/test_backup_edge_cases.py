@@ -25,8 +25,8 @@ from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.commands import SimNodes
 from tests.simulation.convergence import hints
 from tests.simulation.run import simulate, simulated
-from tests.simulation.test_backup import backed_up, states
-from tests.simulation.test_lifecycle import PURGED_WITHIN_S, ending
+from tests.simulation.support.backups import backed_up, states
+from tests.simulation.support.lifecycle import PURGED_WITHIN_S, ending
 
 
 @simulated()

@@ -19,9 +19,9 @@ from tests.simulation import clients
 from tests.simulation.checker.history import Kind
 from tests.simulation.convergence import level
 from tests.simulation.run import simulated
-from tests.simulation.test_backup import backed_up, states
-from tests.simulation.test_lifecycle import PURGED_WITHIN_S, ending
-from tests.simulation.test_regions import TWO
+from tests.simulation.support.backups import backed_up, states
+from tests.simulation.support.lifecycle import PURGED_WITHIN_S, ending
+from tests.simulation.support.regions import TWO
 
 
 @pytest.fixture(autouse=True)

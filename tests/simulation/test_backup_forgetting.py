@@ -17,7 +17,7 @@ from cluster.backup.comparing import compare_with_cluster
 from cluster.backup.forgetting import erase_in_backup
 from cluster.backup.nodes import NodeFailed
 from cluster.backup.reading import open_backup, read_lines
-from cluster.backup.scope import ErasureScope, build_scope
+from cluster.backup.scope import build_scope
 from cluster.backup.storage import BackupError, DirectoryStorage
 from cluster.backup.taking import check_is_backup_of, take_backup
 from kvnode.admin import erasure_routes
@@ -32,15 +32,14 @@ from kvnode.views.erasure import (
     EraseTenantRequest,
 )
 from scripts.stage.search import search, traces_of
-from tests.simulation.ablations import instead
 from tests.simulation.cluster import settings_of
 from tests.simulation.commands import SimNodes
 from tests.simulation.copying.kinds import TENANTS, Client
 from tests.simulation.copying.paths import simulate_with_tokens
-from tests.simulation.test_backup import backed_up, states
-from tests.simulation.test_erasure import keep_old_values, on
-from tests.simulation.test_erasure_orders import SET_ID, erase_subject, holders
-from tests.simulation.test_restore import restore
+from tests.simulation.support.backups import backed_up, restore, states
+from tests.simulation.support.erasure import keep_old_values
+from tests.simulation.support.erasure_orders import SET_ID, erase_subject, holders
+from tests.simulation.support.nodes import on
 
 _SUBJECTS = "ann", "bob"
 
@@ -170,16 +169,6 @@ def erase_after_random_history(seed, *, is_lost):
 @pytest.mark.parametrize("seed", range(2))
 def test_no_trace_is_left_and_other_documents_are_intact(seed, is_lost):
     erase_after_random_history(seed, is_lost=is_lost)
-
-
-@instead(
-    ErasureScope,
-    "covers",
-    "erased content is left",
-    partial(erase_after_random_history, 0, is_lost=True),
-)
-def backup_erases_only_what_the_cluster_reports(*_):
-    return False
 
 
 def test_earlier_generations_are_erased_and_later_documents_are_spared(tmp_path):

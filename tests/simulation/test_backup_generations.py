@@ -4,117 +4,28 @@ The tests put records directly on the replicas, so that they control which repli
 """
 
 import asyncio
-import hashlib
 import os
-from pathlib import Path
 from random import Random
-from tempfile import TemporaryDirectory
 
 import pytest
 
-from cluster.backup import comparing, erasing, writing
+from cluster.backup import writing
 from cluster.backup.comparing import compare_with_cluster
 from cluster.backup.reading import open_backup
-from kvnode.model.codec import decode, encode
-from kvnode.model.record import Create, Record, Tombstone, merge
-from kvnode.replica.hashtree import digest_of
-from kvnode.services.backup.lines import line_to_record
-from kvnode.topology.ids import format_document_id, id_from_idempotency_key
-from kvnode.topology.settings import AntiEntropySettings, LifecycleSettings
-from scripts.stage.search import search, traces_of
-from tests.simulation.ablations import instead
+from kvnode.model.record import Record, Tombstone
 from tests.simulation.clocks import jump
-from tests.simulation.cluster import settings_of
 from tests.simulation.commands import SimNodes
 from tests.simulation.run import each_seed, simulate, simulated
-from tests.simulation.test_backup import backed_up, states
-from tests.simulation.test_lifecycle import ending, purged
-from tests.simulation.test_restore import restore
+from tests.simulation.support.backed_up_keys import BUCKET_MS, SETTINGS, Key
+from tests.simulation.support.backups import backed_up, restore
+from tests.simulation.support.lifecycle import ending, purged
 
-_RETENTION_S = 3600.0
-_BUCKET_MS = 30_000
 _REPAIRS_AT_START_S = 10.0
-#: No repair runs after those at the start, so a replica stays as stale as the test made it.
-SETTINGS = settings_of(
-    partitions=1,
-    antientropy=AntiEntropySettings(interval_s=1e6),
-    lifecycle=LifecycleSettings(
-        tombstone_retention_s=_RETENTION_S, purge_bucket_s=_BUCKET_MS / 1000
-    ),
-)
 
 
 @pytest.fixture(autouse=True)
 def _fast_disk(monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda _: None)
-
-
-class Key:
-    """One key, with the merge of all records that were stored for it."""
-
-    def __init__(self, cluster, name="key"):
-        self._cluster, self._name = cluster, name
-        self.id = id_from_idempotency_key(bytes.fromhex(cluster.settings.cluster_id), "", name)
-        self.record = None
-        #: For each generation, everything that would give its content away.
-        self.traces = []
-
-    @property
-    def now_ms(self):
-        return self._cluster.nodes["a1"].clock.wall_ms()
-
-    @property
-    def latest_now_ms(self):
-        return max(machine.clock.wall_ms() for machine in self._cluster.alive())
-
-    async def create(self, ttl_s=0, nodes=None):
-        """Store the next generation."""
-        generation, now_ms = len(self.traces), self.now_ms
-        content = f"<{self._name} {generation}>".encode()
-        expires_at_ms = ttl_s and now_ms + 1000 * ttl_s
-        checksum = hashlib.sha256(content).digest()
-        self.traces.append(traces_of(content))
-        create = Create(content, now_ms, expires_at_ms, checksum, generation=generation)
-        await self.store(Record(create), nodes)
-
-    async def delete(self, *, erased=False, nodes=None):
-        tombstone = Tombstone(self.now_ms, self.now_ms + int(1000 * _RETENTION_S), erased)
-        await self.store(Record(None, tombstone.naming(self.record)), nodes)
-
-    async def store(self, record, nodes=None):
-        self.record = merge(self.record or record, record)
-        encoded = encode(self.id, self.record)
-        if self.record.create is not None:
-            digest = digest_of(self.id, encoded).to_bytes(8, "big")
-            self.traces[-1][f"digest {digest.hex()}"] = digest
-
-        async def merge_into(replica):
-            replica.merge_verified(self.id, encoded)
-            await replica.disk.wait_until_durable()
-
-        for name in nodes or self._cluster.nodes:
-            machine = self._cluster.nodes[name]
-            await self._cluster.loop.spawn(machine.process, merge_into(machine.serving.replica))
-
-    def check_backup(self, directory):
-        """Check that a backup has the newest record, and only the content that is still needed."""
-        line = states(directory).get(format_document_id(self.id))
-        backed_up_record = line and decode(*line_to_record(line))
-        has_content = self.record.create is not None and not (
-            self.record.tombstone is None and self.record.has_expired(self.now_ms)
-        )
-        if has_content or self.record.tombstone is not None:
-            assert backed_up_record == self.record, "the backup lacks the newest record"
-        elif self.record.expires_at_ms // _BUCKET_MS < self.latest_now_ms // _BUCKET_MS:
-            # Until the sweep has written its tombstone, the record is in no Merkle tree.
-            assert line is None or line.content is None, "an expired key has content"
-        elif self.record.generation:
-            assert backed_up_record.generation == self.record.generation
-            assert backed_up_record.tombstone.erased
-        else:
-            assert backed_up_record is None
-        found = [n for n, traces in enumerate(self.traces) if search(directory, traces)]
-        assert found == ([self.record.generation] if has_content else []), "wrong traces"
 
 
 def copy_disks(cluster):
@@ -200,7 +111,7 @@ def back_up_just_after_expiry(directory):
         key = Key(cluster)
         await key.create()
         await key.create(ttl_s=1, nodes=["a2", "a3"])
-        await asyncio.sleep((_BUCKET_MS - key.record.expires_at_ms % _BUCKET_MS) / 1000 + 2)
+        await asyncio.sleep((BUCKET_MS - key.record.expires_at_ms % BUCKET_MS) / 1000 + 2)
         assert [machine.stored(key.id).generation for machine in cluster.alive()] == [0, 1, 1]
         assert cluster.nodes["a2"].stored(key.id) == key.record
         await backed_up(cluster, directory)
@@ -218,7 +129,7 @@ async def test_taken_content_is_removed_if_its_predecessor_expired_in_the_same_b
     cluster, tmp_path
 ):
     key = Key(cluster)
-    await asyncio.sleep((_BUCKET_MS - key.now_ms % _BUCKET_MS) / 1000 + 5)
+    await asyncio.sleep((BUCKET_MS - key.now_ms % BUCKET_MS) / 1000 + 5)
     for ttl_s in (1, 15):
         await key.create(ttl_s)
         await backed_up(cluster, tmp_path)
@@ -265,44 +176,6 @@ async def test_backup_accepts_generation_0_again_if_it_missed_the_purge(cluster,
     await key.create()
     await backed_up(cluster, tmp_path)
     key.check_backup(tmp_path)
-
-
-def in_temporary_directory(check, *arguments):
-    def run():
-        with TemporaryDirectory() as directory:
-            check(*arguments, Path(directory))
-
-    return run
-
-
-@instead(
-    comparing, "is_older", "lacks the newest", in_temporary_directory(back_up_old_disks, "live")
-)
-def earlier_generations_backed_up(*_):
-    """The backup takes whatever record the cluster has for a key."""
-    return False
-
-
-@instead(
-    comparing,
-    "is_derived_from_key",
-    "an expired key has content",
-    in_temporary_directory(back_up_just_after_expiry),
-)
-def ended_buckets_ignored(_):
-    """The backup trusts a stale replica if no Merkle tree shows the key's next generation."""
-    return False
-
-
-@instead(
-    erasing,
-    "_version_digests_to_keep",
-    "wrong traces",
-    in_temporary_directory(follow_random_history, 0),
-)
-def replaced_content_kept(original, newest):
-    """The backup removes a document's content only if it has seen the erasing tombstone."""
-    return original(newest) if newest.content is None else None
 
 
 @pytest.mark.parametrize("is_first", [True, False])

@@ -9,8 +9,8 @@ from cluster.backup.storage import BackupError
 from cluster.backup.taking import take_backup
 from tests.simulation.commands import SimNodes
 from tests.simulation.run import simulated
-from tests.simulation.test_backup import backed_up
-from tests.unit.test_s3_leftovers import Bucket, storage_in
+from tests.simulation.support.backups import backed_up
+from tests.support.buckets import Bucket, storage_in
 
 
 async def two_layers(cluster, target):

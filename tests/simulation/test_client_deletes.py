@@ -1,16 +1,13 @@
 """A delete of the Python client removes the key's current document, and never a later one."""
 
 import asyncio
-from functools import partial
 
 import pytest
 from msgspec.structs import replace
 
-from docservice import deletes
 from docservice.client import How, Retrying, SteleError
 from docservice.keys import redis_quorums
 from kvnode.topology.settings import DocumentSettings
-from tests.simulation.ablations import instead
 from tests.simulation.checker.history import Kind
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import settings_of
@@ -68,18 +65,3 @@ async def test_isolated_node_does_not_report_its_outdated_generation(cluster):
         with pytest.raises(SteleError) as caught:
             await client.delete(key=KEY, how=How("one"))
     assert caught.value.outcome == "not_applied"
-
-
-_LATE = partial(test_attempt_that_waited_on_a_paused_node_spares_the_next_generation, 0)
-_ISOLATED = partial(test_isolated_node_does_not_report_its_outdated_generation, 0)
-
-
-@instead(deletes, "require_generation", "was deleted", _LATE)
-def deletes_need_no_generation(*_, **__):
-    """A delete of an unknown generation removes whichever document it finds."""
-
-
-@instead(deletes, "require_generation", "DID NOT RAISE", _ISOLATED)
-def one_replica_reports_the_generation(original, *arguments, **options):
-    """A node reports a key's generation without a majority."""
-    original(*arguments, **options | {"is_confirmed": True})

@@ -25,8 +25,9 @@ from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.convergence import level, unready_reasons
 from tests.simulation.histories import random_history
 from tests.simulation.run import each_seed, simulated
-from tests.simulation.test_lifecycle import RETENTION_S, ending, holders, purged
-from tests.simulation.test_takes import intercept
+from tests.simulation.support.interception import intercept
+from tests.simulation.support.lifecycle import RETENTION_S, ending, holders, purged
+from tests.simulation.support.nodes import guard_of
 
 BOTH_WAYS = pytest.mark.parametrize(
     "seconds", [5 * HOUR_S, pytest.param(-5 * HOUR_S, marks=pytest.mark.long)]
@@ -42,10 +43,6 @@ def brief(nodes=3, **changes):
 def two_regions():
     apart = settings_of(3, regions="ab", between=RegionSettings(ship_interval_s=0.2))
     return brief(node=apart.node, regions=apart.regions)
-
-
-def guard_of(cluster, name):
-    return cluster.nodes[name].serving.state.clock_guard
 
 
 def unready(cluster):

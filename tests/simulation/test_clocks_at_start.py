@@ -12,7 +12,7 @@ from kvnode.store import EncodedRecords
 from tests.simulation.clocks import jump
 from tests.simulation.cluster import DOCS
 from tests.simulation.run import simulated
-from tests.unit.test_clock_guard import Machine
+from tests.support.guarded_clock import Machine
 
 
 def test_new_node_rejects_ttls_until_it_knows_the_size_of_its_peers_jump():

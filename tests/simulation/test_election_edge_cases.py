@@ -21,9 +21,9 @@ from kvnode.topology.ids import partition_of
 from kvnode.topology.settings import DocumentSettings
 from tests.simulation.clients import id_of_key
 from tests.simulation.run import simulated
-from tests.simulation.test_erasure import on
-from tests.simulation.test_key_elections import A1, A2, A3, ELECTION, FIVE, STEP_S, Key
-from tests.simulation.test_takes import intercept, is_on_probation
+from tests.simulation.support.elections import A1, A2, A3, ELECTION, FIVE, STEP_S, Key
+from tests.simulation.support.interception import intercept
+from tests.simulation.support.nodes import is_on_probation, on
 
 
 def receivers_of(cluster, sender, op):

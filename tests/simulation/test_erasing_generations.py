@@ -1,50 +1,23 @@
 """``stele erase`` and ``stele recover`` act on one generation of a reused key."""
 
 import asyncio
-from functools import partial
-from itertools import cycle
 
 import pytest
 from msgspec.structs import replace
 
 from cluster.backup.exporting import ExportFormat, loses_key
 from cluster.backup.reading import open_backup
-from docservice.keys import redis_quorums
-from kvnode.admin.document_erasure import erase
 from kvnode.admin.lookup import serve_lookup
 from kvnode.admin.recovery import recover_deleted_document
 from kvnode.errors import AdminRequestRefused
 from kvnode.model.attributes import decode_attributes
-from kvnode.services.removal import document_plan, erased_copy_cleaner, receipts
 from kvnode.topology.ids import parse_document_id
-from kvnode.topology.settings import DocumentSettings
-from kvnode.views.erasure import EraseRequest, LookupRequest
-from tests.simulation.ablations import instead
-from tests.simulation.clients import id_of_key
+from kvnode.views.erasure import LookupRequest
 from tests.simulation.run import simulated
-from tests.simulation.test_backup import backed_up
-from tests.simulation.test_erasure import erasing, keep_old_values, on, traces
-from tests.unit import test_erasing_generations as unit
-
-SETTINGS = replace(
-    erasing(4, erasure_deadline_s=86_400.0), documents=DocumentSettings(reuse_deleted_keys=True)
-)
-KEY, ID = "code", id_of_key("code")
-QUORUMS = redis_quorums(SETTINGS)
-
-
-async def request_erasure(cluster, via="a2", **request):
-    return await on(cluster, via, lambda node: erase(node, EraseRequest(key=KEY, **request), ""))
-
-
-async def finish(cluster, receipt, **request):
-    """Poll an erasure through each node in turn, until no node is still running."""
-    for via in cycle(machine.name for machine in cluster.alive()):
-        receipt = await request_erasure(cluster, via, erased_at_ms=receipt.erased_at_ms, **request)
-        if all(node.state != "running" for node in receipt.nodes):
-            return receipt
-        await asyncio.sleep(0.1)
-    raise AssertionError
+from tests.simulation.support.backups import backed_up
+from tests.simulation.support.erasure import keep_old_values, traces
+from tests.simulation.support.key_erasure import ID, KEY, QUORUMS, SETTINGS, finish, request_erasure
+from tests.simulation.support.nodes import on
 
 
 async def value(cluster):
@@ -141,39 +114,3 @@ async def test_recovery_by_release_0_3_can_be_repeated(cluster, monkeypatch):
         patch.setattr("kvnode.admin.recovery._copy_without_key", copy_of_release_0_3)
         first = await on(cluster, "a2", recover)
     assert await on(cluster, "a3", recover) == first
-
-
-@instead(
-    document_plan,
-    "_name_generation",
-    "assert 2 == 1",
-    partial(
-        test_erasure_covers_earlier_generations_and_spares_one_that_starts_meanwhile, 0, poll={}
-    ),
-)
-def poll_erases_the_newest_generation(tombstone, newest, *_, **__):
-    return tombstone.naming(newest)
-
-
-@instead(
-    receipts,
-    "supersedes",
-    "Left contains 3 more items",
-    lambda: asyncio.run(
-        unit.test_erase_request_removes_its_generation_and_earlier_ones_only(3, True)
-    ),
-)
-def copies_of_a_later_generation_erased(*_):
-    return False
-
-
-@instead(
-    erased_copy_cleaner,
-    "supersedes",
-    "'hqw' == ''",
-    lambda: asyncio.run(
-        unit.test_copies_of_a_replaced_generation_become_tombstones_that_spare_the_next(1, False)
-    ),
-)
-def copies_of_a_replaced_generation_kept(*_):
-    return False

@@ -4,15 +4,11 @@ Simulated disks keep deleted and replaced values, as LevelDB does, until the eng
 """
 
 import asyncio
-import hashlib
 from contextlib import suppress
 from random import Random
 
 import pytest
-from msgspec.structs import replace
 
-from docservice.consistency import Quorums
-from docservice.deletes import Deletion
 from docservice.outcomes import DocumentDeleted
 from kvnode.admin import recovery
 from kvnode.admin.document_erasure import erase
@@ -25,69 +21,23 @@ from kvnode.storage.keys import (
     key_vote_key,
     record_key,
 )
-from kvnode.store import ReadOptions
-from kvnode.topology.settings import AntiEntropySettings, LifecycleSettings
 from kvnode.views.erasure import EraseRequest
-from tests.simulation.checker.history import Kind, NoAnswer
+from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key
-from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import converge
 from tests.simulation.forwarding import not_forwarding
 from tests.simulation.run import simulated
-from tests.simulation.test_rebalancing import begin, changed
-from tests.simulation.test_takes import intercept
+from tests.simulation.support.erasure import (
+    DEADLINE_S,
+    erasing,
+    erasing_delete,
+    keep_old_values,
+    traces,
+)
+from tests.simulation.support.interception import intercept
+from tests.simulation.support.nodes import on
+from tests.simulation.support.rebalancing import begin, changed
 from tests.support.replicas import format5_vote_rows
-
-DEADLINE_S = 24.0
-LIFECYCLE = LifecycleSettings(erasure_deadline_s=DEADLINE_S, purge_bucket_s=1)
-
-
-def erasing(nodes=3, regions="a", **lifecycle):
-    return settings_of(
-        nodes,
-        partitions=4,
-        regions=regions,
-        antientropy=AntiEntropySettings(interval_s=4.0),
-        lifecycle=replace(LIFECYCLE, **lifecycle),
-    )
-
-
-def keep_old_values(cluster):
-    for machine in cluster.nodes.values():
-        machine.disk.old_values = {}
-
-
-def traces(machines, created):
-    """(node, key prefix) of each value with a document's content, checksum or fingerprint."""
-    create = created.stored_document
-    needles = [create.content, hashlib.sha256(create.content).digest()]
-    needles += [create.fingerprint[:8]] * any(create.fingerprint)
-    return sorted(
-        {
-            (machine.name, key[:1].decode())
-            for machine in machines
-            for key, old in [*machine.disk.old_values.items(), *_as_lists(machine.disk.values)]
-            if any(needle in value for value in old for needle in needles)
-        }
-    )
-
-
-def _as_lists(values):
-    return [(key, [value]) for key, value in values.items()]
-
-
-async def erasing_delete(cluster, via, document_id, **how):
-    def call(documents, options, *rest):
-        quorums = Quorums(ReadOptions(1, options.sloppy), options)
-        return documents.delete(Deletion(document_id, quorums, *rest, erase=True))
-
-    await cluster._request(call, Kind.DELETE, via, document_id, 2, **how)
-
-
-async def on(cluster, name, call):
-    """Run ``call(node)`` in a node's process."""
-    machine = cluster.nodes[name]
-    return await cluster.loop.spawn(machine.process, call(machine.serving))
 
 
 def overdue_s(cluster):

@@ -12,10 +12,10 @@ from kvnode.storage.keys import record_key
 from kvnode.views.erasure import DocumentToErase
 from scripts.stage.search import search
 from tests.simulation.run import simulated
-from tests.simulation.test_backup import backed_up
-from tests.simulation.test_backup_generations import SETTINGS, Key
-from tests.simulation.test_erasure import erasing, erasing_delete, keep_old_values, on
-from tests.simulation.test_erasure_orders import (
+from tests.simulation.support.backed_up_keys import SETTINGS, Key
+from tests.simulation.support.backups import backed_up
+from tests.simulation.support.erasure import erasing, erasing_delete, keep_old_values
+from tests.simulation.support.erasure_orders import (
     SET_ID,
     as_application,
     create,
@@ -24,6 +24,7 @@ from tests.simulation.test_erasure_orders import (
     holders,
     states_after,
 )
+from tests.simulation.support.nodes import on
 from tests.support.memory import MemoryEngine
 
 

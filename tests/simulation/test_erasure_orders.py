@@ -1,87 +1,33 @@
 """Erasing a subject, a tenant or a set: what a receipt reports is true, and the rest is intact."""
 
 import asyncio
-import hashlib
 
 import pytest
 
-from kvnode.admin import erasure_routes
 from kvnode.admin.recovery import recover_deleted_document
 from kvnode.errors import RejectedByRegion
-from kvnode.model.attributes import StoredAttributes, encode_attributes
-from kvnode.model.record import Create, Record
 from kvnode.rpc.erasure_messages import ProgressQuery, SearchRequest
 from kvnode.rpc.operations import Op
 from kvnode.runtime import work
 from kvnode.services.background_throttle import BackgroundThrottle
 from kvnode.services.removal.progress import summarize_order
-from kvnode.store import WriteOptions, single_result_or_raise
-from kvnode.topology.ids import format_document_id, id_from_idempotency_key, uuid7
+from kvnode.topology.ids import format_document_id
 from kvnode.views.erasure import (
     DocumentToErase,
-    EraseDocumentsRequest,
-    EraseSubjectRequest,
-    ErasureStatusRequest,
 )
 from tests.simulation.run import simulated
-from tests.simulation.test_erasure import DEADLINE_S, erasing, keep_old_values, on
-from tests.simulation.test_takes import intercept
-
-SET_ID = "ab" * 16
-
-
-async def create(cluster, via, name, *subjects, tenant=None, key=None, quorum=2):
-    """Store a document whose content is its name in brackets, and return its stored id."""
-
-    async def store(node):
-        content, now_ms = f"<{name}>".encode(), node.clock.wall_ms()
-        hashes = node.subject_hasher(tenant or "").hash_all(subjects)
-        attributes = encode_attributes(StoredAttributes(key=key, tenant=tenant, subjects=hashes))
-        checksum = hashlib.sha256(content).digest()
-        document_id = uuid7(now_ms, checksum[:10])
-        if key is not None:
-            document_id = id_from_idempotency_key(bytes.fromhex(node.settings.cluster_id), "", key)
-        record = Record(Create(content, now_ms, 0, checksum, checksum[:16], attributes))
-        options = WriteOptions(quorum, True, has_idempotency_key=key is not None)
-        deadline_s = node.clock.monotonic_s() + 5
-        single_result_or_raise(
-            await node.coordinator.create([(document_id, record)], options, deadline_s)
-        )
-        return document_id
-
-    return await on(cluster, via, store)
-
-
-def holders(cluster, needle):
-    """Return the nodes with these bytes in any key, or in any current or old value."""
-    needle = needle if isinstance(needle, bytes) else f"<{needle}>".encode()
-    return sorted(
-        name
-        for name, machine in cluster.nodes.items()
-        if any(needle in key + value for key, value in machine.disk.values.items())
-        or any(needle in value for values in machine.disk.old_values.values() for value in values)
-    )
-
-
-async def erase_subject(cluster, via, subject, **options):
-    request = EraseSubjectRequest(subject, **options)
-    return await on(cluster, via, lambda node: erasure_routes.erase_subject(node, request, "op"))
-
-
-async def states_after(cluster, wait_s, via, erasure, pages=None):
-    request = ErasureStatusRequest(erasure, pages)
-    await on(cluster, via, lambda node: erasure_routes.erasure_status(node, request))
-    await asyncio.sleep(wait_s)
-    status = await on(cluster, via, lambda node: erasure_routes.erasure_status(node, request))
-    return {node.node: node.state for node in status.nodes if node.state != "confirmed"}
-
-
-def as_application(cluster, via, method, tenant, argument):
-    def call(node):
-        raw = node.subject_hasher(tenant).hash(argument) if isinstance(argument, str) else argument
-        return getattr(node.erasures, method)(tenant, raw, node.clock.monotonic_s() + 5)
-
-    return on(cluster, via, call)
+from tests.simulation.support.erasure import DEADLINE_S, erasing, keep_old_values
+from tests.simulation.support.erasure_orders import (
+    SET_ID,
+    as_application,
+    create,
+    erase_page,
+    erase_subject,
+    holders,
+    states_after,
+)
+from tests.simulation.support.interception import intercept
+from tests.simulation.support.nodes import on
 
 
 @pytest.mark.slow
@@ -265,14 +211,6 @@ async def test_expiry_of_an_order_does_not_shut_out_an_older_one_from_a_cut_off_
     await asyncio.sleep(30)
     assert holders(cluster, "of ann") == [], "the older order was never carried out"
     assert not any(node.serving.replica.erasure_orders.states for node in cluster.alive())
-
-
-async def erase_page(cluster, via, page, documents, **options):
-    request = EraseDocumentsRequest(SET_ID, page, documents, **options)
-    response = await on(
-        cluster, via, lambda node: erasure_routes.erase_documents(node, request, "op")
-    )
-    return response.documents
 
 
 @simulated(erasing(4), seeds=2)

@@ -1,7 +1,6 @@
 """A receipt stays true if the node that plans an erasure cannot read a quorum of the replicas."""
 
 import asyncio
-from math import inf
 
 import pytest
 
@@ -10,62 +9,31 @@ from docservice.keys import object_quorums
 from kvnode.admin.lookup import serve_lookup
 from kvnode.admin.recovery import recover_deleted_document
 from kvnode.errors import AdminRequestRefused, WriteTimeout
-from kvnode.rpc.connection import RpcFailure
-from kvnode.rpc.operations import FetchResult, Op
+from kvnode.rpc.operations import Op
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.views.erasure import DocumentToErase, LookupRequest
-from tests.simulation.checker.history import Kind
 from tests.simulation.clocks import NOTICED_S, jump
 from tests.simulation.run import simulated
-from tests.simulation.test_erasing_generations import (
+from tests.simulation.support.erasure import erasing, keep_old_values
+from tests.simulation.support.erasure_orders import (
+    SET_ID,
+    create,
+    erase_page,
+    holders,
+    states_after,
+)
+from tests.simulation.support.interception import decline_reads, intercept, lose_reads
+from tests.simulation.support.key_erasure import (
     ID,
     KEY,
     QUORUMS,
     SETTINGS,
     finish,
+    non_owner,
     request_erasure,
+    reuse_key,
 )
-from tests.simulation.test_erasure import erasing, keep_old_values, on
-from tests.simulation.test_erasure_orders import SET_ID, create, erase_page, holders, states_after
-from tests.simulation.test_takes import intercept
-
-
-def lose_reads(patch, cluster, via, peers):
-    """Make a node's reads from some peers time out, while its other requests arrive."""
-    transport = cluster.nodes[via].serving.transport
-    request = transport.request
-
-    def failing(peer, op, *rest):
-        if peer in peers and op in (Op.FETCH, Op.INSPECT):
-            rest[-1](RpcFailure("timeout", "", may_have_executed=True))
-        else:
-            request(peer, op, *rest)
-
-    patch.setattr(transport, "request", failing)
-
-
-def decline_reads(patch, cluster, _via, names):
-    """Make some replicas respond as they do without a lease."""
-    for name in names:
-        replica = cluster.nodes[name].serving.replica
-        patch.setattr(replica, "fetch", lambda *_: (FetchResult.UNKNOWN, None))
-
-
-def non_owner(cluster, document_id):
-    return next(name for name in cluster.nodes if name not in cluster.owners(document_id))
-
-
-async def reuse_key(cluster):
-    """Give the key its generation 1, and return the node that is no replica of it."""
-    keep_old_values(cluster)
-    await cluster.put("a1", KEY, "<first>", QUORUMS)
-    await cluster.take_key("a1", KEY)
-    await cluster.put("a1", KEY, "<second>", QUORUMS)
-    await asyncio.sleep(3)
-    # The tests erase it through admin routes, which the history does not record.
-    erasure = cluster._invoke(Kind.DELETE, "a1", QUORUMS.write, inf)
-    erasure.document_id, erasure.is_implied, erasure.disturbed = ID, True, True
-    return non_owner(cluster, ID)
+from tests.simulation.support.nodes import on
 
 
 @pytest.mark.parametrize(("lost_count", "generation"), [(1, 1), (2, None), (3, None)])

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from docservice.keys import KeyNotFound, object_quorums
+from docservice.keys import KeyNotFound
 from docservice.outcomes import DocumentDeleted
 from kvnode.admin.health import can_serve_degraded, run_checks
 from kvnode.errors import IdempotencyKeyReused, Unavailable
@@ -18,13 +18,11 @@ from kvnode.services.regions.catchup import HANDOVER_S, READY_AFTER_STALL_S
 from kvnode.services.regions.shipping import CrossRegionShipper
 from kvnode.services.service import RunOutcome
 from tests.simulation.cluster import REGION_LATENCY_S, settings_of
-from tests.simulation.convergence import level, unready_reasons
+from tests.simulation.convergence import level
 from tests.simulation.run import simulated
+from tests.simulation.support.failback import QUORUMS, TWO, consulting, settled, unready
+from tests.simulation.support.regions import A, B
 
-A = ("a1", "a2", "a3")
-B = ("b1", "b2", "b3")
-TWO = settings_of(regions="ab")
-QUORUMS = object_quorums(TWO)
 #: No request that waits for another region is this fast.
 _LOCAL_S = 2 * REGION_LATENCY_S[0]
 
@@ -36,26 +34,6 @@ async def _idle(_):
 #: While these apply, a region's backlog stays queued, and no repair takes its place.
 shipping_held = patch.object(CrossRegionShipper, "_send_queued_batches", _idle)
 repairs_held = patch.object(catchup, "REPAIR_AFTER_STALL_S", 1e9)
-
-
-def unready(cluster, names):
-    nodes = [cluster.nodes[name] for name in names]
-    reasons = {
-        node.name: ["starts"] if node.documents is None else unready_reasons(node.serving)
-        for node in nodes
-    }
-    return {name: found for name, found in reasons.items() if found}
-
-
-def consulting(cluster, names):
-    return [name for name in names if cluster.nodes[name].serving.replica.states.regions_ahead]
-
-
-async def settled(cluster, names=(*A, *B), within_s=12.0):
-    """Wait until nodes are ready, and confirm no request with another region."""
-    await cluster.until_none(
-        lambda: unready(cluster, names) or consulting(cluster, names), within_s
-    )
 
 
 async def _fail_over(cluster, how="kill"):

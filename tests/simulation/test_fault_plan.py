@@ -2,7 +2,6 @@
 
 import ast
 import importlib
-from pathlib import Path
 from random import Random
 
 import pytest
@@ -14,6 +13,7 @@ from tests.simulation.cluster import settings_of
 from tests.simulation.histories import random_history
 from tests.simulation.plan import FAULTS, Plan
 from tests.simulation.run import each_seed, simulate
+from tests.support.project import ROOT
 
 _PLAY = [("histories", 1), pytest.param("lifetimes", 3, marks=pytest.mark.long)]
 
@@ -85,9 +85,6 @@ def test_timeline_lists_faults_requests_messages_and_commits_in_order(seed):
     places = [timeline.index(part) for part in parts]
     assert places == sorted(places)
     assert "a1 to a2: MERGE, never came" in timeline
-
-
-ROOT = Path(__file__).parents[2]
 
 
 def test_size_limits_reduced_for_a_simulation_are_restored_afterwards():

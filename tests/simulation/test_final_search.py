@@ -14,15 +14,15 @@ from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import format_document_id, parse_document_id, partition_of
 from kvnode.views.erasure import DocumentToErase
 from kvnode.views.formatting import format_iso_time
-from tests.simulation import test_erasure_orders as orders
 from tests.simulation.clients import id_of_key
 from tests.simulation.clocks import HOUR_S, jump
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
-from tests.simulation.test_erasing_generations import ID, KEY, QUORUMS, SETTINGS
-from tests.simulation.test_erasure import erasing, keep_old_values, on
-from tests.simulation.test_erasure_quorums import reuse_key
-from tests.simulation.test_receipts import complete, create, start, with_erasers
+from tests.simulation.support import erasure_orders
+from tests.simulation.support.erasure import erasing, keep_old_values
+from tests.simulation.support.key_erasure import ID, KEY, QUORUMS, SETTINGS, reuse_key
+from tests.simulation.support.nodes import on
+from tests.simulation.support.receipts import complete, create, start, with_erasers
 
 
 async def erase_while_b_has_a_misdated_document(cluster, kind, **options):
@@ -52,18 +52,18 @@ async def test_receipt_counts_an_earlier_document_that_a_clock_has_dated_later(c
 @simulated(erasing(erasure_deadline_s=86_400.0))
 async def test_nothing_remains_only_once_a_spared_document_has_left_the_files(cluster):
     keep_old_values(cluster)
-    await orders.create(cluster, "a1", "first", "ann", quorum=3)
-    erasure = bytes.fromhex((await orders.erase_subject(cluster, "a1", "ann")).erasure)
+    await erasure_orders.create(cluster, "a1", "first", "ann", quorum=3)
+    erasure = bytes.fromhex((await erasure_orders.erase_subject(cluster, "a1", "ann")).erasure)
 
     async def poll():
         await asyncio.sleep(1)
-        state = await orders.as_application(cluster, "a2", "subject_erasure", "", erasure)
+        state = await erasure_orders.as_application(cluster, "a2", "subject_erasure", "", erasure)
         assert state.is_complete
         return state.remaining_count
 
     assert await poll() == 0
     # Nothing distinguishes this from an earlier document that a node delivers late.
-    document_id = await orders.create(cluster, "a1", "spared", "ann", quorum=3)
+    document_id = await erasure_orders.create(cluster, "a1", "spared", "ann", quorum=3)
     assert await poll() == 1
     for machine in cluster.alive():
         record = machine.stored(document_id)
@@ -71,14 +71,14 @@ async def test_nothing_remains_only_once_a_spared_document_has_left_the_files(cl
             document_id, record, record.created_at_ms, 10**9
         )
         machine.serving.replica.erase_stored_record(document_id, tombstone)
-    assert (await poll(), len(orders.holders(cluster, "spared"))) == (None, 3), "I43"
-    assert (await poll(), orders.holders(cluster, "spared")) == (0, [])
+    assert (await poll(), len(erasure_orders.holders(cluster, "spared"))) == (None, 3), "I43"
+    assert (await poll(), erasure_orders.holders(cluster, "spared")) == (0, [])
 
 
 @simulated(erasing())
 async def test_remaining_is_unknown_with_a_node_that_is_down_or_of_an_earlier_release(cluster):
-    await orders.create(cluster, "a1", "first", "ann", quorum=3)
-    erasure = await orders.as_application(cluster, "a1", "erase_subject", "", "ann")
+    await erasure_orders.create(cluster, "a1", "first", "ann", quorum=3)
+    erasure = await erasure_orders.as_application(cluster, "a1", "erase_subject", "", "ann")
     assert erasure.remaining_count == 0
     operations = cluster.nodes["a3"].serving.background.local_erasure._methods
     report = operations[Op.ERASURE_PROGRESS]
@@ -89,7 +89,9 @@ async def test_remaining_is_unknown_with_a_node_that_is_down_or_of_an_earlier_re
         return progress
 
     def poll():
-        return orders.as_application(cluster, "a1", "subject_erasure", "", erasure.erasure_id)
+        return erasure_orders.as_application(
+            cluster, "a1", "subject_erasure", "", erasure.erasure_id
+        )
 
     operations[Op.ERASURE_PROGRESS] = report_as_before
     assert (await poll()).remaining_count is None
@@ -196,7 +198,7 @@ async def test_replay_of_a_set_counts_a_key_that_only_a_clock_spares(cluster):
     await create(cluster, "a1", "secret", key="k", write=3)
     set_back_ms = cluster.nodes["a1"].clock.wall_ms() - 40_000
     selector = DocumentToErase(key="k", created_until_ms=set_back_ms)
-    (report,) = await orders.erase_page(cluster, "a1", 0, [selector], is_replay=True)
+    (report,) = await erasure_orders.erase_page(cluster, "a1", 0, [selector], is_replay=True)
     assert (report.remaining, report.is_skipped) == (1, True), "I43: the key is not reported"
 
 
@@ -205,15 +207,17 @@ async def test_replay_leaves_a_free_key_and_an_unseen_document_alone(cluster):
     erased_ms = cluster.nodes["a1"].clock.wall_ms()
     await asyncio.sleep(10)
     cluster.cut_off("b")
-    await orders.create(cluster, "b1", "later", key="reused", quorum=3)
+    await erasure_orders.create(cluster, "b1", "later", key="reused", quorum=3)
     selectors = [DocumentToErase(None, key, "", 0, erased_ms) for key in ("free", "reused")]
-    reports = await orders.erase_page(cluster, "a1", 0, selectors, missing_ok=True, is_replay=True)
+    reports = await erasure_orders.erase_page(
+        cluster, "a1", 0, selectors, missing_ok=True, is_replay=True
+    )
     assert [report.remaining for report in reports] == [None, None]
     await cluster.heal()
     await asyncio.sleep(10)
     assert cluster.nodes["a1"].stored(id_of_key("free")) is None, "the key is blocked"
     assert cluster.nodes["b1"].stored(id_of_key("reused")).create is not None
-    states = await orders.states_after(cluster, 1, "a1", orders.SET_ID, 1)
+    states = await erasure_orders.states_after(cluster, 1, "a1", erasure_orders.SET_ID, 1)
     assert states == dict.fromkeys(cluster.region("b"), "interrupted")
 
 
@@ -233,10 +237,14 @@ async def test_erasing_a_key_erases_the_copies_of_its_earlier_documents(cluster)
         await cluster.put("a1", KEY, f"<value {number}>", QUORUMS)
     with pytest.raises(AdminRequestRefused, match="4 earlier documents"):
         await delete_and_recover(cluster)
-    (report,) = await orders.erase_page(cluster, "a1", 0, [DocumentToErase(key=KEY)])
+    (report,) = await erasure_orders.erase_page(cluster, "a1", 0, [DocumentToErase(key=KEY)])
     assert sorted(report.recovered_copies) == sorted(copies), "I43: a copy is left"
-    assert await orders.states_after(cluster, 2, "a1", orders.SET_ID, 1) == {}
-    assert orders.holders(cluster, "second") == orders.holders(cluster, b"<value") == []
+    assert await erasure_orders.states_after(cluster, 2, "a1", erasure_orders.SET_ID, 1) == {}
+    assert (
+        erasure_orders.holders(cluster, "second")
+        == erasure_orders.holders(cluster, b"<value")
+        == []
+    )
 
 
 @simulated(SETTINGS)
@@ -246,7 +254,7 @@ async def test_erasing_a_generation_spares_the_copy_of_a_later_one(cluster):
     await cluster.put("a1", KEY, "<third>", QUORUMS)
     later = parse_document_id(await delete_and_recover(cluster))
     selector = DocumentToErase(format_document_id(ID), generation=1)
-    (report,) = await orders.erase_page(cluster, "a1", 0, [selector])
+    (report,) = await erasure_orders.erase_page(cluster, "a1", 0, [selector])
     assert (report.recovered_copies, report.remaining) == ([earlier], 2)
     assert cluster.nodes[cluster.owners(later)[0]].stored(later).create is not None
 

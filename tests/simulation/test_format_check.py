@@ -12,7 +12,7 @@ from kvnode.storage.keys import IDENTITY_KEY
 from tests.simulation.machine import SECRET
 from tests.simulation.ports import SimEntropy
 from tests.simulation.run import simulated
-from tests.simulation.test_upgrade import run_previous_release
+from tests.simulation.support.releases import run_previous_release
 
 #: Far longer than any wait that ends by itself.
 _LONG_S = 60.0

@@ -20,9 +20,9 @@ from kvnode.views.findings import describe_finding
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
-from tests.simulation.test_erasure import keep_old_values, traces
-from tests.simulation.test_rebalancing import begin, changed
-from tests.simulation.test_takes import intercept
+from tests.simulation.support.erasure import keep_old_values, traces
+from tests.simulation.support.interception import intercept
+from tests.simulation.support.rebalancing import begin, changed
 
 REPAIRED = AntiEntropySettings(interval_s=4.0)
 THREE, FOUR = (settings_of(nodes, partitions=4, antientropy=REPAIRED) for nodes in (3, 4))

@@ -11,7 +11,7 @@ from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
-from tests.simulation.test_key_elections import ELECTION, OWNERS, STEP_S, Key
+from tests.simulation.support.elections import ELECTION, OWNERS, STEP_S, Key
 
 
 def lose_responses(cluster, failure=None):

@@ -7,7 +7,7 @@ import pytest
 from kvnode.errors import DiskLow
 from kvnode.node import DISK_CHECK_INTERVAL_S
 from tests.simulation.run import simulated
-from tests.simulation.test_lifecycle import PURGED_WITHIN_S, ending
+from tests.simulation.support.lifecycle import PURGED_WITHIN_S, ending
 
 
 def fill_disk(cluster, name):

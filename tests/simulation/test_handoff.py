@@ -16,17 +16,11 @@ from tests.simulation.catching_up import staying_behind
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import delivered, hints, settle
 from tests.simulation.run import simulated
+from tests.simulation.support.repairs import create_while_down
+from tests.support.handoff import A2, A4, SHARES, Region
 from tests.support.owners import Fate, virtually
-from tests.unit.test_hinted_handoff import A2, A4, SHARES, Region
 
 WINDOW_S = 5.0
-
-
-async def create_while_down(cluster, name, count=1):
-    """Create documents that the killed node ``name`` misses. a1 holds the hints."""
-    await cluster.lose(name)
-    created = [await cluster.create("a1", f"missed {number}", write=2) for number in range(count)]
-    return [answer.document_id for answer in created]
 
 
 @simulated(seeds=2)

@@ -23,8 +23,8 @@ from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import converge
 from tests.simulation.forwarding import not_forwarding
 from tests.simulation.run import simulated
-from tests.simulation.test_lifecycle import ending, purged
-from tests.simulation.test_takes import intercept
+from tests.simulation.support.interception import intercept
+from tests.simulation.support.lifecycle import ending, purged
 
 KEY = "the key"
 BODIES = ("the first body", "the second body")

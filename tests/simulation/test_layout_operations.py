@@ -13,26 +13,11 @@ from kvnode.admin.listener import decode_body
 from kvnode.admin.reports import report_layout as layout_view
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.services.jobs import JobState
-from kvnode.views.layout import LayoutCommitRequest, StagedChanges
+from kvnode.views.layout import StagedChanges
 from kvnode.views.nodes import DrainState
 from tests.simulation.cluster import REGION, settings_of
 from tests.simulation.run import simulated
-from tests.simulation.test_rebalancing import FOUR, changed, spare
-
-
-def layout_changes(cluster, name="a1"):
-    """The layout changes of a node."""
-    return cluster.nodes[name].serving.layout_changes
-
-
-def stage(cluster, at="a1", **wanted):
-    """Stage changes, as ``POST /admin/layout/stage`` does."""
-    layout_changes(cluster, at).stage(msgspec.convert(wanted, StagedChanges))
-
-
-def commit(cluster, epoch, at="a1"):
-    """Start a change, as ``POST /admin/layout/commit`` does."""
-    return layout_changes(cluster, at).commit(LayoutCommitRequest(epoch))
+from tests.simulation.support.rebalancing import FOUR, changed, commit, layout_changes, spare, stage
 
 
 def refused(do, reason):

@@ -12,11 +12,11 @@ from kvnode.rpc.operations import FetchResult
 from kvnode.storage.identity import ReplacedDatabaseMarker
 from kvnode.storage.keys import PEER_INCARNATION_PREFIX, REPLACED_DATABASE_MARKER_KEY
 from kvnode.topology.ids import NodeId
-from kvnode.topology.settings import AntiEntropySettings, HintSettings
+from kvnode.topology.settings import HintSettings
 from tests.simulation.checker.history import NoAnswer
-from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
-from tests.simulation.test_lifecycle import PURGED_WITHIN_S, ending, holders, rebuilt
+from tests.simulation.support.lifecycle import PURGED_WITHIN_S, ending, holders, rebuilt
+from tests.simulation.support.repairs import OFTEN
 
 LINK_S = 0.5
 
@@ -180,9 +180,6 @@ async def test_disks_restored_one_at_a_time_are_rebuilt_automatically(cluster):
     for name in cluster.nodes:
         await restored(cluster, name)
         await cluster.until_none(lambda: in_doubt(cluster), 10.0)
-
-
-OFTEN = settings_of(antientropy=AntiEntropySettings(interval_s=2.0))
 
 
 @simulated(OFTEN, seeds=3)

@@ -8,19 +8,15 @@ import asyncio
 import pytest
 
 from kvnode.errors import Unavailable
-from kvnode.storage.commit import Engine
-from kvnode.storage.database import is_disk_full_error
 from kvnode.storage.keys import record_key
-from kvnode.storage.leveldb import LevelDBEngine
 from tests.simulation import conditions
-from tests.simulation.ablations import first_failing, instead
 from tests.simulation.convergence import level
 from tests.simulation.histories import random_history
 from tests.simulation.leveldb import on_leveldb
 from tests.simulation.loop import SimLoop
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.run import digest, each_seed, simulated
-from tests.simulation.test_leases import OFTEN
+from tests.simulation.support.repairs import OFTEN
 
 #: A commit takes longer than this.
 LOOK_S = 0.000_05
@@ -119,41 +115,3 @@ async def test_node_with_corrupt_files_is_rebuilt_from_its_peers(cluster):
     assert struck.events("database.replaced")
     await level(cluster)
     assert struck.stored(created.document_id) is not None
-
-
-# The engine in memory has none of these safeguards, so it can't show that they are missing.
-
-_ACKNOWLEDGED = first_failing(test_acknowledged_writes_survive_full_disks_and_power_loss, 16)
-
-
-@instead(LevelDBEngine, "__init__", "a power cut costs", _ACKNOWLEDGED)
-def batches_not_synced(self, original, *arguments, **options):
-    """Batches are written to LevelDB's log, but not synced."""
-    original(self, *arguments, **options | {"fsync": "os"})
-
-
-@instead(LevelDBEngine, "on_commit_finished", "I18: ", _ACKNOWLEDGED)
-def batch_forgotten_on_a_full_disk(self, original, error):
-    """After a write that found no space, the database is opened again, but nothing is repeated."""
-    self._start_writing_batch = lambda _: Engine.on_commit_finished(self, None)
-    original(self, error)
-
-
-@instead(LevelDBEngine, "on_commit_finished", "its database: .* is damaged", _ACKNOWLEDGED)
-def database_not_reopened_after_full_disk(self, original, error):
-    """After a write that found no space, the batch is repeated without opening the database."""
-    if error is not None and is_disk_full_error(error):
-        self._start_writing_batch(self.batch_in_flight)
-    else:
-        original(self, error)
-
-
-@instead(
-    LevelDBEngine,
-    "get",
-    "a majority of its replicas do not have it",
-    first_failing(test_document_corrupt_on_all_replicas_is_not_reported_absent),
-)
-def block_checksums_not_verified(self, key):
-    """LevelDB returns the contents of a block even if its checksum is wrong."""
-    return self._database.get(key)

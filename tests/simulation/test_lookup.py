@@ -11,7 +11,8 @@ from kvnode.services.service import RunOutcome
 from kvnode.views.erasure import DocumentSelector, EraseRequest
 from tests.simulation.clients import id_of_key
 from tests.simulation.run import simulated
-from tests.simulation.test_erasure import DEADLINE_S, erasing, keep_old_values, on, traces
+from tests.simulation.support.erasure import DEADLINE_S, erasing, keep_old_values, traces
+from tests.simulation.support.nodes import on
 
 
 async def result_of(cluster, via="a1", **request):

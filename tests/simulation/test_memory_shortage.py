@@ -5,19 +5,14 @@ from itertools import count
 
 import pytest
 
-from kvnode.capacity import capacity
 from kvnode.capacity.capacity import Capacity
 from kvnode.errors import ShortOfMemory, Unavailable
 from tests.simulation.cluster import DOCS
 from tests.simulation.histories import random_history
 from tests.simulation.run import each_seed, simulated
-from tests.simulation.test_takes import TWO_REGIONS, secret, take
-from tests.support.capacity import use_up_memory
-
-
-def count_every_record_as_large(monkeypatch):
-    monkeypatch.setattr(capacity, "UNCOUNTED_RECORD_BYTES_MAX", 0)
-    monkeypatch.setattr(capacity, "SMALL_BYTES_MAX", 0)
+from tests.simulation.support.regions import TWO_REGIONS
+from tests.simulation.support.takes import secret, take
+from tests.support.capacity import count_every_record_as_large, use_up_memory
 
 
 @pytest.fixture(autouse=True)

@@ -34,9 +34,9 @@ from kvnode.tracing import CURRENT_SPAN
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import level, unready_reasons
 from tests.simulation.run import simulated
-from tests.simulation.test_handoff import create_while_down
-from tests.simulation.test_lifecycle import ending, purged
-from tests.simulation.test_regions import SHIPPED, TWO
+from tests.simulation.support.lifecycle import ending, purged
+from tests.simulation.support.regions import SHIPPED, TWO
+from tests.simulation.support.repairs import create_while_down
 from tests.support.rings import member
 
 SELDOM = settings_of(antientropy=AntiEntropySettings(interval_s=600.0))

@@ -8,8 +8,7 @@ from kvnode.admin.health import findings_by_check
 from kvnode.topology.settings import AntiEntropySettings
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
-from tests.simulation.test_layout_operations import commit, layout_changes, stage
-from tests.simulation.test_rebalancing import spare
+from tests.simulation.support.rebalancing import commit, layout_changes, spare, stage
 
 INTERVAL_S = 20.0
 

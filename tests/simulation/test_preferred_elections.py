@@ -4,20 +4,14 @@ import asyncio
 
 import pytest
 
-from docservice.client import CreatedDocument, KeyReused, NewDocument, SteleError
+from docservice.client import CreatedDocument, KeyReused, NewDocument
 from tests.simulation.conditions import Conditions
 from tests.simulation.programs import Programs
 from tests.simulation.run import simulated
+from tests.simulation.support.client_calls import create_one
 
 _OVER_HTTP = Conditions(programs=True)
 _DEADLINE_S = 10.0
-
-
-async def create_one(client, content, key):
-    try:
-        return await client.create(content, key=key)
-    except SteleError as error:
-        return error
 
 
 async def create_in_bulk(client, content, key):

@@ -14,6 +14,7 @@ from tests.simulation.conditions import Conditions
 from tests.simulation.loop import TEST
 from tests.simulation.programs import Programs
 from tests.simulation.run import simulated
+from tests.simulation.support.client_calls import CALLS, CREATES
 
 _DEADLINE_S = 3.0
 #: The part of the deadline after which nothing answers any more.
@@ -22,28 +23,6 @@ _RETRIES_MIN = 3
 _BEFORE = 10
 _LOST_S = 0.7
 _OVER_HTTP = Conditions(programs=True)
-
-
-async def _alone(calls):
-    """The only result of a bulk call, or its error."""
-    (result,) = await calls
-    if isinstance(result, SteleError):
-        raise result
-    return result
-
-
-#: Each operation, alone and in bulk.
-CREATES = {
-    "create": lambda client, content: client.create(content),
-    "create_many": lambda client, content: _alone(client.create_many([content])),
-}
-CALLS = {
-    **CREATES,
-    "get": lambda client, known: client.get(known),
-    "get_many": lambda client, known: _alone(client.get_many([known])),
-    "delete": lambda client, known: client.delete(known),
-    "delete_many": lambda client, known: _alone(client.delete_many([known])),
-}
 
 
 @pytest.mark.parametrize("create", CREATES.values(), ids=CREATES)

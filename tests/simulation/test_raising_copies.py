@@ -12,12 +12,16 @@ from kvnode.services.layout.courier import LAYOUT_DELIVERY_MAX_S
 from kvnode.topology.layout import RebalancePhase
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import HttpSettings, LifecycleSettings
-from kvnode.views.layout import CopiesRequest
-from tests.simulation.changes import progress
 from tests.simulation.cluster import DOCS, REGION, settings_of
 from tests.simulation.histories import recovered
 from tests.simulation.run import simulated
-from tests.simulation.test_rebalancing import begin, changed
+from tests.simulation.support.rebalancing import (
+    begin,
+    changed,
+    raise_copies_to,
+    reach,
+    request_copies,
+)
 
 #: Clients send these as levels, counted for one copy (``Operation.is_by_level``).
 QUORUM, ALL = 2, 3
@@ -26,25 +30,6 @@ QUORUM, ALL = 2, 3
 def _settings(nodes, copies, **how):
     settings = settings_of(nodes, copies=copies, partitions=4, **how)
     return replace(settings, http=HttpSettings(request_timeout_ms=2000))
-
-
-async def _request(cluster, copies, region=REGION):
-    first = cluster.nodes[f"{region}1"]
-    request = first.serving.layout_changes.raise_copies(CopiesRequest(copies))
-    return await cluster.loop.spawn(first.process, request)
-
-
-async def _reach(cluster, phase, region=REGION):
-    def is_reached():
-        nodes = (cluster.nodes[name].serving for name in cluster.region(region))
-        return all(node.layouts.own_region_layout.phase is phase for node in nodes)
-
-    await cluster.until(is_reached, 200.0, lambda: progress(cluster), 0.1)
-
-
-async def _raise_to(cluster, copies, region=REGION):
-    await _request(cluster, copies, region)
-    await _reach(cluster, RebalancePhase.STABLE, region)
 
 
 async def _start(cluster, name):
@@ -56,16 +41,16 @@ async def _start(cluster, name):
 @simulated(_settings(3, 1))
 async def test_an_interrupted_raise_resumes_and_outlasts_a_restart(cluster):
     created = [await cluster.create(DOCS, f"old {n}", key=f"key {n}") for n in range(8)]
-    started = await _request(cluster, 3)
+    started = await request_copies(cluster, 3)
     assert (started.copies, started.target_copies) == (1, 3)
-    assert await _request(cluster, 3) == started
+    assert await request_copies(cluster, 3) == started
     for phase in (RebalancePhase.LEVEL, RebalancePhase.SWITCH, RebalancePhase.STABLE):
-        await _reach(cluster, phase)
+        await reach(cluster, phase)
         cluster.kill(*cluster.nodes)
         await cluster.restart(*cluster.nodes)
     await changed(cluster)
     with pytest.raises(AdminRequestRefused, match="cannot be lowered from 3 to 2"):
-        await _request(cluster, 2)
+        await request_copies(cluster, 2)
     assert {machine.documents.copies for machine in cluster.machines.values()} == {3}
     await cluster.lose("a1")
     for document in created:
@@ -75,18 +60,18 @@ async def test_an_interrupted_raise_resumes_and_outlasts_a_restart(cluster):
 @simulated(_settings(2, 1))
 async def test_takes_work_as_soon_as_they_need_the_new_replica(cluster):
     created = await cluster.create("a1", "once", key=cluster.key_of("a1"))
-    await _request(cluster, 2)
+    await request_copies(cluster, 2)
     await asyncio.sleep(5.0)
     # As after copying a large partition.
     for partition in cluster.rings.layouts[REGION].partitions_gained_by("a2"):
         cluster.nodes["a2"].serving.replica.states.probation._start_in_memory(partition)
-    await _reach(cluster, RebalancePhase.LEVEL)
+    await reach(cluster, RebalancePhase.LEVEL)
     await cluster.take("a1", created.document_id)
 
 
 @simulated(_settings(2, 1))
 async def test_an_outdated_document_service_gets_the_current_quorums(cluster):
-    await _raise_to(cluster, 2)
+    await raise_copies_to(cluster, 2)
     for number in range(4):
         rivals = (
             cluster.create(via, f"{via} {number}", key=f"key {number}", write=QUORUM)
@@ -101,7 +86,7 @@ async def test_an_outdated_document_service_gets_the_current_quorums(cluster):
 
 @simulated(_settings(2, 1, regions="ab"))
 async def test_each_quorum_needs_each_regions_own_majority(cluster):
-    await _raise_to(cluster, 2, "b")
+    await raise_copies_to(cluster, 2, "b")
     how = {"sloppy": False, "each_region": True}
     for via in ("a1", "b1"):
         created = await cluster.create(via, f"via {via}", key=via, write=QUORUM, **how)
@@ -114,7 +99,7 @@ async def test_each_quorum_needs_each_regions_own_majority(cluster):
 @simulated(_settings(3, 2, lifecycle=LifecycleSettings(tombstone_retention_s=1000.0)))
 async def test_a_lease_expires_once_two_other_replicas_could_purge_without_the_node(cluster):
     """The raise ends before the next regular renewal, after which the node may be cut off."""
-    await _raise_to(cluster, 3)
+    await raise_copies_to(cluster, 3)
     for machine in cluster.nodes.values():
         left_s = max(machine.serving.replica.states.leased_until_s)
         assert 0 < left_s - machine.clock.monotonic_with_suspend_s() < 1000, "an unlimited lease"
@@ -124,7 +109,7 @@ async def test_a_lease_expires_once_two_other_replicas_could_purge_without_the_n
 async def test_a_disk_from_before_the_raise_does_not_serve_alone(cluster):
     created = await cluster.create("a1", "once", key=cluster.key_of("a1"))
     old_disk = await cluster.copied("a1")
-    await _raise_to(cluster, 2)
+    await raise_copies_to(cluster, 2)
     await cluster.take("a2", created.document_id)
     cluster.replace_disk("a1", old_disk)
     cluster.cut_off("a1")
@@ -148,7 +133,7 @@ async def test_a_founder_with_an_empty_disk_is_rebuilt_and_does_not_serve_alone(
     begin(cluster, add=["a2"])
     await cluster.until(lambda: cluster.ring.epoch > 1, 1.0, "the layout is not stored")
     await changed(cluster)
-    await _raise_to(cluster, 2)
+    await raise_copies_to(cluster, 2)
     created = await cluster.create("a1", "first", key="key", write=QUORUM)
     cluster.wipe("a1")
     await asyncio.sleep(15.0)
@@ -184,4 +169,4 @@ async def test_a_node_can_leave_as_soon_as_the_previous_change_has_ended(cluster
     begin(cluster, add=["a4"])
     await cluster.until(lambda: node.layouts.own_region_layout.is_stable, 99.0, "moving", 0.000_1)
     assert node.layout_changes.start_node_removal("a2").items_total
-    await _reach(cluster, RebalancePhase.LEVEL)
+    await reach(cluster, RebalancePhase.LEVEL)

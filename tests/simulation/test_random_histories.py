@@ -7,7 +7,6 @@ import os
 import subprocess
 import sys
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
@@ -27,8 +26,8 @@ from tests.simulation.sometimes import (
     met_with_words,
 )
 from tests.simulation.swarm import PRESETS
+from tests.support.project import ROOT
 
-ROOT = Path(__file__).parents[2]
 _PRINT_DIGEST = (
     "from tests.simulation.histories import random_history;"
     "print(random_history('histories', 7, erasures=1, backups=1, hints_alone=0)"

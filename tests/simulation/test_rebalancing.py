@@ -11,11 +11,10 @@ from itertools import product
 
 import pytest
 
-from docservice.outcomes import DocumentDeleted, DocumentNotFound, FoundDocument
+from docservice.outcomes import DocumentNotFound, FoundDocument
 from kvnode.errors import StoreError
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.layout import RebalancePhase
-from kvnode.topology.layout import start_layout_change as first_step_of
 from kvnode.topology.settings import AntiEntropySettings, HintSettings
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key
@@ -23,53 +22,10 @@ from tests.simulation.cluster import DOCS, REGION, settings_of
 from tests.simulation.convergence import level
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
-from tests.simulation.test_region_loss import purged
-from tests.simulation.test_regions import COMPARED
-
-FOUR = settings_of(spares=1, antientropy=AntiEntropySettings(interval_s=5.0))
-
-
-def spare(cluster, name="a4"):
-    """A node that is not a member yet."""
-    return next(one for one in cluster.settings.node if one.id == name)
-
-
-def begin(cluster, *, add=(), remove=()):
-    """Start a layout change at the first member."""
-    first = cluster.rings.layouts[REGION].ids[0]
-    layouts = cluster.nodes[first].serving.layouts
-    joining, leaving = [spare(cluster, name) for name in add], [NodeId(name) for name in remove]
-    layout = first_step_of(layouts.own_region_layout, add=joining, remove=leaving)
-    layouts.begin_layout_change(layout)
-    return layout
-
-
-def phases(cluster):
-    """What each node knows of its region's layout."""
-    found = []
-    for machine in cluster.alive():
-        if machine.node is not None:
-            layouts = machine.serving.layouts
-            own = layouts.own_region_layout
-            found.append(
-                f"{machine.name}: {own.epoch} {own.phase.name}, {layouts._member_progress}, "
-                f"{machine.serving.background.transfer.transfer_progress()}, "
-                f"{machine.serving.background.transfer.describe_pending_handover()}, "
-                f"unaware {layouts.remote_nodes_with_outdated_layout()}"
-            )
-    return found
-
-
-async def changed(cluster, within_s=300.0):
-    """Wait until a layout change has finished on every member of the new layout."""
-
-    def over():
-        layout = cluster.rings.layouts[REGION]
-        return layout.is_stable and all(
-            cluster.nodes[node].serving.layouts.own_region_layout == layout for node in layout.ids
-        )
-
-    await cluster.until(over, within_s, lambda: phases(cluster))
+from tests.simulation.support.rebalancing import FOUR, begin, begun, changed, phases
+from tests.simulation.support.region_loss import purged
+from tests.simulation.support.regions import COMPARED
+from tests.simulation.support.traffic import ANY, deleted, on_all_owners, read_at
 
 
 @simulated(FOUR)
@@ -246,10 +202,7 @@ async def test_region_declared_gone_during_rebalancing_does_not_block_purges(clu
 
 _ALL = ("a1", "a2", "a3", "a4")
 _HALVES = (("a1", "a2"), ("a1", "a3"), ("a1", "a4"), ("a2", "a3"), ("a2", "a4"), ("a3", "a4"))
-#: The number of documents, of which each half deletes some in each of its turns.
-_DOCUMENTS = 60
 _AT_ONCE = 4
-_ANY = (StoreError, NoAnswer, DocumentDeleted, DocumentNotFound)
 #: Nothing repairs replicas but the change itself.
 _SETTINGS = settings_of(spares=1, hints=HintSettings(total_bytes_max=0))
 
@@ -349,7 +302,7 @@ async def test_quorum_reads_are_monotonic_during_rebalancing(cluster):
         cluster.loop.network.cut(old, new)
         cluster.loop.network.cut(new, old)
     for key in keys:
-        with contextlib.suppress(*_ANY):
+        with contextlib.suppress(*ANY):
             await cluster.create("a3", key, key=key, write=1, sloppy=False, timeout_s=0.1)
     await cluster.until(
         lambda: newcomer.layouts.own_region_layout.phase is RebalancePhase.SWITCH,
@@ -368,14 +321,6 @@ async def test_quorum_reads_are_monotonic_during_rebalancing(cluster):
     await changed(cluster)
 
 
-async def on_all_owners(cluster):
-    """Create documents on all their replicas."""
-    return [
-        (await cluster.create(f"a{1 + n % 3}", f"body {n}", write=3, sloppy=False)).document_id
-        for n in range(_DOCUMENTS)
-    ]
-
-
 def _of(documents, partitions):
     return [one for one in documents if partition_of(one, 16) in partitions]
 
@@ -392,24 +337,3 @@ def _fenced(cluster):
         newcomer.replica.states.fenced[one]
         for one in newcomer.layouts.own_region_layout.partitions_gained_by(NodeId("a4"))
     ]
-
-
-async def begun(cluster, phase):
-    """Wait until any node knows of a phase."""
-    layouts = cluster.rings.layouts
-    await cluster.until(
-        lambda: layouts[REGION].phase is phase, 120.0, lambda: phases(cluster), poll_s=0.000_2
-    )
-    return layouts[REGION]
-
-
-async def deleted(cluster, via, one, write=2):
-    """Delete a document, if that is possible at present."""
-    with contextlib.suppress(*_ANY):
-        await cluster.delete(via, one, write=write, sloppy=False, timeout_s=0.5)
-
-
-async def read_at(cluster, via, one, read=2):
-    """Read a document, and leave checking the result to the history checker."""
-    with contextlib.suppress(*_ANY):
-        await cluster.read(via, one, read=read, sloppy=False, timeout_s=0.5)

@@ -19,15 +19,8 @@ from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import REGION, settings_of
 from tests.simulation.convergence import hints
 from tests.simulation.run import simulated
-from tests.simulation.test_rebalancing import (
-    begin,
-    begun,
-    changed,
-    deleted,
-    on_all_owners,
-    phases,
-    read_at,
-)
+from tests.simulation.support.rebalancing import begin, begun, changed, phases
+from tests.simulation.support.traffic import deleted, on_all_owners, read_at
 
 _PARTITIONS = 16
 _NO_HINTS = HintSettings(total_bytes_max=0)

@@ -12,10 +12,16 @@ from kvnode.rpc.operations import Op
 from kvnode.services.membership.clocks import ClockSkewMonitor
 from kvnode.views.erasure import ReplayRequest
 from tests.simulation.run import simulate, simulated
-from tests.simulation.test_erasure import erasing, keep_old_values, on
-from tests.simulation.test_erasure_orders import as_application, create, holders, states_after
-from tests.simulation.test_subjects_via_service import via_service
-from tests.simulation.test_takes import intercept
+from tests.simulation.support.erasure import erasing, keep_old_values
+from tests.simulation.support.erasure_orders import (
+    as_application,
+    create,
+    holders,
+    states_after,
+    via_service,
+)
+from tests.simulation.support.interception import intercept
+from tests.simulation.support.nodes import on
 
 
 def lost_order(cluster, subject, ahead_ms=0):

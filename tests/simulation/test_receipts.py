@@ -16,37 +16,12 @@ from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key
 from tests.simulation.clocks import HOUR_S, jump
 from tests.simulation.cluster import DOCS
-from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import converge, level
 from tests.simulation.forwarding import not_forwarding
-from tests.simulation.labels import Label, hasher_of
-from tests.simulation.run import simulated
+from tests.simulation.labels import hasher_of
 from tests.simulation.strikes import say
-from tests.simulation.test_erasure import erasing
-from tests.simulation.test_takes import intercept
-
-#: All clocks agree until a test moves one.
-ERASURES = Conditions(erasures=True, tick_ms=1)
-
-
-def with_erasers(nodes=3, regions="a", **lifecycle):
-    settings = erasing(nodes, regions, **{"erasure_deadline_s": 86_400.0} | lifecycle)
-    return simulated(settings, conditions=ERASURES)
-
-
-async def create(cluster, via, content, subject="anna", **how):
-    tenant = "" if "key" in how else "shop"
-    cluster.labels.by_content[content] = Label(tenant, (subject,))
-    return await cluster.create(via, content, **how)
-
-
-def start(cluster, kind, via, tenant="shop", **options):
-    cluster.erasers.via = via
-    return cluster.erasers.start(kind, tenant=tenant, subject="anna", **options)
-
-
-async def complete(cluster, erasure):
-    await cluster.until(lambda: erasure.is_over, 30.0, lambda: f"I46: {erasure.status}")
+from tests.simulation.support.interception import intercept
+from tests.simulation.support.receipts import complete, create, start, with_erasers
 
 
 async def stays_incomplete(erasure, reason):

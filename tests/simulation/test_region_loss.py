@@ -13,56 +13,13 @@ import pytest
 from docservice.outcomes import DocumentDeleted, DocumentNotFound, SessionUnreachable
 from kvnode.admin.metrics.node import node_metrics
 from kvnode.errors import AdminRequestRefused, StoreError, Unavailable
-from kvnode.storage.keys import region_state_key
 from kvnode.topology.ids import DocumentId, NodeId
 from tests.simulation.clients import SimSession
-from tests.simulation.convergence import ended, level, unready_reasons
+from tests.simulation.convergence import ended, level
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
-from tests.simulation.test_regions import COMPARED, A, B, logged, vetoes
-
-#: An unobstructed purge has finished by then.
-_PURGED_S = 45.0
-
-
-def word_on_disk(cluster, name, region):
-    """Return the revision of a region's state on a disk."""
-    row = cluster.nodes[name].disk.values.get(region_state_key(region), b"")
-    return int.from_bytes(row, "big")
-
-
-async def heard(cluster, names, region, word):
-    """Wait until these disks have stored a revision of a region's state."""
-
-    def unaware():
-        return [name for name in names if word_on_disk(cluster, name, region) != word]
-
-    await cluster.until_none(unaware, 15)
-
-
-async def purged(cluster, names, document_id):
-    """Wait until a document has left these disks."""
-
-    def left():
-        having = [name for name in names if cluster.nodes[name].stored(document_id)]
-        return [*having, vetoes(cluster)] if having else []
-
-    await cluster.until_none(left, _PURGED_S)
-
-
-async def returned(cluster, names):
-    """Wait until a readmitted region serves requests, and all regions hold the same data."""
-
-    def unready():
-        return {name: found for name in names if (found := _unready(cluster, name))}
-
-    await cluster.until_none(unready, 60)
-    await level(cluster)
-
-
-def _unready(cluster, name):
-    machine = cluster.nodes[name]
-    return unready_reasons(machine.serving) if machine.node is not None else ["it starts"]
+from tests.simulation.support.region_loss import heard, purged, returned, why_unready, word_on_disk
+from tests.simulation.support.regions import COMPARED, A, B, logged, vetoes
 
 
 @simulated(COMPARED, seeds=2)
@@ -114,7 +71,7 @@ async def test_lost_region_is_fully_rebuilt_when_it_returns(cluster):
     await heard(cluster, B, "b", 1)
     await asyncio.sleep(5)
     for name in B:
-        assert any("gone" in reason for reason in _unready(cluster, name))
+        assert any("gone" in reason for reason in why_unready(cluster, name))
         with pytest.raises(StoreError):
             await cluster.read(name, created[1].document_id)
         with pytest.raises(Unavailable, match="declared region b gone"):
@@ -271,7 +228,7 @@ async def test_operator_must_restore_service_if_two_regions_declare_each_other_g
     cluster.loop.network.heal_all()
     for region in "ab":
         await heard(cluster, (*A, *B), region, 1)
-    assert all(_unready(cluster, name) for name in (*A, *B))
+    assert all(why_unready(cluster, name) for name in (*A, *B))
     trusted = cluster.nodes["a1"].serving
     with pytest.raises(AdminRequestRefused, match="region a is declared gone"):
         trusted.background.ledger.unfence_all()
@@ -280,7 +237,7 @@ async def test_operator_must_restore_service_if_two_regions_declare_each_other_g
     for region in "ab":
         await heard(cluster, (*A, *B), region, 2)
     await asyncio.sleep(8)
-    assert all(_unready(cluster, name) for name in (*A, *B))
+    assert all(why_unready(cluster, name) for name in (*A, *B))
     trusted.background.ledger.unfence_all()
     await returned(cluster, (*A, *B))
     await cluster.read("b2", created.document_id, read=3)

@@ -11,41 +11,26 @@ import pytest
 from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.errors import IdempotencyKeyReused, StoreError, Unavailable, WriteTimeout
 from kvnode.replica.outbox import CURSOR_ROW
-from kvnode.storage.keys import OUTBOX_PREFIX, outbox_cursor_key
+from kvnode.storage.keys import outbox_cursor_key
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import (
     AntiEntropySettings,
-    LifecycleSettings,
     RegionSettings,
 )
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import ended, level
 from tests.simulation.run import simulated
-
-A = ("a1", "a2", "a3")
-B = ("b1", "b2", "b3")
-#: Only the outbox delivers writes to another region.
-SHIPPED = RegionSettings(ship_interval_s=0.1)
-TWO = settings_of(regions="ab", between=SHIPPED)
-#: Anti-entropy within a region is frequent, for a power cut destroys hints.
-LEVELLED = settings_of(
-    regions="ab", between=SHIPPED, antientropy=AntiEntropySettings(interval_s=1.0)
+from tests.simulation.support.regions import (
+    COMPARED,
+    LEVELLED,
+    SHIPPED,
+    SHORT,
+    TWO,
+    A,
+    B,
+    logged,
+    vetoes,
 )
-#: Retention times of seconds instead of months.
-SHORT = LifecycleSettings(tombstone_retention_s=3.0, purge_bucket_s=0.5, sweep_interval_s=0.3)
-#: Settings with frequent cross-region repairs.
-COMPARED = settings_of(
-    regions="ab",
-    between=RegionSettings(ship_interval_s=0.1, compare_interval_s=1.0),
-    antientropy=AntiEntropySettings(interval_s=1.0),
-    lifecycle=SHORT,
-)
-
-
-def logged(cluster):
-    """The number of entries in all outboxes."""
-    disks = [machine.disk for machine in cluster.nodes.values()]
-    return sum(key.startswith(OUTBOX_PREFIX) for disk in disks for key in disk.values)
 
 
 @simulated(TWO, seeds=2)
@@ -283,12 +268,6 @@ async def test_a_purge_waits_for_a_region_that_is_cut_off(cluster):
     await ended(cluster)
     for machine in cluster.nodes.values():
         assert not any(machine.stored(one.document_id) for one in documents)
-
-
-def vetoes(cluster):
-    """Vetoes against purges that region a proposes: the node and the reason."""
-    purges = [cluster.nodes[name].serving.background.purge for name in A]
-    return [(veto.node, veto.reason) for purge in purges for veto in purge.vetoes.values()]
 
 
 @simulated(settings_of(regions="abc", between=SHIPPED), seeds=3)

@@ -24,11 +24,13 @@ from tests.simulation.convergence import level
 from tests.simulation.machine import WALL_AHEAD_S
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
-from tests.simulation.test_failback import QUORUMS, TWO, A, B, settled, unready
-from tests.simulation.test_raising_copies import _raise_to
-from tests.simulation.test_rebalancing import begin, changed
-from tests.simulation.test_region_loss import heard, returned
-from tests.simulation.test_stale_reads import UNREPAIRED, answers_alone, read, secret, take
+from tests.simulation.support.failback import QUORUMS, TWO, settled, unready
+from tests.simulation.support.reads import answers_alone, read
+from tests.simulation.support.rebalancing import begin, changed, raise_copies_to
+from tests.simulation.support.region_loss import heard, returned
+from tests.simulation.support.regions import A, B
+from tests.simulation.support.repairs import UNREPAIRED
+from tests.simulation.support.takes import secret, take
 
 KEY = "lock"
 _hints_held = patch.object(Handoff, "_start_hint_deliveries", lambda _: RunOutcome.IDLE)
@@ -147,7 +149,7 @@ async def test_founder_that_has_served_from_an_empty_disk_does_not_overrule_its_
     begin(cluster, add=["a2"])
     await cluster.until(lambda: cluster.ring.epoch > 1, 1.0, "the layout is not stored")
     await changed(cluster)
-    await _raise_to(cluster, 2)
+    await raise_copies_to(cluster, 2)
     quorums = object_quorums(cluster.settings)
     await cluster.put("a1", KEY, "for ever", quorums)
     await level(cluster)

@@ -8,7 +8,7 @@ from kvnode.security.listener import UNRESOLVABLE_HOST_REASON
 from kvnode.views.rejections import HandshakeRejection
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
-from tests.simulation.test_rebalancing import changed
+from tests.simulation.support.rebalancing import changed
 
 
 @simulated(settings_of(nodes=4))

@@ -1,32 +1,28 @@
 """Restores into an empty cluster with another topology, and into the original cluster."""
 
 import asyncio
-from itertools import cycle
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
-from cluster.backup.manifest import Manifest
-from cluster.backup.reading import open_backup
-from cluster.backup.restoring import batch_by_replicas, documents_then_tombstones
+from cluster.backup.restoring import documents_then_tombstones
 from cluster.backup.taking import take_backup
 from docservice.outcomes import CreateSuccess, FoundDocument
 from kvnode.errors import StoreError
 from kvnode.storage.keys import record_key
 from kvnode.store import WriteResult
-from kvnode.views.backup import BackupLine, RestoreResult
+from kvnode.views.backup import RestoreResult
 from tests.simulation.checker.history import Kind, NoAnswer
 from tests.simulation.checker.workload import SHORT_LIVES, Workload
 from tests.simulation.cluster import settings_of
 from tests.simulation.commands import SimNodes
 from tests.simulation.convergence import differences
 from tests.simulation.run import each_seed, simulate, simulated
-from tests.simulation.test_backup import backed_up
-from tests.simulation.test_lifecycle import PURGED_WITHIN_S, RETENTION_S, ending, holders, purged
+from tests.simulation.support.backups import restore, send, taken
+from tests.simulation.support.lifecycle import PURGED_WITHIN_S, RETENTION_S, ending, holders, purged
 
 _HISTORY_S = 8.0
 
@@ -267,49 +263,3 @@ async def test_restore_brings_a_cluster_started_from_old_disk_snapshots_up_to_da
         assert backup.manifest.layers[-1].lost == 0
     assert not resurrected(cluster, {early.document_id: None})
     assert len(holders(cluster, late.document_id)) == 3
-
-
-class SimBackup(msgspec.Struct):
-    """An in-memory backup with the interface of ``cluster.backup.reading.Backup``."""
-
-    manifest: Manifest
-    lines: list[BackupLine]
-
-    def newest_records(self):
-        return iter(self.lines)
-
-    def but(self, keep):
-        """Return a copy of the backup in which ``keep`` drops or replaces lines."""
-        return SimBackup(self.manifest, [new for one in self.lines if (new := keep(one))])
-
-
-async def taken(cluster, directory=None):
-    """Add a run to the backup in a directory, or take a new full backup, and return it."""
-    with TemporaryDirectory() as own:
-        target = directory or Path(own)
-        await backed_up(cluster, target)
-        found = open_backup(target)
-        return SimBackup(found.manifest, list(found.newest_records()))
-
-
-async def restore(cluster, backup):
-    """Do what ``stele restore`` does, one batch at a time."""
-    total = RestoreResult()
-    for phase in documents_then_tombstones(backup):
-        await send(cluster, phase, total)
-    return total
-
-
-async def send(cluster, phase, total):
-    """Send documents until all have arrived, and count them."""
-    for owners, batch in batch_by_replicas(phase, cluster.ring.owners):
-        for node in cycle(owners):
-            machine = cluster.nodes[node]
-            answer = RestoreResult(failed=len(batch.lines))
-            if not machine.process.dead:
-                restoring = machine.serving.background.restorer
-                answer = await cluster.loop.spawn(machine.process, restoring.restore_batch(batch))
-            if not answer.failed:
-                total.add(answer)
-                break
-            await asyncio.sleep(0.5 / len(owners))

@@ -15,8 +15,8 @@ from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import level
 from tests.simulation.run import simulated
-from tests.simulation.test_key_elections import STEP_S, Key, _call
-from tests.simulation.test_regions import COMPARED, LEVELLED
+from tests.simulation.support.elections import STEP_S, Key, call_now
+from tests.simulation.support.regions import COMPARED, LEVELLED
 
 KEY = "the key"
 A, B = ("a1", "a2", "a3"), ("b1", "b2", "b3")
@@ -298,7 +298,7 @@ async def _put_with_a_late_first_attempt(cluster, key, between, **how):
     transport.request = first_create_held
     await key.set(DOCS, "once", **how)
     await between()
-    cluster.loop.spawn(cluster.docs.process, _call(held[0]))
+    cluster.loop.spawn(cluster.docs.process, call_now(held[0]))
     await asyncio.sleep(1)
 
 

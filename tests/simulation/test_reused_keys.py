@@ -18,9 +18,9 @@ from tests.simulation.clients import SimSession, id_of_key
 from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
 from tests.simulation.conditions import Conditions
 from tests.simulation.run import simulate, simulated
-from tests.simulation.test_key_elections import Key
-from tests.simulation.test_lifecycle import RETENTION_S, ending, purged
-from tests.simulation.test_regions import COMPARED
+from tests.simulation.support.elections import Key
+from tests.simulation.support.lifecycle import RETENTION_S, ending, purged
+from tests.simulation.support.regions import COMPARED
 
 KEY = "the key"
 REUSING = Conditions(reuses_deleted_keys=True)

@@ -18,7 +18,7 @@ from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.convergence import level
 from tests.simulation.histories import random_history
 from tests.simulation.run import each_seed, simulate, simulated
-from tests.simulation.test_regions import TWO, A, B
+from tests.simulation.support.regions import TWO, A, B
 
 NODES = ("a1", "a2", "a3")
 #: There is no room for hints, so only reads heal replicas.

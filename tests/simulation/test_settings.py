@@ -7,8 +7,9 @@ from kvnode.admin.settings import change_settings
 from kvnode.views.settings import SettingsChange
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.run import simulated
-from tests.simulation.test_erasure import keep_old_values, on, traces
-from tests.simulation.test_regions import TWO
+from tests.simulation.support.erasure import keep_old_values, traces
+from tests.simulation.support.nodes import on
+from tests.simulation.support.regions import TWO
 
 SIZE = "documents.content_bytes_max"
 

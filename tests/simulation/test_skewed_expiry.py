@@ -9,7 +9,7 @@ from tests.simulation.clients import SimSession
 from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
 from tests.simulation.cluster import DOCS
 from tests.simulation.run import simulated
-from tests.simulation.test_key_elections import Key
+from tests.simulation.support.elections import Key
 
 
 def set_clocks(cluster, **ahead_s):

@@ -5,36 +5,23 @@ from unittest.mock import patch
 
 import pytest
 
-from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.admin.health import findings_by_check
-from kvnode.errors import StoreError, Unavailable
+from kvnode.errors import Unavailable
 from kvnode.replica.hints import Hints
 from kvnode.replica.pauses import PAUSE_MIN_S, RECONNECT_WINDOW_S
 from kvnode.services.repair.catchup import CatchUp
-from kvnode.topology.ids import partition_of
 from kvnode.views.findings import Severity, describe_finding
 from tests.simulation.catching_up import caught_up, staying_behind
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import fenced
 from tests.simulation.run import simulated
-from tests.simulation.test_takes import UNREPAIRED, is_on_probation, secret, take
+from tests.simulation.support.nodes import is_on_probation
+from tests.simulation.support.reads import answers_alone, read
+from tests.simulation.support.repairs import UNREPAIRED
+from tests.simulation.support.takes import secret, take
 
 _DISCONNECTED_AFTER_S = 5.0
-_OUTCOMES = {DocumentDeleted: "deleted", DocumentNotFound: "absent"}
-
-
-async def read(cluster, via, document_id, level=1):
-    try:
-        await cluster.read(via, document_id, read=level, sloppy=False)
-    except StoreError as error:
-        return _OUTCOMES.get(type(error), "unavailable")
-    return "found"
-
-
-def answers_alone(cluster, name, document_id):
-    partition = partition_of(document_id, cluster.ring.partitions)
-    return cluster.nodes[name].serving.coordinator.can_read_locally(partition)
 
 
 async def absence(cluster, name, how, meanwhile):

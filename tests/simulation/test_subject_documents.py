@@ -21,7 +21,7 @@ from tests.simulation.conditions import Conditions
 from tests.simulation.labels import Label, hasher_of
 from tests.simulation.run import simulate, simulated
 from tests.simulation.subject_readers import read_subject
-from tests.simulation.test_takes import intercept
+from tests.simulation.support.interception import intercept
 
 #: Nothing repairs a replica during a test, except the read itself.
 _UNREPAIRED = {

@@ -3,22 +3,9 @@
 import pytest
 
 from kvnode.errors import WriteTimeout
-from kvnode.tracing import Tracer, use_span
 from tests.simulation.run import simulated
-from tests.simulation.test_erasure import erasing
-from tests.simulation.test_erasure_orders import create
-
-
-async def via_service(cluster, method, argument, *, is_traced=False):
-    service, node = cluster.docs, cluster.nodes["a2"].serving
-    raw = node.subject_hasher("").hash(argument) if isinstance(argument, str) else argument
-
-    async def call():
-        tracer = Tracer("docs", cluster.settings.trace, service.clock, node.tracer.entropy)
-        with use_span(tracer.begin_span("", "server") if is_traced else None):
-            return await getattr(service._client, method)("", raw, service.clock.monotonic_s() + 5)
-
-    return await cluster.loop.spawn(service.process, call())
+from tests.simulation.support.erasure import erasing
+from tests.simulation.support.erasure_orders import create, via_service
 
 
 @simulated(erasing())

@@ -1,14 +1,14 @@
 """The generator reaches every combination, and the table of exemptions matches the manual."""
 
 from itertools import combinations
-from pathlib import Path
 
 import pytest
 
 from scripts.exemptions import EXEMPTIONS, Exemptions
 from tests.simulation.swarm import PRESETS, SHARES, features_of
+from tests.support.project import ROOT
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = ROOT / "docs"
 
 
 def test_default_kind_has_every_feature_and_every_pair_of_the_main_ones():

@@ -12,7 +12,8 @@ from kvnode.topology.settings import DocumentSettings
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.run import simulated
-from tests.simulation.test_takes import intercept, secret, take
+from tests.simulation.support.interception import intercept
+from tests.simulation.support.takes import secret, take
 from tests.support.capacity import use_up_memory
 
 #: A replica uses the fast path, and a4 cannot.

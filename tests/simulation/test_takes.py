@@ -9,48 +9,27 @@ from functools import partial
 
 import pytest
 
-from docservice.outcomes import DocumentDeleted, DocumentNotFound
-from kvnode.errors import IdempotencyKeyDeleted, StoreError, Unavailable, WriteTimeout
+from kvnode.errors import IdempotencyKeyDeleted, Unavailable, WriteTimeout
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S
 from kvnode.rpc.operations import Op
 from kvnode.storage.keys import record_key
 from kvnode.topology.layout import RebalancePhase
-from kvnode.topology.settings import AntiEntropySettings, HintSettings
-from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import DOCS, REGION, settings_of
 from tests.simulation.convergence import fenced, level, settle
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
-from tests.simulation.test_lifecycle import ending, purged
-from tests.simulation.test_rebalancing import begin, changed, phases
+from tests.simulation.support.interception import intercept
+from tests.simulation.support.lifecycle import ending, purged
+from tests.simulation.support.nodes import is_on_probation
+from tests.simulation.support.rebalancing import begin, changed
+from tests.simulation.support.regions import TWO_REGIONS
+from tests.simulation.support.repairs import UNREPAIRED
+from tests.simulation.support.takes import moving, secret, take
 
 RACERS = 8
 ONE_WINNER = {"won": 1, "deleted": RACERS - 1}
-#: Neither hints nor scheduled repair bring a tombstone to an owner that missed it.
-UNREPAIRED = {
-    "hints": HintSettings(total_bytes_max=0),
-    "antientropy": AntiEntropySettings(interval_s=3600.0),
-}
-TWO_REGIONS = settings_of(regions="ab")
-_BATCHED = {Op.RESERVE: Op.RESERVE_ALL, Op.CONSUME: Op.CONSUME_ALL}
-_OUTCOMES = {
-    DocumentDeleted: "deleted",
-    DocumentNotFound: "absent",
-    Unavailable: "unavailable",
-    WriteTimeout: "unknown",
-}
-
-
-async def take(cluster, via, document_id, timeout_s=TAKE_TIMEOUT_MAX_S):
-    try:
-        await cluster.take(via, document_id, timeout_s=timeout_s)
-    except StoreError as error:
-        return _OUTCOMES[type(error)]
-    except NoAnswer:
-        return "unknown"
-    return "won"
 
 
 async def race(cluster, document_id):
@@ -58,25 +37,6 @@ async def race(cluster, document_id):
     vias = [name for name, machine in cluster.machines.items() if machine.process.running]
     takes = (take(cluster, vias[at % len(vias)], document_id) for at in range(RACERS))
     return Counter(await asyncio.gather(*takes))
-
-
-async def secret(cluster, via="a1", write=3, **how):
-    content = f"secret {len(cluster.history)}"
-    return (await cluster.create(via, content, write=write, **how)).document_id
-
-
-def intercept(cluster, name, op, action):
-    """Have ``action(send, peer)`` decide when a node sends its requests of an operation."""
-    transport = cluster.nodes[name].serving.transport
-    request = transport.request
-
-    def intercepted(peer, sent, *rest):
-        if sent in (op, _BATCHED.get(op)):
-            action(lambda: request(peer, sent, *rest), peer)
-        else:
-            request(peer, sent, *rest)
-
-    transport.request = intercepted
 
 
 @simulated()
@@ -99,10 +59,6 @@ async def test_failed_take_counts_only_the_regions_that_lack_a_majority(cluster)
     await cluster.lose("b1", "b2")
     with pytest.raises(Unavailable, match=r"^\D*region b reached 1 of 2 required replicas$"):
         await cluster.take("a1", document_id)
-
-
-def is_on_probation(cluster, name):
-    return bool(cluster.nodes[name].serving.replica.states.probation.started_at_s)
 
 
 def cluster_of(seed):
@@ -397,17 +353,6 @@ async def test_exactly_one_concurrent_take_request_succeeds_in_every_phase_of_a_
         seen.add(cluster.rings.layouts[REGION].phase)
         await asyncio.sleep(2.0)
     assert seen >= {*RebalancePhase} - {RebalancePhase.STABLE}
-
-
-async def moving(cluster, phase):
-    """Start moving a document from a1 to a4, and return its id once the given phase is reached."""
-    document_id = await secret(cluster, "a2", write=2, sloppy=False, each_region=True)
-    begin(cluster, add=("a4",), remove=("a1",))
-    await cluster.until(
-        lambda: cluster.rings.layouts[REGION].phase is phase, 60.0, lambda: phases(cluster)
-    )
-    await asyncio.sleep(0.5)
-    return document_id
 
 
 @pytest.mark.slow

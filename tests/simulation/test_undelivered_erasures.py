@@ -8,7 +8,7 @@ from kvnode.admin.health import findings_by_check
 from kvnode.topology.settings import HintSettings, RegionSettings
 from tests.simulation.forwarding import not_forwarding
 from tests.simulation.run import simulated
-from tests.simulation.test_erasure import (
+from tests.simulation.support.erasure import (
     DEADLINE_S,
     erasing,
     erasing_delete,

@@ -5,13 +5,13 @@ import pytest
 from kvnode.errors import UpgradeNotFinalized
 from kvnode.model.codec import encode
 from kvnode.model.record import Record, Tombstone
-from kvnode.rpc import transport
 from kvnode.storage import identity
 from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
+from tests.simulation.support.releases import run_previous_release
 
 
 @pytest.fixture(autouse=True)
@@ -34,17 +34,6 @@ async def restart_at_format_4(cluster):
             {IDENTITY_KEY: DatabaseIdentity(*fields, stored.incarnation, 4).encode()}
         )
     await cluster.restart(*cluster.nodes)
-
-
-def run_previous_release(monkeypatch, name):
-    """Have a node claim no support for the newest format on its next connections."""
-    newest = f"format{NEWEST_FORMAT}"
-    advertised_features = transport.advertised_features
-    monkeypatch.setattr(
-        transport,
-        "advertised_features",
-        lambda own: [one for one in advertised_features(own) if (own, one) != (name, newest)],
-    )
 
 
 async def until_all_store(cluster, number):

@@ -7,8 +7,8 @@ import pytest
 from kvnode.clocks.guard import PEER_JUMP_REPORT_TIMEOUT_MS
 from kvnode.errors import Unavailable
 from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
-from tests.simulation.test_clocks import guard_of
-from tests.simulation.test_receipts import complete, create, start, with_erasers
+from tests.simulation.support.nodes import guard_of
+from tests.simulation.support.receipts import complete, create, start, with_erasers
 
 _WAIT_S = PEER_JUMP_REPORT_TIMEOUT_MS / 1000 + 2
 

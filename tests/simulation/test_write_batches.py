@@ -10,8 +10,9 @@ from kvnode.rpc.operations import Op
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
-from tests.simulation.test_key_elections import CAUGHT_UP_S, OWNERS
-from tests.simulation.test_takes import intercept, take
+from tests.simulation.support.elections import CAUGHT_UP_S, OWNERS
+from tests.simulation.support.interception import intercept
+from tests.simulation.support.takes import take
 
 #: Without grouped placement, so that each peer is in several of a node's replica sets.
 SIX = settings_of(6)

@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 
+from kvnode.capacity import capacity
 from kvnode.capacity.capacity import Capacity, MemoryReservation
 from kvnode.topology.settings import HttpSettings
 
@@ -22,3 +23,8 @@ def use_up_memory(capacity, fraction=3 / 4):
     memory = MemoryReservation(capacity)
     memory.force(int(capacity.reserved_bytes_max * fraction))
     return memory
+
+
+def count_every_record_as_large(monkeypatch):
+    monkeypatch.setattr(capacity, "UNCOUNTED_RECORD_BYTES_MAX", 0)
+    monkeypatch.setattr(capacity, "SMALL_BYTES_MAX", 0)

@@ -75,3 +75,16 @@ class HandCrankedLoop:
     def run_all(self):
         while self.run_one():
             pass
+
+
+class Wall:
+    """A clock for code that must use only wall time."""
+
+    def __init__(self):
+        self.now_ms = 1_000_000
+
+    def wall_ms(self):
+        return self.now_ms
+
+    def monotonic_s(self):
+        raise AssertionError("what is stored has wall time")

@@ -1,11 +1,15 @@
-"""Extracts worked examples from the documentation."""
+"""Finds the pages of the documentation, and extracts their anchors and worked examples."""
 
 import re
 from itertools import pairwise
-from pathlib import Path
 from typing import NamedTuple
 
-README = Path(__file__).parents[2] / "README.md"
+from tests.support.project import ROOT
+
+README = ROOT / "README.md"
+PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "deploy/README.md"]
+PAGES += [ROOT / "kvnode/rpc/PROTOCOL.md", ROOT / "kvnode/storage/FORMAT.md"]
+PAGES += [ROOT / "cluster/backup/FORMAT.md"]
 
 
 def example_of_readme(url_of):
@@ -50,3 +54,10 @@ def matches_output(shown, printed):
     """Whether a page shows this output. ``...`` stands for any text, and spacing is ignored."""
     pattern = ".*".join(map(re.escape, "".join(shown.split()).split("...")))
     return re.fullmatch(pattern, "".join(printed.split())) is not None
+
+
+def anchors(page):
+    """Return the headings as link anchors: lower case, no punctuation, ``-`` for a space."""
+    text = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
+    headings = re.findall(r"^#+ (.+)$", text, flags=re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}

@@ -1,6 +1,8 @@
-"""Builds the status reports that nodes give to operators."""
+"""Builds the status reports and snapshots that nodes give to operators."""
 
+from kvnode.views import nodes
 from kvnode.views.nodes import NodeStatus, RingSummary, StorageState
+from kvnode.views.rates import Traffic
 
 
 def status_of(node, **said):
@@ -16,3 +18,24 @@ def status_of(node, **said):
         "storage": StorageState(1 << 40, disk_low=False),
     }
     return NodeStatus(node=node.id, region=node.region, zone=node.zone, **well | said)
+
+
+def snapshot_of(status):
+    lifecycle = nodes.RecordLifecycleView(
+        removed_but_still_served_count=0,
+        blocked_purges=[],
+        unpurgeable_partition_count=0,
+        fenced_partitions=[],
+        repair_progress_by_peer={"a2": nodes.RepairProgress(1.0, 0, 256)},
+        scrub={},
+        uptime_s=1000.0,
+    )
+    return nodes.NodeStatusSnapshot(
+        status,
+        nodes.HintedHandoffView({}, {}),
+        lifecycle,
+        nodes.QuarantineView(0, 0),
+        Traffic(),
+        [],
+        [],
+    )

@@ -31,7 +31,7 @@ from tests.support.context import context_of
 from tests.support.http import StoppedWallClock
 from tests.support.names import NAMES
 from tests.support.rings import member
-from tests.unit.test_dispatch import TRANSPORT
+from tests.support.transports import TRANSPORT
 
 SECRET, CLUSTER = b"s" * 32, "ab" * 16
 DAY_S = 86_400

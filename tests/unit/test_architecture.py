@@ -21,8 +21,8 @@ import docservice
 import kvnode
 import scripts
 from kvnode.capacity.capacity import MemoryReservation
+from tests.support.project import ROOT
 
-ROOT = Path(__file__).parents[2]
 PACKAGES = ("kvnode", "docservice", "cluster")
 
 #: The layers, lowest first. A module may import from its own line and from earlier lines. Entry

@@ -12,9 +12,9 @@ from kvnode.storage.backlog import SLOWDOWN_TABLES, STOP_TABLES, CompactionBackl
 from kvnode.storage.database import create_database
 from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.store import WriteOptions
+from tests.support.coordinators import A1, A3, A4, A5, DEADLINE_S, LIVE, OWNERS, SOON_S, Region
 from tests.support.owners import Fate, virtually
 from tests.support.replicas import disk_failed
-from tests.unit.test_coordinator import A1, A3, A4, A5, DEADLINE_S, LIVE, OWNERS, SOON_S, Region
 
 MIB = 1024 * 1024
 LARGE = Record(replace(LIVE.create, content=bytes(20_000)))

@@ -32,8 +32,9 @@ from kvnode.views import routes
 from kvnode.views.backup import LAST_BACKUP_TIME_KEY, BackupClusterInfo, BackupLine, RestoreResult
 from tests.support.admin import fake_admin_api
 from tests.support.backups import write_backup
+from tests.support.commands import SETTINGS, stele
+from tests.support.project import ROOT
 from tests.support.records import document_ids
-from tests.unit.test_commands import ROOT, SETTINGS, stele
 
 NOW_MS = 10_000
 _LINE = st.builds(

@@ -23,7 +23,7 @@ from kvnode.views.backup import (
     DeletedDocument,
 )
 from tests.support.backups import write_backup
-from tests.unit.test_backup_commands import SETTINGS, stele
+from tests.support.commands import SETTINGS, stele
 
 ID = id_from_idempotency_key(bytes(16), "", "key")
 REUSED = BackupLine(format_document_id(ID), "text", 1, generation=1)

@@ -12,7 +12,7 @@ from cluster.backup.taking import BackupRunResult
 from cluster.commands import backup
 from cluster.commands.options import Invocation
 from kvnode.config.commands import stele_executable_command
-from tests.unit.test_commands import stele
+from tests.support.commands import stele
 
 OWNER = 12345
 

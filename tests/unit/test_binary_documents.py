@@ -25,8 +25,8 @@ from kvnode.model.record import CONTENT_BYTES_MAX, Create, Record, Tombstone
 from kvnode.services.backup import reading
 from kvnode.services.backup.lines import line_to_record, record_to_line
 from kvnode.views.backup import REQUEST_BYTES_MAX, BackupPage, RecordsByIdRequest
+from tests.support.backup_reading import A2, ALIVE, DOCUMENTS, Cluster
 from tests.support.owners import virtually
-from tests.unit.test_backup_reading import A2, ALIVE, DOCUMENTS, Cluster
 
 ID = bytes(16)
 LARGE = InputOptions(content_bytes_max=CONTENT_BYTES_MAX)

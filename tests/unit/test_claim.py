@@ -9,20 +9,9 @@ from hypothesis import strategies as st
 
 from kvnode.topology.claim import _initial_assignment, _ReplicaAssignmentSolver, assign_owners
 from kvnode.topology.ids import NodeId
-from tests.support.rings import candidate
+from tests.support.rings import candidate, candidates_of_a_region
 
-weights = st.sampled_from([0.5, 1.0, 1.0, 2.0, 3.0])
 placements = st.sampled_from(["grouped", "scattered"])
-
-
-@st.composite
-def candidates_of_a_region(draw, nodes_max=9):
-    """Generate nodes in up to four zones, sometimes with several on one host."""
-    names = draw(st.permutations([NodeId(f"n{i}") for i in range(nodes_max)]))
-    return [
-        candidate(node, f"z{draw(st.integers(0, 3))}", f"h{draw(st.integers(0, 2))}", draw(weights))
-        for node in names[: draw(st.integers(1, nodes_max))]
-    ]
 
 
 @st.composite

@@ -11,7 +11,7 @@ import pytest
 from docservice.client import AsyncClient, NoAnswer, Unauthorized
 from docservice.client.tokens import LOOK_S, RENEW_S, Bearer
 from docservice.client.wire import Answer
-from tests.unit.test_client import (
+from tests.support.scripted_servers import (
     ID,
     Servers,
     always,

@@ -1,6 +1,5 @@
 """``stele`` commands that need no running cluster, and the commands named in the docs."""
 
-import io
 import json
 import os
 import re
@@ -34,22 +33,11 @@ from kvnode.views.cluster import NodeState
 from kvnode.views.layout import LayoutView, MemberPartitionCounts, RegionLayout
 from tests.support.admin import fake_admin_api
 from tests.support.backups import write_backup
+from tests.support.commands import SETTINGS, stele
 from tests.support.names import KEYS
+from tests.support.pages import PAGES, anchors
+from tests.support.project import ROOT
 from tests.support.statuses import status_of
-
-ROOT = Path(__file__).parents[2]
-SETTINGS = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=1, port_base=8000, config=None)
-
-
-def stele(capsys, *arguments, exit_code=0, content=b""):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("sys.argv", ["stele", *arguments])
-        patch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(content)))
-        with pytest.raises(SystemExit) as ended:
-            entry.main()
-    printed = capsys.readouterr()
-    assert (ended.value.code or 0) == exit_code, printed
-    return printed.out, printed.err
 
 
 def test_capacity_example_in_the_manual_is_what_the_command_prints(capsys):
@@ -345,18 +333,6 @@ def test_closed_output_stream_does_not_change_the_exit_code(tmp_path):
     assert said == (1, "stele: the system: No space left on device.\n")
     for program in ("kvnode", "kvnode.storage", "docservice"):
         assert run(program, "--help", shell=">&-") == (0, "")
-
-
-PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "deploy/README.md"]
-PAGES += [ROOT / "kvnode/rpc/PROTOCOL.md", ROOT / "kvnode/storage/FORMAT.md"]
-PAGES += [ROOT / "cluster/backup/FORMAT.md"]
-
-
-def anchors(page):
-    """Return the headings as link anchors: lower case, no punctuation, ``-`` for a space."""
-    text = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
-    headings = re.findall(r"^#+ (.+)$", text, flags=re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 def broken_links(page):

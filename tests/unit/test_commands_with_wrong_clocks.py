@@ -12,8 +12,9 @@ from cluster.backup.reading import open_backup
 from cluster.commands import export
 from cluster.commands.options import Invocation
 from kvnode.views.backup import BackupClusterInfo
-from tests.unit.test_export_and_load import stele, write_backup
-from tests.unit.test_restore_identity import CLUSTER_ID, NOW_MS, OTHER_ID, line
+from tests.support.backup_lines import CLUSTER_ID, NOW_MS, OTHER_ID, line
+from tests.support.backups import write_backup
+from tests.support.commands import stele
 
 HOUR_MS = 3_600_000
 BRIEF = line("brief", expires_at_ms=NOW_MS + 60_000)

@@ -11,8 +11,8 @@ from kvnode.rpc.operations import FetchCaveat
 from kvnode.runtime.work import await_callback_result
 from kvnode.store import ReadOptions, ReadResult
 from kvnode.topology.ring import ReplicaTarget
+from tests.support.coordinators import A1, A2, A3, A4, DEADLINE_S, DELETED, FIRST, LIVE, Region
 from tests.support.owners import Fate, virtually
-from tests.unit.test_coordinator import A1, A2, A3, A4, DEADLINE_S, DELETED, FIRST, LIVE, Region
 
 OPTIONS, SINGLE = ReadOptions(2, sloppy=False), ReadOptions(1, sloppy=False)
 

@@ -42,35 +42,15 @@ from kvnode.views.nodes import NodeAddress
 from kvnode.views.poller import Poller
 from kvnode.views.rates import Traffic
 from kvnode.views.traces import SpanView, TracesView, TraceView
+from tests.support.cluster_views import SETTINGS, SNAPSHOT, changing, says, silent, sound
 from tests.support.peers import PATIENCE_S
 from tests.support.rings import member
-from tests.unit.test_doctor import SETTINGS, changing, says, silent, sound
+from tests.support.statuses import snapshot_of
 
 RINGS = build_initial_rings(SETTINGS)
 ID = format_document_id(bytes(range(16)))
 #: The vocabulary of the page's sections.
 TAGS = {"b", "span", "code", "time", "li", "ol", "ul", "p", "strong"}
-
-
-def snapshot_of(status):
-    lifecycle = nodes.RecordLifecycleView(
-        removed_but_still_served_count=0,
-        blocked_purges=[],
-        unpurgeable_partition_count=0,
-        fenced_partitions=[],
-        repair_progress_by_peer={"a2": nodes.RepairProgress(1.0, 0, 256)},
-        scrub={},
-        uptime_s=1000.0,
-    )
-    return nodes.NodeStatusSnapshot(
-        status,
-        nodes.HintedHandoffView({}, {}),
-        lifecycle,
-        nodes.QuarantineView(0, 0),
-        Traffic(),
-        [],
-        [],
-    )
 
 
 def look(views):
@@ -82,9 +62,6 @@ def look(views):
         else:
             poller.nodes[name].discard_snapshot(view.problem)
     return build_overview(SETTINGS, RINGS, poller, 0.0)
-
-
-SNAPSHOT = snapshot_of(sound()["a1"].status)
 
 
 def step(number):

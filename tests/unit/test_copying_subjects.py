@@ -18,14 +18,8 @@ from kvnode.model.subjects import SubjectHasher
 from kvnode.topology.ids import fingerprint_secret
 from kvnode.views.backup import BackupClusterInfo, RestoreResult
 from tests.support.backups import write_backup
-from tests.unit.test_commands import SETTINGS, stele
-from tests.unit.test_export_and_load import (  # noqa: F401
-    CLUSTER_ID,
-    export,
-    line,
-    target,
-    write_lines,
-)
+from tests.support.commands import SETTINGS, stele
+from tests.support.exports import CLUSTER_ID, line, write_lines
 
 _SECRET = b"s" * 32
 
@@ -66,7 +60,7 @@ def test_cell_with_subjects_is_parsed_or_rejected(tmp_path, cell, subjects):
     assert (None if isinstance(item, RejectedInput) else item.subjects) == subjects
 
 
-def test_loaded_documents_are_erased_by_subject(target, tmp_path):  # noqa: F811
+def test_loaded_documents_are_erased_by_subject(target, tmp_path):
     records = [{"content": "yes", "subjects": [name]} for name in ("ann", "bob", "ann")]
     file = write_lines(tmp_path / "a.jsonl", *records, {"content": "no", "key": "k"})
     for created in (3, 0):
@@ -76,7 +70,7 @@ def test_loaded_documents_are_erased_by_subject(target, tmp_path):  # noqa: F811
 
 
 @pytest.mark.parametrize("name", ["all.jsonl", "all.csv"])
-def test_exported_hashes_are_kept_only_where_they_match(export, target, monkeypatch, name):  # noqa: F811
+def test_exported_hashes_are_kept_only_where_they_match(export, target, monkeypatch, name):
     manifest = {"secret_id": fingerprint_secret(_SECRET)}
     file, _, _ = export(line_with_subject("ann's"), line("nobody's"), name=name, **manifest)
     assert "subjects of 1 document were hashed for another" in target.load(file, exit_code=2)
@@ -89,7 +83,7 @@ def test_exported_hashes_are_kept_only_where_they_match(export, target, monkeypa
     assert (target.load(file)["subjects_lost"], erased_count(target, "bob")) == (0, 1)
 
 
-def test_export_has_the_key_id_of_a_named_tenant(export):  # noqa: F811
+def test_export_has_the_key_id_of_a_named_tenant(export):
     document = line_with_subject("ann's", "shop")
     file, _, _ = export(document, secret_id=fingerprint_secret(_SECRET))
     key_ids = [
@@ -99,7 +93,7 @@ def test_export_has_the_key_id_of_a_named_tenant(export):  # noqa: F811
     assert [json.loads(file.read_text())["subject_key_id"] == key for key in key_ids] == [1, 0, 0]
 
 
-def test_text_export_leaves_out_documents_with_subjects(export):  # noqa: F811
+def test_text_export_leaves_out_documents_with_subjects(export):
     options = "--format", "text"
     assert export(line_with_subject("a"), name="texts", options=options, exit_code=1)[1]["left_out"]
 

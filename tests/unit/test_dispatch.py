@@ -80,6 +80,7 @@ from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.replicas import memory_engine, new_replica, node_state_of
 from tests.support.rings import rings_with
+from tests.support.transports import TRANSPORT
 from tests.support.wire import fields_of, over_the_wire
 
 ID, OTHER_ID = bytes(16), b"\x01" * 16
@@ -170,26 +171,6 @@ class StubErasures(ErasureCoordinator):
 
     async def subject_erasure(self, *_):
         return None
-
-
-def _ignore(*_, **__):
-    """Do nothing, because no peer is connected."""
-
-
-TRANSPORT = SimpleNamespace(
-    **dict.fromkeys(
-        (
-            "broadcast",
-            "apply_peer_bans",
-            "reject_replaced_hosts",
-            "connected",
-            "probe_suspect_peers",
-        ),
-        _ignore,
-    ),
-    require_cluster_format=_ignore,
-    is_secure=True,
-)
 
 
 def serve(*messages, error=None, hint_bytes_max=10_000):

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from cluster.planner import plan_cluster
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import AuthSettings, HttpSettings, TlsSettings
-from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView, node_view_from_status
+from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView
 from kvnode.views.doctor import (
     ClusterHealth,
     assess_cluster_health,
@@ -18,35 +18,15 @@ from kvnode.views.doctor import (
     diagnose_node_subset,
 )
 from kvnode.views.findings import Severity, describe_finding, make_finding
-from kvnode.views.layout import LayoutView, MemberPartitionCounts, RegionLayout
 from kvnode.views.nodes import DrainState, MemberView, PendingHints, RegionLinkView
 from kvnode.views.settings import SettingsView, settings_findings
+from tests.support.cluster_views import ALL, SETTINGS, changing, says, silent, sound
 from tests.support.statuses import status_of
 
-SETTINGS = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=1, port_base=8000, config=None)
 TWO = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=2, port_base=8000, config=None)
 PARTITIONS = SETTINGS.replication.partitions
 Views = dict[str, NodeView]
 CRITICAL, WARNING, NOTE = Severity
-
-
-def sound(settings=SETTINGS):
-    """Return the views of all nodes of a healthy cluster."""
-    views = {}
-    for node in settings.node:
-        nodes = settings.region_nodes(node.region)
-        members = [MemberView(one.id, "alive", zone=one.zone) for one in nodes]
-        views[node.id] = node_view_from_status(
-            node, status_of(node, members=members, findings=[], disconnected_s_by_peer={})
-        )
-    return views
-
-
-def says(views, *names, **changes):
-    for name in names:
-        status = views[name].status
-        assert status
-        views[name] = node_view_from_status(views[name].node, replace(status, **changes))
 
 
 def test_node_that_is_unready_because_of_its_clock_gets_advice_to_correct_the_clock():
@@ -54,15 +34,6 @@ def test_node_that_is_unready_because_of_its_clock_gets_advice_to_correct_the_cl
     clock = make_finding("clock", "a1", severity=CRITICAL, apart_s=60.0, others=["a2"], most_s=5.0)
     says(views, "a1", ready=False, reasons=["its clock is wrong"], findings=[clock])
     assert "its clock is corrected" in describe_finding(views["a1"].problem).advice
-
-
-def silent(views, *names, code="unreachable"):
-    for name in names:
-        node = views[name].node
-        state = NodeState.DOWN if code == "down" else NodeState.UNRESPONSIVE
-        views[name] = NodeView(
-            node, state, None, make_finding(code, name, host=node.host, port=node.ops_port)
-        )
 
 
 def findings(views, settings=SETTINGS):
@@ -103,9 +74,6 @@ def lost(seen):
 
 def unready(reason, **changes):
     return lambda views: says(views, "a2", ready=False, reasons=[reason], **changes)
-
-
-ALL = ("a1", "a2", "a3")
 
 
 @pytest.mark.parametrize(
@@ -246,19 +214,6 @@ def test_region_declared_gone_is_reported_as_a_note_instead_of_an_error():
     left = sound()
     says(left, "a1", gone_regions=["b"])
     assert findings(left) == []
-
-
-def changing(views, **changes):
-    members = [MemberPartitionCounts(name, "z1", 1.0, 256, 256) for name in ALL]
-    known = RegionLayout("a", 2, "fill", "new owners are being filled", 85, members)
-    for name in [name for name, view in views.items() if view.status]:
-        view = LayoutView(
-            *(name, "a", "a1", "", {"a": known}, 85, 400.0, 0, 0, {"a2": "to settle"}),
-            data_left_to_hand_over=[],
-            nodes_with_outdated_layout=[],
-            since_last_progress_s=0.0,
-        )
-        says(views, name, layout=replace(view, **changes))
 
 
 def test_layout_change_is_a_note_while_it_progresses_and_a_warning_when_it_stalls():

@@ -26,30 +26,12 @@ from kvnode.config.nodefile import TrustBundle
 from kvnode.config.writing import write_credentials_file
 from kvnode.security.authority import new_certificate_authority
 from kvnode.security.identity import SHARED_NODE_DNS_NAME
-from kvnode.topology.settings import ClusterSettings, EdgeSettings, HttpSettings, NodeSettings
+from kvnode.topology.settings import EdgeSettings, HttpSettings
 from kvnode.views.cluster import LoadBalancerView, NodeState
+from tests.support.plans import planned
+from tests.support.project import ROOT
 
-EXAMPLE = Path(__file__).parents[2] / "deploy" / "haproxy.cfg"
-
-
-def planned(regions, http=None):
-    """Return settings with these node counts per region, and the ports that ``make up`` uses."""
-    nodes = [
-        NodeSettings(
-            id=f"{region}{number}",
-            region=region,
-            zone=f"z{number}",
-            http_port=8000 + 100 * place + number,
-            rpc_port=9000 + 100 * place + number,
-            ops_port=10_000 + 100 * place + number,
-        )
-        for place, (region, count) in enumerate(regions.items(), start=1)
-        for number in range(1, count + 1)
-    ]
-    ports = EdgeSettings(port=8080, admin_port=10_080)
-    return ClusterSettings(
-        cluster_id="0" * 32, edge=ports, http=http or HttpSettings(), node=tuple(nodes)
-    )
+EXAMPLE = ROOT / "deploy" / "haproxy.cfg"
 
 
 clusters = st.builds(

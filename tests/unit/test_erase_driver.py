@@ -1,113 +1,23 @@
 """``stele erase`` against a scripted admin API: the receipt is true whatever goes wrong."""
 
 import json
-from types import SimpleNamespace
 from unittest.mock import Mock
-from uuid import UUID
 
 import pytest
 from msgspec.structs import replace
-from typer.testing import CliRunner
 
-from cluster.__main__ import build_app
 from cluster.admin.cluster import ClusterUnreachable
 from cluster.directory import ClusterDirectory
-from cluster.erasure import driver
 from cluster.errors import CommandError, Interrupted, UsageError
-from cluster.planner import plan_cluster
-from kvnode.config.template import render_cluster_file
-from kvnode.topology.ids import format_document_id, id_from_idempotency_key
-from kvnode.views.backup import BackupClusterInfo
 from kvnode.views.erasure import (
     ErasedDocument,
     ErasedDocuments,
-    ErasureStatus,
     NodeErasureReceipt,
     UnwipedNode,
 )
+from tests.support.erasure_api import FAKE_CLUSTER_ID, IDS, NOW_MS, key_id
 
-CLUSTER_ID = "ab" * 16
 HOUR_MS = 3_600_000
-NOW_MS = 1_800_000_000_000
-IDS = [str(UUID(int=number)) for number in range(1201)]
-
-
-def key_id(key):
-    return format_document_id(id_from_idempotency_key(bytes.fromhex(CLUSTER_ID), "", key))
-
-
-class FakeCluster:
-    """Has the documents in ``generations``. Node a2 goes through ``states``, one for each poll."""
-
-    def __init__(self, directory):
-        self.directory, self.now_s = directory, 0.0
-        self.generations = dict.fromkeys(IDS) | {key_id("k"): 3}
-        self.erased, self.pages, self.orders, self.polls = set(), [], [], []
-        self.states, self.unwiped, self.unattributed = ["confirmed"], [], 0
-
-    def sleep(self, seconds):
-        self.now_s += seconds
-
-    def erase_documents(self, request):
-        documents = []
-        for document in request.documents:
-            name = document.id or key_id(document.key)
-            found = "already_erased" if name in self.erased else "erased"
-            result = found if name in self.generations else "not_found"
-            documents.append(ErasedDocument(name, "", result, self.generations.get(name)))
-        if not request.dry_run:
-            self.pages.append(request)
-            self.erased |= {document.id for document in documents}
-        return ErasedDocuments("anna", NOW_MS, documents, 5000)
-
-    def order_erasure(self, request):
-        self.orders.append(request)
-        status = self.status("0" * 32, "running")
-        status.erased_at_ms = status.created_until_ms = NOW_MS + len(self.orders)
-        return status
-
-    def poll(self, request):
-        self.polls.append(request)
-        state = self.states.pop(0) if len(self.states) > 1 else self.states[0]
-        if isinstance(state, BaseException):
-            raise state
-        return self.status(request.erasure, state)
-
-    def status(self, erasure, state):
-        nodes = [NodeErasureReceipt("a1", "a", "confirmed"), NodeErasureReceipt("a2", "a", state)]
-        return ErasureStatus(
-            CLUSTER_ID, erasure, nodes, self.unwiped, None, "erased", 7, self.unattributed
-        )
-
-    def run(self, *arguments, stdin=None):
-        words = ["erase", *map(str, arguments), "--var", str(self.directory)]
-        done = CliRunner().invoke(build_app("erase"), words, input=stdin)
-        if done.exception and not isinstance(done.exception, SystemExit | CommandError):
-            raise done.exception
-        return done
-
-    def receipt(self, *arguments, stdin=None):
-        done = self.run(*arguments, "-o", "json", stdin=stdin)
-        receipt = json.loads(done.stdout)
-        assert receipt["dry_run"] or (done.exit_code == 0) == receipt["complete"]
-        return receipt
-
-    def replay(self, *receipts):
-        return self.receipt("--receipt", "-", stdin="\n".join(map(json.dumps, receipts)))
-
-
-@pytest.fixture
-def fake(tmp_path, monkeypatch):
-    settings = plan_cluster(cluster_id=CLUSTER_ID, nodes=3, regions=1, port_base=8000, config=None)
-    (tmp_path / "cluster.toml").write_text(render_cluster_file(settings))
-    fake = FakeCluster(tmp_path)
-
-    info = BackupClusterInfo("a2", "a", CLUSTER_ID, 1, 1, 1, 0, {}, "secret", NOW_MS)
-    fake.fetch_cluster_info = lambda: info
-    monkeypatch.setattr(driver, "ErasureClient", lambda _: fake)
-    clock = SimpleNamespace(sleep=fake.sleep, monotonic=lambda: fake.now_s)
-    monkeypatch.setattr(driver, "time", clock)
-    return fake
 
 
 def test_a_large_set_is_one_erasure_whose_text_is_short_and_names_the_missing_line(fake):
@@ -267,7 +177,13 @@ def test_replay_does_not_take_a_keys_later_document_for_the_missing_one(fake):
 
 
 def test_receipt_of_release_0_2_is_replayed_but_is_no_evidence_of_its_document(fake):
-    old = {"cluster_id": CLUSTER_ID, "id": IDS[0], "tenant": "", "erased_at_ms": 5, "nodes": []}
+    old = {
+        "cluster_id": FAKE_CLUSTER_ID,
+        "id": IDS[0],
+        "tenant": "",
+        "erased_at_ms": 5,
+        "nodes": [],
+    }
     assert fake.replay(old | {"complete": True})["complete"]
     assert fake.pages[-1].documents[0].created_until_ms == 5
     fake.generations.clear()
@@ -362,7 +278,7 @@ def test_receipts_do_not_let_their_readers_compute_the_id_of_a_guessed_key(fake)
         printed = fake.run(*arguments).stdout
         assert key_id("guessable") in printed
         assert "guessable" not in printed.replace(str(fake.directory), "")
-        assert CLUSTER_ID[:13] not in printed
+        assert FAKE_CLUSTER_ID[:13] not in printed
 
 
 def failed_receipt(fake, monkeypatch, target, ahead_ms, **clock):
@@ -397,7 +313,12 @@ def test_replay_on_slow_clocks_keeps_the_cutoff(fake, monkeypatch, target):
 
 
 def test_replay_on_slow_clocks_keeps_the_cutoff_of_release_0_2(fake):
-    old = {"cluster_id": CLUSTER_ID, "id": IDS[0], "tenant": "", "erased_at_ms": NOW_MS + HOUR_MS}
+    old = {
+        "cluster_id": FAKE_CLUSTER_ID,
+        "id": IDS[0],
+        "tenant": "",
+        "erased_at_ms": NOW_MS + HOUR_MS,
+    }
     assert cutoff_of(fake.replay(old)) == NOW_MS + HOUR_MS
 
 

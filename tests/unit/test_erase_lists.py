@@ -14,7 +14,7 @@ from cluster.erasure.lists import ListFormat, ListOptions, read_list
 from cluster.errors import UsageError
 from cluster.loading.files import InputFile
 from kvnode.config.template import render_cluster_file
-from tests.unit.test_commands import SETTINGS, stele
+from tests.support.commands import SETTINGS, stele
 
 A, B = "019b76da-a800-7abc-9def-0123456789ab", "019b76da-a800-8abc-9def-0123456789ac"
 

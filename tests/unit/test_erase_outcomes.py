@@ -11,10 +11,8 @@ from cluster.erasure.driver import Erasure
 from cluster.errors import CommandError, UsageError
 from kvnode.views.erasure import NodeErasureReceipt, UnwipedNode
 from kvnode.views.erasure_targets import DocumentTarget
-from tests.unit import test_erase_driver
-from tests.unit.test_erase_driver import IDS, NOW_MS
+from tests.support.erasure_api import IDS, NOW_MS
 
-fake = test_erase_driver.fake
 CONFIRMED = NodeErasureReceipt("a1", "a", "confirmed")
 
 

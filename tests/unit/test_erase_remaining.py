@@ -7,7 +7,6 @@ import pytest
 from cluster.admin.api import RequestRejected
 from cluster.admin.erasure import ErasureClient
 from kvnode.views.erasure import EraseSubjectRequest
-from tests.unit.test_erase_driver import fake  # noqa: F401
 
 
 def respond_with(cluster, method, change):
@@ -25,7 +24,7 @@ def respond_with(cluster, method, change):
     ("remaining", "expected"),
     [(0, "the content is gone"), (2, "2 documents remain"), (None, "did not finish on every node")],
 )
-def test_only_a_final_search_shows_that_the_content_is_gone(fake, remaining, expected):  # noqa: F811
+def test_only_a_final_search_shows_that_the_content_is_gone(fake, remaining, expected):
     respond_with(fake, "status", lambda status: setattr(status, "remaining", remaining))
     text = " ".join(fake.run("--subject", "ann").stdout.split())
     assert expected in text
@@ -34,7 +33,7 @@ def test_only_a_final_search_shows_that_the_content_is_gone(fake, remaining, exp
     assert receipt["remaining"] == receipt["subjects"][0]["remaining"] == remaining
 
 
-def test_subjects_of_a_list_share_one_wait(fake):  # noqa: F811
+def test_subjects_of_a_list_share_one_wait(fake):
     respond_with(fake, "order_erasure", lambda status: setattr(status, "wait_s", 5.0))
     receipt = fake.receipt(
         "--subjects-from", "-", "--timeout-s", 0, stdin="ann\nbob\nann\nuser:7\n"
@@ -44,12 +43,12 @@ def test_subjects_of_a_list_share_one_wait(fake):  # noqa: F811
 
 
 @pytest.mark.parametrize("text", ["subject\nann\n", "ann\n bob\n", '"ann"\n', "x" * 256, ""])
-def test_doubtful_list_of_subjects_erases_nothing(fake, text):  # noqa: F811
+def test_doubtful_list_of_subjects_erases_nothing(fake, text):
     assert "list is invalid" in str(fake.run("--subjects-from", "-", stdin=text).exception)
     assert fake.orders == []
 
 
-def test_replay_that_skips_a_key_has_its_files_rewritten_by_an_order(fake):  # noqa: F811
+def test_replay_that_skips_a_key_has_its_files_rewritten_by_an_order(fake):
     receipt = fake.receipt("--key", "k")
     respond_with(
         fake, "erase_documents", lambda page: setattr(page.documents[0], "is_skipped", True)

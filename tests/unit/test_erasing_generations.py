@@ -10,7 +10,7 @@ from kvnode.model.record import Create, Record, Tombstone, merge
 from kvnode.replica.copies import pages_of_pending_document_copies
 from kvnode.replica.votes import Vote
 from kvnode.store import WriteOptions, check_repeated_idempotency_key
-from tests.unit.test_erasure import DAY_S, ERASED, ID, NOW_MS, Node
+from tests.support.erasure import DAY_S, ERASED, ID, NOW_MS, Node
 
 
 def document(generation, expires_at_ms=0):

@@ -19,8 +19,8 @@ from kvnode.replica.copy_index import CopyIndex
 from kvnode.replica.outbox import Outbox
 from kvnode.storage.keys import hint_key
 from kvnode.topology.ids import uuid7
-from tests.unit.test_erasure import A2, ERASED, NOW_MS, Node
-from tests.unit.test_subject_index import ANN, BOB, IDS, TWIN, carry_out, document, order_for
+from tests.support.erasure import A2, ERASED, NOW_MS, Node
+from tests.support.erasure_orders import ANN, BOB, IDS, TWIN, carry_out, document, order_for
 
 #: This id contains a subject's prefix, which is no entry of that subject.
 _IDS = [*IDS, b"x" + ANN[:3] + bytes(12)]

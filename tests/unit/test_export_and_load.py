@@ -4,8 +4,6 @@ import csv
 import json
 import os
 import time
-from collections import defaultdict
-from contextlib import ExitStack
 from datetime import UTC, datetime
 
 import pytest
@@ -15,126 +13,24 @@ from msgspec.structs import replace
 
 from cluster.admin.cluster import Cluster
 from cluster.backup.exporting import ExportFormat, open_export
-from cluster.backup.manifest import write_manifest
 from cluster.backup.origin import Origin
-from cluster.backup.reading import open_backup
-from cluster.commands import load as load_command
 from cluster.commands import restore
 from cluster.directory import ClusterDirectory
 from cluster.loading import sending
 from cluster.loading.documents import Document, FilePosition
 from cluster.loading.files import InputFile, parse_input_files
 from cluster.loading.formats import InputOptions
-from docservice import standin
-from docservice.client import Client, Deleted, InvalidDocument, NewDocument, NotFound
+from docservice.client import Client, Deleted, InvalidDocument, NewDocument
 from kvnode.config.template import render_cluster_file
-from kvnode.model.attributes import StoredAttributes, encode_attributes
-from kvnode.model.record import FINGERPRINT_BYTES
 from kvnode.state.registry import ClusterRegistry
-from kvnode.topology.ids import (
-    derive_tenant_id_xor_mask,
-    format_document_id,
-    id_from_idempotency_key,
-    uuid7,
-    xor_id_with_tenant_mask,
-)
-from kvnode.views.backup import BackupClusterInfo, BackupLine, RestoreResult
+from kvnode.views.backup import BackupClusterInfo, RestoreResult
 from kvnode.views.nodes import Quota
-from tests.support.backups import write_backup
-from tests.unit.test_commands import SETTINGS, stele
-
-CLUSTER_ID, SECRET_ID = "5e" * 16, "old secret"
-HOUR_MS = 3_600_000
+from tests.support.commands import SETTINGS, stele
+from tests.support.exports import CLUSTER_ID, HOUR_MS, SECRET_ID, line, write_lines
 
 
 def now_ms():
     return round(1000 * time.time())
-
-
-def line(content, key=None, tenant="", *, records=("key", "tenant"), expires_at_ms=0):
-    """A document's backup line, whose attributes hold only the fields in ``records``."""
-    document_id = (
-        uuid7(1, content.encode().ljust(10)[:10])
-        if key is None
-        else id_from_idempotency_key(bytes.fromhex(CLUSTER_ID), tenant, key)
-    )
-    stored_id = xor_id_with_tenant_mask(document_id, derive_tenant_id_xor_mask(b"secret", tenant))
-    names = {
-        name: value for name, value in {"key": key, "tenant": tenant}.items() if name in records
-    }
-    return BackupLine(
-        format_document_id(stored_id),
-        content,
-        max(1, expires_at_ms - 2 * HOUR_MS),
-        expires_at_ms,
-        fingerprint="" if key is None else "01" * FINGERPRINT_BYTES,
-        attributes=encode_attributes(StoredAttributes(**names)),
-    )
-
-
-@pytest.fixture
-def export(capsys, tmp_path):
-    """Export a backup of some lines. Returns the file, the JSON result and the warnings."""
-
-    def run(*lines, name="all.jsonl", options=(), exit_code=0, **manifest):
-        directory = tmp_path / f"{name}.backup"
-        backup = open_backup(
-            write_backup(directory, lines, cluster_id=CLUSTER_ID, secret_id=SECRET_ID)
-        )
-        write_manifest(backup.storage, replace(backup.manifest, **{"secure": True} | manifest))
-        arguments = str(tmp_path / name), "--from", str(directory), "-o", "json", *options
-        out, err = stele(capsys, "export", *arguments, exit_code=exit_code)
-        return tmp_path / name, json.loads(out), " ".join(err.split())
-
-    return run
-
-
-class Target:
-    """A cluster to load into. Each tenant has a server of its own, which its token selects."""
-
-    def __init__(self, capsys, servers):
-        self._capsys = capsys
-        self.secure = True
-        self.urls = defaultdict(lambda: servers.enter_context(standin.server()))
-
-    def find_usable_nodes(self, _, tenant, __):
-        return ["http://127.0.0.1"], {"token": tenant} if self.secure else {}
-
-    def create_clients(self, _, options):
-        return [sending.stele.AsyncClient(self.urls[options.get("token", "")], session=False)]
-
-    def load(self, *arguments, exit_code=0):
-        options = ("--max-bytes", "2048", "-o", "json", *map(str, arguments))
-        out, err = stele(self._capsys, "load", *options, exit_code=exit_code)
-        return json.loads(out) if out else " ".join(err.split())
-
-    def get(self, key, tenant=""):
-        with Client(self.urls[tenant], session=False) as client:
-            try:
-                return client.get(key=key)
-            except (NotFound, Deleted):
-                return None
-
-    def content(self, key, tenant=""):
-        return getattr(self.get(key, tenant), "content", None)
-
-    def create(self, *documents):
-        with Client(self.urls[""], session=False) as client:
-            return client.create_many(documents)
-
-
-@pytest.fixture
-def target(capsys, monkeypatch):
-    with ExitStack() as servers:
-        cluster = Target(capsys, servers)
-        monkeypatch.setattr(load_command, "find_usable_nodes", cluster.find_usable_nodes)
-        monkeypatch.setattr(sending, "create_clients", cluster.create_clients)
-        yield cluster
-
-
-def write_lines(path, *records):
-    path.write_text("".join(json.dumps(record) + "\n" for record in records))
-    return path
 
 
 @settings(max_examples=100, deadline=None)

@@ -1,6 +1,5 @@
 """Generations of a key: merging their records, and a replica's promises and votes."""
 
-import asyncio
 from functools import reduce
 from itertools import permutations
 
@@ -12,9 +11,8 @@ from msgspec.structs import replace
 from docservice.session import Session, entry_for_deleted_document, entry_for_live_document
 from kvnode.errors import NotPartitionOwner, Overloaded, ReplicaFenced, StaleCopy
 from kvnode.model.codec import decode, encode, required_format
-from kvnode.model.generations import Proposal, propose_successor, tombstone_of_expired
+from kvnode.model.generations import propose_successor, tombstone_of_expired
 from kvnode.model.record import (
-    Create,
     Record,
     Tombstone,
     VersionSeenByClient,
@@ -23,29 +21,15 @@ from kvnode.model.record import (
     supersedes,
 )
 from kvnode.replica import votes
-from kvnode.replica.key_voter import KeyVoter
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.reservations import TakeReservations
-from kvnode.replica.votes import Vote
-from kvnode.rpc.operations import PrepareResponse, ReserveResult
+from kvnode.rpc.operations import ReserveResult
 from kvnode.storage.keys import key_vote_key
 from kvnode.topology.ids import id_from_idempotency_key, partition_of
-from tests.support.memory import MemoryDisk
-from tests.support.owners import LoopClock, virtually
-from tests.support.replicas import memory_engine, new_replica
+from tests.support.generations import ID, RETENTION_MS, Voter, deletion_of, document
+from tests.support.owners import virtually
 
-ID = id_from_idempotency_key(bytes(16), "", "key")
-RETENTION_MS = 100
 TERMS = {"region": b"ab", "now_ms": 0, "retention_ms": RETENTION_MS, "clock_skew_ms": 0}
-
-
-def document(created_at_ms, ttl_ms=None, generation=0):
-    content, expires_at_ms = b"%d" % created_at_ms, created_at_ms + ttl_ms if ttl_ms else 0
-    return Create(content, created_at_ms, expires_at_ms, bytes(32), bytes(16), b"", generation)
-
-
-def deletion_of(record, at_ms, *, erased=False):
-    return Record(tombstone=Tombstone(at_ms, at_ms + RETENTION_MS, erased).naming(record))
 
 
 @st.composite
@@ -156,36 +140,6 @@ def test_proposal_is_covered_once_the_generations_of_its_key_have_restarted(is_n
     assert not proposal.is_covered_by(previous)
     assert supersedes(proposal.record, restarted)
     assert proposal.is_covered_by(restarted)
-
-
-class Voter:
-    """One replica of the key."""
-
-    def __init__(self):
-        self.clock, self.disk = LoopClock(), MemoryDisk()
-        self.restart()
-
-    def restart(self):
-        self.replica = new_replica(memory_engine(disk=self.disk), self.clock)
-        self.replica.load_from_disk()
-        self.voter = KeyVoter(self.replica, self.clock, lambda: 1)
-
-    async def call(self, method, *arguments):
-        done = asyncio.get_running_loop().create_future()
-        method(*arguments, done.set_result)
-        return await done
-
-    async def prepare(self, ballot, document_id=ID, epoch=1):
-        fields = await self.call(self.voter.prepare, document_id, epoch, ballot, 0, None)
-        return PrepareResponse(*fields)
-
-    async def accept(self, ballot, create):
-        vote = Vote(ballot, False, Proposal(create)).encode(ID)
-        return (await self.call(self.voter.accept, ID, 1, vote))[0]
-
-    async def store(self, record):
-        self.replica.merge_verified(ID, encode(ID, record))
-        await self.replica.disk.wait_until_durable()
 
 
 @virtually

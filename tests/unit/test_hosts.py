@@ -41,11 +41,10 @@ from kvnode.views.layout import MemberPartitionCounts, RegionLayout
 from kvnode.views.nodes import NodeAddress, TokensAndQuotasView
 from kvnode.views.settings import SettingsView
 from tests.support.admin import fake_admin_api
+from tests.support.commands import stele
 from tests.support.mounts import small_disk
-from tests.unit.test_commands import ROOT, stele
-
-ID, SECRET = "ab" * 16, "cd" * 32
-THREE = [parse_host_spec(f"a{number}=10.0.0.{number}") for number in (1, 2, 3)]
+from tests.support.plans import ID, SECRET, THREE
+from tests.support.project import ROOT
 
 
 @pytest.mark.parametrize(

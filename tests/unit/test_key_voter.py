@@ -15,8 +15,8 @@ from kvnode.replica.votes import Vote, decode_vote
 from kvnode.rpc.operations import PrepareResponse
 from kvnode.services.service import RunOutcome
 from kvnode.services.vote_settler import VoteSettler
+from tests.support.generations import ID, Voter, deletion_of, document
 from tests.support.owners import virtually
-from tests.unit.test_generations import ID, Voter, deletion_of, document
 
 EPOCH = 1
 STEPS = ("prepare", "accept", "accept first")

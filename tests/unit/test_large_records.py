@@ -7,7 +7,7 @@ import pytest
 
 from kvnode.errors import StoreError
 from kvnode.model.codec import RECORD_BYTES_MAX, decode, encode
-from kvnode.model.record import CONTENT_BYTES_MAX, Create, Record, Tombstone
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.replica import MERGE_BYTES_PER_COMMIT_MAX
 from kvnode.rpc import connection, dispatch
 from kvnode.rpc.batches import RECORDS_MAX, parse_record_pairs, unpack_batch
@@ -17,23 +17,14 @@ from kvnode.rpc.operations import Op
 from kvnode.runtime.ports import SCAN_PAGE_BYTES
 from kvnode.services.repair import exchange
 from kvnode.storage.keys import HINT_PREFIX, scan_prefix_skipping_corruption
-from kvnode.topology.ids import DocumentId
+from tests.support import handoff, repair_exchange, scrubbing, shipping
+from tests.support.large_records import CONTENT, ids, large
 from tests.support.owners import LoopClock, Owner, virtually
 from tests.support.peers import pair
-from tests.unit import test_hinted_handoff, test_repair_exchange, test_scrub, test_shipping
 
 LATER_MS = 10**9
-CONTENT = Random(0).randbytes(CONTENT_BYTES_MAX)
 #: The size limit of one page of a scan.
 PAGE_BYTES_MAX = SCAN_PAGE_BYTES + RECORD_BYTES_MAX
-
-
-def large(expires_at_ms=0):
-    return Record(Create(CONTENT, 1, expires_at_ms, b"c" * 32, b"f" * 16))
-
-
-def ids(count, tail=b"\x00\x00"):
-    return [DocumentId(number.to_bytes(14, "big") + tail) for number in range(1, count + 1)]
 
 
 def watch_scans(replica):
@@ -144,7 +135,7 @@ async def test_repair_reads_and_sends_large_records_in_small_batches(expires_at_
     """All are in one leaf or bucket. Some are only local, some on both sides, some only remote."""
     record, batches = large(expires_at_ms), []
     sides = [(record, None)] * 7 + [(record, record)] * 2 + [(None, record)] * 14
-    two = test_repair_exchange.Two(dict(zip(ids(len(sides)), sides, strict=True)))
+    two = repair_exchange.Two(dict(zip(ids(len(sides)), sides, strict=True)))
     scans = watch_scans(two.here.replica), watch_scans(two.there.replica)
     for name in ("_push_records", "_pull_records"):
 
@@ -162,8 +153,8 @@ async def test_repair_reads_and_sends_large_records_in_small_batches(expires_at_
 
 @virtually
 async def test_large_hints_are_read_in_pages_and_all_delivered(monkeypatch):
-    monkeypatch.setattr(test_hinted_handoff, "MISSED", large())
-    region, target = test_hinted_handoff.Region(), test_hinted_handoff.A2
+    monkeypatch.setattr(handoff, "MISSED", large())
+    region, target = handoff.Region(), handoff.A2
     missed, scans = await region.miss(target, 8), watch_scans(region.replica)
     assert region.book.ids_in_partition(target, 0, b"", 100) == missed
     assert len([*scan_prefix_skipping_corruption(region.replica._engine, HINT_PREFIX)]) == len(
@@ -176,7 +167,7 @@ async def test_large_hints_are_read_in_pages_and_all_delivered(monkeypatch):
 
 @virtually
 async def test_each_shipped_batch_fits_in_a_frame():
-    regions, shipped = test_shipping.Regions(batch_bytes_max=512 * 1024), []
+    regions, shipped = shipping.Regions(batch_bytes_max=512 * 1024), []
     medium = Record(Create(CONTENT[:400_000], 1, 0, b"c" * 32))
     for document_id, record in zip(ids(8), [medium, large()] * 4, strict=True):
         regions.outbox.append(document_id, encode(document_id, record))
@@ -192,8 +183,8 @@ async def test_each_shipped_batch_fits_in_a_frame():
 
 @virtually
 async def test_scrub_checks_a_bucket_of_large_records_in_several_steps(monkeypatch):
-    monkeypatch.setattr(test_scrub, "COUNTS", [0] * len(test_scrub.TAILS))
-    disks = test_scrub.Disks()
+    monkeypatch.setattr(scrubbing, "COUNTS", [0] * len(scrubbing.TAILS))
+    disks = scrubbing.Disks()
     records = disks.here.replica.records
     for document_id in ids(7):
         disks.here.join(document_id, large(LATER_MS))

@@ -14,7 +14,7 @@ from cluster.loading.formats import InputOptions
 from cluster.loading.sending import InputFileScanner, LoadError
 from docservice import standin
 from kvnode.config.template import render_cluster_file
-from tests.unit.test_commands import SETTINGS, stele
+from tests.support.commands import SETTINGS, stele
 
 TEXT, BINARY = "text/plain; charset=utf-8", "application/octet-stream"
 #: The content and the expected media type, by name.

@@ -16,8 +16,8 @@ from cluster.loading.documents import Document, RejectedInput, derive_idempotenc
 from cluster.loading.escapes import Escapes
 from docservice import standin
 from docservice.client import Client
-from tests.unit.test_commands import stele
-from tests.unit.test_loading import _read, _reason
+from tests.support.commands import stele
+from tests.support.loading import read_items, reason_of
 
 LOGO = {
     "content": "/9j/4AAQ",
@@ -77,7 +77,7 @@ class TestFields:
         values = ("k", 60, "image/png", "base64", encode(content).decode(), 6)
         fields = map(spell, [*names.split(), "encoding", "value", "size"])
         record = dict(zip(fields, values, strict=True))
-        skipped, item = _read(dump(name, record), name, content_column="value")
+        skipped, item = read_items(dump(name, record), name, content_column="value")
         assert "size" in skipped.description.lower()
         assert (item.content_as_bytes, item.idempotency_key) == (content, "k")
         assert (item.ttl_seconds, item.attributes) == (60, {"media_type": "image/png"})
@@ -102,9 +102,9 @@ class TestFields:
     )
     def test_near_miss_is_dropped_only_by_name(self, name, field, value, meaning):
         content = dump(name, {"content": "aGk=", field: value})
-        reason = _reason(_read(content, name, content_column="content"))
+        reason = reason_of(read_items(content, name, content_column="content"))
         assert f"may be the document's {meaning}" in reason
-        skipped, item = _read(content, name, ignored_fields=(reason.split()[-1],))
+        skipped, item = read_items(content, name, ignored_fields=(reason.split()[-1],))
         assert field.lower() in skipped.description.lower()
         assert item.content == "aGk="
 
@@ -113,7 +113,7 @@ class TestFields:
         [{"is_base64": False}, {"pttl": -1}, {"media_type": "photo"}, {"ttl": 5, "pttl": 5000}],
     )
     def test_field_that_changes_nothing_is_dropped(self, name, fields):
-        *_, item = _read(dump(name, {"content": "a"} | fields), name, content_column="content")
+        *_, item = read_items(dump(name, {"content": "a"} | fields), name, content_column="content")
         assert isinstance(item, Document)
 
     def test_overriding_an_unsupported_encoding_still_decodes_base64(self, name, follow_advice):
@@ -126,7 +126,7 @@ class TestFields:
 
     @pytest.mark.parametrize("options", [{}, {"content_column": "content"}])
     def test_export_with_ids_is_not_loaded_as_plain_documents(self, name, options):
-        reason = _reason(_read(dump(name, WITH_ID), name, **options))
+        reason = reason_of(read_items(dump(name, WITH_ID), name, **options))
         assert "--with-ids" in reason
         assert "--column" not in reason
 
@@ -180,8 +180,8 @@ def test_copy_text_is_never_misread(texts):
     """With the option it is read exactly. Without it, any text with an escape is rejected."""
     escapes = str.maketrans({"\\": "\\\\", "\t": "\\t", "\n": "\\n", "\r": "\\r"})
     table = "content\tttl\n" + "".join(f"{text.translate(escapes)}\t\\N\n" for text in texts)
-    assert [item.content for item in _read(table, "a.tsv", escapes=Escapes.BACKSLASH)] == texts
-    assert all(isinstance(item, RejectedInput) for item in _read(table, "a.tsv"))
+    assert [item.content for item in read_items(table, "a.tsv", escapes=Escapes.BACKSLASH)] == texts
+    assert all(isinstance(item, RejectedInput) for item in read_items(table, "a.tsv"))
 
 
 @pytest.mark.parametrize(
@@ -201,7 +201,7 @@ def test_copy_text_is_never_misread(texts):
     ],
 )
 def test_ambiguous_dump_gives_no_document(name, content, message):
-    assert message in _reason(_read(content, name))
+    assert message in reason_of(read_items(content, name))
 
 
 @pytest.mark.parametrize(
@@ -214,23 +214,23 @@ def test_ambiguous_dump_gives_no_document(name, content, message):
     ],
 )
 def test_backslash_that_cannot_be_an_escape_is_kept(name, content, text):
-    assert [item.content for item in _read(content, name)] == [text]
+    assert [item.content for item in read_items(content, name)] == [text]
 
 
 def test_text_that_looks_like_bytea_survives_export_and_load():
     exported = Document(("a", 1, 0), "\\x6869", "key").as_json()
-    assert [item.content for item in _read(json.dumps(exported))] == ["\\x6869"]
+    assert [item.content for item in read_items(json.dumps(exported))] == ["\\x6869"]
 
 
 def test_encoding_option_does_not_garble_utf8():
     """The option is advised for one file, but applies to all files of the load."""
-    assert "would garble" in _reason(_read("Größe\n%\n", encoding="cp1252"))
-    [item] = _read("Gruß…\n%\n".encode("cp1252"), encoding="cp1252")
+    assert "would garble" in reason_of(read_items("Größe\n%\n", encoding="cp1252"))
+    [item] = read_items("Gruß…\n%\n".encode("cp1252"), encoding="cp1252")
     assert item.content == "Gruß…"
 
 
 def test_null_attribute_keeps_the_derived_key_of_release_0_2():
-    [item] = _read('{"content": "a", "attributes": {"media_type": null}}')
+    [item] = read_items('{"content": "a", "attributes": {"media_type": null}}')
     assert item.idempotency_key == derive_idempotency_key(b"a", None, 0, {"media_type": None})
 
 

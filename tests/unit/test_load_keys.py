@@ -12,7 +12,7 @@ from cluster.loading.keys import is_plain_key, key_for_export, protect_key
 from cluster.loading.sending import create_clients
 from docservice.client import Client, NewDocument
 from docservice.client.wire import Request
-from tests.unit.test_export_and_load import export, line, target, write_lines  # noqa: F401
+from tests.support.exports import line, write_lines
 
 _RECORDS = [
     {"content": "555-0100"},
@@ -32,7 +32,7 @@ def erase(cluster, document_id):
         client.delete(document_id, erase=True)
 
 
-def test_stored_keys_depend_on_the_secret_and_stay_the_same(target, tmp_path):  # noqa: F811
+def test_stored_keys_depend_on_the_secret_and_stay_the_same(target, tmp_path):
     file = write_lines(tmp_path / "a.jsonl", *_RECORDS, _RECORDS[0])
     first = target.load(file, "--keep-equal")
     keys = [stored["idempotency_key"] for stored in first["stored"]]
@@ -46,7 +46,7 @@ def test_stored_keys_depend_on_the_secret_and_stay_the_same(target, tmp_path):  
     assert counts(target.load(file, "--keep-equal", exit_code=1)) == (0, 4, 1)
 
 
-def test_load_recognises_the_plain_keys_of_an_earlier_release(target, tmp_path):  # noqa: F811
+def test_load_recognises_the_plain_keys_of_an_earlier_release(target, tmp_path):
     file = write_lines(tmp_path / "a.jsonl", *_RECORDS[:3])
     with patch.object(sending, "is_plain_key", return_value=False):
         first = target.load(file)
@@ -70,7 +70,7 @@ def test_lookups_of_plain_keys_are_never_traced():
     assert client._build_headers(Request(method="GET", target="/"))["traceparent"].endswith("-00")
 
 
-def test_exported_documents_get_protected_keys(export, target, tmp_path):  # noqa: F811
+def test_exported_documents_get_protected_keys(export, target, tmp_path):
     plain = f"load-{_SHA_256}"
     unrecorded = line("555-0199", derive_idempotency_key(b"555-0199", None), records=["tenant"])
     file, _, _ = export(line("555-0100", protect_key(plain, "0" * 32)), unrecorded)
@@ -80,7 +80,7 @@ def test_exported_documents_get_protected_keys(export, target, tmp_path):  # noq
     assert counts(target.load(write_lines(tmp_path / "a.jsonl", _RECORDS[0]))) == (0, 1, 0)
 
 
-def test_document_that_was_stored_without_its_subjects_is_rejected(target, tmp_path):  # noqa: F811
+def test_document_that_was_stored_without_its_subjects_is_rejected(target, tmp_path):
     target.create(NewDocument("b", key="k"))
     file = write_lines(tmp_path / "a.jsonl", {"content": "a"}, {"content": "b", "key": "k"})
     target.load(file)

@@ -36,6 +36,7 @@ from cluster.terminal import create_console, print_text
 from cluster.zstd import zstd
 from docservice.client.arguments import TTL_SECONDS_MAX
 from kvnode.model.record import DEFAULT_CONTENT_BYTES_MAX as CONTENT_BYTES_MAX
+from tests.support.loading import read_items, reason_of
 
 characters = st.characters(exclude_categories=["Cs"])
 contents = st.text(characters, max_size=40)
@@ -55,17 +56,6 @@ SAMPLES = {
 }
 
 
-def _read(content, name="file", **asked):
-    raw = content.encode() if isinstance(content, str) else content
-    with closing(copy_pipe_to_temporary_file(name, io.BytesIO(raw))) as pipe:
-        seen = {}
-        found = list(read_deduplicated_documents([pipe], InputOptions(**asked), seen))
-        assert (
-            list(read_deduplicated_documents([pipe], InputOptions(**asked), seen)) == found
-        )  # now from the disk
-    return found
-
-
 def _read_all(sources, **asked):
     return list(read_deduplicated_documents(sources, InputOptions(**asked), {}))
 
@@ -75,19 +65,13 @@ def _texts(items):
     return [item.content for item in items if isinstance(item, Document)]
 
 
-def _reason(items):
-    (item,) = items
-    assert isinstance(item, RejectedInput), item
-    return f"{item.position}: {item.reason}"
-
-
 # Encodings and dialects that editors, Windows and spreadsheets produce
 
 
 @pytest.mark.parametrize("name", SAMPLES)
 def test_encoding_and_compression_do_not_change_the_documents(name):
     clean = SAMPLES[name]
-    wanted = _texts(_read(clean, name))
+    wanted = _texts(read_items(clean, name))
     assert wanted == ["Größe in m" if name == "a.tsv" else "Größe, in m", "zwei"]
     variants = {
         "utf-8 with a mark": clean.encode("utf-8-sig"),
@@ -110,9 +94,9 @@ def test_encoding_and_compression_do_not_change_the_documents(name):
     else:  # a leading blank line is part of the text
         del variants["blank lines first"]
     for variant, content in variants.items():
-        assert _texts(_read(content, name)) == wanted, variant
+        assert _texts(read_items(content, name)) == wanted, variant
     for other in (name.upper(), f"{name}.GZ"):
-        assert _texts(_read(clean, other)) == wanted, other
+        assert _texts(read_items(clean, other)) == wanted, other
 
 
 @pytest.mark.parametrize("name", SAMPLES)
@@ -120,9 +104,11 @@ def test_legacy_encoding_must_be_specified_and_is_never_guessed(name):
     """Any bytes are valid Latin-1, so a wrong guess would go unnoticed."""
     raw = SAMPLES[name].encode("cp1252")
 
-    refused = [item for item in _read(raw, name) if isinstance(item, RejectedInput)]
+    refused = [item for item in read_items(raw, name) if isinstance(item, RejectedInput)]
     assert [("--encoding cp1252" in one.reason) for one in refused] == [True]
-    assert _texts(_read(raw, name, encoding="cp1252")) == _texts(_read(SAMPLES[name], name))
+    assert _texts(read_items(raw, name, encoding="cp1252")) == _texts(
+        read_items(SAMPLES[name], name)
+    )
 
 
 @pytest.mark.parametrize(
@@ -136,7 +122,7 @@ def test_legacy_encoding_must_be_specified_and_is_never_guessed(name):
     ],
 )
 def test_loader_reads_csv_files_exported_by_spreadsheets(content):
-    found = [one for one in _read(content, "a.csv") if not isinstance(one, SkippedInput)]
+    found = [one for one in read_items(content, "a.csv") if not isinstance(one, SkippedInput)]
     assert [(one.content, one.ttl_seconds) for one in found] == [
         ("Größe, in m", 60),
         ("zwei", None),
@@ -161,7 +147,7 @@ def test_loader_reads_csv_files_exported_by_spreadsheets(content):
     ],
 )
 def test_unambiguous_format_is_detected(content, texts):
-    assert _texts(_read(content)) == texts
+    assert _texts(read_items(content)) == texts
 
 
 @pytest.mark.parametrize(
@@ -178,13 +164,13 @@ def test_lines_starting_with_a_percent_sign_do_not_make_a_file_count_as_fortune_
     name, content
 ):
     """Otherwise such a file would be split into pieces."""
-    assert "--format fortune" in _reason(_read(content, name))
-    assert len(_texts(_read(content, name, file_format=InputFormat.FORTUNE))) == 2
+    assert "--format fortune" in reason_of(read_items(content, name))
+    assert len(_texts(read_items(content, name, file_format=InputFormat.FORTUNE))) == 2
 
 
 @pytest.mark.parametrize("header", ["text", "Quotes"])
 def test_only_column_of_a_table_is_the_content_if_its_name_suggests_so(header):
-    assert _texts(_read(f"{header}\none\ntwo\n", "a.csv")) == ["one", "two"]
+    assert _texts(read_items(f"{header}\none\ntwo\n", "a.csv")) == ["one", "two"]
 
 
 @pytest.mark.parametrize(
@@ -224,13 +210,13 @@ def test_only_column_of_a_table_is_the_content_if_its_name_suggests_so(header):
 )
 def test_error_for_an_ambiguous_format_says_which_option_to_use(name, content, said):
     """The loader never guesses that a file is one document, or that a text is a column name."""
-    assert said in _reason(_read(content, name))
+    assert said in reason_of(read_items(content, name))
 
 
 def test_truncated_file_is_reported_after_its_valid_documents():
     """An interrupted download must not look like a complete file."""
     for content in ('[{"content": "a"},', '[{"content": "a"}, {"content": "b', '{"content": "a"}]'):
-        first, last = _read(content, "a.json")
+        first, last = read_items(content, "a.json")
         assert isinstance(first, Document)
         assert isinstance(last, UnreadableFile)
         assert last.reason.endswith("the rest of the file was not read")
@@ -245,15 +231,15 @@ def test_truncated_file_is_reported_after_its_valid_documents():
     ],
 )
 def test_plain_text_is_split_according_to_the_given_format(form, texts):
-    assert _texts(_read("one\n\ntwo\n", file_format=form)) == texts
+    assert _texts(read_items("one\n\ntwo\n", file_format=form)) == texts
 
 
 def test_empty_file_yields_no_document():
     """This holds even with one document per file, because an empty file is usually a mistake."""
     for content in ("", "\n \n", "\ufeff"):
-        (item,) = _read(content, "a.jsonl")
+        (item,) = read_items(content, "a.jsonl")
         assert isinstance(item, SkippedInput)
-        assert "the file is empty" in _reason(_read(content, file_format=InputFormat.TEXT))
+        assert "the file is empty" in reason_of(read_items(content, file_format=InputFormat.TEXT))
 
 
 # Texts and keys
@@ -277,7 +263,7 @@ def test_fortune_files_round_trip(texts, closed):
     """A text keeps its line breaks and spaces, and its reported line number is correct."""
     written = "\n%\n".join(texts) + ("\n%\n" if closed else "\n")
 
-    items = _read(written, file_format=InputFormat.FORTUNE)
+    items = read_items(written, file_format=InputFormat.FORTUNE)
 
     assert _texts(items) == texts
     lines = written.encode().splitlines(keepends=True)
@@ -306,7 +292,7 @@ def test_repeated_key_is_skipped_if_the_content_is_equal_and_rejected_otherwise(
 ):
     """A key's first use is a document, an equal repeat a duplicate, and any other an error."""
     text = "\n\n".join(json.dumps(one, ensure_ascii=ascii_only, indent=indent) for one in written)
-    items = _read(text, "docs.jsonl")
+    items = read_items(text, "docs.jsonl")
 
     first = {}
     for line, item in zip(written, items, strict=True):
@@ -327,9 +313,9 @@ def test_content_limit_is_measured_in_utf8_bytes(length, character):
     text = character * count + "a" * (length - count * len(character.encode()))
 
     for item in (
-        *_read(text + "\r\n%\n", "fortune"),
-        *_read(json.dumps({"content": text}), "docs.jsonl"),
-        *_read(f"content\n{text}\n", "docs.csv"),
+        *read_items(text + "\r\n%\n", "fortune"),
+        *read_items(json.dumps({"content": text}), "docs.jsonl"),
+        *read_items(f"content\n{text}\n", "docs.csv"),
     ):
         if length <= CONTENT_BYTES_MAX:
             assert isinstance(item, Document)
@@ -348,9 +334,9 @@ def test_default_key_is_derived_from_content_and_ttl():
     """So a second run, another format or a later release does not duplicate the document."""
     digest = hashlib.sha256("Größe, in m".encode()).hexdigest()
     for name in ("a.jsonl", "a.json", "a.csv"):
-        first, _ = _read(SAMPLES[name], name)
+        first, _ = read_items(SAMPLES[name], name)
         assert first.idempotency_key == f"load-{digest}-60s"
-    fortune, _ = _read(FORTUNES)
+    fortune, _ = read_items(FORTUNES)
     assert fortune.idempotency_key == f"load-{digest}"
 
 
@@ -378,7 +364,7 @@ def test_default_key_is_derived_from_content_and_ttl():
 )
 def test_invalid_line_is_rejected_with_a_reason(line, reason):
     """The error has the invalid line's number, and the valid line after it is still read."""
-    bad, good = _read(b'\n%b\n{"content": "good"}' % line, "docs.jsonl")
+    bad, good = read_items(b'\n%b\n{"content": "good"}' % line, "docs.jsonl")
 
     assert isinstance(bad, RejectedInput)
     assert reason in bad.reason
@@ -395,18 +381,20 @@ MESSAGES = [{"id": 7, "text": "hi", "by": {"text": "ann"}}, {"text": "ho", "ttl_
 )
 def test_column_option_selects_the_json_field_to_load_as_content(content):
     """It works like a table column. Without the option, the error says what to pass."""
-    *ignored, first, second = _read(content, "a.json", content_column="text")
+    *ignored, first, second = read_items(content, "a.json", content_column="text")
     assert [item.description for item in ignored] == [
         'the field "id" is not stored',
         'the field "by" is not stored',
     ]
     assert (first.content, second.content, second.ttl_seconds) == ("hi", "ho", 60)
     reason = 'there is no field content; the fields are "id", "text", "by". Pass --column NAME'
-    assert reason in str(_read(content, "a.json")[0])
+    assert reason in str(read_items(content, "a.json")[0])
     assert 'there is no field body; the fields are "id"' in str(
-        _read(content, content_column="body")[0]
+        read_items(content, content_column="body")[0]
     )
-    assert "pass --column content to ignore unknown" in _reason(_read('{"content": "a", "by": 1}'))
+    assert "pass --column content to ignore unknown" in reason_of(
+        read_items('{"content": "a", "by": 1}')
+    )
 
 
 def _dump(name, columns, *rows):
@@ -422,26 +410,26 @@ class TestKeyValueDumps:
     def test_key_and_ttl_columns_are_loaded(self, name, column):
         """Regression: they were dropped silently, and equal values became one document."""
         rows = [("session:ann", "active", 3600), ("session:bob", "active", 60)]
-        items = _read(
+        items = read_items(
             _dump(name, f"key {column or 'content'} ttl", *rows), name, content_column=column
         )
         assert [(item.idempotency_key, item.content, item.ttl_seconds) for item in items] == rows
 
     def test_key_may_be_any_utf8_text_of_up_to_255_bytes(self, name):
         rows = [(key, "v") for key in ("café", "界" * 85, "界" * 85 + "x")]
-        *valid, too_long = _read(_dump(name, "key content", *rows), name)
+        *valid, too_long = read_items(_dump(name, "key content", *rows), name)
         assert [(item.idempotency_key, item.content) for item in valid] == rows[:2]
         assert "1 to 255 bytes in UTF-8" in too_long.reason
 
     def test_each_ignored_column_is_reported_once(self, name):
         rows = [("k1", "a", "text", "x", 5), ("k2", "b", "text", "y", 5)]
         dump = _dump(name, "idempotency_key key value content size", *rows)
-        *ignored, first, second = _read(dump, name, content_column="value")
+        *ignored, first, second = read_items(dump, name, content_column="value")
         assert [item.description.split('"')[1] for item in ignored] == ["key", "content", "size"]
         assert (first.idempotency_key, second.idempotency_key) == ("k1", "k2")
 
     def test_csv_column_or_json_field_whose_name_is_key_can_be_loaded_as_the_content(self, name):
-        [item] = _read(_dump(name, "key ttl", ("C major", 5)), name, content_column="key")
+        [item] = read_items(_dump(name, "key ttl", ("C major", 5)), name, content_column="key")
         assert (item.content, item.idempotency_key) == (
             "C major",
             derive_idempotency_key(b"C major", 5),
@@ -449,8 +437,8 @@ class TestKeyValueDumps:
 
     @pytest.mark.parametrize(("ttl", "why"), [(1_800_000_000, "Unix time"), (-2, "whole number")])
     def test_ttl_is_rejected_if_it_is_negative_or_looks_like_a_unix_timestamp(self, name, ttl, why):
-        reason = _reason(
-            _read(_dump(name, "key value ttl", ("k", "v", ttl)), name, content_column="value")
+        reason = reason_of(
+            read_items(_dump(name, "key value ttl", ("k", "v", ttl)), name, content_column="value")
         )
         assert ": ttl is " in reason
         assert why in reason
@@ -459,7 +447,9 @@ class TestKeyValueDumps:
 def test_report_of_ignored_fields_is_capped_at_a_hundred():
     dump = "".join(f'{{"content": "{number}", "f{number}": 0}}\n' for number in range(300))
     ignored = [
-        item for item in _read(dump, content_column="content") if isinstance(item, SkippedInput)
+        item
+        for item in read_items(dump, content_column="content")
+        if isinstance(item, SkippedInput)
     ]
     assert len(ignored) == 101
     assert "and perhaps others" in ignored[-1].description
@@ -468,13 +458,13 @@ def test_report_of_ignored_fields_is_capped_at_a_hundred():
 def test_duplicate_texts_can_be_kept_as_separate_documents():
     """They get the same keys in every run. An explicit key still identifies one document."""
     chat = '{"content": "ok"}\n' * 3 + '{"content": "ok", "idempotency_key": "a b"}\n' * 2
-    assert [type(one) for one in _read(chat)] == [
+    assert [type(one) for one in read_items(chat)] == [
         Document,
         *[DuplicateDocument] * 2,
         Document,
         DuplicateDocument,
     ]
-    *kept, last = _read(chat, keep_duplicates=True)
+    *kept, last = read_items(chat, keep_duplicates=True)
     keys = [one.idempotency_key for one in kept]
     made = derive_idempotency_key(b"ok", None)
     assert (keys, type(last)) == ([made, f"{made}-2", f"{made}-3", "a b"], DuplicateDocument)
@@ -483,7 +473,7 @@ def test_duplicate_texts_can_be_kept_as_separate_documents():
 def test_ttl_accepts_integer_float_and_string_notation():
     """Spreadsheets and converters write 86400 as 86400.0 or as text."""
     for written in ("86400", "86400.0", "8.64e4", '"86400"', '"86400.0"'):
-        (item,) = _read(f'{{"content": "a", "ttl_seconds": {written}}}')
+        (item,) = read_items(f'{{"content": "a", "ttl_seconds": {written}}}')
         assert item.ttl_seconds == 86400, written
 
 
@@ -505,7 +495,7 @@ anything = st.binary(max_size=30) | st.lists(pieces, max_size=30).map(b"".join)
 def test_arbitrary_bytes_never_crash_the_reader(content, form, mark, encoding):
     """Every document that is returned must have a text that occurs in the file."""
     for packed in (mark + content, gzip.compress(content)):
-        for item in _read(packed, file_format=form, encoding=encoding):
+        for item in read_items(packed, file_format=form, encoding=encoding):
             assert isinstance(item, Document | RejectedInput | DuplicateDocument | SkippedInput)
 
 

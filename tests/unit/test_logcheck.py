@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from kvnode.native import leveldb
 from kvnode.storage.recovery.logcheck import find_invalid_batch, parse_manifest
+from tests.support.leveldb_logs import log_of
 from tests.support.torn import PAGE_BYTES, SECTOR_BYTES, memory_directory, torn_at, write
-from tests.unit.test_parsers import log_of
 
 
 def record(payload):

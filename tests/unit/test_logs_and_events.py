@@ -21,8 +21,8 @@ from kvnode.config.template import render_cluster_file
 from kvnode.views.nodes import LogLine
 from kvnode.views.poller import Poller
 from tests.support.admin import cluster_of_file, fake_admin_api
-from tests.unit.test_commands import SETTINGS, stele
-from tests.unit.test_console import SNAPSHOT
+from tests.support.cluster_views import SNAPSHOT
+from tests.support.commands import SETTINGS, stele
 
 NODES = SETTINGS.node
 

@@ -7,8 +7,7 @@ import re
 
 import pytest
 
-from tests.support.pages import README, matches_output
-from tests.unit.test_commands import PAGES, anchors
+from tests.support.pages import PAGES, README, anchors, matches_output
 
 ROOT = README.parent
 DOCS = ROOT / "docs"

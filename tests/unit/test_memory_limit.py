@@ -15,10 +15,10 @@ from kvnode.runtime.work import run_concurrently
 from kvnode.storage.commit import PENDING_BYTES_MAX_FOR_LARGE_VALUES
 from kvnode.store import ReadOptions, WriteOptions
 from tests.support.capacity import new_capacity, use_up_memory
+from tests.support.coordinators import A1, GONE, LIVE, OWNERS, Region, heres
+from tests.support.large_records import CONTENT, ids, large
 from tests.support.owners import Fate, LoopClock, Owner, virtually
 from tests.support.peers import pair
-from tests.unit.test_coordinator import A1, GONE, LIVE, OWNERS, Region, heres
-from tests.unit.test_large_records import CONTENT, ids, large
 
 LARGE = large()
 ERASURE = Record(tombstone=Tombstone(7, 10**12, erased=True))

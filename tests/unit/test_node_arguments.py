@@ -12,8 +12,8 @@ from cluster.hosts.files import create_cluster_directory
 from cluster.hosts.plan import HostSpec, plan_secure_cluster
 from kvnode.config.template import render_cluster_file
 from tests.support.admin import fake_admin_api
-from tests.unit.test_commands import SETTINGS, stele
-from tests.unit.test_hosts import ID, SECRET, THREE
+from tests.support.commands import SETTINGS, stele
+from tests.support.plans import ID, SECRET, THREE
 
 
 @pytest.fixture(autouse=True)

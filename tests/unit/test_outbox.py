@@ -9,7 +9,7 @@ from kvnode.replica.outbox import ENTRY_ROW, Outbox
 from kvnode.state.cluster_state import RegionStates
 from kvnode.storage.keys import OUTBOX_PREFIX
 from kvnode.topology.ids import partition_of
-from tests.support.handcranked import HandCrankedLoop
+from tests.support.handcranked import HandCrankedLoop, Wall
 from tests.support.memory import MemoryDisk
 from tests.support.replicas import erasure_marks_of, memory_engine
 
@@ -18,17 +18,6 @@ PARTITIONS = 4
 BYTES_MAX = 400
 
 regions = st.sampled_from(REGIONS)
-
-
-class Wall:
-    def __init__(self):
-        self.now_ms = 1_000_000
-
-    def wall_ms(self):
-        return self.now_ms
-
-    def monotonic_s(self):
-        raise AssertionError("what is stored has wall time")
 
 
 class OutboxModel(RuleBasedStateMachine):

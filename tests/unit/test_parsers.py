@@ -49,6 +49,7 @@ from kvnode.storage.identity import (
 from kvnode.storage.recovery.logcheck import find_invalid_batch, parse_manifest
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.topology.layout import decode_layout
+from tests.support.leveldb_logs import BATCHES, log_of
 from tests.support.mutations import EDGES, changed
 from tests.support.rings import rings_with
 
@@ -147,31 +148,10 @@ def read_rows(rows):
     return session.get_document_entry(ID), TOKENS.write(session)
 
 
-def log_of(payloads):
-    """Build a LevelDB log. A record that overflows a 32 KiB block continues in the next one."""
-    log = bytearray()
-    for payload in payloads:
-        at = 0
-        while at == 0 or at < len(payload):
-            room = 32 * 1024 - len(log) % (32 * 1024)
-            if room < 7:
-                log += bytes(room)
-                continue
-            part = payload[at : at + room - 7]
-            first, last = at == 0, at + len(part) >= len(payload)
-            kind = (1 if last else 2) if first else (4 if last else 3)
-            crc = crc32c(bytes([kind]) + part)
-            masked = ((crc >> 15 | crc << 17) + 0xA282EAD8) & 0xFFFFFFFF
-            log += struct.pack("<IHB", masked, len(part), kind) + part
-            at += max(1, len(part))
-    return bytes(log)
-
-
 MANIFEST = [
     b"\x01\x1aleveldb.BytewiseComparator\x02\x05\x09\x00\x03\x07\x04\x02",
     b"\x02\x08\x09\x07\x03\x0a\x04\x05\x07\x00\x06\xda\x01\x02aa\x02bb\x06\x00\x04",
 ]
-BATCHES = [struct.pack("<QI", number, 1) + b"\x01\x01k\x05value" for number in range(1, 6)]
 FRAMES = [encode_frame([[16, 1, 100, [ID, b"x"]], [0, 1, None, True]]), encode_frame([])]
 HELLO = [
     2,

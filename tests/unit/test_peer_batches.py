@@ -7,7 +7,10 @@ from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import MERGE_RECORDS_MAX, Op
 from kvnode.rpc.peer_batches import PeerBatcher
 from kvnode.rpc.request_types import AcceptFirst, CreateAll
-from tests.unit.test_merge_batcher import A2, A3, HandCrankedLoop
+from kvnode.topology.ids import NodeId
+from tests.support.handcranked import HandCrankedLoop
+
+A2, A3 = NodeId("a2"), NodeId("a3")
 
 
 class Sending:

@@ -1,12 +1,11 @@
 """One module knows every place where a node's content can be, other than its live database."""
 
 import ast
-from pathlib import Path
 
 from cluster.directory import ClusterDirectory
 from kvnode.storage.places import SetAside, places_outside_database
+from tests.support.project import ROOT
 
-ROOT = Path(__file__).parents[2]
 #: The code that works in nodes' directories.
 SOURCES = [
     *(path for part in ("storage", "replica") for path in ROOT.glob(f"kvnode/{part}/**/*.py")),

@@ -3,13 +3,12 @@
 import ast
 import re
 from itertools import pairwise
-from pathlib import Path
 
 import pytest
 
 from kvnode.views.formatting import format_count
+from tests.support.project import ROOT
 
-ROOT = Path(__file__).parents[2]
 #: Any word that ends like a plural, after at most two other words.
 PLURAL = re.compile(r" (?:[\w-]+ ){0,2}?([a-z]{2,}[a-rt-z]s|keys|days|rows|ids)\b(?!/)")
 #: The expressions that look like a count. A number format, as in ``{x:,}``, shows one too.

@@ -8,7 +8,6 @@ import shlex
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -20,6 +19,7 @@ from kvnode.errors import CannotStart
 from kvnode.process import Signals, run_program
 from kvnode.runtime.log import LogFile, create_process_logger
 from kvnode.runtime.system import block_signals_during_startup
+from tests.support.project import ROOT
 
 LONG_S = 60.0
 SIGNALS = ["INT", "QUIT", "TERM", "HUP", "USR1", "USR2"]
@@ -171,7 +171,7 @@ def test_first_process_of_a_container_receives_sigterm_sent_during_its_start():
 
 def test_image_entrypoint_keeps_sigterm_until_stele_can_handle_it():
     """The signal is sent before Python has started."""
-    containerfile = (Path(__file__).parents[2] / "deploy" / "Containerfile").read_text()
+    containerfile = (ROOT / "deploy" / "Containerfile").read_text()
     *wrapper, _ = json.loads(re.findall(r"(?m)^ENTRYPOINT (.*)", containerfile)[0])
     script = f"kill -TERM $$; exec {shlex.quote(sys.executable)} -m cluster --version"
     command = [*wrapper, "bash", "-c", script]

@@ -14,10 +14,9 @@ from kvnode.replica.conflicts import IdempotencyConflictLog
 from kvnode.replica.quarantine import Quarantine, QuarantinedCopy, QuarantineState
 from kvnode.storage.keys import IDEMPOTENCY_CONFLICT_PREFIX, quarantine_key, scan_prefix
 from kvnode.topology.ids import DocumentId, uuid7
-from tests.support.handcranked import HandCrankedLoop
+from tests.support.handcranked import HandCrankedLoop, Wall
 from tests.support.memory import MemoryDisk
 from tests.support.replicas import erasure_marks_of, memory_engine
-from tests.unit.test_outbox import Wall
 
 #: Sorted by their keys, which start with the id's suffix.
 IDS = [DocumentId(bytes([9 - number]) * 14 + bytes([0, number])) for number in range(6)]

@@ -1,27 +1,23 @@
 """One repair exchange makes two replicas equal, for any contents and any page size."""
 
-import asyncio
 from collections import Counter
 from contextlib import suppress
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 
 from kvnode.model.codec import LifetimeFamily
-from kvnode.model.record import Create, Record, Tombstone, merge
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.services.repair import exchange, tree_reader
-from kvnode.services.repair.exchange import RepairAborted, RepairSession
+from kvnode.services.repair.exchange import RepairAborted
 from kvnode.storage.keys import TimeBucket, expiry_index_key
-from kvnode.topology.ids import DocumentId, NodeId
-from tests.support.context import context_of
-from tests.support.owners import LoopClock, Owner, Wire, virtually
+from kvnode.topology.ids import DocumentId
+from tests.support.owners import virtually
+from tests.support.repair_exchange import HERE, PARTITIONS, THERE, Two, join
 
-PARTITIONS = 2
-HERE, THERE = NodeId("a1"), NodeId("a2")
 #: A time that the clock of these tests never reaches.
 LATER_MS = 10**9
 #: A few leaves with several records each, at both ends of both partitions.
@@ -52,56 +48,6 @@ def drawn(random, count):
         document_id = DocumentId(random.randbytes(14) + random.choice(TAILS))
         documents[document_id] = (one, other)
     return documents
-
-
-class Two:
-    """Two replicas with some documents. The first one starts the repairs."""
-
-    def __init__(self, documents):
-        self.documents = documents
-        self.clock = LoopClock()
-        self.here, self.there = (Owner(self.clock, PARTITIONS) for _ in range(2))
-        self.wire = Wire({HERE: self.here, THERE: self.there})
-        for document_id, records in documents.items():
-            for owner, record in zip((self.here, self.there), records, strict=True):
-                if record is not None:
-                    owner.join(document_id, record)
-
-    async def compare(self, allowance=lambda: 1, spend=lambda _: None, first_expiring=0):
-        await asyncio.gather(
-            self.here.replica.disk.wait_until_durable(),
-            self.there.replica.disk.wait_until_durable(),
-        )
-        found = RepairSession(
-            context_of(
-                HERE,
-                replica=self.here.replica,
-                requester=self.wire.asker(self.clock),
-                merge_batcher=self.wire.merges(),
-                clock=self.clock,
-                background_throttle=SimpleNamespace(
-                    spend_bytes=lambda _, size_bytes: spend(size_bytes),
-                    allowed_bytes=lambda *_: allowance(),
-                ),
-            ),
-            THERE,
-            "anti-entropy",
-        )
-        await found.run(range(PARTITIONS), first_expiring)
-        return found
-
-    def wrong(self):
-        """Return the documents for which a replica differs from the expected merge."""
-        return [
-            document_id.hex()
-            for document_id, (one, other) in self.documents.items()
-            if {self.here.stored(document_id), self.there.stored(document_id)}
-            != {_join(one, other)}
-        ]
-
-
-def _join(one, other):
-    return merge(one, other) if one and other else one or other
 
 
 @pytest.mark.slow
@@ -373,7 +319,7 @@ async def test_fenced_replica_receives_records_but_sends_none(fenced):
         known = records[number]
         assert sound.stored(document_id) == known
         if known is not None:
-            assert doubted.stored(document_id) == _join(*records)
+            assert doubted.stored(document_id) == join(*records)
     assert found.partitions_fenced_on_peer == ([] if fenced is HERE else [0, 1])
     assert found.repaired_partitions == ([0, 1] if fenced is HERE else [])
     for partition in range(PARTITIONS):

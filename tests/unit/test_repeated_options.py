@@ -6,7 +6,7 @@ from typer.main import get_command
 
 from cluster.__main__ import build_app
 from cluster.errors import UsageError
-from tests.unit.test_commands import stele
+from tests.support.commands import stele
 
 
 def walk(command, path=()):

@@ -24,8 +24,7 @@ from kvnode.rpc.handshake import NONCE_BYTES, Handshake, HandshakeError
 from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.topology.claim import assign_owners
 from kvnode.topology.rings import build_initial_rings
-from tests.support.rings import candidate
-from tests.unit.test_claim import candidates_of_a_region
+from tests.support.rings import candidate, candidates_of_a_region
 
 ID = "ab" * 16
 #: The zone, host and weight of the node with a given number.

@@ -12,23 +12,14 @@ from cluster.commands import restore
 from cluster.commands.like import read_identity
 from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError
-from kvnode.model.attributes import StoredAttributes, encode_attributes
-from kvnode.topology.ids import format_document_id, id_from_idempotency_key, uuid7
-from kvnode.views.backup import BackupClusterInfo, BackupLine, RestoreResult
+from kvnode.views.backup import BackupClusterInfo, RestoreResult
+from tests.support.backup_lines import CLUSTER_ID, NOW_MS, OTHER_ID, line
 from tests.support.backups import write_backup
-from tests.unit.test_backup_commands import SETTINGS, stele
+from tests.support.commands import SETTINGS, stele
 
-CLUSTER_ID, OTHER_ID, NOW_MS = "5e" * 16, "07" * 16, 1_000_000
 NO_LOSSES = dict.fromkeys(
     ("keys_lost", "deleted_keys_lost", "tenant_documents_lost", "documents_of_unknown_tenant"), 0
 )
-
-
-def line(key, tenant="", **fields):
-    """Return a backed-up document. With the tenant None, it is from an older release."""
-    document_id = id_from_idempotency_key(bytes(16), "", key) if key else uuid7(1, bytes(10))
-    attributes = encode_attributes(StoredAttributes(tenant=tenant))
-    return BackupLine(format_document_id(document_id), "text", 1, attributes=attributes, **fields)
 
 
 DEFAULT_TENANT_LINES = [

@@ -26,7 +26,7 @@ from kvnode.views import routes
 from kvnode.views.credentials import TOKEN_IN_USE_S, CredentialsUpdate, tokens_in_use
 from kvnode.views.members import RegionMembers
 from tests.support.admin import fake_admin_api
-from tests.unit.test_commands import stele
+from tests.support.commands import stele
 
 CLUSTER, DAY_S = "ab" * 16, 86_400
 KEY_HOLDER = Grant("shop", "", frozenset(Scope), 0, 90 * DAY_S, holds_ca_key=True)

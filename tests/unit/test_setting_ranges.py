@@ -17,9 +17,9 @@ from kvnode.topology.ranges import RANGES_BY_KEY, with_http_limits
 from kvnode.topology.settings import COPIES_KEY, COPIES_MAX, NODES_MAX, EdgeSettings
 from kvnode.views.settings import settings_findings
 from scripts.stage import balancers
+from tests.support.commands import stele
+from tests.support.plans import planned
 from tests.support.tools import require
-from tests.unit.test_commands import stele
-from tests.unit.test_edge import planned
 
 #: The rules that relate two settings allow every value here.
 FILE = with_values(

@@ -5,7 +5,7 @@ import json
 from cluster.hosts import members
 from kvnode.config.nodefile import read_trust_bundle
 from tests.support.admin import fake_admin_api
-from tests.unit.test_commands import stele
+from tests.support.commands import stele
 
 NODES = ("--node=eu1=127.0.0.1,region=eu", "--node=us1=127.0.0.2,region=us")
 

@@ -10,8 +10,8 @@ from kvnode.model.erasure_order import ErasureOrder
 from kvnode.model.record import Create, Record
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX
 from kvnode.topology.ids import uuid7
+from tests.support.generations import ID, Voter
 from tests.support.owners import virtually
-from tests.unit.test_generations import ID, Voter
 
 
 def order_at(time_ms):

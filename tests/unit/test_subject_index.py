@@ -7,40 +7,17 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvnode.errors import Overloaded
-from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.model.codec import encode
-from kvnode.model.erasure_order import ErasureOrder
-from kvnode.model.record import Create, Record, Tombstone
+from kvnode.model.record import Record, Tombstone
 from kvnode.replica import erasure_orders
 from kvnode.storage.keys import SUBJECT_INDEX_PREFIX, record_key, subject_index_key
-from kvnode.topology.ids import uuid7
-from tests.unit.test_erasure import ERASED, NOW_MS, Node
-
-#: The first two share their prefix.
-ANN, TWIN, BOB = b"ann" + bytes(13), b"ann" + b"x" * 13, b"bob" + bytes(13)
-IDS = [uuid7(NOW_MS, bytes([number]) * 10) for number in range(3)]
-
-
-def document(*subjects, created_at_ms=NOW_MS):
-    attributes = encode_attributes(StoredAttributes(subjects=subjects))
-    return Record(Create(b"secret", created_at_ms, 0, bytes(32), bytes(16), attributes))
-
-
-def order_for(subject_hash, number=0, tenant=""):
-    return ErasureOrder(bytes([number]) * 16, tenant, NOW_MS, NOW_MS, True).for_subject(
-        subject_hash
-    )
+from tests.support.erasure import ERASED, NOW_MS, Node
+from tests.support.erasure_orders import ANN, BOB, IDS, TWIN, carry_out, document, order_for
 
 
 async def merge(node, document_id, record):
     node.replica.merge_all([(document_id, encode(document_id, record))], lambda _: None)
     await node.replica.disk.wait_until_durable()
-
-
-async def carry_out(node, order):
-    node.replica.erasure_orders.add(order)
-    await node.run_erasures()
-    return node.requests.executor.poll(order.id)
 
 
 def index_rows(node):

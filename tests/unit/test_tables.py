@@ -32,8 +32,7 @@ from kvnode.views.nodes import HintedHandoffView, PendingHints, RegionLinkView, 
 from kvnode.views.poller import Poller
 from kvnode.views.rates import Traffic
 from tests.support.admin import cluster_of_file, fake_admin_api
-from tests.support.statuses import status_of
-from tests.unit.test_console import snapshot_of
+from tests.support.statuses import snapshot_of, status_of
 
 VAR = ClusterDirectory(Path("/srv/a-long-path/var"))
 WORDS = st.text("abcdefgh/:. 0123456789", min_size=1, max_size=14).map(str.strip).filter(bool)

@@ -11,8 +11,8 @@ from kvnode.model.record import Record
 from kvnode.replica import reservations
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S, TakeReservations
 from kvnode.rpc.operations import Op, ReserveResult
+from tests.support.generations import ID, Voter, deletion_of, document
 from tests.support.owners import virtually
-from tests.unit.test_generations import ID, Voter, deletion_of, document
 
 OURS, THEIRS = b"1" * 16, b"2" * 16
 

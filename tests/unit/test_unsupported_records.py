@@ -7,17 +7,12 @@ from kvnode.errors import UnsupportedFormat
 from kvnode.model.codec import NEWEST_RECORD_VERSION, LifetimeFamily, encode
 from kvnode.model.record import Create, Record, Tombstone
 from kvnode.rpc.operations import FetchResult
+from kvnode.services.layout import transfer
 from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import hint_key, record_key
 from kvnode.topology.ids import DocumentId
+from tests.support import handoff, repair_exchange, scrubbing, shipping, transfers
 from tests.support.owners import LoopClock, Owner, virtually
-from tests.unit import (
-    test_hinted_handoff,
-    test_partition_transfer,
-    test_repair_exchange,
-    test_scrub,
-    test_shipping,
-)
 
 ID = DocumentId(bytes(16))
 LIVE = Record(Create(b"secret", 1, 0, b"c" * 32))
@@ -58,8 +53,8 @@ async def test_replica_does_not_merge_serve_or_remove_an_unsupported_record():
 
 @virtually
 async def test_scrub_reports_an_unsupported_record_and_leaves_it_unchanged(monkeypatch):
-    monkeypatch.setattr(test_scrub, "COUNTS", [1] * len(test_scrub.TAILS))
-    disks = test_scrub.Disks()
+    monkeypatch.setattr(scrubbing, "COUNTS", [1] * len(scrubbing.TAILS))
+    disks = scrubbing.Disks()
     are_kept = [await plant(disks.here, disks.ids[family][0]) for family in LifetimeFamily]
     await disks.one_pass()
     assert all(is_kept() for is_kept in are_kept)
@@ -71,7 +66,7 @@ async def test_scrub_reports_an_unsupported_record_and_leaves_it_unchanged(monke
 async def test_anti_entropy_skips_an_unsupported_record(side):
     other = DocumentId(b"\x01" + bytes(15))
     records = (DELETED, LIVE) if side == "here" else (LIVE, DELETED)
-    two = test_repair_exchange.Two({ID: records, other: (LIVE, None)})
+    two = repair_exchange.Two({ID: records, other: (LIVE, None)})
     is_kept = await plant(getattr(two, side), ID)
     assert (await two.compare()).repaired_partitions == [0, 1]
     assert is_kept()
@@ -80,20 +75,18 @@ async def test_anti_entropy_skips_an_unsupported_record(side):
 
 @virtually
 async def test_unsupported_hint_is_kept_and_the_others_are_delivered():
-    region, target = test_hinted_handoff.Region(), test_hinted_handoff.A2
+    region, target = handoff.Region(), handoff.A2
     assert region.book.store_hint(target, ID, later(ID), lambda _: None)
     missed = await region.miss(target, 3)
     assert not region.book.store_hint(target, ID, encode(ID, LIVE), lambda _: None)
     await region.run(5.0)
     assert region.having(target, missed) == len(missed)
-    assert (
-        region.nodes[test_hinted_handoff.A1].disk.values[hint_key(target, ID)].endswith(later(ID))
-    )
+    assert region.nodes[handoff.A1].disk.values[hint_key(target, ID)].endswith(later(ID))
 
 
 @virtually
 async def test_unsupported_outbox_record_is_quarantined_and_the_others_are_shipped():
-    regions, other = test_shipping.Regions(), DocumentId(b"\x01" + bytes(15))
+    regions, other = shipping.Regions(), DocumentId(b"\x01" + bytes(15))
     regions.shipping._log.warning = regions.shipping._log.info
     regions.outbox.append(ID, later(ID))
     regions.outbox.append(other, encode(other, LIVE))
@@ -109,8 +102,8 @@ async def test_unsupported_outbox_record_is_quarantined_and_the_others_are_shipp
 
 @virtually
 async def test_handover_skips_an_unsupported_record(monkeypatch):
-    monkeypatch.setattr(test_partition_transfer.transfer, "_HANDOVER_RECORDS_PER_RUN", 1)
-    leaver, partition = test_partition_transfer.Leaver(), test_partition_transfer.LOST[0]
+    monkeypatch.setattr(transfer, "_HANDOVER_RECORDS_PER_RUN", 1)
+    leaver, partition = transfers.Leaver(), transfers.LOST[0]
     leaver.transfer._log.warning = leaver.transfer._log.info
     ids = [leaver.put(partition, number) for number in range(3)]
     is_kept = await plant(leaver.owner, ids[0])

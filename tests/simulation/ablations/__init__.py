@@ -6,7 +6,9 @@ An ablation that needs a random history searches seeds in order, so it depends o
 import re
 from collections.abc import Callable
 from functools import partial, partialmethod, update_wrapper
+from importlib import import_module
 from inspect import signature
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
@@ -45,6 +47,17 @@ class Ablation(NamedTuple):
 
 
 ABLATIONS = []
+
+
+def collect_tests(path):
+    """Return the tests of a file by name, for an ablation to run as its check.
+
+    The file's other names are left out, because shared helpers belong in a support module. A test
+    that is called this way gets no fixtures.
+    """
+    module = import_module(path.removesuffix(".py").replace("/", "."))
+    tests = {name: test for name, test in vars(module).items() if name.startswith("test_")}
+    return SimpleNamespace(**tests)
 
 
 def ablation(caught_as, check):

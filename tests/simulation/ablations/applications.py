@@ -5,13 +5,18 @@ from functools import partial
 from docservice import elections, subject_documents
 from kvnode.model import subject_lookup
 from kvnode.replica import subject_listing
-from tests.simulation import test_preferred_elections as races
-from tests.simulation import test_subject_documents as subjects
-from tests.simulation.ablations import instead
+from tests.simulation.ablations import collect_tests, instead
+from tests.simulation.support import client_calls
 
-_RACE = partial(races.test_racing_creates_with_default_options_have_one_winner, 0, races.create_one)
+races = collect_tests("tests/simulation/test_preferred_elections.py")
+subjects = collect_tests("tests/simulation/test_subject_documents.py")
+
+
+_RACE = partial(
+    races.test_racing_creates_with_default_options_have_one_winner, 0, client_calls.create_one
+)
 _NO_MAJORITY = partial(
-    races.test_create_falls_back_without_a_majority, 0, races.create_one, "killed"
+    races.test_create_falls_back_without_a_majority, 0, client_calls.create_one, "killed"
 )
 
 

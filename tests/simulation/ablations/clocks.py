@@ -19,10 +19,14 @@ from kvnode.services.membership.clocks import ClockSkewMonitor
 from kvnode.services.removal.cutoff import Search
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator
 from kvnode.services.removal.sweep import Sweep
-from tests.simulation import test_clocks, test_receipts, test_wiped_clocks
-from tests.simulation.ablations import ablation, instead, played
+from tests.simulation.ablations import ablation, collect_tests, instead, played
 from tests.simulation.clocks import HOUR_S
-from tests.unit import test_clock_guard
+
+test_clock_guard = collect_tests("tests/unit/test_clock_guard.py")
+test_clocks = collect_tests("tests/simulation/test_clocks.py")
+test_receipts = collect_tests("tests/simulation/test_receipts.py")
+test_wiped_clocks = collect_tests("tests/simulation/test_wiped_clocks.py")
+
 
 _HISTORIES = played("clocks", purges=1, transient=0)
 _LEAP = partial(test_clocks.test_forward_jump_of_all_clocks_removes_no_data, 0, restarts=True)

@@ -11,9 +11,11 @@ from kvnode.services.layout.transfer import PartitionTransfer
 from kvnode.services.membership.lease_manager import LeaseManager
 from kvnode.topology import layout
 from kvnode.topology.ring import Ring
-from tests.simulation import test_raising_copies as tests
-from tests.simulation.ablations import first_failing, instead
-from tests.unit import test_raising_copies as properties
+from tests.simulation.ablations import collect_tests, first_failing, instead
+
+properties = collect_tests("tests/unit/test_raising_copies.py")
+tests = collect_tests("tests/simulation/test_raising_copies.py")
+
 
 _OVERLAP = properties.test_reads_overlap_the_writes_of_the_same_and_of_adjacent_phases
 _VOTERS = properties.test_voting_majorities_of_adjacent_phases_overlap

@@ -17,8 +17,10 @@ from kvnode.replica.records import RecordStore
 from kvnode.replica.replica import Replica
 from kvnode.replica.votes import KeyVotes
 from kvnode.services.removal.erased_copy_cleaner import ErasedCopyCleaner
-from tests.simulation import test_antientropy, test_erasure
-from tests.simulation.ablations import ablation, played
+from tests.simulation.ablations import ablation, collect_tests, played
+
+test_antientropy = collect_tests("tests/simulation/test_antientropy.py")
+test_erasure = collect_tests("tests/simulation/test_erasure.py")
 
 
 def _unmarked(prefix, check):

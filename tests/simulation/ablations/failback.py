@@ -14,9 +14,11 @@ from kvnode.services.repair.catchup import CatchUp
 from kvnode.services.repair.exchange import RepairSession
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.store import ReadResult
-from tests.simulation import test_failback as tests
-from tests.simulation import test_rejoining as rejoining
-from tests.simulation.ablations import ablation, first_failing, instead
+from tests.simulation.ablations import ablation, collect_tests, first_failing, instead
+
+rejoining = collect_tests("tests/simulation/test_rejoining.py")
+tests = collect_tests("tests/simulation/test_failback.py")
+
 
 _RETURNS = tests.test_returning_region_is_not_ready_and_confirms_requests_until_it_has_caught_up
 _RESTARTED, _RESUMED = partial(_RETURNS, 0, how="kill"), partial(_RETURNS, 0, how="pause")

@@ -10,8 +10,10 @@ from kvnode.services.removal.cutoff import Search
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator, FinalSearch
 from kvnode.services.removal.order_execution import OrderExecutor
 from kvnode.views import verdict
-from tests.simulation import test_final_search as tests
-from tests.simulation.ablations import ablation, instead
+from tests.simulation.ablations import ablation, collect_tests, instead
+
+tests = collect_tests("tests/simulation/test_final_search.py")
+
 
 _MISDATED = tests.test_receipt_counts_an_earlier_document_that_a_clock_has_dated_later
 _EXACT = tests.test_erasure_is_exact_while_clocks_are_within_the_margin

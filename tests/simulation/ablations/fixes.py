@@ -19,16 +19,24 @@ from kvnode.model.record import NEVER_EXPIRES_MS, Tombstone, TombstoneMark
 from kvnode.replica import replica
 from kvnode.store import options_for_repeat
 from kvnode.topology.settings import LifecycleSettings
-from tests.simulation import (
-    test_forwarding,
-    test_receipts,
-    test_reused_keys,
-    test_sessions,
-    test_skewed_expiry,
-    test_wiped_clocks,
+from tests.simulation.ablations import (
+    ablation,
+    clocks,
+    collect_tests,
+    failback,
+    instead,
+    keys,
+    requests,
+    reuse,
 )
-from tests.simulation.ablations import ablation, clocks, failback, instead, keys, requests, reuse
-from tests.unit import test_generations
+
+test_forwarding = collect_tests("tests/simulation/test_forwarding.py")
+test_generations = collect_tests("tests/unit/test_generations.py")
+test_receipts = collect_tests("tests/simulation/test_receipts.py")
+test_reused_keys = collect_tests("tests/simulation/test_reused_keys.py")
+test_sessions = collect_tests("tests/simulation/test_sessions.py")
+test_skewed_expiry = collect_tests("tests/simulation/test_skewed_expiry.py")
+test_wiped_clocks = collect_tests("tests/simulation/test_wiped_clocks.py")
 
 
 @ablation(

@@ -5,8 +5,10 @@ from functools import partial
 from kvnode.rpc.format_check import FormatCheck
 from kvnode.storage import identity
 from kvnode.topology.formats import OLDEST_FORMAT
-from tests.simulation import test_format_check as tests
-from tests.simulation.ablations import ablation, first_failing, instead
+from tests.simulation.ablations import ablation, collect_tests, first_failing, instead
+
+tests = collect_tests("tests/simulation/test_format_check.py")
+
 
 _OLD_DATABASE = first_failing(tests.test_node_rejects_an_older_database_and_leaves_it_unchanged)
 _STOPPED = first_failing(

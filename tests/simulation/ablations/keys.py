@@ -31,10 +31,13 @@ from kvnode.services.removal.purge import PurgeVoter
 from kvnode.services.repair.vote_copier import VoteCopier
 from kvnode.services.service import RunOutcome
 from kvnode.services.vote_settler import VoteSettler
-from tests.simulation import test_forwarding, test_reused_keys
-from tests.simulation import test_key_elections as scenarios
-from tests.simulation.ablations import ablation, first_failing, instead
-from tests.unit import test_generations as units
+from tests.simulation.ablations import ablation, collect_tests, first_failing, instead
+from tests.simulation.cluster import DOCS
+
+scenarios = collect_tests("tests/simulation/test_key_elections.py")
+test_forwarding = collect_tests("tests/simulation/test_forwarding.py")
+test_reused_keys = collect_tests("tests/simulation/test_reused_keys.py")
+units = collect_tests("tests/unit/test_generations.py")
 
 
 def _scenario(name, **parameters):
@@ -359,7 +362,7 @@ def unnamed_tombstones_never_end(self, partition, record):
     failures,
     "_tombstone_fields",
     "'second' is None",
-    _scenario("session_of_a_rejected_create_hides_the_deleted_generation", via=scenarios.DOCS),
+    _scenario("session_of_a_rejected_create_hides_the_deleted_generation", via=DOCS),
 )
 def rejections_do_not_name_the_deleted_document(_):
     return ()

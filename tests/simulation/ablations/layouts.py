@@ -14,8 +14,18 @@ from kvnode.services.repair.handoff import Handoff
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.topology.layout import Layout, RebalancePhase
 from kvnode.topology.ring import Ring
-from tests.simulation import test_former_disks, test_rebalancing, test_rebalancing_safety
-from tests.simulation.ablations import ablation, first_failing, instead, trusting_replicas
+from tests.simulation.ablations import (
+    ablation,
+    collect_tests,
+    first_failing,
+    instead,
+    trusting_replicas,
+)
+
+test_former_disks = collect_tests("tests/simulation/test_former_disks.py")
+test_rebalancing = collect_tests("tests/simulation/test_rebalancing.py")
+test_rebalancing_safety = collect_tests("tests/simulation/test_rebalancing_safety.py")
+
 
 _KNOWN = partial(
     test_rebalancing.test_delete_is_visible_across_a_network_partition_during_rebalancing,

@@ -17,9 +17,20 @@ from kvnode.services.removal.sweep import Sweep
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.scrub import Scrub
 from kvnode.state.cluster_state import Incarnations
-from tests.simulation import test_antientropy, test_leases, test_lifecycle
-from tests.simulation.ablations import ablation, first_failing, instead, played, trusting_replicas
+from tests.simulation.ablations import (
+    ablation,
+    collect_tests,
+    first_failing,
+    instead,
+    played,
+    trusting_replicas,
+)
 from tests.simulation.machine import COMMIT_LATENCY_S
+
+test_antientropy = collect_tests("tests/simulation/test_antientropy.py")
+test_leases = collect_tests("tests/simulation/test_leases.py")
+test_lifecycle = collect_tests("tests/simulation/test_lifecycle.py")
+
 
 _AWAY = partial(
     test_lifecycle.test_long_absent_node_is_fenced_and_resurrects_nothing,

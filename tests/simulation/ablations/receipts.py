@@ -23,13 +23,14 @@ from kvnode.services.removal.order_sync import OrderSync
 from kvnode.services.removal.progress import NodeProgress
 from kvnode.services.removal.receipts import SetEraser
 from kvnode.services.removal.rewrites import UrgentRewriter
-from tests.simulation import (
-    test_backup_after_loss,
-    test_erasure_orders,
-    test_erasure_quorums,
-    test_receipts,
-)
-from tests.simulation.ablations import ablation, first_failing, instead, played
+from tests.simulation.ablations import ablation, collect_tests, first_failing, instead, played
+from tests.simulation.support import interception
+
+test_backup_after_loss = collect_tests("tests/simulation/test_backup_after_loss.py")
+test_erasure_orders = collect_tests("tests/simulation/test_erasure_orders.py")
+test_erasure_quorums = collect_tests("tests/simulation/test_erasure_quorums.py")
+test_receipts = collect_tests("tests/simulation/test_receipts.py")
+
 
 _FALSE_RECEIPT = "I43"
 #: Any of the checks that notice a document's unexplained removal.
@@ -309,9 +310,7 @@ def generation_is_read_without_a_quorum(*_):
     return set()
 
 
-@instead(
-    ErasureCoordinator, "query_all", _FALSE_RECEIPT, _hidden_copy(test_erasure_quorums.lose_reads)
-)
+@instead(ErasureCoordinator, "query_all", _FALSE_RECEIPT, _hidden_copy(interception.lose_reads))
 def unread_replicas_get_the_page(self, original, *arguments):
     return original(self, *arguments[:4])
 
@@ -320,7 +319,7 @@ def unread_replicas_get_the_page(self, original, *arguments):
     newest_record,
     "_has_nothing_newer",
     _FALSE_RECEIPT,
-    _hidden_copy(test_erasure_quorums.decline_reads),
+    _hidden_copy(interception.decline_reads),
 )
 def replica_that_declines_a_read_counts_as_read(*_):
     return True

@@ -25,13 +25,13 @@ from kvnode.services.removal.purge import TombstonePurger
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.rings import Rings
-from tests.simulation import (
-    test_lifecycle,
-    test_region_loss,
-    test_regions,
-    test_undelivered_erasures,
-)
-from tests.simulation.ablations import ablation, first_failing, instead, played
+from tests.simulation.ablations import ablation, collect_tests, first_failing, instead, played
+
+test_lifecycle = collect_tests("tests/simulation/test_lifecycle.py")
+test_region_loss = collect_tests("tests/simulation/test_region_loss.py")
+test_regions = collect_tests("tests/simulation/test_regions.py")
+test_undelivered_erasures = collect_tests("tests/simulation/test_undelivered_erasures.py")
+
 
 _DIES = test_regions.test_crashed_coordinator_ships_acknowledged_writes_after_restart
 _HOLE = test_regions.test_batch_is_resent_if_its_receiver_crashes

@@ -40,26 +40,28 @@ from kvnode.storage.keys import hint_key
 from kvnode.storage.recovery import replacement
 from kvnode.topology.membership import Membership
 from kvnode.topology.ring import ReplicaTarget
-from tests.simulation import (
-    test_antientropy,
-    test_handoff,
-    test_lifecycle,
-    test_membership,
-    test_python_client,
-    test_reads,
-    test_rebalancing,
-    test_regions,
-)
 from tests.simulation.ablations import (
     ablation,
+    collect_tests,
     first_failing,
     instead,
     played,
     trusting_replicas,
     without_comparing,
 )
+from tests.simulation.support import client_calls
 from tests.support.memory import MemoryEngine
-from tests.unit import test_liveness, test_purge
+
+test_antientropy = collect_tests("tests/simulation/test_antientropy.py")
+test_handoff = collect_tests("tests/simulation/test_handoff.py")
+test_lifecycle = collect_tests("tests/simulation/test_lifecycle.py")
+test_liveness = collect_tests("tests/unit/test_liveness.py")
+test_membership = collect_tests("tests/simulation/test_membership.py")
+test_purge = collect_tests("tests/unit/test_purge.py")
+test_python_client = collect_tests("tests/simulation/test_python_client.py")
+test_reads = collect_tests("tests/simulation/test_reads.py")
+test_rebalancing = collect_tests("tests/simulation/test_rebalancing.py")
+test_regions = collect_tests("tests/simulation/test_regions.py")
 
 
 @instead(Engine, "call_when_durable", "I18: ", played("histories"))
@@ -363,14 +365,14 @@ def stale_fallbacks_kept_after_layout_change(self, original, *new):
     self._fallbacks_by_partition = before
 
 
-@instead(wire, "creating", "assert", partial(_LOST, 0, test_python_client.CREATES["create_many"]))
+@instead(wire, "creating", "assert", partial(_LOST, 0, client_calls.CREATES["create_many"]))
 def bulk_creates_without_generated_keys(original, document, *refused):
     """The client generates no idempotency keys for bulk creates, so a retry creates duplicates."""
     made = original(document, *refused)
     return {name: one for name, one in made.items() if document.key or "key" not in name}
 
 
-@ablation("assert", partial(_DEADLINE, 0, test_python_client.CALLS["get_many"]))
+@ablation("assert", partial(_DEADLINE, 0, client_calls.CALLS["get_many"]))
 def deadline_reset_by_each_retry(patch):
     """Each request of a bulk call gets the full timeout instead of the remaining time."""
     original = AsyncClient._send_with_retries

@@ -12,9 +12,10 @@ from kvnode.coordinator.election import KeyElection
 from kvnode.coordinator.keyed import IdempotentCreates
 from kvnode.coordinator.write_starter import WriteStarter
 from kvnode.model.record import Tombstone, TombstoneMark
-from tests.simulation import test_clocks_at_start
-from tests.simulation import test_reuse_across_regions as scenarios
-from tests.simulation.ablations import ablation, instead, played
+from tests.simulation.ablations import ablation, collect_tests, instead, played
+
+scenarios = collect_tests("tests/simulation/test_reuse_across_regions.py")
+test_clocks_at_start = collect_tests("tests/simulation/test_clocks_at_start.py")
 
 
 def _scenario(name, **parameters):

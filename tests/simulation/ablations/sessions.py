@@ -16,14 +16,17 @@ from kvnode.rpc.request_types import SeenVersion
 from kvnode.rpc.requests import request_with_failover
 from kvnode.services.regions.catchup import RegionCatchUp
 from kvnode.topology.rings import Rings
-from tests.simulation import test_session_loss, test_sessions
 from tests.simulation.ablations import (
     ablation,
+    collect_tests,
     instead,
     played,
     trusting_replicas,
     without_comparing,
 )
+
+test_session_loss = collect_tests("tests/simulation/test_session_loss.py")
+test_sessions = collect_tests("tests/simulation/test_sessions.py")
 
 
 @instead(Session, "get_document_entry", "I13: |I14: ", played("sessions"))

@@ -12,9 +12,12 @@ from kvnode.services.repair import catchup
 from kvnode.services.repair.catchup import CatchUp
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.probation import ProbationReview
-from tests.simulation import test_stale_reads as tests
-from tests.simulation.ablations import ablation, first_failing, instead
-from tests.unit import test_coordinator
+from tests.simulation.ablations import ablation, collect_tests, first_failing, instead
+from tests.support import coordinators
+
+test_coordinator = collect_tests("tests/unit/test_coordinator.py")
+tests = collect_tests("tests/simulation/test_stale_reads.py")
+
 
 _FAST_PATH = "the fast path would serve it"
 _SERVED = "'found' == '(deleted|unavailable)'"
@@ -125,7 +128,7 @@ def reads_wait_for_all_regions(self, original, partition):
     "assert {",
     partial(
         test_coordinator.test_tombstones_of_an_earlier_generation_do_not_spare_a_read_its_repair,
-        test_coordinator.A1,
+        coordinators.A1,
         is_deleted=True,
     ),
 )

@@ -5,9 +5,11 @@ import asyncio
 from docservice.http import inputs
 from docservice.subjects import SubjectService
 from kvnode import store
-from tests.http import test_subjects as tests
-from tests.simulation.ablations import instead
+from tests.http.subjects import HASHER, create, put
+from tests.simulation.ablations import collect_tests, instead
 from tests.support.http import serving
+
+tests = collect_tests("tests/http/test_subjects.py")
 
 
 def served(test, *arguments):
@@ -20,10 +22,8 @@ def served(test, *arguments):
     return lambda: asyncio.run(run())
 
 
-_REPEAT = served(
-    tests.test_repeat_succeeds_only_if_the_document_has_its_subjects, tests.put, "a", "c"
-)
-_HEADER = served(tests.test_json_create_does_not_ignore_the_header, tests.create)
+_REPEAT = served(tests.test_repeat_succeeds_only_if_the_document_has_its_subjects, put, "a", "c")
+_HEADER = served(tests.test_json_create_does_not_ignore_the_header, create)
 _KEY_ID = served(
     tests.test_rejects_exported_hashes_that_no_erasure_would_find, {"subject_key_id": "0"}
 )
@@ -41,4 +41,4 @@ def json_create_ignores_the_subject_header(_):
 
 @instead(SubjectService, "hashes_to_store", "201", _KEY_ID)
 def hashes_of_another_key_are_accepted(self, original, subjects, exported_hashes, _):
-    return original(self, subjects, exported_hashes, tests.HASHER.key_id)
+    return original(self, subjects, exported_hashes, HASHER.key_id)

@@ -16,13 +16,21 @@ from kvnode.replica.probation import Probation
 from kvnode.replica.reservations import TakeReservations
 from kvnode.services.repair import probation
 from kvnode.services.repair.probation import ProbationReview
-from tests.simulation import (
-    test_memory_shortage,
-    test_take_edge_cases,
-    test_takes,
-    test_write_batches,
+from tests.simulation.ablations import (
+    ablation,
+    collect_tests,
+    first_failing,
+    instead,
+    played,
+    trusting_replicas,
 )
-from tests.simulation.ablations import ablation, first_failing, instead, played, trusting_replicas
+from tests.support import capacity
+
+test_memory_shortage = collect_tests("tests/simulation/test_memory_shortage.py")
+test_take_edge_cases = collect_tests("tests/simulation/test_take_edge_cases.py")
+test_takes = collect_tests("tests/simulation/test_takes.py")
+test_write_batches = collect_tests("tests/simulation/test_write_batches.py")
+
 
 _TWO_WINNERS = "I34: |'won'"
 _RESTORED = (
@@ -225,7 +233,7 @@ async def lost_responses_forgotten(original, *arguments):
 )
 def take_ignores_the_memory_limit(patch):
     """A take erases a document although there is no memory for its response."""
-    test_memory_shortage.count_every_record_as_large(patch)
+    capacity.count_every_record_as_large(patch)
     patch.setattr(Capacity, "reserve_for_record", Capacity.count_record)
 
 

@@ -45,10 +45,9 @@ from tests.simulation.convergence import fenced, hints, unlevel, unshipped
 from tests.simulation.copying.kinds import KINDS, Client, token
 from tests.simulation.programs import _Transport
 from tests.simulation.run import simulate
-from tests.simulation.test_antientropy import NO_HINTS, repairs
-from tests.simulation.test_backup import backed_up
-from tests.simulation.test_rebalancing import begin, changed
-from tests.simulation.test_restore import restore, send
+from tests.simulation.support.backups import backed_up, restore, send
+from tests.simulation.support.rebalancing import begin, changed
+from tests.simulation.support.repairs import NO_HINTS, repairs
 
 #: The time from a backup or an export to its use in another cluster.
 _TRANSIT_S = 10.0

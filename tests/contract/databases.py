@@ -1,0 +1,28 @@
+"""Builds a node's LevelDB database, for tests that corrupt, fill or recover it."""
+
+from contextlib import closing
+from random import Random
+
+from kvnode.native import leveldb
+from kvnode.storage.database import create_database
+from kvnode.storage.identity import DatabaseIdentity
+from kvnode.storage.keys import IDENTITY_KEY
+from tests.support.torn import write
+
+OWN = DatabaseIdentity("00" * 16, "a1", 256)
+#: 2026-01-01T00:00:00Z
+NOW_MS = 1_767_225_600_000
+
+
+def build(directory, rounds, seed):
+    """Build a node's database, with each round but the last in a table. Returns its records."""
+    create_database(directory, {IDENTITY_KEY: OWN.encode()})
+    random = Random(seed)
+    held = {}
+    for count in rounds:
+        with closing(leveldb.DB(str(directory), compression=None)) as opened:
+            for _ in range(count):
+                key = b"r%03d" % random.randrange(300)
+                held[key] = random.randbytes(random.randrange(400))
+                write(opened, {key: held[key]})
+    return held

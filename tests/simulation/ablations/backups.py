@@ -1,0 +1,115 @@
+"""Ablations of the safeguards that keep a backup complete, and free of erased content."""
+
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.backup import comparing, erasing
+from cluster.backup.comparing import BackupComparison
+from cluster.backup.scope import ErasureScope
+from kvnode.services.backup import reading
+from kvnode.services.backup.lines import record_to_line
+from kvnode.services.backup.reading import BackupReader
+from tests.simulation.ablations import collect_tests, instead
+
+test_backup = collect_tests("tests/simulation/test_backup.py")
+test_backup_forgetting = collect_tests("tests/simulation/test_backup_forgetting.py")
+test_backup_generations = collect_tests("tests/simulation/test_backup_generations.py")
+
+
+@instead(
+    reading,
+    "record_to_line",
+    "deleted and there",
+    partial(test_backup.test_backup_contains_every_write_acknowledged_before_it_started, 0),
+)
+def deletions_left_out(document_id, encoded):
+    """The backup records deleted documents without marking them as deleted."""
+    return replace(record_to_line(document_id, encoded), deleted_at_ms=None)
+
+
+@instead(
+    BackupComparison,
+    "_fetch_hinted_records",
+    "only a fallback node has it",
+    partial(test_backup.test_backup_includes_documents_stored_only_as_hints, 0),
+)
+async def hints_left_out(self):
+    """The backup reads only replicas and ignores hints."""
+    return {}
+
+
+@instead(
+    BackupReader,
+    "_is_absent_on_majority",
+    r"\[BackupLine\(.* == \[\]",
+    partial(test_backup.test_incremental_backups_together_equal_the_cluster_state, 0),
+)
+def purges_left_out(*_):
+    """A document that the cluster has purged stays in the backup."""
+    return False
+
+
+@instead(
+    ErasureScope,
+    "covers",
+    "erased content is left",
+    partial(
+        test_backup_forgetting.test_no_trace_is_left_and_other_documents_are_intact, 0, is_lost=True
+    ),
+)
+def backup_erases_only_what_the_cluster_reports(*_):
+    return False
+
+
+def random_generations(directory):
+    with pytest.MonkeyPatch.context() as patch:
+        test_backup_generations.test_backup_follows_any_history_of_generations(0, directory, patch)
+
+
+def in_temporary_directory(check, *arguments):
+    def run():
+        with TemporaryDirectory() as directory:
+            check(*arguments, Path(directory))
+
+    return run
+
+
+@instead(
+    comparing,
+    "is_older",
+    "lacks the newest",
+    in_temporary_directory(
+        test_backup_generations.test_backup_never_goes_back_to_an_earlier_generation, "live"
+    ),
+)
+def earlier_generations_backed_up(*_):
+    """The backup takes whatever record the cluster has for a key."""
+    return False
+
+
+@instead(
+    comparing,
+    "is_derived_from_key",
+    "an expired key has content",
+    in_temporary_directory(
+        test_backup_generations.test_first_backup_skips_a_stale_generation_whose_successor_has_just_expired
+    ),
+)
+def ended_buckets_ignored(_):
+    """The backup trusts a stale replica if no Merkle tree shows the key's next generation."""
+    return False
+
+
+@instead(
+    erasing,
+    "_version_digests_to_keep",
+    "wrong traces",
+    in_temporary_directory(random_generations),
+)
+def replaced_content_kept(original, newest):
+    """The backup removes a document's content only if it has seen the erasing tombstone."""
+    return original(newest) if newest.content is None else None

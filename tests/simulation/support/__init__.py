@@ -1,0 +1,1 @@
+"""Settings and steps that several scenarios share, with one module for each mechanism."""

@@ -1,0 +1,73 @@
+"""Takes, reads and restores backups of a simulated cluster."""
+
+import asyncio
+from itertools import cycle
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import msgspec
+
+from cluster.backup.manifest import Manifest
+from cluster.backup.reading import open_backup
+from cluster.backup.restoring import batch_by_replicas, documents_then_tombstones
+from cluster.backup.taking import take_backup
+from kvnode.views.backup import BackupLine, RestoreResult
+from tests.simulation.commands import SimNodes
+
+
+async def backed_up(cluster, directory):
+    return await take_backup(SimNodes(cluster), directory, cluster.nodes["a1"].clock.wall_ms)
+
+
+def states(directory):
+    """The newest state of each document in a backup."""
+    found = list(open_backup(directory).newest_records())
+    assert len({line.id for line in found}) == len(found)
+    assert not any(fault for _, fault in open_backup(directory).verify_files())
+    return {line.id: line for line in found}
+
+
+class SimBackup(msgspec.Struct):
+    """An in-memory backup with the interface of ``cluster.backup.reading.Backup``."""
+
+    manifest: Manifest
+    lines: list[BackupLine]
+
+    def newest_records(self):
+        return iter(self.lines)
+
+    def but(self, keep):
+        """Return a copy of the backup in which ``keep`` drops or replaces lines."""
+        return SimBackup(self.manifest, [new for one in self.lines if (new := keep(one))])
+
+
+async def taken(cluster, directory=None):
+    """Add a run to the backup in a directory, or take a new full backup, and return it."""
+    with TemporaryDirectory() as own:
+        target = directory or Path(own)
+        await backed_up(cluster, target)
+        found = open_backup(target)
+        return SimBackup(found.manifest, list(found.newest_records()))
+
+
+async def restore(cluster, backup):
+    """Do what ``stele restore`` does, one batch at a time."""
+    total = RestoreResult()
+    for phase in documents_then_tombstones(backup):
+        await send(cluster, phase, total)
+    return total
+
+
+async def send(cluster, phase, total):
+    """Send documents until all have arrived, and count them."""
+    for owners, batch in batch_by_replicas(phase, cluster.ring.owners):
+        for node in cycle(owners):
+            machine = cluster.nodes[node]
+            answer = RestoreResult(failed=len(batch.lines))
+            if not machine.process.dead:
+                restoring = machine.serving.background.restorer
+                answer = await cluster.loop.spawn(machine.process, restoring.restore_batch(batch))
+            if not answer.failed:
+                total.add(answer)
+                break
+            await asyncio.sleep(0.5 / len(owners))

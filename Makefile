@@ -110,14 +110,19 @@ test-slow: $(INSTALLED_TEST) ## Run the tests that CI runs in addition to `make 
 	@$(PYTEST) -m "slow and not long"
 
 # The files whose Hypothesis tests check merging, quorums, elections, sessions, repair and purging.
-CONSISTENCY := batch_merge blind_tombstones codec generations hashtree hints incarnations key_voter \
-  lease_manager lifecycle lifecycle_model membership outbox placement quorum replica \
-  session shipping stale_copies watermarks
+CONSISTENCY := docservice/test_session kvnode/coordinator/test_placement \
+  kvnode/coordinator/test_quorum kvnode/model/test_codec kvnode/model/test_generations \
+  kvnode/model/test_record_blind_tombstones kvnode/replica/test_hashtree kvnode/replica/test_hints \
+  kvnode/replica/test_key_voter kvnode/replica/test_lifecycle kvnode/replica/test_lifecycle_model \
+  kvnode/replica/test_outbox kvnode/replica/test_replica kvnode/replica/test_replica_batch_merge \
+  kvnode/replica/test_watermarks kvnode/services/membership/test_lease_manager \
+  kvnode/services/regions/test_shipping kvnode/services/removal/test_stale_copies \
+  kvnode/state/test_cluster_state_incarnations kvnode/topology/test_membership
 
 .PHONY: consistency
 consistency: $(INSTALLED_TEST) ## Run the Hypothesis property tests of consistency: make consistency EXPLORE=1
 	@$(PYTEST) -m hypothesis $(if $(filter-out 0,$(EXPLORE)),--hypothesis-profile=explore) \
-	  $(CONSISTENCY:%=tests/unit/test_%.py)
+	  $(CONSISTENCY:%=tests/unit/%.py)
 
 .PHONY: chaos
 chaos: $(INSTALLED_DEV) ## Inject faults into real processes under load: make chaos DURATION=60 REGIONS=2 NODES=3 SEED=1 FAULTS=kill

@@ -5,7 +5,7 @@ Erasure rewrites only the live database, so a receipt must name every other plac
 Rules
 -----
 1. Code that moves or copies a database gets the path from ``SetAside``, and code that looks for
-   such a database calls this module (``tests/unit/test_places.py``).
+   such a database calls this module (``tests/unit/kvnode/storage/test_places.py``).
 2. LevelDB creates no subdirectories. So any subdirectory counts as a place, even if its name is
    unknown: it may come from another release, from an operator, or from LevelDB's repair tool.
 3. The file system's own entries are exempt, because they belong to the medium. ``lost+found``

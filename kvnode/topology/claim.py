@@ -66,7 +66,8 @@ Rules
    nodes go to the lowest number. A deterministic pseudo-random draw breaks them instead in a
    scattered assignment, and between first owners.
 7. Both initial assignments must never change. Nodes store a layout only once it has changed, and
-   until then compute it from the cluster file at every start (``tests/unit/test_replica_sets.py``).
+   until then compute it from the cluster file at every start
+   (``tests/unit/kvnode/topology/test_claim_replica_sets.py``).
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 6.2 (the problem); Balinski and Young, "Fair
 Representation", 1982 (quotas); Schrijver, "Combinatorial Optimization", 2003, sections 41.3 and 42

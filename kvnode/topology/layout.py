@@ -24,8 +24,9 @@ Rules
    reaches at least W old and W new owners.
 3. A phase ends when every member has done its work and has *settled*. A member has settled once its
    requests from earlier phases have finished. So concurrent requests are at most one phase apart,
-   and the quorums of adjacent phases overlap (``tests/unit/test_layout.py``). The work of LEVEL and
-   RETIRE starts only after all members have settled, so that it includes every acknowledged write.
+   and the quorums of adjacent phases overlap (``tests/unit/kvnode/topology/test_layout.py``). The
+   work of LEVEL and RETIRE starts only after all members have settled, so that it includes every
+   acknowledged write.
 4. Every member must take part, including those that are leaving. So a change waits for a member
    that is down, and a member whose disk is lost must be replaced first.
 5. Of two layouts, the one with the higher epoch is newer, and the digest breaks a tie. Only the

@@ -45,8 +45,9 @@ _DATABASE: Final = (
 )
 _RECORDS: Final = (
     *("tests/native/test_merge.py", "tests/native/test_records.py"),
-    *("tests/unit/test_id_filter.py", "tests/unit/test_hashtree.py"),
-    *("tests/unit/test_batch_merge.py", "tests/native/test_caches.py", _MODEL),
+    *("tests/unit/kvnode/replica/test_id_filter.py", "tests/unit/kvnode/replica/test_hashtree.py"),
+    "tests/unit/kvnode/replica/test_replica_batch_merge.py",
+    *("tests/native/test_caches.py", _MODEL),
 )
 _REQUESTS: Final = (
     *(f"tests/native/test_{name}.py" for name in ("http", "reads", "creates", "caches")),

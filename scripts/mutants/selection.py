@@ -53,17 +53,17 @@ GUARANTEE_MODULES: Final = (
 _GUARANTEE_TOPICS: Final = (
     *("backup", "blind", "coordinator", "cutoff", "elect", "eras", "former_disks"),
     *("forwarding", "generation", "key", "leftovers", "receipt", "subject", "take", "unfinalized"),
-    *("observations", "verdict", "vote"),
+    *("observations", "verdict", "reservations", "vote"),
 )
 
 
 def guarantee_tests(root: Path) -> list[str]:
-    """Return the test files whose names have a topic of ``GUARANTEE_MODULES``."""
+    """Return the test files whose paths have a topic of ``GUARANTEE_MODULES``."""
     return [
         str(file.relative_to(root))
         for folder in TEST_FOLDERS
-        for file in sorted((root / folder).glob("test_*.py"))
-        if any(topic in file.name for topic in _GUARANTEE_TOPICS)
+        for file in sorted((root / folder).rglob("test_*.py"))
+        if any(topic in str(file.relative_to(root)) for topic in _GUARANTEE_TOPICS)
     ]
 
 

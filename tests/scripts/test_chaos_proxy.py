@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from scripts.stage.proxy import Impairment, Network
 from tests.simulation.loop import SimLoop
-from tests.unit.two_machines import PORT, SETTLED_S, End, in_loop, listen
+from tests.support.two_machines import PORT, SETTLED_S, End, in_loop, listen
 
 PROXY = "proxy"
 #: The path through the proxy crosses two links.

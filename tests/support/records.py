@@ -15,7 +15,8 @@ creates = st.builds(
     Create,
     content=st.sampled_from([b"", b"x", b"y"]),
     created_at_ms=_few_ms,
-    # No create is made after another has expired. ``test_generations`` has such histories.
+    # No create is made after another has expired. Such histories are in
+    # ``tests/unit/kvnode/model/test_generations.py``.
     expires_at_ms=st.sampled_from([0, 3, 4]),
     checksum=st.sampled_from([bytes(CHECKSUM_BYTES), b"\xff" * CHECKSUM_BYTES]),
     fingerprint=st.sampled_from([bytes(FINGERPRINT_BYTES), b"\xff" * FINGERPRINT_BYTES]),

@@ -1,6 +1,6 @@
 """Whatever names a page or a make target names one that exists.
 
-``test_commands.py`` checks the links between pages, with their anchors.
+``tests/unit/cluster/commands/test_commands.py`` checks the links between pages, with their anchors.
 """
 
 import re

@@ -8,5 +8,5 @@ from tests.suites import QUICK_FILES, SLOW_PATHS, TESTS
 def test_every_listed_path_exists():
     makefile = (TESTS.parent / "Makefile").read_text().replace("\\\n", "")
     names = re.search(r"^CONSISTENCY := (.+)", makefile, re.MULTILINE)[1].split()
-    paths = [*SLOW_PATHS, *QUICK_FILES, *(f"unit/test_{name}.py" for name in names)]
+    paths = [*SLOW_PATHS, *QUICK_FILES, *(f"unit/{name}.py" for name in names)]
     assert [path for path in paths if not (TESTS / path).exists()] == []

@@ -22,7 +22,7 @@ from kvnode.services.removal.sweep import Sweep
 from tests.simulation.ablations import ablation, collect_tests, instead, played
 from tests.simulation.clocks import HOUR_S
 
-test_clock_guard = collect_tests("tests/unit/test_clock_guard.py")
+test_clock_guard = collect_tests("tests/unit/kvnode/clocks/test_guard.py")
 test_clocks = collect_tests("tests/simulation/test_clocks.py")
 test_receipts = collect_tests("tests/simulation/test_receipts.py")
 test_wiped_clocks = collect_tests("tests/simulation/test_wiped_clocks.py")

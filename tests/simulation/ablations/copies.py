@@ -13,7 +13,7 @@ from kvnode.topology import layout
 from kvnode.topology.ring import Ring
 from tests.simulation.ablations import collect_tests, first_failing, instead
 
-properties = collect_tests("tests/unit/test_raising_copies.py")
+properties = collect_tests("tests/unit/kvnode/topology/test_layout_raising_copies.py")
 tests = collect_tests("tests/simulation/test_raising_copies.py")
 
 

@@ -7,7 +7,7 @@ from kvnode.services.removal import document_plan, erased_copy_cleaner, receipts
 from tests.simulation.ablations import collect_tests, instead
 
 tests = collect_tests("tests/simulation/test_erasing_generations.py")
-unit = collect_tests("tests/unit/test_erasing_generations.py")
+unit = collect_tests("tests/unit/kvnode/services/removal/test_removal_of_generations.py")
 
 
 @instead(

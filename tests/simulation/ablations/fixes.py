@@ -31,7 +31,7 @@ from tests.simulation.ablations import (
 )
 
 test_forwarding = collect_tests("tests/simulation/test_forwarding.py")
-test_generations = collect_tests("tests/unit/test_generations.py")
+test_generations = collect_tests("tests/unit/kvnode/model/test_generations.py")
 test_receipts = collect_tests("tests/simulation/test_receipts.py")
 test_reused_keys = collect_tests("tests/simulation/test_reused_keys.py")
 test_sessions = collect_tests("tests/simulation/test_sessions.py")

@@ -37,7 +37,7 @@ from tests.simulation.cluster import DOCS
 scenarios = collect_tests("tests/simulation/test_key_elections.py")
 test_forwarding = collect_tests("tests/simulation/test_forwarding.py")
 test_reused_keys = collect_tests("tests/simulation/test_reused_keys.py")
-units = collect_tests("tests/unit/test_generations.py")
+units = collect_tests("tests/unit/kvnode/model/test_generations.py")
 
 
 def _scenario(name, **parameters):

@@ -15,7 +15,7 @@ from kvnode.services.repair.probation import ProbationReview
 from tests.simulation.ablations import ablation, collect_tests, first_failing, instead
 from tests.support import coordinators
 
-test_coordinator = collect_tests("tests/unit/test_coordinator.py")
+test_coordinator = collect_tests("tests/unit/kvnode/coordinator/test_coordinator.py")
 tests = collect_tests("tests/simulation/test_stale_reads.py")
 
 

@@ -194,7 +194,8 @@ def restore_like(copies, directory):
 def restore_fresh(copies, directory):
     """Restore into a cluster that was created with ``--like BACKUP``, and so has another secret.
 
-    ``stele restore`` rejects a cluster with another id (``tests/unit/test_restore_identity.py``).
+    ``stele restore`` rejects a cluster with another id
+    (``tests/unit/cluster/commands/test_restore_identity.py``).
     """
     _through_backup(copies, directory, _restore, secret=bytes(32))
 

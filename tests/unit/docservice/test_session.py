@@ -46,7 +46,8 @@ creates = st.builds(
     ),
     st.sampled_from([b"one", b"two"]),
     times,
-    # No create is made after another has expired. ``test_generations`` has such histories.
+    # No create is made after another has expired. ``tests/unit/kvnode/model/test_generations.py``
+    # has such histories.
     st.none() | st.integers(51, 70),
 )
 tombstones = st.builds(

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.simulation.loop import TEST, Deadlock, Livelock, Order, SimLoop
-from tests.unit.two_machines import in_loop
+from tests.support.two_machines import in_loop
 
 seeds = st.integers(0, 2**32)
 delays_s = st.lists(st.floats(0, 1e6), min_size=1, max_size=20)

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from tests.simulation.flow import WINDOW_BYTES
 from tests.simulation.loop import TEST, Order, SimLoop
-from tests.unit.two_machines import (
+from tests.support.two_machines import (
     SETTLED_S,
     End,
     connect,

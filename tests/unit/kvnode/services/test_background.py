@@ -30,7 +30,7 @@ from tests.simulation.loop import SimLoop
 from tests.support.context import context_of
 from tests.support.owners import virtually
 from tests.support.rings import rings_with
-from tests.unit.two_machines import in_loop
+from tests.support.two_machines import in_loop
 
 RATE = 1000
 ITEM_BYTES_MAX = 400

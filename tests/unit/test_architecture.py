@@ -1,4 +1,4 @@
-"""Enforces the import rules, the isolation of IO, and the safety of structs without GC."""
+"""Enforces the import rules, the isolation of IO, safe structs without GC, and the test layout."""
 
 import ast
 import enum
@@ -81,6 +81,11 @@ PURE = """
     docservice.creates docservice.reads docservice.deletes docservice.takes
     docservice.tenant_check docservice.session_rules
     cluster.edge
+"""
+#: The files in ``tests/unit`` that test no single module or folder.
+CROSS_CUTTING_TESTS = """
+    kvnode/test_large_records.py kvnode/test_memory_limit.py kvnode/test_unsupported_records.py
+    test_architecture.py test_manual.py test_parsers.py test_plurals.py
 """
 #: Run in one worker, so that the source is parsed only once.
 pytestmark = pytest.mark.xdist_group("the source")
@@ -321,3 +326,85 @@ def test_structs_exempt_from_garbage_collection_cannot_form_reference_cycles():
     assert hints
     fields = [(item, name) for item in hints for name in item.__struct_fields__]
     assert [(item, name) for item, name in fields if not is_plain(hints[item][name])] == []
+
+
+def is_test_file(module):
+    return re.fullmatch(r"tests\.(.+\.)?(test_\w+|conftest)", module) is not None
+
+
+def imports_of_test_files(modules):
+    return [(a, b) for a, b in imports_in(modules) if is_test_file(b)]
+
+
+@pytest.mark.slow
+def test_nothing_imports_a_test_file():
+    """Move a shared helper to a support module, and a shared fixture to a ``conftest.py``."""
+    modules = parse(ROOT, ["tests", "scripts"])
+    assert __name__ in modules
+    assert imports_of_test_files(modules) == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import tests.unit.test_first",
+        "from tests.unit import test_first",
+        "from tests.unit.test_first import helper",
+        "from .test_first import *",
+        "from tests.unit.conftest import helper",
+        "def late():\n    from . import test_first",
+    ],
+)
+def test_every_kind_of_import_of_a_test_file_is_detected(source):
+    sources = {"tests.unit.test_first": "", "tests.unit.test_second": source}
+    assert imports_of_test_files({name: ast.parse(text) for name, text in sources.items()})
+
+
+def test_only_ablations_run_the_tests_of_other_files():
+    users = {
+        path.parent.relative_to(ROOT).as_posix()
+        for folder in ("tests", "scripts")
+        for path in (ROOT / folder).rglob("*.py")
+        if re.search(r"\bcollect_tests\(", path.read_text())
+    }
+    assert users == {"tests/simulation/ablations"}
+
+
+def mirrors_the_source(path):
+    """Whether a path in ``tests/unit`` is named after a module, or after the module's folder.
+
+    A folder that is not in the source mirrors one in ``tests``, such as the simulator's.
+    """
+    is_product = path.parts[0] in (*PACKAGES, "scripts")
+    folder = (ROOT if is_product else ROOT / "tests") / path.parent
+    modules = [file.stem.strip("_") for file in folder.glob("*.py")]
+    names = [f"test_{name}_" for name in (folder.name, *modules)]
+    return folder.is_dir() and f"{path.stem}_".startswith(tuple(names))
+
+
+def test_unit_tests_mirror_the_source():
+    """Name a file ``test_MODULE.py`` or ``test_MODULE_ASPECT.py``, in the module's folder."""
+    unit = ROOT / "tests" / "unit"
+    paths = [path.relative_to(unit) for path in unit.rglob("test_*.py")]
+    others = {path.as_posix() for path in paths if not mirrors_the_source(path)}
+    assert others == set(CROSS_CUTTING_TESTS.split())
+    # Without a package, two files of the same name would be one module to pytest.
+    folders = {folder for path in paths for folder in path.parents}
+    assert [folder for folder in folders if not (unit / folder / "__init__.py").exists()] == []
+
+
+@pytest.mark.parametrize(
+    ("path", "expected"),
+    [
+        ("kvnode/replica/test_hints.py", True),
+        ("kvnode/replica/test_hints_on_a_full_disk.py", True),
+        ("docservice/client/test_client.py", True),
+        ("simulation/test_loop.py", True),
+        ("test_hints.py", False),
+        ("kvnode/model/test_hints.py", False),
+        ("kvnode/replica/test_hintsets.py", False),
+        ("kvnode/hints/test_hints.py", False),
+    ],
+)
+def test_misplaced_unit_tests_are_detected(path, expected):
+    assert mirrors_the_source(PurePath(path)) is expected

@@ -256,13 +256,6 @@ def test_document_that_is_too_large_is_accepted_after_the_advice_in_the_error(op
     operator.stele("put", content=b"x" * 3000)
 
 
-@pytest.mark.long
-def test_setting_takes_effect_after_the_advised_restart(operator):
-    operator.stele("config", "set", "antientropy.interval_s", "500")
-    operator.follow(operator.wait_for("until it restarts", "status")[0])
-    operator.wait_until_solved()
-
-
 def test_missing_backup_is_taken(secure):
     secure.follow(secure.wait_for("no known complete backup")[0], DIRECTORY="backup")
     secure.wait_until_solved("no-backup")
@@ -347,6 +340,14 @@ def test_console_names_the_current_host_of_a_node_that_has_moved(operator):
     operator.stele("replace", "a3=127.0.1.33", "--no-wait")
     operator.follow(operator.wait_for_console("a2", "is down")[0])
     operator.follow(operator.wait_for("erasure cannot reach")[0])
+    operator.wait_until_solved()
+
+
+# This comes after the other tests of its cluster: a rebuilt node would need a restart too.
+@pytest.mark.long
+def test_setting_takes_effect_after_the_advised_restart(operator):
+    operator.stele("config", "set", "antientropy.interval_s", "500")
+    operator.follow(operator.wait_for("until it restarts", "status")[0])
     operator.wait_until_solved()
 
 

@@ -58,7 +58,7 @@ ONCE = Retrying(try_timeout_s=PATIENCE_S, budget_max=0)
 @pytest.fixture(autouse=True)
 def _no_rest(monkeypatch):
     """Skip the one-second pause that a server requests with each rejection."""
-    monkeypatch.setattr(Endpoints, "rests", lambda *_: None)
+    monkeypatch.setattr(Endpoints, "rests", lambda *_, **__: None)
 
 
 @pytest.fixture

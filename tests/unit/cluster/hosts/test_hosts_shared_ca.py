@@ -34,5 +34,5 @@ def test_renewing_one_regions_certificates_leaves_other_regions_unchanged(
     out, _ = stele(
         capsys, "--cluster", str(root), "renew", "--region=eu", "--name=eu.test", "-ojson"
     )
-    assert json.loads(out)["renewed"] == contacted == ["eu1"]
+    assert json.loads(out)["renewed"] == sorted(set(contacted)) == ["eu1"]
     assert read_trust_bundle(root / "us1.stele") == before

@@ -72,7 +72,7 @@ def test_secret_that_is_put_back_over_another_clusters_volumes_blocks_until_they
 ):
     """Regression: the pods got the original's files, and no node could start on its volume."""
     namespace = Namespace(clusters[ORIGINAL], clusters[INTERIM], stamp)
-    with pytest.raises(Blocked, match=f"3 of the volumes belong to cluster {INTERIM}") as blocked:
+    with pytest.raises(Blocked, match=f"existing volumes belong to cluster {INTERIM}") as blocked:
         namespace.reconcile()
     assert namespace.mounted() == clusters[INTERIM].for_pods(RELEASE)
     (command,) = advice_in(str(blocked.value), cites=runbook.LOST_VOLUMES)

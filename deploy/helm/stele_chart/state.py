@@ -257,7 +257,7 @@ def check_claims(
     objects += [f"pvc/{release.claim(n)} pod/{release.pod(n)}" for n in foreign]
     discard = release.kubectl(f"delete --ignore-not-found {' '.join(objects)}")
     raise Blocked(
-        f"The Secret {release.name}-cluster is of cluster {cluster_id}, but {len(foreign)} of the "
+        f"The Secret {release.name}-cluster is of cluster {cluster_id}, but existing "
         f"volumes belong to cluster {min(foreign.values())}, so nothing was changed. To keep their "
         "data, put that cluster's Secret back. If they come from an installation without the "
         f"original Secret, discard them and their documents: {discard}. Then follow "

@@ -9,9 +9,6 @@ from setuptools.command.build_ext import build_ext
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from scripts.corebuild.build import NATIVE, build
-from scripts.corebuild.options import Options
-
 
 def report(line: str) -> None:
     """Print a line, and also write it to the terminal, because pip hides a build's output."""
@@ -28,6 +25,10 @@ class BuildCore(build_ext):
 
     def run(self) -> None:
         """Without sources, leave a checkout alone: the Makefile builds its core meanwhile."""
+        # These modules need Linux.
+        from scripts.corebuild.build import NATIVE, build  # noqa: PLC0415
+        from scripts.corebuild.options import Options  # noqa: PLC0415
+
         options = Options.read()
         if not (self.inplace or self.editable_mode):
             build(Path(self.build_lib, "kvnode", "native"), options, report)
@@ -35,8 +36,12 @@ class BuildCore(build_ext):
             build(NATIVE, options, report)
 
 
-setup(
-    # This tags the wheel for the platform. BuildCore finds the source files itself.
-    ext_modules=[Extension("kvnode.native.core", [], py_limited_api=True, optional=True)],
-    cmdclass={"build_ext": BuildCore},
-)
+if sys.platform == "linux":
+    setup(
+        # This tags the wheel for the platform. BuildCore finds the source files itself.
+        ext_modules=[Extension("kvnode.native.core", [], py_limited_api=True, optional=True)],
+        cmdclass={"build_ext": BuildCore},
+    )
+else:
+    # Only the client and stele.testing run here, and they need no native core.
+    setup()

@@ -24,7 +24,8 @@
     redis/             serves a subset of the Redis protocol
     __main__.py        runs the API in a process without a database
     process.py         start-up code shared by nodes and standalone document services
-    standin.py         runs the API in memory, for application tests
+    standin.py         runs the API in memory, for application tests; standin_control.py,
+                       standin_faults.py and standin_command.py let a test control it
 
 The adapters make no decision about a document or a key.
 ``client/`` imports nothing from the other modules.

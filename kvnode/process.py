@@ -13,7 +13,7 @@ Rules
 4. SIGUSR2 is logged and ignored.
 5. Before a process starts serving, a termination signal makes it exit immediately. The other
    signals are blocked until their handlers are installed
-   (``kvnode.runtime.system.block_signals_during_startup``).
+   (``kvnode.runtime.signals.block_signals_during_startup``).
 6. A restart that an operator requests stops the process as SIGTERM does, and then executes its
    command line again. A termination signal in the meantime cancels the new start.
 
@@ -34,10 +34,9 @@ import uvloop
 from kvnode.admin.events import EventRingBuffer
 from kvnode.errors import CannotStart
 from kvnode.runtime.log import Log, LogFile, create_process_logger
+from kvnode.runtime.signals import TERMINATION_SIGNALS, block_signals_during_startup
 from kvnode.runtime.system import (
-    TERMINATION_SIGNALS,
     SystemEntropy,
-    block_signals_during_startup,
     exit_immediately,
 )
 

@@ -42,7 +42,7 @@ from kvnode.config.clusterfile import apply_config_file, read_cluster_file
 from kvnode.config.nodefile import TrustBundle, read_trust_bundle
 from kvnode.config.writing import write_credentials_file
 from kvnode.errors import ConfigError
-from kvnode.runtime.system import TERMINATION_SIGNALS, block_signals_during_startup
+from kvnode.runtime.signals import TERMINATION_SIGNALS, block_signals_during_startup
 from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings
 
 #: The first restart delay. It doubles up to the maximum, and is reset once the process has run for

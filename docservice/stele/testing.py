@@ -1,10 +1,17 @@
-"""An in-memory Stele server for application tests: ``with stele.testing.server() as url:``."""
+"""An in-memory Stele server for application tests: ``with stele.testing.server() as url:``.
+
+``python -m stele.testing`` runs it as a process, for tests in other languages.
+"""
 
 try:
     from docservice.standin import Url, server
+    from docservice.standin_command import main as _main
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
         "stele.testing needs the server package: install stele in addition to stele-client"
     ) from error
 
 __all__ = ["Url", "server"]
+
+if __name__ == "__main__":
+    _main()

@@ -6,6 +6,7 @@ node that had once come near that limit would therefore keep rejecting large req
 
 import ctypes
 import gc
+import sys
 from typing import Final
 
 from kvnode.capacity.capacity import Capacity, Resource
@@ -13,7 +14,9 @@ from kvnode.capacity.capacity import Capacity, Resource
 #: Memory is released only if requests have freed at least this much, so small requests never pay.
 _FREED_BYTES_MIN: Final = 16 * 1024 * 1024
 #: None in C libraries that return memory without being asked, such as musl.
-_malloc_trim: Final = getattr(ctypes.CDLL(None), "malloc_trim", None)
+_malloc_trim: Final = (
+    getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None
+)
 #: The interval between releases. After each one, new requests have to fault their pages in again.
 RELEASE_INTERVAL_S: Final = 3.0
 

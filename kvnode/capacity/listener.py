@@ -17,6 +17,7 @@ Rules
 import asyncio
 import socket
 import ssl
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
@@ -212,7 +213,8 @@ class ClientListener:
                 shutdown_timeout_s=self.http.body_timeout_s,
             )
             await server.start(host, port)
-        for listening in server.sockets:
+        # On other systems only ``stele.testing`` runs, which needs none of these Linux options.
+        for listening in server.sockets if sys.platform == "linux" else ():
             # Accepted sockets inherit these options.
             listening.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, _KERNEL_UNSENT_BYTES_MAX)
             listening.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _KERNEL_RECEIVE_BUFFER_BYTES)

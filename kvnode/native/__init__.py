@@ -28,7 +28,7 @@ its own, and one request does not affect how the next is handled.
 from importlib import import_module
 from importlib.resources import files
 from importlib.util import find_spec
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 #: Must equal kInterface in core.cc. An older core may be left over after the source is updated.
 _CORE_INTERFACE_VERSION: Final = 18
@@ -51,9 +51,20 @@ def _load_native_core() -> tuple[Any, str]:
 
 core, _unavailable_reason = _load_native_core()
 
-#: The LevelDB binding: the core, or else plyvel, or else plyvel-next, a fork with wheels for newer
-#: Python versions. All three open the same databases.
-leveldb: Any = core or import_module("plyvel_next" if find_spec("plyvel_next") else "plyvel")
+if TYPE_CHECKING:
+    leveldb: Any
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import ``leveldb``, the LevelDB binding, on first use, so ``stele.testing`` needs none.
+
+        It is the core, or else plyvel, or else plyvel-next, a fork with wheels for newer Python
+        versions. All three open the same databases.
+        """
+        if name != "leveldb":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return core or import_module("plyvel_next" if find_spec("plyvel_next") else "plyvel")
+
 
 #: Why the core is not running, and the remedy; empty if it is running.
 NO_CORE_WARNING: Final = _unavailable_reason and (

@@ -16,7 +16,6 @@ Rules
    Lost lines are counted, and the count is logged once writing works again.
 """
 
-import fcntl
 import json
 import os
 import stat
@@ -42,6 +41,8 @@ class LogFile:
         #: Whether the last line was only partly written.
         self._is_last_line_partial = False
         if self._path is not None:
+            import fcntl  # noqa: PLC0415 (``stele.testing`` also runs on systems without it)
+
             flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
             fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_APPEND)
 

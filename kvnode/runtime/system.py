@@ -1,12 +1,10 @@
-"""The operating system's clocks, randomness and signal mask, and tuning of the Python process."""
+"""The operating system's clocks and randomness, and tuning of the Python process."""
 
 import gc
 import os
 import random
-import signal
+import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 from typing import Final, NoReturn
 
@@ -14,9 +12,6 @@ _RANDOM_BUFFER_BYTES: Final = 4096
 #: The garbage collector runs after this many allocations. With the default of 700 it repeatedly
 #: scanned the requests in flight, which took a quarter of the CPU time of bulk creates.
 _GC_THRESHOLD: Final = 50_000
-TERMINATION_SIGNALS: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
-#: Signals for log rotation and certificate reloads. They kill a process that has no handler yet.
-_LOG_AND_CERT_RELOAD_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
 class SystemClock:
@@ -29,32 +24,17 @@ class SystemClock:
     monotonic_s = staticmethod(time.monotonic)
 
     #: Unlike CLOCK_MONOTONIC, CLOCK_BOOTTIME advances while the machine is suspended
-    #: (clock_gettime(2)).
-    monotonic_with_suspend_s = staticmethod(partial(time.clock_gettime, time.CLOCK_BOOTTIME))
+    #: (clock_gettime(2)). Only Linux has it; on other systems, only ``stele.testing`` runs.
+    monotonic_with_suspend_s = staticmethod(
+        partial(time.clock_gettime, time.CLOCK_BOOTTIME)
+        if sys.platform == "linux"
+        else time.monotonic
+    )
 
 
 def exit_immediately(code: int) -> NoReturn:
     """Terminate this process without any cleanup, as a crash would."""
     os._exit(code)
-
-
-@contextmanager
-def block_signals_during_startup() -> Iterator[None]:
-    """Block the signals that a node cannot handle while it is starting.
-
-    Start or ``exec`` the node inside this ``with`` block, so that it inherits the signal mask.
-
-    A node needs almost a second to install its handlers, and then unblocks the signals
-    (``kvnode.process``). Until then, SIGHUP, SIGUSR1 and SIGUSR2 would kill it. The first process
-    of a container would lose termination signals instead, because the kernel discards the signals
-    for which that process has no handler (pid_namespaces(7)).
-    """
-    lost = TERMINATION_SIGNALS if os.getpid() == 1 else ()
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, (*_LOG_AND_CERT_RELOAD_SIGNALS, *lost))
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 class SystemEntropy:

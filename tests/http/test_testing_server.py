@@ -57,7 +57,7 @@ PAGE = (DOCS / "client.md").read_text() + (DOCS / "reference/client.md").read_te
 BLOCKS = [
     textwrap.dedent(block)
     for block in re.findall(r"(?:^    .*\n|^\n(?=\n*    ))+", PAGE, re.MULTILINE)
-    if not block.strip().startswith("pip ")
+    if not block.strip().startswith(("pip ", "$ "))
 ]
 
 
@@ -70,7 +70,7 @@ def test_documented_examples_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("shop.token").write_text("token")
     Path("ca.crt").write_text(authority().certificate)
-    assert len(BLOCKS) == 5
+    assert len(BLOCKS) == 6
     typed = {"__name__": "page"}
     with stele.testing.server() as url:
         for block in BLOCKS:

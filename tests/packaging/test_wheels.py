@@ -5,6 +5,7 @@ import sys
 import tarfile
 from email.parser import Parser
 from importlib.metadata import packages_distributions
+from itertools import product
 from zipfile import ZipFile
 
 import pytest
@@ -14,6 +15,7 @@ from packaging.utils import canonicalize_name
 
 import docservice.client
 from scripts.package import PROJECTS, ROOT, build_wheels, copy_tree, run
+from tests.support.other_system import PRELUDE
 
 pytestmark = pytest.mark.xdist_group("wheels")
 
@@ -103,6 +105,21 @@ def test_pip_build_fails_if_the_core_is_required_and_cannot_be_built(tree, tmp_p
     with pytest.raises(AssertionError, match=r"(?s)core was not built.*false.*STELE_REQUIRE_CORE"):
         build_wheels(tree, tmp_path, variables)
     assert list(tmp_path.glob("stele-*")) == []
+
+
+def test_other_systems_build_a_pure_wheel_that_needs_neither_leveldb_nor_uvloop(tmp_path):
+    """``stele.testing`` is all that they get from it, apart from the client."""
+    tree = copy_tree(tmp_path)
+    build = f"import setuptools.build_meta\n{PRELUDE}\nsetuptools.build_meta.build_wheel('dist')"
+    run([sys.executable, "-c", build], tree)
+    with ZipFile(tree / "dist" / f"stele-{stele.__version__}-py3-none-any.whl") as wheel:
+        assert "stele/testing.py" in files(wheel)
+        required = [*map(Requirement, metadata(wheel).get_all("Requires-Dist"))]
+    for system, version in product(("darwin", "win32", "linux"), ("3.11", "3.14")):
+        target = {"sys_platform": system, "python_version": version, "extra": ""}
+        names = [item.name for item in required if not item.marker or item.marker.evaluate(target)]
+        native = [name for name in names if name.startswith(("plyvel", "uvloop"))]
+        assert len(native) == (2 if system == "linux" else 0)
 
 
 def test_client_wheel_contains_no_server_files(wheels):

@@ -65,7 +65,8 @@ WORLD = """
 ADAPTERS = """
     kvnode.runtime.system kvnode.runtime.log kvnode.process kvnode.capacity kvnode.storage
     kvnode.replica.old_databases kvnode.rpc.transport kvnode.security.listener docservice.standin
-    kvnode.config kvnode.runtime.coredumps kvnode.runtime.streams docservice.client cluster
+    kvnode.config kvnode.runtime.coredumps kvnode.runtime.streams kvnode.runtime.signals
+    docservice.client docservice.standin_command cluster
 """
 #: Pure logic, which must not import any module in IO_MODULES.
 PURE = """
@@ -215,6 +216,7 @@ def test_http_server_and_document_service_logic_do_not_import_each_other(imports
     entry_points = [
         "docservice.process",
         "docservice.standin",
+        "docservice.standin_control",
         "docservice.__main__",
     ]
     service = [

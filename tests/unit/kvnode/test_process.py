@@ -18,7 +18,7 @@ from kvnode import __main__ as node_main
 from kvnode.errors import CannotStart
 from kvnode.process import Signals, run_program
 from kvnode.runtime.log import LogFile, create_process_logger
-from kvnode.runtime.system import block_signals_during_startup
+from kvnode.runtime.signals import block_signals_during_startup
 from tests.support.project import ROOT
 
 LONG_S = 60.0
@@ -150,7 +150,7 @@ def test_log_rotation_signals_do_not_kill_a_starting_process(tmp_path):
 
 SIGNALS_ITSELF_AFTER_EXEC = f"""
 import os, sys
-from kvnode.runtime.system import block_signals_during_startup
+from kvnode.runtime.signals import block_signals_during_startup
 
 assert os.getpid() == 1
 with block_signals_during_startup():

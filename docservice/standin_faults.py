@@ -1,0 +1,139 @@
+"""Injects a test's fault between the real document service and the store of ``stele.testing``.
+
+The wrappers report what a cluster's store would, so the service builds the real error responses.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from docservice.standin_control import Controls
+from kvnode.errors import StoreError, Unavailable, WriteTimeout
+from kvnode.model.record import Record
+from kvnode.model.subject_lookup import Coverage, SubjectCandidates, SubjectQuery
+from kvnode.store import (
+    BatchWriteFunction,
+    DocumentStore,
+    ReadOptions,
+    ReadResult,
+    ResultCallback,
+    SubjectEraser,
+    SubjectErasure,
+    TakeResult,
+    WriteOptions,
+    WriteResultOrError,
+)
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+_UNAVAILABLE_MESSAGE: Final = "no replica is reachable (a fault that the test has injected)"
+_TAKE_TIMEOUT_MESSAGE: Final = "the replicas did not respond (a fault that the test has injected)"
+
+
+def _raise_if_unavailable(controls: Controls) -> None:
+    if controls.fault == "unavailable":
+        raise Unavailable(_UNAVAILABLE_MESSAGE)
+
+
+class FailingStore:
+    """A ``DocumentStore`` that fails as ``controls.fault`` specifies."""
+
+    def __init__(self, store: DocumentStore, controls: Controls) -> None:
+        self._store, self._controls = store, controls
+
+    def partition_for_new_id(self) -> int | None:
+        return self._store.partition_for_new_id()
+
+    def batch(
+        self,
+        write: BatchWriteFunction[T, R],
+        item: T,
+        document_id: bytes | None,
+        size_bytes: int,
+        options: WriteOptions,
+        deadline_s: float,
+        done: ResultCallback[R],
+    ) -> None:
+        self._store.batch(write, item, document_id, size_bytes, options, deadline_s, done)
+
+    async def create(
+        self, records: Sequence[tuple[bytes, Record]], options: WriteOptions, deadline_s: float
+    ) -> Sequence[WriteResultOrError]:
+        if self._controls.fault == "unavailable":
+            return [Unavailable(_UNAVAILABLE_MESSAGE) for _ in records]
+        return await self._store.create(records, options, deadline_s)
+
+    async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> ReadResult:
+        _raise_if_unavailable(self._controls)
+        return await self._store.read(document_id, options, deadline_s)
+
+    def delete(
+        self,
+        document_id: bytes,
+        record: Record,
+        options: WriteOptions,
+        deadline_s: float,
+        done: ResultCallback[WriteResultOrError],
+    ) -> None:
+        if self._controls.fault == "unavailable":
+            done(Unavailable(_UNAVAILABLE_MESSAGE))
+        else:
+            self._store.delete(document_id, record, options, deadline_s, done)
+
+    def take(
+        self,
+        document_id: bytes,
+        record: Record,
+        deadline_s: float,
+        done: ResultCallback[TakeResult | StoreError],
+    ) -> None:
+        if self._controls.fault == "unavailable":
+            done(Unavailable(_UNAVAILABLE_MESSAGE))
+        elif self._controls.fault == "take-outcome-unknown":
+            self._store.take(document_id, record, deadline_s, partial(_report_timeout, done))
+        else:
+            self._store.take(document_id, record, deadline_s, done)
+
+    async def find_subject(self, query: SubjectQuery, deadline_s: float) -> SubjectCandidates:
+        _raise_if_unavailable(self._controls)
+        found = await self._store.find_subject(query, deadline_s)
+        if self._controls.fault == "incomplete":
+            return replace(found, coverage=bytes([Coverage.MAJORITY]))
+        return found
+
+
+def _report_timeout(done: ResultCallback[TakeResult | StoreError], _result: object) -> None:
+    done(WriteTimeout(_TAKE_TIMEOUT_MESSAGE))
+
+
+class FailingEraser:
+    """A ``SubjectEraser`` that fails as ``controls.fault`` specifies."""
+
+    def __init__(self, eraser: SubjectEraser, controls: Controls) -> None:
+        self._eraser, self._controls = eraser, controls
+
+    async def erase_subject(
+        self, tenant: str, subject_hash: bytes, deadline_s: float
+    ) -> SubjectErasure | None:
+        _raise_if_unavailable(self._controls)
+        return self._as_reported(await self._eraser.erase_subject(tenant, subject_hash, deadline_s))
+
+    async def subject_erasure(
+        self, tenant: str, erasure_id: bytes, deadline_s: float
+    ) -> SubjectErasure | None:
+        _raise_if_unavailable(self._controls)
+        return self._as_reported(await self._eraser.subject_erasure(tenant, erasure_id, deadline_s))
+
+    def _as_reported(self, erasure: SubjectErasure | None) -> SubjectErasure | None:
+        if erasure is None or self._controls.fault != "incomplete":
+            return erasure
+        responding = erasure.node_count - 1
+        return replace(
+            erasure,
+            dropped_node_count=responding,
+            confirmed_node_count=min(erasure.confirmed_node_count, responding),
+            remaining_count=None,
+        )

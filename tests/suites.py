@@ -14,7 +14,7 @@ SLOW_PATHS = (
     "contract/test_unsynced_data.py",
     # These start a browser, Node or Redis.
     *("clients/test_conformance.py", "http/test_other_language_clients.py"),
-    "redis/test_differential.py",
+    *("clients/test_npm_package.py", "redis/test_differential.py"),
 )
 #: The exceptions in the slow folders: one real cluster, and short simulations.
 QUICK_FILES = (

@@ -41,6 +41,7 @@ jobs:
           expect "__version__ = \"$version\"" docservice/stele/__init__.py
           expect "version: $version" deploy/helm/Chart.yaml
           expect "appVersion: \"$version\"" deploy/helm/Chart.yaml
+          expect "  \"version\": \"$version\"," deploy/javascript/package.json
       - name: Build the manylinux wheel from the source distribution
         run: |
           python -m venv "$RUNNER_TEMP/tools"
@@ -135,6 +136,8 @@ jobs:
           docker buildx imagetools create --tag "$image" "$image-x86_64" "$image-aarch64"
           helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$TOKEN"
           helm push dist/release/*.tgz "oci://ghcr.io/${GITHUB_REPOSITORY_OWNER,,}/charts"
+      - name: Pack the JavaScript client
+        run: npm pack ./deploy/javascript --pack-destination dist/release
       - name: Draft the release
         env:
           GH_TOKEN: ${{ github.token }}

@@ -1,6 +1,7 @@
-// A Stele client for Node 20 or newer, and for browsers. Copy this file into a project.
+// A Stele client for Node 20 or newer, and for browsers. Install it as the package stele-client
+// (docs/javascript.md), or copy this file into a project. stele.d.mts has its types.
 //
-//     import { Stele } from "./stele.mjs";
+//     import { Stele } from "stele-client"; // or "./stele.mjs"
 //     const stele = new Stele("http://127.0.0.1:8080", { token: process.env.TOKEN });
 //     const { id } = await stele.create("text", { key: "order 17", ttlSeconds: 3600 });
 //     const { content } = await stele.get({ key: "order 17" }); // or { id }
@@ -40,6 +41,8 @@ const TTL_SECONDS_MAX = 100 * 366 * 24 * 3600;
 const CONSISTENCIES = ["one", "two", "quorum", "all", "local_quorum", "each_quorum"];
 const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 const ERASURE_ID = /^[0-9a-f]{32}$/;
+// A proxy that compresses responses may add to either end of the tag.
+const ENTITY_TAG = /"([0-9a-f]{64})(?:-(\d+))?/;
 const PRINTABLE_ASCII = /^[ -~]+$/;
 // An empty, "." or ".." segment of a path. Some proxies take a backslash for a slash.
 const UNSAFE_IN_PATH = /(^|[/\\])(\.{0,2}[/\\]|\.{1,2}$)/;
@@ -216,6 +219,24 @@ export class Stele {
     const response = await this.#request(call, { ...requestFor(operation), accepts: isDocument });
     this.#session.record([[operation, response.value.id]], response);
     return withAccessors(response.value);
+  }
+
+  /**
+   * Check that a document exists, without fetching its content. The result has its `id`, its
+   * `checksum` and any `generation`. The errors are those of `get`.
+   */
+  async head(name, options = {}) {
+    const call = this.#newCall(checkFields(options, "options", CALL_OPTIONS));
+    const operation = namedOperation("get", name, "invalid-query");
+    // This GET has no content either. Unlike those of a HEAD, its errors have a body with the code.
+    const headers = { "If-None-Match": "*" };
+    const accepts = (_, reply) =>
+      reply.headers.has("Stele-Acks") && ENTITY_TAG.test(reply.headers.get("ETag"));
+    const response = await this.#request(call, { ...requestFor(operation), headers, accepts });
+    const id = operation.id ?? response.headers.get("Content-Location")?.split("/").pop();
+    this.#session.record([[operation, id]], response);
+    const [, checksum, generation] = ENTITY_TAG.exec(response.headers.get("ETag"));
+    return redacted({ id, checksum, ...(generation && { generation: Number(generation) }) });
   }
 
   /**
@@ -552,7 +573,8 @@ export class Stele {
     const routing = Routing.parse(response.headers.get("Stele-Routing"));
     if (routing && this.#servers.length > 1) this.#routing = server.routing = routing;
     const result = { value: parseJson(text), headers: response.headers, sessionTokens };
-    if (response.ok && request.accepts(result.value, response)) return result;
+    const isSuccess = response.ok || response.status === 304;
+    if (isSuccess && request.accepts(result.value, response)) return result;
     let error = responseError(server, response, result.value);
     if (result.value?.code === "body-too-large" && request.accepts === isCreated) {
       // The server stops reading a create that is far beyond its content limit.

@@ -1,0 +1,277 @@
+// The types of stele.mjs. Options have JavaScript's spelling. Results and bulk operations have the
+// fields of the HTTP API. tests/clients/test_npm_package.py compares this file with the code.
+
+export interface ClientOptions {
+  /** A token, or a function that returns one and is called again when a server rejects it. */
+  token?: string | (() => string | Promise<string>) | undefined;
+  /** The time limit of a call, including all retries. The default is 10,000. */
+  deadlineMs?: number | undefined;
+  /** The timeout of one attempt. The default is 2,000. */
+  tryTimeoutMs?: number | undefined;
+}
+
+export type Consistency = "one" | "two" | "quorum" | "all" | "local_quorum" | "each_quorum";
+export type Content = string | Uint8Array | ArrayBuffer;
+
+export interface AbortOptions {
+  signal?: AbortSignal | undefined;
+}
+
+export interface ConsistencyOptions extends AbortOptions {
+  /** How many replicas the request needs. The default is the cluster's. */
+  consistency?: Consistency | undefined;
+  /** Whether a fallback node counts in place of a replica that is down. */
+  sloppy?: boolean | undefined;
+}
+
+export interface NewDocumentOptions extends ConsistencyOptions {
+  /** A whole number of seconds, after which the document expires. */
+  ttlSeconds?: number | undefined;
+  /** For example "image/png". */
+  mediaType?: string | undefined;
+  /** The people whose data the document holds, for `eraseSubject` and `getSubjectDocuments`. */
+  subjects?: readonly string[] | undefined;
+}
+
+export interface CreateOptions extends NewDocumentOptions {
+  /** Up to 255 bytes in UTF-8. Every create with the same key gives the same document. */
+  key?: string | undefined;
+  attributes?: Attributes | undefined;
+}
+
+export interface PutOptions extends NewDocumentOptions {
+  /** Up to 255 bytes in UTF-8. */
+  key: string;
+  /** Fail on any live document. At most one of several racing calls then succeeds. */
+  createOnly?: boolean | undefined;
+}
+
+export interface DeleteOptions extends ConsistencyOptions {
+  /** A checksum, or "*" to delete only a document that exists. */
+  ifMatch?: string | undefined;
+  /** Drop the content too, so that it cannot be recovered. */
+  erase?: boolean | undefined;
+  /** Delete only this generation of the key. */
+  generation?: number | undefined;
+  /** With `erase`, the receipt is appended to this array. */
+  receipts?: string[] | undefined;
+}
+
+export interface SubjectDocumentsOptions extends AbortOptions {
+  /** Return one page of at most this many documents (1 to 500), instead of all pages. */
+  limit?: number | undefined;
+  /** Continue after the page that has returned this cursor. */
+  cursor?: string | null | undefined;
+}
+
+export interface EraseSubjectOptions extends AbortOptions {
+  /** Return null for an unknown subject, instead of throwing "not-found". */
+  missingOk?: boolean | undefined;
+}
+
+type IdOrKey = { id: string; key?: undefined } | { key: string; id?: undefined };
+
+/** `{ id }`, `{ key }`, or a document that the client has returned. */
+export type DocumentName = IdOrKey | DocumentVersion;
+
+export interface Attributes {
+  media_type?: string | null | undefined;
+}
+
+export interface DocumentVersion {
+  id: string;
+  /** The SHA-256 of the content, as hexadecimal digits. */
+  checksum: string;
+  /** How many documents the key had before this one. Absent instead of 0. */
+  generation?: number;
+}
+
+export interface DocumentMetadata extends DocumentVersion {
+  status: "ACTIVE";
+  /** UTC, in the format of ISO 8601. */
+  created_at: string;
+  /** When the document expires, or null if it never does. */
+  delete_at: string | null;
+}
+
+export interface CreatedDocument extends DocumentMetadata {
+  /** Whether an earlier request with the same key had created the document. */
+  replayed: boolean;
+}
+
+/** A document with its content. The name `Document` belongs to the DOM. */
+export interface SteleDocument extends DocumentMetadata {
+  /** The text, or base64 if `encoding` is set. */
+  content: string;
+  encoding?: "base64";
+  attributes?: Attributes;
+  /** The content as bytes, whatever its encoding. */
+  readonly data: Uint8Array;
+  readonly mediaType: string | null;
+}
+
+export interface SubjectDocument extends SteleDocument {
+  key: string | null;
+}
+
+export interface SubjectDocuments {
+  documents: SubjectDocument[];
+  /** Whether the search has ended and has covered every replica, so that nothing is missing. */
+  complete: boolean;
+  /** How many partitions were not searched on a majority of their replicas. */
+  unsearched_partitions: number;
+  /** Null after the last page. */
+  cursor: string | null;
+}
+
+export interface Erasure {
+  id: string;
+  requested_at: string;
+  /** The number of documents that were found so far. */
+  documents: number;
+  /** Whether every node has dropped the documents, so that no read can return them. */
+  unreadable: boolean;
+  /** Whether the documents have also left the files of every node. Backups are not covered. */
+  complete: boolean;
+  /** The subject's documents of any date that the nodes still have, or null if that is unknown. */
+  remaining: number | null;
+  nodes: number;
+  nodes_pending_drop: number;
+  nodes_pending_rewrite: number;
+  nodes_unwiped: number;
+  /** Keep this outside the cluster, for `stele restore --replay`. */
+  receipt: string | null;
+}
+
+export interface BulkCreate {
+  op: "create";
+  content: Content;
+  encoding?: "base64" | undefined;
+  idempotency_key?: string | undefined;
+  ttl_seconds?: number | undefined;
+  attributes?: Attributes | undefined;
+  subjects?: readonly string[] | undefined;
+  expires_at_ms?: number | undefined;
+  reuse_expired_key?: boolean | undefined;
+  subject_hashes?: readonly string[] | undefined;
+  subject_key_id?: string | undefined;
+}
+
+export type BulkGet = IdOrKey & { op: "get" };
+export type BulkDelete = IdOrKey & {
+  op: "delete";
+  erase?: boolean | undefined;
+  generation?: number | undefined;
+};
+export type BulkOperation = BulkCreate | BulkGet | BulkDelete;
+
+export interface BulkResult {
+  /** The status that the operation would have had as a separate request. */
+  status: number;
+  /** Set for a create, and for a delete by key. */
+  id?: string;
+  created_at?: string;
+  delete_at?: string | null;
+  checksum?: string;
+  generation?: number;
+  replayed?: true;
+  /** Set for an erasing delete. */
+  receipt?: string;
+  /** Set for a successful get. */
+  document?: SteleDocument;
+  /** Set if the operation failed. */
+  problem?: Problem;
+}
+
+/** Whether a failed request took effect. */
+export type Outcome = "not_applied" | "unknown" | "applied";
+
+/** The client sets the first four codes. A server of a later release may send further ones. */
+// prettier-ignore
+export type ErrorCode =
+  | "no-response" | "untrusted" | "not-stele" | "take-outcome-unknown"
+  | "malformed-request" | "malformed-json" | "invalid-id" | "invalid-query" | "invalid-consistency"
+  | "invalid-header" | "invalid-session" | "digest-mismatch" | "unauthorized" | "scope-missing"
+  | "host-not-allowed" | "not-found" | "no-such-erasure" | "no-such-page" | "method-not-allowed"
+  | "not-acceptable" | "request-timeout" | "upgrade-not-finalized" | "object-conflict" | "deleted"
+  | "precondition-failed" | "content-too-large" | "body-too-large" | "target-too-long"
+  | "unsupported-media-type" | "range-not-satisfiable" | "expectation-failed" | "invalid-document"
+  | "key-reused" | "generation-required" | "too-many-requests" | "overloaded" | "quota-exceeded"
+  | "too-many-tokens" | "headers-too-large" | "internal" | "not-implemented" | "node-lost"
+  | "unavailable" | "session-unreachable" | "too-many-connections" | "short-of-memory"
+  | "response-full" | "unsupported-format" | "corrupt-record" | "write-timeout" | "read-timeout"
+  | "no-answer" | "http-version-not-supported" | "disk-low";
+
+/** The description of a failure. An error that no server has sent lacks the optional fields. */
+export interface Problem {
+  code: ErrorCode;
+  title: string;
+  detail: string;
+  outcome: Outcome;
+  /** Whether the same request may succeed later. */
+  retryable: boolean;
+  status?: number;
+  /** The path on the server that explains the code. */
+  type?: string;
+  instance?: string;
+  trace_id?: string;
+  /** How many replicas responded in time, and how many were required. */
+  acks?: number | null;
+  required?: number | null;
+  /** With "generation-required", the generation to send. */
+  generation?: number;
+  /** The write must not be sent to another region, which could lose it. */
+  same_region?: boolean;
+}
+
+/** A failed request. A wrong type or an unknown option throws a TypeError instead. */
+export class SteleError extends Error {
+  constructor(
+    problem: Pick<Problem, "code" | "title" | "detail"> & Partial<Problem>,
+    options?: { cause?: unknown },
+  );
+}
+export interface SteleError extends Problem {}
+
+/** A client that creates, reads and deletes documents, with retries and read-your-writes. */
+export class Stele {
+  /** @param urls A server's URL, or a list of them for failover. */
+  constructor(urls: string | URL | readonly (string | URL)[], options?: ClientOptions);
+
+  /** Create a document. The same `key` gives the same document, however often it is created. */
+  create(content: Content, options?: CreateOptions): Promise<CreatedDocument>;
+
+  /** Set a key that has no live document. Unlike `create`, this can use a key again. */
+  put(content: Content, options: PutOptions): Promise<CreatedDocument>;
+
+  /** Read a document. Throws "not-found", or "deleted" if it has ended. */
+  get(name: DocumentName, options?: ConsistencyOptions): Promise<SteleDocument>;
+
+  /** Check that a document exists, without fetching its content. Throws as `get` does. */
+  head(name: DocumentName, options?: ConsistencyOptions): Promise<DocumentVersion>;
+
+  /**
+   * Read a document and erase it. At most one caller gets it; the others get "deleted". After
+   * "take-outcome-unknown" or an abort, the document may be lost.
+   */
+  take(name: DocumentName, options?: AbortOptions): Promise<SteleDocument>;
+
+  /** Delete a document. Without `ifMatch`, this also succeeds for an unused key, and blocks it. */
+  delete(name: DocumentName, options?: DeleteOptions): Promise<void>;
+
+  /** Return a subject's live documents. Check `complete`: a node may have been down. */
+  getSubjectDocuments(subject: string, options?: SubjectDocumentsOptions): Promise<SubjectDocuments>;
+
+  /** Erase a subject's documents in every region. Repeat it after an "unknown" outcome. */
+  eraseSubject(subject: string, options?: AbortOptions & { missingOk?: false }): Promise<Erasure>;
+  eraseSubject(subject: string, options?: EraseSubjectOptions): Promise<Erasure | null>;
+
+  /** Return the current state of an erasure, given the `id` that `eraseSubject` returned. */
+  getErasure(id: string, options?: AbortOptions): Promise<Erasure>;
+
+  /** Run up to 1,000 operations. Each one succeeds or fails independently. */
+  bulk(operations: readonly BulkOperation[], options?: ConsistencyOptions): Promise<BulkResult[]>;
+}
+
+// Without this, a declaration file exports all of its names.
+export {};

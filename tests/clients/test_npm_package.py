@@ -1,0 +1,179 @@
+"""The npm package installs from its tarball, and its types describe the code and the API."""
+
+import json
+
+import pytest
+import stele
+import stele.testing
+
+from docservice.client.errors import CATALOGUE
+from docservice.http import bodies, subject_documents
+from docservice.http.problems import Problem
+from kvnode.model.attributes import Attributes
+from scripts.package import run
+from tests.support.npm import PACKAGE, compile_errors, install_packed_client, link_types_of_node
+from tests.support.pages import examples_of, matches_output
+from tests.support.project import ROOT
+
+pytestmark = [pytest.mark.needs("node"), pytest.mark.needs("npm"), pytest.mark.xdist_group("npm")]
+
+IMPORT = 'import * as S from "stele-client";\n'
+#: Prints the names that the code accepts. Its TypeError for an unknown name lists them.
+ACCEPTED_NAMES = """
+const client = new S.Stele(process.argv[1]);
+const listed = async (call) => {
+  try { await call(); } catch (error) { return error.message.split(": ").pop().split(", "); }
+};
+const methods = Object.getOwnPropertyNames(S.Stele.prototype).filter((m) => m !== "constructor");
+const names = {
+  "keyof typeof S": Object.keys(S),
+  "keyof S.Stele": methods,
+  "keyof S.ClientOptions": await listed(() => new S.Stele(process.argv[1], { unknown: 1 })),
+  "S.Consistency": await listed(() => client.get({ key: "k" }, { consistency: "unknown" })),
+};
+for (const method of methods) {
+  const type = `keyof NonNullable<Parameters<S.Stele["${method}"]>[1]>`;
+  names[type] = await listed(() => client[method]([], { unknown: 1 }));
+}
+for (const op of ["create", "get", "delete"]) {
+  const type = `keyof Extract<S.BulkOperation, { op: "${op}" }>`;
+  names[type] = await listed(() => client.bulk([{ op, unknown: 1 }]));
+}
+console.log(JSON.stringify(names));
+"""
+#: Prints real results, each with the type that it should have.
+RESULTS = """
+const client = new S.Stele(process.argv[1]), key = "k", subjects = ["ann"], results = [];
+const call = async (method, ...args) => {
+  const value = await client[method](...args);
+  results.push([`Awaited<ReturnType<S.Stele["${method}"]>>`, value]);
+  return value;
+};
+const fail = (promise) =>
+  promise.catch((error) => results.push(["Omit<S.SteleError, 'message'>", { ...error }]));
+await call("create", new Uint8Array([255]), { mediaType: "image/png", ttlSeconds: 9, subjects });
+for (let generation = 0; generation < 2; generation++) {
+  await call("put", "text", { key, subjects });
+  for (const method of ["head", "get"]) await call(method, { key });
+  await call("getSubjectDocuments", "ann");
+  await call("take", { key });
+}
+await fail(client.get({ key }));
+await fail(client.get({ key: "unused" }));
+await fail(client.get({ id: "invalid" }));
+const create = { op: "create", content: "text", idempotency_key: "b" };
+for (const operation of [create, create, { op: "get", key: "b" }]) await call("bulk", [operation]);
+await call("bulk", [{ op: "delete", key: "b", erase: true }, { op: "get", key }]);
+await call("bulk", [{ op: "get", id: "invalid" }]);
+await call("getErasure", (await call("eraseSubject", "ann")).id);
+const withAccessors = (_, value) =>
+  value?.data ? { ...value, data: "BYTES", mediaType: value.mediaType } : value;
+console.log(JSON.stringify(results, withAccessors));
+"""
+MISTAKES = (
+    'client.create("text", { ttl: 5 })',
+    'client.create("text", { ttlSeconds: "5" })',
+    'client.put("text", { ttlSeconds: 5 })',
+    'client.get("01890a5d-ac96-774b-bcce-b302099a8057")',
+    'client.get({ id: "a", key: "b" })',
+    'client.take({ key: "k" }, { consistency: "all" })',
+    'client.bulk([{ op: "get", key: "k", erase: true }])',
+    '(await client.eraseSubject("ann", { missingOk: true })).receipt',
+    '(await client.head({ key: "k" })).content',
+    '(error: S.SteleError) => error.code === "not_found"',
+)
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory):
+    project = tmp_path_factory.mktemp("project")
+    install_packed_client(project)
+    return project
+
+
+@pytest.fixture
+def url():
+    with stele.testing.server(reuse_deleted_keys=True) as started:
+        yield started
+
+
+def output_of(project, program, url):
+    return json.loads(run(["node", "--input-type=module", "-e", IMPORT + program, url], project))
+
+
+def errors_in(project, lines, *options):
+    (project / "check.mts").write_text(IMPORT + "\n".join(lines))
+    options = ("--noEmit", "--exactOptionalPropertyTypes", "--module", "nodenext", *options)
+    return compile_errors(project, *options, "check.mts")
+
+
+def test_package_has_the_version_of_stele_and_only_the_client(project):
+    installed = project / "node_modules/stele-client"
+    assert json.loads((installed / "package.json").read_text())["version"] == stele.__version__
+    assert {file.name for file in installed.iterdir()} == {
+        "package.json",
+        "stele.mjs",
+        "stele.d.mts",
+    }
+    assert (installed / "stele.mjs").read_bytes() == (PACKAGE / "stele.mjs").read_bytes()
+
+
+@pytest.mark.needs("tsc")
+def test_types_have_exactly_the_names_of_the_code_and_of_the_api(project, url):
+    def fields(struct):
+        return {*struct.__struct_encode_fields__}
+
+    accessors, only_on_request = {"data", "mediaType"}, {"content", "encoding", "attributes"}
+    names = output_of(project, ACCEPTED_NAMES, url) | {
+        "keyof S.Attributes": fields(Attributes),
+        "keyof S.SteleDocument": fields(bodies.Document) | accessors,
+        "keyof S.CreatedDocument": fields(bodies.CreatedDocument) - only_on_request | {"replayed"},
+        "keyof S.SubjectDocument": fields(subject_documents.SubjectDocument) | accessors,
+        "keyof S.SubjectDocuments": fields(subject_documents.SubjectDocuments),
+        "keyof S.Erasure": fields(bodies.Erasure),
+        "keyof S.BulkResult": fields(bodies.BulkResult),
+        "keyof S.Problem": fields(Problem),
+        "S.ErrorCode": {
+            *CATALOGUE,
+            "no-response",
+            "untrusted",
+            "not-stele",
+            "take-outcome-unknown",
+        },
+    }
+    # The compiler reports both a missing and a surplus name in such an object.
+    lines = [
+        f"{json.dumps(dict.fromkeys(sorted(keys), 0))} satisfies Record<{type_}, 0>"
+        for type_, keys in names.items()
+    ]
+    assert errors_in(project, [f"({line});" for line in lines]) == ""
+
+
+@pytest.mark.needs("tsc")
+def test_real_results_have_their_declared_types(project, url):
+    lines = [
+        f"({json.dumps(value)} satisfies {type_});".replace('"BYTES"', "new Uint8Array()")
+        for type_, value in output_of(project, RESULTS, url)
+    ]
+    assert len(lines) > 20
+    assert errors_in(project, lines) == ""
+
+
+@pytest.mark.needs("tsc")
+def test_types_reject_mistakes(project):
+    lines = [f"// @ts-expect-error\n{mistake};" for mistake in MISTAKES]
+    assert errors_in(project, ['const client = new S.Stele("");', *lines]) == ""
+
+
+@pytest.mark.needs("tsc")
+def test_examples_of_the_manual_compile_and_print_what_it_shows(project, url):
+    page = (ROOT / "docs/javascript.md").read_text().replace("http://127.0.0.1:8080", url)
+    examples = examples_of(page)
+    assert [example.language for example in examples] == ["ts", "ts"]
+    link_types_of_node(project)
+    for example in examples:
+        (project / "example.mts").write_text(example.code)
+        options = ("--module", "nodenext", "--lib", "es2022", "--types", "node")
+        assert compile_errors(project, *options, "example.mts") == ""
+        printed = run(["node", "example.mjs"], project)
+        assert matches_output(example.output, printed), printed

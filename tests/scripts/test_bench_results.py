@@ -1,5 +1,6 @@
 """Writing results to a page replaces the old results and changes nothing else."""
 
+import re
 from math import ceil, floor
 
 import pytest
@@ -67,6 +68,15 @@ def test_manual_has_a_marker_for_every_table_that_it_relies_on():
     for name in ("default", "targets", "writes", "node-loss", "peers", "latency", "processes"):
         assert str(TABLE) in with_table(text, Table(name, TABLE.rows, TABLE.notes))
     assert lines_of("processes")[0]["nodes"] == 3
+
+
+def test_readme_shows_the_measured_costs_with_tls():
+    """After a new measurement, copy these rows into the README."""
+    measured = {line[""]: [*line.values()][1:4] for line in lines_of("peers")}
+    rows = re.findall(r"(?m)^\| (.+?) \| ([\d,]+ \| [\d,]+ \| [\d,]+) \|$", README.read_text())
+    assert len(rows) == 5
+    for request, shown in rows:
+        assert shown == " | ".join(f"{cost:,}" for cost in measured[f"{request}, 33 with TLS"])
 
 
 def test_throughput_and_latency_sentences_in_the_readme_are_updated_idempotently():

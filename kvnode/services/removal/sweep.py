@@ -55,6 +55,9 @@ class Sweep(DeadlineService):
         #: For each partition, the number of records removed since its last compaction.
         self.removed_count_by_partition: dict[int, int] = {}
         self._next_partition = 0
+        #: The unfinished bucket, and the last id that was removed from it. A scan from the bucket's
+        #: start would step over LevelDB's deletion marker for each removed entry.
+        self._cursor: tuple[TimeBucket, bytes] | None = None
 
     async def run_once(self) -> RunOutcome:
         left = _RECORDS_PER_RUN
@@ -124,7 +127,7 @@ class Sweep(DeadlineService):
         of work done, counted in records.
         """
         records = self._replica.records
-        found = records.expiry_entries_in_bucket(bucket, b"", limit)
+        found = self._next_entries(bucket, limit)
         removed, removal_time_ms = 0, self._replica.lifecycle.time_passed_on_all_clocks_ms()
         for document_id, _ in found:
             removed += self._replica.remove_if_expired_or_purged(
@@ -144,6 +147,18 @@ class Sweep(DeadlineService):
             self.expired_count += removed
         self.add_to_removed_record_count(bucket.partition, removed)
         return len(found) + corrected
+
+    def _next_entries(self, bucket: TimeBucket, limit: int) -> list[tuple[DocumentId, int]]:
+        """Return the next entries of a bucket's expiry index, or none if the bucket is empty."""
+        read_page, found = self._replica.records.expiry_entries_in_bucket, []
+        if self._cursor is not None and self._cursor[0] == bucket:
+            found = read_page(bucket, self._cursor[1], limit)
+            self._cursor = None
+        # An entry may have been added before the cursor.
+        found = found or read_page(bucket, b"", limit)
+        if len(found) == limit:
+            self._cursor = bucket, found[-1][0]
+        return found
 
     def add_to_removed_record_count(self, partition: int, count: int) -> None:
         self.removed_count_by_partition[partition] = (

@@ -387,3 +387,32 @@ async def test_node_that_no_longer_owns_a_partition_verifies_removals_on_its_cur
     node.replica.states.owns = lambda _: False
     await node.verify.run_once()
     assert node.counts() == (9, 0)
+
+
+async def test_sweep_scans_each_part_of_a_bucket_once_and_finds_a_late_entry():
+    """LevelDB steps over every removed entry between a scan's start and its first result."""
+    disk = Disk(0, count=0)
+    late, *ids = (DocumentId(number.to_bytes(16)[::-1]) for number in range(200))
+
+    async def store(*document_ids):
+        disk.clock.began_ms = 0
+        for document_id in document_ids:
+            disk.owner.join(document_id, Record(Create(b"x", 1, 9000, b"c" * 32, b"f" * 16)))
+        disk.clock.began_ms = NOW_MS
+        await disk.replica.disk.wait_until_durable()
+
+    await store(*ids)
+    records, skipped = disk.replica.records, []
+    read_page = records.expiry_entries_in_bucket
+
+    def counted(bucket, after, limit):
+        skipped.extend(one for one in ids if one > after and not disk.held([one]))
+        return read_page(bucket, after, limit)
+
+    records.expiry_entries_in_bucket = counted
+    await disk.sweep.run_once()
+    await store(late)
+    await disk.all_units()
+    assert disk.held([late, *ids]) == 0
+    assert len(skipped) <= len(ids)
+    assert "bucket.corrected" not in disk.events

@@ -82,9 +82,6 @@ class ErasureOrders:
         self._serials_and_ids: list[tuple[int, bytes]] = []
         #: The request time of the newest order that has expired (rule 3).
         self._expired_until_ms = -1
-        self._reset_indexes()
-
-    def _reset_indexes(self) -> None:
         self._by_tenant_and_prefix: dict[tuple[str, bytes], list[ErasureOrder]] = {}
         self._count_by_tenant: Counter[str] = Counter()
         self._urgent_count = 0
@@ -217,16 +214,45 @@ class ErasureOrders:
         return self._serials_and_ids[start : start + limit]
 
     def expire(self, ids: Iterable[bytes]) -> None:
-        """Delete orders, in the current batch."""
-        for order_id in ids:
-            requested_at_ms = self.states.pop(order_id).order.requested_at_ms
-            self._expired_until_ms = max(self._expired_until_ms, requested_at_ms)
-            self._engine.delete(ERASURE_ORDER_PREFIX + order_id)
+        """Delete orders, in the current batch. Pass a page at a time, or requests are delayed."""
+        expired = [self.states.pop(order_id).order for order_id in ids]
+        for order in expired:
+            self._expired_until_ms = max(self._expired_until_ms, order.requested_at_ms)
+            self._engine.delete(ERASURE_ORDER_PREFIX + order.id)
         self._engine.put(ERASURE_ORDER_PREFIX, msgspec.msgpack.encode(self._expired_until_ms))
-        self._serials_and_ids = [pair for pair in self._serials_and_ids if pair[1] in self.states]
-        self._reset_indexes()
-        for state in self.states.values():
-            self._index(state.order)
+        self._drop_expired_serials(len(expired))
+        self._remove_from_indexes(expired)
+
+    def _drop_expired_serials(self, count: int) -> None:
+        # Orders that were added first usually expire first, so the search ends early.
+        kept = []
+        for position, pair in enumerate(self._serials_and_ids):
+            if pair[1] in self.states:
+                kept.append(pair)
+            elif position + 1 - len(kept) == count:
+                self._serials_and_ids[: position + 1] = kept
+                return
+
+    def _remove_from_indexes(self, expired: list[ErasureOrder]) -> None:
+        for key in dict.fromkeys((order.tenant, order.subject_prefix) for order in expired):
+            for order in self._by_tenant_and_prefix.pop(key):
+                if order.id in self.states:
+                    self._by_tenant_and_prefix.setdefault(key, []).append(order)
+                    continue
+                self._urgent_count -= order.is_urgent
+                self._count_by_tenant[order.tenant] -= 1
+                if not self._count_by_tenant[order.tenant]:
+                    del self._count_by_tenant[order.tenant]
+        if any(
+            order.created_until_ms
+            == (self.created_until_ms if order.subject_prefix else self.tenants_created_until_ms)
+            for order in expired
+        ):
+            orders = [state.order for state in self.states.values()]
+            self.created_until_ms = max((order.created_until_ms for order in orders), default=-1)
+            self.tenants_created_until_ms = max(
+                (order.created_until_ms for order in orders if not order.subject_prefix), default=-1
+            )
 
     def load_from_disk(self) -> None:
         """Load the orders. Peers send any that are unreadable again."""

@@ -131,12 +131,10 @@ class OrderSync(ServiceBase):
                 *(self._send_offer_and_orders(peer, ids) for peer in self._other_members())
             )
             if not all(responses):
-                del expired[start:]
-                break
+                return
             if any(response and response.has_more_to_offer for response in responses):
                 # Retry while the links are open, because peers offer only on an open link.
                 self._next_expiry_check_s = self._clock.monotonic_s() + _RETRY_INTERVAL_S
-                del expired[start:]
-                break
-        if expired:
-            self._orders.expire(expired)
+                return
+            self._orders.expire(ids)
+            await asyncio.sleep(0)

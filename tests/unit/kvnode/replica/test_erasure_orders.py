@@ -1,6 +1,7 @@
 """A replica's erasure orders outlast a restart, and filter the copies that they cover."""
 
 from itertools import permutations, product
+from random import Random
 
 import pytest
 
@@ -8,10 +9,12 @@ from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.model.codec import decode, encode
 from kvnode.model.erasure_order import ErasureOrder
 from kvnode.model.record import Create, Record
+from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX
 from kvnode.topology.ids import uuid7
 from tests.support.generations import ID, Voter
 from tests.support.owners import virtually
+from tests.support.replicas import memory_engine
 
 
 def order_at(time_ms):
@@ -80,3 +83,40 @@ async def test_each_order_covers_its_documents_whatever_order_arrives_next(then)
             await node.replica.disk.wait_until_durable()
             record, _ = node.replica.get(document_id)
             assert (record.create is None) == is_covered, case
+
+
+def indexes_of(orders):
+    return (
+        orders._by_tenant_and_prefix,
+        dict(orders._count_by_tenant),
+        orders._urgent_count,
+        orders.created_until_ms,
+        orders.tenants_created_until_ms,
+        [order_id for _, order_id in orders.added_after(0, 100)],
+    )
+
+
+@pytest.mark.parametrize("seed", range(20))
+async def test_expiry_leaves_the_indexes_of_the_remaining_orders(seed):
+    random, orders = Random(seed), ErasureOrders(memory_engine())
+    for number in range(12):
+        tenant, until_ms = random.choice(["shop", "bank", "zoo"]), random.randrange(6)
+        order = ErasureOrder(bytes([number]) * 16, tenant, 1, until_ms, random.random() < 0.5)
+        subject = random.choice([None, ANN, BOB])
+        orders.add(order.for_subject(subject) if subject else order)
+    while orders.states:
+        orders.expire(random.sample([*orders.states], min(3, len(orders.states))))
+        expected = ErasureOrders(memory_engine())
+        for state in orders.states.values():
+            expected.add(state.order)
+        assert indexes_of(orders) == indexes_of(expected)
+
+
+async def test_expiry_of_an_old_order_does_not_visit_the_others():
+    orders = ErasureOrders(memory_engine())
+    for number in range(1, 50):
+        orders.add(order_at(number).for_subject(bytes([number]) * 16))
+    # Any access to these states would fail.
+    orders.states |= dict.fromkeys([*orders.states][1:])
+    orders.expire([order_at(1).id])
+    assert len(orders.added_after(0, 100)) == 48

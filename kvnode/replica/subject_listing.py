@@ -1,7 +1,8 @@
 """Lists one page of this node's documents of a subject (``kvnode.model.subject_lookup``).
 
-It reads only the subject's index rows and their records, so its cost follows the subject. Expiry is
-left to the read that follows, because this node's clock may be wrong.
+It reads only the subject's index rows and their records, so its cost follows the subject. It omits
+the documents that have expired on every clock. Any other expiry is left to the read that follows,
+because this node's clock may be wrong.
 """
 
 from collections.abc import Callable
@@ -23,7 +24,7 @@ from kvnode.rpc.operations import FetchCaveat
 from kvnode.runtime.work import next_iteration
 from kvnode.topology.ids import partition_of
 
-#: The limit on the subject's records that one page examines, including deleted ones.
+#: The limit on the subject's records that one page examines, including deleted and expired ones.
 _RECORDS_PER_PAGE_MAX: Final = 1000
 _ROWS_PER_SLICE: Final = 64
 
@@ -62,6 +63,7 @@ async def _scan(
     prefix = query.subject_hash[:SUBJECT_PREFIX_BYTES]
     documents: list[ListedDocument] = []
     last_id, record_count, page_bytes = None, 0, 0
+    passed_ms = replica.lifecycle.time_passed_on_all_clocks_ms()
     rows = replica.records.subjects.candidates(prefix, gaps, query.after)
     for number, stored_id in enumerate(rows, 1):
         if number % _ROWS_PER_SLICE == 0:
@@ -78,7 +80,7 @@ async def _scan(
             return documents, last_id
         size_bytes = len(create.content)
         last_id, record_count, page_bytes = stored_id, record_count + 1, page_bytes + size_bytes
-        if record.status(create.created_at_ms) is Status.ACTIVE:
+        if record.status(passed_ms) is Status.ACTIVE:
             is_erased = replica.erasure_orders.covering(create) is not None
             documents.append(ListedDocument(stored_id, create.created_at_ms, size_bytes, is_erased))
     return documents, None

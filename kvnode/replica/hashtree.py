@@ -13,7 +13,8 @@ Rules for the trees
    leaves. Roots are kept up to date, and inner nodes are computed on demand.
 3. Records with a TTL (EXPIRING) or a tombstone (DELETED) are grouped into time buckets instead of
    leaves (``kvnode.model.codec``). A repair specifies the first bucket of each kind to compare,
-   because earlier buckets are being removed.
+   because earlier buckets are being removed. A month of tombstones fills 184,000 buckets by
+   default, so regular work must not visit them all.
 4. Leaves are updated lazily, once per write batch or when they are read. ``pop_changed_digests``
    returns each changed leaf and bucket once, to be stored in the same batch as the records.
 
@@ -35,10 +36,11 @@ and Micciancio, "A New Paradigm for Collision-Free Hashing", EUROCRYPT 1997 (XOR
 
 import struct
 from array import array
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from functools import reduce
 from hashlib import blake2b
-from itertools import starmap
+from itertools import groupby, starmap
 from operator import xor
 from typing import Final
 
@@ -59,12 +61,15 @@ from kvnode.storage.keys import (
     TimeBucket,
     merkle_leaf_change_key,
     merkle_leaf_snapshot_key,
+    parse_bucket_digest_key,
 )
 from kvnode.storage.rows import FixedSizeRowStruct
 
 #: The number of children of an inner node.
 FANOUT: Final = 16
 DIGEST_BYTES: Final = 8
+#: In the key of a bucket's digest, the number follows the prefix, the family and the partition.
+_BUCKET_NUMBER_OFFSET: Final = 4
 
 
 class LeafRange(msgspec.Struct, frozen=True, order=True):
@@ -130,6 +135,38 @@ def _xor_records_into_leaves(
 add_leaves: Final = _xor_records_into_leaves if core is None else core.add_leaves
 
 
+class _BucketSeries:
+    """The non-empty time buckets of one family in one partition, oldest first."""
+
+    __slots__ = ("digests", "numbers", "total_digest")
+
+    def __init__(self) -> None:
+        self.numbers, self.digests = array("Q"), array("Q")
+        #: The XOR of ``digests``.
+        self.total_digest = 0
+
+    def digest_of(self, number: int) -> int:
+        position = bisect_left(self.numbers, number)
+        is_present = position < len(self.numbers) and self.numbers[position] == number
+        return self.digests[position] if is_present else 0
+
+    def digest_before(self, number: int) -> int:
+        return reduce(xor, self.digests[: bisect_left(self.numbers, number)], 0)
+
+    def xor_into(self, number: int, digest: int) -> None:
+        numbers, digests = self.numbers, self.digests
+        self.total_digest ^= digest
+        position = bisect_left(numbers, number)
+        if position == len(numbers) or numbers[position] != number:
+            if digest:
+                numbers.insert(position, number)
+                digests.insert(position, digest)
+        elif digests[position] == digest:
+            del numbers[position], digests[position]
+        else:
+            digests[position] ^= digest
+
+
 class MerkleForest:
     """The Merkle trees of all partitions.
 
@@ -145,9 +182,9 @@ class MerkleForest:
         self._leaves = array("Q", [0]) * MERKLE_LEAF_COUNT
         #: The XOR of each partition's leaves.
         self._roots = array("Q", [0]) * partitions
-        self._bucket_digests: dict[TimeBucket, int] = {}
-        #: The numbers of the non-empty buckets, by family and partition.
-        self._bucket_numbers: dict[tuple[LifetimeFamily, int], dict[int, None]] = {}
+        self._buckets = {
+            family: [_BucketSeries() for _ in range(partitions)] for family in LifetimeFamily
+        }
         self._changed_leaves: dict[int, None] = {}
         self._changed_buckets: dict[TimeBucket, None] = {}
         self._total_digest = 0
@@ -177,29 +214,27 @@ class MerkleForest:
         self, family: LifetimeFamily, rows: Iterable[tuple[int, int, int]]
     ) -> None:
         """Call ``xor_into_bucket_digest`` for each (partition, bucket number, digest)."""
-        digests, changed = self._bucket_digests, self._changed_buckets
+        series, changed = self._buckets[family], self._changed_buckets
         for partition, number, digest in rows:
-            bucket = TimeBucket(family, partition, number)
-            changed[bucket] = None
-            before = digests.get(bucket, 0)
-            if before and before != digest:
-                # The bucket stays in use, which is the usual case.
-                digests[bucket] = before ^ digest
-                self._total_digest ^= digest
-            else:
-                self.load_bucket_digest(bucket, digest)
+            changed[TimeBucket(family, partition, number)] = None
+            series[partition].xor_into(number, digest)
+            self._total_digest ^= digest
 
     def load_bucket_digest(self, bucket: TimeBucket, digest: int) -> None:
         """XOR ``digest`` into a time bucket's digest, without scheduling a write to disk."""
+        self._buckets[bucket.family][bucket.partition].xor_into(bucket.number, digest)
         self._total_digest ^= digest
-        digest ^= self._bucket_digests.get(bucket, 0)
-        numbers = self._bucket_numbers.setdefault((bucket.family, bucket.partition), {})
-        if digest:
-            self._bucket_digests[bucket] = digest
-            numbers[bucket.number] = None
-        else:
-            self._bucket_digests.pop(bucket, None)
-            numbers.pop(bucket.number, None)
+
+    def load_bucket_rows(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
+        """Load the rows under BUCKET_DIGEST_PREFIX, in key order, into an empty forest."""
+        for _, group in groupby(rows, key=lambda row: row[0][:_BUCKET_NUMBER_OFFSET]):
+            keys, values = zip(*group, strict=True)
+            first = parse_bucket_digest_key(keys[0])
+            series = self._buckets[first.family][first.partition]
+            series.numbers.extend([int.from_bytes(key[_BUCKET_NUMBER_OFFSET:]) for key in keys])
+            series.digests.extend(map(int.from_bytes, values))
+            series.total_digest = reduce(xor, series.digests)
+            self._total_digest ^= series.total_digest
 
     def add_or_remove_non_expiring_records(self, rows: Sequence[bytes]) -> None:
         """Add records to the Merkle trees, or remove them if they are already present.
@@ -251,9 +286,7 @@ class MerkleForest:
         leaves = [*zip(tails, map(self._leaves.__getitem__, tails), strict=True)]
         tails.clear()
         if self._changed_buckets:
-            buckets = [
-                (bucket, self._bucket_digests.get(bucket, 0)) for bucket in self._changed_buckets
-            ]
+            buckets = [(bucket, self.digest_of_bucket(bucket)) for bucket in self._changed_buckets]
             self._changed_buckets.clear()
         return leaves, buckets
 
@@ -305,18 +338,27 @@ class MerkleForest:
 
     def digest_of_bucket(self, bucket: TimeBucket) -> int:
         """Return a bucket's digest, which is 0 for an empty bucket."""
-        return self._bucket_digests.get(bucket, 0)
+        return self._buckets[bucket.family][bucket.partition].digest_of(bucket.number)
+
+    def digest_of_buckets(
+        self, family: LifetimeFamily, partition: int, first: int, stop: int
+    ) -> int:
+        """Return the XOR of a partition's buckets from number ``first`` up to ``stop``."""
+        series = self._buckets[family][partition]
+        return series.digest_before(max(first, stop)) ^ series.digest_before(first)
 
     def bucket_numbers_and_digests(
         self, family: LifetimeFamily, partition: int, first: int
     ) -> Iterator[tuple[int, int]]:
         """Yield (number, digest) for a partition's non-empty buckets, starting at ``first``."""
-        for number in sorted(self._bucket_numbers.get((family, partition), ())):
-            if number >= first:
-                yield number, self._bucket_digests[TimeBucket(family, partition, number)]
+        series = self._buckets[family][partition]
+        start = bisect_left(series.numbers, first)
+        return zip(series.numbers[start:], series.digests[start:], strict=True)
 
     def all_buckets(self) -> Iterator[TimeBucket]:
-        return iter(list(self._bucket_digests))
+        for family, by_partition in self._buckets.items():
+            for partition, series in enumerate(by_partition):
+                yield from [TimeBucket(family, partition, number) for number in series.numbers]
 
     def root_digest(self, partition: int, first_expiring: int, first_deleted: int) -> int:
         """Return the root digest of a partition's Merkle tree.
@@ -328,20 +370,21 @@ class MerkleForest:
         self._update_leaf_digests()
         digest = self._roots[partition]
         for family, first in ((EXPIRING, first_expiring), (DELETED, first_deleted)):
-            for _, bucket_digest in self.bucket_numbers_and_digests(family, partition, first):
-                digest ^= bucket_digest
+            series = self._buckets[family][partition]
+            digest ^= series.total_digest ^ series.digest_before(first)
         return digest
 
     def bucket_numbers_before(
         self, family: LifetimeFamily, partition: int, first: int
     ) -> list[int]:
         """Return the numbers of the non-empty buckets before ``first``, in ascending order."""
-        numbers = self._bucket_numbers.get((family, partition))
-        return sorted(number for number in numbers if number < first) if numbers else []
+        numbers = self._buckets[family][partition].numbers
+        return numbers[: bisect_left(numbers, first)].tolist()
 
     def oldest_bucket_number(self, family: LifetimeFamily, partition: int) -> int | None:
         """Return the number of a partition's oldest non-empty bucket, or None."""
-        return min(self._bucket_numbers.get((family, partition), ()), default=None)
+        numbers = self._buckets[family][partition].numbers
+        return numbers[0] if numbers else None
 
 
 def digests_to_bytes(digests: Sequence[int]) -> bytes:

@@ -51,7 +51,6 @@ from kvnode.storage.keys import (
     expiry_index_key,
     expiry_index_prefix,
     first_key_of_merkle_leaf,
-    parse_bucket_digest_key,
     partition_key_range,
     prefix_end_key,
     record_key,
@@ -472,10 +471,9 @@ class RecordStore:
                 "the old value"
             )
         self._id_filter = IdFilter(newest_ms)
-        for key, value in scan_prefix_skipping_corruption(self._engine, BUCKET_DIGEST_PREFIX):
-            self.forest.load_bucket_digest(
-                parse_bucket_digest_key(key), int.from_bytes(value, "big")
-            )
+        self.forest.load_bucket_rows(
+            scan_prefix_skipping_corruption(self._engine, BUCKET_DIGEST_PREFIX)
+        )
         chunks = [
             value
             for _, value in scan_prefix_skipping_corruption(

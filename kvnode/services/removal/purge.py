@@ -53,8 +53,7 @@ Other rules
 """
 
 from collections.abc import Callable, Container, Mapping, Sequence
-from functools import partial, reduce
-from operator import xor
+from functools import partial
 
 import msgspec
 
@@ -201,8 +200,7 @@ class PurgeVoter:
         )
 
     def _tombstones_digest(self, partition: int, after: int, bucket: int) -> int:
-        buckets = self._replica.records.forest.bucket_numbers_and_digests(DELETED, partition, after)
-        return reduce(xor, (digest for number, digest in buckets if number < bucket), 0)
+        return self._replica.records.forest.digest_of_buckets(DELETED, partition, after, bucket)
 
     def _latest_delete_time_ms(self, partition: int, bucket: int) -> int:
         records, newest_ms = self._replica.records, 0

@@ -251,3 +251,15 @@ def test_merkle_leaves_are_saved_as_a_snapshot_when_their_change_log_grows_too_l
         written
         == [MERKLE_LEAF_CHANGES_PREFIX, MERKLE_LEAF_CHANGES_PREFIX, MERKLE_LEAF_SNAPSHOT_PREFIX] * 2
     )
+
+
+@given(
+    st.lists(st.tuples(st.integers(0, 6), st.integers(0, 3))), st.integers(0, 7), st.integers(0, 7)
+)
+@settings(max_examples=60, deadline=None)
+def test_digest_of_a_range_of_buckets_is_the_xor_of_its_changes(changes, first, stop):
+    forest, family = MerkleForest(PARTITIONS, BUCKET_MS), LifetimeFamily.DELETED
+    forest.xor_into_bucket_digests(family, [(1, *change) for change in changes])
+    in_range = [digest for number, digest in changes if first <= number < stop]
+    assert forest.digest_of_buckets(family, 1, first, stop) == reduce(xor, in_range, 0)
+    assert all(map(forest.digest_of_bucket, forest.all_buckets()))

@@ -53,10 +53,14 @@ initial_placement = {}
 #: out, as is a table in which all keys are. Those nodes can then still read the file during a
 #: rolling upgrade or after a rollback.
 _KEYS_UNKNOWN_TO_OLDER_RELEASES: Final = frozenset(
-    {"documents.reuse_deleted_keys", "http.allowed_hosts"}
+    {"antientropy.scrub_interval_s", "documents.reuse_deleted_keys", "http.allowed_hosts"}
 )
 #: Example values for the keys that are unset by default.
-_EXAMPLE_VALUE_BY_KEY: Final = {"lifecycle.recovery_window_s": 86_400, "http.allowed_hosts": ()}
+_EXAMPLE_VALUE_BY_KEY: Final = {
+    "antientropy.scrub_interval_s": 604_800,
+    "lifecycle.recovery_window_s": 86_400,
+    "http.allowed_hosts": (),
+}
 #: These tables apply only to secure clusters.
 _SECURE_CLUSTER_ONLY_TABLES: Final = frozenset({"tls", "auth"})
 
@@ -108,6 +112,11 @@ SETTING_DESCRIPTIONS: Final = {
     "hints.rate_bytes_per_s": "Throttle for hint delivery, to leave capacity for clients.",
     "antientropy.interval_s": "Interval of anti-entropy repair between the replicas of a region.",
     "antientropy.rate_bytes_per_s": "Throttle for anti-entropy repair and rebalancing.",
+    "antientropy.scrub_interval_s": (
+        "Pause between two scrubs, in which a node verifies all its records at an eighth of "
+        "rate_bytes_per_s. Corruption that a request or a repair finds is handled within "
+        "interval_s. Default: a week, or interval_s if that is below 600."
+    ),
     "lifecycle.tombstone_retention_s": (
         "How long the tombstone of a deleted document is kept. Choose more than the longest node "
         "outage that you expect, and at least clock_skew_max_s."

@@ -5,6 +5,7 @@
     records.py         records on disk             hashtree.py   a Merkle tree for each partition
     lifecycle.py       decides when records expire and tombstones are purged
     id_filter.py       proves without a disk read that a new id is absent
+    scrub_state.py     the scrub's checkpoint, and the leaves and buckets that it must check early
     hints.py           hinted handoff: writes that are stored for other nodes
     outbox.py          writes that other regions have yet to receive
     watermarks.py      how far each other region's writes have been replicated to this one
@@ -12,6 +13,7 @@
     copies.py          one view of hints, outbox entries and quarantined copies, for erasure
     copy_index.py      finds the hints and quarantined copies of a subject
     erasure_marks.py   the key ranges whose files may still contain deleted content
+    due_buckets.py     the buckets of tombstones that may still have content to erase
     eraser.py          erases a document for an operator, and rewrites the marked files
     subject_index.py   finds the records of a subject
     subject_listing.py lists a page of them, for an application

@@ -61,7 +61,7 @@ from kvnode.storage.keys import (
     TimeBucket,
     merkle_leaf_change_key,
     merkle_leaf_snapshot_key,
-    parse_bucket_digest_key,
+    parse_bucket_key,
 )
 from kvnode.storage.rows import FixedSizeRowStruct
 
@@ -229,7 +229,7 @@ class MerkleForest:
         """Load the rows under BUCKET_DIGEST_PREFIX, in key order, into an empty forest."""
         for _, group in groupby(rows, key=lambda row: row[0][:_BUCKET_NUMBER_OFFSET]):
             keys, values = zip(*group, strict=True)
-            first = parse_bucket_digest_key(keys[0])
+            first = parse_bucket_key(keys[0])
             series = self._buckets[first.family][first.partition]
             series.numbers.extend([int.from_bytes(key[_BUCKET_NUMBER_OFFSET:]) for key in keys])
             series.digests.extend(map(int.from_bytes, values))

@@ -185,6 +185,8 @@ async def merge_databases(
     node_state.load_from_disk()
     if not replica.load_from_disk():
         await replica.rebuild_merkle_trees()
+    # This is no start of the node, so the incarnation does not show which release ran last.
+    replica.records.due_buckets.mark_incomplete()
     old_orders = ErasureOrders(old)
     old_orders.load_from_disk()
     for order_state in old_orders.states.values():

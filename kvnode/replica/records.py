@@ -32,9 +32,17 @@ from kvnode.model.codec import (
     verify,
 )
 from kvnode.native import core
+from kvnode.replica.due_buckets import DueBuckets
 from kvnode.replica.erasure_marks import ErasureMarks
-from kvnode.replica.hashtree import LeafRange, MerkleForest, MerkleLeafStore, digest_of
+from kvnode.replica.hashtree import (
+    LeafRange,
+    MerkleForest,
+    MerkleLeafStore,
+    digest_of,
+    leaf_number_of,
+)
 from kvnode.replica.id_filter import IdFilter
+from kvnode.replica.scrub_state import ScrubState
 from kvnode.replica.subject_index import SubjectIndex
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, is_last_page
 from kvnode.storage.commit import Engine
@@ -84,6 +92,10 @@ class RecordStore:
         self._erasure_marks = erasure_marks
         self.forest = MerkleForest(partitions, bucket_ms)
         self.subjects = SubjectIndex(engine, erasure_marks)
+        self.due_buckets = DueBuckets(engine)
+        self.scrub_state = ScrubState(engine)
+        #: The number of lookups on disk that found no record.
+        self.missed_lookup_count = 0
         #: The number of records in the database, including deleted and expired ones.
         self.count = 0
         #: The number of records that have a tombstone.
@@ -110,7 +122,9 @@ class RecordStore:
         """
         if self._id_filter.surely_absent(document_id):
             return None
-        return self._engine.get(record_key(document_id))
+        if (encoded := self._engine.get(record_key(document_id))) is None:
+            self.missed_lookup_count += 1
+        return encoded
 
     def get_including_uncommitted(self, document_id: bytes) -> bytes | None:
         """Return a document's record, including uncommitted changes, or None if there is none.
@@ -119,7 +133,9 @@ class RecordStore:
         """
         if self._id_filter.surely_absent(document_id):
             return None
-        return self._engine.get_including_uncommitted(record_key(document_id))
+        if (encoded := self._engine.get_including_uncommitted(record_key(document_id))) is None:
+            self.missed_lookup_count += 1
+        return encoded
 
     def was_just_committed(self, document_id: bytes, encoded: bytes) -> bool:
         """Return whether the commit that is being reported has stored exactly this record."""
@@ -213,7 +229,7 @@ class RecordStore:
 
         The corrupt record's digest is unknown, so it cannot be removed from the Merkle trees. If
         the copy belongs in the same time bucket, it is most likely the same record, and the trees
-        are still correct. Otherwise the background scrub corrects them later.
+        are still correct. The background scrub checks that soon.
         """
         self._changed_record_count += 1
         self._erasure_marks.mark_record_for_rewrite(document_id)
@@ -221,6 +237,9 @@ class RecordStore:
         lasting = lifetime.family is LASTING
         bucket = None if lasting else self.forest.bucket_of(document_id, lifetime)
         previous = self.find_bucket_in_expiry_index(document_id)
+        for segment in (leaf_number_of(document_id), previous, bucket):
+            if segment is not None:
+                self.scrub_state.suspect_durably(segment)
         if previous != bucket:
             if previous is not None:
                 self._remove_corrupt_from_index(document_id, previous)
@@ -286,15 +305,15 @@ class RecordStore:
     def remove_corrupt(self, document_id: bytes, bucket: TimeBucket | None) -> None:
         """Delete a corrupt record.
 
-        The record's digest is unknown, so it stays in the Merkle tree. For a record without a TTL
-        or tombstone, the background scrub corrects the tree. For any other record, the caller must
-        correct the digest of its time bucket once that bucket is empty.
+        The record's digest is unknown, so it stays in the Merkle tree until the background scrub
+        corrects the tree, or the sweep has emptied the record's time bucket.
 
         Args:
             bucket: The record's bucket according to the expiry index; None if it has none.
         """
         self._changed_record_count += 1
         self.count -= 1
+        self.scrub_state.suspect_durably(bucket or leaf_number_of(document_id))
         if bucket is not None:
             self._remove_corrupt_from_index(document_id, bucket)
         self._engine.delete(record_key(document_id))
@@ -458,6 +477,8 @@ class RecordStore:
             CannotStart: The database was written with another bucket duration, so its bucket
                 numbers refer to other times.
         """
+        self.due_buckets.load_from_disk()
+        self.scrub_state.load_from_disk()
         stored = self._engine.get(RECORD_TOTALS_KEY)
         if stored is None:
             return True
@@ -514,9 +535,12 @@ class RecordStore:
         for key, encoded in scan_prefix_skipping_corruption(self._engine, RECORD_PREFIX):
             self.count += 1
             document_id = document_id_of(key)
-            # The scrub replaces corrupt records later. Records of a later release are kept.
-            with contextlib.suppress(CorruptRecord, UnsupportedFormat):
+            try:
                 verify(document_id, encoded)
+            except (CorruptRecord, UnsupportedFormat):
+                # The scrub replaces a corrupt record, and keeps a record of a later release.
+                self.scrub_state.suspect(leaf_number_of(document_id))
+            else:
                 self._add_to_indexes(document_id, encoded, lifetime_of(encoded))
                 self.subjects.update(document_id, None, encoded)
             yield
@@ -543,6 +567,11 @@ class RecordStore:
         if self._is_rescanning_future_ids:
             self._id_scan_position = RECORD_PREFIX
         return self._is_rescanning_future_ids
+
+    @property
+    def is_loading_id_filter(self) -> bool:
+        """Whether some stored ids have yet to be added to the id filter."""
+        return self._id_scan_position is not None
 
     def load_next_page_into_id_filter(self, limit: int) -> bool:
         """Add the next page of stored ids to the in-memory id filter. Returns whether more remain.
@@ -577,6 +606,7 @@ class RecordStore:
         if leaves or self._leaf_log.must_delete_history:
             self._leaf_log.put(self.forest, leaves)
         if buckets:
+            self.due_buckets.note_changes(buckets)
             self._engine.put_all(
                 {
                     _cached_bucket_digest_key(at): digest.to_bytes(8, "big")

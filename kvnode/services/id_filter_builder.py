@@ -1,5 +1,6 @@
 """``IdFilterBuilder`` fills the in-memory filter of stored ids, and keeps it effective."""
 
+from math import inf
 from typing import Final
 
 from kvnode.services.context import ServiceBase
@@ -12,14 +13,21 @@ _RECORDS_PER_RUN: Final = 500
 _ID_CLOCK_SKEW_MARGIN_MS: Final = 30_000
 #: How often the latest plausible id timestamp is advanced.
 _ID_TIME_LIMIT_REFRESH_S: Final = 10.0
-_UNRELIABLE_CLOCK_POLL_INTERVAL_S: Final = 1.0
+_POLL_INTERVAL_S: Final = 1.0
+#: After a start, this many records are read whether or not the filter is needed.
+_INITIAL_RECORDS: Final = 10_000
+#: Reading this many records costs about as much as one lookup that the filter would have saved.
+_RECORDS_PER_MISSED_LOOKUP: Final = 32
 
 
 class IdFilterBuilder(ServiceBase):
     """Builds the in-memory filter of stored ids, which lets most creates skip a disk lookup.
 
-    The service scans all stored ids after each start. The filter relies on the timestamps in UUIDv7
-    ids. Ids with future timestamps can make it ineffective, in which case the service scans again.
+    The service scans the stored ids after each start. The scan advances with the lookups that find
+    no record, so it never costs much more than they do, and a node at rest does not read its disk.
+
+    The filter relies on the timestamps in UUIDv7 ids. Ids with future timestamps can make it
+    ineffective, in which case the service scans again.
 
     The service also regularly advances the filter's *horizon*: the latest timestamp that an id can
     plausibly have (``kvnode.replica.id_filter``).
@@ -27,16 +35,22 @@ class IdFilterBuilder(ServiceBase):
 
     name = "indexing"
     interval_s = 0.25
+    #: Falls with each record that is read. The scan waits until missed lookups have paid for them.
+    _allowance: float = 0
 
     async def run_once(self) -> RunOutcome:
         guard, records = self._node_state.clock_guard, self._replica.records
         now_ms = guard.wall_ms()
         horizon_ms = now_ms + guard.tolerance_ms + _ID_CLOCK_SKEW_MARGIN_MS
         if guard.is_reliable and records.set_horizon(now_ms, horizon_ms):
+            # The horizon stands still until this scan has finished.
+            self._allowance = inf
             await self._disk.wait_until_durable()
-        if records.load_next_page_into_id_filter(_RECORDS_PER_RUN):
-            return RunOutcome.BUSY
-        self.interval_s = (
-            _ID_TIME_LIMIT_REFRESH_S if guard.is_reliable else _UNRELIABLE_CLOCK_POLL_INTERVAL_S
-        )
+        earned = _INITIAL_RECORDS + _RECORDS_PER_MISSED_LOOKUP * records.missed_lookup_count
+        if records.is_loading_id_filter and self._allowance + earned > 0:
+            self._allowance -= _RECORDS_PER_RUN
+            if records.load_next_page_into_id_filter(_RECORDS_PER_RUN):
+                return RunOutcome.BUSY
+        is_settled = guard.is_reliable and not records.is_loading_id_filter
+        self.interval_s = _ID_TIME_LIMIT_REFRESH_S if is_settled else _POLL_INTERVAL_S
         return RunOutcome.IDLE

@@ -70,6 +70,10 @@ CLOCK_JUMPED_KEY: Final = b"Z"
 PENDING_ERASURE_PREFIX: Final = b"s"
 SUBJECT_INDEX_PREFIX: Final = b"S"
 ERASURE_ORDER_PREFIX: Final = b"O"
+#: The buckets of tombstones that may have content to erase (``kvnode.replica.due_buckets``).
+DUE_BUCKET_PREFIX: Final = b"D"
+#: The scrub's checkpoint and suspects (``kvnode.replica.scrub_state``).
+SCRUB_PREFIX: Final = b"C"
 
 
 def record_key(document_id: bytes) -> bytes:
@@ -196,7 +200,12 @@ def bucket_digest_key(bucket: TimeBucket) -> bytes:
     return BUCKET_DIGEST_PREFIX + _encode_bucket(bucket)
 
 
-def parse_bucket_digest_key(key: bytes) -> TimeBucket:
+def bucket_key(prefix: bytes, bucket: TimeBucket) -> bytes:
+    return prefix + _encode_bucket(bucket)
+
+
+def parse_bucket_key(key: bytes) -> TimeBucket:
+    """Return the bucket that follows a key's one-byte prefix."""
     partition, number = int.from_bytes(key[2:4], "big"), int.from_bytes(key[4:], "big")
     return TimeBucket(LifetimeFamily(key[1]), partition, number)
 

@@ -66,6 +66,7 @@ _RANGES: Final[dict[str, list[Range]]] = {
     "hints.total_bytes_max": [Range(_MIB, _TIB, or_zero=True)],
     "hints.rate_bytes_per_s": [Range(64 * _KIB, _TIB)],
     "antientropy.interval_s": [Range(1, _DAY)],
+    "antientropy.scrub_interval_s": [Range(1, _YEAR)],
     "antientropy.rate_bytes_per_s": [Range(64 * _KIB, _TIB)],
     # A node that was down for longer is rebuilt, and a backup must run within this time. A node's
     # lease is about as long, and must outlast its renewal, or no node ever becomes ready.

@@ -26,6 +26,8 @@ NODE_WEIGHT_MAX: Final = 1000
 COPIES_MAX: Final = 9
 #: A file has only the initial value of this setting. Each region's layout has the current one.
 COPIES_KEY: Final = "replication.copies"
+SCRUB_INTERVAL_S: Final = 604_800
+_REPAIR_INTERVAL_S: Final = 600.0
 
 _PositiveSeconds = Annotated[float, Meta(gt=0)]
 _ByteCount = Annotated[int, Meta(ge=0)]
@@ -117,10 +119,18 @@ class LifecycleSettings(_SettingsTable, frozen=True, kw_only=True):
 
 
 class AntiEntropySettings(_SettingsTable, frozen=True, kw_only=True):
-    """``[antientropy]``: the interval and rate of repair within a region."""
+    """``[antientropy]``: the interval and rate of repair within a region, and of the scrub."""
 
-    interval_s: _PositiveSeconds = 600.0
+    interval_s: _PositiveSeconds = _REPAIR_INTERVAL_S
     rate_bytes_per_s: Annotated[int, Meta(ge=1024)] = 8 * 1024 * 1024
+    scrub_interval_s: _PositiveSeconds | None = None
+
+    @property
+    def effective_scrub_interval_s(self) -> float:
+        """The pause between two scrubs. A shortened ``interval_s`` applies unless this is set."""
+        if self.scrub_interval_s is not None:
+            return self.scrub_interval_s
+        return self.interval_s if self.interval_s < _REPAIR_INTERVAL_S else SCRUB_INTERVAL_S
 
 
 class RegionSettings(_SettingsTable, frozen=True, kw_only=True):

@@ -81,7 +81,7 @@ STATE = {
     ),
     **rows(
         "RECORD_TOTALS_KEY BUCKET_DIGEST_PREFIX MERKLE_LEAF_SNAPSHOT_PREFIX "
-        "MERKLE_LEAF_CHANGES_PREFIX",
+        "MERKLE_LEAF_CHANGES_PREFIX DUE_BUCKET_PREFIX SCRUB_PREFIX",
         "Each node derives these from the records that it has.",
     ),
     **rows(

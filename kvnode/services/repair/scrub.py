@@ -6,29 +6,37 @@ hashed into the leaves of a Merkle tree. Tombstones and expiring records are has
 
 Rules
 -----
-1. A pass reads all records, a few at a time, and then waits for the interval.
+1. A pass reads each record once, a few at a time, and then waits for the scrub interval. It stores
+   a checkpoint between partitions, so that a restart neither repeats it nor starts it early. A pass
+   that is too short to reach a checkpoint is repeated after a restart.
 2. A corrupt record is replaced by a valid copy from another replica, and never merged with it.
    Until a copy is found, the record stays on disk and is counted as corrupt. This node responds to
    reads of it with "unknown". No copy will ever be found if all other replicas lack the record and
    may have purged its document. The record is then quarantined, as an intact copy would be.
 3. Each digest is recomputed from the records on disk. A record that the disk has lost is then
-   missing from the digest, so anti-entropy fetches it again. A leaf is skipped while a write to it
-   is in flight. Buckets are checked after the leaves, because a corrupt record and its replacement
-   may belong to different digests.
+   missing from the digest, so anti-entropy fetches it again. No digest is corrected while a write
+   is in flight. A bucket's records are spread over its partition, so the bucket may change while a
+   pass reads them. If its digest differs at the partition's end, the bucket is read by itself.
 4. A record from a newer release is left unchanged, and so is the digest that includes it.
 5. A large bucket is read over several calls of ``run_once``. Its digest is corrected only if the
    bucket has not changed in the meantime.
+6. A corrupt record or a wrong digest can block a repair or a purge, and can't wait for the next
+   pass. So *suspect* leaves and buckets (``kvnode.replica.scrub_state``) are checked once in each
+   anti-entropy interval, even during a pass, until nothing is wrong with them.
 """
 
 from array import array
+from collections import Counter, defaultdict, deque
+from math import inf
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
-from kvnode.model.codec import LASTING, lifetime_of, verify
+from kvnode.model.codec import DELETED, EXPIRING, LASTING, LifetimeFamily, lifetime_of, verify
 from kvnode.replica.hashtree import DIGEST_BYTES, LeafRange, digest_of, leaf_number_of
+from kvnode.replica.scrub_state import Segment
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, is_last_page
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import record_from_response, response_confirms_record_absent
@@ -40,8 +48,10 @@ from kvnode.topology.ids import DocumentId, creation_time_ms, format_document_id
 #: The most leaves read per call of ``run_once``.
 _LEAVES_PER_RUN: Final = 16_384
 #: After this many records, ``run_once`` stops at the next leaf or bucket boundary. A call blocks
-#: clients, so it takes only about 2 ms.
-_RECORDS_PER_RUN: Final = 48
+#: clients, so it takes only about 1 ms.
+_RECORDS_PER_RUN: Final = 128
+#: A pass stores a checkpoint once it has read this much since the last.
+_CHECKPOINT_BYTES: Final = 1024 * 1024
 
 _RecordPage = list[tuple[DocumentId, bytes]]
 
@@ -56,6 +66,14 @@ class _BucketDigestCheck(msgspec.Struct):
     resume_after_id: bytes = b""
 
 
+class _Unrepaired(msgspec.Struct):
+    """The corrupt records that are left in one Merkle tree leaf."""
+
+    count: int = 0
+    #: How many of them all other replicas lack.
+    only_copy_count: int = 0
+
+
 class Scrub(ServiceBase):
     """Verifies all stored records, replaces corrupt ones, and corrects Merkle tree digests."""
 
@@ -63,9 +81,19 @@ class Scrub(ServiceBase):
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        self.interval_s = context.settings.antientropy.interval_s
-        self._next_leaf = 0
-        self._buckets_to_check: list[TimeBucket] = []
+        settings = context.settings.antientropy
+        self._scrub_interval_s = settings.effective_scrub_interval_s
+        self.interval_s = min(settings.interval_s, self._scrub_interval_s)
+        self._state = context.replica.records.scrub_state
+        #: When the next pass starts; None until the stored checkpoint has been applied.
+        self._next_pass_s: float | None = None
+        self._next_leaf = self._bytes_since_checkpoint = 0
+        #: By partition, the digests of the buckets, as far as the pass has read their records.
+        self._bucket_digests: defaultdict[int, Counter[tuple[LifetimeFamily, int]]] = defaultdict(
+            Counter
+        )
+        self._next_suspects_s = -inf
+        self._segments_to_check: deque[Segment] = deque()
         #: The bucket check that the next call of ``run_once`` continues.
         self._unfinished_bucket_check: _BucketDigestCheck | None = None
         self.completed_pass_count = 0
@@ -73,18 +101,17 @@ class Scrub(ServiceBase):
         #: The number of corrupt records that were replaced by a valid copy.
         self.healed_count = 0
         self.quarantined_count = 0
-        self._unrepaired_in_this_pass = self._unrepaired_in_last_pass = 0
-        self._only_copies_in_this_pass = self._only_copies_in_last_pass = 0
+        self._unrepaired_by_leaf: dict[int, _Unrepaired] = {}
 
     @property
     def unrepaired_count(self) -> int:
-        """The corrupt records that are left. ``corrupt_count`` counts them again in each pass."""
-        return max(self._unrepaired_in_this_pass, self._unrepaired_in_last_pass)
+        """The corrupt records that are left. ``corrupt_count`` counts them again in each check."""
+        return sum(left.count for left in self._unrepaired_by_leaf.values())
 
     @property
     def only_copy_count(self) -> int:
         """The unrepaired records that all other replicas lack, so that waiting does not help."""
-        return max(self._only_copies_in_this_pass, self._only_copies_in_last_pass)
+        return sum(left.only_copy_count for left in self._unrepaired_by_leaf.values())
 
     @property
     def progress(self) -> float:
@@ -92,47 +119,83 @@ class Scrub(ServiceBase):
         return self._next_leaf / MERKLE_LEAF_COUNT
 
     async def run_once(self) -> RunOutcome:
-        if not self._background_throttle.allowed_bytes(self.name, self._clock.monotonic_s()):
+        now_s = self._clock.monotonic_s()
+        if not self._background_throttle.allowed_bytes(self.name, now_s):
             return RunOutcome.THROTTLED
-        if self._buckets_to_check or self._unfinished_bucket_check:
-            check, self._unfinished_bucket_check = self._unfinished_bucket_check, None
-            if check is None:
-                await self._check_buckets()
-            else:
-                self._check_bucket(check)
-            return (
-                RunOutcome.BUSY
-                if self._buckets_to_check or self._unfinished_bucket_check
-                else self._finish_pass()
-            )
-        corrupt: list[DocumentId] = []
-        first = self._next_leaf
-        size_bytes = self._verify_next_merkle_leaves(corrupt)
-        self._background_throttle.spend_bytes(self.name, size_bytes + self._next_leaf - first)
-        for document_id in corrupt:
-            await self._replace_corrupt_record(document_id)
-            # A record that is counted but has no outcome yet would be reported as repaired.
-            self.corrupt_count += 1
-        if self._next_leaf < MERKLE_LEAF_COUNT:
+        if self._next_pass_s is None:
+            self._next_pass_s = now_s + self._resume_from_checkpoint()
+        if now_s >= self._next_suspects_s:
+            self._next_suspects_s = inf
+            self._segments_to_check += self._state.suspects
+        if self._segments_to_check or self._unfinished_bucket_check:
+            await self._check_next_segments()
             return RunOutcome.BUSY
-        self._buckets_to_check = list(self._replica.records.forest.all_buckets())
-        return RunOutcome.BUSY if self._buckets_to_check else self._finish_pass()
-
-    def _finish_pass(self) -> RunOutcome:
-        self._next_leaf = 0
-        self.completed_pass_count += 1
-        self._unrepaired_in_last_pass = self._unrepaired_in_this_pass
-        self._only_copies_in_last_pass = self._only_copies_in_this_pass
-        self._unrepaired_in_this_pass = self._only_copies_in_this_pass = 0
+        # The pause starts only now, so that many lasting suspects can't starve the pass.
+        self._next_suspects_s = min(self._next_suspects_s, now_s + self.interval_s)
+        if self._next_leaf == MERKLE_LEAF_COUNT:
+            self._finish_pass(now_s)
+        # The next call may come up to one interval later.
+        elif now_s + self.interval_s >= self._next_pass_s:
+            await self._continue_pass()
+            return RunOutcome.BUSY
+        self._next_suspects_s = -inf
         return RunOutcome.IDLE
 
-    async def _check_buckets(self) -> None:
+    def _resume_from_checkpoint(self) -> float:
+        """Continue an interrupted pass, or return the time that is left until the next pass."""
+        if self._state.checkpoint is None:
+            return 0.0
+        partition, ended_ms = self._state.checkpoint
+        self._next_leaf = self._replica.records.forest.leaf_range_of_partition(partition).first_leaf
+        age_s = (self._clock.wall_ms() - ended_ms) / 1000
+        # A time in the future comes from a wrong clock, and must not postpone the pass.
+        return 0.0 if partition or age_s < 0 else self._scrub_interval_s - age_s
+
+    def _finish_pass(self, now_s: float) -> None:
+        if self._state.checkpoint is not None or self._bytes_since_checkpoint >= _CHECKPOINT_BYTES:
+            self._state.save_checkpoint(0, self._clock.wall_ms())
+        self._next_leaf = self._bytes_since_checkpoint = 0
+        self._next_pass_s = now_s + self._scrub_interval_s
+        self.completed_pass_count += 1
+
+    async def _continue_pass(self) -> None:
+        first, width = self._next_leaf, MERKLE_LEAF_COUNT // self._replica.records.forest.partitions
+        page, self._next_leaf = self._read_leaves(first, _LEAVES_PER_RUN)
+        self._bytes_since_checkpoint += sum(len(encoded) for _, encoded in page)
+        await self._verify_leaves(LeafRange(first, self._next_leaf - first), page, is_pass=True)
+        for partition in range(first // width, self._next_leaf // width):
+            self._queue_differing_buckets(partition)
+            is_last = (partition + 1) * width == MERKLE_LEAF_COUNT
+            if self._bytes_since_checkpoint >= _CHECKPOINT_BYTES and not is_last:
+                self._bytes_since_checkpoint = 0
+                self._state.save_checkpoint(partition + 1, 0)
+
+    def _queue_differing_buckets(self, partition: int) -> None:
+        """Compare a partition's buckets with the records that the pass has read (rule 3)."""
+        differences = self._bucket_digests.pop(partition, Counter())
+        forest = self._replica.records.forest
+        for family in (EXPIRING, DELETED):
+            for number, digest in forest.bucket_numbers_and_digests(family, partition, 0):
+                differences[family, number] ^= digest
+        for (family, number), difference in differences.items():
+            if difference:
+                self._segments_to_check.append(TimeBucket(family, partition, number))
+
+    async def _check_next_segments(self) -> None:
+        if check := self._unfinished_bucket_check:
+            self._unfinished_bucket_check = None
+            self._check_bucket(check)
+            return
         left, forest = _RECORDS_PER_RUN, self._replica.records.forest
-        while self._buckets_to_check and left > 0 and self._unfinished_bucket_check is None:
-            bucket = self._buckets_to_check.pop()
-            left -= 1 + self._check_bucket(
-                _BucketDigestCheck(bucket, forest.digest_of_bucket(bucket))
-            )
+        while self._segments_to_check and left > 0 and self._unfinished_bucket_check is None:
+            segment = self._segments_to_check.popleft()
+            if not isinstance(segment, TimeBucket):
+                page, _ = self._read_leaves(segment, 1)
+                await self._verify_leaves(LeafRange(segment, 1), page, is_pass=False)
+                return
+            self._state.suspect(segment)
+            check = _BucketDigestCheck(segment, forest.digest_of_bucket(segment))
+            left -= 1 + self._check_bucket(check)
         if self._unfinished_bucket_check is not None:
             # Writes that the digest includes may not have been on disk yet, so start again.
             self._unfinished_bucket_check = replace(
@@ -143,8 +206,8 @@ class Scrub(ServiceBase):
     def _check_bucket(self, check: _BucketDigestCheck) -> int:
         """Recompute a time bucket's digest from its records, and correct it if needed.
 
-        The digest is left unchanged if any record in the bucket is unreadable. Returns the number
-        of records read.
+        The digest is left unchanged if any record in the bucket is unreadable. The bucket stays
+        suspect until its digest is right. Returns the number of records read.
         """
         records, bucket = self._replica.records, check.bucket
         if records.forest.digest_of_bucket(bucket) != check.digest_at_start:
@@ -165,6 +228,7 @@ class Scrub(ServiceBase):
                     verify(document_id, encoded)
                 except (CorruptRecord, UnsupportedFormat):
                     # The digest can't be computed without this record.
+                    self._state.suspect(leaf_number_of(document_id))
                     return count
                 lifetime = lifetime_of(encoded)
                 size_bytes += len(encoded)
@@ -174,20 +238,21 @@ class Scrub(ServiceBase):
                     check.recomputed_digest ^= digest_of(document_id, encoded)
         if records.correct_bucket_digest(bucket, check.recomputed_digest):
             self._log.warning("bucket.corrected", partition=bucket.partition)
+        if records.forest.digest_of_bucket(bucket) == check.recomputed_digest:
+            self._state.clear(bucket)
         return count
 
-    def _verify_next_merkle_leaves(self, corrupt: list[DocumentId]) -> int:
-        """Verify the next Merkle tree leaves, and add the ids of corrupt records to ``corrupt``.
-
-        Returns the number of bytes read.
-        """
-        first = self._next_leaf
-        page, self._next_leaf = self._read_records_of_next_leaves(first)
-        digests = array("Q", bytes(DIGEST_BYTES * (self._next_leaf - first)))
+    async def _verify_leaves(self, span: LeafRange, page: _RecordPage, *, is_pass: bool) -> None:
+        """Verify all records of some leaves, correct their digests, and replace corrupt records."""
+        first, records = span.first_leaf, self._replica.records
+        digests = array("Q", bytes(DIGEST_BYTES * span.leaf_count))
+        width, bucket_ms = MERKLE_LEAF_COUNT // records.forest.partitions, records.forest.bucket_ms
         unverifiable: dict[int, None] = {}
-        size_bytes = 0
+        corrupt: list[DocumentId] = []
+        size_bytes = span.leaf_count
         for document_id, encoded in page:
             size_bytes += len(encoded)
+            leaf = leaf_number_of(document_id)
             if not is_record_valid(document_id, encoded):
                 if is_record_corrupt(document_id, encoded):
                     corrupt.append(document_id)
@@ -195,39 +260,54 @@ class Scrub(ServiceBase):
                     self._log.warning(
                         "record.unsupported", document=format_document_id(document_id)
                     )
-                unverifiable[leaf_number_of(document_id)] = None
+                unverifiable[leaf] = None
+            elif (lifetime := lifetime_of(encoded)).family is LASTING:
+                digests[leaf - first] ^= digest_of(document_id, encoded)
+            elif is_pass:
+                bucket = lifetime.family, lifetime.expires_or_purge_at_ms // bucket_ms
+                self._bucket_digests[leaf // width][bucket] ^= digest_of(document_id, encoded)
+        self._background_throttle.spend_bytes(self.name, size_bytes)
+        uncorrected = []
+        for leaf in records.forest.differing_leaves(first, digests):
+            if leaf in unverifiable:
                 continue
-            if lifetime_of(encoded).family is LASTING:
-                digests[leaf_number_of(document_id) - first] ^= digest_of(document_id, encoded)
-        for tail in self._replica.records.forest.differing_leaves(first, digests):
-            if tail not in unverifiable and self._replica.records.correct_leaf_digest(
-                tail, digests[tail - first]
-            ):
-                self._log.warning("leaf.corrected", tail=tail)
-        return size_bytes
+            if records.correct_leaf_digest(leaf, digests[leaf - first]):
+                self._log.warning("leaf.corrected", tail=leaf)
+            else:
+                uncorrected.append(leaf)
+                self._state.suspect(leaf)
+        if not (is_pass or corrupt or uncorrected):
+            self._state.clear(first)
+        if not (is_pass or corrupt):
+            self._unrepaired_by_leaf.pop(first, None)
+        await self._replace_corrupt_records(corrupt)
 
-    def _read_records_of_next_leaves(self, first: int) -> tuple[_RecordPage, int]:
-        """Read all records of a few Merkle tree leaves, starting with leaf number ``first``.
+    def _read_leaves(self, first: int, count: int) -> tuple[_RecordPage, int]:
+        """Read all records of up to ``count`` Merkle tree leaves, starting with leaf ``first``.
 
         Returns the records, and the number of the first leaf that was not read.
         """
         in_span = self._replica.records.records_in_leaf_range
-        stop = min(first + _LEAVES_PER_RUN, MERKLE_LEAF_COUNT)
-        page = in_span(LeafRange(first, stop - first), b"", _RECORDS_PER_RUN)
-        if is_last_page(page, _RECORDS_PER_RUN):
-            return page, stop
-        # The last leaf may continue beyond this page.
-        last = leaf_number_of(page[-1][0])
-        complete = [row for row in page if leaf_number_of(row[0]) < last]
-        if complete:
-            return complete, last
-        resume_after_id = page[-1][0]
-        while more := in_span(LeafRange(last, 1), resume_after_id, _RECORDS_PER_RUN):
+        stop = min(first + count, MERKLE_LEAF_COUNT)
+        page = more = in_span(LeafRange(first, stop - first), b"", _RECORDS_PER_RUN)
+        while not is_last_page(more, _RECORDS_PER_RUN):
+            # The last leaf may continue beyond this page.
+            stop = leaf_number_of(page[-1][0]) + 1
+            more = in_span(LeafRange(stop - 1, 1), page[-1][0], _RECORDS_PER_RUN)
             page += more
-            resume_after_id = more[-1][0]
-        return page, last + 1
+        return page, stop
 
-    async def _replace_corrupt_record(self, document_id: DocumentId) -> None:
+    async def _replace_corrupt_records(self, ids: list[DocumentId]) -> None:
+        left: dict[int, _Unrepaired] = {}
+        for document_id in ids:
+            leaf = leaf_number_of(document_id)
+            self._state.suspect_durably(leaf)
+            await self._replace_corrupt_record(document_id, left.setdefault(leaf, _Unrepaired()))
+        # A record that is counted but has no outcome yet would be reported as repaired.
+        self.corrupt_count += len(ids)
+        self._unrepaired_by_leaf |= left
+
+    async def _replace_corrupt_record(self, document_id: DocumentId, left: _Unrepaired) -> None:
         document = format_document_id(document_id)
         state_version = self._staleness_counters(document_id)
         responses = self._fetch_from_replicas(document_id)
@@ -255,8 +335,8 @@ class Scrub(ServiceBase):
             self.quarantined_count += 1
             self._log.warning("orphan.quarantined", orphans=1)
         else:
-            self._unrepaired_in_this_pass += 1
-            self._only_copies_in_this_pass += absent_count == len(responses)
+            left.count += 1
+            left.only_copy_count += absent_count == len(responses)
 
     def _quarantine_if_maybe_purged(self, document_id: DocumentId) -> bool:
         """Quarantine a corrupt record that no other replica has, and return whether it did."""
@@ -272,7 +352,7 @@ class Scrub(ServiceBase):
                 return False
             replica.quarantine.add_orphan(document_id, stored)
         except CorruptRecord:
-            # The disk cannot read a block, so the next pass tries again.
+            # The disk cannot read a block, so the next check tries again.
             return False
         records.remove_corrupt(document_id, records.find_bucket_in_expiry_index(document_id))
         return True

@@ -12,14 +12,17 @@ Rules
    records. So a digest may briefly disagree with its listing, until the pending writes reach the
    disk.
 3. Listings omit corrupt records, so their segment differs until they have been replaced. They also
-   omit records from a newer release, which stay on disk.
+   omit records from a newer release, which stay on disk. A segment whose listing does not add up to
+   its digest could block repairs and purges, so it is reported to the scrub.
 4. Pages are also limited in bytes. The response has a flag if the page was truncated at that limit.
    Earlier releases don't know the flag, but never receive it: only records that they cannot
    read make a page that large, and those are written only after all nodes have been upgraded.
 """
 
 from collections.abc import Mapping
-from functools import partial
+from functools import partial, reduce
+from itertools import starmap
+from operator import xor
 from typing import Final
 
 from kvnode.errors import CorruptRecord
@@ -31,7 +34,7 @@ from kvnode.model.codec import (
     LifetimeFamily,
     lifetime_of,
 )
-from kvnode.replica.hashtree import LeafRange, digest_of, digests_to_bytes
+from kvnode.replica.hashtree import LeafRange, digest_of, digests_to_bytes, leaf_number_of
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_partition, check_raw_document_id, check_time_bucket_number
 from kvnode.rpc.connection import Handler, Responder
@@ -179,7 +182,22 @@ class MerkleTreeReader:
                 size_bytes += len(encoded)
                 if len(found) == PAGE_ENTRIES or size_bytes >= RECORD_BYTES_READ_PER_PAGE_MAX:
                     return found, document_id
+        self._check_last_page(segment, found, is_only_page=not after)
         return found, None
+
+    def _check_last_page(
+        self, segment: LeafRangeOrBucket, found: Mapping[DocumentId, bytes], *, is_only_page: bool
+    ) -> None:
+        """Report a segment to the scrub, unless its records match its digest (rule 3)."""
+        forest, suspect = self._records.forest, self._records.scrub_state.suspect
+        digest = reduce(xor, starmap(digest_of, found.items()), 0) if is_only_page else None
+        if isinstance(segment, TimeBucket):
+            expected = forest.digest_of_bucket(segment)
+            if digest != expected and (found or expected):
+                suspect(segment)
+        elif digest != forest.digest_of_leaf_range(segment):
+            for leaf in range(segment.first_leaf, segment.first_leaf + segment.leaf_count):
+                suspect(leaf)
 
     def read_record_batch(
         self, segment: LeafRangeOrBucket, after: bytes, limit: int
@@ -213,6 +231,7 @@ class MerkleTreeReader:
         self, segment: LeafRangeOrBucket, document_id: bytes, encoded: bytes
     ) -> bool:
         if not is_record_valid(document_id, encoded):
+            self._records.scrub_state.suspect(leaf_number_of(document_id))
             return False
         lifetime = lifetime_of(encoded)
         if isinstance(segment, LeafRange):

@@ -512,7 +512,11 @@ async def test_stopping_node_hands_off_its_hints(monkeypatch, refuse, hints, lin
 
 async def test_id_filter_is_filled_in_the_background_after_startup():
     left = [False, True, True]
-    records = SimpleNamespace(load_next_page_into_id_filter=lambda _: left.pop())
+    records = SimpleNamespace(
+        load_next_page_into_id_filter=lambda _: left.pop(),
+        is_loading_id_filter=True,
+        missed_lookup_count=0,
+    )
     guard = SimpleNamespace(wall_ms=int, tolerance_ms=0, is_reliable=False)
     builder = IdFilterBuilder(
         context_of(

@@ -1,21 +1,26 @@
 """One scrub pass over a corrupt disk, with an intact replica to repair from."""
 
+import asyncio
+from collections import Counter
 from types import SimpleNamespace
 
 import pytest
 
-from kvnode.model.codec import LifetimeFamily
+from kvnode.model.codec import LifetimeFamily, lifetime_of
 from kvnode.model.record import Create, Record
+from kvnode.replica.hashtree import LeafRange
 from kvnode.rpc.operations import FetchResult
 from kvnode.services.repair.scrub import Scrub
+from kvnode.services.repair.tree_reader import MerkleTreeReader
 from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import MERKLE_LEAF_COUNT, TimeBucket, expiry_index_key, record_key
 from kvnode.topology.ids import DocumentId, NodeId
+from kvnode.topology.settings import AntiEntropySettings
 from tests.support.context import context_of
-from tests.support.owners import Fate, LoopClock, Owner, Wire
+from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
 from tests.support.replicas import node_state_of
 from tests.support.rings import rings_with
-from tests.support.scrubbing import COUNTS, HERE, Disks
+from tests.support.scrubbing import COUNTS, HERE, TAILS, THERE, Disks
 
 
 @pytest.fixture
@@ -197,20 +202,133 @@ async def test_each_scrub_step_reads_a_limited_number_of_records(disks, monkeypa
         read[:] = 0, 0
         work = await disks.scrub.run_once()
         units.append(tuple(read))
-    # The largest step reads one leaf with 300 records of each family, or else one bucket.
-    assert max(units) == (3 * 300, 0)
-    assert max(count for _, count in units) <= 300 + 128 + 2
-    assert sum(map(sum, units)) < 2 * 3 * sum(COUNTS)
-    # Expiring and deleted records are read a second time, with their buckets.
-    sizes = {
-        family: sum(len(disks.here.disk.values[record_key(one)]) for one in ids)
-        for family, ids in disks.ids.items()
-    }
-    assert sum(spent) == MERKLE_LEAF_COUNT + 2 * sum(sizes.values()) - sizes[LifetimeFamily.LASTING]
+    # The largest step reads one leaf with 300 records of each family.
+    assert max(units) == (3 * 301, 0)
+    assert sum(map(sum, units)) == 3 * sum(COUNTS), "each record is read once"
+    values = disks.here.disk.values
+    sizes = (len(values[record_key(one)]) for ids in disks.ids.values() for one in ids)
+    assert sum(spent) == MERKLE_LEAF_COUNT + sum(sizes)
     # Reading an empty bucket has a cost too.
     monkeypatch.setattr("kvnode.services.repair.scrub._RECORDS_PER_RUN", 5)
-    disks.scrub._buckets_to_check = [
-        TimeBucket(LifetimeFamily.DELETED, 0, number) for number in range(20)
-    ]
+    suspects = records.scrub_state.suspects
+    suspects |= {TimeBucket(LifetimeFamily.DELETED, 0, number): False for number in range(20)}
     assert await disks.scrub.run_once() is RunOutcome.BUSY
-    assert len(disks.scrub._buckets_to_check) == 15
+    assert len(suspects) == 15
+
+
+DAY_S = 86_400
+
+
+async def scrubbed_weekly():
+    """Return disks with the default settings, whose first pass has just ended."""
+    disks = Disks(AntiEntropySettings())
+    await disks.there.replica.disk.wait_until_durable()
+    await disks.here.replica.disk.wait_until_durable()
+    assert len(await disks.until_idle()) == 3 * sum(COUNTS)
+    return disks
+
+
+@pytest.fixture
+def checkpoints(monkeypatch):
+    monkeypatch.setattr("kvnode.services.repair.scrub._CHECKPOINT_BYTES", 1000)
+
+
+@pytest.mark.parametrize(
+    ("settings", "interval_s"),
+    [
+        ({}, 7 * DAY_S),
+        ({"interval_s": 3600}, 7 * DAY_S),
+        ({"interval_s": 5}, 5),
+        ({"interval_s": 5, "scrub_interval_s": DAY_S}, DAY_S),
+    ],
+)
+def test_scrub_is_weekly_unless_a_setting_shortens_it(settings, interval_s):
+    assert AntiEntropySettings(**settings).effective_scrub_interval_s == interval_s
+
+
+@pytest.mark.usefixtures("checkpoints")
+@pytest.mark.parametrize("restarts", [False, True])
+@virtually
+async def test_next_pass_starts_after_a_week(restarts):
+    disks = await scrubbed_weekly()
+    for is_due in (*6 * [False], True, False):
+        await asyncio.sleep(DAY_S)
+        if restarts:
+            await disks.restart()
+        assert bool(await disks.until_idle()) == is_due
+
+
+@pytest.mark.usefixtures("checkpoints")
+@virtually
+async def test_pass_that_ended_in_the_future_does_not_postpone_the_next():
+    disks = await scrubbed_weekly()
+    disks.clock.began_ms -= 500_000
+    await disks.restart()
+    assert await disks.until_idle()
+
+
+@pytest.mark.usefixtures("checkpoints")
+@virtually
+async def test_pass_resumes_at_its_partition_after_a_restart():
+    disks = await scrubbed_weekly()
+    await asyncio.sleep(7 * DAY_S)
+    while disks.scrub.progress < 0.5:
+        await disks.scrub.run_once()
+    await disks.restart()
+    assert Counter(one[14:] for one in await disks.until_idle()) == {TAILS[-1]: 3 * COUNTS[-1]}
+    assert (disks.scrub.completed_pass_count, disks.logged) == (1, [])
+
+
+@pytest.mark.parametrize("family", LifetimeFamily)
+@pytest.mark.parametrize("finder", ["read", "repair", "repair of a vanished record"])
+@virtually
+async def test_fault_that_a_read_or_a_repair_meets_is_handled_without_a_pass(family, finder):
+    disks = await scrubbed_weekly()
+    replica, lone = disks.here.replica, disks.ids[family][0]
+    lifetime = lifetime_of(replica.records.get_durable(lone))
+    segment = replica.records.forest.bucket_of(lone, lifetime) if family else LeafRange(7, 1)
+    disks.damage(lone)
+    if vanished := "vanished" in finder:
+        disks.here.disk.apply({record_key(lone): None})
+    assert not await disks.until_idle()
+    if finder == "read":
+        replica.fetch(lone, None)
+    else:
+        MerkleTreeReader(replica).read_record_page(segment, b"", None)
+    for _ in range(3):
+        await disks.until_idle()
+    if vanished:
+        assert disks.logged == ["bucket.corrected" if family else "leaf.corrected"]
+        disks.here.join(lone, disks.there.stored(lone))
+    else:
+        assert disks.here.stored(lone) == disks.there.stored(lone)
+    assert disks.roots(disks.here) == disks.roots(disks.there)
+    assert (disks.scrub.completed_pass_count, replica.records.scrub_state.suspects) == (1, {})
+
+
+@virtually
+async def test_listing_of_intact_records_gives_the_scrub_no_work():
+    disks = await scrubbed_weekly()
+    for segment in (LeafRange(8, 1), *disks.here.replica.records.forest.all_buckets()):
+        MerkleTreeReader(disks.here.replica).read_record_page(segment, b"", None)
+    assert not await disks.until_idle()
+
+
+@pytest.mark.usefixtures("checkpoints")
+@virtually
+async def test_unrepaired_record_is_reported_and_retried_after_a_restart():
+    disks = await scrubbed_weekly()
+    lone = disks.ids[LifetimeFamily.LASTING][0]
+    disks.damage(lone)
+    disks.here.replica.fetch(lone, None)
+    disks.wire.fates[THERE] = Fate.GONE
+    await disks.until_idle()
+    await disks.restart()
+    assert len(await disks.until_idle()) == 3, "only its leaf is read"
+    assert disks.scrub.unrepaired_count == 1
+    disks.wire.fates.clear()
+    await disks.until_idle()
+    assert (disks.scrub.unrepaired_count, disks.scrub.healed_count) == (0, 1)
+    await disks.until_idle()
+    await disks.restart()
+    assert not await disks.until_idle()

@@ -58,7 +58,7 @@ async def test_idle_cluster_with_equal_replicas_repairs_nothing(cluster):
     # All deletions are in one bucket of one partition.
     settings_of(
         partitions=1,
-        antientropy=AntiEntropySettings(interval_s=INTERVAL_S),
+        antientropy=AntiEntropySettings(interval_s=INTERVAL_S, scrub_interval_s=1e6),
         lifecycle=LifecycleSettings(
             tombstone_retention_s=20.0, purge_bucket_s=5.0, sweep_interval_s=1.0
         ),
@@ -69,6 +69,8 @@ async def test_corrupt_document_is_eventually_purged_after_it_is_deleted(cluster
     """Its bucket's digest is wrong until the scrub, and no replica agrees to a purge until then."""
     created = [await cluster.create("a1", f"text {n}", write=3) for n in range(6)]
     sick = cluster.nodes["a2"]
+    # The scrub must not wait for its next pass.
+    await cluster.until(lambda: sick.serving.background.scrub.completed_pass_count, 60.0, "no pass")
     sick.damage(created[2].document_id)
     for one in created:
         await cluster.delete("a1", one.document_id, write=2)

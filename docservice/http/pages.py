@@ -31,6 +31,7 @@ _HTML_MEDIA_TYPE: Final = "text/html; charset=utf-8"
 #: Matches a section of a page that only a secure cluster shows, including its two markers.
 _SECURE_ONLY_SECTION_PATTERN = re.compile(r"<!-- secure -->\n.*?<!-- /secure -->\n", re.DOTALL)
 _SECURE_ONLY_TAG_PATTERN = re.compile(r"<!-- /?secure -->\n")
+_PALETTE_PATTERN = re.compile(r":root \{.*?\}", re.DOTALL)
 _INLINE_SCRIPT_OR_STYLE = re.compile(r"<(script|style)>(.*?)</\1>", re.DOTALL)
 
 
@@ -92,7 +93,12 @@ class DocsPages:
 
 
 def _load_template(name: str) -> str:
-    return files("docservice.http").joinpath(name).read_text(encoding="utf-8")
+    """Load a page, and give it the console's colours and fonts."""
+    style = files("kvnode.admin").joinpath("console/style.css").read_text(encoding="utf-8")
+    palette = _PALETTE_PATTERN.search(style)
+    assert palette is not None
+    page = files("docservice.http").joinpath(name).read_text(encoding="utf-8")
+    return page.replace("/* palette */", palette[0])
 
 
 def _error_code_table_rows(*, secure: bool) -> str:

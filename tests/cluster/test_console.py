@@ -244,6 +244,16 @@ def test_console_works_by_keyboard_fits_a_phone_screen_and_has_enough_contrast_i
     assert page.evaluate(_LIGHTNESS, "body") > 0.5
 
 
+@pytest.mark.parametrize("width", [360, 1280])
+def test_navigation_shows_each_section_below_the_header(page, width):
+    page.set_viewport_size({"width": width, "height": 740})
+    for heading in page.locator("main h2").all():
+        name = heading.inner_text().split()[0]
+        page.get_by_role("navigation").get_by_role("link", name=name).click()
+        header = page.locator("header").bounding_box()
+        assert header["y"] + header["height"] <= heading.bounding_box()["y"] < 740
+
+
 #: Compares colours as a canvas paints them, because CSS can spell them in many ways.
 _PAINTED = """
   const painted = (colour) => {

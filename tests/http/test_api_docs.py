@@ -23,6 +23,7 @@ from kvnode.errors import StoreError
 from kvnode.state.registry import ClusterRegistry
 from scripts.browser import chromium, open_page
 from tests.support.http import bearer, one_loop, serving
+from tests.support.project import ROOT
 
 OPENAPI = json.loads(openapi_json(secure=True))
 METHODS = ("get", "head", "post", "delete", "put", "patch", "options", "trace")
@@ -119,6 +120,15 @@ async def test_docs_page_loads_no_external_resources(served):
     assert "unsafe" not in policy
     assert len(re.findall(r"'sha256-[^']{44}'", policy)) == 2
     assert re.findall(r"\son[a-z]+=|\sstyle=", text) == []
+
+
+@pytest.mark.parametrize("path", ["/docs", "/problems/deleted"])
+async def test_pages_take_all_their_colours_and_fonts_from_the_console(served, path):
+    page = (await served.call("GET", path, Accept="text/html")).body.decode()
+    style = re.search(r"(?s)<style>\n(:root \{.*?\})(.*?)</style>", page)
+    assert style[1] in (ROOT / "kvnode/admin/console/style.css").read_text()
+    assert set(re.findall(r"var\((.+?)\)", style[2])) <= set(re.findall(r"(--.+?):", style[1]))
+    assert re.findall(r"#[0-9a-f]{6}\b|rgb\(|serif", style[2]) == []
 
 
 TELEPHONE = {"width": 360, "height": 844}

@@ -26,7 +26,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from itertools import chain, repeat
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 
@@ -358,16 +358,3 @@ def find_requested_spans(tracer: Tracer, trace_ids: list[bytes], document_id: by
     if document_id:
         found += tracer.store.traces_of_document(format_document_id(document_id))
     return [span for spans in found for span in spans][:SPANS_PER_RESPONSE_MAX]
-
-
-def encode_spans(spans: Iterable[Span]) -> list[Any]:
-    plain: list[Any] = list(msgspec.to_builtins(list(spans), builtin_types=(bytes,)))
-    return [plain]
-
-
-def decode_spans(fields: list[Any]) -> list[Span]:
-    """Decode the spans in a TRACES response. Return an empty list if it is malformed."""
-    try:
-        return msgspec.convert(fields, tuple[list[Span]])[0]
-    except msgspec.ValidationError:
-        return []

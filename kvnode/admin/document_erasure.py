@@ -12,6 +12,8 @@ import asyncio
 from functools import partial
 from typing import Final
 
+import msgspec
+
 from kvnode.admin.lookup import look_up, selected_document_id
 from kvnode.admin.newest_record import NewestRecord, fetch_newest_record
 from kvnode.admin.recovery import find_recovered_copies
@@ -20,9 +22,10 @@ from kvnode.model.codec import encode
 from kvnode.model.record import Record, Tombstone
 from kvnode.node import Node
 from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.erasure_messages import NodeProgress
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import RecordRequest
-from kvnode.rpc.requests import Requester, decode_response
+from kvnode.rpc.requests import Requester
 from kvnode.runtime.work import await_callback_result
 from kvnode.services.removal.document_plan import (
     DocumentPlan,
@@ -32,9 +35,8 @@ from kvnode.services.removal.document_plan import (
     is_free_key,
     plan_document,
 )
-from kvnode.services.removal.progress import NodeProgress
 from kvnode.store import WriteOptions
-from kvnode.topology.ids import format_document_id, is_derived_from_key
+from kvnode.topology.ids import NodeId, format_document_id, is_derived_from_key
 from kvnode.views.erasure import (
     DocumentToErase,
     ErasedDocument,
@@ -183,14 +185,16 @@ async def _send_erase_to_all_nodes(
 ) -> list[NodeErasureReceipt]:
     request = RecordRequest(stored_id, encode(stored_id, Record(tombstone=tombstone)))
     requester = Requester(node.transport, node.clock, _REQUEST_TIMEOUT_S)
-    outcomes = {
-        name: decode_response(outcome, NodeProgress)
+    outcomes: dict[NodeId, NodeProgress | RpcFailure] = {
+        name: outcome
+        if isinstance(outcome, RpcFailure)
+        else NodeProgress(*msgspec.structs.astuple(outcome))
         for name, outcome in await requester.send_all(node.all_peers(), Op.ERASE, request)
     }
     own = node.own_settings.node_id
     try:
         outcomes[own] = node.background.local_erasure.start_or_poll_one(stored_id, tombstone)
     except StoreError as error:
-        outcomes[own] = RpcFailure(error.code, str(error), may_have_executed=False)
+        outcomes[own] = RpcFailure.of(error)
     names = dict.fromkeys(name for name in (*node.rings.nodes, *outcomes) if name in outcomes)
     return [node.erasures.build_node_receipt(name, outcomes[name]) for name in names]

@@ -27,12 +27,17 @@ from kvnode.model.record import Record
 from kvnode.model.subjects import SUBJECT_BYTES_MAX
 from kvnode.node import Node
 from kvnode.rpc.connection import RpcFailure
-from kvnode.rpc.erasure_messages import ProgressQuery, SearchRequest, SearchResult, SetPage
+from kvnode.rpc.erasure_messages import (
+    NodeProgress,
+    ProgressQuery,
+    SearchRequest,
+    SearchResult,
+    SetPage,
+)
 from kvnode.rpc.operations import Op
-from kvnode.rpc.schema import Empty
 from kvnode.services.removal.cutoff import Search
 from kvnode.services.removal.document_plan import DocumentPlan
-from kvnode.services.removal.progress import NodeProgress, result_of_order
+from kvnode.services.removal.progress import result_of_order
 from kvnode.topology.ids import DocumentId, NodeId, format_document_id
 from kvnode.views.erasure import (
     DocumentToErase,
@@ -78,9 +83,7 @@ async def erase_documents(
         if not request.dry_run:
             # A node that misses the page reports that in its progress, and the caller then repeats
             # the page. The unread nodes need a repeat too, so they do not get this one.
-            await node.erasures.query_all(
-                Op.ERASE_PAGE, page, Empty, _REQUEST_TIMEOUT_S, unread_nodes
-            )
+            await node.erasures.query_all(Op.ERASE_PAGE, page, _REQUEST_TIMEOUT_S, unread_nodes)
     return response
 
 

@@ -13,10 +13,11 @@ from kvnode.admin.traces import PEER_TIMEOUT_S
 from kvnode.model.codec import decode
 from kvnode.model.record import Record, merge_oldest_first
 from kvnode.node import Node
-from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
-from kvnode.rpc.operations import FetchResult, Op
+from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Fetch
 from kvnode.rpc.requests import Requester
+from kvnode.rpc.response_types import FetchResponse, FetchResult
 from kvnode.services.delivery import record_from_response
 from kvnode.services.integrity import is_record_valid
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
@@ -40,7 +41,7 @@ async def fetch_newest_record(
         owners = node.rings.owners(partition_of(stored_id, node.rings.partitions))
         peers = [peer for peer in peers if peer in owners]
     of_peers = await requester.send_all(peers, Op.FETCH, Fetch(stored_id, None))
-    own: ResponseOrFailure = list(node.replica.fetch(stored_id, None))
+    own = FetchResponse(*node.replica.fetch(stored_id, None))
     records: dict[NodeId, Record] = {}
     declined: set[NodeId] = set()
     for name, response in [(node.own_settings.node_id, own), *of_peers]:
@@ -49,7 +50,7 @@ async def fetch_newest_record(
         encoded = record_from_response(response)
         if encoded and is_record_valid(stored_id, encoded):
             records[name] = decode(stored_id, encoded)
-        elif response[0] == FetchResult.ABSENT:
+        elif response.result is FetchResult.ABSENT:
             records[name] = Record()
         else:
             declined.add(name)

@@ -19,17 +19,13 @@ from kvnode.model.codec import DELETED, EXPIRING, LifetimeFamily, newest_version
 from kvnode.native import NO_CORE_WARNING
 from kvnode.node import Node
 from kvnode.replica.conflicts import conflict_to_dict
-from kvnode.replica.handlers import (
-    DocumentInspection,
-    RecordMetadata,
-    decode_inspect_response,
-    inspect_document,
-)
+from kvnode.replica.handlers import inspect_document
 from kvnode.replica.quarantine import QuarantineState
-from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Inspect
 from kvnode.rpc.requests import Requester
+from kvnode.rpc.response_types import DocumentInspection, RecordMetadata
 from kvnode.security.trust import newest_authority_fingerprint
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, format_document_id, partition_of
 from kvnode.topology.membership import Member
@@ -420,7 +416,7 @@ async def report_document_replicas(
     primaries = list(dict.fromkeys([*local, *node.rings.owners(partition)]))
     peers = [peer for peer in (*primaries, *node.rings.nodes) if peer != node.own_settings.node_id]
     requester = Requester(node.transport, node.clock, PEER_TIMEOUT_S)
-    responses: dict[NodeId, ResponseOrFailure | DocumentInspection] = {
+    responses: dict[NodeId, DocumentInspection | RpcFailure] = {
         node.own_settings.node_id: inspect_document(node.replica, document_id, partition)
     }
     responses |= await requester.send_all(dict.fromkeys(peers), Op.INSPECT, Inspect(document_id))
@@ -436,16 +432,8 @@ async def report_document_replicas(
 
 
 def _replica_view(
-    name: NodeId, region: str, response: ResponseOrFailure | DocumentInspection
+    name: NodeId, region: str, held: DocumentInspection | RpcFailure
 ) -> nodes.ReplicaView:
-    try:
-        held = (
-            response
-            if isinstance(response, DocumentInspection | RpcFailure)
-            else decode_inspect_response(response)
-        )
-    except ValueError as error:
-        held = RpcFailure(f"invalid response: {error}", "", may_have_executed=True)
     if isinstance(held, RpcFailure):
         return nodes.ReplicaView(name, region, has_responded=False, failure_reason=held.code)
     return nodes.ReplicaView(

@@ -22,13 +22,7 @@ from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import FindSpans
 from kvnode.rpc.requests import Requester
 from kvnode.topology.ids import DocumentId, NodeId, parse_document_id
-from kvnode.tracing import (
-    TRACE_IDS_PER_REQUEST_MAX,
-    Span,
-    Tracer,
-    decode_spans,
-    find_requested_spans,
-)
+from kvnode.tracing import TRACE_IDS_PER_REQUEST_MAX, Span, Tracer, find_requested_spans
 from kvnode.views.traces import SpanView, TracesView, TraceView
 
 #: The timeout for peers when a node queries them on an operator's behalf.
@@ -119,7 +113,7 @@ class TraceEndpoints(msgspec.Struct):
         spans = find_requested_spans(self.tracer, request.trace_ids, request.document_id)
         for _, response in responses:
             if not isinstance(response, RpcFailure):
-                spans += decode_spans(response)
+                spans += response.spans
         by_id = {span.span_id: span for span in spans}
         return sorted(
             by_id.values(), key=lambda span: (span.started_us, span.span_id)

@@ -4,7 +4,7 @@
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 from typing import Final, Literal
@@ -19,12 +19,13 @@ from kvnode.model.generations import Proposal
 from kvnode.model.record import Record, merge, merge_oldest_first
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.replica.votes import BALLOT_LIMIT, Vote, decode_vote
-from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import MergeResponseFuture
-from kvnode.rpc.operations import Op, PrepareResponse
+from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Accept, Prepare
 from kvnode.rpc.requests import request_with_tracing
-from kvnode.rpc.schema import Operation, Request
+from kvnode.rpc.response_types import PrepareResponse, VoteResponse
+from kvnode.rpc.schema import Operation, Request, Response
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
 from kvnode.tracing import CURRENT_SPAN
@@ -176,16 +177,16 @@ class Ballot:
 
     def _send(
         self,
-        op: Operation[Request],
+        op: Operation[Request, Response],
         call_locally: Callable[..., None],
         build_for_epoch: Callable[[int], Request],
         size_bytes: int,
-        on_response: Callable[[NodeId, ResponseOrFailure], None],
+        on_response: Callable[[NodeId, Response | RpcFailure], None],
     ) -> None:
         context, voters = self._context, self.electorate.voters_with_epochs
         phase, self._pending = self._phase, [node for node, _ in voters]
 
-        def on_outcome(node: NodeId, outcome: ResponseOrFailure) -> None:
+        def on_outcome(node: NodeId, outcome: "Response | RpcFailure") -> None:
             if phase == self._phase:
                 self._pending.remove(node)
                 if isinstance(outcome, RpcFailure):
@@ -203,15 +204,15 @@ class Ballot:
             try:
                 call_locally(*op.flatten(request), done)
             except StoreError as error:
-                done(RpcFailure(error.code, str(error), may_have_executed=False))
+                done(RpcFailure.of(error))
 
-    def _on_promise(self, node: NodeId, outcome: ResponseOrFailure) -> None:
-        if isinstance(outcome, RpcFailure):
+    def _on_promise(self, node: NodeId, response: PrepareResponse | RpcFailure) -> None:
+        if isinstance(response, RpcFailure):
             return
-        context, document_id, response = self._context, self._document_id, PrepareResponse(*outcome)
+        context, document_id = self._context, self._document_id
         record = self._local[0] if response.has_known_record and self._local else None
         try:
-            self._memory.append(context.capacity.reserve_for_record(_size_of(outcome)))
+            self._memory.append(context.capacity.reserve_for_record(response.size_bytes))
             record = record if response.record is None else decode(document_id, response.record)
             self.votes += [] if response.vote is None else [decode_vote(document_id, response.vote)]
         except ShortOfMemory:
@@ -231,17 +232,13 @@ class Ballot:
         elif response.promised_before < BALLOT_LIMIT:
             context.replica.promises.observe(response.promised_before)
 
-    def _on_vote(self, node: NodeId, outcome: ResponseOrFailure) -> None:
+    def _on_vote(self, node: NodeId, outcome: VoteResponse | RpcFailure) -> None:
         if isinstance(outcome, RpcFailure):
             self.may_have_vote |= outcome.may_have_executed
-        elif outcome[0]:
+        elif outcome.has_voted:
             self.may_have_vote = True
             self.accepted_by.append(node)
 
     async def _wait_until(self, is_met: Callable[[], bool], until_s: float) -> None:
         """Wait until a condition holds, all voters have responded, or the time is ``until_s``."""
         await self._waiter.until(lambda: not self._pending or is_met(), until_s)
-
-
-def _size_of(fields: Iterable[object]) -> int:
-    return sum(len(field) for field in fields if isinstance(field, bytes))

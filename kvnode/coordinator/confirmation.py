@@ -25,14 +25,14 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvnode.coordinator.context import CoordinatorContext
-from kvnode.rpc.connection import ResponseCallback, ResponseOrFailure
-from kvnode.rpc.operations import FetchResult, Op
+from kvnode.rpc.connection import ResponseCallback, RpcFailure
+from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Fetch
-from kvnode.rpc.schema import Fields
+from kvnode.rpc.response_types import FetchResponse, FetchResult
 from kvnode.store import PeerConfirmationCallback, ReadOptions
 from kvnode.topology.ids import PartitionId
 
-_SAME_RECORD_RESPONSE: Final = [FetchResult.SAME.value, None]
+_SAME_RECORD_RESPONSE: Final = FetchResponse(FetchResult.SAME, None)
 
 
 class PeerRecordCheck:
@@ -73,10 +73,10 @@ class PeerRecordCheck:
         # Connections and timers call back in their own context, which may have a request's span.
         self._context_variables = copy_context()
         #: The callback of the ordinary read that now waits for the peer's response.
-        self._fallback_read_callback: ResponseCallback | None = None
+        self._fallback_read_callback: ResponseCallback[FetchResponse] | None = None
         self.header, self.request_deadline_s = header, deadline_s
         #: The peer's response, or None while it is outstanding.
-        self.peer_outcome: ResponseOrFailure | None = None
+        self.peer_outcome: FetchResponse | RpcFailure | None = None
         # A replica's plan starts with that replica, which may be the only node in its region.
         targets = context.placement.read_plan(partition, sloppy=options.sloppy)
         index = 0 if header is None else 1
@@ -108,16 +108,16 @@ class PeerRecordCheck:
             self._on_done, replace(self._options, peer_request_to_reuse=self)
         )
 
-    def forward_peer_response_to(self, reader: ResponseCallback) -> None:
+    def forward_peer_response_to(self, reader: ResponseCallback[FetchResponse]) -> None:
         """Call ``reader`` with the peer's response, immediately or as soon as it arrives."""
         if self.peer_outcome is None:
             self._fallback_read_callback = reader
         else:
             reader(self.peer_outcome)
 
-    def _on_peer_outcome(self, outcome: ResponseOrFailure) -> None:
+    def _on_peer_outcome(self, outcome: FetchResponse | RpcFailure) -> None:
         context, self.peer_outcome = self._context, outcome
-        if isinstance(outcome, list) or outcome.code == "timeout":
+        if isinstance(outcome, FetchResponse) or outcome.code == "timeout":
             context.latencies.add(self.target.node, context.clock.monotonic_s() - self._sent_at_s)
         if context.hedge_timers.pop(self._hedge_timer_handle) is None:
             # The caller has stopped waiting for a confirmation. Dropping the reader avoids a
@@ -125,12 +125,12 @@ class PeerRecordCheck:
             reader, self._fallback_read_callback = self._fallback_read_callback, None
             if reader is not None:
                 reader(outcome)
-        elif isinstance(outcome, list) and self._is_sufficient(outcome):
+        elif isinstance(outcome, FetchResponse) and self._is_sufficient(outcome):
             self._context_variables.run(self._on_done, None)
         else:
             self.expire()
 
-    def _is_sufficient(self, response: Fields) -> bool:
+    def _is_sufficient(self, response: FetchResponse) -> bool:
         return (
             response == _SAME_RECORD_RESPONSE
             and not self._context.placement.ring.extra_write_acks_during_move(self._partition)
@@ -143,10 +143,9 @@ class PeerRecordFetch(PeerRecordCheck):
     __slots__ = ("accept",)
     accept: Callable[[bytes], bool]
 
-    def _is_sufficient(self, response: Fields) -> bool:
-        _, encoded, *caveat = response
+    def _is_sufficient(self, response: FetchResponse) -> bool:
         return (
-            encoded is not None
-            and not (caveat or self.target.hint_for or self._context.clock_guard.is_wrong)
-            and self.accept(encoded)
+            response.record is not None
+            and not (response.caveat or self.target.hint_for or self._context.clock_guard.is_wrong)
+            and self.accept(response.record)
         )

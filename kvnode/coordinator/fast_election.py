@@ -29,9 +29,10 @@ from kvnode.coordinator.waiter import CallbackWait
 from kvnode.coordinator.write_starter import WriteStarter
 from kvnode.errors import StoreError, WriteTimeout, with_unknown_outcome
 from kvnode.model.record import Record
-from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import AcceptFirst
+from kvnode.rpc.response_types import Objections
 from kvnode.runtime.ports import Entropy
 from kvnode.store import (
     EncodedRecords,
@@ -186,11 +187,11 @@ class KeyElections:
         request = AcceptFirst(epoch, ballot, records.flat)
         pending, may_have_voted = set(), set()
 
-        def on_outcome(peer: NodeId, sent_s: float, outcome: ResponseOrFailure) -> None:
+        def on_outcome(peer: NodeId, sent_s: float, outcome: "Objections | RpcFailure") -> None:
             pending.discard(peer)
             if not isinstance(outcome, RpcFailure):
                 self._latencies.add(peer, now_s() - sent_s)
-                wait.finish(outcome[0])
+                wait.finish(outcome.positions)
                 return
             if not outcome.may_have_executed:
                 may_have_voted.discard(peer)

@@ -19,10 +19,11 @@ from kvnode.coordinator.placement import PeerLatencyEstimator
 from kvnode.coordinator.waiter import CallbackWait
 from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.model.codec import has_tombstone, verify
-from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.handshake import RELEASE_0_4_FEATURE
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import FetchLive
+from kvnode.rpc.response_types import LiveRecords
 from kvnode.store import ResultCallback, WriteOptions
 from kvnode.topology.ids import DOCUMENT_ID_BYTES, NodeId, partition_of
 from kvnode.tracing import CURRENT_SPAN
@@ -70,12 +71,12 @@ class LiveLookups:
         hedge_s = sent_s + _HEDGE_DELAY_FACTOR * self._latencies.hedge_delay_s(peer)
         wait = CallbackWait(context, min(hedge_s, context.straggler_deadline_s(deadline_s)))
 
-        def on_outcome(outcome: ResponseOrFailure) -> None:
+        def on_outcome(outcome: "LiveRecords | RpcFailure") -> None:
             if isinstance(outcome, RpcFailure):
                 wait.finish(None)
             else:
                 self._latencies.add(peer, context.clock.monotonic_s() - sent_s)
-                wait.finish(outcome[0])
+                wait.finish(outcome.records)
 
         size_bytes = DOCUMENT_ID_BYTES * len(ids)
         context.peers.request(

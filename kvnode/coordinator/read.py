@@ -41,6 +41,8 @@ from math import inf
 from operator import attrgetter
 from typing import Final
 
+from msgspec import UNSET
+
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.coordinator.confirmation import PeerRecordCheck
 from kvnode.coordinator.context import CoordinatorContext
@@ -49,11 +51,12 @@ from kvnode.errors import CorruptRecord, ReadTimeout, ShortOfMemory, Unavailable
 from kvnode.model.codec import decode, encode, header_of, verify
 from kvnode.model.record import Record, VersionSeenByClient, merge, merge_oldest_first, supersedes
 from kvnode.replica.probation import describe_probation
-from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import MergeDiscrepancies
-from kvnode.rpc.operations import FetchCaveat, FetchResult, Op
+from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Fetch
 from kvnode.rpc.requests import attempt_deadline_s, request_with_tracing
+from kvnode.rpc.response_types import FetchCaveat, FetchResponse, FetchResult
 from kvnode.store import ReadResult
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
@@ -359,7 +362,9 @@ class Read:
         context = self._context
         if target.node == context.node:
             caveat = context.replica.states.read_caveat_for_document(self._document_id)
-            outcome = [*context.replica.fetch(self._document_id, None), caveat]
+            outcome = FetchResponse(
+                *context.replica.fetch(self._document_id, None), caveat or UNSET
+            )
             context.loop.call_soon(self._on_fetch_response, target, 0.0, outcome)
             return
         request_with_tracing(
@@ -390,17 +395,17 @@ class Read:
         if caveat:
             self._add_caveat(target.node, caveat)
 
-    def _add_caveat(self, node: NodeId, caveat: int | None) -> None:
+    def _add_caveat(self, node: NodeId, caveat: FetchCaveat) -> None:
         """Record why the read may not rely on the response that a replica has just sent."""
-        self._caveat_count += bool(caveat)
+        self._caveat_count += 1
         if caveat == FetchCaveat.ON_PROBATION:
             self._nodes_on_probation += (node,)
 
     def _on_fetch_response(
-        self, target: ReplicaTarget, sent_s: float, outcome: ResponseOrFailure
+        self, target: ReplicaTarget, sent_s: float, outcome: FetchResponse | RpcFailure
     ) -> None:
         self._requests_in_flight -= 1
-        if sent_s and (isinstance(outcome, list) or outcome.code == "timeout"):
+        if sent_s and (isinstance(outcome, FetchResponse) or outcome.code == "timeout"):
             context = self._context
             context.latencies.add(target.node, context.clock.monotonic_s() - sent_s)
         if isinstance(outcome, RpcFailure):
@@ -408,18 +413,18 @@ class Read:
             self._tally.fail()
             self._query_repair_or_finish()
             return
-        result, encoded, *caveat = outcome
+        result, encoded, caveat = outcome.result, outcome.record, outcome.caveat
         earlier_responses = self._replica_response_count
-        if result == FetchResult.SAME:
+        if result is FetchResult.SAME:
             self._add_response(target, self._first_record, None)
-        elif result == FetchResult.ABSENT:
+        elif result is FetchResult.ABSENT:
             self._add_response(target, None, None)
-        elif result == FetchResult.FOUND and encoded is not None:
+        elif result is FetchResult.FOUND and encoded is not None:
             self._add_encoded_record(target, encoded)
         else:
             self._tally.fail()
         if caveat and self._replica_response_count > earlier_responses:
-            self._add_caveat(target.node, caveat[0])
+            self._add_caveat(target.node, caveat)
         self._query_repair_or_finish()
 
     def _add_encoded_record(self, target: ReplicaTarget, encoded: bytes) -> None:

@@ -35,7 +35,7 @@ from kvnode.rpc.handshake import RELEASE_0_4_FEATURE
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Fetch
 from kvnode.rpc.requests import Requester
-from kvnode.rpc.schema import Fields, Operation, Request, parse_fields
+from kvnode.rpc.schema import Operation, Request, Response
 from kvnode.runtime.work import run_concurrently
 from kvnode.topology.ids import DOCUMENT_ID_BYTES, NodeId, PartitionId
 
@@ -123,13 +123,11 @@ class SubjectLookup:
         if not peers.peer_supports_feature(node, RELEASE_0_4_FEATURE):
             return None
         outcome = await self._send(node, Op.LIST_SUBJECT, query, until_s)
-        if isinstance(outcome, RpcFailure):
-            return None
-        return parse_fields(outcome, NodeListing)
+        return None if isinstance(outcome, RpcFailure) else outcome
 
     def _send(
-        self, node: NodeId, op: Operation[Request], request: Request, until_s: float
-    ) -> "asyncio.Future[Fields | RpcFailure]":
+        self, node: NodeId, op: Operation[Request, Response], request: Request, until_s: float
+    ) -> "asyncio.Future[Response | RpcFailure]":
         clock = self._context.clock
         timeout_s = until_s - clock.monotonic_s()
         return Requester(self._context.peers, clock, timeout_s).send(node, op, request)

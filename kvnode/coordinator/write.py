@@ -396,7 +396,7 @@ class DocumentWrite:
                 self._last_response_record = held
                 self._response_memory = self._context.capacity.count_record(2 * len(held))
             except (CorruptRecord, UnsupportedFormat) as error:
-                held = RpcFailure(error.code, str(error), may_have_executed=True)
+                held = RpcFailure.of(error, may_have_executed=True)
         if not self._write.from_replica and self._was_quarantined_or_ignored(held):
             self.tally.fail(maybe_stored=True)
         elif isinstance(held, RpcFailure):

@@ -36,7 +36,7 @@ from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, PurgeState, decode_pu
 from kvnode.replica.pauses import PauseDetector
 from kvnode.replica.probation import Probation, describe_probation
 from kvnode.rpc.batches import check_time_bucket_number, check_timestamp_ms
-from kvnode.rpc.operations import FetchCaveat
+from kvnode.rpc.response_types import FetchCaveat
 from kvnode.runtime.ports import Clock
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
@@ -237,14 +237,14 @@ class PartitionStates:
             partition_of(document_id, self._partitions)
         ).purged_up_to_bucket
 
-    def purge_progress(self) -> list[list[int]]:
+    def purge_progress(self) -> list[tuple[int, int, int]]:
         """Return how far each partition's tombstones have been purged.
 
-        Each item is [partition, first unpurged time bucket, time of the newest purged delete].
+        Each item is (partition, first unpurged time bucket, time of the newest purged delete).
         Purges that have only been agreed to, but not carried out, do not count.
         """
         return [
-            [partition, state.purged_up_to_bucket, state.newest_purged_deletion_ms]
+            (partition, state.purged_up_to_bucket, state.newest_purged_deletion_ms)
             for partition, state in self._lifecycle.purged_partitions()
         ]
 

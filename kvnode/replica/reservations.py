@@ -46,8 +46,17 @@ from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import parse_record_pairs
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.dispatch import route
-from kvnode.rpc.operations import MERGE_RECORDS_MAX, FetchResult, Op, ReserveResult
+from kvnode.rpc.operations import MERGE_RECORDS_MAX, Op
 from kvnode.rpc.request_types import Consume, ConsumeAll, Release, Reserve, ReserveAll
+from kvnode.rpc.response_types import (
+    DONE,
+    FetchResult,
+    Objections,
+    ReserveResponse,
+    ReserveResult,
+    VoteResponse,
+)
+from kvnode.rpc.schema import Empty
 from kvnode.runtime.ports import Clock
 from kvnode.topology.ids import is_derived_from_key, partition_of
 
@@ -245,49 +254,57 @@ class TakeReservations:
         }
 
     def _handle_reserve(
-        self, connection: Responder, request_id: int, timeout_s: float, request: Reserve
+        self,
+        connection: Responder[ReserveResponse],
+        request_id: int,
+        timeout_s: float,
+        request: Reserve,
     ) -> None:
         state, encoded = self.reserve(
             request.document_id, request.token, request.epoch, request.known_header, timeout_s
         )
-        connection.reply(request_id, [state, encoded], len(encoded or b""))
+        connection.reply(request_id, ReserveResponse(state, encoded), len(encoded or b""))
 
     def _handle_consume(
-        self, connection: Responder, request_id: int, _: float, request: Consume
+        self, connection: Responder[VoteResponse], request_id: int, _: float, request: Consume
     ) -> None:
         document_id, tombstone = request.document_id, request.tombstone
         _check_tombstone(document_id, tombstone)
 
         def reply_with_vote(vote: bool) -> None:
-            connection.reply(request_id, [vote], 1)
+            connection.reply(request_id, VoteResponse(vote), 1)
 
         self.store_tombstone_and_vote(document_id, request.token, tombstone, reply_with_vote)
 
     def _handle_reserve_all(
-        self, connection: Responder, request_id: int, timeout_s: float, request: ReserveAll
+        self,
+        connection: Responder[Objections],
+        request_id: int,
+        timeout_s: float,
+        request: ReserveAll,
     ) -> None:
         wanted = parse_record_pairs(request.headers, MERGE_RECORDS_MAX)
         outcomes = self.reserve_all(wanted, request.token, request.epoch, timeout_s)
         objections = [at for at, outcome in enumerate(outcomes) if outcome != _NO_OBJECTION]
-        connection.reply(request_id, [objections], len(objections))
+        connection.reply(request_id, Objections(objections), len(objections))
 
     def _handle_consume_all(
-        self, connection: Responder, request_id: int, _: float, request: ConsumeAll
+        self, connection: Responder[Objections], request_id: int, _: float, request: ConsumeAll
     ) -> None:
         token, pairs = request.token, parse_record_pairs(request.tombstones, MERGE_RECORDS_MAX)
         for pair in pairs:
             _check_tombstone(*pair)
 
         def reply_with_votes(_: object) -> None:
-            connection.reply(request_id, [self.vote_on_all(token, pairs)], len(pairs))
+            connection.reply(request_id, Objections(self.vote_on_all(token, pairs)), len(pairs))
 
         self._replica.merge_all(pairs, reply_with_votes, checked=True)
 
     def _handle_release(
-        self, connection: Responder, request_id: int, _: float, request: Release
+        self, connection: Responder[Empty], request_id: int, _: float, request: Release
     ) -> None:
         self.release(request.document_id, request.token)
-        connection.reply(request_id, [], 0)
+        connection.reply(request_id, DONE, 0)
 
 
 def _without_content(record: Record) -> Record:

@@ -20,7 +20,7 @@ from kvnode.model.subject_lookup import (
 )
 from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.replica.replica import Replica
-from kvnode.rpc.operations import FetchCaveat
+from kvnode.rpc.response_types import FetchCaveat
 from kvnode.runtime.work import next_iteration
 from kvnode.topology.ids import partition_of
 

@@ -34,11 +34,55 @@ class SetPage(FieldStruct):
 
 
 class ProgressQuery(FieldStruct):
-    """ERASURE_PROGRESS, whose response is a ``NodeProgress``."""
+    """ERASURE_PROGRESS."""
 
     erasure_id: RawErasureId
     #: The number of a set's pages, or None for an order.
     page_count: Annotated[int, Meta(ge=0, le=PAGES_PER_ERASURE_MAX)] | None
+
+
+class DocumentProgress(msgspec.Struct, array_like=True):
+    """The response to ERASE: the state of one document's erasure on one node."""
+
+    #: When the work finished or failed, on the node's clock, or None while it is in progress.
+    ended_at_ms: UnixTimeMs | None = None
+    #: Why the work has failed, or what delays it while it is in progress. Normally empty.
+    error_message: str = ""
+    #: The kinds of rows that still had the content when the request arrived.
+    locations_with_content: list[str] = []
+    rewritten_bytes: int = 0
+    #: The directories of the node's old databases, which may still contain the content.
+    old_database_directories: list[str] = []
+
+
+class NodeProgress(DocumentProgress):
+    """The response to ERASURE_PROGRESS: the state of one erasure on one node."""
+
+    #: False if the node lacks the order, or a page of the set.
+    is_known: bool = False
+    #: Whether the content can no longer be read from the node.
+    is_dropped: bool = False
+    #: How much of the current step is done. The steps are dropping and rewriting.
+    fraction_done: float = 0.0
+    #: The remaining fields are for orders (``kvnode.replica.erasure_orders.OrderState``).
+    order: ErasureOrder | None = None
+    erased_counts: list[tuple[int, int]] = []
+    unattributed_counts: list[tuple[int, int]] = []
+    is_dry_run: bool = False
+    #: Whether the node accepts SEARCH_ORDER. An earlier release would close the connection.
+    can_search_orders: bool = False
+    #: False from an earlier release, which does not know what an order has spared.
+    can_count_spared: bool = False
+    #: None until the order has searched all rows.
+    spared_counts: list[tuple[int, int]] | None = None
+
+    @property
+    def is_clean(self) -> bool:
+        """Whether the node's database has no file with the content."""
+        return self.ended_at_ms is not None and not self.error_message
+
+    def failed(self, message: str, now_ms: int) -> "NodeProgress":
+        return msgspec.structs.replace(self, ended_at_ms=now_ms, error_message=message)
 
 
 class SearchRequest(FieldStruct):

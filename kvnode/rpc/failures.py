@@ -1,6 +1,6 @@
 """Converts a coordinator's errors into error responses, and back."""
 
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
@@ -18,7 +18,7 @@ from kvnode.errors import (
     UpgradeNotFinalized,
     WriteTimeout,
 )
-from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.connection import FailureCode, RpcFailure
 
 #: Error classes whose constructor takes only a message, by their RPC error code.
 _MESSAGE_ONLY_ERRORS_BY_CODE: Final = {
@@ -37,13 +37,13 @@ _QUORUM_ERRORS_BY_CODE: Final = {
 }
 
 
-def error_response_fields(error: StoreError) -> tuple[str, str, list[int]]:
+def error_response_fields(error: StoreError) -> tuple[FailureCode, str, list[int]]:
     """Return the code, the message and the further fields of an error response."""
     counts = (error.acked, error.required) if isinstance(error, Unavailable) else (0, 0)
     code = error.rpc_code if isinstance(error, NotActiveMember) else error.code
     tombstone = error.tombstone_fields if isinstance(error, IdempotencyKeyDeleted) else ()
     same_region = [1] if isinstance(error, RejectedByRegion) else []
-    return code, str(error), [*counts, *tombstone, *same_region]
+    return cast("FailureCode", code), str(error), [*counts, *tombstone, *same_region]
 
 
 def to_store_error(lost: RpcFailure) -> StoreError:

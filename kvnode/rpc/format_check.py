@@ -24,7 +24,7 @@ from math import inf
 from typing import Final
 
 from kvnode.errors import CannotStart
-from kvnode.rpc.connection import Connection, ResponseOrFailure, RpcFailure
+from kvnode.rpc.connection import Connection, RpcFailure
 from kvnode.rpc.frames import Message
 from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
 from kvnode.rpc.operations import Op
@@ -149,7 +149,7 @@ class FormatCheck:
         requester = Requester(client, self._clock, RESPONSE_TIMEOUT_S)
         for node, response in await requester.send_all(queried, Op.FORMAT, Format(OLDEST_FORMAT)):
             if not isinstance(response, RpcFailure):
-                formats[node] = response[0]
+                formats[node] = response.number
         return formats | self._formats_of_callers
 
     @asynccontextmanager
@@ -185,12 +185,12 @@ class FormatCheck:
             # A node announces its format. The file may have an outdated address for that node.
             if not peer.startswith(CLIENT_NAME_PREFIX):
                 self._formats_of_callers[peer] = fields[0]
-            connection.reply(request_id, [_NO_FORMAT], 0)
+            connection.reply(request_id, Format(_NO_FORMAT), 0)
             return
 
-        def record_format(response: ResponseOrFailure) -> None:
+        def record_format(response: Format | RpcFailure) -> None:
             if not isinstance(response, RpcFailure):
-                self._formats_of_callers[peer] = response[0]
+                self._formats_of_callers[peer] = response.number
 
         # Only a node that the file may lack sends layouts (``kvnode.services.layout.courier``).
         if op == Op.LAYOUT and any(fields[1:2]):

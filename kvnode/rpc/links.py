@@ -34,15 +34,10 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from kvnode.rpc.connection import (
-    UNSENT_BYTES_MAX,
-    Connection,
-    ResponseCallback,
-    ResponseOrFailure,
-    RpcFailure,
-)
+from kvnode.rpc.connection import UNSENT_BYTES_MAX, Connection, ResponseCallback, RpcFailure
 from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
 from kvnode.rpc.operations import Op
+from kvnode.rpc.response_types import RestResponse
 from kvnode.rpc.schema import Empty, Operation
 from kvnode.rpc.timers import DeadlineEntry, DeadlineTracker
 from kvnode.runtime.ports import Clock, Entropy
@@ -202,11 +197,11 @@ class Dialer:
 class QueuedRequest(msgspec.Struct):
     """A request that is queued for a connection. Implements ``kvnode.rpc.timers.DeadlineEntry``."""
 
-    op: Operation[Any]
+    op: Operation[Any, Any]
     deadline_s: float
     request: msgspec.Struct
     size_bytes: int
-    on_outcome: ResponseCallback
+    on_outcome: ResponseCallback[Any]
 
     def expire(self) -> None:
         self.on_outcome(
@@ -388,11 +383,12 @@ class IdlePeers:
         self._idle_peers[node] = None
 
     def _on_idle_close_response(
-        self, node: NodeId, link: Connection, outcome: ResponseOrFailure
+        self, node: NodeId, link: Connection, outcome: RestResponse | RpcFailure
     ) -> None:
         """Close an idle link if the peer agreed to that, or resume using it if it declined."""
         self._closing_links.pop(link, None)
-        if outcome == [False] and node in self._idle_peers and node not in self._links:
+        has_declined = isinstance(outcome, RestResponse) and not outcome.may_close
+        if has_declined and node in self._idle_peers and node not in self._links:
             self._links[node] = self._transport.usable_links[node] = link
             self.unmark_idle_and_flush_requests(node, link)
         else:
@@ -403,4 +399,4 @@ class IdlePeers:
         closes = self._transport.usable_links.get(node) is link and self._may_close(node, link)
         if closes:
             self.mark_idle(node)
-        link.reply(request_id, [closes], 0)
+        link.reply(request_id, RestResponse(closes), 0)

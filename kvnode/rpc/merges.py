@@ -16,15 +16,14 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, Protocol
 
-from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import (
-    MALFORMED_RESPONSE_CODE,
     Op,
     wrap_in_traced_request,
 )
 from kvnode.rpc.peer_batches import PeerBatch, PeerBatcher, size_in_message
 from kvnode.rpc.request_types import Merge
-from kvnode.rpc.schema import Fields
+from kvnode.rpc.response_types import MergeDiscrepancy, MergeResponse
 from kvnode.rpc.transport import Transport
 from kvnode.topology.ring import ReplicaTarget
 from kvnode.tracing import OpenSpan
@@ -99,18 +98,11 @@ class _MergeBatch(PeerBatch):
         else:
             transport.request(node, Op.MERGE, self.deadline_s, request, self.size_bytes, done)
 
-    def _on_response_or_failure(self, outcome: ResponseOrFailure) -> None:
-        discrepancies: MergeDiscrepancies = {}
-        if not isinstance(outcome, RpcFailure):
-            try:
-                discrepancies = _parse_merge_response(outcome)
-            except (TypeError, ValueError):
-                outcome = RpcFailure(
-                    MALFORMED_RESPONSE_CODE,
-                    "the response to a merge is malformed",
-                    may_have_executed=True,
-                )
-        if isinstance(outcome, RpcFailure):
+    def _on_response_or_failure(self, outcome: MergeResponse | RpcFailure) -> None:
+        discrepancies: MergeDiscrepancies
+        if isinstance(outcome, MergeResponse):
+            discrepancies = _by_position(outcome.discrepancies) if outcome.discrepancies else {}
+        else:
             discrepancies = dict.fromkeys(range(len(self.flat) // 2), outcome)
         for span in self.spans:
             span.end(outcome.code if isinstance(outcome, RpcFailure) else "")
@@ -172,19 +164,13 @@ class MergeBatcher(PeerBatcher):
         self.schedule_flush(pause_s)
 
 
-def _parse_merge_response(response: Fields) -> MergeDiscrepancies:
-    """Parse a MERGE response, which lists the records that were not stored as sent.
-
-    Returns a mapping by record index. Each value is an error, or the different record that the
-    replica now has. Raises TypeError or ValueError.
-    """
-    (rows,) = response
+def _by_position(rows: Iterable[MergeDiscrepancy]) -> MergeDiscrepancies:
     discrepancies: dict[int, bytes | RpcFailure] = {}
-    for index, held, code, detail in rows or ():
-        if code is not None:
-            discrepancies[index] = RpcFailure(str(code), str(detail), may_have_executed=False)
-        elif isinstance(held, bytes):
-            discrepancies[index] = held
-        elif held is not None:
-            raise TypeError("a record in the response to MERGE is not bytes")
+    for row in rows:
+        if row.error_code is not None:
+            discrepancies[row.position] = RpcFailure.reported(
+                row.error_code, row.error_detail or ""
+            )
+        elif row.held is not None:
+            discrepancies[row.position] = row.held
     return discrepancies

@@ -9,8 +9,8 @@ Rules
 -----
 1. The last field of a batched request alternates document ids and records. Requests are combined if
    their peer, operation, deadline and all other fields are equal.
-2. The first field of the response lists the exceptions: positions, or rows that start with one.
-   Each sender gets those of its own records, and the other fields unchanged.
+2. The response lists the exceptions by their positions. Each sender gets those of its own records,
+   and the other fields unchanged.
 3. All batches leave together, at the earliest time that any sender has asked for. That is the end
    of the event loop iteration, unless only merges are waiting (``kvnode.rpc.merges``).
 """
@@ -22,8 +22,9 @@ from functools import partial
 from math import inf
 from typing import Any, Final, TypeVar
 
-from kvnode.rpc.connection import ResponseCallback, ResponseOrFailure, RpcFailure
+from kvnode.rpc.connection import ResponseCallback, RpcFailure
 from kvnode.rpc.operations import MERGE_RECORDS_MAX
+from kvnode.rpc.response_types import CreateAllResponse, Objections
 from kvnode.rpc.schema import Operation, Request
 from kvnode.rpc.transport import Transport
 from kvnode.topology.ids import NodeId
@@ -48,6 +49,7 @@ class PeerBatch(ABC):
 
 
 _Batch = TypeVar("_Batch", bound=PeerBatch)
+_BatchResponse = TypeVar("_BatchResponse", Objections, CreateAllResponse)
 
 
 def size_in_message(flat: Sequence[bytes]) -> int:
@@ -70,10 +72,10 @@ class PeerBatcher:
     def request(
         self,
         peer: NodeId,
-        op: Operation[Request],
+        op: Operation[Request, _BatchResponse],
         deadline_s: float,
         request: Request,
-        done: ResponseCallback,
+        done: ResponseCallback[_BatchResponse],
     ) -> None:
         """Send a request of at most MERGE_RECORDS_MAX records. ``done`` gets its outcome."""
         *fields, flat = op.flatten(request)
@@ -140,12 +142,12 @@ class _RequestBatch(PeerBatch):
     __slots__ = ("_deadline_s", "_fields", "_op", "_peer", "senders")
 
     def __init__(
-        self, peer: NodeId, op: Operation[Any], deadline_s: float, *fields: object
+        self, peer: NodeId, op: Operation[Any, Any], deadline_s: float, *fields: object
     ) -> None:
         super().__init__()
         self._peer, self._op, self._deadline_s, self._fields = peer, op, deadline_s, fields
         #: Each sender's callback and its number of records, in the records' order.
-        self.senders: list[tuple[ResponseCallback, int]] = []
+        self.senders: list[tuple[ResponseCallback[Any], int]] = []
 
     def send(self, transport: Transport) -> None:
         request, senders = self._op.request(*self._fields, self.flat), self.senders
@@ -154,19 +156,11 @@ class _RequestBatch(PeerBatch):
 
 
 def _split_response(
-    senders: Sequence[tuple[ResponseCallback, int]], outcome: ResponseOrFailure
+    senders: Sequence[tuple[ResponseCallback[Any], int]],
+    outcome: Objections | CreateAllResponse | RpcFailure,
 ) -> None:
     """Pass each sender its part of a validated response (rule 2)."""
-    if isinstance(outcome, RpcFailure) or not outcome[0]:
-        for done, _ in senders:
-            done(outcome)
-        return
-    (rows, *common), first = outcome, 0
+    first = 0
     for done, count in senders:
-        own = [
-            row - first if isinstance(row, int) else [row[0] - first, *row[1:]]
-            for row in rows
-            if 0 <= (row if isinstance(row, int) else row[0]) - first < count
-        ]
-        done([own, *common])
+        done(outcome if isinstance(outcome, RpcFailure) else outcome.part(first, count))
         first += count

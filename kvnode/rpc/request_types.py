@@ -29,7 +29,7 @@ _Bucket = Annotated[int, Meta(ge=0, lt=BUCKET_NUMBER_LIMIT)]
 _Token = Annotated[
     bytes, Meta(min_length=RESERVATION_TOKEN_BYTES, max_length=RESERVATION_TOKEN_BYTES)
 ]
-_Incarnation = tuple[
+IncarnationField = tuple[
     _Unsigned,
     Annotated[bytes, Meta(min_length=INCARNATION_ID_BYTES, max_length=INCARNATION_ID_BYTES)],
 ]
@@ -277,7 +277,7 @@ class GossipRequest(FieldStruct):
 
 
 class News(FieldStruct):
-    """NEWS."""
+    """NEWS, and the response to DOUBT."""
 
     updates: MemberUpdates
 
@@ -295,7 +295,7 @@ class Doubt(FieldStruct):
 
 
 class Seen(FieldStruct):
-    """SEEN."""
+    """SEEN, and the response to FOLLOW."""
 
     live_nodes: Sequence[NodeId]
 
@@ -310,8 +310,8 @@ class Silent(FieldStruct):
 class Checkin(FieldStruct):
     """CHECKIN."""
 
-    incarnation: _Incarnation
-    known: Sequence[_Incarnation]
+    incarnation: IncarnationField
+    known: Sequence[IncarnationField]
 
 
 # Anti-entropy and purging.

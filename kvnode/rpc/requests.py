@@ -8,25 +8,20 @@ error. A node that failed may still execute the request, so the request must be 
 import asyncio
 from collections.abc import Iterable
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, Generic, NamedTuple
 
-import msgspec
-
-from kvnode.errors import NotActiveMember
 from kvnode.rpc.connection import (
+    FailureCode,
     ResponseCallback,
-    ResponseOrFailure,
     RpcFailure,
     callback_that_resolves_future,
 )
 from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Op, wrap_in_traced_request
-from kvnode.rpc.schema import Operation, Request, parse_fields
+from kvnode.rpc.schema import Operation, Request, Response
 from kvnode.rpc.transport import Transport
 from kvnode.runtime.ports import Clock
 from kvnode.topology.ids import NodeId
 from kvnode.tracing import CURRENT_SPAN, OpenSpan
-
-_Response = TypeVar("_Response", bound=msgspec.Struct)
 
 
 class Requester:
@@ -38,9 +33,9 @@ class Requester:
         self._timeout_s = timeout_s
 
     def send(
-        self, node: NodeId, op: Operation[Request], request: Request, size_bytes: int = 64
-    ) -> "asyncio.Future[ResponseOrFailure]":
-        outcome: asyncio.Future[ResponseOrFailure] = asyncio.get_running_loop().create_future()
+        self, node: NodeId, op: Operation[Request, Response], request: Request, size_bytes: int = 64
+    ) -> "asyncio.Future[Response | RpcFailure]":
+        outcome: asyncio.Future[Response | RpcFailure] = asyncio.get_running_loop().create_future()
         deadline_s = self._clock.monotonic_s() + self._timeout_s
         self._transport.request(
             node, op, deadline_s, request, size_bytes, callback_that_resolves_future(outcome)
@@ -48,8 +43,8 @@ class Requester:
         return outcome
 
     async def send_all(
-        self, nodes: Iterable[NodeId], op: Operation[Request], request: Request
-    ) -> list[tuple[NodeId, ResponseOrFailure]]:
+        self, nodes: Iterable[NodeId], op: Operation[Request, Response], request: Request
+    ) -> list[tuple[NodeId, Response | RpcFailure]]:
         sent = [(node, self.send(node, op, request)) for node in nodes]
         return [(node, await outcome) for node, outcome in sent]
 
@@ -57,9 +52,12 @@ class Requester:
 #: The fraction of the remaining time that one node or region gets. The rest is kept for failover.
 _DEADLINE_FRACTION_PER_ATTEMPT: Final = 0.6
 #: The error codes that cause failover to the next node.
-_FAILOVER_ERROR_CODES: Final = (
-    *("unreachable", "timeout", "overloaded"),
-    *(MALFORMED_RESPONSE_CODE, NotActiveMember.rpc_code),
+_FAILOVER_ERROR_CODES: Final[tuple[FailureCode, ...]] = (
+    "unreachable",
+    "timeout",
+    "overloaded",
+    MALFORMED_RESPONSE_CODE,
+    "not-member",
 )
 
 
@@ -67,11 +65,11 @@ def request_with_tracing(
     span: OpenSpan | None,
     transport: Transport,
     node: NodeId,
-    op: Operation[Request],
+    op: Operation[Request, Response],
     deadline_s: float,
     request: Request,
     size_bytes: int,
-    on_outcome: ResponseCallback,
+    on_outcome: ResponseCallback[Response],
 ) -> None:
     """Call ``Transport.request``, and record the request as a child of ``span`` if that is set."""
     if span is None:
@@ -84,17 +82,17 @@ def request_with_tracing(
 
 
 def _end_span_and_pass_on_outcome(
-    child: OpenSpan, on_outcome: ResponseCallback, outcome: ResponseOrFailure
+    child: OpenSpan, on_outcome: ResponseCallback[Response], outcome: Response | RpcFailure
 ) -> None:
     child.end(outcome.code if isinstance(outcome, RpcFailure) else "")
     on_outcome(outcome)
 
 
-class FailoverResult(NamedTuple):
+class FailoverResult(NamedTuple, Generic[Response]):
     """The result of ``request_with_failover``, which tries a request on one node after another."""
 
     #: The first response, or else the last node's failure.
-    response_or_failure: ResponseOrFailure
+    response_or_failure: Response | RpcFailure
     #: Whether a node whose attempt failed may have executed the request anyway.
     maybe_applied: bool
 
@@ -116,12 +114,12 @@ async def request_with_failover(
     transport: Transport,
     clock: Clock,
     nodes: Iterable[NodeId],
-    op: Operation[Request],
+    op: Operation[Request, Response],
     deadline_s: float,
     request: Request,
     size_bytes: int,
     repeat: Request | None,
-) -> FailoverResult:
+) -> FailoverResult[Response]:
     """Try each node in turn until one responds. Each attempt gets part of the remaining time.
 
     Args:
@@ -135,7 +133,7 @@ async def request_with_failover(
         if now_s >= deadline_s:
             break
         until_s = deadline_s if repeat is None else attempt_deadline_s(now_s, deadline_s)
-        outcome: asyncio.Future[ResponseOrFailure] = loop.create_future()
+        outcome: asyncio.Future[Response | RpcFailure] = loop.create_future()
         done = callback_that_resolves_future(outcome)
         request_with_tracing(
             CURRENT_SPAN.get(), transport, node, op, until_s, request, size_bytes, done
@@ -150,16 +148,3 @@ async def request_with_failover(
                 break
             request = repeat
     return FailoverResult(lost, maybe_applied)
-
-
-def decode_response(
-    outcome: ResponseOrFailure, expected: type[_Response]
-) -> _Response | RpcFailure:
-    """Validate a response. A malformed one is returned as a failure."""
-    if isinstance(outcome, RpcFailure):
-        return outcome
-    try:
-        return parse_fields(outcome, expected)
-    except ValueError as error:
-        detail = f"its response is malformed: {error}"
-        return RpcFailure(MALFORMED_RESPONSE_CODE, detail, may_have_executed=True)

@@ -1,7 +1,8 @@
 """``Operation`` pairs an RPC operation's number with the types of its request and its response.
 
-A request is a struct whose fields are the elements of the message, in order. mypy checks that a
-sender and a handler use the struct of their operation, and msgspec checks what a peer has sent.
+A request or a response is a struct whose fields are the elements of the message, in order. mypy
+checks that a sender and a handler use the structs of their operation, and msgspec checks what a
+peer has sent.
 """
 
 from collections.abc import Callable, Sequence
@@ -15,6 +16,7 @@ from kvnode.topology.ids import DOCUMENT_ID_BYTES
 #: The elements of a message after its header, as they are on the wire.
 Fields = list[Any]
 Request = TypeVar("Request", bound=msgspec.Struct)
+Response = TypeVar("Response", bound=msgspec.Struct | None)
 
 RawDocumentId = Annotated[bytes, Meta(min_length=DOCUMENT_ID_BYTES, max_length=DOCUMENT_ID_BYTES)]
 #: Without this argument, msgspec would accept a string as base64-encoded bytes.
@@ -29,12 +31,10 @@ class Empty(FieldStruct):
     """A request or a response without fields."""
 
 
-class Operation(int, Generic[Request]):
+class Operation(int, Generic[Request, Response]):
     """One row of the table ``kvnode.rpc.operations.Op``. It equals its number.
 
     Args:
-        response: The type to which the connection validates a response. None if the response is
-            ignored, or if the caller validates it.
         is_traceable: Whether TRACED may wrap it, because a client waits for it.
         coordinates: Whether its handler sends further requests, whose spans then join its trace.
     """
@@ -43,7 +43,7 @@ class Operation(int, Generic[Request]):
     #: The same value as a plain integer, which is quicker to encode.
     number: int
     request: type[Request]
-    response: type[msgspec.Struct] | None
+    response: type[Response]
     is_traceable: bool
     coordinates: bool
     #: Returns a request's fields.
@@ -53,7 +53,7 @@ class Operation(int, Generic[Request]):
         cls,
         number: int,
         request: type[Request],
-        response: type[msgspec.Struct] | None = None,
+        response: type[Response],
         *,
         is_traceable: bool = False,
         coordinates: bool = False,
@@ -71,8 +71,12 @@ class Operation(int, Generic[Request]):
         return f"Op.{self.name}"
 
 
-class SenderOperation(Operation[Request]):
+class SenderOperation(Operation[Request, Response]):
     """An operation whose handler also gets the authenticated name of the sender."""
+
+
+class LookupOperation(Operation[Request, Response | None]):
+    """An operation whose response is None if nothing was found. It has no fields then."""
 
 
 def parse_fields(fields: Sequence[Any], expected: type[Request]) -> Request:
@@ -82,8 +86,3 @@ def parse_fields(fields: Sequence[Any], expected: type[Request]) -> Request:
 
 def encoded_size(message: msgspec.Struct) -> int:
     return len(msgspec.msgpack.encode(message))
-
-
-def encode_response(response: msgspec.Struct) -> tuple[Fields, int]:
-    """Return a response's fields and their size."""
-    return [*msgspec.structs.astuple(response)], encoded_size(response)

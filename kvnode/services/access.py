@@ -29,6 +29,8 @@ from kvnode.rpc.dispatch import route, route_with_sender
 from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Access, AccessPage
+from kvnode.rpc.response_types import DONE, AccessEntries
+from kvnode.rpc.schema import Empty
 from kvnode.security.identity import peer_host_identity
 from kvnode.security.tokens import Grant
 from kvnode.services.context import ServiceBase, ServiceContext
@@ -168,7 +170,7 @@ class AccessRegistrySync(ServiceBase):
         }
 
     def _handle_access_entries(
-        self, connection: Responder, request_id: int, peer: NodeId, request: Access
+        self, connection: Responder[Empty], request_id: int, peer: NodeId, request: Access
     ) -> None:
         entries = request.entries
         if peer.startswith(CLIENT_NAME_PREFIX):
@@ -176,7 +178,7 @@ class AccessRegistrySync(ServiceBase):
                 f"{peer} is not a node, so it may not send token revocations, quotas or addresses"
             )
         new_entries = self._access_registry.merge(entries, self.now_s)
-        connection.reply(request_id, [], 0)
+        connection.reply(request_id, DONE, 0)
         if new_entries:
             self._broadcast_access_entries(new_entries)
         if not entries:
@@ -190,7 +192,7 @@ class AccessRegistrySync(ServiceBase):
             self._synced_event.set()
 
     def _handle_access_page_request(
-        self, connection: Responder, request_id: int, _: float, request: AccessPage
+        self, connection: Responder[AccessEntries], request_id: int, _: float, request: AccessPage
     ) -> None:
         """Serve a document service's request for a page of revocations, quotas and addresses.
 
@@ -203,7 +205,7 @@ class AccessRegistrySync(ServiceBase):
             if request.digest != self._access_registry.digest
             else []
         )
-        connection.reply(request_id, [page], _entries_size_bytes(page))
+        connection.reply(request_id, AccessEntries(page), _entries_size_bytes(page))
 
     def _broadcast_access_entries(
         self, entries: Sequence[RegistryEntry], only: NodeId | None = None

@@ -16,11 +16,12 @@ from kvnode.errors import UnsupportedFormat
 from kvnode.replica.eraser import Eraser
 from kvnode.replica.partition_states import PartitionStates
 from kvnode.replica.replica import Replica
-from kvnode.rpc.connection import ResponseOrFailure
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import MergeBatcher
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Fetch
 from kvnode.rpc.requests import Requester
+from kvnode.rpc.response_types import FetchResponse
 from kvnode.rpc.transport import Transport
 from kvnode.runtime.log import Log
 from kvnode.runtime.ports import Clock, Entropy
@@ -128,7 +129,7 @@ class ServiceBase:
 
     def _fetch_from_replicas(
         self, document_id: bytes
-    ) -> "dict[NodeId, asyncio.Future[ResponseOrFailure]]":
+    ) -> "dict[NodeId, asyncio.Future[FetchResponse | RpcFailure]]":
         """Send FETCH for a document to each other replica, and return the pending responses."""
         owners, request = self._other_replicas(document_id), Fetch(document_id, None)
         return {owner: self._requester.send(owner, Op.FETCH, request) for owner in owners}

@@ -3,9 +3,9 @@
 from collections.abc import Iterable
 
 from kvnode.errors import StaleCopy
-from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import MergeBatcher, MergeResponseFuture
-from kvnode.rpc.operations import FetchResult
+from kvnode.rpc.response_types import FetchResponse, FetchResult
 from kvnode.topology.ids import DocumentId, NodeId
 from kvnode.topology.ring import ReplicaTarget
 
@@ -49,14 +49,13 @@ async def deliver_records_to_replicas(
     ]
 
 
-def response_confirms_record_absent(response: ResponseOrFailure) -> bool:
+def response_confirms_record_absent(response: FetchResponse | RpcFailure) -> bool:
     """Return whether a FETCH response confirms that the replica has no such record."""
-    return not isinstance(response, RpcFailure) and response[0] == FetchResult.ABSENT
+    return not isinstance(response, RpcFailure) and response.result is FetchResult.ABSENT
 
 
-def record_from_response(response: ResponseOrFailure) -> bytes | None:
+def record_from_response(response: FetchResponse | RpcFailure) -> bytes | None:
     """Return the record in a FETCH response, or None if it has none or the request failed."""
-    if isinstance(response, RpcFailure) or response[0] != FetchResult.FOUND:
+    if isinstance(response, RpcFailure) or response.result is not FetchResult.FOUND:
         return None
-    encoded: bytes | None = response[1]
-    return encoded
+    return response.record

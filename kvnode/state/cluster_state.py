@@ -84,25 +84,6 @@ class Incarnation(NamedTuple):
     incarnation_id: bytes
 
 
-def parse_incarnation_field(field: object) -> Incarnation:
-    """Decode an incarnation from a message field: [number, id]. Raises TypeError or ValueError."""
-    if not isinstance(field, list):
-        raise TypeError("the identifier of a node's run (incarnation) must be a list: [number, id]")
-    number, incarnation_id = field
-    if not (isinstance(number, int) and isinstance(incarnation_id, bytes)):
-        raise TypeError(
-            "the identifier of a node's run (incarnation) must have an integer number and an id "
-            "of type bytes"
-        )
-    if not (0 <= number < 1 << 64 and len(incarnation_id) == INCARNATION_ID_BYTES):
-        raise ValueError(
-            "the identifier of a node's run (incarnation) must have an unsigned 64-bit number and "
-            f"an id of {INCARNATION_ID_BYTES} bytes; got the number {number} and an id of "
-            f"{len(incarnation_id)} bytes"
-        )
-    return Incarnation(number, incarnation_id)
-
-
 class Incarnations:
     """The recorded starts of this node and its peers, used to detect wiped or restored disks."""
 

@@ -8,7 +8,7 @@ import pytest
 from docservice.outcomes import DocumentNotFound, FoundDocument
 from kvnode.admin.reports import report_status
 from kvnode.errors import StoreError
-from kvnode.rpc.operations import FetchResult
+from kvnode.rpc.response_types import FetchResult
 from kvnode.storage.identity import ReplacedDatabaseMarker
 from kvnode.storage.keys import PEER_INCARNATION_PREFIX, REPLACED_DATABASE_MARKER_KEY
 from kvnode.topology.ids import NodeId

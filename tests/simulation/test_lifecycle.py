@@ -79,7 +79,7 @@ async def test_purge_is_postponed_if_an_absent_node_returns_during_the_vote(clus
     async def until_it_returns(self, nodes, op, fields):
         answers = await send_all(self, nodes, op, fields)
         if op is Op.PROMISE and not any(
-            isinstance(one, RpcFailure) or one[0] for _, one in answers
+            isinstance(one, RpcFailure) or one.veto for _, one in answers
         ):
             voted.append("a3" in nodes)
         return answers

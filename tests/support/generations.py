@@ -7,7 +7,6 @@ from kvnode.model.generations import Proposal
 from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.key_voter import KeyVoter
 from kvnode.replica.votes import Vote
-from kvnode.rpc.operations import PrepareResponse
 from kvnode.topology.ids import id_from_idempotency_key
 from tests.support.memory import MemoryDisk
 from tests.support.owners import LoopClock
@@ -44,12 +43,11 @@ class Voter:
         return await done
 
     async def prepare(self, ballot, document_id=ID, epoch=1):
-        fields = await self.call(self.voter.prepare, document_id, epoch, ballot, 0, None)
-        return PrepareResponse(*fields)
+        return await self.call(self.voter.prepare, document_id, epoch, ballot, 0, None)
 
     async def accept(self, ballot, create):
         vote = Vote(ballot, False, Proposal(create)).encode(ID)
-        return (await self.call(self.voter.accept, ID, 1, vote))[0]
+        return (await self.call(self.voter.accept, ID, 1, vote)).has_voted
 
     async def store(self, record):
         self.replica.merge_verified(ID, encode(ID, record))

@@ -11,7 +11,7 @@ from kvnode.rpc.transport import Transport
 from kvnode.runtime.system import SystemClock, SystemEntropy
 from kvnode.topology.ids import NodeId
 from tests.support.trusted import contexts
-from tests.support.wire import RAW_MERGE
+from tests.support.wire import RAW_MERGE, raw_response
 
 HOST = "127.0.0.1"
 SECRET = b"s" * 32
@@ -134,7 +134,7 @@ class Asked:
 def echo(connection, message):
     """Answer with the fields of the request."""
     size_bytes = sum(len(field) for field in message[3:] if isinstance(field, bytes))
-    connection.reply(message[1], message[3:], size_bytes)
+    connection.reply(message[1], raw_response(message[3:]), size_bytes)
 
 
 async def pair(smaller="a1", larger="a2", *, encrypted=False):

@@ -8,6 +8,7 @@ from kvnode.model.record import Create, Record
 from kvnode.rpc.batches import RECORDS_MAX, parse_record_pairs, unpack_batch
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
+from kvnode.rpc.response_types import DONE
 from kvnode.services.regions.shipping import CrossRegionShipper
 from kvnode.topology.ids import DocumentId, NodeId
 from kvnode.topology.settings import RegionSettings
@@ -97,7 +98,7 @@ class Regions:
             pairs = parse_record_pairs(unpack_batch(*fields), RECORDS_MAX)
             self.sizes.append(len(pairs))
             self.arrived += pairs
-            self._loop.call_later(0.01, answer.set_result, [])
+            self._loop.call_later(0.01, answer.set_result, DONE)
         return answer
 
     async def write(self, count, *, here=True):

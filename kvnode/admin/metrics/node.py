@@ -440,7 +440,7 @@ def limit_peer_label_cardinality(
 
 
 def rpc_durations(
-    by_peer: Mapping[NodeId, Mapping[Operation[Any], ResponseStats]],
+    by_peer: Mapping[NodeId, Mapping[Operation[Any, Any], ResponseStats]],
 ) -> dict[tuple[str, str], tuple[int, float]]:
     """Return the number and total duration of completed RPCs, by operation and peer.
 

@@ -30,7 +30,8 @@ from kvnode.model.codec import (
 from kvnode.model.record import merge, merge_oldest_first
 from kvnode.replica.hashtree import LeafRange, digest_of, leaf_number_of
 from kvnode.rpc.batches import check_partition, check_raw_document_id, check_time_bucket_number
-from kvnode.rpc.connection import ResponseOrFailure
+from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.response_types import FetchResponse
 from kvnode.services.backup.lines import record_to_line, required_record_version
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import record_from_response, response_confirms_record_absent
@@ -323,7 +324,7 @@ class BackupReader(ServiceBase):
         )
 
     def _is_absent_on_majority(
-        self, partition: int, responses: Mapping[NodeId, ResponseOrFailure]
+        self, partition: int, responses: Mapping[NodeId, FetchResponse | RpcFailure]
     ) -> bool:
         """Return whether a majority of replicas in each region report a document as absent.
 

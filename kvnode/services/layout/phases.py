@@ -39,14 +39,11 @@ from itertools import accumulate
 from math import inf
 from typing import Final
 
-from msgspec.structs import astuple
-
 from kvnode.errors import AdminRequestRefused
-from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
+from kvnode.rpc.connection import Handler, Responder, RpcFailure
 from kvnode.rpc.dispatch import route_with_sender
-from kvnode.rpc.operations import Op
+from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Op
 from kvnode.rpc.request_types import LayoutMessage, PhaseProgress
-from kvnode.rpc.schema import parse_fields
 from kvnode.services.context import BACKGROUND_REQUEST_TIMEOUT_S, ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
@@ -325,7 +322,11 @@ class LayoutPhaseService(ServiceBase):
         return route_with_sender(Op.LAYOUT, self._handle_layout)
 
     def _handle_layout(
-        self, connection: Responder, request_id: int, peer: NodeId, request: LayoutMessage
+        self,
+        connection: Responder[LayoutMessage],
+        request_id: int,
+        peer: NodeId,
+        request: LayoutMessage,
     ) -> None:
         if not self._accepts_requests_from(peer):
             connection.reply_with_error(
@@ -341,7 +342,7 @@ class LayoutPhaseService(ServiceBase):
         )
         # The response announces this node's versions, so they must be durable first.
         response, size_bytes = self._build_message(now)
-        reply = partial(connection.reply, request_id, [*astuple(response)], size_bytes)
+        reply = partial(connection.reply, request_id, response, size_bytes)
         self._disk.require_disk_space()
         self._disk.call_when_durable(reply, deferrable=False)
 
@@ -353,13 +354,15 @@ class LayoutPhaseService(ServiceBase):
         )
 
     def _on_layout_response(
-        self, peer: NodeId, unsent_layouts: Sequence[Layout], outcome: ResponseOrFailure
+        self, peer: NodeId, unsent_layouts: Sequence[Layout], outcome: LayoutMessage | RpcFailure
     ) -> None:
         if isinstance(outcome, RpcFailure):
+            if outcome.code == MALFORMED_RESPONSE_CODE:
+                self._log.warning("layout.refused", peer=peer, reason=outcome.detail)
             # A later announcement retries this.
             return
         try:
-            self._merge_peer_message(peer, parse_fields(outcome, LayoutMessage))
+            self._merge_peer_message(peer, outcome)
         except ValueError as error:
             self._log.warning("layout.refused", peer=peer, reason=str(error))
         if unsent_layouts:

@@ -30,13 +30,11 @@ from itertools import islice
 from math import inf
 from typing import Final
 
-import msgspec
-
 from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD, ClockProbeReply
 from kvnode.errors import AdminRequestRefused
 from kvnode.replica.watermarks import Watermarks
-from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
-from kvnode.rpc.operations import Op
+from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Op
 from kvnode.rpc.request_types import Summary
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome
@@ -141,13 +139,12 @@ class ClockSkewMonitor(ServiceBase):
                 replied,
             )
 
-    def _on_probe_response(self, peer: NodeId, sent_ms: int, outcome: ResponseOrFailure) -> None:
-        if isinstance(outcome, RpcFailure):
-            return
-        try:
-            reply = msgspec.convert(outcome, ClockProbeReply)
-        except msgspec.ValidationError as error:
-            self._log.warning("gossip.refused", peer=peer, reason=str(error))
+    def _on_probe_response(
+        self, peer: NodeId, sent_ms: int, reply: ClockProbeReply | RpcFailure
+    ) -> None:
+        if isinstance(reply, RpcFailure):
+            if reply.code == MALFORMED_RESPONSE_CODE:
+                self._log.warning("gossip.refused", peer=peer, reason=reply.detail)
             return
         self._clock_guard.record_clock_probe_reply(peer, sent_ms, reply)
         self._detect_new_cluster()

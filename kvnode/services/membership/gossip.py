@@ -21,23 +21,22 @@ from functools import partial
 
 import msgspec
 
-from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD
-from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
+from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD, ClockProbeReply
+from kvnode.rpc.connection import Handler, Responder, RpcFailure
 from kvnode.rpc.dispatch import route
-from kvnode.rpc.operations import Op
+from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Op
 from kvnode.rpc.request_types import Doubt, GossipRequest, News, Summary
-from kvnode.rpc.schema import Fields, Operation, Request
+from kvnode.rpc.response_types import DONE, GossipResponse
+from kvnode.rpc.schema import Empty, Operation, Request, Response
 from kvnode.services.context import PeerClockReadingCallback, ServiceBase, ServiceContext
 from kvnode.services.membership.neighbours import NeighbourMonitor, ignore_response
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import (
-    GossipDigest,
     LivenessQuery,
     Member,
     Membership,
     MemberStatusChange,
-    MemberUpdates,
     Status,
     choose_gossip_peers,
 )
@@ -134,11 +133,14 @@ class Gossip(ServiceBase):
         ]
         if fresh:
             request, size_bytes = Doubt(tuple(fresh)), 32 * len(fresh)
-            on_response = partial(self._on_response, "a neighbour", self.receive_updates)
+            on_response = partial(self._on_response, "a neighbour", self._on_refutations)
             self.neighbours.broadcast(Op.DOUBT, request, size_bytes, on_response, remote=True)
 
+    def _on_refutations(self, news: News) -> None:
+        self.receive_updates(news.updates)
+
     def _handle_suspicions(
-        self, connection: Responder, request_id: int, _: float, request: Doubt
+        self, connection: Responder[News], request_id: int, _: float, request: Doubt
     ) -> None:
         """Handle a peer's report that some nodes may have failed.
 
@@ -158,7 +160,7 @@ class Gossip(ServiceBase):
         self._transport.probe_suspect_peers([suspicion.node for suspicion in unrefuted])
         self._spread_suspicions(unrefuted)
         self._spread_urgent_updates()
-        connection.reply(request_id, [updates], 64 * len(updates))
+        connection.reply(request_id, News(updates), 64 * len(updates))
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
@@ -170,26 +172,26 @@ class Gossip(ServiceBase):
         }
 
     def _handle_gossip(
-        self, connection: Responder, request_id: int, _: float, request: GossipRequest
+        self,
+        connection: Responder[GossipResponse],
+        request_id: int,
+        _: float,
+        request: GossipRequest,
     ) -> None:
         updates = self.membership.updates_newer_than_digest(request.digest)
         own = self.membership.digest()
-        response = [updates, own, self._clock.wall_ms()]
+        response = GossipResponse(updates, own, self._clock.wall_ms())
         connection.reply(request_id, response, 64 * (len(updates) + len(own)))
 
     def _handle_membership_updates(
-        self, connection: Responder, request_id: int, _: float, request: News
+        self, connection: Responder[Empty], request_id: int, _: float, request: News
     ) -> None:
         self.receive_updates(request.updates)
-        connection.reply(request_id, [], 0)
+        connection.reply(request_id, DONE, 0)
 
-    def receive_updates(self, updates: object) -> None:
+    def receive_updates(self, updates: Iterable[Member]) -> None:
         """Merge membership updates from a peer, and forward the urgent ones."""
-        self._log_changes(
-            self.membership.merge_gossip_updates(
-                msgspec.convert(updates, MemberUpdates), self._clock.monotonic_s()
-            )
-        )
+        self._log_changes(self.membership.merge_gossip_updates(updates, self._clock.monotonic_s()))
         self._spread_urgent_updates()
 
     def _spread_urgent_updates(self) -> None:
@@ -203,59 +205,57 @@ class Gossip(ServiceBase):
         self._request(node, Op.NEWS, News(tuple(updates)), 64 * len(updates), lambda *_: None)
 
     def _handle_membership_hash(
-        self, connection: Responder, request_id: int, _: float, request: Summary
+        self, connection: Responder[ClockProbeReply], request_id: int, _: float, request: Summary
     ) -> None:
-        response: Fields = [self.membership.state_hash(), self._clock.wall_ms()]
+        response = ClockProbeReply(self.membership.state_hash(), self._clock.wall_ms())
         if request.membership_hash == CLOCK_PROBE_PAYLOAD:
             guard = self._node_state.clock_guard
-            response += [guard.jump_size_to_report_ms(), guard.has_jumped_while_running]
+            response = msgspec.structs.replace(
+                response,
+                unconfirmed_clock_jump_ms=guard.jump_size_to_report_ms(),
+                has_jumped_while_running=guard.has_jumped_while_running,
+            )
         connection.reply(request_id, response, 16)
 
     def _request(
         self,
         node: NodeId,
-        op: Operation[Request],
+        op: Operation[Request, Response],
         request: Request,
         size_bytes: int,
-        handle: Callable[..., None],
+        handle: Callable[[NodeId, int, Response], None],
     ) -> None:
         """Send a gossip request to a peer.
 
-        ``handle`` is called with the peer's id, the time of sending, and the fields of the
-        response.
+        ``handle`` is called with the peer's id, the time of sending, and the response.
         """
         deadline_s = self._clock.monotonic_s() + self.interval_s
         on_response = partial(self._on_response, node, partial(handle, node, self._clock.wall_ms()))
         self._transport.request(node, op, deadline_s, request, size_bytes, on_response)
 
     def _on_response(
-        self, peer: str, handle: Callable[..., None], outcome: ResponseOrFailure
+        self, peer: str, handle: Callable[[Response], None], outcome: Response | RpcFailure
     ) -> None:
-        if isinstance(outcome, RpcFailure):
-            # If the peer has failed, its connection will close, which is handled separately.
-            return
-        try:
-            handle(*outcome)
-        except (TypeError, ValueError) as error:
-            self._log.warning("gossip.refused", peer=peer, reason=str(error))
+        # If the peer has failed, its connection will close, which is handled separately.
+        if not isinstance(outcome, RpcFailure):
+            handle(outcome)
+        elif outcome.code == MALFORMED_RESPONSE_CODE:
+            self._log.warning("gossip.refused", peer=peer, reason=outcome.detail)
 
     def _on_membership_hash_response(
-        self, node: NodeId, sent_ms: int, summary: bytes, wall_ms: int
+        self, node: NodeId, sent_ms: int, response: ClockProbeReply
     ) -> None:
-        self._observe_clock(node, sent_ms, wall_ms)
-        if summary != self.membership.state_hash():
+        self._observe_clock(node, sent_ms, response.wall_ms)
+        if response.membership_hash != self.membership.state_hash():
             digest = tuple(self.membership.digest())
             self._request(
                 node, Op.GOSSIP, GossipRequest(digest), 64 * len(digest), self._on_gossip_response
             )
 
-    def _on_gossip_response(
-        self, node: NodeId, sent_ms: int, updates: object, digest: object, wall_ms: int
-    ) -> None:
-        self.receive_updates(updates)
-        theirs = msgspec.convert(digest, GossipDigest)
-        self._observe_clock(node, sent_ms, wall_ms)
-        if missing := self.membership.updates_newer_than_digest(theirs):
+    def _on_gossip_response(self, node: NodeId, sent_ms: int, response: GossipResponse) -> None:
+        self.receive_updates(response.updates)
+        self._observe_clock(node, sent_ms, response.wall_ms)
+        if missing := self.membership.updates_newer_than_digest(response.digest):
             self._send_updates(node, missing)
 
     def _log_changes(self, changes: Sequence[MemberStatusChange]) -> None:

@@ -79,14 +79,15 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
+from kvnode.rpc.connection import Handler, Responder, RpcFailure
 from kvnode.rpc.dispatch import route_with_sender
-from kvnode.rpc.operations import Op
+from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Op
 from kvnode.rpc.request_types import Checkin
+from kvnode.rpc.response_types import CheckinResponse
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.layout.courier import LAYOUT_DELIVERY_MAX_S
 from kvnode.services.service import RunOutcome
-from kvnode.state.cluster_state import Incarnation, parse_incarnation_field
+from kvnode.state.cluster_state import Incarnation
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.settings import is_loopback
 from kvnode.topology.watching import is_too_large_for_full_mesh
@@ -232,7 +233,11 @@ class LeaseManager(ServiceBase):
         return route_with_sender(Op.CHECKIN, self._handle_checkin)
 
     def _handle_checkin(
-        self, connection: Responder, request_id: int, peer: NodeId, request: Checkin
+        self,
+        connection: Responder[CheckinResponse],
+        request_id: int,
+        peer: NodeId,
+        request: Checkin,
     ) -> None:
         peer_incarnations = self._node_state.incarnations.record_peer_start_unless_stale(
             peer, Incarnation(*request.incarnation), list(map(Incarnation._make, request.known))
@@ -243,7 +248,10 @@ class LeaseManager(ServiceBase):
         )
         size_bytes = 32 * (len(purges) + len(incarnations))
         reply = partial(
-            connection.reply, request_id, [peer_incarnations, purges, incarnations], size_bytes
+            connection.reply,
+            request_id,
+            CheckinResponse(peer_incarnations, purges, incarnations),
+            size_bytes,
         )
         self._node_state.incarnations.when_peer_start_is_durable(peer, reply)
 
@@ -320,21 +328,25 @@ class LeaseManager(ServiceBase):
         deadline_s = self._clock.monotonic_s() + REQUEST_TIMEOUT_S
         self._transport.request(peer, Op.CHECKIN, deadline_s, request, 64, on_response)
 
-    def _on_checkin_response(self, peer: NodeId, sent_s: float, outcome: ResponseOrFailure) -> None:
+    def _on_checkin_response(
+        self, peer: NodeId, sent_s: float, outcome: CheckinResponse | RpcFailure
+    ) -> None:
         if isinstance(outcome, RpcFailure):
+            if outcome.code == MALFORMED_RESPONSE_CODE:
+                self._log.warning("checkin.refused", peer=peer, reason=outcome.detail)
             return
         try:
-            raw_incarnations, purges, other_incarnations = outcome
-            peer_incarnations = list(map(parse_incarnation_field, raw_incarnations))
-            self._record_peer_purge_progress(peer, purges)
-            for node, incarnation in other_incarnations:
-                if node != self._node:
-                    self._node_state.incarnations.store_gossiped_incarnation(
-                        NodeId(node), parse_incarnation_field(incarnation)
-                    )
-        except (TypeError, ValueError, IndexError) as error:
+            self._record_peer_purge_progress(peer, outcome.purges)
+        except (ValueError, IndexError) as error:
             self._log.warning("checkin.refused", peer=peer, reason=f"malformed response: {error}")
             return
+        other_incarnations = outcome.incarnations_of_others
+        for node, incarnation in other_incarnations:
+            if node != self._node:
+                self._node_state.incarnations.store_gossiped_incarnation(
+                    node, Incarnation(*incarnation)
+                )
+        peer_incarnations = list(map(Incarnation._make, outcome.unknown_incarnations))
         if peer_incarnations:
             if any(node == self._node for node, _ in other_incarnations):
                 self._node_state.incarnations.verify_disk_against_peer(peer_incarnations)

@@ -28,17 +28,12 @@ from itertools import islice
 from typing import Final
 
 from kvnode.errors import Unavailable
-from kvnode.rpc.connection import (
-    Handler,
-    Responder,
-    ResponseCallback,
-    ResponseOrFailure,
-    RpcFailure,
-)
+from kvnode.rpc.connection import Handler, Responder, ResponseCallback, RpcFailure
 from kvnode.rpc.dispatch import route, route_with_sender
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Seen, Silent
-from kvnode.rpc.schema import Empty, Fields, Operation, Request
+from kvnode.rpc.response_types import DONE
+from kvnode.rpc.schema import Empty, Operation, Request, Response
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import LayoutVersion, Rings
@@ -149,10 +144,10 @@ class NeighbourMonitor(ServiceBase):
 
     def broadcast(
         self,
-        op: Operation[Request],
+        op: Operation[Request, Response],
         request: Request,
         size_bytes: int,
-        on_outcome: ResponseCallback,
+        on_outcome: ResponseCallback[Response],
         *,
         remote: bool = False,
     ) -> None:
@@ -174,7 +169,7 @@ class NeighbourMonitor(ServiceBase):
                 node, Op.FOLLOW, self._request_deadline_s(), Empty(), 0, on_response
             )
 
-    def _on_subscription_response(self, node: NodeId, outcome: ResponseOrFailure) -> None:
+    def _on_subscription_response(self, node: NodeId, outcome: Seen | RpcFailure) -> None:
         region = self._rings.region_of[node]
         if not isinstance(outcome, RpcFailure):
             self._record_live_nodes(node, outcome)
@@ -182,13 +177,12 @@ class NeighbourMonitor(ServiceBase):
             del self._liveness_reporter_by_region[region]
             self.needs_refresh = True
 
-    def _record_live_nodes(self, node: NodeId, fields: Fields) -> None:
-        (live,) = fields
+    def _record_live_nodes(self, node: NodeId, seen: Seen) -> None:
         region_of = self._rings.region_of
         region = region_of[node]
         if self._liveness_reporter_by_region.get(region) == node:
             self._live_nodes_by_region[region] = frozenset(
-                peer for peer in map(NodeId, live) if region_of.get(peer) == region
+                peer for peer in seen.live_nodes if region_of.get(peer) == region
             )
             self._report_live_nodes_to_transport()
 
@@ -205,24 +199,24 @@ class NeighbourMonitor(ServiceBase):
         }
 
     def _handle_liveness_subscription(
-        self, connection: Responder, request_id: int, subscriber: NodeId, _request: Empty
+        self, connection: Responder[Seen], request_id: int, subscriber: NodeId, _request: Empty
     ) -> None:
         if self._states.pauses.is_reconnecting():
             # The subscriber keeps its last list, and retries.
             raise Unavailable("this node was paused, and is still reconnecting to its region")
         self._liveness_subscribers[subscriber] = None
         live = self._connected_nodes_in_region()
-        connection.reply(request_id, [live], 16 * len(live))
+        connection.reply(request_id, Seen(live), 16 * len(live))
 
     def _handle_live_nodes_report(
-        self, connection: Responder, request_id: int, sender: NodeId, request: Seen
+        self, connection: Responder[Empty], request_id: int, sender: NodeId, request: Seen
     ) -> None:
         if sender not in self._rings.region_of:
             raise ValueError(
                 f"{sender!r} is not a node of this cluster, so it may not report which nodes are up"
             )
-        self._record_live_nodes(sender, [request.live_nodes])
-        connection.reply(request_id, [], 0)
+        self._record_live_nodes(sender, request)
+        connection.reply(request_id, DONE, 0)
 
     def _connected_nodes_in_region(self) -> list[NodeId]:
         region_of = self._rings.region_of
@@ -277,14 +271,14 @@ class NeighbourMonitor(ServiceBase):
         )
 
     def _handle_region_unresponsive(
-        self, connection: Responder, request_id: int, _: float, request: Silent
+        self, connection: Responder[Empty], request_id: int, _: float, request: Silent
     ) -> None:
         region, suspicion_id = request.region, request.suspicion_id
         if region not in self._rings.by_region:
             raise ValueError(f"the report is about the unknown region {region!r:.40}")
         if suspicion_id not in self._recent_suspicion_ids:
             self.probe_all_nodes_in_region(region, suspicion_id)
-        connection.reply(request_id, [], 0)
+        connection.reply(request_id, DONE, 0)
 
     def peer_connection_changed(self, peer: NodeId) -> None:
         """Update the lists of nodes that are up, after a peer has connected or disconnected."""
@@ -315,7 +309,7 @@ def _peers_to_ask_for_live_nodes(rings: Rings, node: NodeId) -> list[Sequence[No
     return [rank_remote_nodes_to_monitor(node, own, other) for other in nodes.values()]
 
 
-def ignore_response(_: ResponseOrFailure) -> None:
+def ignore_response(_: object) -> None:
     """Discard a response, for requests that need no retry if they fail.
 
     A lost membership update is repeated by gossip. A node that misses a report of live nodes

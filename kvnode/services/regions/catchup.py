@@ -35,8 +35,9 @@ from kvnode.rpc.connection import Handler, Responder, RpcFailure
 from kvnode.rpc.dispatch import route
 from kvnode.rpc.handshake import RELEASE_0_4_FEATURE
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S, SUSPECT_PEER_TIMEOUT_S
-from kvnode.rpc.operations import CatchUpState, Op
+from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
+from kvnode.rpc.response_types import CatchUpState
 from kvnode.rpc.schema import Empty
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.repair.ledger import RepairLedger
@@ -148,11 +149,12 @@ class RegionCatchUp(ServiceBase):
         return route(Op.CATCH_UP, self._handle_state_query)
 
     def _handle_state_query(
-        self, connection: Responder, request_id: int, _: float, _request: Empty
+        self, connection: Responder[CatchUpState], request_id: int, _: float, _request: Empty
     ) -> None:
         self._states.pauses.check_for_pause()
         unrepaired = [region for region, lag in self._lags.items() if lag.missing_repairs]
-        connection.reply(request_id, [self._states.is_returning, list(self._lags), unrepaired], 64)
+        state = CatchUpState(self._states.is_returning, list(self._lags), unrepaired)
+        connection.reply(request_id, state, 64)
 
     def _begin_return(self) -> None:
         now_s, regions = self._now_s(), self._node_state.region_states.other_active_regions
@@ -228,7 +230,7 @@ class RegionCatchUp(ServiceBase):
         states: dict[NodeId, CatchUpState | None] = dict.fromkeys(peers)
         for peer, pending in sent.items():
             if not isinstance(response := await pending, RpcFailure):
-                states[peer] = CatchUpState(*response)
+                states[peer] = response
         return states
 
     def _linked_nodes(self, region: str, limit: int | None) -> list[NodeId]:

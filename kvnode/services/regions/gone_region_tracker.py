@@ -41,6 +41,8 @@ from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.dispatch import route_with_sender
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Standing
+from kvnode.rpc.response_types import DONE
+from kvnode.rpc.schema import Empty
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.state.cluster_state import is_region_declared_gone
 from kvnode.topology.ids import NodeId, is_derived_from_key
@@ -77,13 +79,13 @@ class GoneRegionTracker(ServiceBase):
         return route_with_sender(Op.STANDING, self._handle_region_states)
 
     def _handle_region_states(
-        self, connection: Responder, request_id: int, peer: NodeId, request: Standing
+        self, connection: Responder[Empty], request_id: int, peer: NodeId, request: Standing
     ) -> None:
         states = dict(request.states)
         self._region_states_by_peer[peer] = states
         self._merge_region_states(states, source=peer)
         self._transport.apply_peer_bans()
-        connection.reply(request_id, [], 0)
+        connection.reply(request_id, DONE, 0)
 
     def may_communicate(self, peer: NodeId) -> bool:
         """Return whether this node may communicate with a peer.

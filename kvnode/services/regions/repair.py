@@ -19,10 +19,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvnode.replica.outbox import PendingRegionRepair
-from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import ComparedSince
-from kvnode.rpc.schema import Fields
+from kvnode.rpc.response_types import RepairStatus
 from kvnode.services.context import ServiceContext
 from kvnode.services.delivery import deliver_records_to_replicas
 from kvnode.services.integrity import is_record_from_newer_release
@@ -145,12 +145,8 @@ class RegionRepair(OutboxReader):
             if owner in sent:
                 response = await sent[owner]
             else:
-                response = [
-                    b"",
-                    *self._ledger.poll_repairs_with_region(
-                        region, self._build_repair_status_query(owner, owner_repairs)
-                    ),
-                ]
+                query = self._build_repair_status_query(owner, owner_repairs)
+                response = self._ledger.poll_repairs_with_region(region, query)
             self._collect_incomplete_repairs(owner, owner_repairs, response, incomplete)
         for repair in repairs:
             if repair.serial_number not in incomplete:
@@ -158,16 +154,16 @@ class RegionRepair(OutboxReader):
 
     def _build_repair_status_query(
         self, owner: NodeId, repairs: Sequence[PendingRegionRepair]
-    ) -> Fields:
+    ) -> list[tuple[int, int | None]]:
         """Build the rows of a request that asks the replica ``owner`` which repairs it has done.
 
-        Each row is [partition, sequence number]. The replica numbers its repair attempts, and
+        Each row is (partition, sequence number). The replica numbers its repair attempts, and
         counts only those after the given number. The first request sends None. Later requests send
         the number from the replica's first response.
         """
         baselines = self._repair_sequence_at_first_poll
         return [
-            [repair.partition, baselines.get((repair.serial_number, owner), (b"", None))[1]]
+            (repair.partition, baselines.get((repair.serial_number, owner), (b"", None))[1])
             for repair in repairs
         ]
 
@@ -175,7 +171,7 @@ class RegionRepair(OutboxReader):
         self,
         owner: NodeId,
         repairs: Sequence[PendingRegionRepair],
-        response: ResponseOrFailure,
+        response: RepairStatus | RpcFailure,
         incomplete: dict[int, None],
     ) -> None:
         """Add the repairs that the replica ``owner`` has not completed to ``incomplete``.
@@ -184,11 +180,11 @@ class RegionRepair(OutboxReader):
         stores the number from the first response, because only later attempts count. If the replica
         restarts, its numbering starts over, so the stored number is replaced.
         """
-        if isinstance(response, RpcFailure) or len(response[2]) != len(repairs):
+        if isinstance(response, RpcFailure) or len(response.is_repaired) != len(repairs):
             incomplete.update((repair.serial_number, None) for repair in repairs)
             return
-        incarnation_id, sequence, done = response
-        for repair, is_done in zip(repairs, done, strict=True):
+        incarnation_id, sequence = response.incarnation_id, response.latest_attempt_number
+        for repair, is_done in zip(repairs, response.is_repaired, strict=True):
             known = self._repair_sequence_at_first_poll.get((repair.serial_number, owner))
             if known is None or known[0] != incarnation_id:
                 self._repair_sequence_at_first_poll[repair.serial_number, owner] = (

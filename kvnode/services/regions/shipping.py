@@ -47,9 +47,11 @@ from kvnode.errors import (
 from kvnode.model.codec import RECORD_BYTES_MAX, verify
 from kvnode.replica.outbox import OutboxEntry
 from kvnode.rpc.batches import RECORDS_MAX, BatchPacker
-from kvnode.rpc.connection import ResponseOrFailure, RpcFailure
+from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op, wrap_in_traced_request
 from kvnode.rpc.request_types import Ship
+from kvnode.rpc.response_types import DONE
+from kvnode.rpc.schema import Empty
 from kvnode.runtime.log import LogRateLimiter
 from kvnode.services.backoff import Backoff
 from kvnode.services.context import ServiceBase, ServiceContext
@@ -138,7 +140,7 @@ class CrossRegionShipper(OutboxReader):
             return RunOutcome.IDLE
         after = self._start_of_round_ahead() if is_ahead else 0
         batches = islice(self._build_batches(after), _BATCHES_PER_ROUND)
-        in_flight: deque[tuple[_Batch, asyncio.Future[ResponseOrFailure] | None]] = deque()
+        in_flight: deque[tuple[_Batch, asyncio.Future[Empty | RpcFailure] | None]] = deque()
         count = 0
         while True:
             while (
@@ -150,7 +152,7 @@ class CrossRegionShipper(OutboxReader):
             if not in_flight:
                 return RunOutcome.BUSY if count == _BATCHES_PER_ROUND else RunOutcome.IDLE
             batch, pending = in_flight.popleft()
-            response = await pending if pending is not None else []
+            response = await pending if pending is not None else DONE
             assert batch.last_outbox_entry is not None
             if isinstance(response, RpcFailure):
                 self._may_send_ahead = response.code in _RECORD_ERROR_CODES
@@ -241,7 +243,7 @@ class CrossRegionShipper(OutboxReader):
 
     def _send_batch(
         self, target: NodeId, batch: _Batch
-    ) -> "asyncio.Future[ResponseOrFailure] | None":
+    ) -> "asyncio.Future[Empty | RpcFailure] | None":
         if not batch.records:
             return None
         codec, packed = self._batch_packer.pack(batch.records)
@@ -290,7 +292,7 @@ class CrossRegionShipper(OutboxReader):
 
 
 def _end_trace_spans(
-    spans: Sequence[OpenSpan], completed: "asyncio.Future[ResponseOrFailure]"
+    spans: Sequence[OpenSpan], completed: "asyncio.Future[Empty | RpcFailure]"
 ) -> None:
     if completed.cancelled():
         return

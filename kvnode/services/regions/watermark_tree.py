@@ -31,10 +31,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
-import msgspec
-
 from kvnode.replica.watermarks import Watermarks
-from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
+from kvnode.rpc.connection import Handler, Responder, RpcFailure
 from kvnode.rpc.dispatch import route_with_sender
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import (
@@ -44,6 +42,7 @@ from kvnode.rpc.request_types import (
     Watermark,
     WatermarkReport,
 )
+from kvnode.rpc.response_types import ReportResponse, WatermarkResponse
 from kvnode.services.context import PeerClockReadingCallback, ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
@@ -59,10 +58,6 @@ TREE_CHILDREN_MAX: Final = 8
 _MISSED_REPORTS_BEFORE_EXPIRY: Final = 3.0
 #: The approximate size of a report and of its response.
 _ESTIMATED_REPORT_BYTES: Final = 512
-
-
-#: The response to REPORT: the responder's wall time, and other regions' watermarks.
-_ReportResponse = tuple[int, tuple[RegionWatermark, ...]]
 
 
 class WatermarkAggregator(ServiceBase):
@@ -98,7 +93,7 @@ class WatermarkAggregator(ServiceBase):
         self._outbox = context.replica.outbox
         self._watermarks = watermarks
         #: The other regions' watermarks in the parent's last response.
-        self._watermarks_from_parent: tuple[RegionWatermark, ...] = ()
+        self._watermarks_from_parent: Sequence[RegionWatermark] = ()
         #: For each child, the arrival time and the content of its latest report.
         self._child_reports: dict[NodeId, tuple[float, WatermarkReport]] = {}
         #: The region-wide watermark that was last sent to each other region. This is empty except
@@ -162,11 +157,10 @@ class WatermarkAggregator(ServiceBase):
             )
 
     def _on_watermark_response(
-        self, peer: NodeId, sent_ms: int, outcome: ResponseOrFailure
+        self, peer: NodeId, sent_ms: int, outcome: WatermarkResponse | RpcFailure
     ) -> None:
         if not isinstance(outcome, RpcFailure):
-            (peer_time_ms,) = outcome
-            self._observe_clock(peer, sent_ms, peer_time_ms)
+            self._observe_clock(peer, sent_ms, outcome.wall_ms)
 
     def _combine_subtree_watermarks(self, own: tuple[SlowestNodeWatermark, ...]) -> WatermarkReport:
         """Combine this node's watermarks (``own``) with those of its children in the tree.
@@ -244,12 +238,14 @@ class WatermarkAggregator(ServiceBase):
             on_response,
         )
 
-    def _on_report_response(self, peer: NodeId, sent_ms: int, outcome: ResponseOrFailure) -> None:
+    def _on_report_response(
+        self, peer: NodeId, sent_ms: int, outcome: ReportResponse | RpcFailure
+    ) -> None:
         if isinstance(outcome, RpcFailure):
             # The next report has later watermarks anyway.
             return
-        wall_ms, self._watermarks_from_parent = msgspec.convert(outcome, _ReportResponse)
-        self._observe_clock(peer, sent_ms, wall_ms)
+        self._watermarks_from_parent = outcome.regions
+        self._observe_clock(peer, sent_ms, outcome.wall_ms)
         self._record_watermarks(self._watermarks_from_parent)
 
     def _record_watermarks(self, regions: Sequence[RegionWatermark]) -> None:
@@ -260,7 +256,7 @@ class WatermarkAggregator(ServiceBase):
         return route_with_sender(Op.REPORT, self._handle_report)
 
     def _handle_report(
-        self, connection: Responder, request_id: int, peer: NodeId, request: Report
+        self, connection: Responder[ReportResponse], request_id: int, peer: NodeId, request: Report
     ) -> None:
         report = request.report
         self._record_watermarks(request.regions)
@@ -270,7 +266,7 @@ class WatermarkAggregator(ServiceBase):
         if is_local and report is not None:
             self._child_reports[peer] = (self._clock.monotonic_s(), report)
         known = self._watermarks.region_watermarks() if is_local else ()
-        response = msgspec.to_builtins([self._clock.wall_ms(), known])
+        response = ReportResponse(self._clock.wall_ms(), known)
         connection.reply(request_id, response, _ESTIMATED_REPORT_BYTES)
 
 

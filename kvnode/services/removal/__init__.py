@@ -18,7 +18,7 @@ Erasure with a receipt, for ``stele erase`` and for applications:
     erasure_coordinator.py      starts an erasure on all nodes, and collects their progress
     cutoff.py                   chooses the cutoff of an order, or rejects the order
     document_plan.py            chooses the tombstones for a document that is named by id or key
-    progress.py                 the reports that nodes exchange
+    progress.py                 converts the nodes' reports into the lines and totals of a receipt
     handlers.py                 serves those requests with the following
     receipts.py                 erases sets of documents
     subject_search.py           lists a subject's documents

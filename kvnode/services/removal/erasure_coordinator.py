@@ -34,7 +34,7 @@ Rule for polls
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
-from typing import Final, NamedTuple, TypeVar, cast
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -49,6 +49,7 @@ from kvnode.model.erasure_order import (
 from kvnode.rpc.connection import Handler, RpcFailure
 from kvnode.rpc.dispatch import RequestTasks
 from kvnode.rpc.erasure_messages import (
+    NodeProgress,
     Orders,
     ProgressQuery,
     SearchRequest,
@@ -56,25 +57,23 @@ from kvnode.rpc.erasure_messages import (
     SubjectRequest,
 )
 from kvnode.rpc.operations import Op
-from kvnode.rpc.requests import Requester, decode_response
+from kvnode.rpc.requests import Requester
 from kvnode.rpc.schema import (
-    Empty,
     Operation,
     Request,
+    Response,
     encoded_size,
 )
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.removal.cutoff import CoordinatorClock, Rejection, Search, choose_cutoff
 from kvnode.services.removal.handlers import LocalErasure
-from kvnode.services.removal.progress import NodeProgress, result_of_order, summarize_order
+from kvnode.services.removal.progress import progress_to_receipt, result_of_order, summarize_order
 from kvnode.store import SubjectErasure
 from kvnode.topology.ids import NodeId
 from kvnode.views.erasure import ErasureStatus, NodeErasureReceipt, UnwipedNode
 from kvnode.views.erasure_targets import SubjectTarget
 from kvnode.views.observations import Attempt, Observations, OrderLog
 from kvnode.views.verdict import judge
-
-_Response = TypeVar("_Response", bound=msgspec.Struct)
 
 #: The share of an application's remaining time that one round of requests may take.
 _DEADLINE_FRACTION_PER_ROUND: Final = 0.25
@@ -117,12 +116,11 @@ class ErasureCoordinator(ServiceBase):
 
     async def query_all(
         self,
-        op: Operation[Request],
+        op: Operation[Request, Response],
         request: Request,
-        expected: type[_Response],
         timeout_s: float,
         skipped: Collection[NodeId] = (),
-    ) -> dict[NodeId, _Response | RpcFailure]:
+    ) -> dict[NodeId, Response | RpcFailure]:
         """Send a request to this node and all members, except in regions that are declared gone.
 
         The ``skipped`` nodes count as unreachable. So do those that join or return meanwhile.
@@ -137,14 +135,14 @@ class ErasureCoordinator(ServiceBase):
             for node in nodes
             if node != self._node and node not in skipped
         }
-        outcomes: dict[NodeId, _Response | RpcFailure] = dict.fromkeys(nodes, _NOT_ASKED)
+        outcomes: dict[NodeId, Response | RpcFailure] = dict.fromkeys(nodes, _NOT_ASKED)
         try:
             if self._node not in skipped:
-                outcomes[self._node] = cast("_Response", await self._local.serve(op, request))
+                outcomes[self._node] = await self._local.serve(op, request)
         except StoreError as error:
-            outcomes[self._node] = RpcFailure(error.code, str(error), may_have_executed=False)
+            outcomes[self._node] = RpcFailure.of(error)
         for node, outcome in sent.items():
-            outcomes[node] = decode_response(await outcome, expected)
+            outcomes[node] = await outcome
         return dict.fromkeys(self._active_members(), _NOT_ASKED) | outcomes
 
     async def search(self, request: SearchRequest, timeout_s: float) -> Search:
@@ -152,7 +150,7 @@ class ErasureCoordinator(ServiceBase):
         guard = self._node_state.clock_guard
         if guard.is_wrong:
             raise wrong_clock_error(guard)
-        query = partial(self.query_all, Op.SEARCH_SUBJECT, request, SearchResult, timeout_s)
+        query = partial(self.query_all, Op.SEARCH_SUBJECT, request, timeout_s)
         search = Search(request, await query() | self._unsearched_nodes())
         if search.has_certainly_no_documents:
             search.results = await query() | self._unsearched_nodes()
@@ -176,9 +174,7 @@ class ErasureCoordinator(ServiceBase):
         # A node that has joined since the poll may not accept this request.
         skipped = {*self._rings.nodes} - outcomes.keys()
         for _ in range(2):
-            results = await self.query_all(
-                Op.SEARCH_ORDER, unlimited, SearchResult, timeout_s, skipped
-            )
+            results = await self.query_all(Op.SEARCH_ORDER, unlimited, timeout_s, skipped)
             search = Search(SearchRequest(order.tenant, None, None), results)
             if search.unresponsive_nodes:
                 return FinalSearch()
@@ -203,7 +199,7 @@ class ErasureCoordinator(ServiceBase):
             if isinstance(report, NodeProgress) and report.can_search_orders
         }
         skipped = {*self._active_members()} - capable
-        outcomes = await self.query_all(Op.SEARCH_ORDER, order, SearchResult, timeout_s, skipped)
+        outcomes = await self.query_all(Op.SEARCH_ORDER, order, timeout_s, skipped)
         for node, outcome in outcomes.items():
             if isinstance(outcome, SearchResult):
                 search.results[node] = outcome
@@ -276,7 +272,6 @@ class ErasureCoordinator(ServiceBase):
         outcomes = await self.query_all(
             Op.STORE_ORDERS,
             Orders([order], is_dry_run),
-            Empty,
             timeout_s,
             {*search.unresponsive_nodes} - {self._node},
         )
@@ -304,7 +299,7 @@ class ErasureCoordinator(ServiceBase):
     ) -> dict[NodeId, NodeProgress | RpcFailure]:
         """Collect the nodes' reports. If all confirm an order, they did so at once (rule 8)."""
         peers, deadline_s = {*skipped} - {self._node}, self._clock.monotonic_s() + timeout_s
-        collect = partial(self.query_all, Op.ERASURE_PROGRESS, query, NodeProgress)
+        collect = partial(self.query_all, Op.ERASURE_PROGRESS, query)
         first = await collect(timeout_s, peers)
         confirmed_at_ms = {
             node: report.ended_at_ms
@@ -327,7 +322,7 @@ class ErasureCoordinator(ServiceBase):
         """Convert a node's report, or the failure to get one, to its line of a receipt."""
         region = self._rings.region_of.get(name, self._region)
         if isinstance(outcome, NodeProgress):
-            return outcome.to_receipt(name, region)
+            return progress_to_receipt(outcome, name, region)
         if self._node_state.region_states.is_gone(region):
             reason = "its region is declared gone"
             return NodeErasureReceipt(name, region, "unreachable", reason=reason)

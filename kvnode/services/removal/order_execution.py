@@ -43,8 +43,8 @@ from kvnode.replica.copies import (
     pages_of_subject_copies,
 )
 from kvnode.replica.erasure_orders import OrderState
+from kvnode.rpc.erasure_messages import NodeProgress
 from kvnode.services.context import ServiceBase, ServiceContext
-from kvnode.services.removal.progress import NodeProgress
 from kvnode.services.removal.rewrites import PendingRewrite, UrgentRewriter
 from kvnode.services.service import RunOutcome, Sleeper, run_slices
 from kvnode.topology.ids import DocumentId, partition_of

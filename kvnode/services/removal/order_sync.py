@@ -21,7 +21,6 @@ import msgspec
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.erasure_messages import ORDERS_PER_MESSAGE_MAX, OfferResponse, OrderOffer, Orders
 from kvnode.rpc.operations import Op
-from kvnode.rpc.requests import decode_response
 from kvnode.rpc.schema import encoded_size
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome, Sleeper
@@ -101,8 +100,7 @@ class OrderSync(ServiceBase):
     async def _send_offer_and_orders(self, peer: NodeId, ids: list[bytes]) -> OfferResponse | None:
         """Return the peer's response once it has all of these orders, or None after a failure."""
         offer = OrderOffer(ids, self._node)
-        outcome = await self._requester.send(peer, Op.OFFER_ORDERS, offer, encoded_size(offer))
-        response = decode_response(outcome, OfferResponse)
+        response = await self._requester.send(peer, Op.OFFER_ORDERS, offer, encoded_size(offer))
         if isinstance(response, RpcFailure):
             return None
         states = self._orders.states

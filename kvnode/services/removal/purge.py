@@ -60,10 +60,12 @@ import msgspec
 from kvnode.model.codec import DELETED, EXPIRING
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_partition
-from kvnode.rpc.connection import Handler, Responder, ResponseOrFailure, RpcFailure
+from kvnode.rpc.connection import FailureCode, Handler, Responder, RpcFailure
 from kvnode.rpc.dispatch import route
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Promise, Purged
+from kvnode.rpc.response_types import DONE, PromiseResponse, Veto
+from kvnode.rpc.schema import Empty
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome
 from kvnode.state.cluster_state import RegionStates
@@ -126,7 +128,7 @@ class PurgeVoter:
             self._latest_delete_time_ms(partition, due),
         )
 
-    def replica_veto_reason(self, proposal: PurgeProposal) -> str | None:
+    def replica_veto_reason(self, proposal: PurgeProposal) -> Veto | None:
         """Return why this replica can't agree to a purge, or None if it can.
 
         The replica's state can change at the next ``await``, so the caller must store its vote
@@ -135,31 +137,31 @@ class PurgeVoter:
         partition = proposal.partition
         state = self._lifecycle.purge_state(partition)
         if state.fenced:
-            return "fenced"
+            return Veto.FENCED
         if state.purged_up_to_bucket != proposal.already_purged_up_to_bucket:
-            return "floor"
+            return Veto.FLOOR
         if self._may_gain_tombstones(proposal):
-            return "sweep"
+            return Veto.SWEEP
         if proposal.tombstones_digest != self._tombstones_digest(
             partition, state.purged_up_to_bucket, proposal.purge_up_to_bucket
         ):
-            return "differs"
+            return Veto.DIFFERS
         return self.pending_writes_veto_reason(proposal)
 
-    def pending_writes_veto_reason(self, proposal: PurgeProposal) -> str | None:
+    def pending_writes_veto_reason(self, proposal: PurgeProposal) -> Veto | None:
         """Return a veto reason if this node's undelivered writes could resurrect a document.
 
-        The reason is "hints" if the node has any hint for the partition. It is "outbox" if a write
+        The reason is HINTS if the node has any hint for the partition. It is OUTBOX if a write
         queued for another region may predate one of the tombstones. Otherwise the result is None.
         """
         if self._replica.hints.has_hints_in_partition(proposal.partition):
-            return "hints"
+            return Veto.HINTS
         outbox = self._replica.outbox
         newest_ms = proposal.newest_tombstone_time_ms + self._lifecycle.clock_skew_max_ms
         shipped = all(outbox.watermark_ms(region) > newest_ms for region in outbox.regions)
-        return None if shipped else "outbox"
+        return None if shipped else Veto.OUTBOX
 
-    def vote_on_proposal(self, proposal: PurgeProposal) -> str | None:
+    def vote_on_proposal(self, proposal: PurgeProposal) -> Veto | None:
         """Vote on a proposed purge. Return the reason for a veto, or None if this node agrees.
 
         A vote in favour is stored. The caller must wait until it is durable before responding to
@@ -167,11 +169,11 @@ class PurgeVoter:
         """
         if proposal.purge_up_to_bucket > self._lifecycle.first_unexpired_ttl_bucket():
             # This clock is wrong or has jumped, or the proposer's is ahead.
-            return "clock"
+            return Veto.CLOCK
         veto = self.replica_veto_reason(proposal)
         if veto is None and not self._replica.states.is_trusted(proposal.partition):
             # The others may be purging these buckets without this node (rule 4).
-            return "lease"
+            return Veto.LEASE
         if veto is None:
             state = self._lifecycle.purge_state(proposal.partition)
             self._replica.states.set_purge_state(
@@ -217,7 +219,7 @@ class PurgeVeto(msgspec.Struct):
     """A blocked purge of a partition: which node blocks it, why, and since when."""
 
     node: NodeId
-    reason: str
+    reason: Veto | FailureCode
     since_ms: int
 
 
@@ -268,10 +270,10 @@ class TombstonePurger(ServiceBase):
         """Collect all nodes' votes on a proposed purge, and then commit it or record the veto."""
         await self._replica.disk.wait_until_durable()
         layouts = self._voter.stable_layout_versions()
-        veto = "layout" if layouts is None else self._voter.replica_veto_reason(proposal)
+        veto = Veto.LAYOUT if layouts is None else self._voter.replica_veto_reason(proposal)
         absent = self.long_absent_nodes()
         if veto is None and not self._has_majority(self._region, proposal.partition, absent):
-            veto = "minority"
+            veto = Veto.MINORITY
         if veto is not None:
             self._record_veto(proposal, self._node, veto)
             return
@@ -294,7 +296,9 @@ class TombstonePurger(ServiceBase):
             self._region_states.change_count != state_changes
             or self._voter.stable_layout_versions() != layouts
         ):
-            reason = "unaware" if self._region_states.change_count != state_changes else "layout"
+            reason = (
+                Veto.UNAWARE if self._region_states.change_count != state_changes else Veto.LAYOUT
+            )
             self._record_veto(proposal, self._node, reason)
             return
         self.vetoes.pop(proposal.partition, None)
@@ -312,10 +316,10 @@ class TombstonePurger(ServiceBase):
     def _find_veto(
         self,
         partition: int,
-        responses: Sequence[tuple[NodeId, ResponseOrFailure]],
+        responses: Sequence[tuple[NodeId, PromiseResponse | RpcFailure]],
         informed_nodes: Container[NodeId],
         absent: Sequence[NodeId],
-    ) -> tuple[NodeId, str] | None:
+    ) -> tuple[NodeId, Veto | FailureCode] | None:
         """Return a node that blocks the purge and the reason, or None if the purge may proceed.
 
         A purge is blocked in four cases (module rules 2 and 4 to 6):
@@ -327,25 +331,25 @@ class TombstonePurger(ServiceBase):
           proposer, with other tombstones. It would not be fenced, and would keep deleted documents.
         - In some region, no majority of the replicas has responded.
         """
-        unresponsive = dict.fromkeys(absent, "unreachable")
+        unresponsive: dict[NodeId, FailureCode] = dict.fromkeys(absent, "unreachable")
         # An absent node may have returned to this one during the vote.
         absent_in = {self._region: [self.long_absent_nodes()]}
         for node, response in responses:
             if isinstance(response, RpcFailure):
                 unresponsive[node] = response.code
-            elif response[0] is not None:
-                return node, str(response[0])
+            elif response.veto is not None:
+                return node, response.veto
             elif node not in informed_nodes:
-                return node, "unaware"
+                return node, Veto.UNAWARE
             else:
-                absent_in.setdefault(self._rings.region_of[node], []).append(response[1])
+                absent_in.setdefault(self._rings.region_of[node], []).append(response.absent_nodes)
         for node, code in unresponsive.items():
             reports = absent_in.get(self._rings.region_of[node])
             if not reports or not all(node in report for report in reports):
                 return node, code
         for region in (self._region, *self._region_states.other_active_regions):
             if not self._has_majority(region, partition, unresponsive):
-                return self._rings.owners_in_region(region, partition)[0], "minority"
+                return self._rings.owners_in_region(region, partition)[0], Veto.MINORITY
         return None
 
     def long_absent_nodes(self) -> list[NodeId]:
@@ -362,7 +366,9 @@ class TombstonePurger(ServiceBase):
         owners = self._rings.owners_in_region(region, partition)
         return 2 * sum(owner not in missing for owner in owners) > len(owners)
 
-    def _record_veto(self, proposal: PurgeProposal, node: NodeId, reason: str) -> None:
+    def _record_veto(
+        self, proposal: PurgeProposal, node: NodeId, reason: Veto | FailureCode
+    ) -> None:
         before = self.vetoes.get(proposal.partition)
         since_ms = before.since_ms if before is not None else self._clock.wall_ms()
         self.vetoes[proposal.partition] = PurgeVeto(node, reason, since_ms)
@@ -376,24 +382,25 @@ class TombstonePurger(ServiceBase):
         }
 
     def _handle_purge_proposal(
-        self, connection: Responder, request_id: int, _: float, request: Promise
+        self, connection: Responder[PromiseResponse], request_id: int, _: float, request: Promise
     ) -> None:
         *proposed, layouts = msgspec.structs.astuple(request)
         proposal = PurgeProposal(*proposed)
         check_partition(proposal.partition, self._rings.partitions)
-        veto: str | None
+        veto: Veto | None
         if not self._voter.has_same_stable_layouts(layouts):
-            veto = "layout"
+            veto = Veto.LAYOUT
         elif self._replica.states.owns(proposal.partition):
             veto = self._voter.vote_on_proposal(proposal)
         else:
             veto = self._voter.pending_writes_veto_reason(proposal)
-        promised = partial(connection.reply, request_id, [veto, self.long_absent_nodes()], 0)
+        response = PromiseResponse(veto, self.long_absent_nodes())
+        promised = partial(connection.reply, request_id, response, 0)
         self._replica.disk.require_disk_space()
         self._replica.disk.call_when_durable(promised, deferrable=False)
 
     def _handle_purge_commit(
-        self, connection: Responder, request_id: int, _: float, request: Purged
+        self, connection: Responder[Empty], request_id: int, _: float, request: Purged
     ) -> None:
         partition = request.partition
         check_partition(partition, self._rings.partitions)
@@ -401,4 +408,4 @@ class TombstonePurger(ServiceBase):
             self._replica.states.merge_peer_purge_progress(
                 partition, request.purged_up_to_bucket, request.newest_deleted_ms
             )
-        connection.reply(request_id, [], 0)
+        connection.reply(request_id, DONE, 0)

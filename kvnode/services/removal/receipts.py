@@ -27,9 +27,9 @@ from kvnode.model.codec import decode_without_verifying, is_erased
 from kvnode.model.record import Record, Tombstone, supersedes
 from kvnode.replica.copies import PendingDocumentCopy, pages_of_pending_document_copies
 from kvnode.replica.erasure_marks import NON_RECORD_KEY_RANGES
+from kvnode.rpc.erasure_messages import NodeProgress
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.integrity import is_record_valid
-from kvnode.services.removal.progress import NodeProgress
 from kvnode.services.removal.rewrites import PendingRewrite, UrgentRewriter
 from kvnode.services.service import RunOutcome, Sleeper, run_slices
 from kvnode.topology.ids import partition_of

@@ -27,7 +27,8 @@ from kvnode.errors import CorruptRecord, StoreError
 from kvnode.model.codec import decode, encode
 from kvnode.model.record import merge_oldest_first
 from kvnode.replica.quarantine import QuarantinedCopy, QuarantineState
-from kvnode.rpc.connection import ResponseOrFailure
+from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.response_types import FetchResponse
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import record_from_response, response_confirms_record_absent
 from kvnode.services.service import RunOutcome
@@ -84,7 +85,7 @@ class StaleCopyResolver(ServiceBase):
         return removed
 
     def _merge_or_mark_orphan(
-        self, copy: QuarantinedCopy, outcomes: Sequence[ResponseOrFailure]
+        self, copy: QuarantinedCopy, outcomes: Sequence[FetchResponse | RpcFailure]
     ) -> None:
         known = [record for record in map(record_from_response, outcomes) if record is not None]
         try:

@@ -8,7 +8,8 @@ not removed, because it is evidence of a bug.
 from typing import Final
 
 from kvnode.model.codec import DELETED, LASTING, LifetimeFamily, generation_of, lifetime_of
-from kvnode.rpc.connection import ResponseOrFailure
+from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.response_types import FetchResponse
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import record_from_response, response_confirms_record_absent
 from kvnode.services.integrity import is_record_valid
@@ -45,7 +46,7 @@ class RemovalVerifier(ServiceBase):
         for (family, document_id, removal_time_ms), outcomes in zip(taken, pending, strict=True):
             responses = {node: await response for node, response in outcomes.items()}
             if self._states.owns(partition_of(document_id, self._rings.partitions)):
-                responses[self._node] = list(self._replica.fetch(document_id, None))
+                responses[self._node] = FetchResponse(*self._replica.fetch(document_id, None))
             live = [
                 node
                 for node, response in responses.items()
@@ -65,7 +66,7 @@ class RemovalVerifier(ServiceBase):
         self,
         family: LifetimeFamily,
         document_id: DocumentId,
-        response: ResponseOrFailure,
+        response: FetchResponse | RpcFailure,
         removal_time_ms: int,
     ) -> bool:
         """Return whether a FETCH response has a live copy of a document that this node removed.

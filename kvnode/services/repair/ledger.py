@@ -51,7 +51,7 @@ from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.dispatch import route
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import ComparedSince
-from kvnode.rpc.schema import Fields
+from kvnode.rpc.response_types import RepairStatus
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.jobs import Job
 from kvnode.topology.ids import NodeId, PartitionId
@@ -124,20 +124,14 @@ class RepairLedger(ServiceBase):
         return route(Op.COMPARED_SINCE, self._handle_repair_status_poll)
 
     def _handle_repair_status_poll(
-        self, connection: Responder, request_id: int, _: float, request: ComparedSince
+        self, connection: Responder[RepairStatus], request_id: int, _: float, request: ComparedSince
     ) -> None:
         region, rows = request.region, request.partitions
-        # Sequence numbers restart with each incarnation.
-        incarnation_id = self._context.incarnation.incarnation_id
-        connection.reply(
-            request_id,
-            [incarnation_id, *self.poll_repairs_with_region(region, rows)],
-            2 * len(rows),
-        )
+        connection.reply(request_id, self.poll_repairs_with_region(region, rows), 2 * len(rows))
 
     def poll_repairs_with_region(
         self, region: str, rows: Sequence[tuple[int, int | None]]
-    ) -> Fields:
+    ) -> RepairStatus:
         """Report which partitions have been repaired with a region, and schedule missing repairs.
 
         Raises ValueError if the request is invalid.
@@ -146,9 +140,6 @@ class RepairLedger(ServiceBase):
             rows: A [partition, sequence number] pair for each partition. Repair attempts are
                 numbered as they start, and only attempts with a higher number count. If the number
                 is None, only future attempts count.
-
-        Returns:
-            [the latest sequence number, one boolean per row for whether it has been repaired].
         """
         if region not in self._rings.by_region:
             raise ValueError(f"no such region: {region!r}")
@@ -160,7 +151,9 @@ class RepairLedger(ServiceBase):
                     region, partition, self.latest_attempt_number if since is None else since
                 )
             )
-        return [self.latest_attempt_number, done]
+        return RepairStatus(
+            self._context.incarnation.incarnation_id, self.latest_attempt_number, done
+        )
 
     def _ensure_repaired_with_region(self, region: str, partition: int, since: int) -> bool:
         """Return whether a partition was repaired with a region, and request missing repairs."""

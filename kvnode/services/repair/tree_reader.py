@@ -25,6 +25,8 @@ from itertools import starmap
 from operator import xor
 from typing import Final
 
+from msgspec import UNSET
+
 from kvnode.errors import CorruptRecord
 from kvnode.model.codec import (
     DELETED,
@@ -41,6 +43,13 @@ from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.dispatch import route
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Buckets, Compare, Page, Tree
+from kvnode.rpc.response_types import (
+    BucketDigests,
+    ChildDigests,
+    DifferingRoot,
+    DifferingRoots,
+    RecordDigests,
+)
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, is_last_page
 from kvnode.services.integrity import is_record_valid
 from kvnode.storage.keys import MERKLE_LEAF_COUNT, TimeBucket, record_key
@@ -76,7 +85,7 @@ class MerkleTreeReader:
         }
 
     def _handle_root_comparison(
-        self, connection: Responder, request_id: int, _: float, request: Compare
+        self, connection: Responder[DifferingRoots], request_id: int, _: float, request: Compare
     ) -> None:
         """Compare a peer's Merkle tree roots with this node's, and respond with those that differ.
 
@@ -93,50 +102,52 @@ class MerkleTreeReader:
             is_unreadable = not self._replica.states.is_trusted(partition)
             if is_unreadable or state.purged_up_to_bucket != bucket or root != ours:
                 differing.append(
-                    [
+                    DifferingRoot(
                         partition,
                         state.purged_up_to_bucket,
                         state.newest_purged_deletion_ms,
                         ours,
                         is_unreadable,
-                    ]
+                    )
                 )
         # Respond only once all records that were reported as matching are durable.
-        reply = partial(connection.reply, request_id, [differing], 32 * len(differing))
+        reply = partial(
+            connection.reply, request_id, DifferingRoots(differing), 32 * len(differing)
+        )
         self._replica.disk.require_disk_space()
         self._replica.disk.call_when_durable(reply, deferrable=True)
 
     def _handle_child_digests_request(
-        self, connection: Responder, request_id: int, _: float, request: Tree
+        self, connection: Responder[ChildDigests], request_id: int, _: float, request: Tree
     ) -> None:
         forest = self._records.forest
         packed = [
             digests_to_bytes(forest.child_digests(decode_leaf_range(span)))
             for span in request.branches
         ]
-        connection.reply(request_id, [packed], sum(map(len, packed)))
+        connection.reply(request_id, ChildDigests(packed), sum(map(len, packed)))
 
     def _handle_bucket_digests_request(
-        self, connection: Responder, request_id: int, _: float, request: Buckets
+        self, connection: Responder[BucketDigests], request_id: int, _: float, request: Buckets
     ) -> None:
         partition, first_unexpired_bucket = request.partition, request.first_unexpired_bucket
         check_partition(partition, self.partition_count)
         found = self.bucket_digests(partition, first_unexpired_bucket)
-        rows = [[bucket.family, bucket.number, digest] for bucket, digest in found.items()]
-        connection.reply(request_id, [rows], 24 * len(rows))
+        rows = [(bucket.family, bucket.number, digest) for bucket, digest in found.items()]
+        connection.reply(request_id, BucketDigests(rows), 24 * len(rows))
 
     def _handle_record_digests_request(
-        self, connection: Responder, request_id: int, _: float, request: Page
+        self, connection: Responder[RecordDigests], request_id: int, _: float, request: Page
     ) -> None:
         segment, after = request.segment, request.after
         if after:
             check_raw_document_id(after)
         found, stopped_at = self.read_record_page(self.decode_tree_segment(segment), after, None)
-        rows = [
-            [document_id, digest_of(document_id, encoded)] for document_id, encoded in found.items()
+        rows: list[tuple[bytes, int]] = [
+            (document_id, digest_of(document_id, encoded)) for document_id, encoded in found.items()
         ]
         is_truncated = stopped_at is not None and len(rows) < PAGE_ENTRIES
-        connection.reply(request_id, [rows, True] if is_truncated else [rows], 32 * len(rows))
+        connection.reply(request_id, RecordDigests(rows, is_truncated or UNSET), 32 * len(rows))
 
     def bucket_digests(self, partition: int, first_unexpired_bucket: int) -> dict[TimeBucket, int]:
         """Return the digests of a partition's time buckets, except expired and purged ones."""

@@ -26,6 +26,7 @@ from kvnode.rpc.connection import Handler, Responder, RpcFailure
 from kvnode.rpc.dispatch import route
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import ListVotes
+from kvnode.rpc.response_types import VotesPage
 from kvnode.services.context import ServiceBase
 from kvnode.topology.ids import DOCUMENT_ID_BYTES, NodeId, partition_of
 
@@ -43,11 +44,10 @@ class VoteCopier(ServiceBase):
             response = await self._requester.send(peer, Op.VOTES, request, 3 * len(remaining))
             if isinstance(response, RpcFailure):
                 return set()
-            rows, unreadable = response
-            remaining.difference_update(unreadable)
-            if not rows:
+            remaining.difference_update(response.unreadable_partitions)
+            if not response.votes:
                 break
-            for document_id, encoded in rows:
+            for document_id, encoded in response.votes:
                 if len(document_id) != DOCUMENT_ID_BYTES or document_id <= after:
                     return set()
                 after, partition = document_id, self._partition_of(document_id)
@@ -84,7 +84,7 @@ class VoteCopier(ServiceBase):
         return route(Op.VOTES, self._handle_votes)
 
     def _handle_votes(
-        self, connection: Responder, request_id: int, _: float, request: ListVotes
+        self, connection: Responder[VotesPage], request_id: int, _: float, request: ListVotes
     ) -> None:
         partitions, after = request.partitions, request.after
         for partition in partitions:
@@ -107,4 +107,4 @@ class VoteCopier(ServiceBase):
                 size_bytes += len(encoded)
         unreadable = [partition for partition in partitions if partition not in readable]
         overhead_bytes = 2 * DOCUMENT_ID_BYTES * len(rows) + 3 * len(unreadable)
-        connection.reply(request_id, [rows, unreadable], size_bytes + overhead_bytes)
+        connection.reply(request_id, VotesPage(rows, unreadable), size_bytes + overhead_bytes)

@@ -10,6 +10,7 @@ from kvnode.model.codec import LifetimeFamily
 from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecision, PurgeState
 from kvnode.replica.partition_states import PartitionStates
 from kvnode.rpc.requests import Requester
+from kvnode.rpc.response_types import PromiseResponse
 from kvnode.services.membership import lease_manager
 from kvnode.services.membership.lease_manager import LeaseManager
 from kvnode.services.removal.purge import PurgeProposal, PurgeVoter, TombstonePurger
@@ -85,7 +86,7 @@ def rebuild_waits_for_fenced_replicas(patch):
 
 
 async def _answer_yes(self, nodes, op, fields):
-    return [(node, [None, []]) for node in nodes]
+    return [(node, PromiseResponse(None, [])) for node in nodes]
 
 
 @instead(ExpiryAndPurgePolicy, "classify_incoming_record", "ORPHAN: 1>: 0", first_failing(_BACKUP))
@@ -110,7 +111,7 @@ def unpromised_purge_adopted(self, bucket, newest_deleted_ms):
 def promise_before_it_is_durable(self, connection, request_id, _, request):
     """A replica sends its promise before it is durable, so a power loss can erase it."""
     veto = self._voter.vote_on_proposal(PurgeProposal(*astuple(request)[:-1]))
-    connection.reply(request_id, [veto, self.long_absent_nodes()], 0)
+    connection.reply(request_id, PromiseResponse(veto, self.long_absent_nodes()), 0)
 
 
 @instead(

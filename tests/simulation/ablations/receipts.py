@@ -20,7 +20,6 @@ from kvnode.services.removal.cutoff import Search
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator
 from kvnode.services.removal.order_execution import OrderExecutor
 from kvnode.services.removal.order_sync import OrderSync
-from kvnode.services.removal.progress import NodeProgress
 from kvnode.services.removal.receipts import SetEraser
 from kvnode.services.removal.rewrites import UrgentRewriter
 from tests.simulation.ablations import ablation, collect_tests, first_failing, instead, played
@@ -312,7 +311,7 @@ def generation_is_read_without_a_quorum(*_):
 
 @instead(ErasureCoordinator, "query_all", _FALSE_RECEIPT, _hidden_copy(interception.lose_reads))
 def unread_replicas_get_the_page(self, original, *arguments):
-    return original(self, *arguments[:4])
+    return original(self, *arguments[:3])
 
 
 @instead(
@@ -372,4 +371,4 @@ def new_vote_leaves_the_confirmation(*_):
     _scenario(test_receipts.test_poll_reports_no_confirmation_that_a_vote_has_withdrawn_meanwhile),
 )
 async def poll_has_one_round(self, query, timeout_s, skipped=()):
-    return await self.query_all(Op.ERASURE_PROGRESS, query, NodeProgress, timeout_s, skipped)
+    return await self.query_all(Op.ERASURE_PROGRESS, query, timeout_s, skipped)

@@ -16,6 +16,7 @@ from kvnode.replica.partition_states import PartitionStates
 from kvnode.replica.replica import Replica
 from kvnode.rpc.handshake import Handshake
 from kvnode.rpc.operations import Op
+from kvnode.rpc.response_types import DONE
 from kvnode.services.background import BackgroundServices
 from kvnode.services.regions import repair, shipping
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
@@ -79,7 +80,7 @@ async def batch_acknowledged_before_it_is_stored(self, pairs, deadline_s):
     """The other region acknowledges a batch before its owners have stored it."""
     for document_id, encoded in pairs:
         self._coordinator.store_from_other_region(document_id, encoded, deadline_s)
-    return [], 0
+    return DONE, 0
 
 
 @instead(Outbox, "schedule_repair", "I20|still|none is owed", first_failing(_OVERFLOWS))

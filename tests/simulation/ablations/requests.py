@@ -25,7 +25,8 @@ from kvnode.replica.hints import Hints
 from kvnode.replica.replica import Replica
 from kvnode.rpc import liveness
 from kvnode.rpc.connection import RpcFailure
-from kvnode.rpc.operations import FetchResult, Op
+from kvnode.rpc.operations import Op
+from kvnode.rpc.response_types import FetchResult, PromiseResponse, RecordDigests
 from kvnode.rpc.timers import DeadlineTracker
 from kvnode.rpc.transport import Transport
 from kvnode.services.delivery import deliver_records_to_replicas
@@ -353,7 +354,7 @@ def repair_stops_after_one_page(self, original, op, request, size_bytes=0):
     if op is not Op.PAGE or not request.after:
         return asked
     nothing = asked.get_loop().create_future()
-    nothing.set_result([[]])
+    nothing.set_result(RecordDigests([]))
     return nothing
 
 
@@ -408,7 +409,10 @@ def purged_without_a_node_that_has_returned(self, original, partition, answers, 
 def absence_decided_by_the_proposer_alone(self, original, partition, answers, aware, absent):
     """A purge leaves out a node that another voter still reaches."""
     agreeing = [
-        (node, [answer[0], absent] if not isinstance(answer, RpcFailure) else answer)
+        (
+            node,
+            PromiseResponse(answer.veto, absent) if not isinstance(answer, RpcFailure) else answer,
+        )
         for node, answer in answers
     ]
     return original(self, partition, agreeing, aware, absent)

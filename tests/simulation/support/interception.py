@@ -1,7 +1,8 @@
 """Delays, drops or declines the requests that one node sends to its peers."""
 
 from kvnode.rpc.connection import RpcFailure
-from kvnode.rpc.operations import FetchResult, Op
+from kvnode.rpc.operations import Op
+from kvnode.rpc.response_types import FetchResult
 
 _BATCHED = {Op.RESERVE: Op.RESERVE_ALL, Op.CONSUME: Op.CONSUME_ALL}
 

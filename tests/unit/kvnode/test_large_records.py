@@ -14,6 +14,7 @@ from kvnode.rpc.batches import RECORDS_MAX, parse_record_pairs, unpack_batch
 from kvnode.rpc.dispatch import RequestTasks
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, encode_frame
 from kvnode.rpc.operations import Op
+from kvnode.rpc.response_types import DONE
 from kvnode.runtime.ports import SCAN_PAGE_BYTES
 from kvnode.services.repair import exchange
 from kvnode.storage.keys import HINT_PREFIX, scan_prefix_skipping_corruption
@@ -21,6 +22,7 @@ from tests.support import handoff, repair_exchange, scrubbing, shipping
 from tests.support.large_records import CONTENT, ids, large
 from tests.support.owners import LoopClock, Owner, virtually
 from tests.support.peers import pair
+from tests.support.wire import raw_response
 
 LATER_MS = 10**9
 #: The size limit of one page of a scan.
@@ -58,7 +60,9 @@ async def test_oversized_request_fails_without_affecting_others(peers):
 
 async def test_oversized_reply_fails_its_request_but_keeps_the_connection_open(peers):
     dialler, acceptor = peers
-    acceptor.answer = lambda link, message: link.reply(message[1], [bytes(message[3])], 0)
+    acceptor.answer = lambda link, message: link.reply(
+        message[1], raw_response([bytes(message[3])]), 0
+    )
     assert await dialler.ask("a2", FRAME_BYTES_MAX).lost() == ("unreachable", True)
     assert await dialler.ask("a2", 1).outcome() == [bytes(1)]
 
@@ -92,7 +96,7 @@ async def test_total_size_of_requests_in_flight_is_limited():
             self.append(code)
 
     async def operation():
-        return [], 0
+        return DONE, 0
 
     requests, answers = RequestTasks(), Answers()
     for request_id in (1, 2):

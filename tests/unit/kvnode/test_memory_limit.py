@@ -19,6 +19,7 @@ from tests.support.coordinators import A1, GONE, LIVE, OWNERS, Region, heres
 from tests.support.large_records import CONTENT, ids, large
 from tests.support.owners import Fate, LoopClock, Owner, virtually
 from tests.support.peers import pair
+from tests.support.wire import raw_response
 
 LARGE = large()
 ERASURE = Record(tombstone=Tombstone(7, 10**12, erased=True))
@@ -138,7 +139,7 @@ async def test_replies_that_a_peer_does_not_read_are_counted_and_limited():
     link._output._memory = use_up_memory(capacity, 0)
     capacity.reserved_bytes_max = 8 * len(CONTENT)
     for number in range(40):
-        link.reply(10**6 + number, [CONTENT], len(CONTENT))
+        link.reply(10**6 + number, raw_response([CONTENT]), len(CONTENT))
     assert 0 < link._output.unsent_bytes <= capacity.reserved_bytes <= capacity.reserved_bytes_max
     assert await acceptor.ask("a1", b"small").outcome() == [b"small"]
     assert capacity.reserved_bytes == 0

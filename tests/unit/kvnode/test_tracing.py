@@ -17,8 +17,9 @@ from kvnode.admin import otlp
 from kvnode.admin.otlp import OtlpExporter, export_spans
 from kvnode.admin.traces import TraceEndpoints
 from kvnode.errors import CannotStart, MalformedAdminRequest
-from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.connection import RpcFailure, parse_outcome
 from kvnode.rpc.operations import Op
+from kvnode.rpc.response_types import FoundSpans
 from kvnode.topology.ids import NodeId, format_document_id
 from kvnode.topology.settings import TraceSettings
 from kvnode.tracing import (
@@ -27,11 +28,10 @@ from kvnode.tracing import (
     Span,
     Tracer,
     TraceStore,
-    decode_spans,
-    encode_spans,
     find_requested_spans,
 )
 from kvnode.views.traces import SpanView, TracesView, merge_traces, walk_spans
+from tests.support.wire import received
 
 #: A document id, as bytes and as text.
 DOCUMENT = bytes(range(16))
@@ -201,7 +201,10 @@ class OtherNodes:
         tracer = self.tracers[node]
         if tracer is None:
             return RpcFailure("timeout", "", may_have_executed=True)
-        return encode_spans(find_requested_spans(tracer, fields.trace_ids, fields.document_id))
+        return received(
+            Op.TRACES,
+            FoundSpans(find_requested_spans(tracer, fields.trace_ids, fields.document_id)),
+        )
 
 
 def views(own, **others):
@@ -249,7 +252,7 @@ def test_trace_list_is_ordered_by_start_time_or_by_duration_as_requested():
 @given(st.recursive(st.none() | st.binary() | st.integers() | st.text(), st.lists))
 def test_malformed_spans_from_another_node_are_skipped(answer):
     """A view must not fail because one node runs another release."""
-    assert decode_spans([answer]) == [] or isinstance(answer, list)
+    assert isinstance(parse_outcome(Op.TRACES, [answer]), RpcFailure) or isinstance(answer, list)
     with pytest.raises((TypeError, ValueError)):
         find_requested_spans(new_tracer()[0], [answer, None])
 

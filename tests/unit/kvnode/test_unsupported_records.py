@@ -6,7 +6,7 @@ import pytest
 from kvnode.errors import UnsupportedFormat
 from kvnode.model.codec import NEWEST_RECORD_VERSION, LifetimeFamily, encode
 from kvnode.model.record import Create, Record, Tombstone
-from kvnode.rpc.operations import FetchResult
+from kvnode.rpc.response_types import FetchResult
 from kvnode.services.layout import transfer
 from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import hint_key, record_key

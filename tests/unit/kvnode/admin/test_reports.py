@@ -9,18 +9,16 @@ from hypothesis import strategies as st
 from kvnode.admin.reports import report_quarantine
 from kvnode.model.codec import encode
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
-from kvnode.replica.handlers import (
-    DocumentInspection,
-    RecordMetadata,
-    decode_inspect_response,
-    encode_inspect_response,
-    inspect_document,
-)
+from kvnode.replica.handlers import inspect_document
+from kvnode.rpc.connection import parse_outcome
+from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Op
+from kvnode.rpc.response_types import DocumentInspection, RecordMetadata
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import NodeId
 from tests.support.http import NOW_MS, StoppedWallClock
 from tests.support.memory import MemoryDisk
 from tests.support.replicas import memory_engine, new_replica
+from tests.support.wire import received
 
 ID, OTHER = bytes(16), bytes(15) + b"\x01"
 CHECKSUM = b"c" * 32
@@ -112,10 +110,9 @@ _inspections = st.builds(
 
 @given(_inspections)
 def test_inspection_round_trips_over_the_wire(inspection):
-    assert decode_inspect_response(encode_inspect_response(inspection)) == inspection
+    assert received(Op.INSPECT, inspection) == inspection
 
 
 @pytest.mark.parametrize("raw", [None, [], [1], [True, "doubt", None, False, [], None], {}])
 def test_rejects_a_malformed_inspection(raw):
-    with pytest.raises(ValueError, match=r"Expected|Invalid"):
-        decode_inspect_response(raw)
+    assert parse_outcome(Op.INSPECT, raw).code == MALFORMED_RESPONSE_CODE

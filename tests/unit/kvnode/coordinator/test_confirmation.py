@@ -7,7 +7,7 @@ import pytest
 
 from kvnode.errors import Unavailable
 from kvnode.model.codec import encode, header_of
-from kvnode.rpc.operations import FetchCaveat
+from kvnode.rpc.response_types import FetchCaveat, FetchResponse, FetchResult
 from kvnode.runtime.work import await_callback_result
 from kvnode.store import ReadOptions, ReadResult
 from kvnode.topology.ring import ReplicaTarget
@@ -90,7 +90,7 @@ async def test_fast_quorum_read_ignores_a_peers_reply_if_the_local_record_change
     region.wire.fates[A2] = Fate.ANSWERS
     await region.hold(DELETED, None, None)
     # The peer now confirms the header of LIVE, which must not count as a second tombstone.
-    options.peer_request_to_reuse._on_peer_outcome([1, None])
+    options.peer_request_to_reuse._on_peer_outcome(FetchResponse(FetchResult.SAME, None))
     assert (await region.coordinator.read(region.id, options, deadline_s)).record == DELETED
     assert len(region.having(DELETED)) >= 2
 

@@ -35,8 +35,9 @@ from kvnode.errors import (
 from kvnode.model.codec import encode
 from kvnode.model.record import Create, Record, Tombstone, VersionSeenByClient, merge
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S
-from kvnode.rpc.operations import FetchResult, Op
+from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import CreateRequest
+from kvnode.rpc.response_types import FetchResponse, FetchResult, MergeDiscrepancy, MergeResponse
 from kvnode.runtime.system import SystemEntropy
 from kvnode.runtime.work import await_callback_result, run_concurrently, start
 from kvnode.storage.keys import record_key
@@ -600,7 +601,7 @@ async def test_response_corrupted_in_transit_does_not_count_towards_the_quorum()
     await region.hold(LIVE, LIVE, LIVE)
 
     def fetch(answers, request_id, _timeout_s, _fields):
-        answers.reply(request_id, [FetchResult.FOUND, b"damaged"], 0)
+        answers.reply(request_id, FetchResponse(FetchResult.FOUND, b"damaged"), 0)
 
     region.nodes[A1]._handlers[Op.FETCH] = fetch
     for quorum in (1, 2, 3):
@@ -612,7 +613,7 @@ async def test_response_corrupted_in_transit_does_not_count_towards_the_quorum()
             assert (type(failed), failed.acked, failed.required) == (Unavailable, 2, 3)
 
     def merged(answers, request_id, _timeout_s, _fields):
-        answers.reply(request_id, [[[0, b"damaged", None, None]]], 0)
+        answers.reply(request_id, MergeResponse([MergeDiscrepancy(0, b"damaged")]), 0)
 
     region.nodes[A1]._handlers[Op.MERGE] = merged
     for quorum in (1, 2, 3):

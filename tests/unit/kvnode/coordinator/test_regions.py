@@ -31,7 +31,7 @@ from kvnode.topology.ids import NodeId, id_from_idempotency_key, uuid7
 from tests.support.capacity import new_capacity
 from tests.support.owners import LoopClock, virtually
 from tests.support.rings import rings_with
-from tests.support.wire import fields_of
+from tests.support.wire import fields_of, parsing
 
 A1 = NodeId("a1")
 RINGS = rings_with({region: [tuple(NodeId(f"{region}{n}") for n in (1, 2, 3))] for region in "abc"})
@@ -104,7 +104,7 @@ class World:
             )
         if op is Op.WRITE_HERE and isinstance(answer, list):
             answer = [encode(ID, merge(says, NEW) if says else NEW), *COUNTS, 0]
-        self.clock._loop.call_later(after_s, heard, answer)
+        self.clock._loop.call_later(after_s, parsing(op, heard), answer)
 
     async def read_in_this_region(self, _, options, __):
         return self._here(lambda: ReadResult(self.says["a"], ACKED, options.quorum, COPIES))

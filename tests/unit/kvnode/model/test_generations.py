@@ -23,7 +23,7 @@ from kvnode.model.record import (
 from kvnode.replica import votes
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.reservations import TakeReservations
-from kvnode.rpc.operations import ReserveResult
+from kvnode.rpc.response_types import Objections, ReserveResult
 from kvnode.storage.keys import key_vote_key
 from kvnode.topology.ids import id_from_idempotency_key, partition_of
 from tests.support.generations import ID, RETENTION_MS, Voter, deletion_of, document
@@ -182,7 +182,7 @@ async def test_vote_stays_until_a_record_covers_it():
 @virtually
 async def test_fast_path_votes_once_for_a_key_that_a_request_repeats():
     voter, pairs = Voter(), [(ID, encode(ID, Record(document(at_ms)))) for at_ms in (1, 2)]
-    assert await voter.call(voter.voter.accept_for_unused_keys, 1, 5, pairs) == [[1]]
+    assert await voter.call(voter.voter.accept_for_unused_keys, 1, 5, pairs) == Objections([1])
     assert voter.replica.votes.get(ID).proposal.create == document(1)
 
 

@@ -12,7 +12,7 @@ from kvnode.model.codec import encode, header_of
 from kvnode.model.generations import Proposal
 from kvnode.model.record import Record
 from kvnode.replica.votes import Vote, decode_vote
-from kvnode.rpc.operations import PrepareResponse
+from kvnode.rpc.response_types import Objections
 from kvnode.services.service import RunOutcome
 from kvnode.services.vote_settler import VoteSettler
 from tests.support.generations import ID, Voter, deletion_of, document
@@ -27,8 +27,8 @@ def first_document(created_at_ms):
 
 
 async def is_promised(voter, ballot, rank=0):
-    fields = await voter.call(voter.voter.prepare, ID, EPOCH, ballot, rank, None)
-    return PrepareResponse(*fields).promised_before < ballot
+    response = await voter.call(voter.voter.prepare, ID, EPOCH, ballot, rank, None)
+    return response.promised_before < ballot
 
 
 async def is_granted(voter, step, ballot):
@@ -38,7 +38,9 @@ async def is_granted(voter, step, ballot):
     if step == "accept":
         return await voter.accept(ballot, document(ballot))
     pairs = first_document(ballot)
-    return await voter.call(voter.voter.accept_for_unused_keys, EPOCH, ballot, pairs) == [[]]
+    return await voter.call(voter.voter.accept_for_unused_keys, EPOCH, ballot, pairs) == Objections(
+        []
+    )
 
 
 @given(st.lists(st.tuples(st.sampled_from(STEPS), st.integers(1, 5)), max_size=8))

@@ -32,7 +32,7 @@ from kvnode.replica.hashtree import (
 )
 from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, PurgeState
 from kvnode.replica.replica import Replica
-from kvnode.rpc.operations import FetchResult
+from kvnode.rpc.response_types import FetchResult
 from kvnode.services.removal.purge import PurgeVoter
 from kvnode.services.repair.exchange import RecordDifferences
 from kvnode.services.repair.tree_reader import MerkleTreeReader

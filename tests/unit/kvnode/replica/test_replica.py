@@ -26,7 +26,8 @@ from kvnode.replica.handlers import ReplicaHandlers
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.key_voter import KeyVoter, KeyVoterHandlers
 from kvnode.replica.lifecycle import PurgeState
-from kvnode.rpc.operations import FetchResult, Op
+from kvnode.rpc.operations import Op
+from kvnode.rpc.response_types import FetchResult
 from kvnode.rpc.timers import DeadlineTracker
 from kvnode.storage.commit import BACKGROUND_COMMIT_INTERVAL_S, COMMIT_INTERVAL_S, PENDING_BYTES_MAX
 from kvnode.storage.keys import (
@@ -549,7 +550,7 @@ def test_vote_request_for_an_existing_document_returns_its_record_once_that_is_d
     life.loop.run_until(COMMIT_S / 2)
     assert calls == []
     life.loop.run_all()
-    assert [fields[1] for fields in calls] == [encode(ID, LIVE)]
+    assert [response.record for response in calls] == [encode(ID, LIVE)]
 
 
 def test_rpc_handlers_report_the_size_of_each_response(life):

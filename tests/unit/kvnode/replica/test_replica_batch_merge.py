@@ -15,7 +15,7 @@ from kvnode.native import core
 from kvnode.replica import hashtree, id_filter
 from kvnode.replica import records as stored
 from kvnode.replica.lifecycle import PurgeState
-from kvnode.rpc.operations import FetchResult
+from kvnode.rpc.response_types import FetchResult
 from kvnode.storage.keys import (
     EXPIRY_INDEX_PREFIX,
     MERKLE_LEAF_CHANGES_PREFIX,

@@ -10,7 +10,8 @@ from kvnode.model.codec import encode
 from kvnode.model.record import Record
 from kvnode.replica import reservations
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S, TakeReservations
-from kvnode.rpc.operations import Op, ReserveResult
+from kvnode.rpc.operations import Op
+from kvnode.rpc.response_types import ReserveResult
 from tests.support.generations import ID, Voter, deletion_of, document
 from tests.support.owners import virtually
 

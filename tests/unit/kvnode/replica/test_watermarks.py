@@ -3,6 +3,7 @@
 from collections import Counter
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -13,6 +14,7 @@ from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import RegionWatermark, SlowestNodeWatermark, WatermarkReport
+from kvnode.rpc.response_types import WatermarkResponse
 from kvnode.services.regions.reachability import ReachabilityTracker
 from kvnode.services.regions.watermark_tree import (
     TREE_CHILDREN_MAX,
@@ -24,7 +26,7 @@ from kvnode.topology.settings import RegionSettings
 from kvnode.topology.watching import SMALL_CLUSTER_NODES_MAX
 from tests.support.context import context_of
 from tests.support.rings import rings_with
-from tests.support.wire import fields_of
+from tests.support.wire import fields_of, received
 
 INTERVAL_S = 2.0
 
@@ -103,7 +105,9 @@ class Cluster:
             if op is Op.WATERMARK:
                 self.known[peer].update_node_watermark(node, *fields)
                 on_answer(
-                    [7] if reached(peer) else RpcFailure("unreachable", "", may_have_executed=False)
+                    WatermarkResponse(7)
+                    if reached(peer)
+                    else RpcFailure("unreachable", "", may_have_executed=False)
                 )
                 return
             if not reached(peer):
@@ -144,7 +148,7 @@ class Cluster:
         )
 
     def _serve(self, peer, op, fields, on_answer):
-        answers = SimpleNamespace(reply=lambda _, answer, __: on_answer(answer))
+        answers = SimpleNamespace(reply=lambda _, answer, __: on_answer(received(op, answer)))
         self.watermark_tree[peer].handlers()[op](answers, 1, 1.0, fields)
 
     async def run(self, rounds):
@@ -212,7 +216,7 @@ async def test_watermark_aggregation_ignores_reports_from_nodes_of_another_regio
     cluster.down = {cluster.nodes[5]}
     await cluster.run(4)
     report = [cluster.watermark_tree["a000"]._rings.layouts["a"].epoch, b"\xff\xff\0"]
-    cluster._serve("a000", Op.REPORT, ["b000", [*report, [["b", 500, "b000"]]], []], list)
+    cluster._serve("a000", Op.REPORT, ["b000", [*report, [["b", 500, "b000"]]], []], Mock())
     await cluster.run(2)
     assert cluster.seen("a", "b") == {0}
 

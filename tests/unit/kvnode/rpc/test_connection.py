@@ -25,6 +25,7 @@ from kvnode.rpc.connection import FLUSH_THRESHOLD_BYTES, Connection
 from kvnode.rpc.frames import FRAME_BYTES_MAX, HELLO_BYTES_MAX, ProtocolError, encode_frame
 from kvnode.rpc.handshake import PROTOCOL_VERSION
 from kvnode.rpc.operations import OPERATIONS, Op
+from kvnode.rpc.response_types import ReadResponse
 from kvnode.runtime.log import create_process_logger
 from kvnode.runtime.system import SystemClock, SystemEntropy
 from kvnode.store import ReadOptions
@@ -50,6 +51,7 @@ from tests.support.peers import (
     pair,
 )
 from tests.support.rings import member, rings_with
+from tests.support.wire import raw_response
 
 A1, A2 = NodeId("a1"), NodeId("a2")
 
@@ -345,7 +347,7 @@ async def test_cancelled_call_does_not_close_the_connection():
     acceptor.layouts = rings.layout_versions
     polled = {Op.FORMAT: [6], Op.ACCESS_PAGE: [[]]}
     acceptor.answer = lambda connection, message: (
-        message[0] in polled and connection.reply(message[1], polled[message[0]], 1)
+        message[0] in polled and connection.reply(message[1], raw_response(polled[message[0]]), 1)
     )
     client = document_service(rings, address)
     record = Record(Create(b"x", 1, 0, bytes(32)))
@@ -365,7 +367,7 @@ async def test_cancelled_call_does_not_close_the_connection():
     given_up.cancel()
     await asyncio.sleep(0)
     for connection, _, message in reads():
-        connection.reply(message[1], [encode(message[3], record), 1, 1, 1], 100)
+        connection.reply(message[1], ReadResponse(encode(message[3], record), 1, 1, 1), 100)
     async with asyncio.timeout(PATIENCE_S):
         assert (await waiting).record == record
     assert given_up.cancelled()
@@ -395,7 +397,7 @@ async def test_document_service_keeps_polling_after_a_malformed_response(monkeyp
 
     def answer(connection, message):
         left = answers[OPERATIONS[message[0]]]
-        connection.reply(message[1], left.pop(0) if len(left) > 1 else left[0], 100)
+        connection.reply(message[1], raw_response(left.pop(0) if len(left) > 1 else left[0]), 100)
 
     acceptor.answer = answer
     client = document_service(rings, address, is_secure=True, release="1.0")

@@ -1,9 +1,11 @@
 """RPC dispatch: valid requests get responses, invalid ones close the connection, none crash."""
 
 import asyncio
+import re
 from itertools import product, starmap
 from math import inf, nan
 from types import SimpleNamespace
+from typing import get_args
 
 import msgpack
 import msgspec
@@ -23,28 +25,23 @@ from kvnode.model.record import (
     VersionSeenByClient,
 )
 from kvnode.model.subject_lookup import NodeListing, SubjectCandidates
-from kvnode.replica.handlers import (
-    DocumentInspection,
-    RecordMetadata,
-    ReplicaHandlers,
-    decode_inspect_response,
-    encode_inspect_response,
-)
+from kvnode.replica.handlers import ReplicaHandlers
 from kvnode.replica.key_voter import KeyVoter, KeyVoterHandlers
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.reservations import TakeReservations
 from kvnode.replica.watermarks import Watermarks
+from kvnode.rpc.connection import FailureCode, RpcFailure, parse_outcome
 from kvnode.rpc.dispatch import RequestTasks, RpcDispatcher
 from kvnode.rpc.frames import FRAME_BYTES_MAX, ProtocolError, encode_frame
-from kvnode.rpc.operations import (
-    MERGE_RECORDS_MAX,
-    OPERATIONS,
-    Op,
-    decode_read_response,
-    decode_write_response,
-    validate_response,
-)
+from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, MERGE_RECORDS_MAX, OPERATIONS, Op
 from kvnode.rpc.request_types import INCARNATION_ID_BYTES, CreateRequest, ReadRequest
+from kvnode.rpc.response_types import (
+    DONE,
+    DocumentInspection,
+    RecordMetadata,
+    Veto,
+    flatten_response,
+)
 from kvnode.rpc.schema import Operation, parse_fields
 from kvnode.runtime.system import SystemClock, SystemEntropy
 from kvnode.services.access import AccessRegistrySync
@@ -78,10 +75,11 @@ from kvnode.tracing import Tracer
 from tests.support.capacity import new_capacity
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
+from tests.support.project import ROOT
 from tests.support.replicas import memory_engine, new_replica, node_state_of
 from tests.support.rings import rings_with
 from tests.support.transports import TRANSPORT
-from tests.support.wire import fields_of, over_the_wire
+from tests.support.wire import fields_of, received, response_fields
 
 ID, OTHER_ID = bytes(16), b"\x01" * 16
 RECORD = Record(Create(b"x", 1, 0, b"c" * 32, b"f" * 16))
@@ -102,9 +100,9 @@ class Answers:
         #: The errors of requests that would have closed the connection during the call.
         self.ended = []
 
-    def reply(self, request_id, fields, size_bytes):
+    def reply(self, request_id, response, size_bytes):
         assert size_bytes >= 0
-        self.sent.append([Op.REPLY, request_id, *fields])
+        self.sent.append([Op.REPLY, request_id, *response_fields(response)])
 
     def reply_with_error(self, request_id, code, detail, *extra):
         self.sent.append([Op.FAILED, request_id, code, detail, *extra])
@@ -458,51 +456,113 @@ def test_out_of_range_numbers_are_rejected_without_crashing(op):
 
 def test_client_parses_responses_of_other_releases():
     created, read = RECORDED[Op.CREATE][1], RECORDED[Op.READ][1]
-    assert decode_write_response(ID, created) == WriteResult(
+    assert parse_outcome(Op.CREATE, created).to_result(ID) == WriteResult(
         RECORD, acked=2, required=2, copies=3, hints=1
     )
-    assert decode_read_response(ID, read) == ReadResult(
+    assert parse_outcome(Op.READ, read).to_result(ID) == ReadResult(
         RECORD, response_count=1, required=1, copies=3
     )
-    assert decode_read_response(ID, [None, 2, 1, 3]) == ReadResult(
+    assert parse_outcome(Op.READ, [None, 2, 1, 3]).to_result(ID) == ReadResult(
         None, response_count=2, required=1, copies=3
     )
     for fields in (read[:-1], [*created, 0]):
-        with pytest.raises(ValueError, match="unpack"):
-            decode_read_response(ID, fields)
-        assert validate_response(Op.CREATE, fields)
+        for op in (Op.READ, Op.CREATE):
+            assert parse_outcome(op, fields).code == MALFORMED_RESPONSE_CODE
 
 
 #: Response fields that may be nil.
-OPTIONAL = {Op.FETCH: [1], Op.PROMISE: [0], Op.READ: [0], Op.READ_HERE: [0]}
-OPTIONAL |= {Op.PREPARE: [1, 3, 4], Op.RESERVE: [1], Op.TAKE: [0, 1]}
-OPTIONAL |= {Op.LIST_SUBJECT: [1], Op.FIND_SUBJECT: [1]}
+OPTIONAL = {Op.FETCH: [1], Op.READ: [0], Op.READ_HERE: [0], Op.TAKE: [0, 1], Op.RESERVE: [1]}
+OPTIONAL |= {Op.ERASE_SUBJECT: [7, 8]}
+#: The types of these responses accept a later release's further fields.
+EXTENSIBLE = (Op.SUMMARY, Op.ERASE, Op.ERASURE_PROGRESS, Op.ERASE_SUBJECT)
+#: These responses may end early.
+SHORTENABLE = (Op.ERASE, Op.ERASURE_PROGRESS, Op.ERASE_SUBJECT, Op.SEARCH_SUBJECT, Op.SEARCH_ORDER)
 
 
 @pytest.mark.parametrize(
-    "op", [op for op in OPERATIONS.values() if op.response], ids=lambda op: op.name
+    "op", [op for op in RECORDED if op is not Op.TRACED], ids=lambda op: op.name
 )
 def test_response_with_wrong_fields_fails_validation(op):
     """Otherwise the caller would raise, and an exception in a service stops the node."""
     _, answer = RECORDED[op]
-    assert not validate_response(op, answer)
-    # A response to FETCH may end with a caveat.
-    wrong = [answer[:-1], [*answer, 0, 0] if op is Op.FETCH else [*answer, 0], []]
-    for at in range(len(answer)):
-        if at not in OPTIONAL.get(op, ()):
+    wrong = [] if op in EXTENSIBLE else [[*answer, 0]]
+    if answer and op not in SHORTENABLE:
+        wrong += [answer[:-1], []]
+    for at, field in enumerate(answer):
+        if field is not None and at not in OPTIONAL.get(op, ()):
             wrong += [[*answer[:at], None, *answer[at + 1 :]]]
-        wrong += [[*answer[:at], 0.5, *answer[at + 1 :]]]
-        if isinstance(answer[at], bytes):
+        if not isinstance(field, float):
+            wrong += [[*answer[:at], 0.5, *answer[at + 1 :]]]
+        if isinstance(field, bytes):
             wrong += [[*answer[:at], "text", *answer[at + 1 :]]]
     for fields in wrong:
-        assert validate_response(op, fields).startswith("the response is malformed: "), fields
+        assert parse_outcome(op, fields).detail.startswith("the response is malformed: "), fields
+
+
+#: Responses with the optional fields and the rows that RECORDED lacks.
+RECORDED_VARIANTS = [
+    (Op.FETCH, [0, ENCODED, 2]),
+    (Op.MERGE, [[[0, ENCODED, None, None], [1, None, "fenced", "why"]]]),
+    (Op.CREATE, [ENCODED, 2, 2, 3, 0, True]),
+    (
+        Op.CREATE_ALL,
+        [
+            [[0, [ENCODED, 2, 2, 3, 0, True], None], [1, None, ["deleted", "why", [0, 0, True]]]],
+            2,
+            2,
+            3,
+        ],
+    ),
+    (Op.SUMMARY, [SUMMARY, NOW_MS, None, False]),
+    (Op.SUMMARY, [SUMMARY, NOW_MS, 0, True]),
+    (Op.PAGE, [[[ID, (1 << 64) - 1]], True]),
+    (Op.BUCKETS, [[[2, 7, (1 << 64) - 1]]]),
+    (Op.CHECKIN, [[[1, bytes(8)]], [[0, 1, 2]], [["a3", [2, bytes(8)]]]]),
+    (Op.REPORT, [NOW_MS, [["b", 1, 5, 4, "b1"]]]),
+    *(
+        (Op.PROMISE, [veto, ["a3"]])
+        for veto in (
+            "clock",
+            "differs",
+            "fenced",
+            "floor",
+            "hints",
+            "layout",
+            "lease",
+            "outbox",
+            "sweep",
+        )
+    ),
+]
+
+
+@pytest.mark.parametrize(
+    ("op", "fields"),
+    [*((op, RECORDED[op][1]) for op in RECORDED if op is not Op.TRACED), *RECORDED_VARIANTS],
+    ids=lambda value: getattr(value, "name", ""),
+)
+def test_typed_response_has_the_recorded_bytes(op, fields):
+    response = parse_outcome(op, fields)
+    assert not isinstance(response, RpcFailure)
+    assert encode_frame([flatten_response(response)]) == encode_frame([fields])
+
+
+def test_veto_of_a_later_release_is_still_a_veto():
+    assert parse_outcome(Op.PROMISE, ["new reason", []]).veto is Veto.OTHER
+
+
+def test_failure_codes_are_those_of_the_protocol():
+    failures = (ROOT / "kvnode/rpc/PROTOCOL.md").read_text().split("## Failures")[1].split("##")[0]
+    listed = re.findall(r"^\| ([a-z-]+) ", failures, re.MULTILINE)[1:]
+    listed += re.findall(r"`([a-z-]+)`", failures.split("On the sender's side")[1])
+    assert set(get_args(FailureCode)) == set(listed)
 
 
 @pytest.mark.parametrize("generation", [0, 3])
 def test_inspect_response_has_the_generation(generation):
     metadata = RecordMetadata(1, 2, None, 4, 5, 6, generation)
     inspection = DocumentInspection(True, None, metadata, False, (), None)
-    assert decode_inspect_response(over_the_wire(encode_inspect_response(inspection))) == inspection
+    assert received(Op.INSPECT, inspection) == inspection
 
 
 @pytest.mark.parametrize(
@@ -540,7 +600,7 @@ def test_every_option_of_a_read_or_a_create_reaches_the_peer():
 
 def test_inspect_request_responds_at_once_and_does_not_show_uncommitted_writes():
     ((_, _, *fields), merged) = serve(merge(1, None, ID, ENCODED), [Op.INSPECT, 2, 1000, ID]).sent
-    assert decode_inspect_response(fields) == DocumentInspection(
+    assert parse_outcome(Op.INSPECT, fields) == DocumentInspection(
         is_owner=True,
         not_serving_reason=None,
         record=None,
@@ -641,7 +701,7 @@ async def test_cross_region_batch_fails_if_any_of_its_records_fails(fates):
     )
     pairs = [(bytes([number]) * 16, ENCODED) for number in range(3)]
     if {*fates} == {"stored"}:
-        assert await handlers._store_cross_region_batch(pairs, 5.0) == ([], 0)
+        assert await handlers._store_cross_region_batch(pairs, 5.0) == (DONE, 0)
     else:
         first = next(fate for fate in fates if fate != "stored")
         with pytest.raises(StoreError, match=first):

@@ -21,7 +21,8 @@ from kvnode.rpc.frames import (
     encode_frame,
 )
 from kvnode.rpc.handshake import NONCE_BYTES, SUPPORTED_PROTOCOL_FEATURES, Handshake
-from kvnode.rpc.operations import FetchResult, Op
+from kvnode.rpc.operations import Op
+from kvnode.rpc.response_types import FetchResult
 from kvnode.topology.ids import parse_document_id
 from tests.support.pages import example_bytes
 

@@ -20,7 +20,7 @@ from kvnode.rpc.operations import Op
 from kvnode.rpc.timers import COALESCING_INTERVAL_S, DeadlineTracker, TimerCoalescer
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.peers import handshake_of
-from tests.support.wire import RAW_MERGE
+from tests.support.wire import RAW_MERGE, raw_response
 
 TICK_S = 0.5
 
@@ -200,7 +200,7 @@ class End:
 
     def request_received(self, connection, message):
         if self.answers:
-            connection.reply(message[1], message[3:], 0)
+            connection.reply(message[1], raw_response(message[3:]), 0)
 
     def on_unresponsive(self, connection):
         self.silent_at_s.append(self.loop.now_s)

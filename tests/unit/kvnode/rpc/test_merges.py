@@ -10,7 +10,7 @@ from kvnode.rpc.peer_batches import BATCH_BYTES_MAX
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import ReplicaTarget
 from tests.support.handcranked import HandCrankedLoop
-from tests.support.wire import fields_of
+from tests.support.wire import fields_of, parsing
 
 A2, A3, A4 = NodeId("a2"), NodeId("a3"), NodeId("a4")
 TARGETS = [
@@ -34,7 +34,7 @@ class Wire:
         assert size_bytes >= sum(map(len, flat)) / 2
         pairs = list(zip(flat[::2], flat[1::2], strict=True))
         self.patience.append(deferrable)
-        self.requests.append((node, hint_for, pairs, deadline_s, on_outcome))
+        self.requests.append((node, hint_for, pairs, deadline_s, parsing(op, on_outcome)))
 
 
 class Told:

@@ -7,6 +7,7 @@ from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import MERGE_RECORDS_MAX, Op
 from kvnode.rpc.peer_batches import PeerBatcher
 from kvnode.rpc.request_types import AcceptFirst, CreateAll
+from kvnode.rpc.response_types import CreateAllResponse, CreateException, Objections
 from kvnode.topology.ids import NodeId
 from tests.support.handcranked import HandCrankedLoop
 
@@ -50,15 +51,16 @@ def test_equal_requests_share_a_message_and_get_their_own_positions_back(sent):
     kinds = [(peer, at_s, request.ballot) for peer, at_s, request, _ in sending.requests]
     assert sorted(kinds) == sorted({sender[:3] for sender in sent})
     for *_, request, done in sending.requests:
-        done([marked(request.records)])
-    assert outcomes == [[[marked(flat_of(marks))]] for *_, marks in sent]
+        done(Objections(marked(request.records)))
+    assert outcomes == [[Objections(marked(flat_of(marks)))] for *_, marks in sent]
 
 
 @given(st.lists(batches, min_size=1, max_size=5), st.booleans())
 def test_each_sender_gets_its_own_rows_and_the_common_fields_or_the_failure(sent, fails):
     def response_to(flat):
         failure = RpcFailure("timeout", "late", may_have_executed=True)
-        return failure if fails else [[[at, None, "error"] for at in marked(flat)], 2, 2, 3]
+        rows = [CreateException(at, None, ("overloaded", "", [])) for at in marked(flat)]
+        return failure if fails else CreateAllResponse(rows, 2, 2, 3)
 
     sending = Sending()
     outcomes = [

@@ -13,16 +13,12 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
 from kvnode.errors import CorruptBlock
-from kvnode.rpc.connection import RpcFailure
-from kvnode.rpc.operations import Op
+from kvnode.rpc.connection import RpcFailure, parse_outcome
+from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Op
 from kvnode.rpc.request_types import INCARNATION_ID_BYTES
+from kvnode.rpc.response_types import CheckinResponse
 from kvnode.services.membership.lease_manager import LeaseManager
-from kvnode.state.cluster_state import (
-    Incarnation,
-    Incarnations,
-    decode_incarnations,
-    parse_incarnation_field,
-)
+from kvnode.state.cluster_state import Incarnation, Incarnations, decode_incarnations
 from kvnode.storage.identity import DatabaseIdentity, begin_incarnation, increase_incarnation
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.topology.ids import NodeId
@@ -32,7 +28,7 @@ from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
 from tests.support.replicas import memory_engine, new_replica
 from tests.support.rings import rings_with
-from tests.support.wire import fields_of
+from tests.support.wire import fields_of, received
 
 NODE = NodeId("a3")
 PEERS = (NodeId("a1"), NodeId("a2"))
@@ -152,7 +148,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
             self.seen[peer] = self.disk.writes()
             self.confirmed[peer] = None
         if self._arrives():
-            heard([list(map(list, remembered)), [], []])
+            heard(received(op, CheckinResponse(remembered, [], [])))
         else:
             heard(RpcFailure("timeout", "the answer is lost", may_have_executed=True))
 
@@ -225,10 +221,11 @@ def test_node_whose_disk_has_no_record_of_its_previous_start_fails_the_checkin()
 
 def test_incarnation_number_from_the_wire_must_fit_in_64_bits():
     for number in (0, (1 << 64) - 1):
-        assert parse_incarnation_field([number, b"the 1st."]) == Incarnation(number, b"the 1st.")
-    for number in (-1, 1 << 64):
-        with pytest.raises(ValueError, match="unsigned 64-bit number"):
-            parse_incarnation_field([number, b"the 1st."])
+        response = parse_outcome(Op.CHECKIN, [[[number, b"the 1st."]], [], []])
+        assert response.unknown_incarnations == [Incarnation(number, b"the 1st.")]
+    # msgpack has no larger number.
+    failure = parse_outcome(Op.CHECKIN, [[[-1, b"the 1st."]], [], []])
+    assert failure.code == MALFORMED_RESPONSE_CODE
     with pytest.raises(CorruptBlock):
         decode_incarnations(b"")
 

@@ -10,6 +10,7 @@ from kvnode.model.codec import encode
 from kvnode.model.record import Create, Record, Tombstone, merge
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import Op
+from kvnode.rpc.response_types import MergeDiscrepancy, MergeResponse
 from kvnode.services.backup import restoring
 from kvnode.services.backup.lines import record_to_line
 from kvnode.services.backup.restoring import Restorer
@@ -298,7 +299,7 @@ async def test_restore_replaces_a_record_that_is_corrupt_on_all_replicas(how):
 async def test_restore_ignores_a_corrupt_record_in_the_response_of_a_replica():
     cluster = Cluster()
     cluster.owners[A2]._handlers[Op.MERGE] = lambda answers, *_: answers.reply(
-        0, [[[0, b"damaged", None, None]]], 0
+        0, MergeResponse([MergeDiscrepancy(0, b"damaged")]), 0
     )
     assert await cluster.take(ALIVE) == RestoreResult(restored=1)
     assert cluster.owners[A1].stored(DOCUMENT) == ALIVE

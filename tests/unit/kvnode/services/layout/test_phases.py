@@ -30,7 +30,7 @@ from tests.support.memory import MemoryDisk
 from tests.support.owners import LoopClock, virtually
 from tests.support.replicas import memory_engine, new_replica
 from tests.support.rings import member
-from tests.support.wire import fields_of
+from tests.support.wire import fields_of, received
 
 A1, A2, A3, A4 = [NodeId(f"a{number}") for number in range(1, 5)]
 B1, B2 = NodeId("b1"), NodeId("b2")
@@ -169,7 +169,7 @@ class Node:
             loop.call_later(0.1, on_outcome, LOST)
             return
         answers = SimpleNamespace(
-            reply=lambda _, answer, __: on_outcome(msgpack.unpackb(msgpack.packb(answer))),
+            reply=lambda _, answer, __: on_outcome(received(op, answer)),
             reply_with_error=lambda *_: on_outcome(LOST),
         )
         sent = msgpack.unpackb(msgpack.packb([self.name, *fields]))

@@ -9,9 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from kvnode.clocks.guard import ClockGuard
-from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.connection import RpcFailure, parse_outcome
 from kvnode.rpc.liveness import HEARTBEAT_INTERVAL_S, PROBE_TIMEOUT_S, SUSPECT_PEER_TIMEOUT_S
 from kvnode.rpc.operations import Op
+from kvnode.rpc.response_types import GossipResponse
 from kvnode.services.membership.clocks import ClockSkewMonitor
 from kvnode.services.membership.gossip import Gossip
 from kvnode.state.cluster_state import Incarnation
@@ -26,7 +27,7 @@ from kvnode.topology.watching import MONITORING_RING_COUNT, neighbours_to_monito
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.rings import member, rings_with
-from tests.support.wire import fields_of, over_the_wire
+from tests.support.wire import fields_of, received, response_fields
 
 A1, A2, A3 = (NodeId(name) for name in ("a1", "a2", "a3"))
 _LATENCY_S = 0.001
@@ -193,8 +194,8 @@ class Node:
         connection = SimpleNamespace(reply=lambda *answer: answers.append(answer))
         self.gossip.handlers()[op](connection, 1, 1.0, fields)
         ((_, answer, size_bytes),) = answers
-        assert answer or not size_bytes
-        answer = over_the_wire(answer)
+        assert response_fields(answer) or not size_bytes
+        answer = received(op, answer)
         self.world.clock.call_later(_LATENCY_S, on_outcome, answer)
 
 
@@ -337,7 +338,9 @@ async def test_logged_times_are_rounded_to_milliseconds():
     node.clocks.record_peer_clock_reading(
         A3, node.wall_ms() + 1, 0
     )  # The local clock was set back.
-    node.gossip._on_gossip_response(A2, node.wall_ms() - 1, [], [], node.wall_ms() + 934)
+    node.gossip._on_gossip_response(
+        A2, node.wall_ms() - 1, GossipResponse((), (), node.wall_ms() + 934)
+    )
     assert (node.fields["ahead_s"], node.fields["error_s"]) == (0.934, 0.002)
 
 
@@ -347,9 +350,15 @@ async def test_malformed_response_changes_nothing(answer):
     before = node.gossip.membership.members()
     node.sent.clear()
     gossip = node.gossip
-    gossip._on_response(A2, partial(gossip._on_gossip_response, A2, 0), answer)
-    gossip._on_response(A2, partial(gossip._on_membership_hash_response, A2, 0), [*answer, 1, 2, 3])
-    gossip._on_response(A2, gossip.receive_updates, [*answer, 1, 2, 3])
+    gossip._on_response(
+        A2, partial(gossip._on_gossip_response, A2, 0), parse_outcome(Op.GOSSIP, answer)
+    )
+    gossip._on_response(
+        A2,
+        partial(gossip._on_membership_hash_response, A2, 0),
+        parse_outcome(Op.SUMMARY, [*answer, 1, 2, 3]),
+    )
+    gossip._on_response(A2, gossip._on_refutations, parse_outcome(Op.DOUBT, [*answer, 1, 2, 3]))
     with pytest.raises(ValueError, match="Expected `bytes`"):
         gossip.handlers()[Op.SUMMARY](None, 1, 1.0, [answer])
     assert node.events == [("gossip.refused", A2)] * 3

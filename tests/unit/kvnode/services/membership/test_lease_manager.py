@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
+from kvnode.rpc.response_types import CheckinResponse
 from kvnode.services.membership.lease_manager import (
     LEASE_FRACTION_OF_RETENTION,
     LeaseManager,
@@ -23,7 +24,7 @@ from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.replicas import memory_engine, new_replica, node_state_of
 from tests.support.rings import rings_with
-from tests.support.wire import fields_of
+from tests.support.wire import fields_of, parsing
 
 A1, A2, A3, B1 = NODES = [NodeId(name) for name in ("a1", "a2", "a3", "b1")]
 OWNERS = {
@@ -84,7 +85,7 @@ class Node:
 
     def request(self, peer, op, *rest):
         assert op is Op.CHECKIN
-        self.sent.append((peer, fields_of(op, rest[1]), rest[-1]))
+        self.sent.append((peer, fields_of(op, rest[1]), parsing(op, rest[-1])))
 
 
 def _rings(owners):
@@ -236,7 +237,7 @@ def test_node_distrusts_its_copy_of_a_partition_if_it_missed_a_tombstone_purge()
     """The fencing is logged once, and malformed responses change nothing."""
     node = Node()
     node.up.add(A2)
-    remembered = [["x", b""], [1, "8 chars!"], [1 << 64, bytes(8)]]
+    remembered = [["x", b""], [1, "8 chars!"], [-1, bytes(8)]]
     others = [[], [[], [[0, 1]], []], [[], [], [["a3", None]]]]
     for wrong in (*others, *([[one], [], []] for one in remembered)):
         node.lease_manager.peer_connected(A2)
@@ -246,7 +247,7 @@ def test_node_distrusts_its_copy_of_a_partition_if_it_missed_a_tombstone_purge()
     node.lease_manager.peer_connected(A2)
     node.sent.pop()[2]([[], [[1, 5, 100], [3, 5, 100]], []])
     assert node.replica.states.fenced == [False, True, False, False]
-    assert node.replica.states.purge_progress() == [[1, 5, 100]]
+    assert node.replica.states.purge_progress() == [(1, 5, 100)]
     ((event, fields),) = node.events
     assert (event, fields["partitions"]) == ("node.fenced", 1)
     node.lease_manager.peer_connected(A2)
@@ -274,7 +275,7 @@ def test_node_in_a_large_cluster_lists_all_node_incarnations_only_to_peers_shari
 ):
     node = Node()
     replies = []
-    connection = SimpleNamespace(reply=lambda _, fields, __: replies.append(fields))
+    connection = SimpleNamespace(reply=lambda _, response, __: replies.append(response))
     stranger = NodeId("c9")
     layout = node.rings.layouts["a"]
     owners = ((A1, A2), (A1, A2), (A1, A2), (A3,))
@@ -291,24 +292,24 @@ def test_node_in_a_large_cluster_lists_all_node_incarnations_only_to_peers_shari
             node.lease_manager.handlers()[Op.CHECKIN](connection, 1, 1.0, [peer, list(OTHER), []])
     node.clock.run_all()
     everybody = [A2, A3, B1, stranger]
-    told = [[one for one, _ in reply[2]] for reply in replies]
+    told = [[one for one, _ in reply.incarnations_of_others] for reply in replies]
     assert told == [everybody, [A3, B1], everybody, everybody]
 
 
 def test_checkin_reply_lists_known_node_incarnations_and_tombstone_purge_progress():
     node, replies = Node(), []
-    connection = SimpleNamespace(reply=lambda _, fields, __: replies.append(fields))
+    connection = SimpleNamespace(reply=lambda _, response, __: replies.append(response))
     node.replica.states.merge_peer_purge_progress(0, 5, 100)
     for count, (incarnation, known) in enumerate([(OWN, []), (OTHER, []), (OTHER, [list(OWN)])]):
         meet = node.lease_manager.handlers()[Op.CHECKIN]
         meet(connection, 1, 1.0, ["a2", list(incarnation), known])
         assert len(replies) == count
         node.clock.run_all()
-    purges = [[0, 5, 100]]
+    purges = [(0, 5, 100)]
     assert replies == [
-        [[], purges, []],
-        [[OWN], purges, [("a2", OWN)]],
-        [[], purges, [("a2", OTHER)]],
+        CheckinResponse([], purges, []),
+        CheckinResponse([OWN], purges, [("a2", OWN)]),
+        CheckinResponse([], purges, [("a2", OTHER)]),
     ]
 
 

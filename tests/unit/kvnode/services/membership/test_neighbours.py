@@ -26,7 +26,7 @@ from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.owners import virtually
 from tests.support.rings import rings_with
-from tests.support.wire import fields_of
+from tests.support.wire import fields_of, parsing, response_fields
 
 SIZES = [2, 3, 5, 9, 27, 99, 300]
 
@@ -172,7 +172,11 @@ class Node:
 
     def hear(self, op, *fields):
         heard = []
-        answers = SimpleNamespace(reply=lambda *reply: heard.append(reply))
+        answers = SimpleNamespace(
+            reply=lambda request_id, response, size_bytes: heard.append(
+                (request_id, response_fields(response), size_bytes)
+            )
+        )
         self.neighbours.handlers()[op](answers, 1, 1.0, [*fields])
         return heard
 
@@ -180,7 +184,7 @@ class Node:
         fields = fields_of(op, request)
         assert fields or not size_bytes
         self.sent.append((node, op, fields))
-        self.answer = on_outcome
+        self.answer = parsing(op, on_outcome)
 
 
 def test_only_a_few_nodes_open_monitoring_connections_to_another_region():

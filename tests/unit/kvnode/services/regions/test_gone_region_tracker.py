@@ -8,6 +8,7 @@ import pytest
 from kvnode.errors import AdminRequestRefused
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import REGION_STATE_COUNTER_MAX
+from kvnode.rpc.response_types import DONE
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
 from kvnode.state.cluster_state import RegionStates
 from kvnode.topology.ids import NodeId
@@ -93,7 +94,7 @@ def test_region_states_determine_which_peers_may_communicate(seed):
             connection = SimpleNamespace(reply=lambda *answer: replied.append(answer))  # noqa: B023
             rows = [list(one) for one in heard.items()]
             at.links.handlers()[Op.STANDING](connection, 5, 1.0, [peer, rows])
-            assert replied == [(5, [], 0)]
+            assert replied == [(5, DONE, 0)]
             told[peer] = heard
             assert at.what_was_done() == [*_expected(words, heard), ("review",)]
         else:

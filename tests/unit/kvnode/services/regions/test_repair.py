@@ -11,6 +11,7 @@ from kvnode.model.record import Create, Record
 from kvnode.replica import outbox
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
+from kvnode.rpc.response_types import RepairStatus
 from kvnode.services.regions import repair as region_repair
 from kvnode.services.regions.repair import RegionRepair
 from kvnode.services.repair.ledger import RepairLedger
@@ -92,7 +93,8 @@ class Regions:
         }
         region, rows = fields.region, fields.partitions
         answer = asyncio.get_running_loop().create_future()
-        said = [self.incarnations[node], *self.ledgers[node].poll_repairs_with_region(region, rows)]
+        said = self.ledgers[node].poll_repairs_with_region(region, rows)
+        said.incarnation_id = self.incarnations[node]
         answer.set_result(LOST if node in self.down else said)
         return answer
 
@@ -181,7 +183,7 @@ async def test_malformed_repair_status_response_leaves_the_cross_region_repair_p
     """An exception would stop the node."""
     regions = Regions()
     regions.outbox.schedule_repair("c", 1, 5)
-    answers = [[b"boot", 7, []], [b"boot", 7, [True, True]]]
+    answers = [RepairStatus(b"boot", 7, []), RepairStatus(b"boot", 7, [True, True])]
 
     def send(*_):
         answer = asyncio.get_running_loop().create_future()

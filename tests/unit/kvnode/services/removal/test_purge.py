@@ -26,7 +26,7 @@ from tests.support.context import context_of
 from tests.support.owners import LoopClock, virtually
 from tests.support.replicas import memory_engine, new_replica, node_state_of
 from tests.support.rings import rings_with
-from tests.support.wire import fields_of
+from tests.support.wire import fields_of, received
 
 A1, A2, A3, A4, B1, B2, B3 = NODES = [
     NodeId(name) for name in ("a1", "a2", "a3", "a4", "b1", "b2", "b3")
@@ -136,7 +136,7 @@ class Net:
             assert not size_bytes
             if op is Op.PROMISE:
                 assert self.nodes[node].replica._engine.is_all_durable()
-            on_outcome(msgpack.unpackb(msgpack.packb(answer)))
+            on_outcome(received(op, answer))
 
         sent = msgpack.unpackb(msgpack.packb(fields_of(op, rest[1])))
         self.nodes[node].handlers[op](SimpleNamespace(reply=reply), 1, 1.0, sent)

@@ -15,8 +15,9 @@ from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecision, PurgeState
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import RpcFailure
-from kvnode.rpc.operations import FetchResult, Op
+from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Fetch
+from kvnode.rpc.response_types import FetchResponse, FetchResult
 from kvnode.services.context import ServiceBase
 from kvnode.services.delivery import (
     deliver_records_to_replicas,
@@ -68,13 +69,15 @@ class Owners:
         loop.call_soon(self.meanwhile)
         self.asked.append(document_id)
         answers = {
-            "absent": [FetchResult.ABSENT, None],
-            "unknown": [FetchResult.UNKNOWN, None],
+            "absent": FetchResponse(FetchResult.ABSENT, None),
+            "unknown": FetchResponse(FetchResult.UNKNOWN, None),
             "lost": LOST,
-            "live": [FetchResult.FOUND, encode(document_id, Record(CREATE))],
-            "deleted": [FetchResult.FOUND, encode(document_id, Record(CREATE, LATER))],
-            "over": [FetchResult.FOUND, encode(document_id, Record(CREATE, TOMBSTONE))],
-            "damaged": [FetchResult.FOUND, b"damaged"],
+            "live": FetchResponse(FetchResult.FOUND, encode(document_id, Record(CREATE))),
+            "deleted": FetchResponse(FetchResult.FOUND, encode(document_id, Record(CREATE, LATER))),
+            "over": FetchResponse(
+                FetchResult.FOUND, encode(document_id, Record(CREATE, TOMBSTONE))
+            ),
+            "damaged": FetchResponse(FetchResult.FOUND, b"damaged"),
         }
         found = {}
         for number, one in enumerate(self.said[document_id]):
@@ -344,9 +347,9 @@ async def test_record_quarantined_by_its_recipient_counts_as_delivered_unless_it
 @pytest.mark.parametrize(
     ("answer", "absent", "record"),
     [
-        ([FetchResult.ABSENT, None], True, None),
-        ([FetchResult.UNKNOWN, None], False, None),
-        ([FetchResult.FOUND, b"record"], False, b"record"),
+        (FetchResponse(FetchResult.ABSENT, None), True, None),
+        (FetchResponse(FetchResult.UNKNOWN, None), False, None),
+        (FetchResponse(FetchResult.FOUND, b"record"), False, b"record"),
         (UNTRUSTED, False, None),
     ],
 )

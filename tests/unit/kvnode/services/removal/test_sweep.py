@@ -9,7 +9,7 @@ import pytest
 from kvnode.model.codec import LifetimeFamily, encode
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
-from kvnode.rpc.operations import FetchResult
+from kvnode.rpc.response_types import FetchResponse, FetchResult
 from kvnode.services.removal import compaction, sweep
 from kvnode.services.removal.compaction import Compaction
 from kvnode.services.removal.sweep import Sweep
@@ -285,11 +285,11 @@ def held(created_at_ms, expires_at_ms=NEVER_EXPIRES_MS, *, deleted=False, genera
     tombstone = Tombstone(NOW_MS, NOW_MS) if deleted else None
     create = Create(b"x", created_at_ms, expires_at_ms, bytes(32), generation=generation)
     record = Record(create, tombstone)
-    return lambda document_id: [FetchResult.FOUND, encode(document_id, record)]
+    return lambda document_id: FetchResponse(FetchResult.FOUND, encode(document_id, record))
 
 
 def absent(_):
-    return [FetchResult.ABSENT, None]
+    return FetchResponse(FetchResult.ABSENT, None)
 
 
 class Removed:
@@ -337,8 +337,8 @@ IDS = [DocumentId(bytes([number]) * 16) for number in range(100)]
         (LifetimeFamily.EXPIRING, held(BEFORE_MS + 1, NOW_MS + 99), False),
         (LifetimeFamily.EXPIRING, held(CREATED_MS, generation=1), False),
         # A replica that is not sure is queried again.
-        (LifetimeFamily.DELETED, lambda _: [FetchResult.UNKNOWN, None], False),
-        (LifetimeFamily.DELETED, lambda _: [FetchResult.FOUND, b"damaged"], False),
+        (LifetimeFamily.DELETED, lambda _: FetchResponse(FetchResult.UNKNOWN, None), False),
+        (LifetimeFamily.DELETED, lambda _: FetchResponse(FetchResult.FOUND, b"damaged"), False),
     ],
 )
 @virtually

@@ -10,7 +10,14 @@ from kvnode.model.codec import LifetimeFamily
 from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.connection import RpcFailure
-from kvnode.rpc.operations import FetchResult, Op
+from kvnode.rpc.operations import Op
+from kvnode.rpc.response_types import (
+    DifferingRoot,
+    FetchResponse,
+    FetchResult,
+    MergeDiscrepancy,
+    MergeResponse,
+)
 from kvnode.services.repair import exchange, tree_reader
 from kvnode.services.repair.exchange import RepairAborted
 from kvnode.storage.keys import TimeBucket, expiry_index_key
@@ -108,7 +115,7 @@ async def test_replica_learns_of_a_missed_tombstone_purge_from_the_first_repair_
     assert two.here.replica.lifecycle.purge_state(0) == PurgeState(5, 5, 99)
     assert found.repaired_partitions == [0, 1]
     assert two.wire.sent == [(THERE, Op.COMPARE)]
-    assert found._compare_merkle_root([0, 4, 99, 0, False], 0) == (0, False), (
+    assert found._compare_merkle_root(DifferingRoot(0, 4, 99, 0, False), 0) == (0, False), (
         "both must be purged alike"
     )
 
@@ -169,7 +176,7 @@ async def test_documents_with_a_ttl_are_not_compared_after_they_expire():
     found = await two.compare(first_expiring=over - 1)
     assert [op for _, op in two.wire.sent].count(Op.PAGE) == found.stats.pushed == 1
     with pytest.raises(ValueError, match="partition"):
-        found._compare_merkle_root([-1, 9, 9, 0, False], 0)
+        found._compare_merkle_root(DifferingRoot(-1, 9, 9, 0, False), 0)
 
 
 async def test_records_held_only_by_a_fenced_replica_are_quarantined():
@@ -223,12 +230,12 @@ async def test_record_corrupted_in_transit_is_repaired_by_the_next_exchange():
 
     def damaged(answer, request_id, _, fields):
         if fields[0] == ids[2]:
-            answer.reply(request_id, [FetchResult.FOUND, b"damaged"], 0)
+            answer.reply(request_id, FetchResponse(FetchResult.FOUND, b"damaged"), 0)
         else:
             fetch(answer, request_id, _, fields)
 
     def refuse_one(answer, request_id, *_):
-        answer.reply(request_id, [[[0, None, "busy", "not now"]]], 0)
+        answer.reply(request_id, MergeResponse([MergeDiscrepancy(0, None, "busy", "not now")]), 0)
 
     two.there._handlers |= {Op.FETCH: damaged, Op.MERGE: refuse_one}
     found = await two.compare(spend=spent.append)
@@ -247,7 +254,7 @@ async def test_record_corrupted_in_transit_is_repaired_by_the_next_exchange():
 async def test_partition_is_not_marked_repaired_if_the_peer_stops_serving_it_meanwhile():
     two = Two({DocumentId(b"\xff" * 16): (None, ALONE)})
     two.there._handlers[Op.FETCH] = lambda answer, request_id, *_: answer.reply(
-        request_id, [FetchResult.UNKNOWN, None], 0
+        request_id, FetchResponse(FetchResult.UNKNOWN, None), 0
     )
     assert (await two.compare()).repaired_partitions == [0]
 

@@ -10,7 +10,7 @@ from kvnode.model.codec import encode
 from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.quarantine import QuarantineState
-from kvnode.rpc.operations import FetchResult
+from kvnode.rpc.response_types import FetchResponse, FetchResult
 from kvnode.services.delivery import record_from_response
 from kvnode.services.repair import handoff
 from kvnode.services.service import RunOutcome
@@ -405,5 +405,5 @@ async def test_undeliverable_expired_hints_do_not_delay_a_hint_whose_partition_h
 
 
 def test_record_fetched_from_a_peer_is_used_only_if_the_response_has_the_status_found():
-    assert record_from_response([FetchResult.FOUND, b"record"]) == b"record"
-    assert record_from_response([FetchResult.UNKNOWN, b"record"]) is None
+    assert record_from_response(FetchResponse(FetchResult.FOUND, b"record")) == b"record"
+    assert record_from_response(FetchResponse(FetchResult.UNKNOWN, b"record")) is None

@@ -32,18 +32,19 @@ def test_cross_region_repair_completes_once_every_remote_replica_is_repaired(rep
     """A repair that started before the request may have missed writes, so it does not count."""
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     early = ledger.start_attempt(B1)
-    now, done = ledger.poll_repairs_with_region("b", [[P, None]])
-    assert done == [False]
+    status = ledger.poll_repairs_with_region("b", [[P, None]])
+    now = status.latest_attempt_number
+    assert status.is_repaired == [False]
     assert ledger.partitions_awaiting_repair(B1) == ledger.partitions_awaiting_repair(B2) == [P]
     ledger.finish_attempt(early, [P])
     ledger.finish_attempt(ledger.start_attempt(B2), [P])
-    assert ledger.poll_repairs_with_region("b", [[P, now]])[1] == [False]
+    assert ledger.poll_repairs_with_region("b", [[P, now]]).is_repaired == [False]
     assert (ledger.partitions_awaiting_repair(B1), ledger.partitions_awaiting_repair(B2)) == (
         [P],
         [],
     )
     ledger.finish_attempt(ledger.start_attempt(B1), [P])
-    assert ledger.poll_repairs_with_region("b", [[P, now]])[1] == [True]
+    assert ledger.poll_repairs_with_region("b", [[P, now]]).is_repaired == [True]
 
 
 def test_fenced_partition_is_neither_queued_for_repair_nor_counted_as_repaired(replica):
@@ -126,11 +127,11 @@ def test_completed_repair_counts_only_for_repair_requests_made_before_it_started
         assert (
             comparison.sequence_number,
             ledger.latest_attempt_number,
-            ledger.poll_repairs_with_region("b", []),
+            ledger.poll_repairs_with_region("b", []).latest_attempt_number,
         ) == (
             number,
             number,
-            [number, []],
+            number,
         )
     ledger.finish_attempt(comparison, [P])
     assert [ledger.was_repaired_since(P, A2, since) for since in (0, 2, 3)] == [True, True, False]

@@ -9,7 +9,7 @@ import pytest
 from kvnode.model.codec import LifetimeFamily, lifetime_of
 from kvnode.model.record import Create, Record
 from kvnode.replica.hashtree import LeafRange
-from kvnode.rpc.operations import FetchResult
+from kvnode.rpc.response_types import FetchResult
 from kvnode.services.repair.scrub import Scrub
 from kvnode.services.repair.tree_reader import MerkleTreeReader
 from kvnode.services.service import RunOutcome

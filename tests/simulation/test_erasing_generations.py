@@ -12,10 +12,12 @@ from kvnode.admin.recovery import recover_deleted_document
 from kvnode.errors import AdminRequestRefused
 from kvnode.model.attributes import decode_attributes
 from kvnode.topology.ids import parse_document_id
-from kvnode.views.erasure import LookupRequest
+from kvnode.views.erasure import DocumentToErase, LookupRequest
+from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
 from tests.simulation.run import simulated
 from tests.simulation.support.backups import backed_up
 from tests.simulation.support.erasure import keep_old_values, traces
+from tests.simulation.support.erasure_orders import erase_page
 from tests.simulation.support.key_erasure import ID, KEY, QUORUMS, SETTINGS, finish, request_erasure
 from tests.simulation.support.nodes import on
 
@@ -114,3 +116,25 @@ async def test_recovery_by_release_0_3_can_be_repeated(cluster, monkeypatch):
         patch.setattr("kvnode.admin.recovery._copy_without_key", copy_of_release_0_3)
         first = await on(cluster, "a2", recover)
     assert await on(cluster, "a3", recover) == first
+
+
+@pytest.mark.parametrize("ahead_s", [0, HOUR_S])
+@simulated(SETTINGS)
+async def test_replay_spares_a_later_document_that_has_inherited_a_future_date(cluster, ahead_s):
+    """A receipt has no generation if its first run could not read all replicas."""
+    await asyncio.sleep(6)
+    jump(cluster, ahead_s)
+    await asyncio.sleep(NOTICED_S)
+    await cluster.put("a1", KEY, "earlier", QUORUMS)
+    jump(cluster, -ahead_s)
+    await asyncio.sleep(NOTICED_S)
+    await cluster.delete_key("a1", KEY, QUORUMS)
+    cutoff_ms = cluster.nodes["a1"].clock.wall_ms()
+    await asyncio.sleep(20)
+    await cluster.put("a1", KEY, "later", QUORUMS)
+    selector = DocumentToErase(key=KEY, created_until_ms=cutoff_ms)
+    erased = await erase_page(cluster, "a1", 0, [selector], is_replay=True)
+    await asyncio.sleep(1)
+    assert not any(node.stored(ID) and node.stored(ID).tombstone for node in cluster.alive())
+    assert await value(cluster) == b"later"
+    assert erased[0].remaining == 1

@@ -15,9 +15,10 @@ Rules
 5. Replicas that could not be read (``kvnode.admin.newest_record``) may have a later generation or a
    recovered copy, so they must not confirm the erasure. A generation that was found without them is
    erased but not reported, because callers limit their later requests to the reported generation.
-6. A cutoff spares a key's later document, but not a document that is dated in the future or after
-   its own deletion. That date is from a wrong clock, so the document may be the one to erase.
-   The report counts a spared document as remaining, because its date proves nothing.
+6. A cutoff spares a key's later document. A date in the future, or after the document's own
+   deletion, is from a wrong clock, so only the generation can decide. Each later generation
+   inherits such a date, so if the caller specifies none, only generation 0 is erased. The report
+   counts a spared document as remaining, because its date proves nothing.
 7. A replay stores no blind tombstone for a key. The key may be free again, or have a new document
    on a node that could not be checked. Such a node must not confirm the erasure.
 """
@@ -110,7 +111,9 @@ def plan_document(
     plan = replace(empty, newest=newest, unread_nodes=frozenset(unread_nodes))
     if (until_ms := selector.created_until_ms) is not None:
         earliest_ms = newest.created_at_ms - clock.tolerance_ms
-        is_later = until_ms < earliest_ms <= _existed_by_ms(newest, clock.now_ms)
+        is_misdated = earliest_ms > _existed_by_ms(newest, clock.now_ms)
+        is_identified = generation is not None or not newest.generation
+        is_later = until_ms < earliest_ms and not (is_misdated and is_identified)
         last = newest.generation - is_later
         generation = last if generation is None else min(generation, last)
     if generation == -1:

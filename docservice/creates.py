@@ -83,7 +83,7 @@ class Creates:
         events: DocumentEventLogger | None,
     ) -> None:
         self._store, self._sessions, self._events = store, sessions, events
-        self._wall_ms, self._entropy = clock.wall_ms, entropy
+        self._now_ms, self._entropy = clock.now_ms, entropy
         self._partitions = settings.replication.partitions
         self._content_bytes_max = settings.documents.content_bytes_max
         self._build_records = select_record_builder()
@@ -172,7 +172,7 @@ class Creates:
         """
         if len(new.content) > self._content_bytes_max:
             return ContentTooLarge(len(new.content), self._content_bytes_max)
-        if new.expires_at_ms and new.expires_at_ms <= self._wall_ms():
+        if new.expires_at_ms and new.expires_at_ms <= self._now_ms():
             return DocumentDeleted("its expiry time has passed, so it was not stored")
         if new.key is not None and (session.encoded_client_entries or session.encoded_new_entries):
             entry = session.get_document_entry(document_id := self._store.id_of_key(new.key))
@@ -199,7 +199,7 @@ class Creates:
                 partition = partition_of_id_tail(tail, self._partitions)
         flat, built = self._build_records(
             [*map(_document_of_batch_item, creations)],
-            self._wall_ms(),
+            self._now_ms(),
             random,
             partition,
             self._partitions,
@@ -245,7 +245,7 @@ class Creates:
         stored: Sequence[WriteResultOrError],
     ) -> list[CreateSuccess | StoreError]:
         """Build the result of each create in a stored batch, add it to its session, and log it."""
-        events, now_ms = self._events, self._wall_ms()
+        events, now_ms = self._events, self._now_ms()
         results: list[CreateSuccess | StoreError]
         if isinstance(stored, UniformWriteResults):
             results = [

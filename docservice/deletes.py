@@ -98,7 +98,7 @@ class Deletes:
         events: DocumentEventLogger | None,
     ) -> None:
         self._store, self._sessions, self._reads = store, sessions, reads
-        self._clock, self._wall_ms = clock, clock.wall_ms
+        self._clock, self._now_ms = clock, clock.now_ms
         self._receipt_signer = receipt_signer
         self._local_replica, self._events = local_replica, events
         self._copies = settings.replication.copies
@@ -220,7 +220,7 @@ class Deletes:
             )
 
     def _new_tombstone(self, wanted: Deletion, found: Record | None) -> Record:
-        now_ms = self._wall_ms()
+        now_ms = self._now_ms()
         tombstone = Tombstone(now_ms, now_ms + self._tombstone_retention_ms, wanted.erase)
         has_generations = is_derived_from_key(wanted.document_id)
         return Record(None, tombstone.deleting(found) if has_generations else tombstone)
@@ -295,7 +295,7 @@ class Deletes:
             and found.create is not None
             and not may_have_successor(
                 Record(found.create),
-                self._wall_ms() + self._clock_skew_ms,
+                self._now_ms() + self._clock_skew_ms,
                 reuses_deleted_keys=self._reuses_deleted_keys,
             )
         )
@@ -304,7 +304,7 @@ class Deletes:
         self, stored: WriteResult, document_id: DocumentId, generation: int
     ) -> EraseResult:
         # A fast clock may have dated the document after this moment.
-        until_ms = max(self._clock.wall_ms(), stored.record.created_at_ms)
+        until_ms = max(self._clock.now_ms(), stored.record.created_at_ms)
         named = generation if is_derived_from_key(document_id) else None
         receipt = self._receipt_signer.sign(
             DocumentClaim(self._store.tenant, until_ms, document_id, named)
@@ -312,7 +312,7 @@ class Deletes:
         return EraseResult(**msgspec.structs.asdict(stored), receipt=receipt)
 
     def _is_future_dated(self, document_id: DocumentId) -> bool:
-        return creation_time_ms(document_id) > self._wall_ms() + self._clock_skew_ms
+        return creation_time_ms(document_id) > self._now_ms() + self._clock_skew_ms
 
     async def _is_unused_future_dated_id(self, document_id: DocumentId, deadline_s: float) -> bool:
         """Return whether an id has a future timestamp and no replica has a record for it.

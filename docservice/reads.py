@@ -107,7 +107,7 @@ class Reads:
         local_replica: LocalReplica | None,
     ) -> None:
         self._store, self._sessions, self._local_replica = store, sessions, local_replica
-        self._clock, self._now_s, self._wall_ms = clock, clock.monotonic_s, clock.wall_ms
+        self._clock, self._now_s, self._now_ms = clock, clock.monotonic_s, clock.now_ms
         self._copies = settings.replication.copies
         self._loss_check = LossCheck(store, settings, clock)
         self._reuses_deleted_keys = settings.documents.reuse_deleted_keys
@@ -143,7 +143,7 @@ class Reads:
         ):
             started_s = self._now_s()
             wanted = document_id, session.encoded_new_entries, session.encoded_client_entries
-            live = self._read_live(database, self._store.native_tenant, self._wall_ms(), wanted)
+            live = self._read_live(database, self._store.native_tenant, self._now_ms(), wanted)
             if live is not None and local_replica.can_read_locally(live[0]):
                 partition, create, entries = live
                 if options.quorum == QUORUM_OF_TWO:
@@ -181,7 +181,7 @@ class Reads:
     def accept_confirmed(
         self, document_id: DocumentId, create: Create, session: Session
     ) -> FoundDocument:
-        self._sessions.record_live(session, document_id, create, self._wall_ms())
+        self._sessions.record_live(session, document_id, create, self._now_ms())
         result = ReadResult(Record(create), QUORUM_OF_TWO, QUORUM_OF_TWO, self._copies)
         return FoundDocument(create, result, True)
 
@@ -241,12 +241,12 @@ class Reads:
             raise DocumentNotFound(acked=acked, required=required)
         create = record.create
         forbidden = entry is not None and create is not None and entry.saw_deletion_of(create)
-        if create is None or forbidden or record.status(self._clock.wall_ms()) is not Status.ACTIVE:
+        if create is None or forbidden or record.status(self._clock.now_ms()) is not Status.ACTIVE:
             seen = self._sessions.entry_for_deletion(record)
             session.add_entry(document_id, seen)
             reason = self._sessions.deleted_message(document_id, seen)
             raise DocumentDeleted(reason, acked=acked, required=required, record=record)
-        self._sessions.record_live(session, document_id, create, self._wall_ms())
+        self._sessions.record_live(session, document_id, create, self._now_ms())
         return FoundDocument(create, fetched)
 
     def _may_be_lost(
@@ -264,7 +264,7 @@ class Reads:
 
     def _may_be_stale(self, document_id: DocumentId, fetched: ReadResult) -> bool:
         """Return whether a read has found a dead document whose key may have a later one."""
-        record, now_ms = fetched.record, self._wall_ms()
+        record, now_ms = fetched.record, self._now_ms()
         return (
             record is not None
             and record.status(now_ms) is not Status.ACTIVE

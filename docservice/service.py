@@ -102,7 +102,7 @@ class Service:
         self.subject_reader = SubjectReader(store, clock)
         self.quotas: Quotas | None = None
         self._store, self._eraser, self._secret = store, eraser, secret
-        self._clock, self._wall_ms = clock, clock.wall_ms
+        self._clock, self._now_ms = clock, clock.now_ms
         self._log = log
         self._new_document_service = partial(
             DocumentService,
@@ -150,7 +150,7 @@ class Service:
         if self.anonymous_caller is not None:
             return self.anonymous_caller
         cached = self._callers_by_token.get(token)
-        if cached is None or cached.recheck_at_ms <= self._wall_ms():
+        if cached is None or cached.recheck_at_ms <= self._now_ms():
             cached = self._authenticate(token, cached, address())
         if scope is not None and scope not in cached.grant.scopes:
             self.require_scope(cached.caller, scope)
@@ -166,7 +166,7 @@ class Service:
         """Verify a token unless its cache entry is still valid, and record the token's use."""
         assert self.authenticator is not None
         assert self.quotas is not None
-        now_s = self._wall_ms() // 1000
+        now_s = self._now_ms() // 1000
         if cached is None or cached.grant.expires_at_s <= now_s:
             grant = self.authenticator.verify_token(token, address)
             account = self.quotas.account_for_tenant(grant.tenant)

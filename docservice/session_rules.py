@@ -35,7 +35,7 @@ class SessionRules:
     """Writes and interprets session entries for one region. All tenants share it."""
 
     def __init__(self, settings: ClusterSettings, region: str, clock: Clock) -> None:
-        self._wall_ms, lifecycle = clock.wall_ms, settings.lifecycle
+        self._now_ms, lifecycle = clock.now_ms, settings.lifecycle
         self._reuses_deleted_keys = settings.documents.reuse_deleted_keys
         self._tombstone_retention_ms = int(lifecycle.tombstone_retention_s * 1000)
         self._clock_skew_ms = int(lifecycle.clock_skew_max_s * 1000)
@@ -76,7 +76,7 @@ class SessionRules:
         return entry_for_deleted_document(
             record,
             region=self.region_tag,
-            now_ms=self._wall_ms(),
+            now_ms=self._now_ms(),
             retention_ms=self._tombstone_retention_ms,
             clock_skew_ms=self._clock_skew_ms,
         )
@@ -98,9 +98,9 @@ class SessionRules:
         if self._reuses_deleted_keys:
             return f"{DELETED_OR_EXPIRED_REASON}; a put can set its key again at once"
         return deleted_or_expired_message(
-            entry.id_reuse_cutoff_ms, self._wall_ms(), entry.generation
+            entry.id_reuse_cutoff_ms, self._now_ms(), entry.generation
         )
 
     def may_have_been_purged(self, entry: SessionEntry) -> bool:
         """Whether the document in a session entry may have been purged from the replicas by now."""
-        return self._wall_ms() > entry.id_reuse_cutoff_ms + self._clock_skew_ms
+        return self._now_ms() > entry.id_reuse_cutoff_ms + self._clock_skew_ms

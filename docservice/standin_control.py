@@ -34,15 +34,15 @@ Fault = Literal["unavailable", "take-outcome-unknown", "incomplete"]
 
 
 class AdjustableClock(SystemClock):
-    """The system's clock, with a wall time that a test can move forward."""
+    """The system's clock, with a time that a test can move forward."""
 
     _offset_ms = 0
 
-    def wall_ms(self) -> int:
-        return super().wall_ms() + self._offset_ms
+    def now_ms(self) -> int:
+        return self.wall_ms() + self._offset_ms
 
     def advance(self, seconds: float) -> None:
-        """Move the wall time forward. Raises TypeError or ValueError."""
+        """Move the time forward. Raises TypeError or ValueError."""
         advanced_s = self._offset_ms / 1000 + arguments.number(seconds, "seconds", zero=True)
         if advanced_s > arguments.TTL_SECONDS_MAX:
             raise ValueError(

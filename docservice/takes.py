@@ -67,7 +67,7 @@ class Takes:
         events: DocumentEventLogger | None,
     ) -> None:
         self._store, self._sessions, self._reads = store, sessions, reads
-        self._clock, self._wall_ms = clock, clock.wall_ms
+        self._clock, self._now_ms = clock, clock.now_ms
         self._local_replica, self._events = local_replica, events
         self._copies = settings.replication.copies
         self._loss_check = LossCheck(store, settings, clock)
@@ -123,7 +123,7 @@ class Takes:
             raise DocumentNotFound(acked=1, required=1)
         if entry is not None:
             self._sessions.raise_if_finally_deleted(document_id, entry)
-            if entry.may_hide_unexpired_document(self._wall_ms() - self._clock_skew_ms):
+            if entry.may_hide_unexpired_document(self._now_ms() - self._clock_skew_ms):
                 # The take would erase that document without returning it. The read raises instead.
                 options = ReadOptions(1, sloppy=False, quorum_in_each_region=True)
                 everywhere = msgspec.structs.replace(
@@ -136,7 +136,7 @@ class Takes:
     def _take(
         self, wanted: Taking, entry: SessionEntry | None, done: ResultCallback[FoundDocument]
     ) -> None:
-        now_ms = self._wall_ms()
+        now_ms = self._now_ms()
         erasure = Record(None, Tombstone(now_ms, now_ms + self._tombstone_retention_ms, True))
         on_taken = partial(self._on_taken, wanted, entry, done)
         self._store.take(wanted.document_id, erasure, wanted.deadline_s, on_taken)

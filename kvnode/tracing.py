@@ -242,7 +242,7 @@ class Tracer:
         """
         trace_id = parent[:TRACE_ID_BYTES] or trace_id or self.entropy.random_bytes(TRACE_ID_BYTES)
         context = trace_id + self.entropy.random_bytes(SPAN_ID_BYTES)
-        wall_clock_offset_us = self.clock.wall_ms() * 1000 - round(self.clock.monotonic_s() * 1e6)
+        wall_clock_offset_us = self.clock.now_ms() * 1000 - round(self.clock.monotonic_s() * 1e6)
         if (
             not 0
             <= self._wall_clock_offset_us - wall_clock_offset_us

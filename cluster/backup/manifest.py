@@ -122,6 +122,10 @@ class Manifest(msgspec.Struct, frozen=True):
     #: None if the last run, or the nodes that it read, were of a release that did not save it.
     configuration: ClusterConfiguration | None = None
 
+    def time_for_expiry_ms(self, host_ms: int) -> int:
+        """Return this host's time, or the backup's if that is later and so the host is behind."""
+        return max(host_ms, self.complete_to_ms)
+
     @property
     def complete_to_ms(self) -> int:
         """The time up to which the backup has every acknowledged write, or 0 if that is unknown."""

@@ -27,6 +27,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
+from math import inf
 from tempfile import TemporaryFile
 from typing import IO, Any, Final
 
@@ -46,6 +47,7 @@ from cluster.backup.storage import (
     RemoteStorage,
     RetainedCopies,
 )
+from kvnode.runtime.system import SystemClock
 
 LOCK_TTL_S: Final = 90.0
 _LOCK_RENEWAL_INTERVAL_S: Final = 10.0
@@ -77,9 +79,9 @@ class S3(RemoteStorage):
         super().__init__()
         self._bucket = bucket
         self._prefix = f"{prefix.strip('/')}/".lstrip("/")
-        #: When the last successful renewal of the lock started. This is wall-clock time, because
-        #: the monotonic clock stops while a machine is suspended.
-        self._lock_renewed_at_s = 0.0
+        #: When the last successful renewal of the lock started. The clock includes suspension, in
+        #: which the lock expires too.
+        self._lock_renewed_at_s = -inf
         self._has_seen_version_id = False
         uses_md5 = _should_use_md5(bucket)
         sdk_checksums = "when_required" if uses_md5 else "when_supported"
@@ -147,7 +149,7 @@ class S3(RemoteStorage):
             released.set()
             if renewing.is_alive():
                 renewing.join()
-            self._lock_renewed_at_s = 0.0
+            self._lock_renewed_at_s = -inf
             # A lock that can't be deleted expires.
             with suppress(OSError):
                 self._delete(own_lock)
@@ -177,7 +179,7 @@ class S3(RemoteStorage):
 
     def _put_lock(self, name: str) -> float:
         """Create or renew a lock object, and return the time at which the request started."""
-        started_s = time.time()
+        started_s = SystemClock.monotonic_with_suspend_s()
         with self._translate_errors(name):
             response = self._client.put_object(**self._bucket_and_key_arguments(name), Body=b"")
         self._has_seen_version_id |= "VersionId" in response
@@ -210,7 +212,7 @@ class S3(RemoteStorage):
                 self._lock_renewed_at_s = started_s
 
     def _holds_lock(self) -> bool:
-        return time.time() - self._lock_renewed_at_s < LOCK_TTL_S / 2
+        return SystemClock.monotonic_with_suspend_s() - self._lock_renewed_at_s < LOCK_TTL_S / 2
 
     def _require_lock(self) -> None:
         if not self._holds_lock():

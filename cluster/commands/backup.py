@@ -251,7 +251,8 @@ def _verify_backup(call: Invocation, storage: Storage, *, live: bool) -> None:
     faults = {file.name: fault for file, fault in opened_backup.verify_files() if fault}
     if fault := describe_invalid_access(opened_backup.manifest):
         faults[MANIFEST_FILE] = fault
-    differences, alive, deleted, at_ms = None, 0, 0, now_ms()
+    differences, alive, deleted = None, 0, 0
+    at_ms = opened_backup.manifest.time_for_expiry_ms(now_ms())
     if live and not faults:
         with BackupClient(call.cluster) as nodes, progress_bars(call.console) as start_bar:
             report = start_bar("comparing", nodes.cluster_info.partitions)

@@ -40,17 +40,21 @@ def clocks(
         call.report(f"{name}  {format_time(view.now_ms)} UTC  {state}")
     for name, error in responses.errors.items():
         call.report(f"{name}  unknown: {error}")
-    is_pending = any(view.jump_s and name not in confirmed for name, view in views.items())
+    is_pending = any(_is_unconfirmed(views[name]) for name in views if name not in confirmed)
     is_wrong = len(healthy) < len(views)
     result = {"nodes": views, "confirmed": list(confirmed), "silent": list(responses.errors)}
     call.print_final_result(result, exit_code=is_pending or is_wrong or bool(responses.errors))
 
 
+def _is_unconfirmed(view: ClockView) -> bool:
+    return bool(view.jump_s or view.seconds_until_jump_accepted)
+
+
 def _describe_clock_state(view: ClockView, is_confirmed: bool) -> str:
     if view.problem:
         return view.problem
-    if not view.jump_s:
+    if not _is_unconfirmed(view):
         return "ok"
     jump = f"jumped {'ahead' if view.jump_s > 0 else 'back'} by {format_duration(abs(view.jump_s))}"
     when = "now" if is_confirmed else f"in {format_duration(view.seconds_until_jump_accepted)}"
-    return f"{jump}; confirmed {when}"
+    return f"{jump if view.jump_s else 'new disk'}; confirmed {when}"

@@ -244,12 +244,12 @@ def _open_records(
 
     The time decides which documents have expired. It is this host's only if no cluster is read.
     """
-    at_ms = now_ms()
+    at_ms = 0
     if source is None:
         with BackupClient(call.cluster) as nodes:
             info = nodes.cluster_info
-            at_ms = info.now_ms
-            if jump_s := (at_ms - info.likely_now_ms) // 1000:
+            at_ms = info.latest_possible_now_ms
+            if jump_s := (info.now_ms - info.likely_now_ms) // 1000:
                 selection.warnings.append(
                     "documents with a TTL may be missing, because the clocks have jumped ahead by "
                     f"{jump_s:,} s. Correct the clocks, or run `stele clocks --confirm` if the "
@@ -260,6 +260,7 @@ def _open_records(
                 yield origin, at_ms, selection.fetch_subject(nodes, call.cluster), lambda: False
                 return
     with _open_given_or_temporary_backup(call, source) as backup:
+        at_ms = at_ms or backup.manifest.time_for_expiry_ms(now_ms())
         layers = backup.manifest.newest_layer_of_each_kind
         warn_of_gaps = partial(warn_if_incomplete, layers, call.console)
         yield Origin.of_backup(backup.manifest), at_ms, backup.newest_records(), warn_of_gaps

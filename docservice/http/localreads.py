@@ -144,7 +144,7 @@ class LocalReadFastPath:
         database = self._storage.native_database
         if database is None or options.quorum_in_each_region:
             return None
-        tenant, now_ms = caller.document_service.native_tenant, self._clock.wall_ms()
+        tenant, now_ms = caller.document_service.native_tenant, self._clock.now_ms()
         if options.quorum == 1:
             if self._cors is not None:
                 header_suffix = self._cors.header_lines(headers).encode() + header_suffix
@@ -215,7 +215,7 @@ class LocalReadFastPath:
         documents, reply = read[-1].document_service, Reply(200, b"", b"", True)
 
         def accept(record: bytes) -> bool:
-            now_ms = self._clock.wall_ms()
+            now_ms = self._clock.now_ms()
             found = self._native_responder.relay(
                 record, documents.native_tenant, now_ms, name, session
             )

@@ -55,7 +55,7 @@ class KeyCommands:
 
     def __init__(self, settings: ClusterSettings, clock: Clock) -> None:
         self._quorums = redis_quorums(settings)
-        self._now_s, self._wall_ms = clock.monotonic_s, clock.wall_ms
+        self._now_s, self._now_ms = clock.monotonic_s, clock.now_ms
         self._timeout_s = settings.http.request_timeout_ms / 1000
         #: How many keys one connection may process concurrently.
         self.concurrency = min(
@@ -102,7 +102,7 @@ class KeyCommands:
         create = found.stored_document
         if create.expires_at_ms == NEVER_EXPIRES_MS:
             return -1
-        return max(0, create.expires_at_ms - self._wall_ms())
+        return max(0, create.expires_at_ms - self._now_ms())
 
     async def _fetch_and_encode_value(
         self,

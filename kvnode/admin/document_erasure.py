@@ -55,7 +55,7 @@ _PROGRESS_QUERY_WINDOW_MS: Final = 86_400_000
 def erasure_time_ms(node: Node) -> int:
     """Return the time for a new erasure. Raises AdminRequestRefused if the clock is wrong."""
     guard = node.state.clock_guard
-    now_ms = guard.latest_possible_now_ms()
+    now_ms = guard.now_ms()
     if guard.is_wrong:
         raise AdminRequestRefused(
             f"{node.own_settings.id} cannot timestamp the erasure, because "
@@ -81,7 +81,7 @@ async def plan_erasure(
     if is_derived_from_key(plan.stored_id):
         newest = await fetch_newest_record(node, plan.stored_id)
     guard = node.state.clock_guard
-    clock = PlanningClock(guard.latest_possible_now_ms(), guard.tolerance_ms)
+    clock = PlanningClock(guard.now_ms(), guard.tolerance_ms)
     plan = plan_document(plan, tombstone, *newest, clock, is_poll=is_poll)
     copies, unread_nodes = await find_recovered_copies(
         node, tenant, document_id, newest.record.created_at_ms

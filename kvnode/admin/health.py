@@ -173,7 +173,7 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
     guard = node.state.clock_guard
     # A wrong clock is reported by the clock check, and not also as a jump.
     jump_s = 0.0 if guard.is_wrong else guard.jump_ms / 1000
-    jump = FindingValues(jump_s=abs(jump_s), left_s=guard.seconds_until_jump_accepted)
+    jump = FindingValues(jump_s=abs(jump_s), left_s=guard.seconds_until_confirmed)
 
     def finding_if(
         code: FindingCode, applies: object, **values: Unpack[FindingValues]
@@ -201,14 +201,17 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
         "conflicts": finding_if("conflicts", conflict_count, count=conflict_count),
         "clock": list(_clock_findings(node)),
         "jump": [
-            *finding_if("clock-ahead", jump_s > 0 and guard.has_jumped_while_running, **jump),
+            *finding_if("clock-ahead", jump_s > 0 and guard.is_jump_witnessed, **jump),
             *finding_if("clock-back", jump_s < 0, **jump),
         ],
-        "downtime": finding_if(
-            "downtime",
-            jump_s > _DOWNTIME_REPORT_THRESHOLD_S and not guard.has_jumped_while_running,
-            **jump,
-        ),
+        "downtime": [
+            *finding_if(
+                "downtime",
+                jump_s > _DOWNTIME_REPORT_THRESHOLD_S and not guard.is_jump_witnessed,
+                **jump,
+            ),
+            *finding_if("clock-unconfirmed", not (guard.is_proven or guard.is_wrong), **jump),
+        ],
         "capacity": [
             make_finding(resource.value, own, why=text)
             for resource, text in node.capacity.shortage_warnings.items()
@@ -312,7 +315,7 @@ def _handshake_problem(node: Node) -> str:
 def seconds_since_disconnect(node: Node, peer: NodeId) -> float:
     """Return the seconds since this node lost its connection to a peer (0 = connected)."""
     since_ms = node.reachability.disconnected_since_ms.get(peer)
-    return 0.0 if since_ms is None else (node.clock.wall_ms() - since_ms) / 1000
+    return 0.0 if since_ms is None else (node.clock.now_ms() - since_ms) / 1000
 
 
 def _unreachable_peers_problem(node: Node) -> str:
@@ -453,7 +456,7 @@ def _blocked_purge_findings(node: Node) -> Iterator[Finding]:
         blocker = veto.node, veto.reason
         since_ms[blocker] = min(veto.since_ms, since_ms.get(blocker, veto.since_ms))
     for (name, reason), at_ms in since_ms.items():
-        for_s = (node.clock.wall_ms() - at_ms) / 1000
+        for_s = (node.clock.now_ms() - at_ms) / 1000
         if for_s >= PURGE_STUCK_AFTER_S:
             yield make_finding("purge", name, kind=reason, for_s=for_s)
 
@@ -464,7 +467,7 @@ def _antientropy_findings(node: Node) -> Iterator[Finding]:
     A repair is pending if this node has dropped writes that it stored for hinted handoff. The
     target node has missed these writes, and now needs the repair to receive them.
     """
-    settings, now_ms = node.settings, node.clock.wall_ms()
+    settings, now_ms = node.settings, node.clock.now_ms()
     intervals_s = {node.region: settings.antientropy.interval_s}
     late: dict[str, float] = {}
     for peer, round_ in node.background.antientropy.rounds.items():

@@ -243,4 +243,4 @@ class OperatorAuthenticator:
 
     @property
     def _now_s(self) -> int:
-        return self._clock.wall_ms() // 1000
+        return self._clock.now_ms() // 1000

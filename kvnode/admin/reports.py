@@ -103,7 +103,7 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         copies=node.settings.replication.copies,
         restored_copies=node.access.restored_copies,
         backup_age_s=(
-            max(0.0, round(node.clock.wall_ms() / 1000 - node.access.backup_complete_until_s, 3))
+            max(0.0, round(node.clock.now_ms() / 1000 - node.access.backup_complete_until_s, 3))
             if node.access.backup_complete_until_s
             else None
         ),
@@ -151,7 +151,7 @@ def _members_with_addresses(node: Node) -> list[NodeSettings]:
 
 def report_hints(node: Node) -> nodes.HintedHandoffView:
     """Report the writes that this node stores for hinted handoff, by target node, with totals."""
-    store, now_ms = node.replica.hints, node.clock.wall_ms()
+    store, now_ms = node.replica.hints, node.clock.now_ms()
     return nodes.HintedHandoffView(
         targets={
             target: nodes.PendingHints(
@@ -176,7 +176,7 @@ def report_expiry_purge_and_repair(node: Node) -> nodes.RecordLifecycleView:
     """Report the state of expiry, purging, anti-entropy repair and scrubbing."""
     forest, background = node.replica.records.forest, node.background
     totals, scrub, vetoes = background.antientropy.totals, background.scrub, background.purge.vetoes
-    now_ms = node.clock.wall_ms()
+    now_ms = node.clock.now_ms()
 
     def count_partitions_with_family(family: LifetimeFamily) -> int:
         """Count the partitions that contain records of one kind, such as tombstones."""
@@ -263,8 +263,9 @@ def report_backup_info(node: Node, *, brief: bool = False) -> BackupClusterInfo:
         },
         secret_id=node.cluster_secret_fingerprint,
         now_ms=node.clock.wall_ms(),
-        clock_jump_ms=node.state.clock_guard.jump_ms,
-        is_clock_suspect=node.state.clock_guard.is_suspect,
+        clock_jump_ms=node.clock.jump_ms,
+        is_clock_suspect=node.clock.is_jump_witnessed or not node.clock.earliest_possible_now_ms(),
+        is_clock_unconfirmed=not node.clock.earliest_possible_now_ms(),
         token_and_quota_entries=node.access.token_and_quota_entries(),
         record_version=newest_version_in_format(node.state.format.number),
         content_bytes_max=node.settings.documents.content_bytes_max,
@@ -479,7 +480,7 @@ def report_regions(node: Node) -> nodes.RegionsView:
 
 def _region_link_view(node: Node, region: str) -> nodes.RegionLinkView:
     outbox, shipping = node.replica.outbox, node.background.shipping_by_region[region]
-    watermark_ms, now_ms = node.watermarks.region_watermark_ms(region), node.clock.wall_ms()
+    watermark_ms, now_ms = node.watermarks.region_watermark_ms(region), node.clock.now_ms()
     region_nodes = node.rings.nodes_of(region)
     return nodes.RegionLinkView(
         connected=[name for name in region_nodes if node.transport.connected(name)],

@@ -35,7 +35,7 @@ class TokenUsage:
         if not is_valid_name(grant.name):
             grant = replace(grant, name="_invalid")
         self._last_uses.pop(grant, None)
-        self._last_uses[grant] = self._clock.wall_ms() // 1000, address
+        self._last_uses[grant] = self._clock.now_ms() // 1000, address
         if len(self._last_uses) > TRACKED_TOKENS_MAX:
             del self._last_uses[next(iter(self._last_uses))]
 
@@ -46,13 +46,13 @@ class TokenUsage:
             # A new file replaces its predecessors, unless they are used again afterwards.
             for earlier in [other for other in uses if other[:2] == key[:2] and other < key]:
                 del uses[earlier]
-        uses[key] = self._clock.wall_ms() // 1000
+        uses[key] = self._clock.now_ms() // 1000
         if len(uses) > TRACKED_TOKENS_MAX:
             del uses[next(iter(uses))]
 
     def report_operator_files(self) -> list[OperatorFileUse]:
         """Return the recently used operator files that were not replaced or revoked since."""
-        now_s = self._clock.wall_ms() // 1000
+        now_s = self._clock.now_ms() // 1000
         return [
             OperatorFileUse(name, address, generation, now_s - used_s, expires_s, expires_s - now_s)
             for (name, address, generation, expires_s), used_s in self._last_file_uses_s.items()
@@ -62,7 +62,7 @@ class TokenUsage:
 
     def report(self, accepted_generations: range) -> list[TokenUse]:
         """Return the recently used tokens that are still valid."""
-        now_s = self._clock.wall_ms() // 1000
+        now_s = self._clock.now_ms() // 1000
         return [
             TokenUse(
                 name=grant.name,

@@ -70,7 +70,7 @@ class TokenCache:
                 recently, either in total or for this ``address``.
             TokenUnverifiable: The identity provider's keys are unavailable.
         """
-        wall_s = self._clock.wall_ms() / 1000
+        wall_s = self._clock.now_ms() / 1000
         grant = self._valid_tokens.get(token)
         if grant is not None and wall_s < grant.expires_at_s:
             return grant

@@ -1,46 +1,32 @@
-"""``ClockGuard`` detects a wrong wall clock, and provides a time that has certainly passed.
+"""``ClockGuard`` is the one clock of a process. Other code asks it three questions.
 
-A clock that is ahead would make documents expire early. The guard therefore compares the wall clock
-with the peers' clocks, and with monotonic time to detect jumps. A jump is *unconfirmed* until it is
-accepted as correct, normally after a waiting period (``kvnode.clocks.jumps``).
+    now_ms                      What date does a write get, and has a TTL or a token expired?
+    earliest_possible_now_ms    Has this time certainly passed, so that data may be removed?
+    is_in_future                Is this date certainly from a fast clock?
+
+While the wall clock and the steady time (``kvnode.clocks.steady``) differ, either may be right. So
+the first question gets the later of the two, and the second gets the earlier.
 
 Rules
 -----
 1. The clock is *wrong* while it differs from most peers' clocks by more than the tolerance. Skew
    measurements are kept when the local clock jumps, so a node whose clock jumps alone notices
-   immediately. If all clocks jumped together, the next measurements show that they still agree.
-2. If the nodes' clocks form two groups of equal size, the group whose clocks did not jump keeps
-   serving. Otherwise a bad time server in one of two regions would stop both. A node that may have
-   missed a jump (rule 5) counts as one whose clock has jumped.
-3. *Confirmed time* is the wall clock minus any unconfirmed forward jump, so it has certainly
-   passed. There is no confirmed time while the clock is wrong, or while the node has only heard of
-   a jump, but not of its size.
-4. If a peer has the same wall time but a smaller unconfirmed jump, this node adopts the smaller
-   jump. Downtime counts as a jump, so this saves a restarted node the waiting period. It also
-   spreads an operator's confirmation from one node to the others.
-5. A node without a stored ``SavedClockState`` cannot know whether its clock jumped before it
-   started. It adopts the jump of the first peer that reports one. Until then, it reports its own
-   jump as unknown, so that no peer adopts it. No report comes in a new cluster, so there the node
-   stops waiting ``PEER_JUMP_REPORT_TIMEOUT_MS`` after its clock first agrees with its peers'. A few
-   new disks that are cut off from the others are no new cluster: they would confirm any jump.
-6. Only a running node can tell a jump from downtime. It stores that knowledge, and reports it to
-   the peers that have the same wall time, so a restart does not turn a jump into downtime.
-7. While a node waits for a report (rule 5), it assumes that its clock has jumped back if a peer
-   disagrees with it. During the timeout, it also assumes that if a peer has the same time after a
-   jump of unknown size.
-8. Downtime looks like a forward jump, so it hides that much of a backward jump. A node therefore
-   keeps a backward jump across a restart. If a running node saw that jump, it overrides a peer's
-   downtime, despite rule 4, and only a peer that reports no jump at all ends the wait early.
+   immediately. In a tie, the nodes whose wall clocks match their steady times keep serving.
+   Otherwise a bad time server in one of two regions would stop both.
+2. A cluster's first steady time is its wall clock, once no member has one. If only most nodes of a
+   region are known to have none, their disks may have been wiped during a jump. They *presume* the
+   time and serve requests, but remove nothing until all members respond or the longest wait ends.
+3. Only downtime excuses a jump. It is no excuse if the steady time is exact, or if some process
+   with this wall time *witnessed* the step. That knowledge is saved, and passed on.
 """
 
 from collections.abc import Callable
 from typing import Final
 
-import msgspec
-
-from kvnode.clocks.jumps import ClockJump
 from kvnode.clocks.skew import ClockProbeReply, ClockSkewBounds, ClockSkewsByPeer
-from kvnode.runtime.ports import Clock
+from kvnode.clocks.states import STATES_THAT_REJECT_TTLS, ClockState, clock_state
+from kvnode.clocks.steady import Certainty, ClockJump, SavedClockState, is_better
+from kvnode.runtime.ports import MachineClock
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import LifecycleSettings
 
@@ -50,67 +36,48 @@ JUMP_CONFIRMATION_WAIT_MAX_S: Final = 86_400.0
 SKEW_TOLERANCE_MIN_S: Final = 1.0
 #: A peer's measured clock offset is discarded at this age, and no longer counts in rule 1.
 SKEW_MEASUREMENT_TTL_MS: Final = 300_000
-#: How long a node without a stored checkpoint waits for a peer to report whether the clocks have
-#: jumped (rule 5).
-PEER_JUMP_REPORT_TIMEOUT_MS: Final = 5_000
+#: How long a process waits for a better steady time, before it takes a lower bound as exact.
+EXACT_AFTER_MS: Final = 5_000
+#: How long new nodes wait for the other members to connect, before they presume the time (rule 2).
+PRESUMED_AFTER_MS: Final = 1_000
 #: A gap between checks counts towards confirmation only up to this length, because the clock was
 #: not observed in between.
 _GAP_BETWEEN_CHECKS_MAX_MS: Final = 3_000
 
 
-class SavedClockState(msgspec.Struct, frozen=True):
-    """The state of a ``ClockGuard`` that is stored on disk, to detect jumps across restarts."""
-
-    #: The wall clock without its unconfirmed jump.
-    last_trusted_wall_ms: int
-    #: The part of the clock jump that is waiting to be accepted as correct.
-    jump_awaiting_confirmation_ms: int
-    #: How long ``jump_awaiting_confirmation_ms`` has waited.
-    jump_confirmation_waited_ms: int
-    has_jumped_while_running: bool = False
-    may_have_missed_jump: bool = False
-
-
 class ClockGuard:
-    """Detects a wrong wall clock by comparing it with peers' clocks and with monotonic time."""
+    """A ``kvnode.runtime.ports.Clock`` that checks the wall clock before anything relies on it."""
 
-    def __init__(self, clock: Clock, settings: LifecycleSettings) -> None:
-        self._clock = clock
+    def __init__(self, machine: MachineClock, settings: LifecycleSettings) -> None:
+        #: The unchecked wall clock, only to compare it with peers' clocks and for reports.
+        self.wall_ms = machine.wall_ms
+        self.monotonic_s = machine.monotonic_s
+        self.monotonic_with_suspend_s = machine.monotonic_with_suspend_s
         self.apply_settings(settings)
         #: Both clocks at the last ``check_for_jump``.
-        self._last_check_wall_ms, self._last_check_elapsed_ms = (
-            clock.wall_ms(),
-            round(clock.monotonic_with_suspend_s() * 1000),
-        )
-        self._started_wall_ms = self._last_check_wall_ms
+        self._checked_wall_ms, self._checked_elapsed_ms = self.wall_ms(), self._elapsed_ms()
+        self._last_now_ms = 0
+        self.certainty = Certainty.UNKNOWN
         self._jump = ClockJump()
+        self.is_jump_witnessed = False
         self.skews = ClockSkewsByPeer()
         #: When each peer's skew was last measured, as elapsed time; oldest first.
         self._skew_measured_at_ms: dict[NodeId, int] = {}
         #: The peers whose skew is large enough for a warning.
         self.skewed_peers: dict[NodeId, ClockSkewBounds] = {}
+        #: The peers that had no proven steady time either (rule 2).
+        self.new_peers: set[NodeId] = set()
         #: The elapsed time at which this clock first agreed with its peers'.
         self._first_agreed_with_peers_ms: int | None = None
-        #: Whether this node knows how far its clock has jumped. A node that starts without a
-        #: checkpoint does not know at first (rule 5).
-        self._is_jump_size_known = False
-        #: Whether a peer with the same time has reported a jump, but not its size (rule 7).
-        self._has_heard_of_jump = False
-        #: Whether the wall clock has jumped since this process started, even if it has returned.
-        self._has_seen_jump = False
-        #: The peers that have had the same time, and did not know the size of their jump either.
-        self.peers_without_jump_size: set[NodeId] = set()
-        self._is_cluster_new = False
-        #: Whether the unconfirmed jump happened while some node was running (rule 6).
-        self.has_jumped_while_running = False
-        #: The size of the clock jump that is not yet accepted as correct; 0 within the tolerance.
-        self.jump_ms = 0
-        #: Whether this clock differs from most peers' clocks by more than the tolerance.
-        self.is_wrong = False
-        #: Whether this clock's timestamps need checking, because it is wrong or has jumped back.
-        self.is_wrong_or_jumped_back = False
         #: Called when ``is_wrong`` has changed.
         self.on_is_wrong_change: Callable[[], None] = lambda: None
+
+        # ``_update_state`` derives the rest. They are attributes because every request reads them.
+        self.state = ClockState.UNKNOWN
+        self.is_wrong = False
+        self.rejects_ttls = True
+        #: The size of the unconfirmed jump; 0 within the tolerance.
+        self.jump_ms = 0
 
     def apply_settings(self, settings: LifecycleSettings) -> None:
         self._tolerance_s = max(settings.clock_skew_max_s, SKEW_TOLERANCE_MIN_S)
@@ -120,83 +87,64 @@ class ClockGuard:
             min(JUMP_CONFIRMATION_WAIT_MAX_S, settings.tombstone_retention_s) * 1000
         )
 
-    # Reading the time ---------------------------------------------------------------------------
+    # The questions ------------------------------------------------------------------------------
 
-    def wall_ms(self) -> int:
-        """Return the wall clock in Unix milliseconds, and detect whether it has just jumped."""
-        wall_ms = self._clock.wall_ms()
-        if 0 <= wall_ms - self._last_check_wall_ms <= self.tolerance_ms:
-            return wall_ms
-        self.check_for_jump()
-        return self._last_check_wall_ms
+    def now_ms(self) -> int:
+        """Return the Unix time for dates and for expiry.
+
+        It follows a forward jump at once, or a paused VM would serve expired documents. It moves
+        back only when such a jump is undone, or a backward jump is confirmed.
+        """
+        now_ms = self.wall_ms()
+        if not 0 <= now_ms - self._checked_wall_ms <= self.tolerance_ms:
+            self.check_for_jump()
+            now_ms = self._checked_wall_ms
+        if self.jump_ms < 0:
+            now_ms -= self.jump_ms
+        # After a step back within the tolerance, the time stands still.
+        if now_ms < self._last_now_ms <= now_ms + self.tolerance_ms:
+            return self._last_now_ms
+        self._last_now_ms = now_ms
+        return now_ms
 
     def earliest_possible_now_ms(self) -> int:
-        """Return a Unix time that has certainly passed, or 0 if there is none (rule 3)."""
-        wall_ms = self.wall_ms()
-        if self.is_wrong or (not self._is_jump_size_known and self._has_only_heard_of_jump):
-            return 0
-        return wall_ms - self.jump_ms if self.jump_ms > 0 else wall_ms
-
-    def earliest_possible_end_of_period_ms(self, start_ms: int) -> int:
-        """Return a time up to which a period that started at ``start_ms`` has certainly lasted.
-
-        Downtime counts as a jump, but cannot have shortened a period that started after it.
-        """
-        now_ms = self.earliest_possible_now_ms()
-        if self.is_wrong or self.has_jumped_while_running or start_ms < self._started_wall_ms:
-            return now_ms
-        return self.wall_ms()
-
-    def latest_possible_now_ms(self) -> int:
-        """Return the latest Unix time that it may be now. Use it to compute deadlines.
-
-        This is normally the wall clock. After a backward jump that is not yet accepted as correct,
-        it is the time that the clock would show without the jump.
-        """
-        return self.wall_ms() - min(self.jump_ms, 0)
+        """Return a Unix time that has certainly passed, or 0 if there is none."""
+        wall_ms = min(self.wall_ms(), self.now_ms())
+        return 0 if self.is_wrong or not self.is_proven else wall_ms - max(0, self.jump_ms)
 
     def is_in_future(self, time_ms: int) -> bool:
-        """Return whether ``time_ms`` is certainly in the future.
+        """Return whether ``time_ms`` is certainly in the future, which needs ``is_reliable``."""
+        return time_ms > self.now_ms() + self.tolerance_ms and self.is_reliable
 
-        Always returns False while this node's own clock is unreliable (see ``is_reliable``).
-        """
-        is_later = time_ms > self.wall_ms() + self.tolerance_ms
-        return is_later and self.is_reliable
+    # The state ----------------------------------------------------------------------------------
 
     @property
-    def is_unverified_after_start(self) -> bool:
-        """Whether the clock may have been set before this start, and no peer has agreed with it."""
-        return self._first_agreed_with_peers_ms is None and self.has_unconfirmed_or_unknown_jump
+    def is_proven(self) -> bool:
+        """Whether the steady time has certainly passed."""
+        return self.certainty >= Certainty.LOWER_BOUND
 
     @property
-    def may_have_missed_jump(self) -> bool:
-        """Whether other nodes may know of a jump that preceded this node's first start (rule 5)."""
-        is_jump_possible = self._has_only_heard_of_jump or not self._is_cluster_new
-        return not self._is_jump_size_known and is_jump_possible
-
-    @property
-    def may_have_jumped_ahead(self) -> bool:
-        """Whether the clock is ahead by an unconfirmed jump, and some running node saw a jump."""
-        return self.jump_ms > 0 and (self.has_jumped_while_running or self._has_heard_of_jump)
-
-    @property
-    def _has_only_heard_of_jump(self) -> bool:
-        return self._has_heard_of_jump and not self._has_seen_jump
-
-    @property
-    def is_suspect(self) -> bool:
-        """Whether the wall clock may be wrong for another reason than the node's downtime."""
-        return self.is_wrong or self.has_jumped_while_running or self.may_have_missed_jump
+    def has_agreed_with_peers(self) -> bool:
+        """Whether most peers' clocks have agreed with this one at some time since the start."""
+        return self._first_agreed_with_peers_ms is not None
 
     @property
     def is_reliable(self) -> bool:
-        """Whether peers agree with this clock, and it has not jumped back."""
-        return self._first_agreed_with_peers_ms is not None and not self.is_wrong_or_jumped_back
+        """Whether peers agree with this clock, and nothing suggests that it is slow."""
+        return self.has_agreed_with_peers and not self.rejects_ttls
 
     @property
-    def seconds_until_jump_accepted(self) -> float:
-        """The time left until the current clock jump is accepted as correct."""
-        return self._jump.ms_until_confirmed(self._jump_wait_max_ms) / 1000
+    def is_settled(self) -> bool:
+        """Whether no peer can have a better steady time."""
+        return self.certainty is Certainty.EXACT and not self.jump_ms
+
+    @property
+    def seconds_until_confirmed(self) -> float:
+        """The time left until the wall clock is accepted as correct, if no peer confirms it."""
+        left_ms = self._jump.ms_until_confirmed(self._jump_wait_max_ms) if self.jump_ms else 0
+        if not self.is_proven:
+            left_ms = max(left_ms, self._jump_wait_max_ms - max(0, self._agreed_for_ms))
+        return left_ms / 1000
 
     @property
     def disagreeing_peers(self) -> dict[NodeId, ClockSkewBounds]:
@@ -217,31 +165,34 @@ class ClockGuard:
         direction = "behind" if ahead_s > 0 else "ahead of"
         return f"its clock is {abs(ahead_s):,.0f} s {direction} those of most peers"
 
+    def peers_by_measurement_age(self) -> list[NodeId]:
+        """Return the peers whose skew has been measured, least recently measured first."""
+        return list(self._skew_measured_at_ms)
+
     # Inputs -------------------------------------------------------------------------------------
 
     def check_for_jump(self) -> None:
         """Detect jumps by comparing the wall clock with monotonic time. Call every few seconds."""
-        wall_ms, elapsed_ms = (
-            self._clock.wall_ms(),
-            round(self._clock.monotonic_with_suspend_s() * 1000),
-        )
-        passed_ms = elapsed_ms - self._last_check_elapsed_ms
-        step_ms = wall_ms - self._last_check_wall_ms - passed_ms
-        self._last_check_wall_ms, self._last_check_elapsed_ms = wall_ms, elapsed_ms
+        wall_ms, elapsed_ms = self.wall_ms(), self._elapsed_ms()
+        passed_ms = elapsed_ms - self._checked_elapsed_ms
+        step_ms = wall_ms - self._checked_wall_ms - passed_ms
+        self._checked_wall_ms, self._checked_elapsed_ms = wall_ms, elapsed_ms
         observed_ms = 0 if self.is_wrong else min(passed_ms, _GAP_BETWEEN_CHECKS_MAX_MS)
         self._jump.advance_confirmation_wait(observed_ms, step_ms, self._jump_wait_max_ms)
         if abs(step_ms) > self.tolerance_ms:
-            self.has_jumped_while_running = self._has_seen_jump = True
+            self.is_jump_witnessed = True
             self.skews.adjust_for_local_jump(step_ms)
             for peer in self.skews:
                 self._update_skew_warning(peer)
         self._expire_skew_measurements()
+        self._update_state()
         # After the longest wait, the other nodes have confirmed any jump that this one has missed.
-        if self._has_agreed_with_peers_for(
-            self._jump_wait_max_ms if self.may_have_missed_jump else PEER_JUMP_REPORT_TIMEOUT_MS
+        wait_ms = EXACT_AFTER_MS if self.is_proven else self._jump_wait_max_ms
+        if (
+            not (self.is_settled or self.is_wrong or self.jump_ms)
+            and self._agreed_for_ms >= wait_ms
         ):
-            self._is_jump_size_known = True
-        self._update_clock_status()
+            self._set_steady_time(Certainty.EXACT, 0)
 
     def record_peer_time(self, peer: NodeId, sent_ms: int, theirs_ms: int) -> None:
         """Record the wall time ``theirs_ms`` that a peer has just returned.
@@ -249,131 +200,94 @@ class ClockGuard:
         ``sent_ms`` is the local wall time at which the request was sent.
         """
         self.check_for_jump()
-        self.skews.observe(peer, sent_ms, self._last_check_wall_ms, theirs_ms)
+        self.skews.observe(peer, sent_ms, self._checked_wall_ms, theirs_ms)
         if peer in self.skews:
             self._skew_measured_at_ms.pop(peer, None)
-            self._skew_measured_at_ms[peer] = self._last_check_elapsed_ms
+            self._skew_measured_at_ms[peer] = self._checked_elapsed_ms
             self._update_skew_warning(peer)
-            self._update_clock_status()
+            self._update_state()
 
     def record_clock_probe_reply(self, peer: NodeId, sent_ms: int, reply: ClockProbeReply) -> None:
-        """Record a peer's reply to a clock probe that was sent at local time ``sent_ms``.
-
-        The reply includes how far the peer's wall clock has jumped. If the two clocks agree, this
-        node may adopt that value (see rules 4, 5 and 8 in the module docstring).
-        """
+        """Record a peer's reply to a clock probe that was sent at local wall time ``sent_ms``."""
         self.record_peer_time(peer, sent_ms, reply.wall_ms)
-        # The stored bounds may predate a jump, so use only this exchange.
-        offset_ms = max(abs(reply.wall_ms - sent_ms), abs(reply.wall_ms - self._last_check_wall_ms))
-        theirs_ms = reply.unconfirmed_clock_jump_ms
-        if self.is_wrong or offset_ms > self.tolerance_ms:
+        wall_ms, tolerance_ms = self._checked_wall_ms, self.tolerance_ms
+        if reply.certainty in (Certainty.UNKNOWN, Certainty.PRESUMED):
+            self.new_peers.add(peer)
+        certainty, steady_ms = reply.steady_time()
+        # A slow exchange, or one across a step of this clock, dates the reply too vaguely.
+        if not 0 <= wall_ms - sent_ms <= tolerance_ms:
             return
-        if theirs_ms is None:
-            self.peers_without_jump_size.add(peer)
-            self._has_heard_of_jump |= reply.has_jumped_while_running
-            self._update_clock_status()
+        is_match = sent_ms - tolerance_ms <= steady_ms <= wall_ms + tolerance_ms
+        jump_ms = 0 if is_match else wall_ms - steady_ms
+        if certainty and is_better(self.certainty, self.jump_ms, certainty, jump_ms, tolerance_ms):
+            self._set_steady_time(certainty, jump_ms)
+        if reply.is_jump_witnessed and peer not in self.disagreeing_peers:
+            self.is_jump_witnessed = True
+            self._update_state()
+
+    def record_new_cluster(self, *, has_all_members: bool) -> None:
+        """Record that all members, or most of this region, are ``new_peers`` or this node."""
+        if self.is_proven or self.is_wrong or not self.has_agreed_with_peers:
             return
-        if theirs_ms is msgspec.UNSET:
-            # An older release does not track jumps, and would confirm one that it has made too.
-            if self.has_jumped_while_running and self.jump_ms > 0:
-                return
-            theirs_ms = 0
-        if self._should_adopt_jump(theirs_ms, was_seen=reply.has_jumped_while_running):
-            self._set_jump_size(theirs_ms)
-        if reply.has_jumped_while_running and theirs_ms * self.jump_ms > 0:
-            self.has_jumped_while_running = True
+        if has_all_members or self._agreed_for_ms >= PRESUMED_AFTER_MS:
+            self.certainty = Certainty.LOWER_BOUND if has_all_members else Certainty.PRESUMED
+            self._update_state()
 
     def accept_current_time(self) -> None:
         """Accept the current wall time as correct, because an operator has confirmed it."""
         self.check_for_jump()
-        self._set_jump_size(0)
+        self._set_steady_time(Certainty.EXACT, 0)
 
     def trust_clock_without_peers(self) -> None:
         """Record that this node has no peers to compare clocks with."""
         if self._first_agreed_with_peers_ms is None:
-            self._first_agreed_with_peers_ms = self._last_check_elapsed_ms
-
-    def assume_new_cluster(self) -> None:
-        """Record that so many peers know of no jump that no report is to be expected (rule 5)."""
-        self._is_cluster_new = True
+            self._first_agreed_with_peers_ms = self._checked_elapsed_ms
 
     # Probes and restarts ------------------------------------------------------------------------
 
-    @property
-    def has_unconfirmed_or_unknown_jump(self) -> bool:
-        return bool(self.jump_ms) or not self._is_jump_size_known
-
-    def jump_size_to_report_ms(self) -> int | None:
-        """Return how far this node's wall clock has jumped, for the reply to a peer's clock probe.
-
-        The result is 0 once the jump has been accepted as correct. It is None if this clock is
-        wrong or the size of the jump is unknown, because the peer may adopt the result as the size
-        of its own jump.
-        """
+    def clock_probe_reply(self, membership_hash: bytes) -> ClockProbeReply:
         self.check_for_jump()
-        return self.jump_ms if self._is_jump_size_known and not self.is_wrong else None
+        return ClockProbeReply(
+            membership_hash,
+            self._checked_wall_ms,
+            self.jump_ms if self.is_proven and not self.is_wrong else None,
+            self.is_jump_witnessed,
+            self.certainty,
+            self._checked_wall_ms - self.jump_ms,
+        )
 
-    def peers_by_measurement_age(self) -> list[NodeId]:
-        """Return the peers whose skew has been measured, least recently measured first."""
-        return list(self._skew_measured_at_ms)
-
-    def state_to_save(self) -> SavedClockState | None:
-        """Return the state to save on disk, or None if this clock has not been verified yet.
-
-        A backward jump is saved in any case (rule 8).
-        """
-        is_unverified = self._first_agreed_with_peers_ms is None or self.is_wrong
-        if not self._is_jump_size_known and is_unverified and self.jump_ms >= 0:
-            return None
-        # A new node may only have been corrected, so after a restart it must still ask its peers.
-        may_be_correction = self.jump_ms < 0 and self.may_have_missed_jump
+    def state_to_save(self) -> SavedClockState:
         jump = self._jump
         return SavedClockState(
-            self._last_check_wall_ms - jump.size_ms,
+            self._checked_wall_ms - jump.size_ms,
             jump.size_awaiting_confirmation_ms,
             jump.confirmation_waited_ms,
-            self.has_jumped_while_running and not may_be_correction,
-            self.may_have_missed_jump,
+            self.is_jump_witnessed,
+            is_unproven=not self.is_proven,
         )
 
-    def restore_saved_state(self, stored: SavedClockState) -> None:
-        """Load the state saved before a restart.
-
-        The downtime is treated as a forward jump of the wall clock, because the node cannot tell
-        the two apart. A clock that is still behind the last trusted time has not been corrected,
-        so its backward jump keeps its size (rule 8).
-        """
-        size_ms = self._last_check_wall_ms - stored.last_trusted_wall_ms
-        if size_ms < -self.tolerance_ms:
-            size_ms = min(size_ms, stored.jump_awaiting_confirmation_ms)
-        self._jump = ClockJump(
-            size_ms, stored.jump_awaiting_confirmation_ms, stored.jump_confirmation_waited_ms
-        )
+    def restore_saved_state(self, saved: SavedClockState) -> None:
+        self._jump = saved.jump_at_start(self._checked_wall_ms, self.tolerance_ms)
         self._jump.advance_confirmation_wait(0, 0, self._jump_wait_max_ms)
         # What follows a corrected backward jump is only downtime.
-        is_corrected = stored.jump_awaiting_confirmation_ms < 0 <= size_ms
-        self.has_jumped_while_running = stored.has_jumped_while_running and not is_corrected
-        self._is_jump_size_known = not stored.may_have_missed_jump
-        self._update_clock_status()
+        is_corrected = saved.jump_awaiting_confirmation_ms < 0 <= self._jump.size_ms
+        self.is_jump_witnessed = saved.is_jump_witnessed and not is_corrected
+        self.certainty = Certainty.UNKNOWN if saved.is_unproven else Certainty.LOWER_BOUND
+        self._update_state()
 
-    def _should_adopt_jump(self, theirs_ms: int, *, was_seen: bool) -> bool:
-        """Return whether the jump of a peer with the same wall time replaces this node's.
+    def _elapsed_ms(self) -> int:
+        return round(self.monotonic_with_suspend_s() * 1000)
 
-        ``was_seen`` says whether a running node saw the peer's jump.
-        """
-        if not self._is_jump_size_known:
-            return True
-        ours_ms, is_downtime = self.jump_ms, self.jump_ms > 0 and not self.has_jumped_while_running
-        if theirs_ms < 0 and (ours_ms < 0 or (was_seen and is_downtime)):
-            return theirs_ms + self.tolerance_ms < ours_ms
-        if ours_ms < 0 < theirs_ms and self.has_jumped_while_running and not was_seen:
-            return False
-        return abs(theirs_ms) + self.tolerance_ms < abs(ours_ms)
+    @property
+    def _agreed_for_ms(self) -> int:
+        """The time since this clock first agreed with its peers'; negative if it never has."""
+        since_ms = self._first_agreed_with_peers_ms
+        return -1 if since_ms is None else self._checked_elapsed_ms - since_ms
 
-    def _set_jump_size(self, jump_ms: int) -> None:
+    def _set_steady_time(self, certainty: Certainty, jump_ms: int) -> None:
+        self.certainty = certainty
         self._jump.reset(jump_ms)
-        self._is_jump_size_known = True
-        self._update_clock_status()
+        self._update_state()
 
     def _update_skew_warning(self, peer: NodeId) -> None:
         skew = self.skews[peer]
@@ -385,36 +299,28 @@ class ClockGuard:
     def _expire_skew_measurements(self) -> None:
         while self._skew_measured_at_ms:
             peer, read_at_ms = next(iter(self._skew_measured_at_ms.items()))
-            if self._last_check_elapsed_ms - read_at_ms < SKEW_MEASUREMENT_TTL_MS:
+            if self._checked_elapsed_ms - read_at_ms < SKEW_MEASUREMENT_TTL_MS:
                 return
             del self._skew_measured_at_ms[peer], self.skews[peer]
             self.skewed_peers.pop(peer, None)
 
-    def _may_have_jumped_before_start(self, disagreeing_count: int) -> bool:
-        if self._is_jump_size_known:
-            return False
-        return disagreeing_count > 0 or (
-            self._has_heard_of_jump
-            and not self._has_agreed_with_peers_for(PEER_JUMP_REPORT_TIMEOUT_MS)
-        )
-
-    def _has_agreed_with_peers_for(self, duration_ms: int) -> bool:
-        since_ms = self._first_agreed_with_peers_ms
-        return since_ms is not None and self._last_check_elapsed_ms - since_ms >= duration_ms
-
-    def _update_clock_status(self) -> None:
-        """Recompute ``jump_ms`` and whether the clock is wrong from the latest measurements."""
+    def _update_state(self) -> None:
         size_ms = self._jump.size_ms
         self.jump_ms = size_ms if abs(size_ms) > self.tolerance_ms else 0
-        self.has_jumped_while_running = self.has_jumped_while_running and bool(self.jump_ms)
+        is_unexcused = self.is_jump_witnessed or self.certainty is Certainty.EXACT
+        self.is_jump_witnessed = is_unexcused and bool(self.jump_ms)
         disagreeing = len(self.disagreeing_peers) if self.skewed_peers else 0
         agreeing = len(self.skews) - disagreeing
-        if agreeing and disagreeing <= agreeing and self._first_agreed_with_peers_ms is None:
-            self._first_agreed_with_peers_ms = self._last_check_elapsed_ms
-        may_have_jumped = bool(self.jump_ms) or self.may_have_missed_jump
-        is_stable = self._first_agreed_with_peers_ms is not None and not may_have_jumped
-        was_wrong, self.is_wrong = self.is_wrong, disagreeing > agreeing + is_stable
-        may_be_behind = self.jump_ms < 0 or self._may_have_jumped_before_start(disagreeing)
-        self.is_wrong_or_jumped_back = self.is_wrong or may_be_behind
+        if agreeing and disagreeing <= agreeing and not self.has_agreed_with_peers:
+            self._first_agreed_with_peers_ms = self._checked_elapsed_ms
+        wins_tie = self.has_agreed_with_peers and self.is_proven and not self.jump_ms
+        was_wrong, self.is_wrong = self.is_wrong, disagreeing > agreeing + wins_tie
+        self.state = clock_state(
+            self.certainty,
+            self.jump_ms,
+            is_outvoted=self.is_wrong,
+            is_jump_witnessed=self.is_jump_witnessed,
+        )
+        self.rejects_ttls = self.state in STATES_THAT_REJECT_TTLS
         if self.is_wrong != was_wrong:
             self.on_is_wrong_change()

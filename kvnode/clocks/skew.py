@@ -5,7 +5,7 @@ the constant ``CLOCK_PROBE_PAYLOAD`` as its payload. It is not a separate operat
 nodes close the connection when they receive an unknown operation.
 
 Every release responds to SUMMARY with its wall time. Newer releases recognize the probe, and also
-report how far their clock has recently jumped (``kvnode.clocks.jumps``).
+report their steady time (``kvnode.clocks.steady``).
 
 Source: Marzullo and Owicki, "Maintaining the Time in a Distributed System", PODC 1983.
 """
@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from kvnode.clocks.steady import Certainty
 from kvnode.topology.ids import NodeId
 
 #: Marks a SUMMARY request as a clock probe. A normal SUMMARY request has an 8-byte membership hash
@@ -29,11 +30,26 @@ class ClockProbeReply(msgspec.Struct, frozen=True, array_like=True):
     #: The hash of the peer's membership state, which every response to SUMMARY contains.
     membership_hash: bytes
     wall_ms: int
-    #: The peer's unconfirmed jump. It is None if the peer cannot confirm its own clock, and UNSET
-    #: if the peer's release does not track jumps.
+    #: The peer's unconfirmed jump, which release 0.4 reads. It is None if the peer cannot confirm
+    #: its own clock, and UNSET if the peer's release does not track jumps.
     unconfirmed_clock_jump_ms: int | msgspec.UnsetType | None = msgspec.UNSET
     #: Whether a running node saw that jump, so downtime cannot explain it.
-    has_jumped_while_running: bool = False
+    is_jump_witnessed: bool = False
+    #: UNSET from release 0.4 and earlier.
+    certainty: Certainty | msgspec.UnsetType = msgspec.UNSET
+    steady_ms: int = 0
+
+    def steady_time(self) -> tuple[Certainty, int]:
+        """Return the peer's steady time. That of release 0.4 follows from its jump."""
+        jump_ms = self.unconfirmed_clock_jump_ms
+        if self.certainty is not msgspec.UNSET:
+            return self.certainty, self.steady_ms
+        if jump_ms is None:
+            return Certainty.UNKNOWN, 0
+        if jump_ms is msgspec.UNSET:
+            return Certainty.PRESUMED, self.wall_ms
+        is_exact = self.is_jump_witnessed or not jump_ms
+        return Certainty.EXACT if is_exact else Certainty.LOWER_BOUND, self.wall_ms - jump_ms
 
 
 class ClockSkewBounds(NamedTuple):

@@ -22,7 +22,7 @@
     fast_take.py       the same for a batch of documents that no other request contests
     subject_lookup.py  collects the ids of a subject's documents from all nodes
     regions.py         requests that involve other regions
-    timestamps.py      restricts requests while this node's clock may be wrong
+    clock_checks.py    restricts requests while this node's clock may be wrong
     handlers.py        RPC handlers for document services and other regions
 
 A write is acknowledged only once it is on disk on as many distinct nodes as the request required.

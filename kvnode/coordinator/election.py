@@ -54,8 +54,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvnode.coordinator.ballot import Ballot
+from kvnode.coordinator.clock_checks import wrong_clock_error
 from kvnode.coordinator.context import CoordinatorContext
-from kvnode.coordinator.timestamps import adjust_timestamps_after_clock_jump
 from kvnode.coordinator.write_starter import WriteStarter
 from kvnode.errors import (
     CorruptRecord,
@@ -82,7 +82,6 @@ from kvnode.replica.votes import BALLOT_LIMIT
 from kvnode.runtime.ports import Entropy
 from kvnode.store import (
     STRICT_MAJORITY_WRITE,
-    EncodedRecords,
     WriteOptions,
     WriteResult,
     check_repeated_idempotency_key,
@@ -166,7 +165,7 @@ class KeyElection:
         context = self._context
         is_global = options.quorum_in_each_region or self._is_global_reuse
         ballot = await self._finish_open_elections(is_global=is_global)
-        record, now_ms, undecided = ballot.record, context.clock_guard.wall_ms(), self._undecided
+        record, now_ms, undecided = ballot.record, context.clock_guard.now_ms(), self._undecided
         if undecided is not None and undecided.is_covered_by(record):
             assert record is not None
             if record.create == undecided.create:
@@ -254,7 +253,7 @@ class KeyElection:
         except (CorruptRecord, UnsupportedFormat):
             # The ballot reads the other replicas instead.
             return False
-        now_ms = self._context.clock_guard.wall_ms()
+        now_ms = self._context.clock_guard.now_ms()
         return held is not None and is_reusable(
             held[0], now_ms, reuses_deleted_keys=options.reuses_deleted_key
         )
@@ -275,12 +274,8 @@ class KeyElection:
     def _require_commit_possible(self, proposal: Proposal, options: WriteOptions) -> None:
         """Raise the error that would prevent the commit, while nothing has been changed yet."""
         context, writes = self._context, self._writes
-        if context.clock_guard.is_wrong_or_jumped_back:
-            adjust_timestamps_after_clock_jump(
-                EncodedRecords.from_pairs([(self._document_id, proposal.record)]),
-                context.clock_guard,
-                context.replica.lifecycle.maybe_purged_before_ms,
-            )
+        if context.clock_guard.is_wrong:
+            raise wrong_clock_error(context.clock_guard)
         options = writes.options_for_generation(proposal.record, options)
         plan = writes.plan_for_document(self._document_id, sloppy=options.sloppy)
         quorum = fit_quorum(options, context.copies).quorum

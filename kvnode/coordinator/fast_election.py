@@ -109,7 +109,7 @@ class KeyElections:
             options.quorum_in_each_region
             or CURRENT_SPAN.get() is not None
             or not allows_fast_election(plan)
-            or context.clock_guard.is_wrong_or_jumped_back
+            or context.clock_guard.is_wrong
             or self._writes.admission_error(plan, options.quorum) is not None
         ):
             return [None] * len(records)

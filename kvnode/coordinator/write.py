@@ -34,10 +34,9 @@ Rules for acknowledging a write
 7. A client's delete that has reached W still waits for all other healthy replicas
    (``CoordinatorContext.straggler_deadline_s``), so that no later read finds the document on one of
    them. A create need not wait, because a read queries all replicas before it returns "absent".
-8. A client's write is not acknowledged if this node's clock may have given it a wrong timestamp
-   (``kvnode.coordinator.timestamps``). A replica does not count toward W if it has quarantined the
-   client's document or ignored the client's tombstone. No hint is stored for that replica, because
-   it would treat the hint in the same way.
+8. A node whose clock is wrong starts no client's write. A replica does not count toward W if it has
+   quarantined the client's document or ignored the client's tombstone. No hint is stored for that
+   replica, because it would treat the hint in the same way.
 """
 
 import asyncio
@@ -46,10 +45,10 @@ from functools import partial
 from typing import Final
 
 from kvnode.capacity.capacity import MemoryReservation
+from kvnode.coordinator.clock_checks import wrong_clock_error
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.quorum import QuorumState, WriteTally
-from kvnode.coordinator.timestamps import adjust_timestamps_after_clock_jump
 from kvnode.errors import CorruptRecord, StaleCopy, Unavailable, UnsupportedFormat, WriteTimeout
 from kvnode.model.codec import decode, has_tombstone
 from kvnode.model.record import merge, supersedes
@@ -107,7 +106,7 @@ class Write:
         self.count_quarantined = count_quarantined
         #: Whether the records' timestamps need no further check after a clock jump, because they
         #: were already checked or came from a replica (rule 8).
-        self._timestamps_checked = from_replica
+        self._is_from_replica = from_replica
         self.span = CURRENT_SPAN.get()
         #: Whether the response waits for every healthy replica even after the quorum is reached, as
         #: a client's delete does (rule 7).
@@ -144,13 +143,10 @@ class Write:
             already_stored: The caller has just seen these records become durable on this node.
         """
         context, plan, quorum = self.context, self.plan, self.options.quorum
-        if context.clock_guard.is_wrong_or_jumped_back:
-            if not self._adjust_or_reject_after_clock_jump():
-                return
-            already_stored = False
-        if plan.local_target is None:
-            # Without a local copy, this node's replica has no chance to notice a clock jump.
-            context.clock_guard.wall_ms()
+        if context.clock_guard.is_wrong and not self._is_from_replica:
+            context.write_timers.pop(self._timeout_handle)
+            self._complete([wrong_clock_error(context.clock_guard)] * len(self.records))
+            return
         if plan.all_replicas_healthy and quorum <= len(plan.targets):
             # An outbox entry refers to the local copy, so the two must be written together.
             already_stored = already_stored and self.is_outbox_durable
@@ -185,25 +181,6 @@ class Write:
                 plan.peer_targets, flat, self.request_deadline_s, self, awaited=needed, span=span
             )
         return absent
-
-    def _adjust_or_reject_after_clock_jump(self) -> bool:
-        """Adjust or reject the records after a clock jump (``adjust_timestamps_after_clock_jump``).
-
-        Returns whether the write may start. If not, every document in it has already been failed.
-        """
-        if self._timestamps_checked:
-            return True
-        context, self._timestamps_checked = self.context, True
-        maybe_purged_before_ms = context.replica.lifecycle.maybe_purged_before_ms
-        try:
-            self.records = adjust_timestamps_after_clock_jump(
-                self.records, context.clock_guard, maybe_purged_before_ms
-            )
-        except Unavailable as error:
-            context.write_timers.pop(self._timeout_handle)
-            self._complete([error] * len(self.records))
-            return False
-        return True
 
     def _append_to_outbox(self, absent: Container[int]) -> None:
         """Queue the documents for other regions, in the same commit as this node's copies.
@@ -299,9 +276,6 @@ class Write:
             self._complete([results[position] for position in range(len(results))])
 
     def _complete(self, results: Sequence[WriteResultOrError]) -> None:
-        if self.context.clock_guard.is_wrong_or_jumped_back and not self._timestamps_checked:
-            detail = "this node's clock became unreliable during the write: repeat the request"
-            results = [WriteTimeout(detail, required=self.options.quorum)] * len(results)
         # The client may have disconnected.
         if not self.results.done():
             self.results.set_result(results)

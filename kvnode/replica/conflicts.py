@@ -103,7 +103,7 @@ class IdempotencyConflictLog:
         """
         conflict = IdempotencyConflict(
             DocumentId(document_id),
-            self._clock.wall_ms(),
+            self._clock.now_ms(),
             kept.created_at_ms,
             kept.fingerprint[:_FINGERPRINT_PREFIX_BYTES],
             lost.created_at_ms,

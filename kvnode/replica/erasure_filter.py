@@ -62,7 +62,7 @@ class ErasureFilter:
         if order is None:
             self._orders.note_arrival(record.create)
             return record
-        now_ms = self._clock_guard.latest_possible_now_ms()
+        now_ms = self._clock_guard.now_ms()
         return Record(None, order.tombstone_for(document_id, record, now_ms, self._retention_ms))
 
     def filter_copy(self, document_id: bytes, encoded: bytes) -> bytes | None:
@@ -84,7 +84,7 @@ class ErasureFilter:
     def may_predate_key_reuse(self, document_id: bytes, record: Record) -> bool:
         """Return whether a key's live record is so old that it may have been purged elsewhere."""
         guard = self._clock_guard
-        purged_until_ms = guard.latest_possible_now_ms() + guard.tolerance_ms - self._retention_ms
+        purged_until_ms = guard.now_ms() + guard.tolerance_ms - self._retention_ms
         is_live_key = record.tombstone is None and is_derived_from_key(document_id)
         return is_live_key and record.created_at_ms <= purged_until_ms
 

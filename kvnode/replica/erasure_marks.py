@@ -97,7 +97,7 @@ class ErasureMarks:
         marked_ms = self._dirty_since_ms.get(slot)
         if marked_ms is not None and (dropped_ms is None or marked_ms <= dropped_ms):
             return
-        since_ms = now_ms = self._clock.wall_ms()
+        since_ms = now_ms = self._clock.now_ms()
         if dropped_ms is not None:
             since_ms = max(now_ms - round(self.deadline_s * 500), min(dropped_ms, now_ms), 0)
         if marked_ms is None:

@@ -195,7 +195,7 @@ class Hints:
             self._record_lost_hint(target, partition, "corrupt")
             done(False)
             return False
-        stored_at_ms, record = self._clock.wall_ms(), encoded
+        stored_at_ms, record = self._clock.now_ms(), encoded
         if held is not None:
             earlier_at_ms, earlier = decode_hint(held)
             try:
@@ -423,7 +423,7 @@ class Hints:
         ``since_ms`` is the time of the lost write, by default now.
         """
         if self._owns_partition(partition):
-            since_ms = self._clock.wall_ms() if since_ms is None else since_ms
+            since_ms = self._clock.now_ms() if since_ms is None else since_ms
             before = self._pending_repairs.get((target, partition))
             if before is None or since_ms < before.since_ms:
                 self._engine.put(pending_repair_key(target, partition), since_ms.to_bytes(8, "big"))

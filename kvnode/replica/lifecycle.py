@@ -179,7 +179,7 @@ class ExpiryAndPurgePolicy:
             is_obsolete = (
                 is_in_purged_bucket
                 and lifetime.expires_or_purge_at_ms
-                <= self._clock_guard.latest_possible_now_ms() + self.clock_skew_max_ms
+                <= self._clock_guard.now_ms() + self.clock_skew_max_ms
             )
             return IncomingRecordDecision.OBSOLETE if is_obsolete else IncomingRecordDecision.STORE
         if lifetime.family is EXPIRING and (
@@ -192,9 +192,6 @@ class ExpiryAndPurgePolicy:
             and lifetime.created_at_ms
             <= self._purge_states[partition].newest_purged_deletion_ms + self.clock_skew_max_ms
         ):
-            # If this node has just timestamped the document, this is the first sign of a backward
-            # clock jump.
-            self._clock_guard.wall_ms()
             return IncomingRecordDecision.MAYBE_PURGED
         return IncomingRecordDecision.STORE
 
@@ -254,7 +251,7 @@ class ExpiryAndPurgePolicy:
         time of the delete.
         """
         ends_ms = self._content_expiry_ms(expires_at_ms, deleted_at_ms)
-        if ends_ms is not None and ends_ms <= self._clock_guard.latest_possible_now_ms():
+        if ends_ms is not None and ends_ms <= self._clock_guard.now_ms():
             return max(ends_ms, deleted_at_ms)
         return deleted_at_ms
 
@@ -314,13 +311,14 @@ class ExpiryAndPurgePolicy:
             return record
         return Record(record.create, tombstone.naming(record))
 
-    def resolve_late_tombstone(self, partition: int, alive: Record, merged: Record) -> Record:
+    def resolve_late_tombstone(
+        self, partition: int, alive: Record, merged: Record, *, has_key: bool
+    ) -> Record:
         """Return the record to store when a tombstone arrives for the live record ``alive``.
 
         ``merged`` is the merge of the two, and is normally the result. A tombstone is *late* if the
-        replicas have already agreed to purge its time bucket. A late tombstone is ignored if it is
-        older than the document. Otherwise it gets a new purge time (see rule 3 in the module
-        docstring).
+        replicas have already agreed to purge its time bucket. A late tombstone is ignored if it
+        belongs to an earlier document of the key. Otherwise it gets a new purge time (rule 3).
         """
         assert alive.create is not None
         assert merged.tombstone is not None
@@ -328,8 +326,11 @@ class ExpiryAndPurgePolicy:
         promised = self._purge_states[partition].purge_agreed_up_to_bucket
         if tombstone.purge_at_ms // self.bucket_ms >= promised:
             return merged
-        now_ms = self._clock_guard.latest_possible_now_ms()
-        if tombstone.deleted_at_ms + self.clock_skew_max_ms < alive.create.created_at_ms:
+        now_ms = self._clock_guard.now_ms()
+        created_at_ms = alive.create.created_at_ms
+        # Dates decide only if neither the id nor the tombstone identifies the document.
+        is_ambiguous = has_key and tombstone.created_at_ms != created_at_ms
+        if is_ambiguous and tombstone.deleted_at_ms + self.clock_skew_max_ms < created_at_ms:
             return alive
         if self._clock_guard.is_wrong:
             now_ms = max(now_ms, promised * self.bucket_ms)
@@ -369,7 +370,7 @@ class ExpiryAndPurgePolicy:
             max(state.purged_up_to_bucket, state.purge_agreed_up_to_bucket)
         ):
             return state
-        now_ms = self._clock_guard.wall_ms()
+        now_ms = self._clock_guard.now_ms()
         bucket, newest_deleted_ms = state.purged_up_to_bucket, state.newest_purged_deletion_ms
         if newest_deleted_ms > now_ms and self.is_future_bucket(bucket):
             # The delete itself has a future timestamp, so the replicas share no past time. New

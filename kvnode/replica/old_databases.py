@@ -34,6 +34,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from kvnode.clocks.guard import ClockGuard
 from kvnode.errors import CannotStart, CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.model.codec import verify
 from kvnode.replica.erasure_orders import ErasureOrders
@@ -41,7 +42,6 @@ from kvnode.replica.hints import Hints, decode_hint, encode_hint
 from kvnode.replica.lifecycle import PurgeState, decode_purge_state
 from kvnode.replica.quarantine import decode_quarantine_row
 from kvnode.replica.replica import Replica
-from kvnode.runtime.ports import Clock
 from kvnode.runtime.system import SystemClock
 from kvnode.state.cluster_state import load_layouts_from_disk
 from kvnode.state.node_state import NodeState
@@ -157,7 +157,8 @@ async def _open_and_merge_databases(
             opened.push_async_callback(engines[-1].close)
         new, before = engines
         try:
-            await merge_databases(before, new, settings, own, SystemClock())
+            clock = ClockGuard(SystemClock(), settings.lifecycle)
+            await merge_databases(before, new, settings, own, clock)
         except asyncio.CancelledError as error:
             raise CannotStart(
                 f"cannot write to the database in {directory}: {error_message_of(failures[0])}"
@@ -165,7 +166,7 @@ async def _open_and_merge_databases(
 
 
 async def merge_databases(
-    old: Engine, new: Engine, settings: ClusterSettings, own: NodeSettings, clock: Clock
+    old: Engine, new: Engine, settings: ClusterSettings, own: NodeSettings, clock: ClockGuard
 ) -> None:
     """Durably merge a node's old database into its new one. Raises CannotStart or CorruptRecord."""
     known, identity = (decode_identity(engine.get(IDENTITY_KEY)) for engine in (old, new))
@@ -178,7 +179,7 @@ async def merge_databases(
     state_key = region_state_key(own.region)
     changed = rings.layout_versions != versions or new.get(state_key) != old.get(state_key)
     regions = rings.other_regions(own.node_id)
-    node_state = NodeState(new, clock, settings.lifecycle, region=own.region, regions=regions)
+    node_state = NodeState(new, clock, region=own.region, regions=regions)
     replica = Replica(new, clock, settings, node_state, lambda _: True, regions=regions)
     # Otherwise the old database's records that need its format would be rejected.
     node_state.format.upgrade_to(known.format_version)

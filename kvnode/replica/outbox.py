@@ -395,7 +395,7 @@ class Outbox:
         if self._last_timestamp_ms <= limit_ms:
             return
         self._last_timestamp_ms, self._last_sequence_before_time_reset = (
-            self._clock.wall_ms(),
+            self._clock.now_ms(),
             self.last_sequence,
         )
         for region, cursor in self.cursors.items():
@@ -405,7 +405,7 @@ class Outbox:
 
     def _now_ms(self) -> int:
         """Return the wall-clock time, clamped so that it never decreases (module rule 4)."""
-        self._last_timestamp_ms = max(self._last_timestamp_ms, self._clock.wall_ms())
+        self._last_timestamp_ms = max(self._last_timestamp_ms, self._clock.now_ms())
         return self._last_timestamp_ms
 
     def load_from_disk(self, *, is_new: bool, gone: Sequence[str] = ()) -> None:

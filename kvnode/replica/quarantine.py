@@ -80,13 +80,13 @@ class Quarantine:
         The write joins the current batch.
         """
         if self._engine.get_including_uncommitted(quarantine_key(document_id)) is None:
-            self._put(document_id, self._clock.wall_ms(), QuarantineState.AWAITING_CHECK, encoded)
+            self._put(document_id, self._clock.now_ms(), QuarantineState.AWAITING_CHECK, encoded)
             self.counts[QuarantineState.AWAITING_CHECK] += 1
 
     def add_orphan(self, document_id: bytes, encoded: bytes) -> None:
         """Quarantine a copy that must never be merged, in place of any earlier copy."""
         orphan = QuarantinedCopy(
-            DocumentId(document_id), self._clock.wall_ms(), QuarantineState.ORPHAN, encoded
+            DocumentId(document_id), self._clock.now_ms(), QuarantineState.ORPHAN, encoded
         )
         self.remove(orphan)
         self._put(document_id, orphan.quarantined_at_ms, orphan.state, encoded)

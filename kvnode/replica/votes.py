@@ -102,7 +102,7 @@ class Promises:
 
     def __init__(self, engine: Engine, clock: Clock) -> None:
         self._engine = engine
-        self._wall_ms = clock.wall_ms
+        self._now_ms = clock.now_ms
         #: By id, the ballot and the header of the record for which this replica last voted.
         self._newer: dict[bytes, tuple[int, bytes | None]] = {}
         self._older: dict[bytes, tuple[int, bytes | None]] = {}
@@ -118,7 +118,7 @@ class Promises:
 
     def new_ballot(self) -> int:
         """Return a ballot above all that this node has seen. Another node may choose it too."""
-        self._highest_seen = max(self._highest_seen + 1, self._wall_ms() * _BALLOTS_PER_MS)
+        self._highest_seen = max(self._highest_seen + 1, self._now_ms() * _BALLOTS_PER_MS)
         return self._highest_seen
 
     def observe(self, ballot: int) -> None:

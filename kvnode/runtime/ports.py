@@ -5,32 +5,45 @@ The simulation supplies its own implementations and its own storage engine
 loop implements ``create_server`` and ``create_connection``, so the RPC code runs there unmodified.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol
 
 #: A page of a record scan ends once its values reach this total size.
 SCAN_PAGE_BYTES: Final = 2 * 1024 * 1024
 
 
-class Clock(Protocol):
-    """The source of time: a wall clock and two monotonic clocks, which are not interchangeable."""
+class Stopwatch(Protocol):
+    """Two monotonic clocks, which are not interchangeable."""
 
-    def wall_ms(self) -> int:
-        """Return Unix time. It may jump, so use it only for stored times, never for measuring."""
-
-    def monotonic_s(self) -> float:
-        """Return monotonic time. Use it for durations and deadlines, and never store it.
+    @property
+    def monotonic_s(self) -> Callable[[], float]:
+        """Returns monotonic time. Use it for durations and deadlines, and never store it.
 
         It stops while the machine is suspended. A node that resumes therefore does not suspect all
         its peers, and its requests keep their remaining time.
         """
 
-    def monotonic_with_suspend_s(self) -> float:
-        """Return monotonic time that includes periods in which the machine was suspended.
+    @property
+    def monotonic_with_suspend_s(self) -> Callable[[], float]:
+        """Returns monotonic time that includes periods in which the machine was suspended.
 
         Use it for intervals in which other nodes may act, such as a lease
         (``kvnode.services.membership.lease_manager``).
         """
+
+
+class MachineClock(Stopwatch, Protocol):
+    """The clocks of the operating system. Only ``kvnode.clocks`` reads them for decisions."""
+
+    def wall_ms(self) -> int:
+        """Return Unix time. It may be wrong, and may jump in either direction."""
+
+
+class Clock(Stopwatch, Protocol):
+    """The source of time for all other code (``kvnode.clocks.guard``)."""
+
+    def now_ms(self) -> int:
+        """Return the Unix time for dates and for expiry. Never use it to measure a duration."""
 
 
 class Entropy(Protocol):

@@ -15,7 +15,7 @@ _GC_THRESHOLD: Final = 50_000
 
 
 class SystemClock:
-    """An implementation of ``kvnode.runtime.ports.Clock`` that reads the system's clocks."""
+    """A ``kvnode.runtime.ports.MachineClock`` that reads the system's clocks."""
 
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000

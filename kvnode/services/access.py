@@ -66,7 +66,7 @@ class AccessRegistrySync(ServiceBase):
     @property
     def now_s(self) -> int:
         """Return the Unix time in whole seconds."""
-        return self._clock.wall_ms() // 1000
+        return self._clock.now_ms() // 1000
 
     def revoke_credential(self, name: str) -> None:
         self._broadcast_access_entries(

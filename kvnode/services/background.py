@@ -142,7 +142,7 @@ class BackgroundServices(ServiceBase):
         """How many seconds this node is late in erasing its own content; 0 if it is on time."""
         scanners = self.sweep, self.deleted_content_eraser, self.erased_copy_cleaner
         unchecked_s = (
-            self._clock.wall_ms() - min(scanner.processed_until_ms for scanner in scanners)
+            self._clock.now_ms() - min(scanner.processed_until_ms for scanner in scanners)
         ) / 1000
         age_s = max(unchecked_s, self.erasure.oldest_unerased_age_s)
         return max(0.0, age_s - self._settings.lifecycle.erasure_deadline_s)

@@ -40,7 +40,7 @@ class IdFilterBuilder(ServiceBase):
 
     async def run_once(self) -> RunOutcome:
         guard, records = self._node_state.clock_guard, self._replica.records
-        now_ms = guard.wall_ms()
+        now_ms = guard.now_ms()
         horizon_ms = now_ms + guard.tolerance_ms + _ID_CLOCK_SKEW_MARGIN_MS
         if guard.is_reliable and records.set_horizon(now_ms, horizon_ms):
             # The horizon stands still until this scan has finished.

@@ -9,14 +9,13 @@ from typing import Final
 
 import msgspec
 
-from kvnode.clocks.guard import ClockGuard, SavedClockState
-from kvnode.runtime.ports import Clock
+from kvnode.clocks.guard import ClockGuard
+from kvnode.clocks.steady import SavedClockState
 from kvnode.state.cluster_state import ClusterFormat, Incarnations, RegionStates
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import CLOCK_CHECKPOINT_KEY, CLOCK_JUMPED_KEY, layout_key
 from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.layout import Layout
-from kvnode.topology.settings import LifecycleSettings
 
 #: The state that detects clock jumps across restarts (``ClockGuard.state_to_save``).
 _CLOCK_CHECKPOINT_ROW: Final = FixedSizeRowStruct(">qqQ")
@@ -36,8 +35,7 @@ class NodeState:
     def __init__(
         self,
         engine: Engine,
-        clock: Clock,
-        lifecycle: LifecycleSettings,
+        clock: ClockGuard,
         *,
         region: str,
         regions: Sequence[str],
@@ -46,7 +44,7 @@ class NodeState:
         #: Whether this node waits to learn if its region still keeps only one copy
         #: (``kvnode.services.membership.lease_manager``, rule 11).
         self.is_layout_unconfirmed = False
-        self.clock_guard = ClockGuard(clock, lifecycle)
+        self.clock_guard = clock
         self._stored_jump_mark: bytes | None = None
         self.format = ClusterFormat(engine)
         self.incarnations = Incarnations(engine)
@@ -68,13 +66,14 @@ class NodeState:
 
     def store_clock_checkpoint(self, *, disk_low: bool) -> bool:
         """Save the state that detects clock jumps across restarts. Returns False if skipped."""
-        checkpoint = self.clock_guard.state_to_save()
         # The remaining space is reserved for deletes. An older checkpoint only delays removals.
-        if checkpoint is None or disk_low:
+        if disk_low:
             return False
-        *times_ms, has_jumped, is_unknown = msgspec.structs.astuple(checkpoint)
+        *times_ms, has_jumped, is_unknown = msgspec.structs.astuple(
+            self.clock_guard.state_to_save()
+        )
         self._engine.put(CLOCK_CHECKPOINT_KEY, _CLOCK_CHECKPOINT_ROW.pack(*times_ms))
-        mark = _JUMP_SEEN if has_jumped else _JUMP_UNKNOWN if is_unknown else None
+        mark = _JUMP_UNKNOWN if is_unknown else _JUMP_SEEN if has_jumped else None
         if mark != self._stored_jump_mark:
             if mark is None:
                 self._engine.delete(CLOCK_JUMPED_KEY)

@@ -186,21 +186,23 @@ class BackupClusterInfo(msgspec.Struct, frozen=True):
     clock_jump_ms: int = 0
     #: Whether the clock may be wrong for another reason than downtime.
     is_clock_suspect: bool = False
+    #: Whether the node knows of no time that has certainly passed.
+    is_clock_unconfirmed: bool = False
 
     @property
     def confirmed_now_ms(self) -> int:
         """A time that has certainly passed. Only this may end a document, as on the nodes."""
-        return self.now_ms - max(0, self.clock_jump_ms)
+        return 0 if self.is_clock_unconfirmed else self.now_ms - max(0, self.clock_jump_ms)
 
     @property
     def latest_possible_now_ms(self) -> int:
-        """The time without an unconfirmed backward jump, as the node dates an erasure."""
+        """The time without an unconfirmed backward jump, which is ``ClockGuard.now_ms``."""
         return self.now_ms - min(0, self.clock_jump_ms)
 
     @property
     def likely_now_ms(self) -> int:
         """The time without a suspect forward jump. Downtime is assumed to be real."""
-        return self.confirmed_now_ms if self.is_clock_suspect else self.now_ms
+        return self.now_ms - (max(0, self.clock_jump_ms) if self.is_clock_suspect else 0)
 
 
 def with_common_time(

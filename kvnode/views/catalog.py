@@ -42,6 +42,7 @@ FindingCode = Literal[
     "settings-restart", "settings-failed", "settings-range", "edge-settings", "one-host",
     "restored-copies", "erasure-ahead", "erasure-limit", "damage-quarantined",
     "token-expiring", "rotation-unfinished", "rotation-lagging", "rotation-missed",
+    "clock-unconfirmed",
 ]  # fmt: skip
 
 #: How to replace an operator file that is beside ca.key, or that is somewhere else.
@@ -408,6 +409,15 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "--confirm`"
             ),
             cause="The clocks of most nodes were set back.",
+        ),
+        "clock-unconfirmed": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                "has a new disk, and no node with an older disk has confirmed its clock: expired "
+                f"documents stay on disk for up to {format_durations(v['left_s'])}"
+            ),
+            advice="start any nodes that are down, or run `stele clocks --confirm`",
+            cause="The cluster is new and a node has not started yet, or most disks were replaced.",
         ),
         "downtime": FindingType(
             Severity.NOTE,

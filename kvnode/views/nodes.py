@@ -286,7 +286,7 @@ class ClockView(msgspec.Struct):
     now_ms: int
     #: The unconfirmed jump of the node's clock: negative if backwards, 0 if there is none.
     jump_s: float
-    #: Seconds until the jump is accepted without an operator's confirmation.
+    #: Seconds until a jump, or the time of a new disk, is accepted without an operator.
     seconds_until_jump_accepted: float = msgspec.field(name="confirmed_in_s")
     #: Why the node distrusts its clock; empty if it does not.
     problem: str = msgspec.field(name="trouble")

@@ -19,6 +19,7 @@ from typing import Any, Final, NoReturn
 
 import uvloop
 
+from kvnode.clocks.guard import ClockGuard
 from kvnode.model.codec import encode
 from kvnode.model.record import Create, Record
 from kvnode.replica.replica import Replica
@@ -113,12 +114,13 @@ async def measure(directory: Path, documents: int) -> Line:
 
 
 def _open_replica(directory: Path, *, fsync: str) -> tuple[LevelDBEngine, Replica]:
-    loop, clock = asyncio.get_running_loop(), SystemClock()
+    loop = asyncio.get_running_loop()
     engine = LevelDBEngine(directory / "database", loop, fsync=fsync, failed=_disk_failed)
     settings = ClusterSettings(
         cluster_id="0" * 32, replication=ReplicationSettings(partitions=_PARTITIONS), node=()
     )
-    node_state = NodeState(engine, clock, settings.lifecycle, region="", regions=())
+    clock = ClockGuard(SystemClock(), settings.lifecycle)
+    node_state = NodeState(engine, clock, region="", regions=())
     node_state.load_from_disk()
     replica = Replica(engine, clock, settings, node_state, lambda _: True, regions=())
     assert replica.load_from_disk(), "the saved Merkle trees must match the records"

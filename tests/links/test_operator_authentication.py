@@ -34,6 +34,7 @@ from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import AuthSettings, ClusterSettings, TraceSettings
 from kvnode.tracing import Tracer
 from kvnode.views import routes
+from tests.support.guarded_clock import Unguarded
 from tests.support.trusted import CLUSTER, SECRET, authority, contexts, credentials
 
 OURS = authority().certificate
@@ -47,7 +48,7 @@ def token(**changed):
 
 class Listening:
     def __init__(self, auth):
-        self.clock = clock = SystemClock()
+        self.clock = clock = Unguarded(SystemClock())
         settings = ClusterSettings(cluster_id=CLUSTER, secure=True, auth=auth, node=())
         self.book = ClusterRegistry()
         verifier = TokenVerifier(SECRET, CLUSTER)

@@ -14,6 +14,7 @@ from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import NodeAddress
 from kvnode.views.rejections import HOST_REPLACED_REASON_SUFFIX, NAME_IN_USE_REASON_SUFFIX
 from tests.support.context import context_of
+from tests.support.guarded_clock import Unguarded
 from tests.support.peers import echo
 from tests.support.trusted import CLUSTER, authority, contexts
 
@@ -30,7 +31,7 @@ def at(name, host, age_s=0.0):
 def replaced(peer, name):
     """Tell a node that another node has moved to the address NEW."""
     news = AccessRegistrySync(
-        context_of(transport=peer.transport, clock=SystemClock()), ClusterRegistry()
+        context_of(transport=peer.transport, clock=Unguarded(SystemClock())), ClusterRegistry()
     )
     news.set_node_address(name, NodeAddress(NEW, 1, 2, 3))
     return news

@@ -7,7 +7,8 @@ Rules
    time confirms it, because the cluster then takes the new time for the truth.
 2. Disks are judged by true time: a record must not be removed before it has really expired (I5),
    and a tombstone not before its own deadline (I30).
-3. A machine whose clock is wrong may misjudge expiry only until it knows that (I31).
+3. A machine whose clock is wrong may misjudge expiry only until it knows that (I31). A slow clock
+   misjudges nothing at all, unless some process has started without a proven steady time.
 4. A document that was acknowledged must live for its whole TTL (I32).
 """
 
@@ -42,7 +43,7 @@ class ClockFaults(Trouble):
 
     def __init__(self, cluster, plan):
         super().__init__(cluster, plan)
-        self._spans = cluster.watch.wrong_clocks
+        self._spans = []
         cluster.watch.judge_by_true_time()
 
     async def run(self):
@@ -79,7 +80,14 @@ class ClockFaults(Trouble):
         await asyncio.sleep(lasts_s)
         cluster.watch.ahead_since_s.pop(name, None)
         jump(cluster, -seconds, name)
-        self._spans.append((name, from_s, cluster.now_s()))
+        span = name, from_s, cluster.now_s()
+        self._spans.append(span)
+        has_started = any(one.starts_s[-1] >= from_s - NOTICED_S for one in self._started())
+        if seconds > 0 or has_started:
+            cluster.watch.wrong_clocks.append(span)
+
+    def _started(self):
+        return [machine for machine in self._cluster.machines.values() if machine.starts_s]
 
     async def end(self):
         self.judge()

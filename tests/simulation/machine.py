@@ -21,6 +21,7 @@ from docservice.http.serving import serve_documents
 from docservice.service import Service
 from kvnode.capacity.capacity import Capacity
 from kvnode.client import ClusterClient
+from kvnode.clocks.guard import ClockGuard
 from kvnode.config.running import RunningSettings
 from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.model.codec import decode
@@ -217,7 +218,7 @@ class NodeMachine(Machine):
                 SECRET,
                 engine=self.engine,
                 disk=self.space,
-                clock=self.clock,
+                clock=ClockGuard(self.clock, self.settings.lifecycle),
                 entropy=entropy,
                 log=log,
                 is_secure=self.is_secure,
@@ -237,7 +238,13 @@ class NodeMachine(Machine):
         self.on_started(node)
         self.node = node
         follow_settings(
-            self, node.coordinator, node.config, entropy, self.own.region, node.coordinator
+            self,
+            node.coordinator,
+            node.config,
+            node.clock,
+            entropy,
+            self.own.region,
+            node.coordinator,
         )
         listener = await self._serve_http(node) if self.serves_http else None
         await node.run()
@@ -251,7 +258,7 @@ class NodeMachine(Machine):
             eraser=node.erasures,
             region=self.own.region,
             secret=SECRET,
-            clock=self.clock,
+            clock=node.clock,
             entropy=node.tracer.entropy,
             log=self._new_log(),
             local_replica=node.coordinator,
@@ -359,17 +366,19 @@ class ServiceMachine(Machine):
             region=self.region,
             addresses={NodeId(node.id): (node.host, node.rpc_port) for node in nodes},
             config=RunningSettings(self.settings),
-            clock=self.clock,
+            clock=ClockGuard(self.clock, self.settings.lifecycle),
             entropy=entropy,
             log=self._new_log(),
             capacity=Capacity(self.settings.http, self.clock.monotonic_s),
             is_secure=self.is_secure,
             release="1.0",
         )
-        follow_settings(self, self._client, self._client.config, entropy, self.region)
+        follow_settings(
+            self, self._client, self._client.config, self._client.clock_guard, entropy, self.region
+        )
 
 
-def follow_settings(machine, store, config, entropy, region, local_replica=None):
+def follow_settings(machine, store, config, clock, entropy, region, local_replica=None):
     """Keep a machine's ``documents`` built from the settings in effect, as ``Service`` does."""
 
     def build(settings):
@@ -377,7 +386,7 @@ def follow_settings(machine, store, config, entropy, region, local_replica=None)
         machine.documents = DocumentService(
             store,
             settings,
-            clock=machine.clock,
+            clock=clock,
             entropy=entropy,
             region=region,
             secret=SECRET,

@@ -9,7 +9,7 @@ import pytest
 from docservice.keys import object_quorums
 from docservice.outcomes import DocumentDeleted
 from kvnode.admin.health import findings_by_check
-from kvnode.clocks.guard import PEER_JUMP_REPORT_TIMEOUT_MS
+from kvnode.clocks.guard import EXACT_AFTER_MS
 from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD
 from kvnode.errors import AdminRequestRefused, ClockWrong, StoreError, Unavailable, WriteTimeout
 from kvnode.model.record import Record, Tombstone
@@ -20,9 +20,10 @@ from kvnode.services.membership.gossip import Gossip
 from kvnode.store import WriteOptions, single_result_or_raise
 from kvnode.topology.ids import uuid7
 from kvnode.topology.settings import HintSettings, RegionSettings
+from tests.simulation.clients import id_of_key
 from tests.simulation.clocks import HOUR_S, NOTICED_S, YEAR_S, jump
 from tests.simulation.cluster import DOCS, settings_of
-from tests.simulation.convergence import level, unready_reasons
+from tests.simulation.convergence import differences, level, unready_reasons
 from tests.simulation.histories import random_history
 from tests.simulation.run import each_seed, simulated
 from tests.simulation.support.interception import intercept
@@ -60,7 +61,7 @@ def codes(cluster, name):
 async def settled(cluster):
     """Wait until every node has stored its first checkpoint, and check disks by true time."""
     cluster.watch.judge_by_true_time()
-    await asyncio.sleep(PEER_JUMP_REPORT_TIMEOUT_MS / 1000 + 1.0)
+    await asyncio.sleep(EXACT_AFTER_MS / 1000 + 1.0)
 
 
 async def purge_once(cluster):
@@ -191,7 +192,7 @@ async def test_write_during_a_backward_clock_jump_is_not_lost(cluster, kind):
 async def test_write_is_not_acknowledged_if_replicas_discard_it_as_too_old(cluster):
     """Such records come from a document service of an older release whose clock is behind."""
     await purge_once(cluster)
-    target = await cluster.create("a1", "not deleted", write=3)
+    target = await cluster.create("a1", "not deleted", key="key", write=3)
     machine, old_ms = cluster.nodes["a1"], target.stored_document.created_at_ms - 10**10
     old = Record(msgspec.structs.replace(target.stored_document, created_at_ms=old_ms))
     tombstone = Record(tombstone=Tombstone(old_ms, old_ms + 1000))
@@ -206,6 +207,10 @@ async def test_write_is_not_acknowledged_if_replicas_discard_it_as_too_old(clust
     for pair in ((uuid7(old_ms, bytes(10)), old), (target.document_id, tombstone)):
         with pytest.raises(WriteTimeout):
             await cluster.loop.spawn(machine.process, write(*pair))
+    # An id without a key has no earlier document that the tombstone could belong to.
+    keyless = await cluster.create("a1", "deleted", write=3)
+    await cluster.loop.spawn(machine.process, write(keyless.document_id, tombstone))
+    await is_deleted(cluster, keyless.document_id)
 
 
 @BOTH_WAYS
@@ -237,6 +242,24 @@ async def test_clock_jump_in_one_region_leaves_the_other_ready(cluster, seconds)
     jump(cluster, seconds, *cluster.region("b"))
     await asyncio.sleep(NOTICED_S)
     assert unready(cluster) == cluster.region("b")
+
+
+@simulated(ending(partitions=1))
+async def test_replicas_agree_on_a_delete_that_met_a_backward_jump(cluster):
+    first, _, last = cluster.owners(id_of_key("k"))
+    cluster.watch.judge_by_true_time()
+    await cluster.put(first, "k", "secret", object_quorums(cluster.settings))
+    other = await cluster.create(first, "its purge is due soon", write=3)
+    await cluster.delete(first, other.document_id, write=3)
+    await asyncio.sleep(RETENTION_S)
+    cluster.cut_off(last)
+    await asyncio.sleep(9)
+    jump(cluster, -5 * HOUR_S, last)
+    await attempt(cluster.delete(last, id_of_key("k"), erase=True))
+    jump(cluster, 5 * HOUR_S, last)
+    await cluster.heal()
+    await asyncio.sleep(60)
+    assert (differences(cluster), holders(cluster, other.document_id)) == ([], [])
 
 
 # All clocks jump --------------------------------------------------------------------------------
@@ -282,7 +305,7 @@ async def test_cluster_that_was_off_for_a_month_serves_at_once_and_later_removes
     cluster, operator
 ):
     """Expired data is removed only after enough monotonic time, or a confirmation on any node."""
-    await asyncio.sleep(PEER_JUMP_REPORT_TIMEOUT_MS / 1000)
+    await asyncio.sleep(EXACT_AFTER_MS / 1000)
     expiring = await cluster.create("a1", "lives for an hour", ttl_s=3600, write=3)
     cluster.kill(*cluster.nodes)
     jump(cluster, 30 * 24 * HOUR_S)
@@ -316,17 +339,34 @@ async def test_writes_accepted_after_all_clocks_jump_back_are_not_lost(cluster):
     jump(cluster, -YEAR_S)
     await asyncio.sleep(NOTICED_S)
     assert (unready(cluster), codes(cluster, "a1")) == ([], ["clock-back"])
+    permanent = []
     for via in ("a1", DOCS):
-        for ttl_s in (None, 3600):
-            with pytest.raises(Unavailable, match="jumped back"):
-                await cluster.create(via, f"via {via} for {ttl_s}", ttl_s=ttl_s)
+        with pytest.raises(Unavailable, match="jumped back"):
+            await cluster.create(via, f"brief, via {via}", ttl_s=3600)
+        permanent.append(await cluster.create(via, f"permanent, via {via}", write=3))
     await cluster.delete("a2", target.document_id, write=3)
     jump(cluster, YEAR_S)
     await asyncio.sleep(RETENTION_S / 2)
+    for created in permanent:
+        await cluster.read("a3", created.document_id, read=3)
     await is_deleted(cluster, target.document_id)
     assert cluster.nodes["a1"].stored(target.document_id).tombstone.deleted_at_ms > (
         target.stored_document.created_at_ms - 5000
     )
+
+
+@pytest.mark.parametrize("via", ["a1", DOCS])
+@simulated()
+async def test_expired_document_is_not_served_after_all_clocks_jump_back(cluster, via):
+    await settled(cluster)
+    created = await cluster.create("a1", "a secret", ttl_s=5, write=3)
+    await asyncio.sleep(15)
+    jump(cluster, -HOUR_S)
+    await asyncio.sleep(NOTICED_S)
+    for request in (partial(cluster.read, read=1), partial(cluster.read, read=3), cluster.take):
+        with pytest.raises(DocumentDeleted):
+            await request(via, created.document_id)
+    jump(cluster, HOUR_S)
 
 
 async def correct_clocks_during(cluster, op):

@@ -4,47 +4,40 @@ import asyncio
 
 import pytest
 
-from kvnode.clocks.skew import ClockProbeReply
-from kvnode.coordinator.timestamps import adjust_timestamps_after_clock_jump
 from kvnode.errors import Unavailable
-from kvnode.model.record import Create, Record
-from kvnode.store import EncodedRecords
-from tests.simulation.clocks import jump
+from tests.simulation.clocks import NOTICED_S, YEAR_S, jump
 from tests.simulation.cluster import DOCS
 from tests.simulation.run import simulated
-from tests.support.guarded_clock import Machine
-
-
-def test_new_node_rejects_ttls_until_it_knows_the_size_of_its_peers_jump():
-    """The peers have just jumped too, and report no size while they still distrust themselves."""
-    node = Machine()
-    node.restart(wiped=True)
-    now_ms, guard = node.wall_ms(), node.guard
-    brief = EncodedRecords.from_pairs(
-        [(bytes(16), Record(Create(b"", now_ms, now_ms + 1, bytes(32))))]
-    )
-
-    def create():
-        if guard.is_wrong_or_jumped_back:
-            adjust_timestamps_after_clock_jump(brief, guard, -1)
-
-    guard.record_clock_probe_reply("a1", now_ms, ClockProbeReply(b"", now_ms, None, False))
-    create()
-    guard.record_clock_probe_reply("a2", now_ms, ClockProbeReply(b"", now_ms, None, True))
-    with pytest.raises(Unavailable, match="has just started"):
-        create()
-    guard.record_clock_probe_reply("a2", now_ms, ClockProbeReply(b"", now_ms, 40_000, True))
-    create()
 
 
 @simulated()
-async def test_coordinator_rejects_a_document_from_a_clock_far_behind(cluster):
+async def test_wiped_node_accepts_no_ttl_before_it_has_a_steady_time(cluster):
+    """The request arrives before any reply to the node's first clock probes."""
+    await asyncio.sleep(6)
+    cluster.wipe("a1")
+    cluster.cut_off("a1")
+    jump(cluster, -YEAR_S, "a1")
+    cluster.nodes["a1"].start()
+    await asyncio.sleep(0.16)
+    with pytest.raises(Unavailable, match="has a new disk"):
+        await cluster.create("a1", "dated a year ago", ttl_s=600, write=1)
+    jump(cluster, YEAR_S, "a1")
+    await cluster.heal()
+    await asyncio.sleep(NOTICED_S)
+    await cluster.create("a1", "dated now", ttl_s=600)
+
+
+@simulated()
+async def test_coordinator_rejects_a_ttl_or_a_delete_from_a_clock_far_behind(cluster):
     """The document service has compared its clock only with others that were behind too."""
     await asyncio.sleep(6)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(cluster.docs._client.clock_guard, "_update_clock_status", lambda: None)
+        patch.setattr(cluster.docs._client.clock_guard, "_update_state", lambda: None)
         jump(cluster, -40, DOCS)
         with pytest.raises(Unavailable, match="would expire early"):
             await cluster.create(DOCS, "brief", ttl_s=10)
-        await cluster.create(DOCS, "permanent")
+        permanent = await cluster.create(DOCS, "permanent")
+        for request in (cluster.delete, cluster.take):
+            with pytest.raises(Unavailable, match="would be purged early"):
+                await request(DOCS, permanent.document_id)
         jump(cluster, 40, DOCS)

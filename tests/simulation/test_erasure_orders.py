@@ -277,6 +277,7 @@ async def test_throttled_background_work_does_not_delay_the_next_subject(cluster
     # A request would otherwise wait for the fastest clock.
     for machine in cluster.nodes.values():
         machine.clock.jump(-machine.clock.ahead_s)
+    await asyncio.sleep(3)
     subjects = ["ann", "bob", "eve"]
     for subject in subjects:
         await create(cluster, "a1", subject, subject, quorum=3)

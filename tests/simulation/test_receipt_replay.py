@@ -103,7 +103,6 @@ async def test_receipt_from_the_future_is_rejected(cluster):
 
 def test_only_node_replays_before_its_first_clock_check(monkeypatch):
     async def scenario(cluster):
-        assert cluster.nodes["a1"].serving.state.clock_guard.is_unverified_after_start
         await create(cluster, "a1", "old", "ann", quorum=1)
         assert (await replay(cluster, lost_order(cluster, "ann"))).result == "erased"
 

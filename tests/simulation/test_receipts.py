@@ -14,7 +14,7 @@ from kvnode.services.vote_settler import VoteSettler
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX, key_vote_key
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key
-from tests.simulation.clocks import HOUR_S, jump
+from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
 from tests.simulation.cluster import DOCS
 from tests.simulation.convergence import converge, level
 from tests.simulation.forwarding import not_forwarding
@@ -91,9 +91,11 @@ async def test_repeated_erasure_also_responds_only_after_the_cutoff(cluster):
 
 @with_erasers()
 async def test_document_that_is_dated_in_the_future_prevents_a_complete_receipt(cluster):
-    cluster.nodes["a2"].clock.jump(HOUR_S)
+    jump(cluster, HOUR_S)
+    await asyncio.sleep(NOTICED_S)
     await create(cluster, "a2", "from the future", write=3)
-    cluster.nodes["a2"].clock.jump(-HOUR_S)
+    jump(cluster, -HOUR_S)
+    await asyncio.sleep(NOTICED_S)
     await stays_incomplete(start(cluster, "subject", "a1"), "a wrong clock has dated")
 
 
@@ -195,7 +197,7 @@ async def test_create_dated_before_an_order_that_only_its_coordinator_has_droppe
         for name in ("a1", "a2"):
             cluster.loop.network.latency_s[name, "a3"] = (0.05, 0.08)
         await asyncio.sleep(10)
-        patch.setattr(cluster.docs._client.clock_guard, "_update_clock_status", lambda: None)
+        patch.setattr(cluster.docs._client.clock_guard, "_update_state", lambda: None)
         jump(cluster, -HOUR_S, DOCS)
         with pytest.raises(Unavailable, match="check the clock"):
             await create(cluster, DOCS, "later", write=1)

@@ -4,13 +4,15 @@ import asyncio
 
 import pytest
 
-from kvnode.clocks.guard import PEER_JUMP_REPORT_TIMEOUT_MS
+from kvnode.clocks.guard import EXACT_AFTER_MS
 from kvnode.errors import Unavailable
 from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
+from tests.simulation.run import simulated
+from tests.simulation.support.lifecycle import ending, holders
 from tests.simulation.support.nodes import guard_of
 from tests.simulation.support.receipts import complete, create, start, with_erasers
 
-_WAIT_S = PEER_JUMP_REPORT_TIMEOUT_MS / 1000 + 2
+_WAIT_S = EXACT_AFTER_MS / 1000 + 2
 
 
 async def start_region_a_wiped_and_cut_off(cluster, jump_s):
@@ -82,7 +84,7 @@ async def test_wiped_half_of_the_nodes_does_not_win_a_tie_of_clocks(cluster):
 async def test_wiped_majority_rejects_ttls_while_the_other_clocks_disagree(cluster):
     wiped = [*cluster.region("a"), *cluster.region("b")]
     await start_wiped_and_behind(cluster, wiped)
-    with pytest.raises(Unavailable, match="set back"):
+    with pytest.raises(Unavailable, match="jumped back"):
         await cluster.create("a1", "would expire early", ttl_s=600)
     jump(cluster, HOUR_S, *wiped)
     await asyncio.sleep(_WAIT_S)
@@ -90,17 +92,47 @@ async def test_wiped_majority_rejects_ttls_while_the_other_clocks_disagree(clust
 
 
 @with_erasers()
-async def test_restarted_node_issues_no_order_after_hearing_of_a_jump_of_unknown_size(cluster):
-    """a2 has seen the jump, but reports no size while it takes its own clock for wrong."""
+async def test_restarted_node_issues_no_order_after_a_jump_that_a_peer_has_seen(cluster):
     await asyncio.sleep(_WAIT_S)
     await cluster.lose("a1", "a3")
     jump(cluster, HOUR_S)
     await asyncio.sleep(NOTICED_S)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(guard_of(cluster, "a2"), "jump_size_to_report_ms", lambda: None)
-        await cluster.restart("a1", "a3")
-        erasure = start(cluster, "tenant", "a1")
-        await asyncio.sleep(3)
-        assert not cluster.erasers.receipts.orders, "the cutoff is an hour ahead"
+    await cluster.restart("a1", "a3")
+    erasure = start(cluster, "tenant", "a1")
+    await asyncio.sleep(3)
+    assert not cluster.erasers.receipts.orders, "the cutoff is an hour ahead"
     jump(cluster, -HOUR_S)
     await complete(cluster, erasure)
+
+
+@simulated(ending(partitions=1), seeds=2)
+async def test_wiped_majority_does_not_confirm_a_jump_for_the_last_copy(cluster):
+    cluster.watch.judge_by_true_time()
+    await asyncio.sleep(_WAIT_S)
+    expiring = await cluster.create("a1", "lives for an hour", ttl_s=3600, write=3)
+    cluster.wipe("a1", "a2")
+    cluster.cut_off("a3")
+    jump(cluster, 5 * HOUR_S)
+    for name in ("a1", "a2"):
+        cluster.nodes[name].start()
+    await asyncio.sleep(_WAIT_S)
+    cluster.loop.network.heal_all()
+    await asyncio.sleep(_WAIT_S)
+    assert "a3" in holders(cluster, expiring.document_id), "the last copy is removed"
+    jump(cluster, -5 * HOUR_S)
+
+
+@with_erasers(regions="ab")
+async def test_new_cluster_with_an_unstarted_node_accepts_ttls_and_erasures(cluster):
+    cluster.wipe(*cluster.nodes)
+    for name in [*cluster.nodes][:-1]:
+        cluster.nodes[name].start()
+    await asyncio.sleep(NOTICED_S)
+    await create(cluster, "a1", "brief", ttl_s=600)
+    erasure = start(cluster, "tenant", "a1")
+    await cluster.until(lambda: cluster.erasers.receipts.orders, 10.0, "no order was issued")
+    assert not any(guard_of(cluster, one.name).is_proven for one in cluster.alive())
+    await cluster.restart([*cluster.nodes][-1])
+    await complete(cluster, erasure)
+    await asyncio.sleep(NOTICED_S)
+    assert all(guard_of(cluster, name).is_proven for name in cluster.nodes)

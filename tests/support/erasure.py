@@ -37,6 +37,7 @@ class Node:
             monotonic_s=lambda: self.passed_s,
             monotonic_with_suspend_s=lambda: self.passed_s,
         )
+        self.clock.now_ms = self.clock.wall_ms
         self._settings = {"hints": hints, "lifecycle": LifecycleSettings(**lifecycle)}
         self.start()
 

@@ -22,6 +22,8 @@ class Machine:
     def monotonic_with_suspend_s(self):
         return (self.true_ms - START_MS) / 1000
 
+    monotonic_s = monotonic_with_suspend_s
+
     def run(self, for_ms, tick_ms=1000):
         for _ in range(for_ms // tick_ms):
             self.true_ms += tick_ms
@@ -34,10 +36,28 @@ class Machine:
         if not wiped:
             self.guard.restore_saved_state(checkpoint)
 
+    def ask(self, other, name="a0"):
+        reply = other.guard.clock_probe_reply(b"")
+        self.guard.record_clock_probe_reply(name, self.wall_ms(), reply)
+
     def hear(self, *peers_ahead_ms):
         for number, ahead_ms in enumerate(peers_ahead_ms):
             self.guard.record_peer_time(f"a{number}", self.wall_ms(), self.true_ms + ahead_ms)
 
     def probe(self, *jump_ms, ahead_ms=0):
+        """Receive the reply of a node of release 0.4."""
         reply = ClockProbeReply(b"", self.wall_ms() + ahead_ms, *jump_ms)
         self.guard.record_clock_probe_reply("a0", self.wall_ms(), reply)
+
+
+class Unguarded:
+    """A ``Clock`` whose time is a machine's wall clock, wherever a test moves that."""
+
+    def __init__(self, machine):
+        self._machine = machine
+
+    def now_ms(self):
+        return self._machine.wall_ms()
+
+    def __getattr__(self, name):
+        return getattr(self._machine, name)

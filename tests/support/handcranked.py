@@ -44,6 +44,8 @@ class HandCrankedLoop:
     def wall_ms(self):
         return int(self.now_s * 1000)
 
+    now_ms = wall_ms
+
     def monotonic_s(self):
         return self.now_s
 
@@ -81,10 +83,10 @@ class Wall:
     """A clock for code that must use only wall time."""
 
     def __init__(self):
-        self.now_ms = 1_000_000
+        self.time_ms = 1_000_000
 
-    def wall_ms(self):
-        return self.now_ms
+    def now_ms(self):
+        return self.time_ms
 
     def monotonic_s(self):
         raise AssertionError("what is stored has wall time")

@@ -38,6 +38,7 @@ from kvnode.topology.settings import (
     TraceSettings,
 )
 from kvnode.tracing import Tracer
+from tests.support.guarded_clock import Unguarded
 from tests.support.stores import MemoryStore
 from tests.support.torn import memory_directory, write
 from tests.support.trusted import contexts
@@ -415,7 +416,8 @@ async def serving(
     if trace is None or trace.slow_ms == TraceSettings().slow_ms:
         # On a busy machine any request may be slow, and leave a span that nobody expects.
         trace = msgspec.structs.replace(trace or TraceSettings(), slow_ms=NEVER_SLOW_MS)
-    clock, entropy, metrics = StoppedWallClock(), entropy or SystemEntropy(), CountedRequests()
+    machine, entropy, metrics = StoppedWallClock(), entropy or SystemEntropy(), CountedRequests()
+    clock = Unguarded(machine)
     calls = CoordinatorMetrics(store.copies)
     tracer = Tracer("a1", trace, clock, entropy)
     logged = LogCapture()
@@ -457,7 +459,7 @@ async def serving(
         tls=contexts("a1").http_server_context if ENCRYPTED else tls,
     )
     served = Served(
-        *(listener, store, clock, metrics, logged.entries, tracer.store),
+        *(listener, store, machine, metrics, logged.entries, tracer.store),
         *(capacity, service, own, calls),
     )
     try:

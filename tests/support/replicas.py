@@ -3,6 +3,7 @@
 import asyncio
 from types import SimpleNamespace
 
+from kvnode.clocks.guard import ClockGuard
 from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.replica.replica import Replica
 from kvnode.state.node_state import NodeState
@@ -37,9 +38,12 @@ def new_replica(
         regions=RegionSettings(outbox_bytes_max=0),
         node=(),
     )
-    node_state = NodeState(engine, clock, settings.lifecycle, region=region, regions=regions)
+    guard = ClockGuard(clock, settings.lifecycle)
+    node_state = NodeState(engine, guard, region=region, regions=regions)
     node_state.load_from_disk()
-    return Replica(engine, clock, settings, node_state, owned, regions=regions)
+    if not guard.is_proven:
+        guard.accept_current_time()
+    return Replica(engine, guard, settings, node_state, owned, regions=regions)
 
 
 def node_state_of(replica):
@@ -64,7 +68,7 @@ def disk_failed(error):
 
 def erasure_marks_of(engine):
     """Return a ``ErasureMarks`` for testing a replica part that marks the data it drops."""
-    return ErasureMarks(engine, SimpleNamespace(wall_ms=int), partitions=1, deadline_s=1.0)
+    return ErasureMarks(engine, SimpleNamespace(now_ms=int), partitions=1, deadline_s=1.0)
 
 
 def format5_vote_rows(document_id, fingerprint=bytes(range(16)), counted_ms=None):

@@ -76,13 +76,41 @@ PURE = """
     kvnode.replica.hints kvnode.replica.outbox kvnode.replica.quarantine kvnode.replica.records
     kvnode.state.registry kvnode.state.registry_kinds
     kvnode.coordinator.quorum kvnode.coordinator.placement
-    kvnode.clocks kvnode.coordinator.timestamps
+    kvnode.clocks kvnode.coordinator.clock_checks
     kvnode.services.removal.cutoff kvnode.services.removal.document_plan
     kvnode.services.background_throttle docservice.session docservice.documents cluster.sizing
     docservice.creates docservice.reads docservice.deletes docservice.takes
     docservice.tenant_check docservice.session_rules
     cluster.edge
 """
+#: The code that may read a wall clock directly, as modules or as functions in them.
+WALL_CLOCK_READERS = {
+    "is the clock": "kvnode.clocks kvnode.runtime.system docservice.standin_control",
+    "compares two clocks": """
+        kvnode.services.membership.clocks kvnode.client._probe_clocks
+        kvnode.services.membership.gossip._request kvnode.services.membership.gossip._handle_gossip
+        kvnode.services.membership.gossip._handle_membership_hash
+        kvnode.services.regions.watermark_tree._send_watermarks_directly
+        kvnode.services.regions.watermark_tree._send_report
+        kvnode.services.regions.watermark_tree._handle_report
+        kvnode.coordinator.handlers._handle_watermark kvnode.admin.reports.report_backup_info
+        cluster.backup.s3._translate_errors
+    """,
+    "dates or checks certificates, which TLS judges by the wall clock": """
+        cluster.hosts.ca_key cluster.hosts.files.create_operator_credentials
+        cluster.hosts.rotation_status.credentials_findings
+        cluster.commands.backup._warn_if_operator_file_expires docservice.__main__._health_checks
+        kvnode.admin.health.findings_by_check kvnode.admin.reports.report_status
+    """,
+    "is a host's time, which backups limit by the cluster's": "cluster.commands.backup.now_ms",
+    "logs, reports, or labels a file": """
+        cluster.commands.logs cluster.commands.prometheus.show_backup_age
+        cluster.commands.tables.format_log_event cluster.local.supervisor._warning_log_line
+        cluster.loading.sending._may_have_expired cluster.loading.sending._verify_read_back
+        cluster.backup.storage._upload cluster.local.balancer.write_reloadable_config
+        kvnode.__main__._recover_database kvnode.storage.__main__
+    """,
+}
 #: The files in ``tests/unit`` that test no single module or folder.
 CROSS_CUTTING_TESTS = """
     kvnode/test_large_records.py kvnode/test_memory_limit.py kvnode/test_unsupported_records.py
@@ -410,3 +438,55 @@ def test_unit_tests_mirror_the_source():
 )
 def test_misplaced_unit_tests_are_detected(path, expected):
     assert mirrors_the_source(PurePath(path)) is expected
+
+
+_WALL_CLOCK_CALLS = re.compile(
+    # A response's field of that name is a peer's reading.
+    r"(?!response\.|outcome\.).*\.wall_ms"
+    r"|time\.(time|time_ns|CLOCK_REALTIME)|.*date(time)?\.(now|utcnow|today)"
+)
+
+
+def wall_clock_reads(modules):
+    """Return the innermost function, or else the module, of each direct read of a wall clock."""
+
+    def reads(node, module, place):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            place = f"{module}.{node.name}"
+        if isinstance(node, ast.Attribute) and _WALL_CLOCK_CALLS.fullmatch(ast.unparse(node)):
+            yield place
+        if isinstance(node, ast.ImportFrom):
+            names = [f"{node.module}.{alias.name}" for alias in node.names]
+            yield from [place] * any(map(_WALL_CLOCK_CALLS.fullmatch, names))
+        for child in ast.iter_child_nodes(node):
+            yield from reads(child, module, place)
+
+    return {place for module, tree in modules.items() for place in reads(tree, module, module)}
+
+
+def test_no_decision_reads_the_wall_clock(modules):
+    allowed = " ".join(WALL_CLOCK_READERS.values()).split()
+    found = wall_clock_reads(modules)
+    assert sorted(place for place in found if not within(place, allowed)) == [], "use Clock.now_ms"
+    assert [name for name in allowed if not any(within(place, [name]) for place in found)] == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "def expired(node): return node.clock.wall_ms() > 1",
+        "def expired(clock): read = clock.wall_ms",
+        "def expired(): return time.time() > 1",
+        "def expired(): return datetime.datetime.now(UTC)",
+        "def expired():\n from time import time_ns",
+    ],
+)
+def test_direct_read_of_the_wall_clock_is_found(source):
+    assert wall_clock_reads({"kvnode.new": ast.parse(source)}) == {"kvnode.new.expired"}
+
+
+def test_native_core_reads_the_wall_clock_only_to_pace_compactions():
+    calls = re.compile(r"system_clock|CLOCK_REALTIME|gettimeofday|NowMicros|\btime\(")
+    sources = [*(ROOT / "kvnode/native").glob("*.cc"), *(ROOT / "kvnode/native").glob("*.h")]
+    found = [(path.name, call) for path in sources for call in calls.findall(path.read_text())]
+    assert found == [("env.cc", "NowMicros")]

@@ -48,7 +48,7 @@ class Listener(ClientListener):
         The order matters, because a timeout may send a response.
         """
         self.app.run_periodic_tasks()
-        line = f"Date: {formatdate(self.clock.wall_ms() / 1000, usegmt=True)}\r\n".encode()
+        line = f"Date: {formatdate(self.clock.now_ms() / 1000, usegmt=True)}\r\n".encode()
         self.keep_alive_header_suffix = line + b"\r\n"
         self.http10_keep_alive_header_suffix = line + b"Connection: keep-alive\r\n\r\n"
         self.close_header_suffix = line + b"Connection: close\r\n\r\n"

@@ -110,7 +110,7 @@ class ClusterMonitor:
     @property
     def now_s(self) -> float:
         """The current time on the wall clock, which the plots use."""
-        return self._clock.wall_ms() / 1000
+        return self._clock.now_ms() / 1000
 
     @asynccontextmanager
     async def keep_polling(self) -> AsyncIterator[None]:

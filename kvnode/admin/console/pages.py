@@ -227,7 +227,7 @@ class Console:
     async def _record_traffic_history(self) -> None:
         """Record this node's traffic and replication lag every HISTORY_INTERVAL_S seconds."""
         while True:
-            wall_ms, now_s = self._node.clock.wall_ms(), self._node.clock.monotonic_s()
+            wall_ms, now_s = self._node.clock.now_ms(), self._node.clock.monotonic_s()
             regions = reports.report_regions(self._node).regions
             lags = {name: view.lag_s for name, view in regions.items() if view.lag_s is not None}
             self._history.record_sample(wall_ms, now_s, self._get_traffic_totals(), lags)

@@ -226,7 +226,7 @@ def _expiry_and_purge_metrics(node: Node) -> Iterator[Metric]:
     )
     blocked_s: dict[str, float] = {}
     for veto in background.purge.vetoes.values():
-        for_s = (node.clock.wall_ms() - veto.since_ms) / 1000
+        for_s = (node.clock.now_ms() - veto.since_ms) / 1000
         blocked_s[veto.reason] = max(for_s, blocked_s.get(veto.reason, 0.0))
     yield gauge(
         "stele_purge_vetoed_seconds",
@@ -274,7 +274,7 @@ def _expiry_and_purge_metrics(node: Node) -> Iterator[Metric]:
 
 
 def _region_metrics(node: Node) -> Iterator[Metric]:
-    outbox, now_ms = node.replica.outbox, node.clock.wall_ms()
+    outbox, now_ms = node.replica.outbox, node.clock.now_ms()
 
     def region_gauge(name: str, help_text: str, read: Callable[[str], float]) -> Metric:
         values = {region: read(region) for region in outbox.regions}

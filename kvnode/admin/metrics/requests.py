@@ -122,7 +122,7 @@ class HttpMetrics(Collector):
     """Counts and times HTTP requests by method, route and status."""
 
     def __init__(self, registry: CollectorRegistry, clock: Clock) -> None:
-        self._wall_ms = clock.wall_ms
+        self._now_ms = clock.now_ms
         #: By method, route and status: the histogram, and the time at which it was created.
         self._series: dict[tuple[str, str, int], tuple[DurationHistogram, int]] = {}
         self._native_request_count = 0
@@ -149,7 +149,7 @@ class HttpMetrics(Collector):
     ) -> tuple[DurationHistogram, int]:
         series = self._series[labels] = (
             DurationHistogram(REQUEST_DURATION_BUCKET_BOUNDS_S),
-            self._wall_ms(),
+            self._now_ms(),
         )
         return series
 

@@ -235,7 +235,7 @@ class Restorer(ServiceBase):
                 for purged_up_to, rows in by_purge.items()
             )
         )
-        reason, now_ms = "", self._clock.wall_ms()
+        reason, now_ms = "", self._clock.now_ms()
         for record in records:
             # An expired record is still stored, because it may replace an earlier generation.
             if record.backed_up.has_expired(now_ms):

@@ -9,19 +9,17 @@ Rules
 -----
 1. Peers report their time in their responses to gossip and to cross-region progress reports. The
    node sends extra probes only in three cases: when a peer connects, while clocks disagree, and
-   while a jump is unconfirmed.
+   until the steady time is exact and matches the wall clock.
 2. On a new connection, the node probes the peer's clock before it requests a lease
    (``kvnode.services.membership.lease_manager``). So a node that starts with a wrong clock detects
    this before it serves any partition.
-3. The last accepted time is stored regularly, so that a jump is still detected after a restart. A
-   new node stores it as soon as a peer's clock agrees, and so before its first document. A node
-   without peers stores it in this service's first run.
+3. The steady time is stored regularly, and at once when its certainty changes.
 4. The timestamps that record the progress of tombstone purges and cross-region replication normally
    only increase. If they were stored while a clock was ahead, they would stay in the future after
    that clock is corrected. So the node moves them back as soon as its clock agrees with its peers'
    clocks and shows that they are in the future.
-5. The cluster counts as new once most nodes of this region, and a node of every other region, have
-   the same time and know of no jump. A large cluster has few connections between regions.
+5. A large cluster has few connections between regions. To learn whether the cluster is new, a node
+   therefore asks only the members to which it always has a link.
 """
 
 from collections.abc import Iterable
@@ -66,7 +64,7 @@ class ClockSkewMonitor(ServiceBase):
             max(sweep_s, _CHECKPOINT_INTERVAL_MIN_S), _CHECKPOINT_INTERVAL_MAX_S
         )
         self._checkpoint_stored_at_s = -inf
-        #: In the last checkpoint, whether the clock had jumped, and whether it may have.
+        #: In the last checkpoint, whether a jump was witnessed, and whether the time was proven.
         self._stored_flags = False, False
         #: The peers whose clock skew has been logged, so that the warning is not repeated.
         self._peers_with_clock_skew: dict[NodeId, None] = {}
@@ -75,15 +73,12 @@ class ClockSkewMonitor(ServiceBase):
 
     async def run_once(self) -> RunOutcome:
         guard = self._clock_guard
-        if len(self._rings.region_of) == 1:
-            guard.trust_clock_without_peers()
-        self._detect_new_cluster()
-        guard.check_for_jump()
+        self.check_clock()
         if guard.is_wrong:
             self._probe_peer_clocks(
                 islice(self._filter_connected(guard.disagreeing_peers), _PROBES_PER_RUN_MAX)
             )
-        elif guard.has_unconfirmed_or_unknown_jump:
+        elif not guard.is_settled:
             self._probe_peer_clocks(
                 islice(self._filter_connected(guard.peers_by_measurement_age()), 1)
             )
@@ -92,6 +87,13 @@ class ClockSkewMonitor(ServiceBase):
         if guard.is_reliable:
             self._rewind_future_timestamps()
         return RunOutcome.IDLE
+
+    def check_clock(self) -> None:
+        """Update the guard. A node without peers needs this before its first request."""
+        if len(self._rings.region_of) == 1:
+            self._clock_guard.trust_clock_without_peers()
+        self._clock_guard.check_for_jump()
+        self._detect_new_cluster()
 
     def peer_connected(self, peer: NodeId) -> None:
         self._probe_peer_clocks([peer])
@@ -104,8 +106,12 @@ class ClockSkewMonitor(ServiceBase):
     def clock_status(self) -> ClockView:
         guard = self._clock_guard
         guard.check_for_jump()
-        wait_s = guard.seconds_until_jump_accepted if guard.jump_ms else 0.0
-        return ClockView(guard.wall_ms(), guard.jump_ms / 1000, wait_s, guard.wrong_clock_message)
+        return ClockView(
+            guard.wall_ms(),
+            guard.jump_ms / 1000,
+            guard.seconds_until_confirmed,
+            guard.wrong_clock_message,
+        )
 
     async def accept_current_time(self) -> ClockView:
         """Accept the current wall time as correct, and return the clock's previous status.
@@ -129,7 +135,7 @@ class ClockSkewMonitor(ServiceBase):
 
     def _probe_peer_clocks(self, peers: Iterable[NodeId]) -> None:
         for peer in list(peers):
-            replied = partial(self._on_probe_response, peer, self._clock.wall_ms())
+            replied = partial(self._on_probe_response, peer, self._node_state.clock_guard.wall_ms())
             self._transport.request(
                 peer,
                 Op.SUMMARY,
@@ -152,20 +158,19 @@ class ClockSkewMonitor(ServiceBase):
         self._log_skew(peer)
 
     def _detect_new_cluster(self) -> None:
-        """Tell the guard if no node is likely to know of an earlier clock jump (rule 5)."""
-        guard = self._clock_guard
-        if not guard.may_have_missed_jump:
+        """Report to the guard if all members, or most of this region, have new disks (rule 5)."""
+        guard, is_gone = self._clock_guard, self._node_state.region_states.is_gone
+        if guard.is_proven:
             return
-        new_nodes, is_gone = guard.peers_without_jump_size, self._node_state.region_states.is_gone
-        for region in self._rings.by_region:
-            members = self._rings.nodes_of(region)
-            count = sum(node in new_nodes or node == self._node for node in members)
-            if region == self._region:
-                if 2 * count <= len(members):
-                    return
-            elif not count and not is_gone(region):
-                return
-        guard.assume_new_cluster()
+        unheard = {
+            node
+            for node, region in self._rings.region_of.items()
+            if not (node == self._node or node in guard.new_peers or is_gone(region))
+            and not self._transport.may_defer_dialling(node)
+        }
+        members = self._rings.nodes_of(self._region)
+        if 2 * len(unheard.intersection(members)) < len(members):
+            guard.record_new_cluster(has_all_members=not unheard)
 
     def _on_clock_trust_change(self) -> None:
         self._states.invalidate()
@@ -196,15 +201,15 @@ class ClockSkewMonitor(ServiceBase):
 
     def _log_clock_jump(self) -> None:
         guard = self._clock_guard
-        if guard.has_jumped_while_running and not self._has_logged_jump:
+        if guard.is_jump_witnessed and not self._has_logged_jump:
             self._log.warning("clock.jumped", jump_s=guard.jump_ms / 1000)
-        elif self._has_logged_jump and not guard.has_jumped_while_running:
+        elif self._has_logged_jump and not guard.is_jump_witnessed:
             self._log.info("clock.settled")
-        self._has_logged_jump = guard.has_jumped_while_running
+        self._has_logged_jump = guard.is_jump_witnessed
 
     def _store_clock_checkpoint_if_due(self) -> None:
         guard, now_s = self._clock_guard, self._clock.monotonic_s()
-        flags = guard.has_jumped_while_running, guard.may_have_missed_jump
+        flags = guard.is_jump_witnessed, guard.is_proven
         # A change is stored at once, because after a crash a jump would look like downtime.
         is_due = (
             flags != self._stored_flags
@@ -221,6 +226,6 @@ class ClockSkewMonitor(ServiceBase):
         if partitions := self._states.reset_future_purge_progress():
             self._log.warning("purge.rewound", partitions=partitions)
         # Two clocks that are both accepted may be twice the tolerance apart.
-        limit_ms = self._clock_guard.wall_ms() + 2 * self._clock_guard.tolerance_ms
+        limit_ms = self._clock_guard.now_ms() + 2 * self._clock_guard.tolerance_ms
         self._replica.outbox.reset_future_timestamps(limit_ms)
         self._watermarks.reset_future_timestamps(limit_ms)

@@ -19,8 +19,6 @@ Rules
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 
-import msgspec
-
 from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD, ClockProbeReply
 from kvnode.rpc.connection import Handler, Responder, RpcFailure
 from kvnode.rpc.dispatch import route
@@ -180,7 +178,7 @@ class Gossip(ServiceBase):
     ) -> None:
         updates = self.membership.updates_newer_than_digest(request.digest)
         own = self.membership.digest()
-        response = GossipResponse(updates, own, self._clock.wall_ms())
+        response = GossipResponse(updates, own, self._node_state.clock_guard.wall_ms())
         connection.reply(request_id, response, 64 * (len(updates) + len(own)))
 
     def _handle_membership_updates(
@@ -207,14 +205,11 @@ class Gossip(ServiceBase):
     def _handle_membership_hash(
         self, connection: Responder[ClockProbeReply], request_id: int, _: float, request: Summary
     ) -> None:
-        response = ClockProbeReply(self.membership.state_hash(), self._clock.wall_ms())
+        guard, state_hash = self._node_state.clock_guard, self.membership.state_hash()
         if request.membership_hash == CLOCK_PROBE_PAYLOAD:
-            guard = self._node_state.clock_guard
-            response = msgspec.structs.replace(
-                response,
-                unconfirmed_clock_jump_ms=guard.jump_size_to_report_ms(),
-                has_jumped_while_running=guard.has_jumped_while_running,
-            )
+            response = guard.clock_probe_reply(state_hash)
+        else:
+            response = ClockProbeReply(state_hash, guard.wall_ms())
         connection.reply(request_id, response, 16)
 
     def _request(
@@ -230,7 +225,9 @@ class Gossip(ServiceBase):
         ``handle`` is called with the peer's id, the time of sending, and the response.
         """
         deadline_s = self._clock.monotonic_s() + self.interval_s
-        on_response = partial(self._on_response, node, partial(handle, node, self._clock.wall_ms()))
+        on_response = partial(
+            self._on_response, node, partial(handle, node, self._node_state.clock_guard.wall_ms())
+        )
         self._transport.request(node, op, deadline_s, request, size_bytes, on_response)
 
     def _on_response(

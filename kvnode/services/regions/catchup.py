@@ -140,8 +140,8 @@ class RegionCatchUp(ServiceBase):
             return f"region {region} (waiting for it to connect)"
         if 0 < lag.missing_repairs < inf:
             return f"region {region} (repairs left: {lag.missing_repairs})"
-        if 0 < lag.watermark_ms < self._wall_ms_at(lag.until_s):
-            left_s = (self._wall_ms_at(lag.until_s) - lag.watermark_ms) / 1000
+        if 0 < lag.watermark_ms < self._unix_ms_at(lag.until_s):
+            left_s = (self._unix_ms_at(lag.until_s) - lag.watermark_ms) / 1000
             return f"region {region} ({left_s:.0f} s of its writes left)"
         return f"region {region}"
 
@@ -288,8 +288,8 @@ class RegionCatchUp(ServiceBase):
             if region in self._lags
         )
 
-    def _wall_ms_at(self, at_s: float) -> int:
-        return self._clock.wall_ms() + round(1000 * (at_s - self._now_s()))
+    def _unix_ms_at(self, at_s: float) -> int:
+        return self._clock.now_ms() + round(1000 * (at_s - self._now_s()))
 
     def _has_watermark_passed(self, region: str) -> bool:
         guard, lag = self._node_state.clock_guard, self._lags[region]
@@ -301,7 +301,7 @@ class RegionCatchUp(ServiceBase):
         watermark_ms = self._watermarks.region_watermark_ms(region) - max([0, *offsets_ms])
         if watermark_ms > lag.watermark_ms:
             lag.watermark_ms, lag.progress_at_s = watermark_ms, self._now_s()
-        return watermark_ms >= self._wall_ms_at(lag.until_s)
+        return watermark_ms >= self._unix_ms_at(lag.until_s)
 
     def _is_repaired_instead(self, region: str) -> bool:
         """Return whether repairs have replaced a stalled watermark, and request them (rule 6)."""

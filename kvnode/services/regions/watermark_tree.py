@@ -150,7 +150,9 @@ class WatermarkAggregator(ServiceBase):
         await self._disk.wait_until_durable()
         for peer, watermark_ms in watermarks.items():
             # A peer that misses this message gets a later watermark the next time.
-            on_response = partial(self._on_watermark_response, peer, self._clock.wall_ms())
+            on_response = partial(
+                self._on_watermark_response, peer, self._node_state.clock_guard.wall_ms()
+            )
             request = Watermark(watermark_ms)
             self._transport.request(
                 peer, Op.WATERMARK, self._request_deadline_s(), request, 64, on_response
@@ -219,7 +221,7 @@ class WatermarkAggregator(ServiceBase):
             slowest = missing[0] if missing else self._node
         else:
             until_ms, slowest = minimum.replicated_until_ms, minimum.node
-        now_ms = self._clock.wall_ms()
+        now_ms = self._clock.now_ms()
         watermark = RegionWatermark(self._region, report.layout_epoch, now_ms, until_ms, slowest)
         self._last_sent_watermarks[region] = watermark
         return watermark
@@ -228,7 +230,9 @@ class WatermarkAggregator(ServiceBase):
         self, peer: NodeId, report: WatermarkReport | None, regions: Sequence[RegionWatermark]
     ) -> None:
         request = Report(report, regions)
-        on_response = partial(self._on_report_response, peer, self._clock.wall_ms())
+        on_response = partial(
+            self._on_report_response, peer, self._node_state.clock_guard.wall_ms()
+        )
         self._transport.request(
             peer,
             Op.REPORT,
@@ -266,7 +270,7 @@ class WatermarkAggregator(ServiceBase):
         if is_local and report is not None:
             self._child_reports[peer] = (self._clock.monotonic_s(), report)
         known = self._watermarks.region_watermarks() if is_local else ()
-        response = ReportResponse(self._clock.wall_ms(), known)
+        response = ReportResponse(self._node_state.clock_guard.wall_ms(), known)
         connection.reply(request_id, response, _ESTIMATED_REPORT_BYTES)
 
 

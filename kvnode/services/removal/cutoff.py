@@ -5,16 +5,17 @@ Rules
 1. The cutoff is the latest of the nodes' clocks and the creation times found. After an incomplete
    search, and for a tenant, an unseen document may be from a faster clock, so the cutoff is later
    by a *margin* of half the clocks' tolerance.
-2. No order is issued after an unconfirmed forward jump of the clock. If the jump were reverted, the
-   cutoff would reject all creates of the subject or tenant until that time came. For the same
-   reason, a node that was down issues no order until a node that stayed up agrees with its
-   clock, or else all nodes do. Nodes on new disks cannot vouch for each other's clocks either.
+2. No order is issued by a clock that may be fast. If it were corrected, the cutoff would reject all
+   creates of the subject or tenant until that time came. So a node that was down issues no order
+   until a node that stayed up agrees with its clock, or else all nodes do. Nodes on new disks need
+   a response from every region.
 """
 
 from typing import NamedTuple
 
 import msgspec
 
+from kvnode.clocks.states import ClockState
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.erasure_messages import SearchRequest, SearchResult
 from kvnode.topology.ids import NodeId
@@ -63,18 +64,18 @@ class CoordinatorClock(NamedTuple):
     """What the coordinating node knows about its clock. ``ClockGuard`` explains most fields."""
 
     node: NodeId
-    has_peers: bool
     earliest_now_ms: int
     latest_now_ms: int
     tolerance_ms: int
     margin_ms: int
     #: How far a cutoff may be in the future.
     skew_max_ms: int
+    state: ClockState = ClockState.STEADY
     jump_ms: int = 0
-    seconds_until_jump_accepted: float = 0.0
-    may_have_jumped_ahead: bool = False
-    is_unverified_after_start: bool = False
-    may_have_missed_jump: bool = False
+    seconds_until_confirmed: float = 0.0
+    has_agreed_with_peers: bool = True
+    #: The regions that may know a better time than a presumed one, and have not responded.
+    unheard_regions: tuple[str, ...] = ()
 
 
 class Rejection(NamedTuple):
@@ -95,13 +96,17 @@ def choose_cutoff(search: Search, clock: CoordinatorClock) -> int | Rejection:
     if search.request.created_until_ms is not None:
         until_ms = min(until_ms, search.request.created_until_ms)
 
-    if clock.may_have_jumped_ahead:
+    if clock.state is ClockState.AHEAD:
         return Rejection(
             f"the clocks have jumped ahead by {clock.jump_ms / 1000:,.0f} s: correct the clocks, "
             "or run `stele clocks --confirm` if the time is right"
         )
-    # A node without peers trusts its clock, but records that only a moment after its start.
-    if (clock.is_unverified_after_start and clock.has_peers) or (
+    if clock.state is ClockState.UNKNOWN or clock.unheard_regions:
+        return Rejection(
+            f"{clock.node} has a new disk, and too few nodes have confirmed its clock: start any "
+            "nodes that are down, or run `stele clocks --confirm` if the time is right"
+        )
+    if (clock.jump_ms and not clock.has_agreed_with_peers) or (
         # Two clocks that are both accepted may be twice the tolerance apart.
         clock.jump_ms > 0 and search.clock_spread_ms > 2 * clock.tolerance_ms
     ):
@@ -113,12 +118,7 @@ def choose_cutoff(search: Search, clock: CoordinatorClock) -> int | Rejection:
     if clock.jump_ms > 0 and may_be_ahead and (unseen := search.unresponsive_nodes):
         return Rejection(
             f"all responding nodes were down, and {unseen[0]} cannot confirm their clocks: start "
-            f"{unseen[0]}, retry in {clock.seconds_until_jump_accepted:,.0f} s, or run "
+            f"{unseen[0]}, retry in {clock.seconds_until_confirmed:,.0f} s, or run "
             "`stele clocks --confirm` if the time is right"
-        )
-    if clock.may_have_missed_jump and clock.has_peers:
-        return Rejection(
-            f"{clock.node} has a new disk, and too few nodes have confirmed its clock: start any "
-            "nodes that are down, or run `stele clocks --confirm` if the time is right"
         )
     return until_ms

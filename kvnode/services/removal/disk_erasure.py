@@ -139,7 +139,7 @@ class DiskErasureService(DeadlineService):
         """
         oldest_ms = self._erasure_marks.oldest_unerased_deletion_ms()
         # The absolute value makes a future-dated mark age too, after the clock has jumped back.
-        return 0.0 if oldest_ms is None else abs(self._clock.wall_ms() - oldest_ms) / 1000
+        return 0.0 if oldest_ms is None else abs(self._clock.now_ms() - oldest_ms) / 1000
 
     async def run_once(self) -> RunOutcome:
         self.interval_s = erasure_check_interval_s(self._settings.lifecycle)

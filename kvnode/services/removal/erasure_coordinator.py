@@ -38,7 +38,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from kvnode.coordinator.timestamps import wrong_clock_error
+from kvnode.coordinator.clock_checks import wrong_clock_error
 from kvnode.errors import StoreError, Unavailable, WriteTimeout
 from kvnode.model.erasure_order import (
     CUTOFF_WAIT_MS_MAX,
@@ -233,17 +233,16 @@ class ErasureCoordinator(ServiceBase):
         request, guard = search.request, self._node_state.clock_guard
         clock = CoordinatorClock(
             self._node,
-            has_peers=len(self._rings.region_of) > 1,
-            latest_now_ms=guard.latest_possible_now_ms(),
+            latest_now_ms=guard.now_ms(),
             earliest_now_ms=guard.earliest_possible_now_ms(),
             tolerance_ms=guard.tolerance_ms,
             margin_ms=self._margin_ms,
             skew_max_ms=self._replica.lifecycle.clock_skew_max_ms,
+            state=guard.state,
             jump_ms=guard.jump_ms,
-            seconds_until_jump_accepted=guard.seconds_until_jump_accepted,
-            may_have_jumped_ahead=guard.may_have_jumped_ahead,
-            is_unverified_after_start=guard.is_unverified_after_start,
-            may_have_missed_jump=guard.may_have_missed_jump,
+            seconds_until_confirmed=guard.seconds_until_confirmed,
+            has_agreed_with_peers=guard.has_agreed_with_peers,
+            unheard_regions=() if guard.is_proven else self._unheard_regions(),
         )
         cutoff = choose_cutoff(search, clock)
         if isinstance(cutoff, Rejection):
@@ -259,6 +258,16 @@ class ErasureCoordinator(ServiceBase):
         )
         return order if request.subject_hash is None else order.for_subject(request.subject_hash)
 
+    def _unheard_regions(self) -> tuple[str, ...]:
+        """Return the other active regions in which no node has reported a new disk as well."""
+        new_peers = self._node_state.clock_guard.new_peers
+        return tuple(
+            region
+            for region in self._rings.other_regions(self._node)
+            if new_peers.isdisjoint(self._rings.nodes_of(region))
+            and not self._node_state.region_states.is_gone(region)
+        )
+
     async def send_order(
         self, order: ErasureOrder, search: Search, timeout_s: float, *, is_dry_run: bool = False
     ) -> float:
@@ -268,7 +277,7 @@ class ErasureCoordinator(ServiceBase):
         Raises Unavailable if no node has stored it, or WriteTimeout if that is unknown.
         """
         now_s = self._clock.monotonic_s()
-        slowest_ms = self._node_state.clock_guard.latest_possible_now_ms()
+        slowest_ms = self._node_state.clock_guard.now_ms()
         outcomes = await self.query_all(
             Op.STORE_ORDERS,
             Orders([order], is_dry_run),

@@ -199,7 +199,7 @@ class OrderExecutor(ServiceBase):
                 progress.error_message = job.obstacle
             else:
                 failure = failure or job.obstacle
-        return progress.failed(failure, self._clock.wall_ms()) if failure else progress
+        return progress.failed(failure, self._clock.now_ms()) if failure else progress
 
     async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
         self._confirm_rewritten_orders()
@@ -293,7 +293,7 @@ class OrderExecutor(ServiceBase):
             self._report_dropped(job)
         if job.is_dry_run:
             job.state.failure, job.obstacle = job.obstacle, ""
-            job.state.confirmed_at_ms = self._clock.wall_ms()
+            job.state.confirmed_at_ms = self._clock.now_ms()
             return
         self._orders.save(job.state)
         if job.partitions:
@@ -397,7 +397,7 @@ class OrderExecutor(ServiceBase):
         counted = 0 if state.order.subject_prefix else partition
         counts[counted] = counts.get(counted, 0) + 1
         earliest_creation_ms = create.created_at_ms - self._replica.lifecycle.clock_skew_max_ms
-        is_in_future = earliest_creation_ms > self._node_state.clock_guard.latest_possible_now_ms()
+        is_in_future = earliest_creation_ms > self._node_state.clock_guard.now_ms()
         if is_in_future and (job.is_dry_run or state.confirmed_at_ms is None):
             state.failure = (
                 "a wrong clock has dated one of the documents in the future; erase it by its id, "
@@ -487,7 +487,7 @@ class OrderExecutor(ServiceBase):
         while waiting and (rewrite := waiting[0].rewrite) and rewrite.is_done:
             state = waiting.popleft().state
             if state.confirmed_at_ms is None:
-                state.confirmed_at_ms = self._clock.wall_ms()
+                state.confirmed_at_ms = self._clock.now_ms()
                 state.rewritten_bytes = rewrite.rewritten_bytes
             state.spared_counts = state.spared_counts or {}
             self._orders.save(state)

@@ -370,7 +370,7 @@ class TombstonePurger(ServiceBase):
         self, proposal: PurgeProposal, node: NodeId, reason: Veto | FailureCode
     ) -> None:
         before = self.vetoes.get(proposal.partition)
-        since_ms = before.since_ms if before is not None else self._clock.wall_ms()
+        since_ms = before.since_ms if before is not None else self._clock.now_ms()
         self.vetoes[proposal.partition] = PurgeVeto(node, reason, since_ms)
 
     # Handlers for other nodes' proposals.

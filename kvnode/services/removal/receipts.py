@@ -119,9 +119,9 @@ class SetEraser(ServiceBase):
             progress.fraction_done = rewrite.fraction_done()
             progress.rewritten_bytes = rewrite.rewritten_bytes
             if progress.fraction_done == 1:
-                progress.ended_at_ms = self._clock.wall_ms()
+                progress.ended_at_ms = self._clock.now_ms()
             elif self._rewriter.failure:
-                return progress.failed(self._rewriter.failure, self._clock.wall_ms())
+                return progress.failed(self._rewriter.failure, self._clock.now_ms())
         return msgspec.structs.replace(progress)
 
     async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
@@ -154,7 +154,7 @@ class SetEraser(ServiceBase):
             erasure.rewrite = self._rewriter.start({*erasure.slots, *NON_RECORD_KEY_RANGES})
 
     def _fail(self, erasure: _Set, message: str) -> None:
-        erasure.progress = erasure.progress.failed(message, self._clock.wall_ms())
+        erasure.progress = erasure.progress.failed(message, self._clock.now_ms())
 
     def _erase_rows(self, batch: list[_QueuedDocument]) -> Iterator[None]:
         """Drop the documents' content from all rows, and yield after each slice of the work."""

@@ -87,7 +87,7 @@ class Sweep(DeadlineService):
             for partition in range(forest.partitions)
         )
         ends = [(number + 1) * forest.bucket_ms for number in numbers if number is not None]
-        return min([self._clock.wall_ms(), *ends])
+        return min([self._clock.now_ms(), *ends])
 
     def has_removable_records(self, partition: int) -> bool:
         """Return whether a partition has expired records or purged tombstones left to remove."""

@@ -37,7 +37,7 @@ class UndeliveredErasures(DeadlineService):
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        self._started_at_ms = self._clock.wall_ms()
+        self._started_at_ms = self._clock.now_ms()
         self._search: Iterator[None] | None = None
         #: The time of the oldest erasure that the last search found, by node and by region.
         self._oldest_in_hints_ms: dict[NodeId, int] = {}
@@ -48,7 +48,7 @@ class UndeliveredErasures(DeadlineService):
     @property
     def overdue_s(self) -> dict[str, float]:
         """For each node and "region NAME" that lacks an overdue erasure, how late it is."""
-        due_ms = self._clock.wall_ms() - self._erasure_deadline_s * 1000
+        due_ms = self._clock.now_ms() - self._erasure_deadline_s * 1000
         waiting = sorted(self._waiting_since_ms.items())
         return {name: (due_ms - since_ms) / 1000 for name, since_ms in waiting if since_ms < due_ms}
 
@@ -85,7 +85,7 @@ class UndeliveredErasures(DeadlineService):
 
     def _search_queues(self) -> Iterator[None]:
         """Search the queues that have waited for half the deadline. Yields after each page."""
-        until_ms = self._clock.wall_ms() - round(self._erasure_deadline_s * 500)
+        until_ms = self._clock.now_ms() - round(self._erasure_deadline_s * 500)
         in_hints: dict[NodeId, int] = {}
         in_outbox: dict[str, int] = {}
         hints, outbox = self._replica.hints, self._replica.outbox

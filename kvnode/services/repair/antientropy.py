@@ -199,7 +199,7 @@ class AntiEntropy(ServiceBase):
             ordered = self._ledger.in_repair_order(round_.shared_partitions)
             round_.remaining_partitions.extend(ordered)
             round_.failed_attempts_by_partition.clear()
-            round_.current_round_start_ms = self._clock.wall_ms()
+            round_.current_round_start_ms = self._clock.now_ms()
         batch = [
             round_.remaining_partitions.popleft()
             for _ in range(min(_PARTITIONS_PER_RUN, len(round_.remaining_partitions)))

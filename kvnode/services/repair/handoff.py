@@ -199,7 +199,7 @@ class Handoff(ServiceBase):
 
         Hints that are corrupt or no longer needed are dropped along the way.
         """
-        state, hints, now_ms = self._target_states[target], self._hints, self._clock.wall_ms()
+        state, hints, now_ms = self._target_states[target], self._hints, self._clock.now_ms()
         certainly_passed_ms = self._node_state.clock_guard.earliest_possible_now_ms()
         if not state.resume_after_id:
             state.must_rescan_all_hints = False

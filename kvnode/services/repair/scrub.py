@@ -147,13 +147,13 @@ class Scrub(ServiceBase):
             return 0.0
         partition, ended_ms = self._state.checkpoint
         self._next_leaf = self._replica.records.forest.leaf_range_of_partition(partition).first_leaf
-        age_s = (self._clock.wall_ms() - ended_ms) / 1000
+        age_s = (self._clock.now_ms() - ended_ms) / 1000
         # A time in the future comes from a wrong clock, and must not postpone the pass.
         return 0.0 if partition or age_s < 0 else self._scrub_interval_s - age_s
 
     def _finish_pass(self, now_s: float) -> None:
         if self._state.checkpoint is not None or self._bytes_since_checkpoint >= _CHECKPOINT_BYTES:
-            self._state.save_checkpoint(0, self._clock.wall_ms())
+            self._state.save_checkpoint(0, self._clock.now_ms())
         self._next_leaf = self._bytes_since_checkpoint = 0
         self._next_pass_s = now_s + self._scrub_interval_s
         self.completed_pass_count += 1

@@ -1,21 +1,23 @@
 """Ablations of the safeguards against wrong clocks."""
 
 from functools import partial
-from unittest import mock
 
 from msgspec.structs import replace
 
+from kvnode import client
+from kvnode.clocks import guard
 from kvnode.clocks.guard import ClockGuard
-from kvnode.clocks.jumps import ClockJump
-from kvnode.coordinator import coordinator, write
-from kvnode.coordinator.coordinator import Coordinator
-from kvnode.coordinator.write import DocumentWrite, Write
+from kvnode.clocks.states import ClockState
+from kvnode.clocks.steady import Certainty, ClockJump
+from kvnode.coordinator import coordinator
+from kvnode.coordinator.write import DocumentWrite
 from kvnode.model.codec import DELETED, EXPIRING
 from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, IncomingRecordDecision
 from kvnode.replica.outbox import Outbox
 from kvnode.replica.partition_states import PartitionStates
 from kvnode.replica.watermarks import Watermarks
 from kvnode.services.membership.clocks import ClockSkewMonitor
+from kvnode.services.removal import erasure_coordinator
 from kvnode.services.removal.cutoff import Search
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator
 from kvnode.services.removal.sweep import Sweep
@@ -30,7 +32,6 @@ test_wiped_clocks = collect_tests("tests/simulation/test_wiped_clocks.py")
 
 _HISTORIES = played("clocks", purges=1, transient=0)
 _LEAP = partial(test_clocks.test_forward_jump_of_all_clocks_removes_no_data, 0, restarts=True)
-_INSTANT = partial(test_clocks.test_write_during_a_backward_clock_jump_is_not_lost, 0)
 _FUTURE_MARK = partial(
     test_clocks.test_future_tombstone_purge_timestamp_is_reset_without_fencing_any_node,
     0,
@@ -54,14 +55,23 @@ def jumps_confirmed_at_once(*_):
 
 
 @ablation(
-    "I32: ",
-    partial(test_clocks.test_backward_jump_of_all_clocks_does_not_shorten_a_ttl, 0),
+    "DID NOT RAISE",
+    partial(test_clocks.test_writes_accepted_after_all_clocks_jump_back_are_not_lost, 0),
 )
-def writes_dated_by_a_suspect_clock(patch):
-    """A node coordinates writes although its clock has jumped back."""
-    # The check runs when a request arrives, and again when its write starts.
-    for module in (coordinator, write):
-        patch.setattr(module, "adjust_timestamps_after_clock_jump", lambda records, *_: records)
+def ttls_accepted_after_a_backward_jump(patch):
+    """A TTL lasts too long if the new time is right."""
+    for module in (coordinator, client):
+        patch.setattr(module, "dating_error", lambda *_: None)
+
+
+@instead(
+    ClockGuard,
+    "now_ms",
+    "DID NOT RAISE",
+    partial(test_clocks.test_expired_document_is_not_served_after_all_clocks_jump_back, 0, "a1"),
+)
+def time_follows_a_backward_jump(self, original):
+    return min(original(self), self.wall_ms())
 
 
 @instead(
@@ -89,18 +99,6 @@ def jumps_confirmed_by_a_restart(*_):
 def new_disks_miss_earlier_jumps(self, peer, sent_ms, reply):
     """A node without a checkpoint does not learn of a clock jump that preceded its start."""
     self.record_peer_time(peer, sent_ms, reply.wall_ms)
-
-
-@instead(
-    Write,
-    "_complete",
-    "a majority of its replicas do not have it|I18: ",
-    partial(_INSTANT, kind="expiring create"),
-)
-def jumps_during_a_write_ignored(self, original, results):
-    """A write is acknowledged although it has just revealed a jump."""
-    self._timestamps_checked = True
-    original(self, results)
 
 
 @instead(
@@ -164,8 +162,8 @@ def future_watermarks_kept(patch):
 
 
 @instead(
-    ErasureCoordinator,
-    "new_order",
+    erasure_coordinator,
+    "choose_cutoff",
     "has just been erased",
     partial(
         test_receipts.test_erasure_during_a_jump_of_all_clocks_does_not_block_later_documents,
@@ -173,10 +171,9 @@ def future_watermarks_kept(patch):
         "subject",
     ),
 )
-def orders_dated_by_a_jumped_clock(self, original, search, **options):
+def orders_dated_by_a_jumped_clock(original, search, clock):
     """After the clocks are corrected, a cutoff in the future blocks the subject's creates."""
-    with mock.patch.object(ClockGuard, "may_have_jumped_ahead", new=False):
-        return original(self, search, **options)
+    return original(search, clock._replace(state=ClockState.DOWNTIME))
 
 
 def _restart_after_a_jump(how):
@@ -185,38 +182,45 @@ def _restart_after_a_jump(how):
 
 @instead(ClockGuard, "record_clock_probe_reply", "an hour ahead", _restart_after_a_jump("was down"))
 def jump_seen_by_peers_counts_as_downtime(self, original, peer, sent_ms, reply):
-    original(self, peer, sent_ms, replace(reply, has_jumped_while_running=False))
+    original(
+        self,
+        peer,
+        sent_ms,
+        replace(reply, is_jump_witnessed=False, certainty=Certainty.LOWER_BOUND),
+    )
 
 
 @instead(ClockGuard, "restore_saved_state", "an hour ahead", _restart_after_a_jump("all restart"))
 def jump_before_a_restart_counts_as_downtime(self, original, stored):
-    original(self, replace(stored, has_jumped_while_running=False))
+    original(self, replace(stored, is_jump_witnessed=False))
 
 
 _HIDDEN = partial(test_clock_guard.test_downtime_of_a_peer_does_not_hide_a_backward_jump, 30)
 
 
-@instead(ClockGuard, "_should_adopt_jump", "== -40000", _HIDDEN)
-def downtime_of_a_peer_hides_a_backward_jump(self, theirs_ms, **_):
-    return not self._is_jump_size_known or abs(theirs_ms) + self.tolerance_ms < abs(self.jump_ms)
+@instead(guard, "is_better", "== -40000", _HIDDEN)
+def downtime_of_a_peer_hides_a_backward_jump(ours, our_jump_ms, _, their_jump_ms, tolerance_ms):
+    return ours is Certainty.UNKNOWN or abs(their_jump_ms) + tolerance_ms < abs(our_jump_ms)
 
 
 @instead(
     ClockGuard,
     "restore_saved_state",
-    "latest_possible_now_ms",
+    "now_ms",
     test_clock_guard.test_restarts_do_not_shrink_a_backward_jump,
 )
 def downtime_shrinks_a_backward_jump(self, original, stored):
     original(self, replace(stored, jump_awaiting_confirmation_ms=0))
 
 
-@ablation(
+@instead(
+    erasure_coordinator,
+    "choose_cutoff",
     "the cutoff is too early",
     partial(test_receipts.test_cut_off_node_that_starts_with_a_slow_clock_issues_no_order, 0),
 )
-def orders_dated_by_an_unverified_clock(patch):
-    patch.setattr(ClockGuard, "is_unverified_after_start", property(lambda _: False))
+def orders_dated_by_an_unverified_clock(original, search, clock):
+    return original(search, clock._replace(has_agreed_with_peers=True))
 
 
 @instead(
@@ -226,18 +230,27 @@ def orders_dated_by_an_unverified_clock(patch):
     partial(test_wiped_clocks.test_wiped_region_does_not_confirm_a_jump_for_the_others, 0, False),
 )
 def wiped_region_counts_as_a_new_cluster(self):
-    self._clock_guard.assume_new_cluster()
+    self._clock_guard.record_new_cluster(has_all_members=True)
 
 
 @instead(
-    Coordinator,
-    "_check_timestamps_on_arrival",
-    "DID NOT RAISE",
-    partial(test_clocks.test_create_is_not_lost_if_the_clocks_are_corrected_during_its_election, 0),
+    ClockGuard,
+    "record_new_cluster",
+    "the last copy is removed|I5: ",
+    partial(test_wiped_clocks.test_wiped_majority_does_not_confirm_a_jump_for_the_last_copy, 0),
 )
-def timestamps_checked_only_when_written(self, records):
-    """A document from a clock that was corrected during its election has already expired."""
-    return records
+def presumed_time_counts_as_proven(self, original, has_all_members):
+    original(self, has_all_members=True)
+
+
+@instead(
+    ErasureCoordinator,
+    "_unheard_regions",
+    "an hour ahead",
+    partial(test_wiped_clocks.test_wiped_region_issues_no_order_by_its_own_clocks, 0),
+)
+def orders_dated_by_a_wiped_region(_):
+    return ()
 
 
 @ablation(

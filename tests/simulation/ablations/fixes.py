@@ -7,6 +7,7 @@ The yardstick calls a replaced function and its replacement side by side. So eac
 from functools import partial
 from math import inf
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 import kvnode.client
@@ -36,7 +37,7 @@ test_receipts = collect_tests("tests/simulation/test_receipts.py")
 test_reused_keys = collect_tests("tests/simulation/test_reused_keys.py")
 test_sessions = collect_tests("tests/simulation/test_sessions.py")
 test_skewed_expiry = collect_tests("tests/simulation/test_skewed_expiry.py")
-test_wiped_clocks = collect_tests("tests/simulation/test_wiped_clocks.py")
+test_guard = collect_tests("tests/unit/kvnode/clocks/test_guard.py")
 
 
 @ablation(
@@ -145,22 +146,21 @@ def session_takes_any_id_for_reusable(_, a, b):
     return session.merge_entries(a, b)
 
 
-@ablation(
-    "an hour ahead",
-    partial(
-        test_wiped_clocks.test_restarted_node_issues_no_order_after_hearing_of_a_jump_of_unknown_size,
-        0,
-    ),
+@instead(
+    ClockGuard,
+    "clock_probe_reply",
+    "ClockState.AHEAD",
+    test_guard.test_restarted_node_learns_of_a_jump_from_a_witness_that_distrusts_its_own_clock,
 )
-def jump_of_unknown_size_counts_as_downtime(patch):
+def jump_of_unknown_size_counts_as_downtime(self, original, membership_hash):
     """A restarted node dates an erasure order by a clock that has jumped ahead."""
-    seen = property(lambda self: self.jump_ms > 0 and self.has_jumped_while_running)
-    patch.setattr(ClockGuard, "may_have_jumped_ahead", seen)
+    reply = original(self, membership_hash)
+    return replace(reply, is_jump_witnessed=False, certainty=UNSET) if self.is_wrong else reply
 
 
 #: The commit of each fix, oldest first, and the ablation that undoes it.
 FIXES = {
-    "177fcdbd": reuse.new_node_ignores_a_jump_of_unknown_size,
+    "177fcdbd": reuse.new_node_trusts_its_wall_clock,
     "0ab558ca": reuse.deletes_end_with_the_ttl,
     "4b8b33bb": erasure_of_an_expired_document_has_no_mark,
     "cc28deba": failback.returning_records_merged,

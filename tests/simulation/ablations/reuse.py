@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 import kvnode.client
 from docservice import generations
-from kvnode.clocks.guard import ClockGuard
-from kvnode.coordinator import election, handlers
+from kvnode.clocks.states import ClockState
+from kvnode.coordinator import coordinator, election, handlers
 from kvnode.coordinator.election import KeyElection
 from kvnode.coordinator.keyed import IdempotentCreates
 from kvnode.coordinator.write_starter import WriteStarter
@@ -124,17 +124,19 @@ def repeat_stores_a_first_document(original, options):
     handlers,
     "require_recent_timestamp",
     "DID NOT RAISE",
-    partial(test_clocks_at_start.test_coordinator_rejects_a_document_from_a_clock_far_behind, 0),
+    partial(
+        test_clocks_at_start.test_coordinator_rejects_a_ttl_or_a_delete_from_a_clock_far_behind, 0
+    ),
 )
 def coordinator_trusts_any_timestamp(*_):
     """A document service whose clock is behind stores documents that have already expired."""
 
 
 @instead(
-    ClockGuard,
-    "_may_have_jumped_before_start",
+    coordinator,
+    "dating_error",
     "DID NOT RAISE",
-    test_clocks_at_start.test_new_node_rejects_ttls_until_it_knows_the_size_of_its_peers_jump,
+    partial(test_clocks_at_start.test_wiped_node_accepts_no_ttl_before_it_has_a_steady_time, 0),
 )
-def new_node_ignores_a_jump_of_unknown_size(*_):
-    return False
+def new_node_trusts_its_wall_clock(original, records, guard):
+    return None if guard.state is ClockState.UNKNOWN else original(records, guard)

@@ -48,7 +48,7 @@ def state_of_node(cluster, name):
         "jumped back": guard.jump_ms < 0,
         "ahead": machine.clock.ahead_s > cluster.settings.lifecycle.clock_skew_max_s,
         "behind": -machine.clock.ahead_s > cluster.settings.lifecycle.clock_skew_max_s,
-        "new disk": guard.may_have_missed_jump,
+        "new disk": not guard.is_proven,
     }
     return "/".join(flag for flag, is_set in flags.items() if is_set)
 

@@ -22,6 +22,7 @@ from kvnode.model.record import FINGERPRINT_BYTES, Create, Record
 from kvnode.runtime.work import await_callback_result
 from kvnode.topology.ids import DocumentId, id_from_idempotency_key, partition_of
 from kvnode.topology.settings import ClusterSettings, LifecycleSettings, ReplicationSettings
+from tests.support.guarded_clock import Unguarded
 from tests.support.http import NOW_MS, StoppedWallClock
 from tests.support.stores import MemoryStore
 
@@ -57,7 +58,7 @@ class World:
             lifecycle=LifecycleSettings(tombstone_retention_s=1.5),
             node=(),
         )
-        ports = {"clock": self.clock, "entropy": CountingEntropy()}
+        ports = {"clock": Unguarded(self.clock), "entropy": CountingEntropy()}
         self.service = DocumentService(self.store, settings, region="north", secret=SECRET, **ports)
 
     def create(self, content, ttl_s=None, key=None, session=None):

@@ -43,7 +43,7 @@ class Clocks:
         self.wall = 1_767_225_600_000
         self.monotonic = 50.0
 
-    def wall_ms(self):
+    def now_ms(self):
         return self.wall
 
     def monotonic_s(self):

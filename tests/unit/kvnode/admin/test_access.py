@@ -28,6 +28,7 @@ from kvnode.views.erasure import EraseRequest
 from kvnode.views.layout import StagedChanges
 from kvnode.views.nodes import NodeAddress, Quota
 from tests.support.context import context_of
+from tests.support.guarded_clock import Unguarded
 from tests.support.http import StoppedWallClock
 from tests.support.names import NAMES
 from tests.support.rings import member
@@ -47,7 +48,7 @@ class StubNode:
         self.layout_changes = SimpleNamespace(staged_changes=StagedChanges(add=(member("a9"),)))
         self.access = ClusterRegistry()
         self.access_sync = AccessRegistrySync(
-            context_of(transport=TRANSPORT, clock=self.clock), self.access
+            context_of(transport=TRANSPORT, clock=Unguarded(self.clock)), self.access
         )
         self.token_signer = TokenSigner(SECRET, CLUSTER)
         self.log = structlog.get_logger()

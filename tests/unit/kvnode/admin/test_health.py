@@ -51,7 +51,7 @@ def node():
     return Fake(
         own_settings=Fake(id="a1"),
         region="a",
-        clock=Fake(wall_ms=lambda: NOW_MS, monotonic_s=lambda: 1e6),
+        clock=Fake(now_ms=lambda: NOW_MS, wall_ms=lambda: NOW_MS, monotonic_s=lambda: 1e6),
         settings=ClusterSettings(
             cluster_id="ab" * 16, http=HttpSettings(allowed_hosts=()), node=()
         ),
@@ -67,7 +67,8 @@ def node():
                 skews=[1, 2],
                 is_wrong=False,
                 jump_ms=0,
-                seconds_until_jump_accepted=0,
+                seconds_until_confirmed=0,
+                is_proven=True,
                 tolerance_ms=5000,
                 is_in_future=lambda time_ms: time_ms > NOW_MS,
             ),

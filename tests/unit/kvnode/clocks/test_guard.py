@@ -6,11 +6,11 @@ from hypothesis import strategies as st
 
 from kvnode.clocks.guard import (
     JUMP_CONFIRMATION_WAIT_MAX_S,
-    PEER_JUMP_REPORT_TIMEOUT_MS,
+    PRESUMED_AFTER_MS,
     SKEW_MEASUREMENT_TTL_MS,
-    ClockGuard,
 )
-from kvnode.topology.settings import LifecycleSettings
+from kvnode.clocks.states import ClockState
+from kvnode.clocks.steady import Certainty
 from tests.support.guarded_clock import Machine
 
 HOUR_MS = 3_600_000
@@ -28,15 +28,11 @@ def test_temporary_clock_jump_is_never_trusted_even_across_restarts(faults):
         if restarts:
             machine.restart()
         machine.run(1000 * lasts_s)
-        assert (
-            machine.guard.earliest_possible_now_ms()
-            <= machine.true_ms
-            <= machine.guard.latest_possible_now_ms()
-        )
+        assert machine.guard.earliest_possible_now_ms() <= machine.true_ms <= machine.guard.now_ms()
         machine.ahead_ms = 0
         machine.run(1000)
         assert machine.guard.earliest_possible_now_ms() == machine.true_ms
-        assert not machine.guard.is_wrong_or_jumped_back
+        assert not machine.guard.rejects_ttls
 
 
 @pytest.mark.parametrize("sign", [1, -1])
@@ -49,7 +45,7 @@ def test_node_accepts_a_clock_jump_after_waiting_for_the_length_of_the_jump_or_a
     machine = Machine()
     machine.ahead_ms = sign * size_ms
     machine.guard.check_for_jump()
-    assert machine.guard.seconds_until_jump_accepted == wait_s
+    assert machine.guard.seconds_until_confirmed == wait_s
     machine.run(int(1000 * wait_s) - 2000, 2000)
     assert machine.guard.jump_ms == sign * size_ms
     machine.restart()
@@ -120,18 +116,47 @@ def test_clock_is_not_treated_as_wrong_if_the_skew_limit_is_set_to_zero():
     assert (len(machine.guard.skewed_peers), machine.guard.is_wrong) == (2, False)
 
 
-def test_node_adopts_a_peers_smaller_clock_jump_estimate_if_their_clocks_agree():
+@given(st.lists(st.tuples(st.integers(-(10**11), 0) | st.integers(-9000, 0), st.integers(0, 2))))
+def test_time_never_runs_backward_while_a_step_back_is_unconfirmed(steps):
+    machine = Machine()
+    times_ms = [machine.guard.now_ms()]
+    for step_ms, wait_ms in steps:
+        machine.ahead_ms += step_ms
+        machine.true_ms += wait_ms
+        times_ms.append(machine.guard.now_ms())
+    assert times_ms == sorted(times_ms)
+    assert machine.true_ms - TOLERANCE_MS <= times_ms[-1] <= machine.true_ms
+
+
+def test_time_follows_a_forward_jump_and_its_correction_at_once():
+    machine = Machine()
+    machine.ahead_ms = HOUR_MS
+    assert machine.guard.now_ms() == machine.true_ms + HOUR_MS
+    machine.ahead_ms = 0
+    assert machine.guard.now_ms() == machine.true_ms
+
+
+def test_restarted_node_takes_the_smallest_jump_from_release_0_4():
     machine = Machine()
     machine.restart(HOUR_MS)
-    machine.hear(0, 0, 0)
     machine.probe(None)
     machine.probe(2 * HOUR_MS)
-    machine.probe(0, ahead_ms=-HOUR_MS)
+    machine.probe()
     assert machine.guard.jump_ms == HOUR_MS
     machine.probe(60_000)
     assert machine.guard.jump_ms == 60_000
-    machine.probe()
-    assert machine.guard.jump_ms == 0, "an older release vouches for downtime"
+    machine.probe(0)
+    assert machine.guard.is_settled
+
+
+def test_release_0_4_gets_a_jump_size_only_from_a_proven_and_trusted_clock():
+    machine = Machine()
+    machine.ahead_ms = HOUR_MS
+    assert machine.guard.clock_probe_reply(b"").unconfirmed_clock_jump_ms == HOUR_MS
+    machine.hear(0)
+    assert machine.guard.clock_probe_reply(b"").unconfirmed_clock_jump_ms is None
+    machine.restart(wiped=True)
+    assert machine.guard.clock_probe_reply(b"").unconfirmed_clock_jump_ms is None
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 5)), max_size=5))
@@ -142,81 +167,110 @@ def test_restarts_do_not_shrink_a_backward_jump(runs):
     for down_s, up_s in runs:
         machine.restart(1000 * down_s)
         machine.run(1000 * up_s)
-        assert machine.guard.latest_possible_now_ms() == machine.true_ms
+        assert machine.guard.now_ms() == machine.true_ms
     machine.ahead_ms = 0
     machine.restart()
-    assert not machine.guard.is_wrong_or_jumped_back, "corrected while the node was down"
+    assert not machine.guard.rejects_ttls, "corrected while the node was down"
 
 
-@pytest.mark.parametrize("down_s", [10, 30, 50, 70, 3600])
+@pytest.mark.parametrize("down_s", [10, 30, 40, 70, 3600])
 def test_downtime_of_a_peer_does_not_hide_a_backward_jump(down_s):
     witness, absent = Machine(), Machine()
     witness.run(1000 * down_s)
-    witness.ahead_ms = -40_000
-    witness.guard.check_for_jump()
-    witness.restart()
-    saved = absent.guard.state_to_save()
-    absent.true_ms, absent.ahead_ms = witness.true_ms, witness.ahead_ms
-    absent.guard = ClockGuard(absent, LifecycleSettings())
-    absent.guard.restore_saved_state(saved)
+    witness.ahead_ms = absent.ahead_ms = -40_000
+    absent.restart(1000 * down_s)
     for asking, asked in ((witness, absent), (absent, witness)):
-        asking.probe(asked.guard.jump_size_to_report_ms(), asked.guard.has_jumped_while_running)
+        asking.ask(asked)
         assert asking.guard.jump_ms == -40_000
     witness.guard.accept_current_time()
-    witness.probe(absent.guard.jump_size_to_report_ms(), True)
-    absent.probe(witness.guard.jump_size_to_report_ms(), False)
+    witness.ask(absent)
+    absent.ask(witness)
     assert witness.guard.jump_ms == absent.guard.jump_ms == 0, "a confirmation still spreads"
 
 
-def test_new_node_remembers_a_backward_jump_although_no_peer_has_verified_its_clock():
-    machine = Machine()
-    machine.restart(wiped=True)
-    assert machine.guard.state_to_save() is None
-    machine.ahead_ms = -HOUR_MS
-    machine.run(1000)
-    saved = machine.guard.state_to_save()
-    assert (saved.has_jumped_while_running, saved.may_have_missed_jump) == (False, True)
-    machine.restart(1000)
-    assert machine.guard.is_wrong_or_jumped_back
-    assert machine.guard.jump_size_to_report_ms() is None, "it may have started ahead"
-    machine.probe(0)
-    assert not machine.guard.is_wrong_or_jumped_back
+def test_restarted_node_learns_of_a_jump_from_a_witness_that_distrusts_its_own_clock():
+    witness, absent = Machine(), Machine()
+    witness.hear(0, 0)
+    witness.ahead_ms = absent.ahead_ms = HOUR_MS
+    absent.restart()
+    absent.ask(witness)
+    assert witness.guard.is_wrong
+    assert absent.guard.state is ClockState.AHEAD
 
 
-def test_new_node_has_no_confirmed_time_while_it_has_only_heard_of_a_jump():
-    machine = Machine()
-    machine.ahead_ms = HOUR_MS
+def test_new_node_takes_the_steady_time_of_a_peer_whose_wall_clock_differs():
+    peer, new = Machine(), Machine()
+    peer.ahead_ms, new.ahead_ms = HOUR_MS, -HOUR_MS
+    new.restart(wiped=True)
+    new.ask(peer)
+    assert new.guard.now_ms() == new.true_ms
+
+
+def test_exact_steady_time_is_not_moved_by_a_peer():
+    machine, fast = Machine(), Machine()
+    fast.true_ms += HOUR_MS
+    machine.ask(fast)
+    assert machine.guard.jump_ms == 0
+
+
+def test_slow_reply_passes_on_no_steady_time():
+    peer, new = Machine(), Machine()
+    new.restart(wiped=True)
+    reply, sent_ms = peer.guard.clock_probe_reply(b""), new.wall_ms()
+    new.run(2 * TOLERANCE_MS)
+    new.guard.record_clock_probe_reply("a0", sent_ms, reply)
+    assert new.guard.state is ClockState.UNKNOWN
+
+
+def new_pair(**settings):
+    """Return two machines on new disks, of which the first has probed the second."""
+    pair = Machine(**settings), Machine(**settings)
+    for machine in pair:
+        machine.restart(wiped=True)
+    pair[0].ask(pair[1])
+    return pair
+
+
+def test_new_disk_stays_unknown_while_it_reaches_no_peer():
+    machine = Machine(tombstone_retention_s=60)
     machine.restart(wiped=True)
-    machine.probe(None, True)
-    assert machine.guard.earliest_possible_now_ms() <= machine.true_ms
-    machine.probe(HOUR_MS, True)
+    machine.run(120_000)
+    machine.restart()
+    assert machine.guard.rejects_ttls
+    assert machine.guard.earliest_possible_now_ms() == 0
+    assert not machine.guard.is_in_future(machine.true_ms + HOUR_MS)
+
+
+def test_cluster_has_a_proven_time_as_soon_as_all_members_are_new():
+    machine, _ = new_pair()
+    assert machine.guard.new_peers == {"a0"}
+    machine.guard.record_new_cluster(has_all_members=True)
     assert machine.guard.earliest_possible_now_ms() == machine.true_ms
 
 
-def test_node_with_a_new_disk_distrusts_its_clock_until_peers_agree():
-    machine = Machine()
-    machine.restart(wiped=True)
-    machine.run(2 * PEER_JUMP_REPORT_TIMEOUT_MS)
-    assert (machine.guard.state_to_save(), machine.guard.jump_size_to_report_ms()) == (None, None)
-    assert not machine.guard.is_in_future(machine.true_ms + HOUR_MS)
-    machine.probe(None)
-    assert machine.guard.is_in_future(machine.true_ms + HOUR_MS)
-    machine.guard.assume_new_cluster()
-    assert machine.guard.jump_size_to_report_ms() is None
-    machine.run(PEER_JUMP_REPORT_TIMEOUT_MS)
-    assert machine.guard.jump_size_to_report_ms() == 0
-
-
-@pytest.mark.parametrize("has_heard_of_jump", [False, True])
-def test_new_disk_that_may_have_missed_a_jump_waits_as_long_as_any_jump_would(has_heard_of_jump):
-    machine = Machine(tombstone_retention_s=60)
-    machine.restart(wiped=True)
-    machine.probe(None, has_heard_of_jump)
-    if has_heard_of_jump:
-        machine.guard.assume_new_cluster()
-    machine.run(59_000)
-    assert machine.guard.state_to_save().may_have_missed_jump
-    assert machine.guard.jump_size_to_report_ms() is None
-    assert not machine.guard.is_wrong_or_jumped_back
+def test_presumed_time_serves_requests_but_removes_nothing_until_the_longest_wait_ends():
+    machine, _ = new_pair(tombstone_retention_s=60)
+    machine.guard.record_new_cluster(has_all_members=False)
+    assert machine.guard.rejects_ttls, "the other members may still connect"
+    machine.run(PRESUMED_AFTER_MS)
+    machine.guard.record_new_cluster(has_all_members=False)
+    machine.run(59_000 - PRESUMED_AFTER_MS)
+    guard = machine.guard
+    assert (guard.rejects_ttls, guard.earliest_possible_now_ms()) == (False, 0)
+    assert (guard.seconds_until_confirmed, guard.state_to_save().is_unproven) == (1, True)
     machine.run(1000)
-    assert machine.guard.jump_size_to_report_ms() == 0
+    assert guard.certainty is Certainty.EXACT
+
+
+def test_presumed_time_confirms_no_jump_and_yields_to_an_older_disk():
+    (new, _), old = new_pair(), Machine()
+    old.true_ms -= HOUR_MS
+    old.restart(wiped=True)
+    old.guard.accept_current_time()
+    old.ahead_ms = HOUR_MS
+    new.run(PRESUMED_AFTER_MS)
+    new.guard.record_new_cluster(has_all_members=False)
+    old.run(PRESUMED_AFTER_MS)
+    old.ask(new)
+    new.ask(old, "a1")
+    assert old.guard.jump_ms == new.guard.jump_ms == HOUR_MS

@@ -1,5 +1,6 @@
 """Purge progress, and records that arrive after the replicas have agreed on a purge."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -34,10 +35,10 @@ def _lifecycle():
     return lifecycle
 
 
-def _met(created_ms, tombstone):
+def _met(created_ms, tombstone, has_key=True):
     held = Record(Create(b"x", created_ms, 0, b"c" * 32, b"f" * 16))
     joined = merge(held, Record(tombstone=tombstone))
-    return held, joined, _lifecycle().resolve_late_tombstone(0, held, joined)
+    return held, joined, _lifecycle().resolve_late_tombstone(0, held, joined, has_key=has_key)
 
 
 @given(
@@ -113,7 +114,9 @@ def test_new_record_is_stored_unless_it_has_expired_or_may_have_been_purged(
 
     It may have been purged if it predates the last purged delete plus the skew.
     """
-    lifecycle = ExpiryAndPurgePolicy(ClockGuard(CLOCK, SETTINGS), SETTINGS, partitions=3)
+    guard = ClockGuard(CLOCK, SETTINGS)
+    guard.accept_current_time()
+    lifecycle = ExpiryAndPurgePolicy(guard, SETTINGS, partitions=3)
     for partition, state in enumerate(purges):
         lifecycle.set_purge_state(partition, state)
     state = purges[0]
@@ -146,3 +149,12 @@ def test_no_record_is_suspected_to_be_a_stale_copy_before_the_first_tombstone_pu
 def test_time_bucket_for_tombstone_purges_is_at_least_one_millisecond_long():
     settings = LifecycleSettings(purge_bucket_s=1e-6)
     assert ExpiryAndPurgePolicy(ClockGuard(CLOCK, settings), settings, partitions=1).bucket_ms == 1
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+def test_late_tombstone_that_identifies_its_document_applies_whatever_its_date(has_key):
+    created_ms = 1000 * int(NOW_S) - 1
+    # Only the tombstone of a key needs to name its document.
+    tombstone = Tombstone(1, 2, created_at_ms=created_ms * has_key)
+    _, _, stored = _met(created_ms, tombstone, has_key)
+    assert stored.tombstone.purge_at_ms > 1000 * NOW_S

@@ -68,6 +68,8 @@ class Clock:
     def wall_ms(self):
         return int((10 + self._loop.now_s + self.ahead_s) * 1000)
 
+    now_ms = wall_ms
+
     def monotonic_s(self):
         return self._loop.now_s
 

@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from kvnode.clocks.guard import ClockGuard
 from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.model.codec import decode, encode, lifetime_of
 from kvnode.model.erasure_order import ErasureOrder
@@ -43,7 +44,8 @@ A1, A2, B1 = (
 CLUSTER = ClusterSettings(
     cluster_id="0" * 32, replication=ReplicationSettings(partitions=1, copies=1), node=(A1, B1)
 )
-DOCUMENT, TARGET = bytes(15) + b"\x01", NodeId("a2")
+#: The id of a key.
+DOCUMENT, TARGET = bytes(6) + b"\x80" + bytes(8) + b"\x01", NodeId("a2")
 CREATED = Record(Create(b"text", 50_000, 0, bytes(32)))
 DELETED = Record(None, Tombstone(60_000, 90_000))
 Change = Callable[[Replica], object]
@@ -70,7 +72,7 @@ async def merged_databases(before, since, check):
     old, new = (one.replica._engine for one in databases)
     layout = new.get(layout_key("a")) or old.get(layout_key("a"))
     for _ in range(2):
-        await merge_databases(old, new, CLUSTER, A1, clock)
+        await merge_databases(old, new, CLUSTER, A1, ClockGuard(clock, CLUSTER.lifecycle))
     replica = new_replica(
         new, clock, partitions=CLUSTER.replication.partitions, region="a", regions=["b"]
     )

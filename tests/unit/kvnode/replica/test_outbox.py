@@ -103,7 +103,7 @@ class OutboxModel(RuleBasedStateMachine):
 
     @rule(by_ms=st.integers(-3000, 3000))
     def jump(self, by_ms):
-        self.wall.now_ms += by_ms
+        self.wall.time_ms += by_ms
 
     @rule()
     def die(self):
@@ -275,9 +275,9 @@ def test_replication_watermark_does_not_regress_after_a_restart_with_the_clock_s
         outbox.load_from_disk(is_new=is_new)
         told_ms = outbox.advance_sent_watermark("b")
         loop.run_all()
-        wall.now_ms -= 500
+        wall.time_ms -= 500
     outbox.append(bytes(16), None)
-    assert outbox.watermark_ms("b") == told_ms == wall.now_ms + 1000
+    assert outbox.watermark_ms("b") == told_ms == wall.time_ms + 1000
 
 
 def test_scheduling_a_repair_does_not_make_unsent_writes_count_as_replicated():
@@ -287,6 +287,6 @@ def test_scheduling_a_repair_does_not_make_unsent_writes_count_as_replicated():
     outbox = Outbox(engine, erasure_marks_of(engine), wall, REGIONS, PARTITIONS, BYTES_MAX)
     outbox.load_from_disk(is_new=True)
     outbox.append(bytes(16), None)
-    first_ms, wall.now_ms = wall.now_ms, wall.now_ms + 5
-    outbox.schedule_repair("b", 1, wall.now_ms)
+    first_ms, wall.time_ms = wall.time_ms, wall.time_ms + 5
+    outbox.schedule_repair("b", 1, wall.time_ms)
     assert outbox.watermark_ms("b") == first_ms

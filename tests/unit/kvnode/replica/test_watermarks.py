@@ -92,7 +92,7 @@ class Cluster:
         )
         clock = SimpleNamespace(
             monotonic_s=lambda: self.now_s,
-            wall_ms=lambda: int(1000 * self.now_s) + 50 * (node[0] == "b"),
+            now_ms=lambda: int(1000 * self.now_s) + 50 * (node[0] == "b"),
         )
 
         def reached(peer):
@@ -140,6 +140,7 @@ class Cluster:
                     request=request,
                 ),
                 clock=clock,
+                node_state=SimpleNamespace(clock_guard=SimpleNamespace(wall_ms=clock.now_ms)),
             ),
             self.known[node],
             neighbours=far,

@@ -14,6 +14,7 @@ import uvloop
 
 from kvnode import client as client_module
 from kvnode.client import ClusterClient
+from kvnode.clocks.guard import ClockGuard
 from kvnode.config.running import RunningSettings
 from kvnode.model.codec import encode
 from kvnode.model.record import Create, Record
@@ -333,7 +334,8 @@ def document_service(rings, address, **options):
     clock, entropy, log = SystemClock(), SystemEntropy(), create_process_logger(node="test")
     known = {"addresses": {A1: address}, "secret": SECRET, "region": "a"}
     config = RunningSettings(ClusterSettings(cluster_id=CLUSTER, node=()))
-    ports = {"clock": clock, "entropy": entropy, "log": log, "config": config}
+    ports = {"entropy": entropy, "log": log, "config": config}
+    ports["clock"] = ClockGuard(clock, config.settings.lifecycle)
     return ClusterClient(
         cluster_id=CLUSTER, rings=rings, capacity=new_capacity(), **known, **ports, **options
     )

@@ -74,6 +74,7 @@ from kvnode.topology.settings import HintSettings, TraceSettings
 from kvnode.tracing import Tracer
 from tests.support.capacity import new_capacity
 from tests.support.context import context_of
+from tests.support.guarded_clock import Unguarded
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.project import ROOT
 from tests.support.replicas import memory_engine, new_replica, node_state_of
@@ -121,11 +122,13 @@ class StubSubjects(SubjectLookup):
 
 class StubCoordinator:
     def __init__(self, error, replica):
-        self.clock = SystemClock()
+        self.clock = Unguarded(SystemClock())
         self.context = SimpleNamespace(
             copies=3,
             # The recorded requests date their documents at 1 ms.
-            clock_guard=SimpleNamespace(wall_ms=lambda: 1, tolerance_ms=5000),
+            clock_guard=SimpleNamespace(
+                now_ms=lambda: 1, wall_ms=self.clock.wall_ms, tolerance_ms=5000
+            ),
             replica=replica,
             reservations=TakeReservations(replica, self.clock, lambda: 1),
         )
@@ -173,7 +176,7 @@ class StubErasures(ErasureCoordinator):
 
 def serve(*messages, error=None, hint_bytes_max=10_000):
     async def run():
-        clock = SystemClock()
+        clock = Unguarded(SystemClock())
         hints = HintSettings(target_bytes_max=hint_bytes_max, total_bytes_max=hint_bytes_max)
         engine = memory_engine(commit_s=0.0)
         replica = new_replica(engine, clock, hints=hints, region="a", regions=["b"])
@@ -515,6 +518,7 @@ RECORDED_VARIANTS = [
     ),
     (Op.SUMMARY, [SUMMARY, NOW_MS, None, False]),
     (Op.SUMMARY, [SUMMARY, NOW_MS, 0, True]),
+    (Op.SUMMARY, [SUMMARY, NOW_MS, 0, False, 3, NOW_MS]),
     (Op.PAGE, [[[ID, (1 << 64) - 1]], True]),
     (Op.BUCKETS, [[[2, 7, (1 << 64) - 1]]]),
     (Op.CHECKIN, [[[1, bytes(8)]], [[0, 1, 2]], [["a3", [2, bytes(8)]]]]),

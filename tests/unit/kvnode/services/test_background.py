@@ -213,6 +213,8 @@ class VirtualTime:
     def wall_ms(self):
         return int(self.monotonic_s() * 1000)
 
+    now_ms = wall_ms
+
     def monotonic_s(self):
         return self._loop.time() + self.worked_s
 
@@ -517,7 +519,7 @@ async def test_id_filter_is_filled_in_the_background_after_startup():
         is_loading_id_filter=True,
         missed_lookup_count=0,
     )
-    guard = SimpleNamespace(wall_ms=int, tolerance_ms=0, is_reliable=False)
+    guard = SimpleNamespace(now_ms=int, tolerance_ms=0, is_reliable=False)
     builder = IdFilterBuilder(
         context_of(
             replica=SimpleNamespace(records=records), node_state=SimpleNamespace(clock_guard=guard)

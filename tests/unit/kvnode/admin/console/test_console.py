@@ -43,6 +43,7 @@ from kvnode.views.poller import Poller
 from kvnode.views.rates import Traffic
 from kvnode.views.traces import SpanView, TracesView, TraceView
 from tests.support.cluster_views import SETTINGS, SNAPSHOT, changing, says, silent, sound
+from tests.support.guarded_clock import Unguarded
 from tests.support.peers import PATIENCE_S
 from tests.support.rings import member
 from tests.support.statuses import snapshot_of
@@ -242,7 +243,7 @@ async def listening():
         settings=replace(SETTINGS, node=elsewhere),
         own_settings=find_node(SETTINGS, "a1"),
         rings=RINGS,
-        clock=SystemClock(),
+        clock=Unguarded(SystemClock()),
         certificates=None,
         access=ClusterRegistry(),
     )
@@ -336,7 +337,7 @@ async def test_history_is_limited_to_an_hour():
     now = round(SystemClock().wall_ms() / 1000 / HISTORY_INTERVAL_S)
     counted = Traffic(100, reads=100, buckets={"0.1": 100, "+Inf": 100})
     late.record_sample(now * HISTORY_INTERVAL_S * 1000, 20.0, counted, {"b": 2.0})
-    watch = ClusterMonitor(SETTINGS, RINGS, SystemClock())
+    watch = ClusterMonitor(SETTINGS, RINGS, Unguarded(SystemClock()))
     told = [
         late.samples_after(0)[0],
         nodes.TrafficSample(now, *msgspec.structs.astuple(steps[0])[1:]),
@@ -353,7 +354,7 @@ async def test_plots_show_history_as_soon_as_the_page_opens():
     """Regression: plots started empty, which was useless to an operator woken by an alert."""
     now = round(SystemClock().wall_ms() / 1000 / HISTORY_INTERVAL_S)
     steps = [step(now - ago) for ago in range(HISTORY_SAMPLES_KEPT - 1, 0, -1)]
-    watch = ClusterMonitor(SETTINGS, RINGS, SystemClock())
+    watch = ClusterMonitor(SETTINGS, RINGS, Unguarded(SystemClock()))
     assert sections.render_sections(watch) == {}, "rather than a cluster of dead nodes"
     for seen in watch._poller.nodes.values():
         watch._record_snapshot(seen, replace(SNAPSHOT, steps=steps))
@@ -373,7 +374,9 @@ async def test_plots_show_history_as_soon_as_the_page_opens():
 def test_poller_follows_membership_and_address_changes():
     """A console that is already open cannot learn of these changes from the cluster file."""
     rings, book = build_initial_rings(SETTINGS).copy(), ClusterRegistry()
-    watch = ClusterMonitor(SETTINGS, rings, SystemClock(), locate=book.node_with_current_address)
+    watch = ClusterMonitor(
+        SETTINGS, rings, Unguarded(SystemClock()), locate=book.node_with_current_address
+    )
     before = dict(watch._poller.nodes)
     book.set_address("a2", NodeAddress("fd00::9", 1, 2, 3), 1)
     watch._update_overview()
@@ -395,7 +398,7 @@ async def test_invalid_address_or_response_affects_only_that_node(
 ):
     """Regression: either fault stopped the polling of all nodes, and open pages froze."""
     watch = ClusterMonitor(
-        SETTINGS, RINGS, SystemClock(), locate=lambda node: replace(node, host="a..b")
+        SETTINGS, RINGS, Unguarded(SystemClock()), locate=lambda node: replace(node, host="a..b")
     )
     seen = watch._poller.nodes["a1"]
     async with aiohttp.ClientSession() as client:
@@ -418,7 +421,7 @@ MANY = plan_cluster(cluster_id="ab" * 16, nodes=150, regions=2, port_base=8000, 
 
 def crowd():
     """Return the monitor of a 300-node cluster in which no node has been polled yet."""
-    return ClusterMonitor(MANY, build_initial_rings(MANY), SystemClock())
+    return ClusterMonitor(MANY, build_initial_rings(MANY), Unguarded(SystemClock()))
 
 
 def test_large_cluster_is_polled_in_rotation():

@@ -193,7 +193,7 @@ async def test_merkle_tree_response_reports_whether_the_node_serves_the_partitio
 async def test_merkle_tree_response_has_bucket_digests_and_purge_progress(leaves):
     cluster = Cluster()
     replica = cluster.asked.replica
-    replica._clock.began_ms = 9 * replica.lifecycle.bucket_ms
+    node_state_of(replica).clock_guard.wall_ms = lambda: 9 * replica.lifecycle.bucket_ms
     node_state_of(replica).clock_guard.accept_current_time()
     cluster.asked.join(DOCUMENTS[0], GONE)
     replica.states.set_purge_state(0, PurgeState(3, 3, 1))

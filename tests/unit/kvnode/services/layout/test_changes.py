@@ -45,7 +45,7 @@ class Changes:
         self.fenced = self.owed = 0
         self.now_s = 0.0
         self.waiting = []
-        clock = SimpleNamespace(monotonic_s=lambda: self.now_s, wall_ms=lambda: 0)
+        clock = SimpleNamespace(monotonic_s=lambda: self.now_s, now_ms=lambda: 0)
         self.jobs = Jobs(clock)
         self.changes = LayoutChangeService(
             context_of(

@@ -142,6 +142,8 @@ class Node:
     def wall_ms(self):
         return self.world.clock.wall_ms() + self.ahead_ms
 
+    now_ms = wall_ms
+
     # kvnode.rpc.transport.Transport
 
     def connected(self, node):

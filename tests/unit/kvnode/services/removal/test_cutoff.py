@@ -4,12 +4,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvnode.clocks.states import ClockState
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.erasure_messages import SearchRequest, SearchResult
 from kvnode.services.removal.cutoff import CoordinatorClock, Search, choose_cutoff
 
 NOW_MS, TOLERANCE_MS, MARGIN_MS, HOUR_MS = 10**9, 5000, 2500, 3_600_000
-CLOCK = CoordinatorClock("a1", True, NOW_MS, NOW_MS, TOLERANCE_MS, MARGIN_MS, TOLERANCE_MS)
+CLOCK = CoordinatorClock("a1", NOW_MS, NOW_MS, TOLERANCE_MS, MARGIN_MS, TOLERANCE_MS)
 #: The clock of a node that has been down for an hour, or was set ahead by an hour meanwhile.
 RESTARTED = CLOCK._replace(earliest_now_ms=NOW_MS - HOUR_MS, jump_ms=HOUR_MS)
 DOWN = RpcFailure("unreachable", "", may_have_executed=False)
@@ -42,29 +43,27 @@ def test_cutoff_of_a_tenant_always_has_the_margin():
 @pytest.mark.parametrize(
     ("clock", "found", "reason"),
     [
-        (RESTARTED._replace(may_have_jumped_ahead=True), search(result()), "ahead by 3,600 s"),
-        (CLOCK._replace(is_unverified_after_start=True), search(result()), "a1 was down"),
+        (RESTARTED._replace(state=ClockState.AHEAD), search(result()), "ahead by 3,600 s"),
+        (RESTARTED._replace(has_agreed_with_peers=False), search(result()), "a1 was down"),
         (RESTARTED, search(result(), result(NOW_MS - 2 * TOLERANCE_MS - 1)), "a1 was down"),
         (RESTARTED, search(result(), DOWN), "a2 cannot confirm"),
-        (CLOCK._replace(may_have_missed_jump=True), search(result()), "a1 has a new disk"),
+        (CLOCK._replace(state=ClockState.UNKNOWN), search(result()), "a1 has a new disk"),
+        (CLOCK._replace(unheard_regions=("b",)), search(result()), "a1 has a new disk"),
     ],
 )
 def test_clock_that_may_be_ahead_issues_no_order(clock, found, reason):
     assert reason in choose_cutoff(found, clock).reason
 
 
-ALONE = CLOCK._replace(has_peers=False, is_unverified_after_start=True, may_have_missed_jump=True)
-
-
 @pytest.mark.parametrize(
     ("clock", "found", "cutoff_ms"),
     [
-        (ALONE, search(result()), NOW_MS),
+        (CLOCK._replace(has_agreed_with_peers=False), search(result()), NOW_MS),
         (RESTARTED, search(result(), result(NOW_MS - 2 * TOLERANCE_MS)), NOW_MS),
         (RESTARTED, search(result(), DOWN, until_ms=NOW_MS - HOUR_MS), NOW_MS - HOUR_MS),
         (CLOCK, search(result(), result(NOW_MS - HOUR_MS)), NOW_MS),
     ],
-    ids=["no peers", "all nodes agree", "the cutoff has passed anyway", "a peer is slow"],
+    ids=["a quick restart", "all nodes agree", "the cutoff has passed anyway", "a peer is slow"],
 )
 def test_order_is_issued_if_its_cutoff_cannot_be_ahead(clock, found, cutoff_ms):
     assert choose_cutoff(found, clock) == cutoff_ms

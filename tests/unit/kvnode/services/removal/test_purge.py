@@ -398,7 +398,7 @@ async def test_purge_is_proposed_only_after_tombstone_retention_plus_the_allowed
     )
     voter = PurgeVoter(node.replica, node_state_of(node.replica).region_states, node.rings)
     for now_ms, bucket in ((1_006_099, None), (1_007_099, 1006), (1_006_100, 1006)):
-        node.clock.wall_ms = lambda now_ms=now_ms: now_ms
+        node_state_of(node.replica).clock_guard.wall_ms = lambda now_ms=now_ms: now_ms
         node_state_of(node.replica).clock_guard.accept_current_time()
         proposal = voter.propose(0)
         assert (proposal and proposal.purge_up_to_bucket) == bucket

@@ -20,7 +20,6 @@ Rules
 
 from collections.abc import Callable
 from contextvars import copy_context
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -28,11 +27,9 @@ from kvnode.coordinator.context import CoordinatorContext
 from kvnode.rpc.connection import ResponseCallback, RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Fetch
-from kvnode.rpc.response_types import FetchResponse, FetchResult
+from kvnode.rpc.response_types import SAME_RECORD, FetchResponse
 from kvnode.store import PeerConfirmationCallback, ReadOptions
 from kvnode.topology.ids import PartitionId
-
-_SAME_RECORD_RESPONSE: Final = FetchResponse(FetchResult.SAME, None)
 
 
 class PeerRecordCheck:
@@ -132,7 +129,7 @@ class PeerRecordCheck:
 
     def _is_sufficient(self, response: FetchResponse) -> bool:
         return (
-            response == _SAME_RECORD_RESPONSE
+            response == SAME_RECORD
             and not self._context.placement.ring.extra_write_acks_during_move(self._partition)
         )
 

@@ -51,7 +51,7 @@ class MergeDiscrepancy(FieldStruct):
     error_detail: str | None = None
 
 
-class MergeResponse(FieldStruct):
+class MergeResponse(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """MERGE."""
 
     discrepancies: list[MergeDiscrepancy] | None
@@ -80,12 +80,17 @@ class FetchCaveat(IntEnum):
     ON_PROBATION = 2
 
 
-class FetchResponse(FieldStruct, gc=False):
+class FetchResponse(Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
     """FETCH."""
 
     result: FetchResult
     record: bytes | None
     caveat: FetchCaveat | UnsetType = UNSET
+
+
+#: The responses to nearly every write and every quorum read.
+ALL_STORED: Final = MergeResponse(None)
+SAME_RECORD: Final = FetchResponse(FetchResult.SAME, None)
 
 
 class LiveRecords(FieldStruct):

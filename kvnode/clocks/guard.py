@@ -211,7 +211,7 @@ class ClockGuard:
         """Record a peer's reply to a clock probe that was sent at local wall time ``sent_ms``."""
         self.record_peer_time(peer, sent_ms, reply.wall_ms)
         wall_ms, tolerance_ms = self._checked_wall_ms, self.tolerance_ms
-        if reply.certainty in (Certainty.UNKNOWN, Certainty.PRESUMED):
+        if reply.is_from_new_disk(is_same_time=peer not in self.disagreeing_peers):
             self.new_peers.add(peer)
         certainty, steady_ms = reply.steady_time()
         # A slow exchange, or one across a step of this clock, dates the reply too vaguely.

@@ -39,6 +39,15 @@ class ClockProbeReply(msgspec.Struct, frozen=True, array_like=True):
     certainty: Certainty | msgspec.UnsetType = msgspec.UNSET
     steady_ms: int = 0
 
+    def is_from_new_disk(self, *, is_same_time: bool) -> bool:
+        """Return whether the peer has no proven steady time."""
+        if self.certainty is not msgspec.UNSET:
+            return self.certainty < Certainty.LOWER_BOUND
+        # Release 0.4 also reports no jump size while its clock is wrong.
+        return (
+            is_same_time and self.unconfirmed_clock_jump_ms is None and not self.is_jump_witnessed
+        )
+
     def steady_time(self) -> tuple[Certainty, int]:
         """Return the peer's steady time. That of release 0.4 follows from its jump."""
         jump_ms = self.unconfirmed_clock_jump_ms

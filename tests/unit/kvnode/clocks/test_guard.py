@@ -274,3 +274,16 @@ def test_presumed_time_confirms_no_jump_and_yields_to_an_older_disk():
     old.ask(new)
     new.ask(old, "a1")
     assert old.guard.jump_ms == new.guard.jump_ms == HOUR_MS
+
+
+@pytest.mark.parametrize(
+    ("is_witnessed", "ahead_ms", "is_new"),
+    [(False, 0, True), (True, 0, False), (False, HOUR_MS, False)],
+)
+def test_node_of_release_0_4_counts_as_new_unless_its_clock_may_be_wrong(
+    is_witnessed, ahead_ms, is_new
+):
+    machine = Machine()
+    machine.restart(wiped=True)
+    machine.probe(None, is_witnessed, ahead_ms=ahead_ms)
+    assert bool(machine.guard.new_peers) == is_new

@@ -80,7 +80,7 @@ class FetchCaveat(IntEnum):
     ON_PROBATION = 2
 
 
-class FetchResponse(Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
+class FetchResponse(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """FETCH."""
 
     result: FetchResult

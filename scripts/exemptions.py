@@ -85,6 +85,12 @@ EXEMPTIONS: Final = {
         "what-happens-when.md",
         "Until then it may return 410 for a live document, or 200 for an expired one.",
     ),
+    "hidden_step": Exemption(
+        "a TTL ends early after a step back that is no larger than the downtime of all nodes",
+        "consistency.md",
+        "So a step back that is no larger than such a downtime looks like a correction, and "
+        "documents with a TTL may expire early.",
+    ),
     "slow_clock": Exemption(
         "an erasure removes a later document from a clock that was behind by more than the margin",
         "consistency.md",

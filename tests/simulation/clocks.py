@@ -8,12 +8,15 @@ Rules
 2. Disks are judged by true time: a record must not be removed before it has really expired (I5),
    and a tombstone not before its own deadline (I30).
 3. A machine whose clock is wrong may misjudge expiry only until it knows that (I31). A slow clock
-   misjudges nothing at all, unless some process has started without a proven steady time.
-4. A document that was acknowledged must live for its whole TTL (I32).
+   misjudges nothing at all, unless a process has started so recently that it may lack an exact
+   steady time.
+4. A document that was acknowledged must live for its whole TTL (I32). The exception is a step back
+   that only cancels the unconfirmed downtime of all nodes, because that looks like a correction.
 """
 
 import asyncio
 from math import inf
+from operator import itemgetter
 
 from docservice.outcomes import CreateSuccess, DocumentDeleted, FoundDocument
 from kvnode.model.record import NEVER_EXPIRES_MS
@@ -29,6 +32,7 @@ YEAR_S = 365 * 24 * HOUR_S
 RETENTION_S = 20.0
 #: Every clock is checked, and its peers are probed, within this time.
 NOTICED_S = 2.5
+_CHECKPOINT_AGE_S = 10.0
 _SIZES_S = (40.0, 5 * HOUR_S, YEAR_S)
 _QUIET_S = (2.0, 4.0)
 _LASTS_S = (1.0, 6.0)
@@ -82,12 +86,27 @@ class ClockFaults(Trouble):
         jump(cluster, -seconds, name)
         span = name, from_s, cluster.now_s()
         self._spans.append(span)
-        has_started = any(one.starts_s[-1] >= from_s - NOTICED_S for one in self._started())
-        if seconds > 0 or has_started:
+        since_s = from_s - self._confirmed_within_s
+        starts_s = [at_s for machine in cluster.machines.values() for at_s in machine.starts_s[1:]]
+        if seconds > 0 or max(starts_s, default=-inf) >= since_s or from_s < NOTICED_S:
             cluster.watch.wrong_clocks.append(span)
 
-    def _started(self):
-        return [machine for machine in self._cluster.machines.values() if machine.starts_s]
+    @property
+    def _confirmed_within_s(self):
+        return self._cluster.settings.lifecycle.tombstone_retention_s + NOTICED_S
+
+    def _unconfirmed_downtime_s(self, at_s):
+        """Return how long no node was running, in the outages that may be unconfirmed at a time."""
+        cluster = self._cluster
+        events = [(s, name, True) for name, node in cluster.nodes.items() for s in node.starts_s]
+        events += [(s, name, False) for s, name in cluster.loop.ends_s if name in cluster.nodes]
+        running, last_s, down_s = set(), 0.0, 0.0
+        for event_s, name, is_start in sorted(events, key=itemgetter(0, 2)):
+            if not running and at_s - 2 * self._confirmed_within_s <= event_s <= at_s:
+                down_s += event_s - last_s
+            (running.add if is_start else running.discard)(name)
+            last_s = event_s
+        return down_s
 
     async def end(self):
         self.judge()
@@ -100,7 +119,8 @@ class ClockFaults(Trouble):
         for op in self._cluster.history:
             if isinstance(op.answer, CreateSuccess) and op.ttl_s is not None:
                 due_ms = START_MS + 1000 * (op.invoked_s + op.ttl_s - BOUNDS.clock_error_s)
-                if op.answer.stored_document.expires_at_ms < due_ms:
+                early_s = (due_ms - op.answer.stored_document.expires_at_ms) / 1000
+                if early_s > 0 and not self._is_hidden_by_downtime(op, early_s):
                     self._violated("I32", "expires early", op)
             # A take that finds a document expired writes nothing, so it is judged like a read.
             only_read = op.kind is Kind.READ or (op.kind is Kind.TAKE and not op.won)
@@ -108,6 +128,12 @@ class ClockFaults(Trouble):
                 is_deleted = op.answered_s >= deleted_s.get(op.document_id, inf)
                 if self._knew(op) and not is_deleted:
                     self._violated("I31", "decided by a clock that is known to be wrong", op)
+
+    def _is_hidden_by_downtime(self, op, early_s):
+        down_s = self._unconfirmed_downtime_s(op.answered_s)
+        # The steady time also lacks the age of its checkpoint, and has a tolerance.
+        is_hidden = down_s > 0 and early_s <= down_s + _CHECKPOINT_AGE_S
+        return self._cluster.watch.exempt(op.document_id, hidden_step=is_hidden)
 
     def _has_wrong_clock(self, op):
         """Whether a wrong clock may have decided on the expiry of a request's document."""

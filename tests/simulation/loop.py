@@ -91,6 +91,8 @@ class SimLoop(asyncio.BaseEventLoop):
         self.failures = []
         #: The newest incarnation of each process, by name.
         self.processes = {}
+        #: The true time and the machine of each process's end.
+        self.ends_s = []
         self.network = SimNetwork(self, self.processes, self.stream("network"), self.trace.record)
         self._now_s = 0.0
         self._now = "0.0"
@@ -181,11 +183,13 @@ class SimLoop(asyncio.BaseEventLoop):
     def kill(self, name):
         """Send SIGKILL. Peers get a reset, and new connections are refused."""
         self.processes[name].end(ProcessState.KILLED)
+        self.ends_s.append((self.time(), name))
         self.network.process_killed(self.processes[name])
 
     def power_off(self, name):
         """Cut the machine's power. Nothing is sent to peers until it is started again."""
         self.processes[name].end(ProcessState.POWERED_OFF)
+        self.ends_s.append((self.time(), name))
         self.network.process_lost(self.processes[name])
 
     def pause(self, name):

@@ -50,6 +50,7 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import compress
 from typing import Final
 
 import msgspec
@@ -94,6 +95,9 @@ from kvnode.views.backup import (
     RecordsByIdRequest,
 )
 
+#: The digests of a partition's tree ranges, by family and number.
+_TreeDigests = list[dict[int, int]]
+_FAMILIES: Final = LASTING, EXPIRING, DELETED
 _DIGEST_BYTES: Final = 8
 #: The limit on tree ranges per request.
 _RANGES_PER_REQUEST_MAX: Final = 1024
@@ -123,8 +127,11 @@ class BackupComparison:
 
     def __post_init__(self) -> None:
         self._cluster_info = self.nodes.cluster_info
-        self._digests_by_partition = {
-            partition: self.backup_index.tree_range_digests(partition)
+        #: By partition, the digests of the backup's non-empty tree ranges.
+        self._digests_by_partition: dict[int, _TreeDigests] = {
+            partition: [
+                self.backup_index.digests_by_number(partition, family) for family in _FAMILIES
+            ]
             for partition in self.partitions
         }
         self._records_by_range: dict[MerkleTreeRange, RecordDigests] = {}
@@ -299,13 +306,13 @@ class BackupComparison:
                 self._oldest_retained_time_bucket[bucket] = max(
                     first, self._oldest_retained_time_bucket[bucket]
                 )
-        for digests in self._digests_by_partition.values():
-            for tree_range in [
-                tree_range for tree_range in digests if not self._is_tree_range_retained(tree_range)
-            ]:
+        for (partition, family), first in self._oldest_retained_time_bucket.items():
+            digests = self._digests_by_partition[partition][family]
+            for number in [*filter(first.__gt__, digests)]:
+                tree_range = MerkleTreeRange(partition, family, number)
                 self._records_by_range[tree_range] = {}
                 self._changed_ranges.add(tree_range)
-                del digests[tree_range]
+                del digests[number]
                 if tree_range.family == DELETED and self.backup_index.record_count(
                     erased_range := _index_range_of_erased_ids(tree_range)
                 ):
@@ -333,16 +340,17 @@ class BackupComparison:
         owners: defaultdict[int, list[tuple[str, MerkleTreeDigests]]] = defaultdict(list)
         for node, node_trees in trees.items():
             for tree in node_trees:
-                if not self._digests_by_partition[tree.partition]:
+                if not any(self._digests_by_partition[tree.partition]):
                     owners[tree.partition].append((node, tree))
         for partition, candidates in owners.items():
             node, tree = candidates[partition % len(candidates)]
             width = len(tree.leaf_digests) // _DIGEST_BYTES
             ranges = [MerkleTreeRange(partition, LASTING, partition * width, width)]
+            digests = self._digests_of_tree(tree)
             ranges += [
-                tree_range
-                for tree_range in self._digests_by_tree_range(tree)
-                if tree_range.family != LASTING
+                MerkleTreeRange(partition, family, number)
+                for family in (EXPIRING, DELETED)
+                for number in digests[family]
             ]
             with self._catch_node_failure(node):
                 async for rows in self._fetch_pages(
@@ -355,19 +363,15 @@ class BackupComparison:
                         self._add_record(row)
 
     async def _compare_with_node(self, node: str, trees: Iterable[MerkleTreeDigests]) -> None:
-        differing: list[MerkleTreeRange] = []
+        # The node's digest of each range that differs.
         digests: dict[MerkleTreeRange, int] = {}
         for tree in trees:
-            node_digests, backup_digests = (
-                self._digests_by_tree_range(tree),
-                self._digests_by_partition[tree.partition],
-            )
-            digests |= node_digests
-            differing += [
-                tree_range
-                for tree_range in sorted({**node_digests, **backup_digests})
-                if node_digests.get(tree_range, 0) != backup_digests.get(tree_range, 0)
-            ]
+            for family, theirs in enumerate(self._digests_of_tree(tree)):
+                ours = self._digests_by_partition[tree.partition][family]
+                for number in sorted(dict(theirs.items() ^ ours.items())):
+                    if (digest := theirs.get(number, 0)) != ours.get(number, 0):
+                        digests[MerkleTreeRange(tree.partition, family, number)] = digest
+        differing = [*digests]
         # Load the tombstones first, so that a stale live copy on this node cannot undo a delete.
         for tree_range in differing:
             if tree_range.family == DELETED:
@@ -477,7 +481,7 @@ class BackupComparison:
                 if is_gone and document_id in self._load_backup_records(tree_range):
                     self._set_record_digest(tree_range, document_id, None)
 
-    def _digests_by_tree_range(self, tree: MerkleTreeDigests) -> dict[MerkleTreeRange, int]:
+    def _digests_of_tree(self, tree: MerkleTreeDigests) -> _TreeDigests:
         """Return the digests of a Merkle tree's non-empty leaves and of its time buckets.
 
         A time bucket groups records by their expiry or purge time. Buckets that any replica has
@@ -486,15 +490,11 @@ class BackupComparison:
         width = len(tree.leaf_digests) // _DIGEST_BYTES
         digests = struct.unpack(f">{width}Q", tree.leaf_digests)
         leaves = enumerate(digests, tree.partition * width)
-        ranges = {
-            MerkleTreeRange(tree.partition, LASTING, leaf): digest
-            for leaf, digest in leaves
-            if digest
-        }
+        ranges: _TreeDigests = [dict(compress(leaves, digests)), {}, {}]
+        firsts = [self._oldest_retained_time_bucket[tree.partition, family] for family in _FAMILIES]
         for family, number, digest in tree.time_bucket_digests:
-            tree_range = MerkleTreeRange(tree.partition, family, number)
-            if self._is_tree_range_retained(tree_range):
-                ranges[tree_range] = digest
+            if number >= firsts[family]:
+                ranges[family][number] = digest
         return ranges
 
     async def _back_up_newest_records(
@@ -652,14 +652,15 @@ class BackupComparison:
         """
         records, digests = (
             self._load_backup_records(tree_range),
-            self._digests_by_partition[tree_range.partition],
+            self._digests_by_partition[tree_range.partition][tree_range.family],
         )
         before = records.pop(document_id, 0)
         if digest is not None:
             records[document_id] = digest
             if tree_range.family == DELETED:
                 self._deleted_ids.add(document_id)
-        digests[tree_range] = digests.get(tree_range, 0) ^ before ^ (digest or 0)
+        number = tree_range.first_leaf_or_bucket
+        digests[number] = digests.get(number, 0) ^ before ^ (digest or 0)
         if changed:
             self._changed_ranges.add(tree_range)
 

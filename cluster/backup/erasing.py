@@ -40,14 +40,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.backup.generations import line_of_erased, line_of_expired
-from cluster.backup.index import (
-    ERASED_IDS_FAMILY,
-    KEY_SUMMARIES_FAMILY,
-    Index,
-    IndexWriter,
-    RecordDigests,
-    read_tree_ranges,
-)
+from cluster.backup.index import Index, RecordDigests, filter_index_file
 from cluster.backup.manifest import BackupFile, BackupLayer, LayerPart, Manifest
 from cluster.backup.reading import Backup, document_id_of, read_lines, verify_size_and_checksum
 from cluster.backup.scope import ErasureScope
@@ -129,8 +122,10 @@ class ContentRemover:
                     self._digests_to_keep_by_id[document_id_of(line)] = _KEEP_NO_VERSIONS
             # A superseded record has left its tree range, so a new layer changed that range. But a
             # replica that missed an erasure or a generation keeps the old record in its bucket.
-            buckets = self._index.expiry_and_purge_buckets(
-                partition, None if is_removal else changed
+            buckets = (
+                self._index.buckets_listing(partition, keep)
+                if is_removal
+                else self._index.buckets_in_files(partition, changed)
             )
             self._queue_outdated_index_rewrites(partition, keep, buckets)
         for part in (part for layer in self._layers for part in layer.parts):
@@ -159,7 +154,7 @@ class ContentRemover:
                     keep[partition][document_id_of(line)] += (_record_digest(line),)
         for partition, digests_by_id in keep.items():
             self._digests_to_keep_by_id |= digests_by_id
-            buckets = self._index.expiry_and_purge_buckets(partition)
+            buckets = self._index.buckets_listing(partition, digests_by_id)
             self._queue_outdated_index_rewrites(partition, digests_by_id, buckets)
         return ScopeFindings([*self._digests_to_keep_by_id], unattributed)
 
@@ -214,7 +209,7 @@ class ContentRemover:
 
     def _mark_purged_versions_obsolete(self, partition: int, purged: set[bytes]) -> None:
         """Mark for removal all backed-up versions of documents whose tombstones were purged."""
-        buckets = self._index.expiry_and_purge_buckets(partition)
+        buckets = self._index.buckets_listing(partition, purged)
         leaves = {
             MerkleTreeRange(partition, LASTING, leaf_number_of(document_id))
             for document_id in purged
@@ -228,7 +223,7 @@ class ContentRemover:
 
     def _queue_expired_index_rewrites(self) -> None:
         for partition in range(self._manifest.partitions):
-            for tree_range in self._index.expiry_and_purge_buckets(partition):
+            for tree_range in self._index.buckets_up_to(partition, self._current_bucket):
                 if self._is_expired_or_purged_bucket(tree_range):
                     self._files_to_rewrite.update(self._index.index_files_with_records(tree_range))
                 elif self._expired_digests and self._is_current_expiry_bucket(tree_range):
@@ -347,17 +342,14 @@ class ContentRemover:
 
     def _rewrite_index(self, index: BackupFile) -> BackupFile:
         self._verify_file_checksum(index)
-        writer = IndexWriter()
-        for tree_range, records in read_tree_ranges(self._storage, index):
-            writer.add({tree_range: self._records_to_keep(tree_range, records)})
+        ids, last = self._digests_to_keep_by_id, self._current_bucket
+        content = filter_index_file(self._storage, index, ids, last, self._records_to_keep)
         name = _next_file_revision_name(index.name, INDEX_SUFFIX)
-        return write_file(self._storage, name, writer.to_bytes())
+        return write_file(self._storage, name, content)
 
     def _records_to_keep(
         self, tree_range: MerkleTreeRange, records: RecordDigests
     ) -> RecordDigests:
-        if tree_range.family in (ERASED_IDS_FAMILY, KEY_SUMMARIES_FAMILY):
-            return records
         if self._is_expired_or_purged_bucket(tree_range):
             return {}
         expired = self._expired_digests if self._is_current_expiry_bucket(tree_range) else ()

@@ -18,6 +18,8 @@ Rules
    content from a replica that missed the erasure.
 5. In another extra family, KEY_SUMMARIES_FAMILY, range N lists keys in Merkle tree leaf N. Instead
    of a digest, each has the summary of its newest record (``cluster.backup.generations``).
+6. A month of tombstones fills several hundred thousand ranges, of which a run needs few. So the
+   table of ranges is handled in columns, and an entry is built only on request.
 
 The format of an index file, with sizes in bytes:
 
@@ -28,8 +30,13 @@ The format of an index file, with sizes in bytes:
 """
 
 import struct
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+import sys
+from array import array
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import reduce
+from itertools import accumulate, groupby
 from operator import xor
 from typing import Final, NamedTuple
 
@@ -43,9 +50,13 @@ from kvnode.views.backup import DELETED, EXPIRING, LASTING, MerkleTreeRange
 ERASED_IDS_FAMILY: Final = 3
 #: The family of the index entries that hold summaries (rule 5).
 KEY_SUMMARIES_FAMILY: Final = 4
+_TIME_FAMILIES: Final = EXPIRING, DELETED
 _DIGEST_BYTES: Final = 8
 _RANGE_COUNT_STRUCT: Final = struct.Struct(">I")
 _TREE_RANGE_ENTRY_STRUCT: Final = struct.Struct(">BHQQI")
+#: The offset and size of each field of that struct; the family and the partition count as one.
+_COLUMNS: Final = (0, 3), (3, 8), (11, 8), (19, 4)
+_ID_BYTES: Final = 16
 _ID_AND_DIGEST_STRUCT: Final = struct.Struct(">16sQ")
 _ID_AND_SUMMARY_STRUCT: Final = struct.Struct(f">16s{SUMMARY_BYTES}s")
 
@@ -61,8 +72,50 @@ class _TreeRangeEntry(NamedTuple):
     index_file_name: str
     records_offset_bytes: int
     record_struct: struct.Struct
-    #: The entry that this one supersedes.
-    superseded_entry: "_TreeRangeEntry | None" = None
+
+
+class _Section:
+    """Consecutive entries of an index file that have the same partition and family."""
+
+    def __init__(
+        self, name: str, partition: int, family: int, columns: "list[array[int]]", offset_bytes: int
+    ) -> None:
+        self.file_name, self.partition, self.family = name, partition, family
+        self.numbers, self.digests, self.record_counts = columns
+        is_summary = family == KEY_SUMMARIES_FAMILY
+        self._record_struct = _ID_AND_SUMMARY_STRUCT if is_summary else _ID_AND_DIGEST_STRUCT
+        self._offset_bytes = offset_bytes
+        self.size_bytes = sum(self.record_counts) * self._record_struct.size
+        self._positions: dict[int, int] = {}
+        self._records_before: list[int] = []
+
+    def entry(self, number: int) -> _TreeRangeEntry | None:
+        if not self._positions:
+            self._positions = dict(zip(self.numbers, range(len(self.numbers)), strict=True))
+            self._records_before = [*accumulate(self.record_counts, initial=0)]
+        if (position := self._positions.get(number)) is None:
+            return None
+        return _TreeRangeEntry(
+            self.digests[position],
+            self.record_counts[position],
+            self.file_name,
+            self._offset_bytes + self._records_before[position] * self._record_struct.size,
+            self._record_struct,
+        )
+
+    def read(self, storage: Storage) -> bytes:
+        return storage.read_at(self.file_name, self._offset_bytes, self.size_bytes)
+
+    def numbers_listing(self, storage: Storage, ids: Collection[bytes]) -> list[int]:
+        """Return the numbers of the entries that list any of ``ids``. Raises BackupError."""
+        packed, size = self.read(storage), self._record_struct.size
+        digests = _column(packed, size, _ID_BYTES, _DIGEST_BYTES)
+        if reduce(xor, digests, 0) != reduce(xor, self.digests):
+            raise _unusable_index_error(storage, self.file_name, "is corrupt")
+        starts = range(0, len(packed), size)
+        found = [start // size for start in starts if packed[start : start + _ID_BYTES] in ids]
+        ends = [*accumulate(self.record_counts)] if found else []
+        return [self.numbers[bisect_right(ends, position)] for position in found]
 
 
 class Index:
@@ -70,25 +123,25 @@ class Index:
 
     def __init__(self, storage: Storage, layers: Sequence[BackupLayer]) -> None:
         self._storage = storage
-        self._entries_by_partition: dict[int, dict[MerkleTreeRange, _TreeRangeEntry]] = {}
+        #: By partition and family, oldest first.
+        self._sections: defaultdict[tuple[int, int], list[_Section]] = defaultdict(list)
         #: A function that takes a partition, and returns the time up to which the backup has every
         #: delete in that partition.
         self.deletions_complete_to_ms = make_delete_cutoff_lookup(layers)
         for part in (part for layer in layers if layer.kind == "records" for part in layer.parts):
-            for tree_range, entry in _read_entries(storage, part.index):
-                entries = self._entries_by_partition.setdefault(tree_range.partition, {})
-                previous = entries.get(tree_range)
-                entries[tree_range] = (
-                    entry._replace(superseded_entry=previous) if previous else entry
-                )
+            for section in _read_sections(storage, part.index):
+                self._sections[section.partition, section.family].append(section)
 
-    def tree_range_digests(self, partition: int) -> dict[MerkleTreeRange, int]:
-        """Return the digest of each non-empty Merkle tree range in a partition."""
-        return {
-            tree_range: entry.digest
-            for tree_range, entry in self._entries_by_partition.get(partition, {}).items()
-            if entry.record_count and tree_range.family <= DELETED
-        }
+    def digests_by_number(self, partition: int, family: int) -> dict[int, int]:
+        """Return the digest of each non-empty Merkle tree range of one family in a partition."""
+        digests: dict[int, int] = {}
+        for section in self._sections[partition, family]:
+            digests.update(zip(section.numbers, section.digests, strict=True))
+        if 0 in digests.values():
+            for number in [number for number, digest in digests.items() if not digest]:
+                if not self.record_count(MerkleTreeRange(partition, family, number)):
+                    del digests[number]
+        return digests
 
     def record_digests_by_tree_range(
         self, partitions: Iterable[int]
@@ -97,25 +150,38 @@ class Index:
         return {
             tree_range: self.records(tree_range)
             for partition in partitions
-            for tree_range in sorted(self._entries_by_partition.get(partition, ()))
+            for tree_range in self._select(
+                partition, range(KEY_SUMMARIES_FAMILY + 1), lambda section: section.numbers
+            )
         }
 
-    def expiry_and_purge_buckets(
-        self, partition: int, changed_in: Collection[str] | None = None
+    def buckets_in_files(self, partition: int, names: Collection[str]) -> list[MerkleTreeRange]:
+        """Return a partition's time buckets that have an entry in one of these index files."""
+        return self._select(
+            partition,
+            _TIME_FAMILIES,
+            lambda section: section.numbers if section.file_name in names else (),
+        )
+
+    def buckets_up_to(self, partition: int, last: int) -> list[MerkleTreeRange]:
+        """Return a partition's time buckets up to the number ``last``, including empty ones."""
+        return self._select(
+            partition, _TIME_FAMILIES, lambda section: filter(last.__ge__, section.numbers)
+        )
+
+    def buckets_listing(self, partition: int, ids: Collection[bytes]) -> list[MerkleTreeRange]:
+        """Return a partition's time buckets of which any version lists one of ``ids``."""
+        return self._select(
+            partition, _TIME_FAMILIES, lambda section: section.numbers_listing(self._storage, ids)
+        )
+
+    def _select(
+        self, partition: int, families: Iterable[int], choose: Callable[[_Section], Iterable[int]]
     ) -> list[MerkleTreeRange]:
-        """Return a partition's time buckets, including empty ones.
-
-        A time bucket groups documents by expiry time, or tombstones by purge time.
-
-        Args:
-            changed_in: Names of index files. If given, return only the buckets whose newest entry
-                is in one of these files.
-        """
         return [
-            tree_range
-            for tree_range, entry in self._entries_by_partition.get(partition, {}).items()
-            if tree_range.family in (EXPIRING, DELETED)
-            and (changed_in is None or entry.index_file_name in changed_in)
+            MerkleTreeRange(partition, family, number)
+            for family in families
+            for number in sorted(set[int]().union(*map(choose, self._sections[partition, family])))
         ]
 
     def record_count(self, tree_range: MerkleTreeRange) -> int:
@@ -143,10 +209,9 @@ class Index:
         ]
 
     def _entries_newest_first(self, tree_range: MerkleTreeRange) -> Iterator[_TreeRangeEntry]:
-        entry = self._entries_by_partition.get(tree_range.partition, {}).get(tree_range)
-        while entry is not None:
-            yield entry
-            entry = entry.superseded_entry
+        for section in reversed(self._sections[tree_range.partition, tree_range.family]):
+            if entry := section.entry(tree_range.first_leaf_or_bucket):
+                yield entry
 
     def count_documents_and_tombstones(self, first_expiring: int = 0) -> tuple[int, int]:
         """Return the numbers of documents and of tombstones in the backup.
@@ -157,51 +222,96 @@ class Index:
                 have expired, and are not counted.
         """
         documents = deletions = 0
-        for ranges in self._entries_by_partition.values():
-            for tree_range, entry in ranges.items():
-                if tree_range.family == DELETED:
-                    deletions += entry.record_count
-                elif tree_range.family == LASTING or (
-                    tree_range.family == EXPIRING
-                    and tree_range.first_leaf_or_bucket >= first_expiring
-                ):
-                    documents += entry.record_count
+        for (_, family), sections in self._sections.items():
+            counts: dict[int, int] = {}
+            for section in sections if family <= DELETED else ():
+                counts.update(zip(section.numbers, section.record_counts, strict=True))
+            if family == DELETED:
+                deletions += sum(counts.values())
+            elif family == LASTING:
+                documents += sum(counts.values())
+            else:
+                documents += sum(counts[number] for number in counts if number >= first_expiring)
         return documents, deletions
 
 
-def read_tree_ranges(
-    storage: Storage, file: BackupFile
-) -> Iterator[tuple[MerkleTreeRange, RecordDigests]]:
-    """Yield each Merkle tree range in an index file with its records. Raises BackupError."""
-    for tree_range, entry in _read_entries(storage, file):
-        yield tree_range, _read_records(storage, entry)
+def filter_index_file(
+    storage: Storage,
+    file: BackupFile,
+    ids: Collection[bytes],
+    last_bucket: int,
+    records_to_keep: Callable[[MerkleTreeRange, RecordDigests], RecordDigests],
+) -> bytes:
+    """Return an index file's bytes, without some of its records. Raises BackupError.
+
+    ``records_to_keep`` filters the Merkle tree ranges that list one of ``ids``, and the time
+    buckets up to the number ``last_bucket``. All other entries are copied.
+    """
+    table, records, count = bytearray(), bytearray(), 0
+    entry_bytes = _TREE_RANGE_ENTRY_STRUCT.size
+    for section in _read_sections(storage, file):
+        start = _RANGE_COUNT_STRUCT.size + count * entry_bytes
+        rows = bytearray(storage.read_at(file.name, start, len(section.numbers) * entry_bytes))
+        packed, count = bytearray(section.read(storage)), count + len(section.numbers)
+        chosen = {*section.numbers_listing(storage, ids)} if section.family <= DELETED else set()
+        if section.family in _TIME_FAMILIES:
+            chosen.update(filter(last_bucket.__ge__, section.numbers))
+        positions = [at for at, number in enumerate(section.numbers) if number in chosen]
+        offsets = [*accumulate(section.record_counts, initial=0)] if positions else []
+        # Going backwards keeps the offsets of the remaining entries valid.
+        for position in reversed(positions):
+            number, size = section.numbers[position], _ID_AND_DIGEST_STRUCT.size
+            tree_range = MerkleTreeRange(section.partition, section.family, number)
+            entry = section.entry(number)
+            assert entry is not None
+            row, kept = _pack_entry(
+                tree_range, records_to_keep(tree_range, _read_records(storage, entry))
+            )
+            rows[position * entry_bytes : (position + 1) * entry_bytes] = row
+            packed[offsets[position] * size : offsets[position + 1] * size] = kept
+        table += rows
+        records += packed
+    return _RANGE_COUNT_STRUCT.pack(count) + table + records
 
 
-def _read_entries(
-    storage: Storage, file: BackupFile
-) -> list[tuple[MerkleTreeRange, _TreeRangeEntry]]:
+def _read_sections(storage: Storage, file: BackupFile) -> list[_Section]:
+    entry_bytes = _TREE_RANGE_ENTRY_STRUCT.size
     try:
         (count,) = _RANGE_COUNT_STRUCT.unpack(
             storage.read_at(file.name, 0, _RANGE_COUNT_STRUCT.size)
         )
         table = storage.read_at(
-            file.name,
-            _RANGE_COUNT_STRUCT.size,
-            min(count * _TREE_RANGE_ENTRY_STRUCT.size, file.bytes),
+            file.name, _RANGE_COUNT_STRUCT.size, min(count * entry_bytes, file.bytes)
         )
-        rows = list(_TREE_RANGE_ENTRY_STRUCT.iter_unpack(table))
         has_size = len(storage.read_at(file.name, max(0, file.bytes - 1), 2)) == 1
     except (FileNotFoundError, struct.error) as error:
         raise _unusable_index_error(storage, file.name, f"can't be read ({error})") from error
-    entries, offset = [], _RANGE_COUNT_STRUCT.size + count * _TREE_RANGE_ENTRY_STRUCT.size
-    for family, partition, number, digest, records in rows:
-        tree_range = MerkleTreeRange(partition, family, number)
-        layout = _ID_AND_SUMMARY_STRUCT if family == KEY_SUMMARIES_FAMILY else _ID_AND_DIGEST_STRUCT
-        entries.append((tree_range, _TreeRangeEntry(digest, records, file.name, offset, layout)))
-        offset += records * layout.size
-    if not has_size or offset != file.bytes:
+    if not has_size or len(table) != count * entry_bytes:
         raise _unusable_index_error(storage, file.name, "is corrupt")
-    return entries
+    places, *columns = (_column(table, entry_bytes, *field) for field in _COLUMNS)
+    sections, start, offset = [], 0, _RANGE_COUNT_STRUCT.size + len(table)
+    for place, rows in groupby(places):
+        stop, (family, partition) = start + len([*rows]), divmod(place, 1 << 16)
+        sliced = [column[start:stop] for column in columns]
+        sections.append(_Section(file.name, partition, family, sliced, offset))
+        start, offset = stop, offset + sections[-1].size_bytes
+    if offset != file.bytes:
+        raise _unusable_index_error(storage, file.name, "is corrupt")
+    return sections
+
+
+def _column(table: bytes, row_bytes: int, offset: int, size: int) -> "array[int]":
+    """Return one big-endian field of all rows, without a loop over the rows."""
+    column = array("Q")
+    widened = bytearray(len(table) // row_bytes * column.itemsize)
+    for byte in range(size):
+        widened[column.itemsize - size + byte :: column.itemsize] = table[
+            offset + byte :: row_bytes
+        ]
+    column.frombytes(widened)
+    if sys.byteorder == "little":
+        column.byteswap()
+    return column
 
 
 def _read_records(storage: Storage, entry: _TreeRangeEntry) -> RecordDigests:
@@ -241,21 +351,25 @@ class IndexWriter:
 
     def add(self, ranges: Mapping[MerkleTreeRange, RecordDigests]) -> None:
         for tree_range, records in ranges.items():
-            digest = tree_range_digest(records)
-            self._packed_ranges += _TREE_RANGE_ENTRY_STRUCT.pack(
-                tree_range.family,
-                tree_range.partition,
-                tree_range.first_leaf_or_bucket,
-                digest,
-                len(records),
-            )
-            size = SUMMARY_BYTES if tree_range.family == KEY_SUMMARIES_FAMILY else _DIGEST_BYTES
-            self._packed_records += b"".join(
-                [key + value.to_bytes(size, "big") for key, value in records.items()]
-            )
+            row, packed = _pack_entry(tree_range, records)
+            self._packed_ranges += row
+            self._packed_records += packed
 
     def to_bytes(self) -> bytes:
         return _RANGE_COUNT_STRUCT.pack(len(self)) + self._packed_ranges + self._packed_records
+
+
+def _pack_entry(tree_range: MerkleTreeRange, records: RecordDigests) -> tuple[bytes, bytes]:
+    """Return a Merkle tree range's row in the table of an index file, and its packed records."""
+    row = _TREE_RANGE_ENTRY_STRUCT.pack(
+        tree_range.family,
+        tree_range.partition,
+        tree_range.first_leaf_or_bucket,
+        tree_range_digest(records),
+        len(records),
+    )
+    size = SUMMARY_BYTES if tree_range.family == KEY_SUMMARIES_FAMILY else _DIGEST_BYTES
+    return row, b"".join([key + value.to_bytes(size, "big") for key, value in records.items()])
 
 
 def _unusable_index_error(storage: Storage, name: str, problem: str) -> BackupError:

@@ -269,7 +269,7 @@ class MerkleTreesRequest(msgspec.Struct, tag="trees", frozen=True):
     """
 
     partitions: Annotated[list[int], msgspec.Meta(max_length=MERKLE_TREES_PER_REQUEST_MAX)]
-    #: Whether to include the leaves' digests, which make up most of a response.
+    #: Whether to include the digests of the leaves and buckets, which make up most of a response.
     include_leaves: bool = msgspec.field(name="leaves")
 
 

@@ -39,6 +39,8 @@ from kvnode.services.repair.tree_reader import MerkleTreeReader
 from kvnode.storage.keys import TimeBucket
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.views.backup import (
+    DELETED,
+    EXPIRING,
     LASTING,
     BackupLine,
     BackupPage,
@@ -127,7 +129,7 @@ class BackupReader(ServiceBase):
         return response
 
     def _partition_merkle_tree(self, partition: int, *, leaves: bool) -> MerkleTreeDigests:
-        """Return a partition's status and digests, including Merkle tree leaves if requested."""
+        """Return a partition's status and digests. Without ``leaves``, it has no digests."""
         check_partition(partition, self._tree_reader.partition_count)
         replica, forest = self._replica, self._replica.records.forest
         is_readable, hinted = (
@@ -144,7 +146,8 @@ class BackupReader(ServiceBase):
             )
         first_unexpired_bucket = replica.lifecycle.first_unexpired_ttl_bucket()
         span = forest.leaf_range_of_partition(partition)
-        buckets = self._tree_reader.bucket_digests(partition, first_unexpired_bucket)
+        first_unpurged_bucket = replica.lifecycle.purge_state(partition).purged_up_to_bucket
+        firsts = (EXPIRING, first_unexpired_bucket), (DELETED, first_unpurged_bucket)
         return MerkleTreeDigests(
             partition,
             is_serving=True,
@@ -154,12 +157,14 @@ class BackupReader(ServiceBase):
             if leaves
             else b"",
             time_bucket_digests=[
-                (bucket.family, bucket.number, digest) for bucket, digest in buckets.items()
+                (family, number, digest)
+                for family, first in (firsts if leaves else ())
+                for number, digest in forest.bucket_numbers_and_digests(
+                    LifetimeFamily(family), partition, first
+                )
             ],
             first_unexpired_ttl_bucket=first_unexpired_bucket,
-            first_unpurged_tombstone_bucket=replica.lifecycle.purge_state(
-                partition
-            ).purged_up_to_bucket,
+            first_unpurged_tombstone_bucket=first_unpurged_bucket,
         )
 
     def _read_records_page(self, request: BackupPageRequest) -> BackupPage:

@@ -240,7 +240,12 @@ def test_latest_index_entry_wins_across_layers(layers):
             known |= changed
         index = Index(DirectoryStorage(directory), manifest.layers)
         held = {key: found for key, found in known.items() if found}
-        digests = {**index.tree_range_digests(0), **index.tree_range_digests(1)}
+        digests = {
+            MerkleTreeRange(partition, family, number): digest
+            for partition in range(PARTITIONS)
+            for family in range(3)
+            for number, digest in index.digests_by_number(partition, family).items()
+        }
         assert digests == {key: tree_range_digest(found) for key, found in held.items()}
         assert {key: index.records(key) for key in held} == held
         assert sum(index.count_documents_and_tombstones()) == sum(map(len, held.values()))

@@ -199,7 +199,7 @@ async def test_merkle_tree_response_has_bucket_digests_and_purge_progress(leaves
     replica.states.set_purge_state(0, PurgeState(3, 3, 1))
     digest = digest_of(DOCUMENTS[0], encode(DOCUMENTS[0], GONE))
     buckets = [(DELETED, 10**9 // replica.lifecycle.bucket_ms, digest)]
-    tree = MerkleTreeDigests(0, True, False, False, bytes(leaves << 18), buckets, 9, 3)
+    tree = MerkleTreeDigests(0, True, False, False, bytes(leaves << 18), leaves * buckets, 9, 3)
     assert await cluster.reading.handle_decoded_request(
         MerkleTreesRequest([0], leaves)
     ) == MerkleTreesResponse([tree])

@@ -202,7 +202,8 @@ class ClientListener:
         loop = asyncio.get_running_loop()
         server: asyncio.Server | TlsServer
         self.run_periodic_checks()
-        if tls is None:
+        # ``TlsServer`` needs an event loop with readers, which Windows lacks.
+        if tls is None and sys.platform != "linux":
             server = await loop.create_server(new_connection, host, port, backlog=_LISTEN_BACKLOG)
         else:
             server = TlsServer(

@@ -10,6 +10,9 @@ Rules
    the kernel's backlog, because all clients may reconnect at once after a restart. However, a
    handshake older than HANDSHAKE_EVICTABLE_AFTER_S is aborted to admit the next one.
 3. If the process runs out of file descriptors, accepting pauses briefly, as in asyncio.
+4. Several queued connections are accepted in one iteration of the event loop. uvloop's own server
+   accepts one, so on a busy node a new client would wait an iteration for each client before it.
+   The client ports therefore use this server even without TLS.
 """
 
 import asyncio
@@ -20,7 +23,8 @@ from asyncio.trsock import TransportSocket
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from itertools import count
+from typing import Any, Final
 
 import msgspec
 
@@ -55,6 +59,8 @@ _REASON_BY_PROTOCOL_ERROR: Final = {
 TLS_HANDSHAKE_TIMEOUT_S: Final = 3.0
 CONCURRENT_HANDSHAKES_MAX: Final = 256
 _BACKLOG: Final = 1024
+#: These connections need file descriptors before the limit on connections counts them.
+ACCEPTS_PER_ITERATION_MAX: Final = 24
 #: At the handshake limit, a handshake of this age is aborted to admit a new one (rule 2).
 HANDSHAKE_EVICTABLE_AFTER_S: Final = 1.0
 _HANDSHAKE_LIMIT_RETRY_S: Final = 0.01
@@ -82,7 +88,8 @@ class TlsServer(msgspec.Struct, eq=False):
     """A TLS server on all addresses of a host."""
 
     protocol_factory: Callable[[], asyncio.Protocol]
-    ssl_context: ssl.SSLContext
+    #: None serves plain TCP (rule 4).
+    ssl_context: ssl.SSLContext | None
     #: The response to a client that does not use TLS.
     plaintext_response: bytes = b""
     #: Called with the client's address and the reason after a failed TLS handshake.
@@ -126,7 +133,10 @@ class TlsServer(msgspec.Struct, eq=False):
         ]
 
     def close(self) -> None:
-        for task in (*self._accept_tasks, *self._start_time_by_handshake_task):
+        # Without TLS, the protocol may already be serving. If its task were cancelled, uvloop would
+        # close the socket without calling ``connection_lost``.
+        handshakes = self._start_time_by_handshake_task if self.ssl_context else ()
+        for task in (*self._accept_tasks, *handshakes):
             task.cancel()
         for listener in self.sockets:
             # The task would do this later, when the descriptor may already be reused.
@@ -140,7 +150,7 @@ class TlsServer(msgspec.Struct, eq=False):
         )
 
     async def _accept(self, listening: socket.socket) -> None:
-        while True:
+        for attempt in count():
             if (
                 len(self._start_time_by_handshake_task) >= self.handshakes_max
                 and not self._abort_oldest_handshake()
@@ -148,7 +158,9 @@ class TlsServer(msgspec.Struct, eq=False):
                 await asyncio.sleep(_HANDSHAKE_LIMIT_RETRY_S)
                 continue
             try:
-                stream, address = await self._loop.sock_accept(listening)
+                stream, address = await self._accept_next(
+                    listening, must_wait=attempt % ACCEPTS_PER_ITERATION_MAX == 0
+                )
             except ConnectionAbortedError:
                 continue
             except OSError:
@@ -159,6 +171,17 @@ class TlsServer(msgspec.Struct, eq=False):
             )
             self._start_time_by_handshake_task[task] = self._loop.time()
             task.add_done_callback(partial(self._on_handshake_done, stream))
+
+    async def _accept_next(
+        self, listening: socket.socket, *, must_wait: bool
+    ) -> tuple[socket.socket, Any]:
+        if not must_wait:
+            with suppress(BlockingIOError):
+                stream, address = listening.accept()
+                stream.setblocking(False)
+                return stream, address
+        # In uvloop, this waits for the next iteration even if a connection is queued.
+        return await self._loop.sock_accept(listening)
 
     def _on_handshake_done(self, stream: socket.socket, task: asyncio.Task[None]) -> None:
         self._start_time_by_handshake_task.pop(task, None)
@@ -184,7 +207,7 @@ class TlsServer(msgspec.Struct, eq=False):
             if reason is None:
                 return
         stream.close()
-        if reason:
+        if reason and self.ssl_context is not None:
             self.on_handshake_failure(address, reason)
 
     async def _handshake(self, stream: socket.socket) -> str | None:
@@ -192,6 +215,9 @@ class TlsServer(msgspec.Struct, eq=False):
 
         The reason is empty if the client sent nothing, as in a load balancer's TCP health check.
         """
+        if self.ssl_context is None:
+            await self._loop.connect_accepted_socket(self.protocol_factory, stream)
+            return None
         async with asyncio.timeout(TLS_HANDSHAKE_TIMEOUT_S):
             first = await self._peek_first_byte(stream)
             if first == TLS_FIRST_BYTE:

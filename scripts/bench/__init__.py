@@ -8,8 +8,9 @@
     kinds.py       the requests that real clients send  traffic.py   measures them side by side
     tables.py      the tables of these measurements
     operations.py  each API operation, next to a bare handler (bare.py)
-    targets.py     the ratios that Stele aims for, on three, six and twelve nodes
+    scaling.py     the cost of writes on three, six and twelve nodes
     peers/         the same operations in PostgreSQL, Valkey, etcd and a minimal C program
+    ageing/        background work and logins in a cluster that has run for a month
     counting/      the Python calls and bytecodes of one request
 
 ``latency.py``, ``large.py``, ``uploads.py``, ``regions.py``, ``repair.py``, ``subjects.py``,

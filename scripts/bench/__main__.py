@@ -14,7 +14,9 @@ import msgspec
 import typer
 import uvloop
 
-from scripts.bench import targets
+from scripts.bench import scaling
+from scripts.bench.ageing.history import measure_history
+from scripts.bench.ageing.logins import measure_logins
 from scripts.bench.counting import table as counting
 from scripts.bench.databases import measure_databases
 from scripts.bench.growth import measure_growth
@@ -52,9 +54,8 @@ _TABLES: Final = {
     "default": [kind.name for kind in DEFAULT_CLUSTER],
     "requests": [kind.name for kind in KINDS],
     "operations": [row.name for row in ROWS],
-    "targets": list(targets.TARGETS),
     "peers": list(peers.ROWS_BY_NAME),
-    "scaling": targets.SCALING,
+    "scaling": list(scaling.ROWS_BY_NAME),
     "node-loss": ["node-loss"],
     "calls": list(counting.ROWS_BY_NAME),
 }
@@ -69,6 +70,8 @@ _STANDALONE_TABLES: Final[dict[str, _Measure]] = {
     "subjects": measure_subjects,
     "databases": measure_databases,
     "growth": measure_growth,
+    "history": measure_history,
+    "logins": measure_logins,
     "large": measure_large,
     "uploads": measure_uploads,
 }
@@ -133,7 +136,7 @@ def bench(  # noqa: C901 (one branch for each table)
     """Measure the throughput and the CPU cost of requests."""
     by_default = ["peers"] if with_peers else _DEFAULT_TABLES
     if on_page and not with_peers:
-        by_default = ["targets", "peers", "default", "node-loss"]
+        by_default = ["scaling", "peers", "default", "node-loss"]
     names = _row_names(only or by_default, on_page=on_page)
     documents = documents or (_QUICK_DOCUMENTS if quick else None)
     directory.mkdir(parents=True, exist_ok=True)
@@ -163,11 +166,11 @@ def bench(  # noqa: C901 (one branch for each table)
                 requests=size.requests,
             )
         )
-    if targets.TARGETS.keys() & names:
+    if scaling.ROWS_BY_NAME.keys() & names:
         # Each row has its own default number of rounds.
-        size = plan((0, targets.REQUESTS))
-        targets_plan = targets.Plan(versions, size.rounds or None, size.requests)
-        work.append(partial(targets.measure_targets, names=names, say=_say, plan=targets_plan))
+        size = plan((0, scaling.REQUESTS))
+        scaling_plan = scaling.Plan(versions, size.rounds or None, size.requests)
+        work.append(partial(scaling.measure_scaling, names=names, say=_say, plan=scaling_plan))
     if peers.ROWS_BY_NAME.keys() & names:
         for message in peers.missing():
             _say(message)

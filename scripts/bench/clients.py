@@ -83,14 +83,14 @@ def wall_time(*command: str) -> float:
     return time.perf_counter() - before
 
 
-def report(name: str, target: float, subject: Measure, baseline: Measure, rounds: int) -> None:
+def report(name: str, subject: Measure, baseline: Measure, rounds: int) -> None:
     """Print one row. The first round only warms up."""
     pairs = [(subject(), baseline()) for _ in range(rounds + 1)][1:]
     ratios = sorted(ours / theirs for ours, theirs in pairs)
     ours_us, theirs_us = (median(column) * 1e6 for column in zip(*pairs, strict=True))
     sys.stdout.write(
         f"| {name} | {ours_us:,.0f} | {theirs_us:,.0f} | {median(ratios):.2f} "
-        f"({ratios[0]:.2f} to {ratios[-1]:.2f}) | {target} |\n"
+        f"({ratios[0]:.2f} to {ratios[-1]:.2f}) |\n"
     )
     sys.stdout.flush()
 
@@ -102,7 +102,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=7, help="Rounds for each row.")
     options = parser.parse_args()
     row = partial(report, rounds=options.rounds)
-    sys.stdout.write("| | us | baseline us | ratio | target |\n|---|---:|---:|---:|---:|\n")
+    sys.stdout.write("| | us | baseline us | ratio |\n|---|---:|---:|---:|\n")
     with ExitStack() as stack:
         three = stack.enter_context(running(3, options.documents))
         to_three = stack.enter_context(Client(three.urls))
@@ -110,14 +110,12 @@ def main() -> None:
         read = partial(plain_read, stack.enter_context(closing(connection)))
         row(
             "`stele.Client`'s own CPU for a read, to `http.client`",
-            1.0,
             partial(per_call, time.process_time, to_three.get, three.ids),
             partial(per_call, time.process_time, read, three.ids),
         )
         stele = str(Path(sys.executable).with_name("stele"))
         row(
             "`stele get`, wall time, to an empty Python",
-            10,
             partial(wall_time, stele, "get", "--cluster", str(three.directory), three.ids[0]),
             partial(wall_time, sys.executable, "-c", "pass"),
         )
@@ -125,7 +123,6 @@ def main() -> None:
         to_six = stack.enter_context(Client(six.urls))
         row(
             "node CPU for a read by the Python client, six nodes to three",
-            1.3,
             partial(per_call, partial(cpu_of, six.pids), to_six.get, six.ids),
             partial(per_call, partial(cpu_of, three.pids), to_three.get, three.ids),
         )

@@ -142,11 +142,6 @@ def _reads(of: Material, query: str = "", count: int | None = None) -> list[Requ
     return [read(one, query, of.token) for one in of.ids[:count]]
 
 
-def _reads_by_key(of: Material) -> list[Request]:
-    targets = (f"/documents?key={of.key_prefix}{number}" for number in range(len(of.ids)))
-    return [Request(http("GET", target, token=of.token), is_text, "read") for target in targets]
-
-
 def _creates(of: Material, query: str = "", key: str = "") -> list[Request]:
     build = partial(http, "POST", f"/documents{query}", token=of.token, key=key)
     return [Request(build({"content": text}), succeeds, "create") for text in of.contents[:256]]
@@ -219,8 +214,7 @@ ROWS: Final = (
     Row("delete", "delete, W=1", _deletes),
     Row("bulk-create", "bulk create, W=1", _bulk_creates, BULK_DOCUMENTS),
 )
-#: These are measured only for the targets, and against other stores.
-READ_BY_KEY: Final = Row("read-by-key", "read by key, R=1", _reads_by_key)
+#: These are measured only on larger clusters, and against other stores.
 KEYED_2: Final = Row(
     "keyed-2", "create with key, W=2", partial(_creates, query="?w=2", key=_KEY.decode())
 )

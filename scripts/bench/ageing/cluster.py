@@ -13,6 +13,7 @@ from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
+from kvnode.clocks.guard import ClockGuard
 from kvnode.model.codec import encode, lifetime_of
 from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.erasure_marks import ErasureMarks
@@ -82,7 +83,8 @@ class AgedCluster(Stele):
         partitions, lifecycle = settings.replication.partitions, settings.lifecycle
         engine = LevelDBEngine(self.var.node_directory(node), loop, fsync="os", failed=fail)
         engine.prepare_to_close()  # This lifts the throttle on compactions.
-        marks = ErasureMarks(engine, SystemClock(), partitions, lifecycle.erasure_deadline_s)
+        clock = ClockGuard(SystemClock(), lifecycle)
+        marks = ErasureMarks(engine, clock, partitions, lifecycle.erasure_deadline_s)
         store = RecordStore(engine, marks, partitions, round(lifecycle.purge_bucket_s * 1000))
         store.load_from_disk()
         for number, (document_id, record) in enumerate(records, 1):

@@ -52,7 +52,8 @@ Other rules
    blocked. It discards the record when the purge succeeds or another node becomes the proposer.
 """
 
-from collections.abc import Callable, Container, Mapping, Sequence
+import asyncio
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from functools import partial
 
 import msgspec
@@ -98,6 +99,28 @@ class PurgeVoter:
         self._replica = replica
         self._rings = rings
         self._lifecycle = replica.lifecycle
+        #: By partition and number of a due bucket, its digest and the time of its latest delete.
+        self._latest_deletes: dict[int, dict[int, tuple[int, int]]] = {}
+
+    async def read_due_buckets(self, partition: int) -> None:
+        """Find the latest delete in each due bucket, so that ``propose`` need not read them.
+
+        Requests are served between the pages. While a purge is blocked, a bucket is read again only
+        if it has changed.
+        """
+        forest, known = self._replica.records.forest, self._latest_deletes.pop(partition, {})
+        due = self._lifecycle.first_retained_ttl_bucket()
+        first = self._lifecycle.purge_state(partition).purged_up_to_bucket
+        for number in filter(first.__le__, forest.bucket_numbers_before(DELETED, partition, due)):
+            bucket = TimeBucket(DELETED, partition, number)
+            digest, newest_ms = known.get(number, (0, 0))
+            if digest != forest.digest_of_bucket(bucket):
+                digest, newest_ms = forest.digest_of_bucket(bucket), 0
+                await self._replica.disk.wait_until_durable()
+                for page_ms in self._latest_delete_in_each_page(bucket):
+                    newest_ms = max(newest_ms, page_ms)
+                    await asyncio.sleep(0)
+            self._latest_deletes.setdefault(partition, {})[number] = digest, newest_ms
 
     def stable_layout_versions(self) -> list[LayoutVersion] | None:
         """Return the layout versions of all active regions, or None during a layout change."""
@@ -207,12 +230,18 @@ class PurgeVoter:
     def _latest_delete_time_ms(self, partition: int, bucket: int) -> int:
         records, newest_ms = self._replica.records, 0
         for number in records.forest.bucket_numbers_before(DELETED, partition, bucket):
-            last = b""
             place = TimeBucket(DELETED, partition, number)
-            while page := records.expiry_entries_in_bucket(place, last, _TOMBSTONES_PER_PAGE):
-                newest_ms = max([newest_ms, *(deleted_ms for _, deleted_ms in page)])
-                last = page[-1][0]
+            digest, known_ms = self._latest_deletes.get(partition, {}).get(number, (0, 0))
+            is_known = digest == records.forest.digest_of_bucket(place)
+            times_ms = [known_ms] if is_known else self._latest_delete_in_each_page(place)
+            newest_ms = max([newest_ms, *times_ms])
         return newest_ms
+
+    def _latest_delete_in_each_page(self, bucket: TimeBucket) -> Iterator[int]:
+        records, last = self._replica.records, b""
+        while page := records.expiry_entries_in_bucket(bucket, last, _TOMBSTONES_PER_PAGE):
+            yield max(deleted_ms for _, deleted_ms in page)
+            last = page[-1][0]
 
 
 class PurgeVeto(msgspec.Struct):
@@ -255,6 +284,8 @@ class TombstonePurger(ServiceBase):
             partition = self._owned_partitions[self._next_partition_index]
             self._next_partition_index += 1
             leader = next(filter(self._is_up, self._rings.owners(partition)), None)
+            if leader == self._node:
+                await self._voter.read_due_buckets(partition)
             proposal = self._voter.propose(partition) if leader == self._node else None
             if proposal is not None:
                 await self._run_proposal(proposal)

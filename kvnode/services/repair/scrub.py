@@ -217,7 +217,7 @@ class Scrub(ServiceBase):
             bucket, check.resume_after_id, _RECORDS_PER_RUN
         ):
             for document_id, _ in page:
-                if size_bytes >= SCAN_PAGE_BYTES:
+                if size_bytes >= SCAN_PAGE_BYTES or count == _RECORDS_PER_RUN:
                     self._unfinished_bucket_check = check
                     return count
                 count, check.resume_after_id = count + 1, document_id

@@ -451,3 +451,18 @@ async def test_purge_proposal_has_the_latest_delete_time_even_if_tombstones_span
         .newest_tombstone_time_ms
         == 9000
     )
+
+
+async def test_blocked_purge_reads_a_bucket_again_only_after_it_has_changed():
+    node = Net().first
+    voter = PurgeVoter(node.replica, node_state_of(node.replica).region_states, node.rings)
+    records, pages = node.replica.records, []
+    read_page = records.expiry_entries_in_bucket
+    records.expiry_entries_in_bucket = lambda *page: pages.append(page) or read_page(*page)
+    for number, deleted_ms in enumerate((1000, 9000)):
+        await node.delete(0, number, deleted_ms=deleted_ms)
+        assert voter.propose(0).newest_tombstone_time_ms == deleted_ms
+        await voter.read_due_buckets(0)
+        pages.clear()
+        await voter.read_due_buckets(0)
+        assert (voter.propose(0).newest_tombstone_time_ms, pages) == (deleted_ms, [])

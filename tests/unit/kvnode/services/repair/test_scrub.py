@@ -332,3 +332,16 @@ async def test_unrepaired_record_is_reported_and_retried_after_a_restart():
     await disks.until_idle()
     await disks.restart()
     assert not await disks.until_idle()
+
+
+async def test_suspect_bucket_is_read_in_limited_steps(disks):
+    records, steps = disks.here.replica.records, []
+    bucket = next(records.forest.all_buckets())
+    records.forest.load_bucket_digest(bucket, 1)
+    records.scrub_state.suspect(bucket)
+    get = records.get_durable
+    records.get_durable = lambda document_id: steps[-1].append(document_id) or get(document_id)
+    while not disks.logged:
+        steps.append([])
+        await disks.scrub.run_once()
+    assert (disks.logged, max(map(len, steps))) == (["bucket.corrected"], 128)

@@ -181,7 +181,8 @@ class Session:
         until_s, deleted = now_s + RECENT_S, generations or {}
         with STATE_LOCK:
             self._existence_cache |= {
-                name: (until_s, exists, deleted.get(name, 0)) for name, exists in states.items()
+                self._ids_by_key.get(name, name): (until_s, exists, deleted.get(name, 0))
+                for name, exists in states.items()
             }
             _evict_oldest(self._existence_cache, RECENT_MAX)
 
@@ -205,9 +206,10 @@ class Session:
     def note_ids(self, ids: Mapping[str, str]) -> None:
         """Record the document id of each idempotency key in ``ids``.
 
-        Session tokens that were stored under a key move to its document id.
+        Session tokens that were stored under a key move to its document id. A placeholder in place
+        of an id is ignored.
         """
-        named = {name_of(key): document_id for key, document_id in ids.items()}
+        named = {name_of(key): found for key, found in ids.items() if found != name_of(key)}
         with STATE_LOCK:
             for name in named.keys() & self._tokens.keys():
                 by_id, by_key = self._tokens.pop(named[name], ()), self._tokens.pop(name)

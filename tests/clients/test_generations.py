@@ -109,3 +109,11 @@ def test_session_accepts_the_next_generation_after_a_large_bulk_delete(reusing):
                 put(reusing, key)
             assert {found.generation for found in client.get_many(keys=keys)} == {generation}
             assert client.delete_many(keys=keys) == [None] * len(keys)
+
+
+def test_bulk_reads_of_a_taken_key_can_be_repeated(client, name):
+    """Regression: the second read raised KeyError in the Python clients."""
+    client.create("text", key=name)
+    client.take({"key": name})
+    for _ in range(3):
+        assert [result.code for result in client.get_keys([name])] == ["deleted"]

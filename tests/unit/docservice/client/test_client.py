@@ -525,6 +525,17 @@ def test_session_tokens_may_fill_the_header_exactly_to_its_limit(over):
     assert fit(session, ids) == (over == 0)
 
 
+def test_a_result_without_an_id_keeps_what_the_session_knows_of_its_key():
+    """A bulk read of a deleted key reports no id, so the client has only the placeholder."""
+    session = Session()
+    session.note_ids({"name": "id"})
+    session.note(["id"], "token", brought="")
+    session.note_ids({"name": "key name"})
+    session.note_recent({"key name": False}, 0.0)
+    assert session.header(["key name"]) == "token"
+    assert all(session.is_older(name, 1.0, exists=True) for name in ("id", "key name"))
+
+
 def test_a_session_evicts_the_oldest_documents():
     """One document's key may equal another document's id."""
     session = Session()

@@ -31,7 +31,7 @@ from docservice.creation import (
     select_record_builder,
 )
 from docservice.events import DocumentEventLogger, GetLogFields
-from docservice.outcomes import ContentTooLarge, CreateSuccess, DocumentDeleted
+from docservice.outcomes import ContentTooLarge, CreateSuccess, DocumentDeleted, UnknownHome
 from docservice.session import (
     Session,
     SessionEntry,
@@ -86,6 +86,8 @@ class Creates:
         self._now_ms, self._entropy = clock.now_ms, entropy
         self._partitions = settings.replication.partitions
         self._content_bytes_max = settings.documents.content_bytes_max
+        #: Empty in the in-memory server for tests, which accepts any home.
+        self._regions = settings.region_names
         self._build_records = select_record_builder()
         self._loss_check = LossCheck(store, settings, clock)
 
@@ -108,6 +110,9 @@ class Creates:
             session: The client's session, in which the new document is recorded.
         """
         stored_id = None
+        if new.attributes.home is not None and (unknown := self._check_home(new)):
+            done(unknown)
+            return
         try:
             prepared = prepare_document(new, self._entropy, self._store.recorded_tenant)
         except Unavailable as error:
@@ -144,7 +149,10 @@ class Creates:
         tenant = self._store.recorded_tenant
         documents = (prepare_document(new, self._entropy, tenant) for new in wanted)
         try:
-            prepared = [self._precheck_create(new, options, session) or new for new in documents]
+            prepared = [
+                self._check_home(new) or self._precheck_create(ready, options, session) or ready
+                for new, ready in zip(wanted, documents, strict=True)
+            ]
         except Unavailable as error:
             return [error] * len(wanted)
         batches: list[list[_CreateBatchItem]] = []
@@ -161,6 +169,10 @@ class Creates:
         by_batch = [await next(writes)] if len(batches) == 1 else await run_concurrently(writes)
         results = chain.from_iterable(by_batch)
         return [item if isinstance(item, StoreError) else next(results) for item in prepared]
+
+    def _check_home(self, new: NewDocument) -> UnknownHome | None:
+        home, regions = new.attributes.home, self._regions
+        return UnknownHome(home, regions) if home and regions and home not in regions else None
 
     def _precheck_create(
         self, new: PreparedDocument, options: WriteOptions, session: Session

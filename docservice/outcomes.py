@@ -1,5 +1,6 @@
 """The results and the errors of the document service, which every protocol formats."""
 
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -79,6 +80,17 @@ class ContentTooLarge(StoreError):
         found = "too large" if size is None else f"{size:,} bytes"
         remedy = size_limit_remedy(size, limit)
         super().__init__(f"content is {found}, and the limit is {limit:,} bytes{remedy}")
+
+
+class UnknownHome(StoreError):
+    """A new document names a home that is not a region of the cluster."""
+
+    code = "invalid-document"
+
+    def __init__(self, home: str, regions: Sequence[str]) -> None:
+        super().__init__(
+            f"the home {home!r} is not a region of this cluster; name one of: {', '.join(regions)}"
+        )
 
 
 class CreateSuccess(msgspec.Struct, frozen=True):

@@ -29,7 +29,7 @@ from kvnode.config.commands import quote_path
 from kvnode.security.tokens import TOKEN_LIFETIME_DEFAULT_DAYS, Scope
 from kvnode.topology.settings import ClusterSettings, host_and_port
 from kvnode.views import routes
-from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView
+from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView, regions_declared_gone
 from kvnode.views.formatting import format_count, format_list
 
 _TOKEN_NAME: Final = "local"  # noqa: S105 (only its name)
@@ -88,7 +88,8 @@ def up(
     if unready:
         report_readiness(call, unready, "")
     settings = call.cluster.file
-    core = describe_native_core_use(survey.query_nodes(call.cluster, settings.node))
+    views = survey.query_nodes(call.cluster, settings.node)
+    core, gone = describe_native_core_use(views), _describe_gone_regions(call, views)
     access = None
     if settings.secure:
         # Only an explicit --secure prints a token, because scripts may log the output of `up`.
@@ -106,8 +107,23 @@ def up(
     with suppress(ClusterUnreachable):
         settings = fetch_settings(call.cluster)
     print_start_or_stop_result(
-        call, *describe_endpoints(settings, edge, access), *core, is_unfinished=bool(unready)
+        call,
+        *describe_endpoints(settings, edge, access),
+        *core,
+        *gone,
+        is_unfinished=bool(unready or gone),
     )
+
+
+def _describe_gone_regions(call: Invocation, views: Sequence[NodeView]) -> list[str]:
+    """Name the way back for each region whose nodes run although it was declared gone."""
+    running = {view.node.region for view in views if view.status}
+    return [
+        f"region {region} was declared gone, so its nodes serve no requests; rebuild it with "
+        f"{call.var.rewrite_command(f'stele region back {region}')}"
+        for region in regions_declared_gone(views)
+        if region in running
+    ]
 
 
 def describe_native_core_use(views: Sequence[NodeView]) -> list[str]:

@@ -100,6 +100,14 @@ def put(
             "--subject`. May be repeated.",
         ),
     ] = None,
+    home: Annotated[
+        str | None,
+        typer.Option(
+            metavar="REGION",
+            help="Region whose majority alone decides a take of the document. Without a home, a "
+            "take needs every region.",
+        ),
+    ] = None,
     reuse: Annotated[
         bool,
         typer.Option(
@@ -139,6 +147,7 @@ def put(
         key,
         media_type,
         subjects=[decode_as_utf_8(subject, "--subject") for subject in subjects or ()],
+        home=None if home is None else decode_as_utf_8(home, "--home"),
     )
     quoted_key = _shell_quote_key(key)
     with explain_client_errors(

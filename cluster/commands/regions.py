@@ -6,7 +6,7 @@ from typing import Annotated, Final
 
 import typer
 
-from cluster.admin.cluster import Cluster, Responses
+from cluster.admin.cluster import Cluster, ClusterUnreachable, Responses
 from cluster.commands.layout import require_known_region
 from cluster.commands.options import (
     Invocation,
@@ -35,9 +35,9 @@ def declare_gone(
 ) -> None:
     """Declare a region permanently lost, so that the other regions stop waiting for it.
 
-    Documents that exist only in that region are lost. Any of its nodes that still run stop serving
-    requests once they learn of the declaration. They serve again only after they are rebuilt from
-    another region.
+    Documents that exist only in that region are lost, and no take returns a document with that
+    home any more. Any of its nodes that still run stop serving requests once they learn of the
+    declaration. They serve again only after they are rebuilt from another region.
 
     Without --yes, the command only explains the consequences.
     """
@@ -50,10 +50,11 @@ def declare_gone(
         )
         raise CommandError(
             f"{running_nodes_prefix}region {region} would lose all documents that it has not "
-            "replicated yet if you declare it gone (permanently lost). Its nodes stop serving "
-            "once they learn of the declaration. Until then, their clients may still read "
-            "documents that other regions have deleted. To proceed, run `stele region gone --yes "
-            f"{region}`."
+            "replicated yet if you declare it gone (permanently lost). No take would return a "
+            "document with this home any more. Its nodes stop serving once they learn of the "
+            "declaration. Until then, their clients may still read documents that other regions "
+            f"have deleted. {_unfinished_return_warning(cluster, region)}To proceed, run `stele "
+            f"region gone --yes {region}`."
         )
     responses = _announce_region_state(cluster, region, gone=True)
     unaware = [*dict.fromkeys([*_wait_for_gossip(cluster, responses), *responses.errors])]
@@ -68,7 +69,10 @@ def declare_gone(
 
 
 def readmit(call: Invocation, region: RegionArgument) -> None:
-    """Readmit a region after `stele region gone`, and wait until its data is rebuilt."""
+    """Readmit a region after `stele region gone`, and wait until its data is rebuilt.
+
+    Until then, the other regions serve as they did while it was gone.
+    """
     cluster = call.cluster
     nodes = _region_nodes(cluster, region)
     responses = _announce_region_state(cluster, region, gone=False)
@@ -96,6 +100,22 @@ def readmit(call: Invocation, region: RegionArgument) -> None:
     call.print_final_result(
         _region_state_change_json(region, "back", responses, responses.errors),
         exit_code=bool(obstacle),
+    )
+
+
+def _unfinished_return_warning(cluster: Cluster, region: str) -> str:
+    """Return a sentence about the other regions that may lack a region's takes, or ""."""
+    others = [node for node in cluster.nodes if node.region != region]
+    try:
+        views = cluster.send_to_all(routes.REGIONS(), others).received.values()
+    except ClusterUnreachable:
+        return ""
+    returning = sorted({name for view in views for name in view.returning_regions} - {region})
+    if not returning:
+        return ""
+    return (
+        f"Region {format_list(returning)} has not finished its return, so it may return documents "
+        f"again that region {region} has taken. "
     )
 
 

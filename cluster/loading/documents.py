@@ -119,6 +119,10 @@ class Document(msgspec.Struct, frozen=True):
         return (self.attributes or {}).get("media_type")
 
     @property
+    def home(self) -> str | None:
+        return (self.attributes or {}).get("home")
+
+    @property
     def content_as_bytes(self) -> bytes:
         """The content as bytes."""
         return self.content.encode() if isinstance(self.content, str) else self.content

@@ -400,8 +400,8 @@ class RecordReader:
                 msgspec.json.decode(json.dumps(attributes, default=lambda _: []), type=Attributes)
             except msgspec.MsgspecError as error:
                 raise _InvalidRecordError(
-                    f"invalid attributes {format_value(attributes)}; the only attribute is "
-                    'media_type, with a value such as "image/png"'
+                    f"invalid attributes {format_value(attributes)}; the only attributes are "
+                    'media_type, with a value such as "image/png", and home, with a region\'s name'
                 ) from error
         return attributes
 

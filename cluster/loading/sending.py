@@ -11,7 +11,7 @@ Rules
 4. Creates use a strict quorum: only the document's own replicas count, not other nodes that store
    hints for them. Two strict quorums always share a replica, so a repeated create is recognised
    even if a node was down during the first create.
-5. A document counts as stored if its key already has the same content, media type and expiry time,
+5. A document counts as stored if its key already has the same content, attributes and expiry time,
    however that document was created. A guessed media type may differ, for example if curl uploaded
    the file. Reads do not return subjects, so a document with subjects counts as stored only if the
    cluster recognises its create as a repeat.
@@ -463,6 +463,8 @@ class Loader:
                 problem = "the content differs"
             elif result.media_type != document.media_type:
                 problem = "the media type differs"
+            elif result.home != document.home:
+                problem = "the home differs"
             else:
                 self.verified_count += 1
                 return
@@ -528,13 +530,14 @@ def _may_have_expired(document: Document) -> bool:
 
 
 def _is_stored_as(document: Document, stored: stele.Document) -> bool:
-    """Return whether a live document has the same content, media type and expiry time."""
+    """Return whether a live document has the same content, attributes and expiry time."""
     if stored.delete_at is None:
         has_same_expiry = document.expires_at_ms is None and document.ttl_seconds is None
     else:
         has_same_expiry = document.expires_at_ms == round(1000 * stored.delete_at.timestamp())
     has_same_type = document.has_guessed_media_type or stored.media_type == document.media_type
-    return has_same_expiry and has_same_type and stored.data == document.content_as_bytes
+    has_same_attributes = has_same_type and stored.home == document.home
+    return has_same_expiry and has_same_attributes and stored.data == document.content_as_bytes
 
 
 def _batches(

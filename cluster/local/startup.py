@@ -35,7 +35,7 @@ from cluster.local.processes import Process, storage_tool_command_line
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
 from kvnode.views.formatting import format_list
-from kvnode.views.nodes import Readiness
+from kvnode.views.nodes import DECLARED_GONE_REASON, Readiness
 
 #: The reason shown for a process that has not responded yet.
 NO_RESPONSE_YET_MESSAGE: Final = "no response yet"
@@ -77,6 +77,11 @@ class StartingProcess:
     unready_reason: str | None = NO_RESPONSE_YET_MESSAGE
     #: Whether the node responds but is not a member of its region.
     is_not_cluster_member: bool = False
+
+    @property
+    def awaits_operator(self) -> bool:
+        """Whether the node cannot become ready before it is added, or its region readmitted."""
+        return self.is_not_cluster_member or DECLARED_GONE_REASON in (self.unready_reason or "")
 
     def progress_markers(self) -> set[str]:
         """Return strings that describe the process's startup state.
@@ -214,7 +219,8 @@ def wait_until_ready(
     """Wait until all processes are ready or the time is up, and return those that are not ready.
 
     Args:
-        wait_for_membership: Also wait for nodes that have not yet learned that they are members.
+        wait_for_membership: Also wait for nodes that have not yet learned that they are members, or
+            that their region is readmitted.
         extend_on_progress: Restart the timeout whenever there is progress.
         find_never_ready_reason: Returns why the nodes can never become ready, or "" if they can.
             It is called periodically once all nodes have responded.
@@ -232,8 +238,7 @@ def wait_until_ready(
             pending = [
                 process
                 for process in pending
-                if process.unready_reason
-                and (wait_for_membership or not process.is_not_cluster_member)
+                if process.unready_reason and (wait_for_membership or not process.awaits_operator)
             ]
             now_s = time.monotonic()
             if extend_on_progress and (

@@ -29,6 +29,8 @@ export interface NewDocumentOptions extends ConsistencyOptions {
   ttlSeconds?: number | undefined;
   /** For example "image/png". */
   mediaType?: string | undefined;
+  /** The region whose majority alone decides a `take`. Without a home, a take needs every region. */
+  home?: string | undefined;
   /** The people whose data the document holds, for `eraseSubject` and `getSubjectDocuments`. */
   subjects?: readonly string[] | undefined;
 }
@@ -76,6 +78,7 @@ export type DocumentName = IdOrKey | DocumentVersion;
 
 export interface Attributes {
   media_type?: string | null | undefined;
+  home?: string | null | undefined;
 }
 
 export interface DocumentVersion {
@@ -139,6 +142,8 @@ export interface Erasure {
   nodes_pending_drop: number;
   nodes_pending_rewrite: number;
   nodes_unwiped: number;
+  /** Wait this long before storing a new document of the subject, or the erasure may cover it too. */
+  settles_in_ms?: number;
   /** Keep this outside the cluster, for `stele restore --replay`. */
   receipt: string | null;
 }

@@ -138,19 +138,21 @@ export class Stele {
   /**
    * Create a document from a string, a Uint8Array or an ArrayBuffer. The same `key` gives the same
    * document, however often it is created. `mediaType` is short for `attributes: { media_type }`.
+   * `home` names the region whose majority alone decides a `take`, which otherwise needs them all.
    * `subjects` lists the people whose data it holds, for `eraseSubject`. Every method takes
    * `signal` (an AbortSignal). `create`, `put`, `get`, `delete` and `bulk` also take `consistency`
    * and `sloppy`. With a key and no `consistency`, racing creates have one winner, unless no
    * majority of the key's replicas is reachable.
    */
   async create(content, options = {}) {
-    const { key, ttlSeconds, mediaType, attributes, subjects } = checkFields(options, "options", [
-      ...["key", "ttlSeconds", "mediaType", "attributes", "subjects"],
-      ...CALL_OPTIONS,
-    ]);
+    const { key, ttlSeconds, mediaType, home, attributes, subjects } = checkFields(
+      options,
+      "options",
+      ["key", "ttlSeconds", "mediaType", "home", "attributes", "subjects", ...CALL_OPTIONS],
+    );
     const call = this.#newCall(options);
     const fields = {
-      attributes: checkAttributes(attributes, mediaType),
+      attributes: checkAttributes(attributes, mediaType, home),
       subjects: checkTexts(subjects, "subjects"),
     };
     const operation = createOperation(content, key, ttlSeconds, fields, "invalid-header");
@@ -175,16 +177,17 @@ export class Stele {
    * the key.
    */
   async put(content, options = {}) {
-    const { key, ttlSeconds, mediaType, subjects, createOnly } = checkFields(options, "options", [
-      ...["key", "ttlSeconds", "mediaType", "subjects", "createOnly"],
-      ...CALL_OPTIONS,
-    ]);
+    const { key, ttlSeconds, mediaType, home, subjects, createOnly } = checkFields(
+      options,
+      "options",
+      ["key", "ttlSeconds", "mediaType", "home", "subjects", "createOnly", ...CALL_OPTIONS],
+    );
     const call = this.#newCall(options);
     // If the first attempt's document was taken meanwhile, a repeat would bring it back.
     call.tryTimeoutMs = TIMER_MS_MAX;
     // The caller may change its array between attempts.
     const bytes = new Uint8Array(bytesOf(content));
-    const headers = putHeaders(ttlSeconds, mediaType, subjects, createOnly);
+    const headers = putHeaders(ttlSeconds, mediaType, home, subjects, createOnly);
     const operation = { op: "put", key: checkKey(key, "invalid-id") };
     checkContentSize(bytes);
     const put = { method: "PUT", headers, bytes, operation, operations: [operation] };
@@ -803,8 +806,8 @@ function checkTexts(values, name) {
   return texts.length ? texts : undefined;
 }
 
-/** Combine attributes and a media type into one JSON object. The server checks its fields. */
-function checkAttributes(attributes, mediaType) {
+/** Combine attributes, a media type and a home into one JSON object, which the server checks. */
+function checkAttributes(attributes, mediaType, home) {
   if (attributes != null && !isPlainObject(attributes)) {
     throw wrongType(attributes, "attributes", "an object");
   }
@@ -813,6 +816,12 @@ function checkAttributes(attributes, mediaType) {
     combined.media_type ??= checkText(mediaType, "mediaType");
     if (combined.media_type !== mediaType) {
       throw new TypeError("mediaType differs from attributes.media_type; pass one of them");
+    }
+  }
+  if (home != null) {
+    combined.home ??= checkText(home, "home");
+    if (combined.home !== home) {
+      throw new TypeError("home differs from attributes.home; pass one of them");
     }
   }
   return Object.keys(combined).length ? combined : undefined;
@@ -907,7 +916,7 @@ function createOperation(content, key, ttlSeconds, checkedFields, keyCode) {
   return { op: "create", ...contentField(content, bytes), ...fields };
 }
 
-function putHeaders(ttlSeconds, mediaType, subjects, createOnly) {
+function putHeaders(ttlSeconds, mediaType, home, subjects, createOnly) {
   const headers = checkFlag("createOnly", createOnly).createOnly ? { "If-None-Match": "*" } : {};
   // Without the header, documents.object_ttl_s would apply, which a create does not have.
   headers["Stele-TTL"] = `${checkTtl(ttlSeconds) ?? 0}`;
@@ -916,6 +925,12 @@ function putHeaders(ttlSeconds, mediaType, subjects, createOnly) {
       throw rejection("invalid-header", "the media type must be ASCII text such as image/png");
     }
     headers["Content-Type"] = mediaType;
+  }
+  if (home != null) {
+    if (!PRINTABLE_ASCII.test(checkText(home, "home")) || !home.trim()) {
+      throw rejection("invalid-header", "the home must be the name of a region, such as a");
+    }
+    headers["Stele-Home"] = home;
   }
   const encoded = checkTexts(subjects, "subjects")?.map(encodeURIComponent);
   if (encoded?.includes("")) {

@@ -81,20 +81,18 @@ def content(value: object) -> str | bytes:
     return text(value, "content")
 
 
-def attributes(given: object, media_type: object) -> dict[str, Any]:
-    """Validate the ``attributes`` argument, and return a copy that includes any ``media_type``.
+def attributes(given: object, **shorthands: object) -> dict[str, Any]:
+    """Validate the ``attributes`` argument, and return a copy that includes any ``shorthands``.
 
     The client only checks that the attributes are a JSON object. The server validates each field.
     """
     if given is not None and not isinstance(given, Mapping):
         raise wrong(given, "attributes", expected="a mapping")
     combined: dict[str, Any] = _copy_json_value(given or {}, "attributes")
-    if media_type is not None:
-        checked = text(media_type, "media_type")
-        if combined.setdefault("media_type", checked) != checked:
+    for name, value in shorthands.items():
+        if value is not None and combined.setdefault(name, checked := text(value, name)) != checked:
             raise ValueError(
-                "the 'media_type' argument differs from attributes['media_type']; pass only one "
-                "of them"
+                f"the {name!r} argument differs from attributes[{name!r}]; pass only one of them"
             )
     return combined
 

@@ -233,6 +233,7 @@ class ClientCore(ABC):
         media_type: str | None = None,
         attributes: Mapping[str, Any] | None = None,
         subjects: Iterable[str] | None = None,
+        home: str | None = None,
         how: How | None = None,
     ) -> CreatedDocument:
         """Create a document.
@@ -248,6 +249,8 @@ class ClientCore(ABC):
             attributes: A JSON object that is stored beside the content.
             subjects: The people whose data the document holds, such as ``["user:42"]``.
                 ``erase_subject`` finds the document by any of them. Reads never return them.
+            home: The region whose majority alone decides a ``take`` of the document, usually the
+                application's own. Without a home, a take needs every region.
             how: The consistency of the request. With a key and no level, racing creates have one
                 winner, unless no majority of the key's replicas is reachable.
 
@@ -256,7 +259,9 @@ class ClientCore(ABC):
                 use a key again, call ``put``.
             SteleError: Any other error of ``docservice.client.errors``.
         """
-        document = NewDocument(content, ttl_seconds, key, media_type, attributes, subjects=subjects)
+        document = NewDocument(
+            content, ttl_seconds, key, media_type, attributes, subjects=subjects, home=home
+        )
         operation = wire.creating(document, InvalidHeader)
         return cast("CreatedDocument", await self._run_single_operation(operation, how))
 
@@ -268,6 +273,7 @@ class ClientCore(ABC):
         ttl_seconds: int | None = None,
         media_type: str | None = None,
         subjects: Iterable[str] | None = None,
+        home: str | None = None,
         create_only: bool = False,
         how: How | None = None,
     ) -> CreatedDocument:
@@ -281,19 +287,21 @@ class ClientCore(ABC):
         A failed attempt is retried only if it is certain that it stored nothing.
 
         Args:
-            content, key, ttl_seconds, media_type, subjects, how: As in ``create``.
+            content, key, ttl_seconds, media_type, subjects, home, how: As in ``create``.
             create_only: Fail on any live document, even one with the same content. At most one of
                 several racing calls succeeds in the whole cluster. This needs a majority of the
                 replicas in every region.
 
         Raises:
-            ObjectConflict: The key has other content, would outlive ``ttl_seconds``, or is deleted
-                and not yet free.
+            ObjectConflict: The key has other content or another home, would outlive
+                ``ttl_seconds``, or is deleted and not yet free.
             PreconditionFailed: With ``create_only``, the key has a live document.
             SteleError: Any other error. If its ``outcome`` is "unknown", read the key.
         """
         checked_key = arguments.text(key, "key")
-        document = NewDocument(content, ttl_seconds, checked_key, media_type, subjects=subjects)
+        document = NewDocument(
+            content, ttl_seconds, checked_key, media_type, subjects=subjects, home=home
+        )
         operation = wire.putting(document, create_only)
         return cast("CreatedDocument", await self._run_single_operation(operation, how))
 

@@ -75,6 +75,11 @@ class Document(Redacted, frozen=True, kw_only=True):  # type: ignore[misc]
         return self.attributes.get("media_type")
 
     @property
+    def home(self) -> str | None:
+        """The region that alone decides a take of the document, or None."""
+        return self.attributes.get("home")
+
+    @property
     def generation(self) -> int:
         """How many documents the key had before this one. It is 0 unless the key was reused."""
         return 0
@@ -189,6 +194,9 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     #: How many documents of the subject a final search of all nodes has found, including any that
     #: were created after the erasure. None while a node has not been searched.
     remaining: int | None = None
+    #: Wait this long before storing a new document of the subject, or the erasure may cover it too.
+    #: It is 0 unless the deadline of ``erase_subject`` was too short to wait for a missing node.
+    settles_in_ms: int = 0
 
 
 class NewDocument(Redacted, frozen=True):
@@ -220,6 +228,8 @@ class NewDocument(Redacted, frozen=True):
     #: The subjects of an exported document, and the id of the key that hashed them.
     subject_hashes: Iterable[str] | None = None
     subject_key_id: str | None = None
+    #: The region whose majority alone decides a take. It is short for ``attributes={"home": ...}``.
+    home: str | None = None
 
     def __rich_repr__(self) -> ShownFields:
         data = self.content.encode() if isinstance(self.content, str) else self.content
@@ -228,11 +238,14 @@ class NewDocument(Redacted, frozen=True):
     def __post_init__(self) -> None:
         # Subclasses of str and int are replaced by plain values.
         set_frozen_field(self, "content", arguments.content(self.content))
-        if self.attributes is not None:
-            set_frozen_field(
-                self, "attributes", arguments.attributes(self.attributes, self.media_type)
+        if self.attributes is not None or self.home is not None:
+            combined = arguments.attributes(
+                self.attributes, media_type=self.media_type, home=self.home
             )
-        elif self.media_type is not None:
+            set_frozen_field(self, "attributes", combined)
+        if self.home is not None:
+            set_frozen_field(self, "home", arguments.text(self.home, "home"))
+        if self.media_type is not None:
             set_frozen_field(self, "media_type", arguments.text(self.media_type, "media_type"))
         if self.key is not None:
             set_frozen_field(self, "key", arguments.text(self.key, "key") or None)

@@ -279,6 +279,10 @@ def putting(document: NewDocument, create_only: object) -> Operation:
         if not (media_type.strip() and arguments.is_header(media_type)):
             raise refusal(InvalidHeader, "the media type must be ASCII text such as image/png")
         headers["Content-Type"] = media_type
+    if (home := document.home) is not None:
+        if not (home.strip() and arguments.is_header(home)):
+            raise refusal(InvalidHeader, "the home must be the name of a region, such as a")
+        headers["Stele-Home"] = home
     if subjects := [quote(subject, safe="") for subject in document.subjects or ()]:
         if not all(subjects):
             raise refusal(InvalidHeader, "a subject is empty; pass text such as user:42")

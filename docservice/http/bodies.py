@@ -340,6 +340,14 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     nodes_unwiped: Annotated[
         int, Meta(description="Former nodes whose disks are not known to be wiped.")
     ]
+    settles_in_ms: Annotated[
+        int,
+        Meta(
+            description="Wait this long before storing a new document of the subject, or the "
+            "erasure may cover it too. It is 0 unless the request's deadline was too short to "
+            "wait, and in every poll."
+        ),
+    ] = 0
     receipt: Annotated[
         str | None,
         Meta(
@@ -391,6 +399,7 @@ def erasure_json(erasure: SubjectErasure, receipt: str | None) -> bytes:
             nodes_pending_drop=erasure.node_count - erasure.dropped_node_count,
             nodes_pending_rewrite=erasure.node_count - erasure.confirmed_node_count,
             nodes_unwiped=erasure.unwiped_node_count,
+            settles_in_ms=erasure.settles_in_ms,
             receipt=receipt,
         )
     )

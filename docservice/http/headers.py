@@ -59,6 +59,7 @@ REPR_DIGEST: Final = "repr-digest"
 CORS_REQUEST_METHOD: Final = "access-control-request-method"
 SESSION_HEADER: Final = "stele-session"
 GENERATION_HEADER: Final = "stele-generation"
+HOME_HEADER: Final = "stele-home"
 #: The load balancer routes by this header, and passes it on.
 REGION_HEADER: Final = "stele-region"
 SUBJECT_HEADER: Final = "stele-subject"
@@ -72,7 +73,7 @@ HEADER_NAMES: Final = (
     *(IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, ORIGIN, PREFER),
     *(CORS_REQUEST_METHOD, SESSION_HEADER, TIMEOUT_HEADER, TRACEPARENT, CONTENT_RANGE, TTL_HEADER),
     *(CONTENT_DIGEST, CONTENT_MD5, REPR_DIGEST, RANGE, IF_RANGE, REFERER, GENERATION_HEADER),
-    *(SUBJECT_HEADER, REGION_HEADER, DIGEST),
+    *(SUBJECT_HEADER, HOME_HEADER, REGION_HEADER, DIGEST),
 )
 #: The parser also keeps the headers whose names start like this, so that ``inputs`` finds mistakes.
 HEADER_PREFIXES: Final = ("stele", "x-stele")

@@ -24,6 +24,7 @@ from docservice.http.headers import (
     CONSISTENCY_PARAMETERS,
     GENERATION_HEADER,
     HEADER_NAMES,
+    HOME_HEADER,
     IDEMPOTENCY_KEY,
     IF_MATCH,
     IF_MODIFIED_SINCE,
@@ -51,6 +52,8 @@ _PRECONDITIONS: Final = (IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFI
 _HEADER_ADVICE: Final = {
     SUBJECT_HEADER: "name subjects in the header Stele-Subject of a PUT, in the 'subjects' field "
     "of a JSON create, or in the 'subject' field of a request to /subjects",
+    HOME_HEADER: "name a home in the header Stele-Home of a PUT, or in the 'attributes' field of a "
+    "JSON create; a take finds the home in its document",
     GENERATION_HEADER: "the header Stele-Generation limits only deletes on /documents; on "
     "/objects, send the ETag in If-Match",
     IDEMPOTENCY_KEY: "a take can't be repeated, and a bulk request has the 'idempotency_key' field "
@@ -197,13 +200,13 @@ INPUTS: Final[dict[tuple[str, str], Inputs]] = {
     (TAKE_BY_ID_ROUTE, "POST"): Inputs((), ()),
     (OBJECT_ROUTE, "PUT"): Inputs(
         ("key", *_QUORUMS),
-        (SUBJECT_HEADER, IF_NONE_MATCH, IDEMPOTENCY_KEY),
+        (SUBJECT_HEADER, HOME_HEADER, IF_NONE_MATCH, IDEMPOTENCY_KEY),
         guarded=(*_DELETE_PARAMETERS, "tenant", "ttl", "subject"),
     ),
-    # A tool that is configured with Stele-Subject for its PUTs also sends it with its DELETEs.
+    # A tool that is configured with these headers for its PUTs also sends them with its DELETEs.
     (OBJECT_ROUTE, "DELETE"): Inputs(
         ("key", *_DELETE_PARAMETERS),
-        (*_DELETE_HEADERS, SUBJECT_HEADER),
+        (*_DELETE_HEADERS, SUBJECT_HEADER, HOME_HEADER),
         guarded=(*_DELETE_PARAMETERS, "tenant", "generation"),
     ),
     (ERASE_SUBJECT_ROUTE, "POST"): Inputs((), _POST_HEADERS),

@@ -26,6 +26,7 @@ from docservice.http.headers import (
     CONTENT_ENCODING,
     CONTENT_RANGE,
     CONTENT_TYPE,
+    HOME_HEADER,
     IF_NONE_MATCH,
     SUBJECT_HEADER,
     TTL_HEADER,
@@ -51,7 +52,7 @@ from docservice.keys import (
     UnchangedPutResult,
     object_quorums,
 )
-from docservice.outcomes import ContentTooLarge
+from docservice.outcomes import ContentTooLarge, UnknownHome
 from docservice.service import Caller
 from docservice.session import Session
 from docservice.subjects import InvalidSubjects
@@ -159,6 +160,8 @@ class ObjectApi:
                 get_log_fields,
                 has_default_ttl=TTL_HEADER not in headers,
             )
+        except UnknownHome as error:
+            raise RequestRefused("invalid-header", f"Stele-Home is not valid: {error}") from None
         except KeyOutlivesTtl:
             detail = (
                 "The key already has this content with a longer TTL or none, and documents never "
@@ -172,6 +175,7 @@ class ObjectApi:
                     "The request has If-None-Match: *, but the key already has a document",
                 ) from None
             difference = "other content or lacks a subject" if subjects else "other content"
+            difference += " or another home" if attributes.home else ""
             detail = f"The key has {difference}, and documents never change; use another key"
             raise RequestRefused("object-conflict", detail) from None
         except IdempotencyKeyDeleted as deleted:
@@ -237,9 +241,9 @@ async def _read_content(exchange: HttpExchange, bytes_max: int) -> bytes:
 
 
 def _attributes_from_headers(headers: Headers) -> Attributes:
-    """Convert a PUT's Content-Type to document attributes.
+    """Convert a PUT's Content-Type and Stele-Home to document attributes.
 
-    Raises RequestRefused if it is invalid, or if the body is encoded or partial.
+    Raises RequestRefused if one is invalid, or if the body is encoded or partial.
     """
     if CONTENT_ENCODING in headers and (coding := content_coding(headers)):
         detail = (
@@ -253,17 +257,28 @@ def _attributes_from_headers(headers: Headers) -> Attributes:
             "invalid-header",
             "Content-Range is not supported; send the whole content in one request",
         )
-    media_type = headers.get(CONTENT_TYPE)
+    media_type, home = headers.get(CONTENT_TYPE), _parse_home(headers)
     if not media_type:
-        return NO_ATTRIBUTES
+        return NO_ATTRIBUTES if home is None else Attributes(home=home)
     try:
-        return msgspec.convert({"media_type": media_type}, Attributes)
+        return msgspec.convert({"media_type": media_type, "home": home}, Attributes)
     except (msgspec.ValidationError, UnicodeError):
         raise RequestRefused(
             "invalid-header",
             f"Content-Type is {quote_safely(media_type)}; it must be a media type such as "
             "image/png, in at most 255 ASCII characters",
         ) from None
+
+
+def _parse_home(headers: Headers) -> str | None:
+    """Return the region in Stele-Home. Raises RequestRefused."""
+    if (home := headers.get(HOME_HEADER)) is None:
+        return None
+    try:
+        return msgspec.convert({"home": home}, Attributes).home
+    except (msgspec.ValidationError, UnicodeError):
+        detail = f"Stele-Home is {quote_safely(home)}; it must be the name of one region, such as a"
+        raise RequestRefused("invalid-header", detail) from None
 
 
 def _hash_subjects(headers: Headers, caller: Caller) -> tuple[bytes, ...]:

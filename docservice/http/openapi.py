@@ -333,6 +333,9 @@ def _build_object_endpoint_operations(common_codes: Sequence[str]) -> _JsonObjec
                 "percent-encode commas, percent signs and non-ASCII characters.",
             ),
             _header_parameter(
+                "Stele-Home", "The region whose majority alone decides a take of the document."
+            ),
+            _header_parameter(
                 "If-None-Match",
                 "With `*`, fail if the key already has a document, even one with the same content.",
             ),

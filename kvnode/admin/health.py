@@ -16,13 +16,14 @@ from kvnode.config.running import RunningSettings
 from kvnode.node import PEER_CONNECT_GRACE_S, Node
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.rejections import ConnectionRejection
+from kvnode.state.cluster_state import ReturnStage
 from kvnode.topology.ids import NodeId
 from kvnode.views.catalog import FindingCode
 from kvnode.views.doctor import DISCONNECT_WARNING_AFTER_S, LAYOUT_STUCK_AFTER_S
 from kvnode.views.expiry import certificate_findings
 from kvnode.views.findings import Finding, Severity, describe_finding, make_finding
 from kvnode.views.formatting import format_count, format_tenant
-from kvnode.views.nodes import DrainState
+from kvnode.views.nodes import DECLARED_GONE_REASON, DrainState
 from kvnode.views.templates import FindingValues
 
 #: Other modules find these health checks by name.
@@ -111,10 +112,9 @@ def run_checks(node: Node) -> list[HealthCheckResult]:
         node.placement.serves_reads_by_partition[partition]
         for partition in node.background.ledger.fenced_partitions()
     )
-    is_gone = node.state.region_states.is_own_region_gone
     unready = {
         "draining": _UNREADY_REASON_BY_DRAIN_STATE[node.background.drain.state],
-        "region": f"an operator has declared region {node.region} gone" if is_gone else "",
+        "region": _own_region_problem(node),
         MEMBERSHIP_CHECK_NAME: membership_problem(node),
         "time": node.state.clock_guard.wrong_clock_message,
         "quorum": _quorum_problem(node),
@@ -139,6 +139,17 @@ def run_checks(node: Node) -> list[HealthCheckResult]:
             for name, results in findings_by_check(node).items()
         ),
     ]
+
+
+def _own_region_problem(node: Node) -> str:
+    states = node.state.region_states
+    if states.is_own_region_gone:
+        return f"{DECLARED_GONE_REASON} {node.region} gone"
+    if not states.is_own_region_returning:
+        return ""
+    is_rebuilt = states.return_stage_of(node.region) is not ReturnStage.REBUILDING
+    activity = "catching up after its rebuild" if is_rebuilt else "being rebuilt"
+    return f"region {node.region} is {activity}"
 
 
 def _build_check_result(node: Node, name: str, results: Sequence[Finding]) -> HealthCheckResult:

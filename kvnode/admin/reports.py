@@ -8,6 +8,7 @@ full responses would add up to a hundred megabytes of nearly identical data.
 """
 
 from collections import Counter
+from functools import cache
 from importlib.metadata import version
 from typing import Any, Final
 
@@ -27,6 +28,7 @@ from kvnode.rpc.request_types import Inspect
 from kvnode.rpc.requests import Requester
 from kvnode.rpc.response_types import DocumentInspection, RecordMetadata
 from kvnode.security.trust import newest_authority_fingerprint
+from kvnode.state.cluster_state import is_return_counter
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, format_document_id, partition_of
 from kvnode.topology.membership import Member
 from kvnode.topology.settings import COPIES_KEY, NodeSettings
@@ -42,6 +44,12 @@ _LIST_ENTRIES_MAX: Final = 100
 _SETTINGS_NOT_BACKED_UP: Final = (COPIES_KEY, "edge.", "trace.otlp_endpoint")
 
 
+@cache
+def _installed_version() -> str:
+    """Return this package's version. Reading it takes longer than the rest of a status."""
+    return version("stele")
+
+
 def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
     """Report the node's readiness, findings, members, hints, layout and storage."""
     in_region = (node.own_settings, *node.rings.layouts[node.region].members)
@@ -55,7 +63,7 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
     problems = {check.name: check.problem for check in checks}
     refused = health.failed_handshakes(node)
     return nodes.NodeStatus(
-        version=version("stele"),
+        version=_installed_version(),
         uses_native_core=not NO_CORE_WARNING,
         native_core_problem=NO_CORE_WARNING,
         node=node.own_settings.id,
@@ -96,6 +104,7 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
             for region, link in region_view.regions.items()
         },
         gone_regions=region_view.gone_regions,
+        returning_regions=region_view.returning_regions,
         nodes_unaware_of_gone_regions=region_view.nodes_unaware_of_gone_regions,
         background_work_speed_ratio=round(node.background_throttle.speed_factor, 3),
         documents_estimate=records.count - records.deleted_count,
@@ -473,7 +482,12 @@ def report_regions(node: Node) -> nodes.RegionsView:
         region=node.region,
         regions={region: _region_link_view(node, region) for region in others},
         gone_regions=region_states.gone_regions,
-        state_version_by_region=dict(sorted(region_states.state_counters.items())),
+        state_version_by_region={
+            region: counter
+            for region, counter in sorted(region_states.state_counters.items())
+            if not is_return_counter(region)
+        },
+        returning_regions=region_states.returning_regions,
         nodes_unaware_of_gone_regions=[*node.gone_region_tracker.nodes_with_outdated_region_states],
     )
 

@@ -20,6 +20,7 @@
     waiter.py          waits for their responses, until a deadline
     take.py            read-once: reserves a document on its replicas, then erases it
     fast_take.py       the same for a batch of documents that no other request contests
+    homes.py           the region that alone decides a document's take, if it names one
     subject_lookup.py  collects the ids of a subject's documents from all nodes
     regions.py         requests that involve other regions
     clock_checks.py    restricts requests while this node's clock may be wrong

@@ -59,13 +59,22 @@ class Electorate(NamedTuple):
 def electorate_of(
     context: CoordinatorContext, document_id: bytes, *, is_global: bool
 ) -> Electorate:
-    """Return a document's voters in every active region if ``is_global``, or else in this one.
+    """Return a document's voters in every voting region if ``is_global``, or else in this one."""
+    states = context.node_state.region_states
+    others = states.other_voting_regions if is_global else ()
+    return electorate_in(context, document_id, [states.own_region, *others])
+
+
+def electorate_in(
+    context: CoordinatorContext, document_id: bytes, regions: Iterable[str]
+) -> Electorate:
+    """Return a document's voters in some regions.
 
     While the partition is moving between nodes, one more vote is needed, as for writes.
     """
     partition = partition_of(document_id, context.rings.partitions)
-    states, found = context.node_state.region_states, []
-    for region in sorted([states.own_region, *(states.other_active_regions if is_global else ())]):
+    found = []
+    for region in sorted(regions):
         ring = context.rings.by_region[region]
         required = (
             len(ring.replicas_serving_reads(partition)) // 2

@@ -53,7 +53,7 @@ class WriteStarter:
         return (
             options.reuses_key_in_each_region
             and not options.quorum_in_each_region
-            and bool(self._context.node_state.region_states.other_active_regions)
+            and bool(self._context.node_state.region_states.other_voting_regions)
         )
 
     def options_for_generation(self, record: Record, options: WriteOptions) -> WriteOptions:

@@ -31,6 +31,14 @@ MediaType = Annotated[
         examples=["image/png"],
     ),
 ]
+RegionName = Annotated[
+    str,
+    Meta(
+        pattern=r"^[a-z0-9][a-z0-9-]{0,31}$(?!\n)",
+        description="The region whose majority alone decides a take of the document.",
+        examples=["a"],
+    ),
+]
 
 
 class Attributes(
@@ -39,6 +47,7 @@ class Attributes(
     """The metadata of a document that clients set and read, such as its media type."""
 
     media_type: MediaType | None = None
+    home: RegionName | None = None
 
 
 class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
@@ -57,6 +66,9 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
     tenant: str | None = None
     #: The hashes of the document's subjects, sorted (``kvnode.model.subjects``).
     subjects: tuple[bytes, ...] = ()
+    #: The home's state counter when the document was created (``kvnode.coordinator.homes``). The
+    #: coordinator adds it, so it is not part of the fingerprint.
+    home_state: int = 0
 
     def belongs_to(self, tenant: str, subject_hash: bytes) -> bool:
         """Return whether the document has this tenant and this subject."""
@@ -66,6 +78,13 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
     def client_attributes(self) -> Attributes:
         """The attributes that clients see."""
         return Attributes(*msgspec.structs.astuple(self)[: len(Attributes.__struct_fields__)])
+
+
+class Home(msgspec.Struct, frozen=True, gc=False):
+    """A document's home region, and that region's state counter when the document was created."""
+
+    region: str
+    state: int
 
 
 #: The fields of ``Attributes`` without their constraints. Text is safe in JSON, and matching a
@@ -86,6 +105,7 @@ _EMPTY_STORED_ATTRIBUTES: Final = StoredAttributes()
 _KEY_OR_TENANT_FIELD: Final = (b"\xa3key", b"\xa6tenant")
 #: The name ``subjects`` in MessagePack. The native core searches for it too (records.cc).
 _SUBJECTS_FIELD: Final = b"\xa8subjects"
+_HOME_FIELD: Final = b"\xa4home"
 _decode_stored_attributes: Final = msgspec.msgpack.Decoder(StoredAttributes).decode
 _decode_client_part: Final = msgspec.msgpack.Decoder(_UncheckedAttributes).decode
 _encode_json: Final = msgspec.json.Encoder().encode
@@ -114,6 +134,30 @@ def subjects_in(encoded: bytes) -> tuple[bytes, ...]:
         return decode_attributes(encoded).subjects
     except CorruptRecord:
         return ()
+
+
+def may_name_home(encoded: bytes) -> bool:
+    """Return False if encoded attributes, or an encoded record, certainly have no home."""
+    return _HOME_FIELD in encoded
+
+
+def home_in(encoded: bytes) -> Home | None:
+    """Return the home in a record's attributes. Invalid attributes have none."""
+    if _HOME_FIELD not in encoded:
+        return None
+    try:
+        stored = decode_attributes(encoded)
+    except CorruptRecord:
+        return None
+    return None if stored.home is None else Home(stored.home, stored.home_state)
+
+
+def with_home_state(encoded: bytes, state: int) -> bytes:
+    """Set ``home_state`` in valid attributes, and keep any fields of a later release."""
+    fields = msgspec.msgpack.decode(encoded) | {"home_state": state}
+    if not state:
+        del fields["home_state"]
+    return msgspec.msgpack.encode(fields)
 
 
 def client_attributes_json(encoded: bytes) -> bytes:

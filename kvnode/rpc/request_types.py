@@ -34,7 +34,7 @@ IncarnationField = tuple[
     Annotated[bytes, Meta(min_length=INCARNATION_ID_BYTES, max_length=INCARNATION_ID_BYTES)],
 ]
 _RegionState = tuple[
-    Annotated[str, Meta(min_length=1, max_length=_REGION_NAME_LENGTH_MAX)],
+    Annotated[str, Meta(pattern=rf"^[^/]{{1,{_REGION_NAME_LENGTH_MAX}}}(/return)?\Z")],
     Annotated[int, Meta(gt=0, le=REGION_STATE_COUNTER_MAX)],
 ]
 #: Ids that alternate with records or headers (``kvnode.rpc.batches.parse_record_pairs``).

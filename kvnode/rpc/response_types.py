@@ -408,6 +408,13 @@ class ReportResponse(FieldStruct):
     regions: Sequence[RegionWatermark]
 
 
+class ReturnProgress(FieldStruct):
+    """READMISSION."""
+
+    #: The return counter of the latest stage that the node has finished, or 0.
+    finished_counter: int
+
+
 class CatchUpState(FieldStruct):
     """A node's response to CATCH_UP (``kvnode.services.regions.catchup``)."""
 

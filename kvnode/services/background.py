@@ -27,6 +27,7 @@ from kvnode.services.membership.lease_manager import LeaseManager
 from kvnode.services.membership.neighbours import NeighbourMonitor
 from kvnode.services.regions.catchup import RegionCatchUp
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
+from kvnode.services.regions.readmission import Readmission
 from kvnode.services.regions.repair import RegionRepair
 from kvnode.services.regions.shipping import CrossRegionShipper
 from kvnode.services.regions.watermark_tree import WatermarkAggregator
@@ -120,6 +121,7 @@ class BackgroundServices(ServiceBase):
         }
         self.region_repair = RegionRepair(context, self.ledger)
         self.region_catch_up = RegionCatchUp(context, watermarks, self.ledger, has_quorum)
+        self.readmission = Readmission(context, self.ledger, gone_region_tracker)
         self.watermark_tree = WatermarkAggregator(
             context,
             watermarks,
@@ -202,6 +204,7 @@ class BackgroundServices(ServiceBase):
             self.region_repair,
             self.watermark_tree,
             self.region_catch_up,
+            self.readmission,
         ]
         erasing: list[Service] = [
             self.deleted_content_eraser,

@@ -42,7 +42,7 @@ FindingCode = Literal[
     "settings-restart", "settings-failed", "settings-range", "edge-settings", "one-host",
     "restored-copies", "erasure-ahead", "erasure-limit", "damage-quarantined",
     "token-expiring", "rotation-unfinished", "rotation-lagging", "rotation-missed",
-    "clock-unconfirmed",
+    "clock-unconfirmed", "region-blocks-takes",
 ]  # fmt: skip
 
 #: How to replace an operator file that is beside ca.key, or that is somewhere else.
@@ -169,6 +169,10 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "catch-up": (
                     "keep all nodes up and wait: it is ready once it has the writes that its "
                     "region missed, and confirms requests with the other region until then"
+                ),
+                "return": (
+                    "start all nodes of its region and wait: the region serves again once it is "
+                    "rebuilt, and the other regions serve without it until then"
                 ),
                 "clock": (
                     "it recovers by itself once its clock is corrected; `stele clocks` shows all "
@@ -953,6 +957,19 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "by themselves"
             ),
             cause="A network partition between regions.",
+        ),
+        "region-blocks-takes": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"cannot vote, so in {format_values(v['others'])}, takes and create-only puts "
+                "fail, except takes of documents whose home is reachable"
+            ),
+            advice=lambda v: (
+                f"restore the region, or run `stele region gone {format_values(v['region'])}` to "
+                "continue without it; that loses the writes that only this region has, no take "
+                "returns a document with this home any more, and the region must be rebuilt"
+            ),
+            cause="The region is down or cut off, or has too few nodes up for a majority.",
         ),
         "region-behind": FindingType(
             Severity.WARNING,

@@ -85,6 +85,10 @@ def node_view_from_status(
     elif status.drain_state is not DrainState.SERVING and len(status.reasons) == 1:
         # It is not ready only because it was taken out of service.
         trouble = make_finding(status.drain_state.value, node.id)
+    elif node.region in status.returning_regions:
+        trouble = make_finding(
+            "not-ready", node.id, severity=Severity.WARNING, reasons=status.reasons, kind="return"
+        )
     elif len(status.reasons) == 1 and status.reasons[0].startswith(CATCHING_UP_REASON):
         trouble = make_finding(
             "not-ready", node.id, severity=Severity.WARNING, reasons=status.reasons, kind="catch-up"

@@ -125,6 +125,7 @@ def diagnose(
         *_failed_handshake_findings(views),
         *(make_finding("returned", name, host=host) for name, host in returned),
         *fenced,
+        *_blocked_take_findings(settings, views),
         *_with_tolerated_outages_as_warnings(settings, views, _node_findings(views, stuck)),
         *cross_region_findings(settings, views),
         *ongoing_layout_change_findings(views),
@@ -552,6 +553,33 @@ def cross_region_findings(
         if pair.partitions_awaiting_repair:
             yield make_finding(
                 "region-owed", source, region=pair.target, count=pair.partitions_awaiting_repair
+            )
+
+
+def _blocked_take_findings(
+    settings: ClusterSettings, views: Sequence[NodeView]
+) -> Iterator[Finding]:
+    """Report the regions whose votes the takes of the other regions lack."""
+    statuses = [view.status for view in views if view.status]
+    without_vote = {*regions_declared_gone(views)}
+    without_vote.update(region for status in statuses for region in status.returning_regions)
+    serving = {view.node.region for view in views if view.state is NodeState.READY}
+    # Each side of a partition blocks the other, but only one of them may be declared gone.
+    cut = [
+        min(pairs, key=lambda pair: (pair.source not in serving, pair.source))
+        for pairs in disconnected_region_pairs(views).values()
+    ]
+    for region in dict.fromkeys(view.node.region for view in views):
+        up_count = sum(
+            view.node.region == region and view.state is not NodeState.DOWN for view in views
+        )
+        blocked = {pair.source for pair in cut if pair.target == region}
+        if 2 * up_count <= settings.replication.copies:
+            blocked = serving - {region}
+        if region not in without_vote and (others := sorted(blocked & serving)):
+            names = [f"region {name}" for name in others + [region] * (region in serving)]
+            yield make_finding(
+                "region-blocks-takes", f"region {region}", region=region, others=names
             )
 
 

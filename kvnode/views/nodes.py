@@ -39,6 +39,10 @@ class DrainState(Enum):
     STOPPING = "stopping"
 
 
+#: The start of the reason why a node of a region that was declared gone is not ready.
+DECLARED_GONE_REASON: Final = "an operator has declared region"
+
+
 class Readiness(msgspec.Struct):
     """Response to ``GET /readyz``."""
 
@@ -195,6 +199,8 @@ class NodeStatus(msgspec.Struct):
     gone_regions: list[str] = msgspec.field(default_factory=list, name="gone")
     #: Nodes that may not know yet which regions were declared gone.
     nodes_unaware_of_gone_regions: list[str] = msgspec.field(default_factory=list, name="unaware")
+    #: Regions that were declared back, and have yet to serve clients again.
+    returning_regions: list[str] = msgspec.field(default_factory=list, name="returning")
     #: The Unix time at which the node detected that its data files were copied, and so may be out
     #: of date. 0 if they were not copied, or if they have since been confirmed as current.
     copied_files_detected_at_ms: int = msgspec.field(default=0, name="copied_ms")
@@ -257,6 +263,8 @@ class RegionsView(msgspec.Struct):
     #: A counter for each region that was ever declared gone. It increases when the region is
     #: declared gone or back, so it is odd while the region is gone.
     state_version_by_region: dict[str, int] = msgspec.field(default_factory=dict, name="words")
+    #: Regions that were declared back, and have yet to serve clients again.
+    returning_regions: list[str] = msgspec.field(default_factory=list, name="returning")
 
 
 class BlockedPurgeView(msgspec.Struct):

@@ -68,6 +68,14 @@ async def uses_subject(served, write):
     return not await exists(served, "new")
 
 
+async def uses_home(served, write):
+    response = await send(served, write, Stele_Home="south")
+    if write[0] != "/objects/{key}":
+        return response.status == 400 and not await exists(served, "new")
+    stored = await served.call("GET", "/documents?key=new")
+    return write[1] == "DELETE" or stored.json(dict)["attributes"]["home"] == "south"
+
+
 async def uses_generation(served, write):
     response = await send(served, write, Stele_Generation="7")
     has_failed = response.status >= 400 or b'"errors":true' in response.body
@@ -90,6 +98,7 @@ async def leaves_region_to_the_load_balancer(served, write):
 CHECKS = {
     "stele-ttl": uses_ttl,
     "stele-subject": uses_subject,
+    "stele-home": uses_home,
     "stele-generation": uses_generation,
     "stele-session": uses_session,
     "stele-timeout-ms": uses_timeout,

@@ -11,6 +11,7 @@ Rules
    fenced.
 """
 
+from collections import ChainMap
 from math import inf
 
 from kvnode.errors import CorruptRecord
@@ -18,7 +19,12 @@ from kvnode.model.codec import decode
 from kvnode.model.record import Record, merge, presumes_purge_of, supersedes
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
-from kvnode.state.cluster_state import is_region_declared_gone
+from kvnode.state.cluster_state import (
+    first_return_counter,
+    is_region_declared_gone,
+    is_return_counter,
+    return_counter_name,
+)
 from kvnode.storage.keys import (
     document_id_of,
     hint_key,
@@ -186,6 +192,9 @@ class Spoken:
         it.
         """
         region, word = node_or_region_in_key(key), int.from_bytes(value, "big")
+        if is_return_counter(region):
+            self._take_back(region.partition("/")[0], machine, changes)
+            return None
         if word > self._latest.get(region, 0):
             self._latest[region] = word
             self._risen.setdefault(region, []).append((self._true_s(), word))
@@ -196,7 +205,7 @@ class Spoken:
         if before >= word:
             return f"{machine} forgets that {region} is at {before}"
         if self._rings.region_of[node] != region:
-            self._take_back(region, {machine: word})
+            self._take_back(region, machine, changes)
             return None
         self._risen.setdefault(machine, []).append((self._true_s(), word))
         believed = [
@@ -214,6 +223,10 @@ class Spoken:
         """Record that a disk is about to be replaced (``DiskWatch.forget``)."""
         word = _word(values, self._region_of[machine])
         self._risen.setdefault(machine, []).append((self._true_s(), word))
+
+    def is_lost(self, home):
+        """Whether a document's home has been declared gone since the document was created."""
+        return self._latest.get(home.region, 0) > home.state or home.region in self._now_away()
 
     def is_misled(self, machine, at_s):
         """Whether a machine may return documents that others have purged.
@@ -247,11 +260,14 @@ class Spoken:
     def _now_away(self):
         return self.away_between(inf, inf)
 
-    def _take_back(self, region, heard):
-        """Record that a region is back, once the nodes of all other regions know it."""
-        others = [name for name in self._disks if self._region_of[name] != region]
-        words = [heard.get(name, _word(self._disks[name].values, region)) for name in others]
-        if region in self._now_away() and not any(map(is_region_declared_gone, words)):
+    def _take_back(self, region, machine, changes):
+        """Record that a region is back, once the nodes of all other regions know that it votes."""
+        others = [
+            ChainMap(changes if name == machine else {}, disk.values)
+            for name, disk in self._disks.items()
+            if self._region_of[name] != region
+        ]
+        if region in self._now_away() and not any(_skips(values, region) for values in others):
             closing = next(one for one in self._away if one[0] == region and one[2] == inf)
             self._away[self._away.index(closing)] = (*closing[:2], self._true_s())
 
@@ -261,6 +277,12 @@ class Spoken:
 
     def _purge_state(self, machine, partition):
         return self._disks[machine].values.get(purge_state_key(partition))
+
+
+def _skips(values, region):
+    """Whether a node with these rows leaves a region out, as it is gone or being rebuilt."""
+    word, stage = _word(values, region), _word(values, return_counter_name(region))
+    return is_region_declared_gone(word) or 0 < stage == first_return_counter(word)
 
 
 def _word(values, region):

@@ -20,6 +20,7 @@ from docservice.session import Session, SessionTokenCodec
 from docservice.takes import Taking
 from docservice.tenants import DEFAULT_TENANT
 from kvnode.errors import StoreError
+from kvnode.model.attributes import Attributes
 from kvnode.runtime.work import await_callback_result
 from kvnode.store import ReadOptions, WriteOptions, fit_quorum
 from kvnode.topology.ids import id_from_idempotency_key
@@ -89,14 +90,16 @@ class Clients:
     def _visible(self, document_id):
         return masked(document_id, self.tenant_of(document_id))
 
-    def _new_document(self, content, ttl_s, key, **fields):
-        label = self.labels.of(content_as_bytes(content).decode(), key)
-        return NewDocument(content, ttl_s, key, subject_hashes=label.subject_hashes, **fields)
+    def _new_document(self, content, ttl_s, key, home, **fields):
+        text = content_as_bytes(content).decode()
+        hashes, home = self.labels.of(text, key).subject_hashes, home or self.labels.home_of(text)
+        attributes = Attributes(home=home)
+        return NewDocument(content, ttl_s, key, attributes, subject_hashes=hashes, **fields)
 
-    async def create(self, via, content, *, key=None, ttl_s=None, write=1, **how):
+    async def create(self, via, content, *, key=None, ttl_s=None, write=1, home=None, **how):
         """Create a document through a machine. ``how`` is passed on to ``_request``."""
         document_id = id_of_key(key) if key is not None else None
-        new = self._new_document(content, ttl_s, key)
+        new = self._new_document(content, ttl_s, key, home)
 
         async def call(documents, options, deadline_s, seen):
             return await await_callback_result(
@@ -122,7 +125,7 @@ class Clients:
         return await self._request(call, Kind.DELETE, via, document_id, write, erases=erase, **how)
 
     async def take(self, via, document_id, **how):
-        """Take a document. That always needs a majority of the owners in each region."""
+        """Take a document. That needs a majority of the owners in each region, or in its home."""
 
         def call(documents, _, *how):
             return documents.take(Taking(self._visible(document_id), *how))
@@ -130,9 +133,11 @@ class Clients:
         how |= {"sloppy": False, "each_region": True, "erases": True}
         return await self._request(call, Kind.TAKE, via, document_id, MAJORITY, **how)
 
-    async def put(self, via, key, content, quorums, *, ttl_s=None, create_only=False, **how):
+    async def put(
+        self, via, key, content, quorums, *, ttl_s=None, create_only=False, home=None, **how
+    ):
         """Set a key, as ``PUT /objects/KEY`` and ``SET`` do, with that protocol's ``quorums``."""
-        new = self._new_document(content.encode(), ttl_s, key, fail_if_key_exists=create_only)
+        new = self._new_document(content.encode(), ttl_s, key, home, fail_if_key_exists=create_only)
 
         def call(keys, *how):
             return keys.put(new, quorums, *how)

@@ -218,7 +218,7 @@ def differing(one, other):
 
 
 def fenced(cluster):
-    """List the nodes that are fenced, because their data may be incomplete."""
+    """List the nodes that are fenced, or that know of a region whose return is unfinished."""
     found = []
     for machine in cluster.alive():
         if machine.documents is not None:
@@ -226,6 +226,8 @@ def fenced(cluster):
             joining = len(machine.serving.lease_manager.partitions_without_lease)
             if fenced or joining:
                 found.append(f"{machine.name}: {len(fenced)} untrusted, {joining} joining")
+            if returning := machine.serving.state.region_states.returning_regions:
+                found.append(f"{machine.name}: waits for the return of {returning}")
     return found
 
 

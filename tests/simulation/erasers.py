@@ -329,6 +329,8 @@ class Erasers(Trouble):
                         self.receipts.found_nothing(erasure, erasure.documents)
                         erasure.is_over = True
                         return
+                    if state.settles_in_ms:
+                        await asyncio.sleep(state.settles_in_ms / 1000)
                     self.ordered(erasure, state.erasure_id)
                 elif is_polled or self._may_poll_all.is_set():
                     state = await self._ask_eraser(

@@ -22,6 +22,7 @@ from tests.simulation.checker.workload import (
     EachRegion,
     KeyClients,
     Sessions,
+    Takers,
     Workload,
 )
 from tests.simulation.clocks import ClockFaults
@@ -80,6 +81,8 @@ def random_history(kind, seed, plan=None, **shares):
 
     async def scenario(cluster):
         cluster.features, network = features, cluster.loop.network
+        if "homes" in features:
+            cluster.labels.give_homes(settings.region_names, seed)
         network.window_bytes = chance.choice(_WINDOWS_BYTES)
         for _ in range(chance.choice([0, 0, 2, 4])):
             network.latency_s[tuple(chance.sample(list(cluster.machines), 2))] = _SLOW_LINK_S
@@ -104,6 +107,7 @@ def _clients(cluster, plan):
         "keys": lambda: KeyClients(cluster),
         "sessions": lambda: Sessions(cluster),
         "each_quorum": lambda: EachRegion(cluster),
+        "homes": lambda: Takers(cluster),
         "programs": lambda: Programs(cluster),
         "subject_reads": lambda: SubjectReaders(cluster),
         "backups": lambda: Backups(cluster, plan),

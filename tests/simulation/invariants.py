@@ -789,7 +789,7 @@ class DiskWatch:
         }
         fewest = min(
             sum(self.bounds.region_of.get(name) == region for name in replicas)
-            for region in regions
+            for region in operation.homes or regions
         )
         is_short = fewest < operation.replicas or len({*replicas, *holders}) < stored.acked
         # A disk may be lost after its vote, which I34 must survive.

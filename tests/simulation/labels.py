@@ -1,10 +1,13 @@
 """Assigns tenants and subjects to the documents of all clients, so that erasures can select them.
 
+In a history with homes, it assigns those too.
+
 A key's name shows its tenant. Any other label is drawn when its content is first sent, so a retry
 has the same labels as its first attempt.
 """
 
 from functools import cache
+from random import Random
 
 import msgspec
 
@@ -44,6 +47,14 @@ class Labels:
         self.chance = None
         self.by_content = {}
         self._tenant_by_name = {}
+        self._homes, self._home_seed = (None,), 0
+
+    def give_homes(self, regions, seed):
+        """Let most new documents have one of these regions as their home."""
+        self._homes, self._home_seed = (*regions, *regions, None), seed
+
+    def home_of(self, content):
+        return Random(f"{self._home_seed}/{content}").choice(self._homes)
 
     def of(self, content, key):
         """Return the label of a create."""

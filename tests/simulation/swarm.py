@@ -33,6 +33,7 @@ SHARES = {
     "redis": 0.4,
     "sessions": 0.15,
     "each_quorum": 0.25,
+    "homes": 0.7,
     "programs": 0.12,
     "subject_reads": 0.4,
     # Operators.
@@ -68,7 +69,7 @@ SHARES = {
 }
 _CLIENTS = {"documents", "keys", "sessions"}
 _NEEDS = dict.fromkeys(("each_quorum", "region_faults", "failover", "gone"), "regions")
-_NEEDS |= {"three_regions": "regions", "interruptions": "regions"}
+_NEEDS |= dict.fromkeys(("three_regions", "interruptions", "homes"), "regions")
 _NEEDS |= {"drain": "purges", "long": "purges", "redis": "keys", "absences": "disks"}
 _NEEDS["subject_reads"] = "erasures"
 _LASTING = {"disks", "gone", "clocks", "returns", "layouts", "copies", "purges", "regions"}
@@ -99,6 +100,8 @@ PRESETS = {
     "keys": _NO_SPECIAL | {"keys": 1, "documents": 0, "sessions": 0, "purges": 0.8, "erasures": 0},
     "sessions": {"sessions": 1, "transient": 1, "keys": 0.1},
     "regions": _NO_SPECIAL | {"regions": 1},
+    "homes": _NO_SPECIAL
+    | {"regions": 1, "homes": 1, "gone": 0.6, "layouts": 0.2, "three_regions": 0.2, "keys": 0.3},
     "returns": _NO_SPECIAL | {"returns": 1},
     "layouts": _NO_SPECIAL | {"layouts": 1},
     "copies": _NO_SPECIAL | {"copies": 1},

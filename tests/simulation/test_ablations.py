@@ -19,6 +19,7 @@ from tests.simulation.ablations import (
     final_search,
     fixes,
     formats,
+    homes,
     keys,
     layouts,
     leveldb,
@@ -36,7 +37,7 @@ from tests.simulation.ablations import (
 #: The modules that register ablations when they are imported.
 REGISTERED = (
     *(applications, backups, client_deletes, clocks, copies, crashes, erasing_generations),
-    *(erasure, exports, failback, final_search, fixes, formats, keys, layouts, leveldb),
+    *(erasure, exports, failback, final_search, fixes, formats, homes, keys, layouts, leveldb),
     *(lifetimes, receipts, regions, requests, reuse, sessions, stale_reads, subject_api, takes),
 )
 # In an order that doesn't depend on who imports them.

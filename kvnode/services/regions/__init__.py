@@ -6,6 +6,7 @@
     catchup.py               keeps a region that returns from serving before it has caught up
     gone_region_tracker.py   disconnects a region that is declared gone, and reconnects it on its
                              return
+    readmission.py           lets such a region vote and serve again once it is rebuilt
     reachability.py          tracks how long nodes and regions have been unreachable
 
 The *outbox* is a node's queue of writes for other regions. A *watermark* is the time up to which

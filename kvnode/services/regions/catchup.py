@@ -7,8 +7,9 @@ queued writes have arrived. Meanwhile this node confirms reads and keyed creates
 Rules
 -----
 1. A node is *returning*, and not ready, after a start or a long pause, and after it had no quorum
-   or its region was declared gone. The return ends once the watermark of every reachable region has
-   passed it. No region waits for another to be ready, so a cold start cannot deadlock.
+   or its region was declared gone and readmitted. The return ends once the watermark of every
+   reachable region has passed it. No region waits for another to be ready, so a cold start cannot
+   deadlock.
 2. Load balancers need a moment to notice that a node is ready, and replication is asynchronous. So
    the other regions stay ahead until their watermarks have also passed that *handover*.
 3. A region that is not connected is waited for only as long as it takes to reconnect.
@@ -157,7 +158,7 @@ class RegionCatchUp(ServiceBase):
         connection.reply(request_id, state, 64)
 
     def _begin_return(self) -> None:
-        now_s, regions = self._now_s(), self._node_state.region_states.other_active_regions
+        now_s, regions = self._now_s(), self._node_state.region_states.other_voting_regions
         self._lags = {region: _Lag(now_s, now_s) for region in regions}
         self._states.is_returning = bool(regions)
         self._absence_count += 1
@@ -173,12 +174,14 @@ class RegionCatchUp(ServiceBase):
         """Follow the connections and this region's quorum, and publish the regions ahead."""
         region_states, now_s = self._node_state.region_states, self._now_s()
         was_in_service = self._is_in_service
-        self._is_in_service = self._has_quorum() and not region_states.is_own_region_gone
+        self._is_in_service = self._has_quorum() and not (
+            region_states.is_own_region_gone or region_states.is_own_region_returning
+        )
         if not (was_in_service and self._is_in_service):
             self._begin_return()
             if self._is_in_service:
                 self._reconnecting_until_s = now_s + RECONNECT_WINDOW_S
-        active, before = region_states.other_active_regions, self._connected_regions
+        active, before = region_states.other_voting_regions, self._connected_regions
         self._connected_regions = {
             region
             for region in active
@@ -188,7 +191,10 @@ class RegionCatchUp(ServiceBase):
         for region in active:
             if region not in before or region not in self._connected_regions:
                 self._on_cut_off(region, now_s)
-        is_waiting = self._states.is_returning and now_s < self._reconnecting_until_s
+        # While a region is ahead, reads take no fast path, and so reach the check of the return.
+        is_waiting = region_states.is_own_region_returning or (
+            self._states.is_returning and now_s < self._reconnecting_until_s
+        )
         self._states.set_regions_ahead(
             [region for region in self._lags if is_waiting or region in self._connected_regions]
         )

@@ -27,6 +27,9 @@ Rules
    copy of a purged document.
 6. A node that was added after a region was declared gone may not have that region in its cluster
    file. The node stores the region's state anyway, so that all nodes agree.
+7. The declaration that a region is back also starts its return, whose stages spread in the same way
+   (``kvnode.services.regions.readmission``). Release 0.4 would never finish a return, so an older
+   cluster format has no stages.
 
 An operator may mistakenly declare a region gone while it is running and serving clients. Even then,
 its copies can't resurrect a deleted document. The other regions don't communicate with a node there
@@ -34,6 +37,7 @@ until it has learned of the declaration and fenced its partitions.
 """
 
 from collections.abc import Callable, Mapping
+from itertools import filterfalse
 from typing import Final
 
 from kvnode.errors import AdminRequestRefused
@@ -44,7 +48,13 @@ from kvnode.rpc.request_types import Standing
 from kvnode.rpc.response_types import DONE
 from kvnode.rpc.schema import Empty
 from kvnode.services.context import ServiceBase, ServiceContext
-from kvnode.state.cluster_state import is_region_declared_gone
+from kvnode.state.cluster_state import (
+    first_return_counter,
+    is_region_declared_gone,
+    is_return_counter,
+    return_counter_name,
+)
+from kvnode.topology.formats import READMISSION_FORMAT
 from kvnode.topology.ids import NodeId, is_derived_from_key
 
 _REGION_NAME_LENGTH_MAX: Final = 32
@@ -152,14 +162,19 @@ class GoneRegionTracker(ServiceBase):
                 f"{region_states.own_region} is declared gone; send the request to an active region"
             )
         if region_states.is_gone(region) != gone:
-            self._merge_region_states(
-                {region: region_states.state_counter_of(region) + 1}, source=None
-            )
+            declared = {region: region_states.state_counter_of(region) + 1}
+            if not gone and self._node_state.format.number >= READMISSION_FORMAT:
+                declared[return_counter_name(region)] = first_return_counter(declared[region])
+            self._merge_region_states(declared, source=None)
             self._transport.apply_peer_bans()
+
+    def finish_return_stage(self, counter: int) -> None:
+        """Announce that this node's region has finished the stage with this return counter."""
+        self._merge_region_states({return_counter_name(self._region): counter + 1}, source=None)
 
     def _merge_region_states(self, declared: Mapping[str, int], *, source: NodeId | None) -> None:
         changed = self._region_states.merge(declared)
-        for region in changed:
+        for region in filterfalse(is_return_counter, changed):
             if region == self._region_states.own_region:
                 self._fence_all_partitions()
                 self._drop_undelivered_writes()

@@ -8,9 +8,10 @@ Rules for starting an order
    search that finds nothing is repeated, because a hint may move between two nodes during one. A
    region that is declared gone counts as unresponsive until its disks are wiped.
 2. The search and the clocks decide the cutoff (``kvnode.services.removal.cutoff``). A node that
-   lacks the order may have a slower clock, so the request waits, even beyond its deadline, until
-   the cutoff has passed by a *margin* of half the clocks' tolerance. The order thus separates
-   earlier from later documents while all clocks are within the margin.
+   lacks the order may have a slower clock, so the request waits until the cutoff has passed by a
+   *margin* of half the clocks' tolerance. The order thus separates earlier from later documents
+   while all clocks are within the margin. An application gets its receipt within its deadline,
+   with the part of that wait that is left.
 3. A node that does not respond gets the order later (``kvnode.services.removal.order_sync``).
 4. No order is issued from a clock that may be ahead, or from a receipt that is dated in the future.
 5. The replay of an application's receipt issues the original order again, with a new request time,
@@ -32,6 +33,7 @@ Rule for polls
 """
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from typing import Final, NamedTuple
@@ -77,6 +79,8 @@ from kvnode.views.verdict import judge
 
 #: The share of an application's remaining time that one round of requests may take.
 _DEADLINE_FRACTION_PER_ROUND: Final = 0.25
+#: The part of one round that is kept for the response to reach its client.
+_RESPONSE_MARGIN_ROUNDS: Final = 0.4
 _FIRST_POLL_DELAY_S: Final = 0.005
 _POLL_DELAY_MAX_S: Final = 0.2
 _NOT_ASKED: Final = RpcFailure("unreachable", "it did not respond", may_have_executed=False)
@@ -386,6 +390,7 @@ class ErasureCoordinator(ServiceBase):
     ) -> SubjectErasure | None:
         """Erase a subject's documents, as ``kvnode.store.SubjectEraser`` describes."""
         request = SearchRequest(tenant, subject_hash, None)
+        respond_by_s = deadline_s - _RESPONSE_MARGIN_ROUNDS * self._round_timeout_s(deadline_s)
         search = await self.search(request, self._round_timeout_s(deadline_s))
         # An earlier order proves nothing about the content that has been dropped since.
         if search.has_certainly_no_documents and not search.earlier_order_ids:
@@ -408,8 +413,9 @@ class ErasureCoordinator(ServiceBase):
                 for outcome in outcomes.values()
             ):
                 erasure = await self._summarize(order, outcomes, deadline_s)
-                await self.wait_for_cutoff(passed_s)
-                return erasure
+                await self.wait_for_cutoff(min(passed_s, respond_by_s))
+                left_ms = math.ceil(1000 * max(0.0, passed_s - respond_by_s))
+                return msgspec.structs.replace(erasure, settles_in_ms=left_ms)
 
     async def subject_erasure(
         self, tenant: str, erasure_id: bytes, deadline_s: float

@@ -12,6 +12,7 @@ from kvnode.capacity.capacity import Capacity
 from kvnode.coordinator import fast_take, take
 from kvnode.coordinator.take import _TakeAttempt
 from kvnode.coordinator.voters import Electorate
+from kvnode.model.codec import has_tombstone
 from kvnode.replica.probation import Probation
 from kvnode.replica.reservations import TakeReservations
 from kvnode.services.repair import probation
@@ -91,15 +92,14 @@ def withheld_vote_counts_as_stored(self, write, peer, target, outcome):
     self._on_response(peer, outcome)
 
 
-@instead(
-    fast_take,
-    "electorate_of",
+@ablation(
     _TWO_WINNERS,
     _played(test_takes.test_take_request_fails_until_an_unreachable_region_is_declared_gone),
 )
-def batched_takes_in_one_region(original, context, document_id, *, is_global):
-    """A batch of takes needs a majority in its own region only."""
-    return original(context, document_id, is_global=False)
+def batched_takes_in_one_region(patch):
+    """A batch of takes needs a majority in its own region only, even without a home."""
+    patch.setattr(fast_take.FastTakes, "_is_at_home", lambda *_: True)
+    patch.setattr(fast_take._Batch, "_may_decide", lambda _, encoded: not has_tombstone(encoded))
 
 
 @ablation("I34: ", played("histories"))

@@ -19,7 +19,8 @@ I11  What is read was created under that id, before.
 I17  No expired document is read, and none is gone before it expires. Clocks may be wrong.
 I12  A create that was refused leaves no content on any disk, a refused delete no tombstone.
 I34  At most one take returns a document. A take that won counts as a delete at a quorum in each
-     region, and every take as a read there.
+     region, and every take as a read there. For a document with a home, that is only the home.
+     Declaring a region gone excuses no second winner of such a document.
 I13, I14  What sessions promise: ``sessions``.
 I37, I38  Rejections are true: ``outcomes``.
 I27  A machine that runs undisturbed answers by the deadline, whatever happens to the others.
@@ -41,7 +42,7 @@ for a quorum in each. For all other requests, regions only promise that nothing 
 lost, and I20 says from when on it is everywhere (``invariants`` of the simulation).
 
 The copies of a region that an operator declared gone count as destroyed, and a quorum in each
-region does not include it until it is back. Its machines may return documents that others have
+region does not include it until it is rebuilt. Its machines may return documents that others have
 purged until they learn that it was declared gone.
 
 "Absent" counts only from owners, so it needs no strictness. "Found" counts from nodes with hints
@@ -207,8 +208,23 @@ def _takes(winners, evidence):
         is_reused = may_be_reused and one.answer.stored_document != other.answer.stored_document
         destroyed = evidence.atlas.destroyed_since(document_id, one.invoked_s)
         too_many = destroyed > bounds.copies // 2
-        if not (is_reused or _is_destroyed(document_id, evidence, too_many=too_many)):
+        if one.homes and one.answer.stored_document == other.answer.stored_document:
+            is_excused = evidence.exempt(
+                document_id, destroyed_copies=_has_home_lost_its_disks(one, other, evidence)
+            )
+        else:
+            is_excused = is_reused or _is_destroyed(document_id, evidence, too_many=too_many)
+        if not is_excused:
             yield "I34", f"two winners: {one}; {other}"
+
+
+def _has_home_lost_its_disks(first, second, evidence):
+    """Whether most copies in a home were destroyed between two takes, without ``region gone``."""
+    (home,), bounds = first.homes, evidence.bounds
+    machines = [name for name, region in bounds.region_of.items() if region == home]
+    destroyed = evidence.atlas.destroyed_since(first.document_id, first.invoked_s, machines)
+    was_gone = home in evidence.away_between(first.invoked_s, second.invoked_s)
+    return destroyed > bounds.copies // 2 and not was_gone
 
 
 def _absences(creates, deletes, operations, evidence):

@@ -353,7 +353,15 @@ class _Key:
     def is_destroyed_since(self, operation):
         """Whether faults have destroyed the last copy, or a majority where an operation ran."""
         atlas, since_s = self.evidence.atlas, operation.invoked_s
-        near = [name for name in self.bounds.region_of if self.bounds.together(name, operation.via)]
+        near = [
+            name
+            for name, region in self.bounds.region_of.items()
+            if (
+                region in operation.homes
+                if operation.homes
+                else self.bounds.together(name, operation.via)
+            )
+        ]
         destroyed = atlas.destroyed_since(self.document_id, since_s, near)
         return (
             destroyed > self.bounds.copies // 2 or atlas.lost.get(self.document_id, -1) >= since_s

@@ -65,6 +65,10 @@ class Operation(msgspec.Struct, eq=False):
     if_match: str | None = None
     #: Whether it drops the content: a take, or an erasing delete.
     erases: bool = False
+    #: The home of the document that a take has won, or those of the documents that it may have met.
+    homes: frozenset[str] = frozenset()
+    #: Whether a take that reports "deleted" may have erased a document whose home is lost.
+    may_have_lost_home: bool = False
     #: Whether no client has sent it, and it stands for an erasure (``receipts``).
     is_implied: bool = False
     answered_s: float | None = None
@@ -90,7 +94,7 @@ class Operation(msgspec.Struct, eq=False):
         """Whether it failed, and the client knows that it had no effect."""
         answer = self.answer
         if isinstance(answer, StoreError):
-            return answer.outcome == "not_applied"
+            return answer.outcome == "not_applied" and not self.may_have_lost_home
         return isinstance(answer, Refused)
 
     @property
@@ -150,6 +154,8 @@ class Operation(msgspec.Struct, eq=False):
         region_of, own = evidence.bounds.region_of, evidence.bounds.region_of.get(self.via)
         if not self.options.quorum_in_each_region:
             return {own}
+        if self.homes:
+            return set(self.homes) if len(self.homes) == 1 else set()
         away = evidence.away_between(self.invoked_s, self.answered_s or inf)
         return {own, *region_of.values()}.difference(away)
 

@@ -76,8 +76,8 @@ class Workload(Trouble):
             (kind,) = self._chance.choices(kinds, weights)
             if kind == "race":
                 await asyncio.gather(self._request("strong"), self._request("strong"))
-            elif kind == "takers":
-                document_id = self._known()
+            elif kind in ("takers", "late takers"):
+                document_id = self._known(_KNOWN_MAX if kind == "takers" else 0)
                 await asyncio.gather(*(self._take(document_id) for _ in range(_TAKERS)))
             else:
                 await self._request(kind)
@@ -105,8 +105,7 @@ class Workload(Trouble):
             level, mark = _QUORUM, " everywhere"
         match kind:
             case "create" | "ending":
-                self._contents += 1
-                content = f"document {self._contents}{mark}"
+                content = self._new_content(mark)
                 ttl_s = chance.choice(_LIVES_S) if kind == "ending" else None
                 await cluster.create(via, content, ttl_s=ttl_s, write=level, **how)
             case "strong" | "weak":
@@ -127,8 +126,12 @@ class Workload(Trouble):
             case "stranger":
                 await cluster.read(via, DocumentId(chance.randbytes(16)), read=level, **how)
 
+    def _new_content(self, mark):
+        self._contents += 1
+        return f"document {self._contents}{mark}"
+
     def _known(self, among=_KNOWN_MAX):
-        """An id that a client has learned from one of its recent requests."""
+        """An id that a client has learned from one of its recent requests, or for 0 from any."""
         return self._chance.choice(_ids_in(self._cluster.history[-among:], self._cluster))
 
 
@@ -142,6 +145,22 @@ class EachRegion(Workload):
     def __init__(self, cluster):
         mix = {"create": 4, "strong": 2, "race": 3, "ending": 2, "read": 6, "delete": 3}
         super().__init__(cluster, mix)
+
+
+class Takers(Workload):
+    """A client that takes most documents, and tries again after a region may have been lost."""
+
+    stream = "takers"
+    clients = 1
+
+    def __init__(self, cluster):
+        super().__init__(cluster, {"create": 4, "ending": 1, "takers": 3, "late takers": 3})
+
+    def vary(self):
+        """Keep the mix, because a second winner needs all of its kinds."""
+
+    def _new_content(self, mark):
+        return f"{super()._new_content(mark)} to take"
 
 
 _CLIENTS = 2

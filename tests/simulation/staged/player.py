@@ -51,6 +51,8 @@ def play_script(script, plan=None):
 
     async def scenario(cluster):
         cluster.features = frozenset({"staged"})
+        if len(setup.regions) > 1 and setup.seed % 2:
+            cluster.labels.give_homes(setup.regions, setup.seed)
         player = _Player(cluster, plan, has_jumps=Jump in map(type, steps.values()))
         for name, step in steps.items():
             plan.admits(PlannedFault(name, str(step), cluster.now_s()))

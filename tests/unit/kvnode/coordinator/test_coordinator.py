@@ -1001,7 +1001,7 @@ async def test_read_queries_other_regions_if_the_document_may_not_have_arrived_y
         return ReadResult(here, 4, 4, 6)
 
     region.coordinator.other_regions = SimpleNamespace(
-        other_active_regions=regions,
+        other_voting_regions=regions,
         regions_that_may_have_document=lambda _: regions_that_may_have_created if regions else [],
         read=read,
         read_for_session=read_for_session,

@@ -67,7 +67,7 @@ class World:
             ),
             capacity=new_capacity(),
             node_state=SimpleNamespace(
-                region_states=SimpleNamespace(other_active_regions=["b", "c"])
+                region_states=SimpleNamespace(other_voting_regions=["b", "c"])
             ),
         )
         self.watermarks = Watermarks(RINGS, A1)

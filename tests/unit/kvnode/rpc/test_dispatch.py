@@ -51,6 +51,7 @@ from kvnode.services.membership.lease_manager import LeaseManager
 from kvnode.services.membership.upgrade import RollingUpgrade
 from kvnode.services.regions.catchup import RegionCatchUp
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
+from kvnode.services.regions.readmission import Readmission
 from kvnode.services.regions.watermark_tree import WatermarkAggregator
 from kvnode.services.removal.disk_erasure import DiskErasureService
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator
@@ -227,6 +228,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             **MerkleTreeReader(replica).handlers(),
             **RepairLedger(context_of(replica=replica, rings=RINGS)).handlers(),
             **RegionCatchUp(context, watermarks, None, bool).handlers(),
+            **Readmission(context, None, None).handlers(),
             **TombstonePurger(context, knows_region_states=lambda _: True).handlers(),
             **LocalErasure(context, DiskErasureService(context)).handlers(requests),
             **StubSubjects(SimpleNamespace(clock=clock)).handlers(requests),
@@ -333,6 +335,7 @@ RECORDED = {
     Op.REPORT: ([None, [["b", 1, 5, 4, "b1"]]], [NOW_MS, []]),
     Op.COMPARED_SINCE: (["b", [[0, None]]], [bytes(8), 0, [False]]),
     Op.CATCH_UP: ([], [False, [], []]),
+    Op.READMISSION: ([], [0]),
     Op.FORMAT: ([4], [6]),
     Op.STANDING: ([[]], []),
     Op.LAYOUT: ([VERSIONS, [], "b", 1, []], [VERSIONS, [], "a", 1, []]),
@@ -357,7 +360,7 @@ RECORDED = {
     Op.SEARCH_ORDER: ([ID, "shop", 1, 2, True, b"abc", ID, 0, False], [NOW_MS, None, [], 0, ""]),
     Op.OFFER_ORDERS: ([[ID], "a2"], [bytes(8), [ID], False]),
     Op.STORE_ORDERS: ([[[ID, "shop", 1, 2, True, b"abc", ID, 3, False]], False], []),
-    Op.ERASE_SUBJECT: (["shop", ID], [ID, 1, 2, 3, 3, 0, 0, None, None]),
+    Op.ERASE_SUBJECT: (["shop", ID], [ID, 1, 2, 3, 3, 0, 0, None, None, 0]),
     Op.SUBJECT_ERASURE: (["shop", ID], []),
     Op.LIST_SUBJECT: (["shop", ID, None, 9], [[], None, 1, b"\x02", False]),
     Op.FIND_SUBJECT: (["shop", ID, None, 9], [[ID], None, b"\x02", False]),

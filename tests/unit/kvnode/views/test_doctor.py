@@ -130,9 +130,44 @@ def unready(reason, **changes):
 def test_each_fault_produces_exactly_one_finding(fault, severity, code, about, values):
     views = sound(TWO if code.startswith("region-") else SETTINGS)
     fault(views)
-    (one,) = findings(views, TWO if code.startswith("region-") else SETTINGS)
+    found = findings(views, TWO if code.startswith("region-") else SETTINGS)
+    (one,) = [finding for finding in found if finding.code != "region-blocks-takes"]
     assert (one.severity, one.code, one.nodes) == (severity, code, [about])
     assert values.items() <= one.values.items()
+
+
+def partitioned(views):
+    of_b(CUT, *ALL)(views)
+    says(views, "b1", "b2", "b3", regions={"a": CUT})
+
+
+def with_b(**changes):
+    def change(views):
+        lost(CUT)(views)
+        says(views, *ALL, **changes)
+
+    return change
+
+
+@pytest.mark.parametrize(
+    ("fault", "blocked"),
+    [
+        (lost(CUT), ["region a"]),
+        (lambda views: silent(views, "b1", "b2", code="down"), ["region a", "region b"]),
+        (partitioned, ["region a", "region b"]),
+        (lambda views: silent(views, "b1", code="down"), None),
+        (lost(SEEN), None),
+        (with_b(gone_regions=["b"]), None),
+        (with_b(returning_regions=["b"]), None),
+    ],
+)
+def test_way_out_is_named_once_and_only_while_takes_lack_a_region(fault, blocked):
+    views = sound(TWO)
+    fault(views)
+    found = [one for one in findings(views, TWO) if one.code == "region-blocks-takes"]
+    assert [one.values["others"] for one in found] == [blocked] * bool(blocked)
+    for finding in found:
+        assert "`stele region gone b`" in describe_finding(finding).advice
 
 
 @pytest.mark.parametrize(

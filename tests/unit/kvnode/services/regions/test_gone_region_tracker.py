@@ -11,6 +11,7 @@ from kvnode.rpc.request_types import REGION_STATE_COUNTER_MAX
 from kvnode.rpc.response_types import DONE
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
 from kvnode.state.cluster_state import RegionStates
+from kvnode.topology.formats import READMISSION_FORMAT
 from kvnode.topology.ids import NodeId
 from tests.support.context import context_of
 from tests.support.handcranked import HandCrankedLoop
@@ -43,7 +44,10 @@ class Links:
         self.links = GoneRegionTracker(
             context_of(
                 A1,
-                node_state=SimpleNamespace(region_states=self.states),
+                # The stages of a return have their own tests, which need a whole cluster.
+                node_state=SimpleNamespace(
+                    region_states=self.states, format=SimpleNamespace(number=READMISSION_FORMAT - 1)
+                ),
                 replica=SimpleNamespace(
                     outbox=outbox, hints=SimpleNamespace(target_nodes_with_stats=list)
                 ),

@@ -1,0 +1,63 @@
+"""A document may name a *home*: the region whose majority alone decides its take.
+
+The caller names the home, and it is one of the document's attributes. If the server chose it, a
+create that is repeated in another region would have two homes, and so two winners.
+
+Rules
+-----
+1. A new document records its home's state counter (``kvnode.state.cluster_state``, rule 6). A
+   region that is declared gone cannot be the home of a new document.
+2. A higher counter means that the home has been declared gone since, and may have lost a take that
+   no other region has seen. The home is then *lost*, and no take returns the document.
+3. A home decides alone only while its counter equals the document's. A document that was restored
+   into another cluster may have a higher one, or an unknown home. Its take needs every region.
+4. A take that needs every region overlaps with any home's majority, so it is always safe. Release
+   0.4 takes every document that way, but ignores rule 2. So homes decide alone only from the
+   cluster format ``READMISSION_FORMAT`` on, which excludes that release.
+"""
+
+from msgspec.structs import replace
+
+from kvnode.coordinator.context import CoordinatorContext
+from kvnode.errors import RejectedByRegion
+from kvnode.model.attributes import Home, home_in, with_home_state
+from kvnode.model.record import Record
+from kvnode.state.cluster_state import RegionStates
+from kvnode.topology.formats import READMISSION_FORMAT
+
+
+def home_of(record: Record | None) -> Home | None:
+    """Return the home of a record's document, or None if it has none or its content is erased."""
+    return None if record is None or record.create is None else home_in(record.create.attributes)
+
+
+def with_current_home_state(record: Record, states: RegionStates) -> Record:
+    """Return a new document's record with its home's state. Raises RejectedByRegion (rule 1)."""
+    if (home := home_of(record)) is None:
+        return record
+    if states.is_gone(home.region):
+        raise RejectedByRegion(
+            f"the document's home, region {home.region}, is declared gone, so no take could return "
+            f"the document: name another home, or run `stele region back {home.region}`"
+        )
+    assert record.create is not None
+    attributes = with_home_state(record.create.attributes, states.state_counter_of(home.region))
+    return Record(replace(record.create, attributes=attributes), record.tombstone)
+
+
+def is_lost(home: Home | None, states: RegionStates) -> bool:
+    """Return whether a home was declared gone after its document was created (rule 2)."""
+    return home is not None and states.state_counter_of(home.region) > home.state
+
+
+def deciding_region(home: Home | None, context: CoordinatorContext) -> str | None:
+    """Return the region that alone decides a take, or None if it needs all (rules 3 and 4)."""
+    node_state = context.node_state
+    if (
+        home is None
+        or home.region not in context.rings.by_region
+        or home.state != node_state.region_states.state_counter_of(home.region)
+        or node_state.format.number < READMISSION_FORMAT
+    ):
+        return None
+    return home.region

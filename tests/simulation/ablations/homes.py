@@ -1,0 +1,143 @@
+"""Ablations for home regions, and for the stages in which a region returns."""
+
+from functools import partial
+
+from kvnode.coordinator import coordinator, homes, take
+from kvnode.coordinator.coordinator import Coordinator
+from kvnode.coordinator.fast_take import FastTakes, _Batch
+from kvnode.coordinator.take import _TakeAttempt
+from kvnode.coordinator.voters import electorate_in
+from kvnode.model.codec import has_tombstone
+from kvnode.services.regions import gone_region_tracker
+from kvnode.services.regions.readmission import Readmission
+from kvnode.state.cluster_state import RegionStates
+from tests.simulation.ablations import ablation, collect_tests, first_failing, instead, played
+
+tests = collect_tests("tests/simulation/test_homes.py")
+
+_TWO_WINNERS = "I34: |'won'"
+_LOST_HOME = partial(tests.test_no_take_returns_a_document_whose_home_was_declared_gone, 0)
+_NO_ROUND_TRIP = tests.test_take_at_home_makes_no_round_trip_to_another_region
+_LATE_TAKE = partial(tests.test_region_serves_only_once_it_has_what_was_decided_without_it, 0)
+_RETURN = first_failing(tests.test_others_serve_throughout_the_return_of_a_region, 3)
+
+
+@ablation("I34: ", played("homes", gone=0, region_faults=1))
+def every_region_takes_itself_for_the_home(patch):
+    """A document with any home is decided in the region that receives its take."""
+
+    def own_region(home, context):
+        return home and context.node_state.region_states.own_region
+
+    for module in (coordinator, take):
+        patch.setattr(module, "deciding_region", own_region)
+
+
+@ablation(_TWO_WINNERS, first_failing(tests.test_only_the_home_takes_during_a_network_partition, 2))
+def batches_ignore_which_region_is_the_home(patch):
+    """The fast path takes a document with any home in its own region."""
+    patch.setattr(FastTakes, "_is_at_home", lambda *_: True)
+    patch.setattr(_Batch, "_may_decide", lambda _, encoded: not has_tombstone(encoded))
+
+
+@instead(
+    _TakeAttempt,
+    "_choose_voters",
+    _TWO_WINNERS,
+    partial(tests.test_voters_are_those_of_the_generation_that_the_replicas_return, 0),
+)
+def voters_of_the_coordinators_record(self, found):
+    """A take keeps the voters of the generation that its coordinator had."""
+    if home := self._likely_home:
+        self.home, self._electorate = home, electorate_in(self._context, self._document_id, [home])
+
+
+@instead(take, "is_lost", "I34: ", played("homes", gone=1, region_faults=1))
+def lost_home_ignored_in_random_histories(home, states):
+    """The remaining regions return a document whose home was declared gone."""
+    return False
+
+
+@instead(take, "is_lost", _TWO_WINNERS, _LOST_HOME)
+def home_is_lost_only_until_it_is_back(home, states):
+    """A document can be taken again once its home has been rebuilt."""
+    return home is not None and states.is_gone(home.region)
+
+
+@instead(homes, "with_home_state", "a new document's home is lost", _LOST_HOME)
+def home_state_not_recorded(encoded, state):
+    """A home that was once declared gone is lost for later documents too."""
+    return encoded
+
+
+@instead(
+    coordinator,
+    "with_current_home_state",
+    "a gone home was accepted",
+    partial(tests.test_create_is_rejected_if_its_home_is_gone_or_unknown, 0),
+)
+def gone_home_accepted(record, states):
+    """A create is acknowledged although no take can ever return its document."""
+    return record
+
+
+@ablation(
+    _TWO_WINNERS,
+    partial(tests.test_cluster_that_may_have_nodes_of_the_previous_release_needs_every_region, 0),
+)
+def homes_decide_before_the_upgrade_is_finalized(patch):
+    """A home decides alone although some nodes would ignore its loss."""
+    patch.setattr(homes, "READMISSION_FORMAT", 0)
+
+
+@instead(Coordinator, "_find_likely_home", "round trip", partial(_NO_ROUND_TRIP, 0, is_fast=False))
+async def take_at_home_contacts_every_region(self, document_id, deadline_s):
+    """An ordinary take starts with the first region, wherever its document's home is."""
+
+
+@instead(
+    _TakeAttempt,
+    "_has_skipped_voters",
+    "unavailable",
+    partial(tests.test_voters_are_those_of_the_generation_that_the_replicas_return, 0),
+)
+def take_never_leaves_the_likely_home(self):
+    """A take fails if its coordinator has mistaken the home."""
+    return False
+
+
+@ablation("too few replicas|can be reached", _RETURN)
+def returning_region_votes_at_once(patch):
+    """The other regions need a region as soon as it is declared back."""
+    patch.setattr(gone_region_tracker, "READMISSION_FORMAT", 1000)
+
+
+@instead(Readmission, "_is_rebuilt", "too few replicas|majority in every region", _RETURN)
+def region_votes_before_it_is_rebuilt(self):
+    """A region ends its first stage as soon as its nodes run."""
+    return True
+
+
+@instead(Readmission, "_has_caught_up", "DID NOT RAISE", _LATE_TAKE)
+def region_serves_without_catching_up(self):
+    """A region serves although it lacks the last takes that were decided without it."""
+    return True
+
+
+@instead(RegionStates, "_apply_return_stages", "DID NOT RAISE", _LATE_TAKE)
+def returning_region_serves_clients(self, original):
+    """A region serves clients while the others still decide without it."""
+    original(self)
+    self.is_own_region_returning = False
+
+
+@instead(
+    RegionStates,
+    "_apply_return_stages",
+    "serves no clients",
+    partial(tests.test_returning_region_serves_if_no_other_is_left, 0),
+)
+def last_region_is_held_back(self, original):
+    """A returning region serves nobody even after all the others were declared gone."""
+    original(self)
+    self.is_own_region_returning = self.own_region in self.returning_regions

@@ -1,0 +1,263 @@
+"""A document's home alone decides its take, and a returning region votes only once rebuilt."""
+
+import asyncio
+
+import pytest
+
+from docservice.keys import KeyNotFound, object_quorums
+from docservice.outcomes import DocumentDeleted, UnknownHome
+from kvnode.coordinator.fast_take import FastTakes
+from kvnode.errors import IdempotencyKeyReused, RejectedByRegion, Unavailable
+from kvnode.state.cluster_state import ReturnStage
+from kvnode.topology.formats import READMISSION_FORMAT
+from kvnode.topology.settings import RegionSettings
+from tests.simulation.clients import id_of_key
+from tests.simulation.cluster import DOCS, settings_of
+from tests.simulation.convergence import level
+from tests.simulation.run import simulated
+from tests.simulation.strikes import say
+from tests.simulation.support.region_loss import heard, returned
+from tests.simulation.support.regions import A, B
+from tests.simulation.support.takes import secret, take
+
+_BETWEEN = RegionSettings(compare_interval_s=5.0)
+TWO = settings_of(regions="ab", partitions=2, between=_BETWEEN)
+#: Some nodes are no replica of a document.
+WIDE = settings_of(4, regions="ab", partitions=4, between=_BETWEEN)
+THREE = settings_of(regions="abc", partitions=1, between=_BETWEEN)
+#: The outbox waits this long, so only repairs and takes carry a record to the other region.
+SLOW_SHIPPING = settings_of(regions="ab", partitions=1, between=RegionSettings(ship_interval_s=60))
+_ONE_WAY_S = 0.05
+
+
+def _states(cluster, name):
+    return cluster.nodes[name].serving.state.region_states
+
+
+def _links(cluster, one, other):
+    pairs = [(a, b) for a in cluster.region(one) for b in cluster.region(other)]
+    return [*pairs, *(pair[::-1] for pair in pairs)]
+
+
+async def _seconds_to_take(cluster, via, document_id):
+    started_s = cluster.now_s()
+    assert await take(cluster, via, document_id) == "won"
+    return cluster.now_s() - started_s
+
+
+@pytest.mark.parametrize("is_fast", [True, False])
+@simulated(WIDE)
+async def test_take_at_home_makes_no_round_trip_to_another_region(cluster, is_fast):
+    for link in _links(cluster, "a", "b"):
+        cluster.loop.network.latency_s[link] = (_ONE_WAY_S, _ONE_WAY_S)
+    with pytest.MonkeyPatch.context() as patch:
+        if not is_fast:
+            patch.setattr(FastTakes, "applies", lambda _: False)
+        for via in cluster.machines:
+            home = cluster.machines[via].region
+            for _ in range(4):
+                document_id = await secret(cluster, via, home=home)
+                assert await _seconds_to_take(cluster, via, document_id) < _ONE_WAY_S, "round trip"
+        assert await _seconds_to_take(cluster, "a1", await secret(cluster)) > 4 * _ONE_WAY_S
+
+
+@simulated(THREE, seeds=2)
+async def test_take_needs_only_its_home_wherever_it_arrives(cluster):
+    documents = {home: await secret(cluster, "a1", home=home) for home in "abc"}
+    homeless = await secret(cluster)
+    await level(cluster)
+    await cluster.lose(*cluster.region("c"), "b1")
+    assert await take(cluster, "b2", documents["a"]) == "won"
+    assert await take(cluster, DOCS, documents["b"]) == "won"
+    assert await take(cluster, "a1", homeless) == "unavailable"
+    with pytest.raises(Unavailable, match="majority in the document's home, region c"):
+        await cluster.take("a1", documents["c"])
+    await cluster.restart(*cluster.region("c"), "b1")
+    assert await take(cluster, "c1", documents["c"]) == "won"
+    assert [await take(cluster, "c2", documents[home]) for home in "abc"] == ["deleted"] * 3
+
+
+@simulated(SLOW_SHIPPING, seeds=4)
+async def test_racing_takes_have_one_winner_before_the_document_reaches_its_home(cluster):
+    for created_in, home in ("ab", "ba", "aa"):
+        document_id = await secret(cluster, f"{created_in}1", home=home)
+        outcomes = await asyncio.gather(*(take(cluster, via, document_id) for via in (*A, *B)))
+        assert sorted(outcomes) == ["deleted"] * 5 + ["won"]
+
+
+@simulated(TWO, seeds=2)
+async def test_only_the_home_takes_during_a_network_partition(cluster):
+    document_id = await secret(cluster, home="b")
+    await level(cluster)
+    cluster.cut_off("b")
+    outcomes = [await take(cluster, via, document_id) for via in ("a1", "b1", "a2")]
+    assert outcomes == ["unavailable", "won", "unavailable"]
+
+
+@simulated(TWO)
+async def test_voters_are_those_of_the_generation_that_the_replicas_return(cluster):
+    """Node a1 goes by an earlier document of each key, whose home was region a."""
+    quorums = object_quorums(cluster.settings)
+    for key in ("reachable", "cut off"):
+        await cluster.put("a1", key, f"{key}, first", quorums, ttl_s=1, home="a")
+    await asyncio.sleep(2)
+    for key in ("reachable", "cut off"):
+        await cluster.put("a2", key, f"{key}, second", quorums, home="b")
+
+    async def find_first_home(*_):
+        return "a"
+
+    cluster.nodes["a1"].serving.coordinator._find_likely_home = find_first_home
+    assert await take(cluster, "a1", id_of_key("reachable")) == "won"
+    cluster.cut_off("b")
+    outcomes = [await take(cluster, via, id_of_key("cut off")) for via in ("b1", "a1")]
+    assert outcomes == ["won", "unavailable"]
+
+
+@simulated(TWO, seeds=2)
+async def test_no_take_returns_a_document_whose_home_was_declared_gone(cluster):
+    """Region b takes two documents, and is lost before region a learns of that."""
+    while_gone, after_return = [await secret(cluster, home="b") for _ in range(2)]
+    of_a = await secret(cluster, home="a")
+    await level(cluster)
+    cluster.cut_off("b")
+    assert [await take(cluster, "b1", one) for one in (while_gone, after_return)] == ["won"] * 2
+    cluster.wipe(*B)
+    say(cluster, "a1", "b", gone=True)
+    await heard(cluster, A, "b", 1)
+    assert await take(cluster, "a2", while_gone) == "deleted"
+    with pytest.raises(DocumentDeleted):
+        await cluster.read("a3", while_gone, read=2, sloppy=False)
+    cluster.loop.network.heal_all()
+    for name in B:
+        cluster.nodes[name].start()
+    say(cluster, "a1", "b", gone=False)
+    await returned(cluster, B)
+    assert await take(cluster, "b1", after_return) == "deleted"
+    assert await take(cluster, "b1", of_a) == "won"
+    new = await secret(cluster, DOCS, home="b")
+    await level(cluster)
+    cluster.cut_off("b")
+    assert await take(cluster, "b2", new) == "won", "a new document's home is lost"
+
+
+@simulated(TWO)
+async def test_create_is_rejected_if_its_home_is_gone_or_unknown(cluster):
+    say(cluster, "a1", "b", gone=True)
+    await heard(cluster, A, "b", 1)
+    rejected, accepted = await asyncio.gather(
+        secret(cluster, home="b"), cluster.create("a1", "at home", home="a"), return_exceptions=True
+    )
+    assert isinstance(rejected, RejectedByRegion), "a gone home was accepted"
+    assert "stele region back b" in str(rejected)
+    assert await take(cluster, "a1", accepted.document_id) == "won"
+    with pytest.raises(UnknownHome, match="name one of: a, b"):
+        await secret(cluster, home="c")
+
+
+@simulated(TWO)
+async def test_put_conflicts_with_the_same_content_and_another_home(cluster):
+    quorums = object_quorums(cluster.settings)
+    await cluster.put("a1", "key", "content", quorums, home="a")
+    await cluster.put("a2", "key", "content", quorums, home="a")
+    with pytest.raises(IdempotencyKeyReused):
+        await cluster.put("a2", "key", "content", quorums, home="b")
+    # The checker takes equal content for a repeat.
+    cluster.history.pop()
+
+
+@simulated(TWO)
+async def test_cluster_that_may_have_nodes_of_the_previous_release_needs_every_region(cluster):
+    """Such a node would return a document again once its home is declared gone."""
+    document_id = await secret(cluster, home="a")
+    await cluster.lose(*B)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cluster.nodes["a1"].serving.state.format, "number", READMISSION_FORMAT - 1)
+        assert await take(cluster, "a1", document_id) == "unavailable"
+        say(cluster, "a1", "b", gone=True)
+        say(cluster, "a1", "b", gone=False)
+        assert not _states(cluster, "a1").returning_regions
+
+
+# A region that is declared back
+
+
+async def _use_every_region(cluster, via):
+    """Send each kind of request that needs every voting region."""
+    key, quorums = f"key {len(cluster.history)}", object_quorums(cluster.settings)
+    await cluster.put(via, key, f"{key}, value", quorums, create_only=True)
+    await cluster.read(via, id_of_key(key), read=2, sloppy=False, each_region=True)
+    await cluster.take_key(via, key)
+    with pytest.raises(KeyNotFound):
+        await cluster.take_key(via, f"unused {key}")
+
+
+async def _declare_gone_and_back(cluster):
+    await cluster.lose(*B)
+    say(cluster, "a1", "b", gone=True)
+    await heard(cluster, A, "b", 1)
+    say(cluster, "a1", "b", gone=False)
+    await heard(cluster, A, "b", 2)
+
+
+@simulated(TWO, seeds=3)
+async def test_others_serve_throughout_the_return_of_a_region(cluster):
+    await _declare_gone_and_back(cluster)
+    await _use_every_region(cluster, "a1")
+    for name in B:
+        cluster.nodes[name].start()
+    back, stages = asyncio.ensure_future(returned(cluster, B)), set()
+    while not back.done():
+        stages.add(_states(cluster, "a2").return_stage_of("b"))
+        await _use_every_region(cluster, A[len(cluster.history) % 3])
+        await asyncio.sleep(0.3)
+    await back
+    assert stages == set(ReturnStage)
+    await cluster.lose(*B)
+    assert await take(cluster, "a1", await secret(cluster)) == "unavailable", "b has no vote"
+
+
+async def _until_stage(cluster, name, stage):
+    def has_reached():
+        is_up = cluster.nodes[name].documents is not None
+        return is_up and _states(cluster, name).return_counter_of("b") >= 4 + stage
+
+    await cluster.until(has_reached, 60, f"region b does not reach {stage.name}", 0.001)
+
+
+@simulated(SLOW_SHIPPING)
+async def test_region_serves_only_once_it_has_what_was_decided_without_it(cluster):
+    """Region a takes a document just before b votes again, and is lost as soon as b serves."""
+    await _declare_gone_and_back(cluster)
+    document_id = await secret(cluster)
+    for name in B:
+        cluster.nodes[name].start()
+    await _until_stage(cluster, "b1", ReturnStage.CATCHING_UP)
+    # Region a has yet to learn of that stage.
+    for link in _links(cluster, "a", "b"):
+        cluster.loop.network.cut(*link)
+    assert await take(cluster, "a1", document_id) == "won"
+    await asyncio.sleep(8)
+    for via in B:
+        with pytest.raises(Unavailable, match="region b serves no clients"):
+            await cluster.read(via, document_id)
+        with pytest.raises(Unavailable, match="region b serves no clients"):
+            await cluster.create(via, f"too early for {via}")
+    cluster.loop.network.heal_all()
+    await _until_stage(cluster, "b1", ReturnStage.SERVING)
+    cluster.kill(*A)
+    say(cluster, "b1", "a", gone=True)
+    await heard(cluster, B, "a", 1)
+    assert await take(cluster, "b1", document_id) == "deleted"
+
+
+@simulated(TWO)
+async def test_returning_region_serves_if_no_other_is_left(cluster):
+    await _declare_gone_and_back(cluster)
+    for name in B:
+        cluster.nodes[name].start()
+    await _until_stage(cluster, "b1", ReturnStage.CATCHING_UP)
+    cluster.kill(*A)
+    say(cluster, "b1", "a", gone=True)
+    await heard(cluster, B, "a", 1)
+    await _use_every_region(cluster, "b2")

@@ -15,6 +15,8 @@ from kvnode.topology.ids import format_document_id
 from kvnode.views.erasure import (
     DocumentToErase,
 )
+from tests.simulation.cluster import DOCS
+from tests.simulation.labels import hasher_of
 from tests.simulation.run import simulated
 from tests.simulation.support.erasure import DEADLINE_S, erasing, keep_old_values
 from tests.simulation.support.erasure_orders import (
@@ -295,3 +297,23 @@ async def test_throttled_background_work_does_not_delay_the_next_subject(cluster
         )
         assert erasure.document_count == 1
         assert cluster.loop.time() - started_s < 0.5
+
+
+@pytest.mark.parametrize("via", ["a1", DOCS])
+@pytest.mark.parametrize(("timeout_s", "is_settled"), [(2.0, False), (8.0, True)])
+@simulated(erasing(3, "a"))
+async def test_application_gets_its_receipt_within_its_deadline_while_a_node_is_down(
+    cluster, via, timeout_s, is_settled
+):
+    await create(cluster, "a1", "earlier", "ann")
+    await cluster.lose("a3")
+    machine, started_s = cluster.machines[via], cluster.now_s()
+    arguments = "", hasher_of("").hash("ann"), machine.clock.monotonic_s() + timeout_s
+    erasure = await cluster.loop.spawn(
+        machine.process, machine.subject_eraser.erase_subject(*arguments)
+    )
+    assert cluster.now_s() - started_s < timeout_s
+    assert (erasure.order is not None, erasure.dropped_node_count) == (True, 2)
+    assert (erasure.settles_in_ms == 0) == is_settled
+    await asyncio.sleep(erasure.settles_in_ms / 1000)
+    await create(cluster, "a2", "later", "ann")

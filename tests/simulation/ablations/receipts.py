@@ -90,15 +90,16 @@ def cutoff_is_the_coordinators_time(self, original, search, **options):
 
 @instead(
     ErasureCoordinator,
-    "wait_for_cutoff",
+    "send_order",
     "I45",
     _scenario(
         test_receipts.test_cut_off_region_keeps_a_document_that_follows_the_response,
         *("application", "a1", 10),
     ),
 )
-async def response_precedes_the_cutoff(*_):
-    pass
+async def response_precedes_the_cutoff(self, original, *arguments, **options):
+    await original(self, *arguments, **options)
+    return 0.0
 
 
 # The search before an order ---------------------------------------------------------------

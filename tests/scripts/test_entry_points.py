@@ -1,0 +1,191 @@
+"""Runs each script at its smallest size, so that a script cannot break unnoticed."""
+
+import json
+import os
+import shlex
+import shutil
+import socket
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+from scripts.corebuild.conda import RATTLER
+from scripts.hosts.network import missing
+from scripts.stage.cluster import LocalCluster
+from scripts.stage.releases import LAST_RELEASE
+from tests.support.project import ROOT
+from tests.support.tools import require
+
+TIMEOUT_S = 1800
+#: Each script's arguments, a text in its output, and the programs that it needs.
+SMALLEST_RUNS = {
+    "bench": ("--only default --rounds 2 --requests 50 --documents 100", "|", ""),
+    "bench.clients": ("--documents 20 --rounds 2", "`stele get`", ""),
+    "chaos": ("--duration 5 --seed 0 --faults kill", "PASSED", ""),
+    "chaos.keys": ("--keys 2 --rounds 4", "PASSED", "envoy"),
+    "chaos.takes": ("--documents 20", "No document had two winners.", ""),
+    "demo": ("", "a > b", "envoy"),
+    "disaster": ("--documents 1000", " 0 violations", ""),
+    "erasure": ("--deadline-s 20", "With a deadline of 20 s", ""),
+    "erasure.cost": ("--documents 1000 --deadline-s 10", "after the erasure", ""),
+    "erasure.scale": ("--documents 20000", "PASSED", ""),
+    "failover": ("--only failback --backlog 100", "a region returns", "envoy"),
+    "hardening": ("", "| instructions per call |", "valgrind"),
+    "hosts.story": ("", "the stolen file's access", ""),
+    "large": ("--documents 4", "export and load: ok", ""),
+    "memory": ("--connections 20 --seconds 1 --only 'Redis one burst'", "burst", ""),
+    "mutants": ("--at kvnode/coordinator/quorum.py --count 1 --minutes 0.2", "mutant", ""),
+    "package": ("", "dist/stele.pyz", ""),
+    "programs": ("", "killed a1", "ccache haproxy npm"),
+    "programs.benchmark": ("--size 100 --rounds 2", "p99 ms", "redis-server redis-benchmark"),
+    "scenarios": ("hints-delivered", "1 of 1 passed", ""),
+    "upgrade": (f"{LAST_RELEASE.commit} --regions 1", ": passed", ""),
+}
+#: The scripts that have a test of their own in this file.
+SEPARATE_RUNS = {
+    *("corebuild.conda_pin", "drill", "erasure.isolation", "kubernetes", "reference", "screenshot")
+}
+#: The remaining scripts, each with the file that runs it.
+RUN_BY = {
+    "bench.bare": "scripts/bench/servers.py",
+    "corebuild": "Makefile",
+    "corebuild.conda_install": "scripts/corebuild/conda.py",
+    "hosts": "tests/cluster/test_chaos.py",
+    "hosts.stolen": "scripts/hosts/story.py",
+    "install": "tests/packaging/test_package.py",
+    "programs.clients.django_cache_page": "scripts/programs/scenarios.py",
+    "programs.clients.django_login": "scripts/programs/scenarios.py",
+    "programs.clients.redis_py": "scripts/programs/scenarios.py",
+    "recheck": "tests/scripts/test_recheck.py",
+}
+
+
+def test_every_script_has_a_smoke_test():
+    scripts = {
+        ".".join(path.relative_to(ROOT / "scripts").with_suffix("").parts).removesuffix(".__main__")
+        for path in (ROOT / "scripts").rglob("*.py")
+        if path.stem == "__main__" or '\nif __name__ == "__main__":' in path.read_text()
+    }
+    assert scripts == {*SMALLEST_RUNS, *SEPARATE_RUNS, *RUN_BY}
+    for script, runner in RUN_BY.items():
+        assert script.rpartition(".")[2] in (ROOT / runner).read_text(), script
+
+
+@pytest.fixture
+def python(tmp_path):
+    """Return a function that runs Python, checks its exit code, and returns its output."""
+
+    def run(*arguments, exit_code=0, **variables):
+        # At the end of a test run, all processes that use its directory are killed.
+        environment = os.environ | {"PYTHONPATH": str(ROOT), "TMPDIR": str(tmp_path)} | variables
+        finished = subprocess.run(
+            [sys.executable, *arguments],
+            cwd=tmp_path,
+            env=environment,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=TIMEOUT_S,
+            check=False,
+        )
+        assert finished.returncode == exit_code, finished.stdout
+        return finished.stdout
+
+    return run
+
+
+def with_constants(script, main, **constants):
+    """Return Python's arguments for a script whose size or output file has no option."""
+    lines = ["from pathlib import PosixPath", f"import scripts.{script} as script"]
+    for name, value in constants.items():
+        lines += [f"assert hasattr(script, {name!r})", f"script.{name} = {value!r}"]
+    return "-c", "\n".join([*lines, f"script.{main}()"])
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+@pytest.mark.parametrize("script", SMALLEST_RUNS)
+def test_script_succeeds_at_its_smallest_size(script, python):
+    arguments, expected, programs = SMALLEST_RUNS[script]
+    for program in programs.split():
+        require(program)
+    if script == "hosts.story" and (reason := missing()):
+        pytest.skip(f"no test hosts: {reason}")
+    if script == "memory" and not os.access("/sys/fs/cgroup", os.W_OK):
+        pytest.skip("this user cannot create cgroups")
+    assert expected in python("-m", f"scripts.{script}", *shlex.split(arguments))
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+def test_drill_restores_a_backup(python, tmp_path):
+    with closing(LocalCluster(tmp_path, config="[storage]\nballast_bytes = 0\n")) as cluster:
+        cluster.up()
+        (tmp_path / "documents.jsonl").write_text('{"content": "a"}\n{"content": "b"}\n')
+        cluster.stele("load", str(tmp_path / "documents.jsonl"))
+        cluster.stele("backup", str(tmp_path / "backup"))
+    assert "2 documents were restored" in python("-m", "scripts.drill", "backup")
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+def test_isolation_benchmark_reports_its_latencies(python):
+    """Its limits on latency are lifted, because a test must pass on a busy machine."""
+    sizes = {"_HINTS": 400, "_ERASING_S": 12, "_ERASURES_PER_S": 1, "_REQUESTS_PER_S": 20}
+    limits = {"_P99_RATIO_MAX": 10**6, "_BASELINE_P99_MAX_S": TIMEOUT_S}
+    output = python(*with_constants("erasure.isolation", "main", **sizes, **limits))
+    assert "12 subjects erased" in output
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+@pytest.mark.needs("chromium")
+def test_screenshot_is_a_picture(python, tmp_path):
+    picture = tmp_path / "console.png"
+    python(
+        *with_constants("screenshot", "screenshot", _PICTURE=picture, _HEALTHY_S=1, _DEGRADED_S=0)
+    )
+    assert picture.read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.long
+def test_reference_rewrites_its_pages(python, tmp_path):
+    """The pages are in a copy of the scripts and docs, so the test cannot change the source."""
+    for folder in ("scripts", "docs", "deploy"):
+        shutil.copytree(ROOT / folder, tmp_path / folder)
+    page = "docs/reference/commands.md"
+    (tmp_path / page).write_text((ROOT / page).read_text().replace("| `--", "| `--outdated-"))
+    assert (tmp_path / page).read_text() != (ROOT / page).read_text()
+    python("-m", "scripts.reference")
+    assert (tmp_path / page).read_text() == (ROOT / page).read_text()
+
+
+@pytest.mark.long
+def test_conda_packages_can_be_pinned(python, tmp_path):
+    python("-m", "pip", "install", "--target", "rattler-library", "--no-deps", RATTLER)
+    pins = tmp_path / "pins.json"
+    pins.write_text("{}")
+    arguments = with_constants("corebuild.conda_pin", "main", PINS=pins, SUBDIRS={"": "linux-64"})
+    python(*arguments, PYTHONPATH=f"{ROOT}:{tmp_path / 'rattler-library'}")
+    assert "leveldb" in json.dumps(json.loads(pins.read_text())["linux-64"])
+
+
+@pytest.mark.long
+@pytest.mark.needs("kubectl")
+def test_kubernetes_scenarios_start_and_report_an_unreachable_cluster(python, tmp_path):
+    """The scenarios themselves need a Kubernetes cluster and an image: ``make kubernetes``."""
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        server = f"http://127.0.0.1:{unused.getsockname()[1]}"
+        config = {
+            "clusters": [{"name": "test", "cluster": {"server": server}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test"}}],
+            "current-context": "test",
+        }
+        (tmp_path / "config").write_text(json.dumps(config))
+        output = python(
+            "-m", "scripts.kubernetes", exit_code=2, KUBECONFIG=str(tmp_path / "config")
+        )
+    assert "cannot reach the cluster of KUBECONFIG" in output

@@ -1,0 +1,33 @@
+"""Loads the code of docs/recipes.md, so that tests can call its functions."""
+
+import secrets
+from contextlib import chdir, contextmanager
+from types import ModuleType
+from unittest.mock import patch
+
+from tests.examples.accounts import new_name, race
+from tests.support.pages import examples_of
+from tests.support.project import ROOT
+
+
+@contextmanager
+def recipes_on(url, directory):
+    """Run the page's examples against a server, and yield what they define."""
+    recipes = ModuleType("recipes")
+    page = (ROOT / "docs/recipes.md").read_text().replace("http://127.0.0.1:8080", url)
+    # The examples erase this user, whose keys a shared cluster then rejects.
+    page = page.replace('"ann"', repr(new_name()))
+    with chdir(directory):
+        exec("".join(example.code for example in examples_of(page)), vars(recipes))
+    try:
+        yield recipes
+    finally:
+        recipes.store.close()
+        recipes.database.close()
+
+
+def race_guesses(recipes, attempt, guesses):
+    """Send the guesses at once. Returns the number of comparisons, and the users who logged in."""
+    with patch.object(secrets, "compare_digest", wraps=secrets.compare_digest) as compare:
+        users = race(*[lambda code=code: recipes.guess(attempt, code) for code in guesses])
+    return len(compare.call_args_list), [user for user in users if user]

@@ -1,0 +1,75 @@
+"""The promises of docs/recipes.md, on ``stele.testing``.
+
+``tests/cluster/test_recipes.py`` tests races and the loss of a region on a real cluster.
+"""
+
+import pytest
+import stele
+import stele.testing
+
+from tests.examples.accounts import race
+from tests.examples.recipes import race_guesses, recipes_on
+
+
+@pytest.fixture
+def url():
+    with stele.testing.server() as started:
+        yield started
+
+
+@pytest.fixture
+def recipes(url, tmp_path):
+    with recipes_on(url, tmp_path) as loaded:
+        yield loaded
+
+
+@pytest.mark.parametrize("typos", [0, 4, 5])
+def test_code_survives_four_typos_and_logs_in_once(recipes, typos):
+    attempt, code = recipes.new_code_with_guesses("ann")
+    assert [recipes.guess(attempt, "wrong \ud800") for _ in range(typos)] == [None] * typos
+    assert recipes.guess(attempt, code) == ("ann" if typos < 5 else None)
+    assert recipes.guess(attempt, code) is None
+
+
+def test_eight_racing_guesses_get_five_comparisons_and_one_login(recipes):
+    attempt, code = recipes.new_code_with_guesses("ann")
+    assert race_guesses(recipes, attempt, [code] * 8) == (5, ["ann"])
+    attempt, code = recipes.new_code_with_guesses("ann")
+    assert race_guesses(recipes, attempt, ["wrong"] * 8) == (5, [])
+    assert recipes.guess(attempt, code) is None
+
+
+def test_forged_attempt_or_lost_take_allows_no_comparison(recipes, url):
+    attempt, code = recipes.new_code_with_guesses("ann")
+    assert race_guesses(recipes, "forged" * 100, [code]) == (0, [])
+    with url.failing("take-outcome-unknown"):
+        assert race_guesses(recipes, attempt, [code]) == (0, [])
+
+
+def test_secret_is_read_three_times_by_eight_racing_readers(recipes):
+    recipes.store_copies("key", "hunter2", 3, 60)
+    copies = race(*[lambda: recipes.take_copy("key", 3)] * 8)
+    assert [copy.content for copy in copies if copy] == ["hunter2"] * 3
+
+
+def test_logging_out_everywhere_ends_only_that_users_sessions(recipes, url):
+    tokens = [recipes.start_session(user) for user in ("ann", "ann", "bob")]
+    record = recipes.store.create("stays", subjects=["ann"])
+    with url.failing("incomplete"):
+        assert not recipes.log_out_everywhere("ann")
+    assert recipes.log_out_everywhere("ann")
+    assert [recipes.user_of(token) for token in tokens] == [None, None, "bob"]
+    assert recipes.store.get(record.id).content == "stays"
+    assert recipes.log_out_everywhere("a user without sessions")
+
+
+def test_changed_record_leaves_neither_the_old_nor_a_rejected_version(recipes):
+    recipes.database.execute("INSERT INTO users (name) VALUES ('user:1')")
+    assert recipes.change_address("user:1", None, "first")
+    first = recipes.address_of("user:1")
+    assert recipes.change_address("user:1", first.id, "second")
+    assert not recipes.change_address("user:1", first.id, "stale")
+    assert not recipes.change_address("user:1", None, "stale")
+    assert recipes.address_of("user:1").content == "second"
+    # An erasure also counts the deleted documents that still have content.
+    assert recipes.store.erase_subject("user:1").documents == 1

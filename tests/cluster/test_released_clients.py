@@ -1,7 +1,6 @@
 """The clients of earlier releases, from the git history, work with a cluster of this one."""
 
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -11,6 +10,7 @@ import pytest
 from cluster.local import processes
 from scripts.corebuild.options import ROOT
 from scripts.stage.cluster import REUSE_CONFIG, call, wait_until
+from tests.support.released_tree import released_tree
 
 pytestmark = [
     pytest.mark.long,
@@ -120,13 +120,6 @@ for (let number = 0; number < 24; number++) {
   await assert.rejects(client.get({ key }), { code: "deleted" });
 }
 """
-
-
-def released_tree(commit, directory, *paths):
-    archive, tree = directory / "release.tar", directory / "release"
-    subprocess.run(["git", "archive", "--output", archive, commit, *paths], cwd=ROOT, check=True)
-    shutil.unpack_archive(archive, tree, filter="data")
-    return tree
 
 
 def test_clients_and_session_tokens_of_both_releases_work_in_a_half_upgraded_cluster(

@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from itertools import chain
 from operator import itemgetter
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -40,10 +40,9 @@ from docservice.session_loss import LossCheck
 from docservice.session_rules import SessionRules
 from docservice.tenants import TenantStore
 from kvnode.errors import IdempotencyKeyDeleted, StoreError, Unavailable, WriteTimeout
+from kvnode.model.endings import Cause, Ending
 from kvnode.model.record import (
     Create,
-    Record,
-    Tombstone,
 )
 from kvnode.runtime.ports import Clock, Entropy
 from kvnode.runtime.work import run_concurrently
@@ -55,6 +54,7 @@ from kvnode.store import (
     WriteOptions,
     WriteResult,
     WriteResultOrError,
+    ended_record_of,
 )
 from kvnode.topology.ids import (
     UUID7_RANDOM_BYTES,
@@ -185,7 +185,10 @@ class Creates:
         if len(new.content) > self._content_bytes_max:
             return ContentTooLarge(len(new.content), self._content_bytes_max)
         if new.expires_at_ms and new.expires_at_ms <= self._now_ms():
-            return DocumentDeleted("its expiry time has passed, so it was not stored")
+            ending = Ending(Cause.EXPIRED, new.expires_at_ms)
+            return DocumentDeleted(
+                "its expiry time has passed, so it was not stored", ending=ending
+            )
         if new.key is not None and (session.encoded_client_entries or session.encoded_new_entries):
             entry = session.get_document_entry(document_id := self._store.id_of_key(new.key))
             if (
@@ -283,8 +286,7 @@ class Creates:
                         get_log_fields,
                     )
             elif isinstance(result, IdempotencyKeyDeleted):
-                fields: tuple[Any, ...] = result.tombstone_fields
-                ended = Record(tombstone=Tombstone(*fields)) if fields else None
+                ended = ended_record_of(result)
                 session.add_entry(document_id, self._sessions.entry_for_deletion(ended))
         return results
 

@@ -48,6 +48,7 @@ from docservice.tenant_check import belongs_to_other_tenant, is_own_document
 from docservice.tenants import TenantStore
 from kvnode.errors import ReadTimeout, Unavailable
 from kvnode.model.codec import decode_without_verifying
+from kvnode.model.endings import Cause, new_ending
 from kvnode.model.erasure_receipt import DocumentClaim, ReceiptSigner
 from kvnode.model.generations import may_have_successor
 from kvnode.model.record import Create, Record, Tombstone, supersedes
@@ -60,6 +61,9 @@ from kvnode.topology.settings import ClusterSettings
 
 #: The values of ``Deletion.generation`` that allow the delete of a first document.
 _FIRST_GENERATION: Final = (None, 0, UNKNOWN_GENERATION)
+#: Aliases, because looking up an enum member is ten times slower in Python 3.11.
+_DELETED: Final = Cause.DELETED
+_ERASED: Final = Cause.ERASED
 
 
 class Deletion(msgspec.Struct, frozen=True):
@@ -221,7 +225,11 @@ class Deletes:
 
     def _new_tombstone(self, wanted: Deletion, found: Record | None) -> Record:
         now_ms = self._now_ms()
-        tombstone = Tombstone(now_ms, now_ms + self._tombstone_retention_ms, wanted.erase)
+        ending = new_ending(
+            self._store.cluster_format, _ERASED if wanted.erase else _DELETED, now_ms
+        )
+        purge_at_ms = now_ms + self._tombstone_retention_ms
+        tombstone = Tombstone(now_ms, purge_at_ms, wanted.erase, ending=ending)
         has_generations = is_derived_from_key(wanted.document_id)
         return Record(None, tombstone.deleting(found) if has_generations else tombstone)
 

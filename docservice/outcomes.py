@@ -1,11 +1,11 @@
 """The results and the errors of the document service, which every protocol formats."""
 
 from collections.abc import Sequence
-from typing import Final
 
 import msgspec
 
 from kvnode.errors import StoreError, Unavailable
+from kvnode.model.endings import UNKNOWN_ENDING, Ending
 from kvnode.model.record import (
     Create,
     Record,
@@ -15,12 +15,11 @@ from kvnode.store import (
     ReadResult,
     ResultWithAckCounts,
     WriteResult,
+    describe_ending,
 )
 from kvnode.topology.ids import (
     DocumentId,
 )
-
-DELETED_OR_EXPIRED_REASON: Final = "a client removed it, or it has expired"
 
 
 class DocumentNotFound(StoreError):
@@ -41,13 +40,15 @@ class DocumentDeleted(StoreError):
 
     def __init__(
         self,
-        reason: str = DELETED_OR_EXPIRED_REASON,
+        reason: str = "",
         *,
         acked: int | None = None,
         required: int | None = None,
         record: Record | None = None,
+        ending: Ending = UNKNOWN_ENDING,
     ) -> None:
-        super().__init__(reason)
+        super().__init__(reason or describe_ending(ending))
+        self.ending = ending
         self.acked, self.required = acked, required
         self.record = record
         #: The deleted document, if the record still contains it. It is never shown to clients.
@@ -56,6 +57,12 @@ class DocumentDeleted(StoreError):
         self.erased = (
             record is not None and record.tombstone is not None and record.tombstone.erased
         )
+
+
+class TakeRepeated(DocumentDeleted):
+    """An earlier arrival of this very take has erased the document, so its content is lost."""
+
+    outcome = "applied"
 
 
 class ConditionFailed(StoreError):

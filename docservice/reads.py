@@ -15,10 +15,11 @@ Rules
 1. Whether a document has expired is computed each time its record is read. A document therefore
    expires everywhere at the same instant, even if its record has not been removed yet.
 2. A client with a session never gets an older state than it has already received. If the session
-   lists the document as deleted, the service responds without reading a replica. If the session
-   lists the document as live and the first replicas lack it, more replicas are read. If a key may
-   have been reused, neither a session nor a single replica proves that it has no value. The
-   exception is a state that the cluster has lost (``docservice.session_loss``).
+   lists the document as deleted, the service reads replicas only to learn the cause, and also
+   responds without them. If the session lists the document as live and the first replicas lack it,
+   more replicas are read. If a key may have been reused, neither a session nor a single replica
+   proves that it has no value. The exception is a state that the cluster has lost
+   (``docservice.session_loss``).
 3. A document that names another tenant counts as absent (``docservice.tenants``).
 """
 
@@ -40,7 +41,7 @@ from docservice.session_rules import SessionRules
 from docservice.tenants import TenantStore
 from kvnode import native
 from kvnode.admin.metrics.requests import CoordinatorMetrics
-from kvnode.errors import ReadTimeout, Unavailable
+from kvnode.errors import ReadTimeout, StoreError, Unavailable
 from kvnode.model.codec import HEADER_BYTES, encode
 from kvnode.model.generations import may_have_successor
 from kvnode.model.record import (
@@ -194,7 +195,7 @@ class Reads:
         """
         entry = session.get_document_entry(document_id)
         if entry is not None:
-            self._sessions.raise_if_finally_deleted(document_id, entry)
+            await self.raise_if_finally_deleted(document_id, entry, options, deadline_s)
             options = msgspec.structs.replace(options, version_seen_by_client=entry.seen_version)
         try:
             fetched = await self._store.read(document_id, options, deadline_s)
@@ -244,10 +245,28 @@ class Reads:
         if create is None or forbidden or record.status(self._clock.now_ms()) is not Status.ACTIVE:
             seen = self._sessions.entry_for_deletion(record)
             session.add_entry(document_id, seen)
-            reason = self._sessions.deleted_message(document_id, seen)
-            raise DocumentDeleted(reason, acked=acked, required=required, record=record)
+            raise self._sessions.deleted_error(document_id, seen, record, acked, required)
         self._sessions.record_live(session, document_id, create, self._now_ms())
         return FoundDocument(create, fetched)
+
+    async def raise_if_finally_deleted(
+        self, document_id: DocumentId, entry: SessionEntry, options: ReadOptions, deadline_s: float
+    ) -> None:
+        """Raise DocumentDeleted if a session proves a delete. The replicas supply the cause."""
+        try:
+            self._sessions.raise_if_finally_deleted(document_id, entry)
+        except DocumentDeleted:
+            if not self._store.has_endings:
+                raise
+            until_s = attempt_deadline_s(self._now_s(), deadline_s)
+            try:
+                record = (await self._store.read(document_id, options, until_s)).record
+            except StoreError:
+                # The session alone decides the response, so only the cause stays unknown.
+                record = None
+            if record is None or self._store.names_other_tenant(record.create):
+                raise
+            raise DocumentDeleted(ending=record.ending(self._now_ms())) from None
 
     def _may_be_lost(
         self, document_id: DocumentId, entry: SessionEntry, fetched: ReadResult

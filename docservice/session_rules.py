@@ -7,7 +7,7 @@ the tombstone may have been purged, and never proves that a key has no later doc
 from functools import partial
 from typing import Any
 
-from docservice.outcomes import DELETED_OR_EXPIRED_REASON, DocumentDeleted
+from docservice.outcomes import DocumentDeleted
 from docservice.session import (
     Session,
     SessionEntry,
@@ -15,6 +15,7 @@ from docservice.session import (
     entry_for_live_document,
 )
 from kvnode import native
+from kvnode.model.endings import UNKNOWN_ENDING, Ending
 from kvnode.model.record import (
     Create,
     Record,
@@ -23,6 +24,7 @@ from kvnode.model.record import (
 from kvnode.runtime.ports import Clock
 from kvnode.store import (
     deleted_or_expired_message,
+    describe_ending,
 )
 from kvnode.topology.ids import (
     DocumentId,
@@ -88,17 +90,27 @@ class SessionRules:
         if entry.deleted and not (may_be_reused or self.may_have_been_purged(entry)):
             raise DocumentDeleted(self.deleted_message(document_id, entry))
 
-    def deleted_message(self, document_id: DocumentId, entry: SessionEntry) -> str:
+    def deleted_error(
+        self, document_id: DocumentId, seen: SessionEntry, record: Record, acked: int, required: int
+    ) -> DocumentDeleted:
+        """Return the error for a request that has found ``record``, whose entry is ``seen``."""
+        ending = record.ending(self._now_ms())
+        reason = self.deleted_message(document_id, seen, ending)
+        return DocumentDeleted(reason, acked=acked, required=required, record=record, ending=ending)
+
+    def deleted_message(
+        self, document_id: DocumentId, entry: SessionEntry, ending: Ending = UNKNOWN_ENDING
+    ) -> str:
         """Return the error message for a request for a deleted document.
 
         If the document has an idempotency key, the message says when the key can be reused.
         """
         if not is_derived_from_key(document_id):
-            return DELETED_OR_EXPIRED_REASON
+            return describe_ending(ending)
         if self._reuses_deleted_keys:
-            return f"{DELETED_OR_EXPIRED_REASON}; a put can set its key again at once"
+            return f"{describe_ending(ending)}; a put can set its key again at once"
         return deleted_or_expired_message(
-            entry.id_reuse_cutoff_ms, self._now_ms(), entry.generation
+            entry.id_reuse_cutoff_ms, self._now_ms(), entry.generation, ending
         )
 
     def may_have_been_purged(self, entry: SessionEntry) -> bool:

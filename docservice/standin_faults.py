@@ -44,6 +44,10 @@ class FailingStore:
     def __init__(self, store: DocumentStore, controls: Controls) -> None:
         self._store, self._controls = store, controls
 
+    @property
+    def cluster_format(self) -> int:
+        return self._store.cluster_format
+
     def partition_for_new_id(self) -> int | None:
         return self._store.partition_for_new_id()
 

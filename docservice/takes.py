@@ -10,6 +10,7 @@ Rules
 3. A take returns the document that it erases, or reports an unknown outcome. It does the latter if
    its session may have seen that very document deleted.
 4. Every take that erases a document is logged as a delete (``docservice.events``).
+5. A repeated take learns that it has erased the document itself (``kvnode.model.repeats``).
 """
 
 from functools import partial
@@ -18,7 +19,7 @@ import msgspec
 
 from docservice.consistency import at_least_majority
 from docservice.events import DocumentEventLogger, GetLogFields
-from docservice.outcomes import DocumentDeleted, DocumentNotFound, FoundDocument, SessionUnreachable
+from docservice.outcomes import DocumentNotFound, FoundDocument, SessionUnreachable, TakeRepeated
 from docservice.reads import Reads
 from docservice.session import Session, SessionEntry
 from docservice.session_loss import LossCheck
@@ -27,7 +28,9 @@ from docservice.tenant_check import belongs_to_other_tenant, is_own_document
 from docservice.tenants import TenantStore
 from kvnode.errors import WriteTimeout
 from kvnode.model.codec import decode_without_verifying
+from kvnode.model.endings import Cause, Ending, new_ending
 from kvnode.model.record import Create, Record, Tombstone
+from kvnode.model.repeats import find_trace
 from kvnode.runtime.ports import Clock
 from kvnode.runtime.work import await_callback_result, start_and_report
 from kvnode.store import (
@@ -51,6 +54,10 @@ class Taking(msgspec.Struct, frozen=True):
     get_log_fields: GetLogFields = dict
     #: Whether the id comes from ``id_of_key``, and not from the client.
     by_key: bool = False
+    #: From ``tag_of_take``, if the request has a nonce.
+    tag: bytes = b""
+    #: ERASED for a delete that needs one winner, and never passes the content on.
+    cause: Cause = Cause.TAKEN
 
 
 class Takes:
@@ -122,7 +129,8 @@ class Takes:
         ):
             raise DocumentNotFound(acked=1, required=1)
         if entry is not None:
-            self._sessions.raise_if_finally_deleted(document_id, entry)
+            majority = at_least_majority(ReadOptions(1, sloppy=False), self._copies)
+            await self._reads.raise_if_finally_deleted(document_id, entry, majority, deadline_s)
             if entry.may_hide_unexpired_document(self._now_ms() - self._clock_skew_ms):
                 # The take would erase that document without returning it. The read raises instead.
                 options = ReadOptions(1, sloppy=False, quorum_in_each_region=True)
@@ -137,7 +145,9 @@ class Takes:
         self, wanted: Taking, entry: SessionEntry | None, done: ResultCallback[FoundDocument]
     ) -> None:
         now_ms = self._now_ms()
-        erasure = Record(None, Tombstone(now_ms, now_ms + self._tombstone_retention_ms, True))
+        ending = new_ending(self._store.cluster_format, wanted.cause, now_ms, wanted.tag)
+        purge_at_ms = now_ms + self._tombstone_retention_ms
+        erasure = Record(None, Tombstone(now_ms, purge_at_ms, True, ending=ending))
         on_taken = partial(self._on_taken, wanted, entry, done)
         self._store.take(wanted.document_id, erasure, wanted.deadline_s, on_taken)
 
@@ -184,12 +194,21 @@ class Takes:
         record, acked, required = taken.record, taken.acked, taken.required
         if record is None:
             raise DocumentNotFound(acked=acked, required=required)
-        seen = self._sessions.entry_for_deletion(record)
-        wanted.session.add_entry(document_id, seen)
         document = taken.taken_document
+        own = find_trace(record, wanted.tag) if document is None else None
+        seen = self._sessions.entry_for_deletion(record)
+        if own is None or own.generation == record.generation:
+            wanted.session.add_entry(document_id, seen)
+        if own is not None:
+            raise TakeRepeated(
+                "this take has arrived twice, and its first arrival erased the document; the "
+                "content went only into the response to that, and is lost",
+                acked=acked,
+                required=required,
+                ending=Ending(Cause.TAKEN, own.at_ms),
+            )
         if document is None or (not wanted.by_key and store.names_other_tenant(document)):
-            reason = self._sessions.deleted_message(document_id, seen)
-            raise DocumentDeleted(reason, acked=acked, required=required, record=record)
+            raise self._sessions.deleted_error(document_id, seen, record, acked, required)
         if self._events is not None:
             stored = WriteResult(record, acked, required, taken.copies, 0)
             self._events.log_delete(

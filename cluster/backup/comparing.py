@@ -576,7 +576,7 @@ class BackupComparison:
             self._expired_generations[row.id] = line.generation
             self._set_record_digest(tree_range, row.id, row.digest, changed=False)
             if line.generation:
-                tombstone = line_of_expired(line, self._cluster_info.retention_ms)
+                tombstone = line_of_expired(line, self._cluster_info)
                 self._write_line(row.id, tombstone, msgspec.json.encode(tombstone))
             return
         self._expired_generations.pop(row.id, None)

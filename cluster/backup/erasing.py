@@ -335,9 +335,10 @@ class ContentRemover:
                 delete_at_ms=line.delete_at_ms,
                 generation=line.generation,
                 deleted_document=line.deleted_document,
+                ending=line.ending,
             )
         if line.generation and 0 < line.expires_at_ms <= self._now_ms:
-            return line_of_expired(line, self._cluster_info.retention_ms)
+            return line_of_expired(line, self._cluster_info)
         return None
 
     def _rewrite_index(self, index: BackupFile) -> BackupFile:

@@ -9,11 +9,15 @@ has a *summary* of each key's newest record: the fields that order generations, 
 import struct
 from typing import Final
 
-from kvnode.model.codec import encode
+from msgspec.structs import replace
+
+from cluster.backup.storage import BackupError
+from kvnode.model.codec import decode, encode, first_format_of_version
+from kvnode.model.endings import Cause, new_ending
 from kvnode.model.generations import tombstone_of_expired
 from kvnode.model.record import Create, Record, Tombstone, supersedes
-from kvnode.services.backup.lines import record_to_line
-from kvnode.topology.ids import is_derived_from_key, parse_document_id
+from kvnode.services.backup.lines import line_to_record, record_to_line
+from kvnode.topology.ids import is_derived_from_key
 from kvnode.views.backup import BackupClusterInfo, BackupLine
 
 #: The allowance for clock error in the timestamps of records, which nodes assign.
@@ -54,23 +58,34 @@ def is_older(record: Record, backed_up: Record) -> bool:
     return record.tombstone is None or (backed_up.tombstone.erased and not record.tombstone.erased)
 
 
-def line_of_expired(line: BackupLine, retention_ms: int) -> BackupLine:
+def line_of_expired(line: BackupLine, cluster_info: BackupClusterInfo) -> BackupLine:
     """Return the tombstone that a generation above 0 becomes when it expires.
 
     The nodes write it only when the document's time bucket ends. A backup needs it at once, because
     it drops expired content, and a restore must still replace the earlier generations.
     """
-    document_id = parse_document_id(line.id)
-    assert document_id is not None
-    expired = tombstone_of_expired(record_from_summary(summarise(line)), retention_ms)
+    document_id, record = _decode_line(line)
+    cluster_format = first_format_of_version(cluster_info.record_version)
+    expired = tombstone_of_expired(record, cluster_info.retention_ms, cluster_format)
     return record_to_line(document_id, encode(document_id, expired))
 
 
 def line_of_erased(line: BackupLine, now_ms: int, cluster_info: BackupClusterInfo) -> BackupLine:
     """Return the tombstone that the cluster would store if it erased a line's document now."""
-    document_id = parse_document_id(line.id)
-    assert document_id is not None
-    tombstone = Tombstone(now_ms, now_ms + cluster_info.retention_ms, erased=True)
+    document_id, record = _decode_line(line)
+    ending = new_ending(first_format_of_version(cluster_info.record_version), Cause.ERASED, now_ms)
+    tombstone = Tombstone(now_ms, now_ms + cluster_info.retention_ms, ending=ending).erasing(record)
     if is_derived_from_key(document_id):
-        tombstone = tombstone.naming(record_from_summary(summarise(line)))
+        named = replace(tombstone, ending=None).naming(record_from_summary(summarise(line)))
+        tombstone = replace(named, ending=tombstone.ending)
     return record_to_line(document_id, encode(document_id, Record(None, tombstone)))
+
+
+def _decode_line(line: BackupLine) -> tuple[bytes, Record]:
+    try:
+        document_id, encoded = line_to_record(line)
+    except ValueError as error:
+        raise BackupError(
+            f"the backup has an invalid line: {error}. Check it with `stele backup verify`."
+        ) from error
+    return document_id, decode(document_id, encoded)

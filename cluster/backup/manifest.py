@@ -22,7 +22,7 @@ from kvnode.views.former_disks import encode_former_disk
 
 #: The newest format version that this release reads. A backup is written with the lowest version
 #: that supports all its records, so older releases can use it until it has a newer record.
-MANIFEST_VERSION_MAX: Final = 3
+MANIFEST_VERSION_MAX: Final = 4
 
 #: A later time could not be printed, because its year has five digits.
 _Time = Annotated[int, msgspec.Meta(ge=0, lt=253_402_300_800_000)]

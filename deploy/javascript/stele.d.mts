@@ -227,7 +227,14 @@ export interface Problem {
   generation?: number;
   /** The write must not be sent to another region, which could lose it. */
   same_region?: boolean;
+  /** With "deleted", how the document ended. A `SteleError` has this as `endedBy`. */
+  cause?: Ending;
+  /** With "deleted", when the document ended. A `SteleError` has this as `endedAt`. */
+  ended_at?: string | null;
 }
+
+/** How a document ended. "taken" does not prove a delivery, and "unknown" may have been a take. */
+export type Ending = "taken" | "deleted" | "erased" | "expired" | "unknown";
 
 /** A failed request. A wrong type or an unknown option throws a TypeError instead. */
 export class SteleError extends Error {
@@ -236,7 +243,12 @@ export class SteleError extends Error {
     options?: { cause?: unknown },
   );
 }
-export interface SteleError extends Problem {}
+export interface SteleError extends Omit<Problem, "cause" | "ended_at"> {
+  /** With "deleted", how the document ended. If `outcome` is "applied", this call has taken it. */
+  endedBy?: Ending;
+  /** With "deleted", when the document ended, or null if that is unknown. */
+  endedAt?: string | null;
+}
 
 /** A client that creates, reads and deletes documents, with retries and read-your-writes. */
 export class Stele {

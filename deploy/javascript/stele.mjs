@@ -64,6 +64,9 @@ const hasChosenKey = Symbol("hasChosenKey");
 // A server rejects a delete with "generation-required" if it needs the number.
 const UNKNOWN_GENERATION = "unknown";
 // A write can get these errors because its own earlier attempt has succeeded.
+const ENDINGS = ["taken", "deleted", "erased", "expired"];
+// By this header, a server recognises a put or a take that the browser or a proxy has resent.
+const NONCE_HEADER = "Request-Nonce";
 const LOST_RACE_CODES = ["deleted", "key-reused", "precondition-failed"];
 
 const BACKOFF_MS_MIN = 50;
@@ -91,7 +94,13 @@ const TIMER_MS_MAX = 2 ** 31 - 1;
 export class SteleError extends Error {
   constructor(problem, options = undefined) {
     super(`${problem.title}: ${problem.detail}`, options);
-    Object.assign(this, { retryable: false, outcome: "unknown" }, problem);
+    // A problem's `cause` says how a document ended, but an Error's is the underlying error.
+    const { cause, ended_at, ...fields } = problem;
+    Object.assign(this, { retryable: false, outcome: "unknown" }, fields);
+    if (problem.code === "deleted") {
+      this.endedBy = ENDINGS.includes(cause) ? cause : "unknown";
+      this.endedAt = ended_at ?? null;
+    }
     this.name = "SteleError";
   }
 }
@@ -188,6 +197,7 @@ export class Stele {
     // The caller may change its array between attempts.
     const bytes = new Uint8Array(bytesOf(content));
     const headers = putHeaders(ttlSeconds, mediaType, home, subjects, createOnly);
+    headers[NONCE_HEADER] = randomKey();
     const operation = { op: "put", key: checkKey(key, "invalid-id") };
     checkContentSize(bytes);
     const put = { method: "PUT", headers, bytes, operation, operations: [operation] };
@@ -253,7 +263,7 @@ export class Stele {
     const operation = namedOperation("take", name, "invalid-query");
     const { path, ...request } = requestFor(operation);
     // A server requires this type from browsers, so that other origins need a preflight.
-    const headers = { "Content-Type": "application/json" };
+    const headers = { "Content-Type": "application/json", [NONCE_HEADER]: randomKey() };
     const take = { method: "POST", path: `${path}/take`, headers, accepts: isDocument };
     const response = await this.#request(call, { ...request, ...take, isTake: true });
     this.#session.record([[operation, response.value.id]], response);

@@ -374,7 +374,8 @@ class ClientCore(ABC):
         A failed attempt is retried only if it is certain that it did not erase the document.
 
         Raises:
-            Deleted: Another caller took the document, or it was deleted or has expired.
+            Deleted: The document was taken or deleted, or has expired; see its ``cause``. If its
+                ``outcome`` is "applied", this call was resent, and has erased the document itself.
             NotFound: The document does not exist. Its key can still be used for a create.
             TakeOutcomeUnknown: The document may have been erased without being returned.
             SteleError: Any other error; nothing was taken.

@@ -14,7 +14,8 @@ Rules
 
 import re
 from collections.abc import Mapping
-from typing import ClassVar, Final, Literal
+from datetime import datetime
+from typing import ClassVar, Final, Literal, cast, get_args
 
 import msgspec
 
@@ -80,6 +81,8 @@ __all__ = [
 
 #: Whether a failed request took effect.
 Outcome = Literal["not_applied", "unknown", "applied"]
+#: How a document has ended.
+EndingCause = Literal["taken", "deleted", "erased", "expired", "unknown"]
 #: The ``type`` of a problem is this path followed by its code.
 PROBLEM_TYPE_PREFIX: Final = "/problems/"
 
@@ -102,6 +105,9 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     generation: int | None = None
     #: Whether the write must not be sent to another region, which could lose it.
     same_region: bool = False
+    #: In the error ``deleted``, how and when the document ended. See ``Deleted``.
+    cause: str = "unknown"
+    ended_at: datetime | None = None
 
 
 #: Each entry has the status, the code, flags and the title of a problem. "retryable" means that the
@@ -174,11 +180,14 @@ _ERROR_CATALOGUE_TEXT: Final = """
     of the subjects, would outlive Stele-TTL, or had a document that was deleted recently. Use
     another key. With documents.reuse_deleted_keys, a deleted key can be set again at once.
 410 deleted: The document is deleted
-    The document was deleted or its TTL has expired, and it never comes back. Reads and creates with
-    its idempotency key return this error for lifecycle.tombstone_retention_s after a delete (30
-    days by default), or for about lifecycle.purge_bucket_s after expiry (an hour by default).
-    After that, the key is not found and can be reused. PUT /objects/KEY and Redis can set an
-    expired key at once, and with documents.reuse_deleted_keys a deleted key too.
+    The document was deleted or its TTL has expired, and it never comes back. The field cause is
+    taken, deleted, erased, expired or unknown, and ended_at has the time. The outcome is applied if
+    this very take has arrived twice, and has erased the document. Reads and creates with its
+    idempotency key return this error for lifecycle.tombstone_retention_s after a delete (30 days by
+    default). After an expiry, they do so until the current lifecycle.purge_bucket_s ends (the full
+    hour by default), which may be only seconds later. After that, the key is not found and can be
+    reused. PUT /objects/KEY and Redis can set an expired key at once, and with
+    documents.reuse_deleted_keys a deleted key too.
 412 precondition-failed: A precondition of the request failed
     The condition in If-Match, If-Unmodified-Since or, on a delete, If-None-Match is false: the
     document has a different ETag or does not exist. Nothing was done.
@@ -559,8 +568,24 @@ class ScopeMissing(ProblemError, code="scope-missing"):
 class Deleted(ProblemError, code="deleted"):
     """The document was deleted or has expired.
 
-    A create raises this error if its idempotency key belongs to such a document.
+    A create raises this error if its idempotency key belongs to such a document. If a take raises
+    it with the ``outcome`` "applied", a proxy has resent that take. The call itself has then erased
+    the document, and the content is lost.
     """
+
+    @property
+    def cause(self) -> EndingCause:
+        """How the document ended. "taken" does not prove that the taker received the content.
+
+        "unknown" may have been any of the other causes.
+        """
+        cause = self.problem.cause
+        return cast("EndingCause", cause) if cause in get_args(EndingCause) else "unknown"
+
+    @property
+    def ended_at(self) -> datetime | None:
+        """When the document ended, or None if that is unknown."""
+        return self.problem.ended_at
 
 
 class SessionUnreachable(ProblemError, code="session-unreachable"):

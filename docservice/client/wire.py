@@ -85,6 +85,7 @@ BULK_REQUEST_BYTES_MAX: Final = 1_000_000
 #: text six times as long. The value is the base64 size of the largest possible content.
 _BASE64_THRESHOLD_BYTES: Final = arguments.CONTENT_BYTES_MAX * 4 // 3 + 4
 _RANDOM_IDEMPOTENCY_KEY_BYTES: Final = 16
+_REQUEST_NONCE_BYTES: Final = 16
 _UUID_PATTERN = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 #: Matches an empty, "." or ".." segment of a path. Some proxies take a backslash for a slash.
 _UNSAFE_IN_PATH_PATTERN = re.compile(r"(?:^|[/\\])(?:\.{0,2}[/\\]|\.{1,2}\Z)")
@@ -506,7 +507,7 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
             target=f"/objects/{_query_string(how, _key_parameter(operation['key']))}",
             body=operation["content"],
             document_ids=(_session_lookup_key(operation),),
-            headers=operation["headers"],
+            headers=_with_new_nonce(operation["headers"]),
             key=key,
             # If the first attempt's document was taken meanwhile, a repeat would bring it back.
             is_idempotent=False,
@@ -520,7 +521,7 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
         headers[_GENERATION_HEADER] = _UNKNOWN_GENERATION
     if name == "take":
         # A take has no consistency level: it always needs a majority.
-        path, how, headers = f"{path}/take", How(), _JSON_HEADERS
+        path, how, headers = f"{path}/take", How(), _with_new_nonce(_JSON_HEADERS)
     request = Request(
         method="POST" if name == "take" else name.upper(),
         target=path + _query_string(how, *parameters),
@@ -534,6 +535,11 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
     return (
         for_generation(request, operation["generation"]) if "generation" in operation else request
     )
+
+
+def _with_new_nonce(headers: Mapping[str, str]) -> dict[str, str]:
+    """Add the header by which a server recognises a put or a take that a proxy has resent."""
+    return {**headers, "Request-Nonce": token_hex(_REQUEST_NONCE_BYTES)}
 
 
 def _key_parameter(key: str) -> str:

@@ -7,7 +7,7 @@
     objects.py         raw content at /objects/KEY     localreads.py     the fast path of reads
     creates.py         POST /documents                 erasures.py       erasing a subject
     key_hashes.py      POST /keys/hash                 inputs.py         what each route accepts
-    deletes.py         deletes and takes
+    deletes.py         deletes and takes               times.py          times in responses
     subject_documents.py  POST /subjects/documents
     routing.py         tells clients which partitions this node serves
     headers.py         headers and the query string    conditions.py     preconditions

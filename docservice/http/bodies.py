@@ -23,7 +23,6 @@ Rules
 import json
 from binascii import a2b_base64, b2a_base64
 from collections.abc import Callable, Sequence
-from datetime import UTC, datetime
 from functools import lru_cache, partial
 from typing import Annotated, Any, Final, Literal, TypeVar
 
@@ -41,6 +40,7 @@ from docservice.creation import NewDocument
 from docservice.http import diagnostics
 from docservice.http.problems import Problem, quote_safely, rejection_with_advice
 from docservice.http.server.messages import RequestRefused
+from docservice.http.times import format_time
 from docservice.subjects import SUBJECT_RULE, SubjectService
 from kvnode import native
 from kvnode.model.attributes import NO_ATTRIBUTES, Attributes, client_attributes_json
@@ -241,9 +241,6 @@ class KeyHashes(msgspec.Struct, frozen=True, kw_only=True):
     ]
 
 
-#: How many formatted timestamps (whole seconds) are cached. Formatting one takes a microsecond.
-_TIMESTAMP_CACHE_SIZE: Final = 4096
-
 _UtcTimestampString = Annotated[
     str, Meta(description="UTC, with milliseconds.", extra_json_schema={"format": "date-time"})
 ]
@@ -390,7 +387,7 @@ def erasure_json(erasure: SubjectErasure, receipt: str | None) -> bytes:
     return encode_json(
         Erasure(
             id=erasure.erasure_id.hex(),
-            requested_at=_format_time(erasure.requested_at_ms),
+            requested_at=format_time(erasure.requested_at_ms),
             documents=erasure.document_count,
             unreadable=erasure.dropped_node_count == erasure.node_count,
             complete=erasure.is_complete,
@@ -468,21 +465,11 @@ def metadata_fields(document_id: bytes, create: Create) -> dict[str, Any]:
     expires_at_ms = create.expires_at_ms
     return {
         "id": format_document_id(document_id),
-        "created_at": _format_time(create.created_at_ms),
-        "delete_at": None if expires_at_ms == NEVER_EXPIRES_MS else _format_time(expires_at_ms),
+        "created_at": format_time(create.created_at_ms),
+        "delete_at": None if expires_at_ms == NEVER_EXPIRES_MS else format_time(expires_at_ms),
         "checksum": create.checksum.hex(),
         "generation": create.generation or UNSET,
     }
-
-
-def _format_time(wall_ms: int) -> str:
-    """Format a time as in RFC 3339, with milliseconds."""
-    return f"{_format_time_without_ms(wall_ms // 1000)}.{wall_ms % 1000:03d}Z"
-
-
-@lru_cache(_TIMESTAMP_CACHE_SIZE)
-def _format_time_without_ms(second: int) -> str:
-    return datetime.fromtimestamp(second, UTC).replace(tzinfo=None).isoformat()
 
 
 class JsonBodyDecoder:

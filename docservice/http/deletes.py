@@ -20,6 +20,7 @@ from docservice.http.headers import (
     extract_erase_parameter,
     extract_key_parameter,
     parse_generation,
+    parse_request_nonce,
     parse_session,
     parse_timeout_ms,
     request_log_fields,
@@ -42,6 +43,7 @@ from docservice.outcomes import FoundDocument
 from docservice.service import Caller, Service
 from docservice.session import Session
 from docservice.takes import Taking
+from kvnode.model.repeats import tag_of_take
 from kvnode.runtime.ports import Clock
 from kvnode.security.tokens import Scope
 from kvnode.store import WriteResult
@@ -160,15 +162,17 @@ class DeleteApi:
             call.document_id = caller.document_service.id_of_key(key)
         else:
             call.document_id = require_document_id(path[ID_OFFSET_IN_PATH : -len(TAKE_PATH_SUFFIX)])
-        timeout_ms = self._timeout_ms_max
+        timeout_ms, tag = self._timeout_ms_max, b""
         if headers:
+            if nonce := parse_request_nonce(headers):
+                tag = tag_of_take(nonce)
             if ORIGIN in headers:
                 # Without this, any web page could send a take with no CORS preflight.
                 require_json_body(headers)
             require_json_accepted(headers)
             timeout_ms = parse_timeout_ms(headers, timeout_ms)
         deadline_s = self._now_s() + timeout_ms / 1000
-        return Taking(call.document_id, deadline_s, session, call.log_fields, by_key)
+        return Taking(call.document_id, deadline_s, session, call.log_fields, by_key, tag)
 
 
 class _RequestState(msgspec.Struct):

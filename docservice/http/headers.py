@@ -56,6 +56,8 @@ PREFER: Final = "prefer"
 RANGE: Final = "range"
 REFERER: Final = "referer"
 REPR_DIGEST: Final = "repr-digest"
+#: Its name has no prefix, because release 0.4 rejects a write with an unknown Stele-* header.
+REQUEST_NONCE: Final = "request-nonce"
 CORS_REQUEST_METHOD: Final = "access-control-request-method"
 SESSION_HEADER: Final = "stele-session"
 GENERATION_HEADER: Final = "stele-generation"
@@ -73,7 +75,7 @@ HEADER_NAMES: Final = (
     *(IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, ORIGIN, PREFER),
     *(CORS_REQUEST_METHOD, SESSION_HEADER, TIMEOUT_HEADER, TRACEPARENT, CONTENT_RANGE, TTL_HEADER),
     *(CONTENT_DIGEST, CONTENT_MD5, REPR_DIGEST, RANGE, IF_RANGE, REFERER, GENERATION_HEADER),
-    *(SUBJECT_HEADER, HOME_HEADER, REGION_HEADER, DIGEST),
+    *(SUBJECT_HEADER, HOME_HEADER, REGION_HEADER, DIGEST, REQUEST_NONCE),
 )
 #: The parser also keeps the headers whose names start like this, so that ``inputs`` finds mistakes.
 HEADER_PREFIXES: Final = ("stele", "x-stele")
@@ -91,6 +93,7 @@ _CACHEABLE_ACCEPT_LENGTH_MAX: Final = 512
 
 _QUOTED_STRING_PATTERN = re.compile(r'"([ !#-\[\]-~]*(?:\\["\\][ !#-\[\]-~]*)*)"')
 _BACKSLASH_ESCAPE_PATTERN = re.compile(r"\\(.)")
+_NONCE_PATTERN = re.compile(r"[A-Za-z0-9_-]{16,128}")
 _DIGITS_PATTERN = re.compile(r"[0-9]+")
 #: The most digits of a timeout or TTL that are parsed. A longer number exceeds every limit anyway.
 _DURATION_DIGITS_MAX: Final = 12
@@ -153,6 +156,20 @@ def idempotency_key(headers: Headers) -> str | None:
             'needs a closing quotation mark, and each " or \\ inside it must be escaped with \\.',
         )
     return key
+
+
+def parse_request_nonce(headers: Headers) -> str:
+    """Return the Request-Nonce header, or "" if there is none. Raises RequestRefused."""
+    if REQUEST_NONCE not in headers:
+        return ""
+    nonce = _require_single_header_value(headers, REQUEST_NONCE)
+    if not _NONCE_PATTERN.fullmatch(nonce):
+        raise RequestRefused(
+            "invalid-header",
+            "Request-Nonce must have 16 to 128 letters, digits, hyphens or underscores; send a new "
+            "random value with each put or take",
+        )
+    return nonce
 
 
 def parse_timeout_ms(headers: Headers, ms_max: int) -> int:

@@ -30,6 +30,7 @@ from docservice.http.headers import (
     IF_MODIFIED_SINCE,
     IF_NONE_MATCH,
     IF_UNMODIFIED_SINCE,
+    REQUEST_NONCE,
     SUBJECT_HEADER,
 )
 from docservice.http.problems import quote_safely, rejection_with_advice
@@ -58,6 +59,8 @@ _HEADER_ADVICE: Final = {
     "/objects, send the ETag in If-Match",
     IDEMPOTENCY_KEY: "a take can't be repeated, and a bulk request has the 'idempotency_key' field "
     "in each operation",
+    REQUEST_NONCE: "it identifies only a take or a PUT; send an Idempotency-Key with a create, and "
+    "Stele-Generation or If-Match with a delete",
     **dict.fromkeys(
         _PRECONDITIONS, "only a DELETE can be conditional, and a PUT with If-None-Match: *"
     ),
@@ -196,11 +199,11 @@ INPUTS: Final[dict[tuple[str, str], Inputs]] = {
     ),
     (BULK_ROUTE, "POST"): Inputs(_QUORUMS, (GENERATION_HEADER, IF_MODIFIED_SINCE)),
     # Load balancers would retry a take that has an idempotency key.
-    (TAKE_BY_KEY_ROUTE, "POST"): Inputs(("key",), ()),
-    (TAKE_BY_ID_ROUTE, "POST"): Inputs((), ()),
+    (TAKE_BY_KEY_ROUTE, "POST"): Inputs(("key",), (REQUEST_NONCE,)),
+    (TAKE_BY_ID_ROUTE, "POST"): Inputs((), (REQUEST_NONCE,)),
     (OBJECT_ROUTE, "PUT"): Inputs(
         ("key", *_QUORUMS),
-        (SUBJECT_HEADER, HOME_HEADER, IF_NONE_MATCH, IDEMPOTENCY_KEY),
+        (SUBJECT_HEADER, HOME_HEADER, IF_NONE_MATCH, IDEMPOTENCY_KEY, REQUEST_NONCE),
         guarded=(*_DELETE_PARAMETERS, "tenant", "ttl", "subject"),
     ),
     # A tool that is configured with these headers for its PUTs also sends them with its DELETEs.

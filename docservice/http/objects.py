@@ -34,6 +34,7 @@ from docservice.http.headers import (
     extract_erase_parameter,
     extract_key_parameter,
     parse_consistency,
+    parse_request_nonce,
     parse_subjects,
     parse_timeout_ms,
     parse_ttl_s,
@@ -136,6 +137,7 @@ class ObjectApi:
             self._request_timeout_s(headers),
         )
         subjects = _hash_subjects(headers, caller) if SUBJECT_HEADER in headers else ()
+        nonce = parse_request_nonce(headers)
         content = await _read_content(exchange, self._content_bytes_max)
         if caller.quota_account is not None:
             caller.quota_account.charge(len(content))
@@ -143,7 +145,7 @@ class ObjectApi:
             verify_digests(headers, content)
         new, request_id = (
             NewDocument(
-                content, ttl_seconds, key, attributes, exclusive, NEVER_EXPIRES_MS, subjects
+                content, ttl_seconds, key, attributes, exclusive, NEVER_EXPIRES_MS, subjects, nonce
             ),
             replies.new_create_request_id(),
         )

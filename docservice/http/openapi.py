@@ -299,7 +299,7 @@ def _build_take_endpoint_paths(common_codes: Sequence[str]) -> _JsonObject:
     take = _build_operation(
         "takeDocument",
         "Read a document once and erase it",
-        [],
+        [_NONCE_PARAMETER],
         {
             "200": _build_response(
                 "The document. No other take gets it.", _DOCUMENT_RESPONSE_HEADERS, Document
@@ -339,6 +339,7 @@ def _build_object_endpoint_operations(common_codes: Sequence[str]) -> _JsonObjec
                 "If-None-Match",
                 "With `*`, fail if the key already has a document, even one with the same content.",
             ),
+            _NONCE_PARAMETER,
             *_DIGEST_PARAMETERS,
         ],
         {
@@ -626,6 +627,12 @@ _GENERATION_PARAMETER: Final = _header_parameter(
     "Stele-Generation",
     "Limits a delete to this generation of its key, so that a retry cannot delete the next one. "
     "With `unknown`, the error `generation-required` supplies the number if one is needed.",
+)
+_NONCE_PARAMETER: Final = _header_parameter(
+    "Request-Nonce",
+    "A new random value for each put or take: 16 to 128 letters, digits, hyphens or underscores. "
+    "If the request arrives again, a put gets its first result, and a take gets 410 with the "
+    "outcome `applied`.",
 )
 _TTL_PARAMETER: Final = _header_parameter(
     "Stele-TTL",

@@ -11,14 +11,16 @@ Rules
 3. The field ``type`` is the path of a page on this server that explains the error.
 """
 
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
 from docservice.authentication import TokenMissing
-from docservice.client.errors import CATALOGUE, PROBLEM_TYPE_PREFIX
+from docservice.client.errors import CATALOGUE, PROBLEM_TYPE_PREFIX, EndingCause
 from docservice.http.server.messages import RequestRefused
+from docservice.http.times import LATEST_TIME_MS, format_time
+from docservice.outcomes import DocumentDeleted
 from kvnode.errors import (
     FailedWriteOutcome,
     IdempotencyKeyDeleted,
@@ -26,6 +28,8 @@ from kvnode.errors import (
     RejectedByRegion,
     StoreError,
 )
+from kvnode.model.endings import UNKNOWN_ENDING, Cause, Ending
+from kvnode.store import ended_record_of
 
 #: The Content-Type of error responses.
 MEDIA_TYPE: Final = "application/problem+json"
@@ -72,6 +76,10 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     generation: int | UnsetType = UNSET
     #: Present and true if the write must not be sent to another region, which could lose it.
     same_region: bool | UnsetType = UNSET
+    #: In the error ``deleted``, how the document ended. ``taken`` does not prove a delivery.
+    cause: EndingCause | UnsetType = UNSET
+    #: In the error ``deleted``, when the document ended. Null if the cause is unknown.
+    ended_at: str | UnsetType | None = UNSET
 
 
 def quote_safely(text: str, length_max: int = _QUOTED_INPUT_LENGTH_MAX) -> str:
@@ -111,7 +119,7 @@ def problem_from_exception(error: Exception, *, instance: str, trace_id: str) ->
         )
     elif isinstance(error, IdempotencyKeyDeleted | IdempotencyKeyReused) and detail:
         detail += _ADVICE_FOR_USED_KEY
-    return Problem(
+    problem = Problem(
         type=PROBLEM_TYPE_PREFIX + kind.code,
         title=kind.title,
         status=kind.status,
@@ -126,3 +134,19 @@ def problem_from_exception(error: Exception, *, instance: str, trace_id: str) ->
         generation=getattr(store_error, "generation", UNSET),
         same_region=isinstance(error, RejectedByRegion) or UNSET,
     )
+    if (ending := _ending_in(error)) is None:
+        return problem
+    ended_at = format_time(min(ending.at_ms, LATEST_TIME_MS))
+    return msgspec.structs.replace(
+        problem,
+        cause=cast("EndingCause", ending.cause.name.lower()),
+        ended_at=None if ending.cause is Cause.UNKNOWN else ended_at,
+    )
+
+
+def _ending_in(error: Exception) -> Ending | None:
+    """Return how the document ended, if the error is about a deleted one."""
+    if isinstance(error, IdempotencyKeyDeleted):
+        ended = ended_record_of(error)
+        return (ended and ended.tombstone and ended.tombstone.ending) or UNKNOWN_ENDING
+    return error.ending if isinstance(error, DocumentDeleted) else None

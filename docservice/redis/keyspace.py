@@ -33,6 +33,7 @@ from docservice.redis.replies import (
 )
 from docservice.session import Session
 from kvnode.errors import IdempotencyKeyReused, ShortOfMemory, StoreError
+from kvnode.model.endings import Cause
 from kvnode.model.record import NEVER_EXPIRES_MS
 from kvnode.runtime.ports import Clock
 from kvnode.runtime.work import next_iteration, run_concurrently
@@ -214,7 +215,7 @@ class KeyCommands:
     async def delete(self, _: Client, keys: KeyService, arguments: list[bytes]) -> bytes:
         """Run DEL or UNLINK."""
         count, names = 0, list(dict.fromkeys(arguments[1:]))
-        async with aclosing(self._fetch_in_batches(_read_and_erase, keys, names)) as batches:
+        async with aclosing(self._fetch_in_batches(_erase_unread, keys, names)) as batches:
             async for batch in batches:
                 count += sum(isinstance(result, FoundDocument) for result in batch)
                 if errors := [result for result in batch if isinstance(result, Exception)]:
@@ -276,11 +277,18 @@ def _raise_if_error(result: FoundDocument | Exception | None) -> FoundDocument |
     return result
 
 
-async def _read_and_erase(keys: KeyService, key: str, deadline_s: float) -> FoundDocument | None:
+async def _read_and_erase(
+    keys: KeyService, key: str, deadline_s: float, cause: Cause = Cause.TAKEN
+) -> FoundDocument | None:
     try:
-        return await keys.take(key, deadline_s, Session(), _redis_protocol_log_fields)
+        return await keys.take(key, deadline_s, Session(), _redis_protocol_log_fields, cause=cause)
     except KeyNotFound:
         return None
+
+
+async def _erase_unread(keys: KeyService, key: str, deadline_s: float) -> FoundDocument | None:
+    """Take a key for DEL. Its client gets only a count, so the cause must not suggest a read."""
+    return await _read_and_erase(keys, key, deadline_s, Cause.ERASED)
 
 
 def _error_for_multi_key_delete(errors: list[Exception], deleted: int) -> Exception:

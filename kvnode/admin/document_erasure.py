@@ -19,6 +19,7 @@ from kvnode.admin.newest_record import NewestRecord, fetch_newest_record
 from kvnode.admin.recovery import find_recovered_copies
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, StoreError
 from kvnode.model.codec import encode
+from kvnode.model.endings import Cause, new_ending
 from kvnode.model.record import Record, Tombstone
 from kvnode.node import Node
 from kvnode.rpc.connection import RpcFailure
@@ -76,7 +77,9 @@ async def plan_erasure(
 ) -> DocumentPlan:
     """Add the tombstones for a document and its copies to a plan. Raises AdminRequestRefused."""
     document_id, tenant = selected_document_id(node, plan.selector), plan.selector.tenant
-    tombstone = Tombstone(erased_ms, erased_ms + node.replica.lifecycle.retention_ms, erased=True)
+    ending = new_ending(node.state.format.number, Cause.ERASED, erased_ms)
+    purge_at_ms = erased_ms + node.replica.lifecycle.retention_ms
+    tombstone = Tombstone(erased_ms, purge_at_ms, erased=True, ending=ending)
     newest = NewestRecord(Record(), set())
     if is_derived_from_key(plan.stored_id):
         newest = await fetch_newest_record(node, plan.stored_id)

@@ -77,7 +77,8 @@ from kvnode.model.generations import (
     may_follow_itself,
     propose_successor,
 )
-from kvnode.model.record import Create, Record, supersedes
+from kvnode.model.record import Create, Record, Status, supersedes
+from kvnode.model.repeats import first_result_of_put
 from kvnode.replica.votes import BALLOT_LIMIT
 from kvnode.runtime.ports import Entropy
 from kvnode.store import (
@@ -86,6 +87,7 @@ from kvnode.store import (
     WriteResult,
     check_repeated_idempotency_key,
     fit_quorum,
+    repeated_put_may_have_applied,
 )
 
 #: The limits of the longest pause after a lost ballot, which doubles each time.
@@ -175,6 +177,7 @@ class KeyElection:
         is_free = record is None or (
             options.reuses_key
             and is_reusable(record, now_ms, reuses_deleted_keys=options.reuses_deleted_key)
+            and first_result_of_put(record, wanted) is None
         )
         if not is_free:
             return await self._replay_or_reject(ballot, wanted, options, now_ms)
@@ -329,12 +332,14 @@ class KeyElection:
         except (IdempotencyKeyReused, IdempotencyKeyDeleted):
             await self._ensure_request_has_no_effect(ballot)
             raise
-        if self._was_sent and existing.fingerprint != wanted.fingerprint:
+        has_ended = existing is not record.create or record.status(now_ms) is not Status.ACTIVE
+        if self._was_sent and (has_ended or existing.fingerprint != wanted.fingerprint):
             await self._ensure_request_has_no_effect(ballot)
         # The earlier write may have reached fewer than W replicas, so it is stored again.
         options = self._writes.options_for_generation(record, options)
-        stored = await self._writes.put(self._document_id, record, options, self._deadline_s)
-        return replace(stored, record=record, replayed=True)
+        with repeated_put_may_have_applied(record, wanted):
+            stored = await self._writes.put(self._document_id, record, options, self._deadline_s)
+        return replace(stored, record=Record(existing), replayed=True)
 
     async def _ensure_request_has_no_effect(self, ballot: Ballot) -> None:
         """Establish that the key's record stands, and this request's document never will.

@@ -3,6 +3,8 @@
 record.py           a replica's state of a document, and ``merge``: start here
 codec.py            a record's encoding, in every version
 generations.py      when a key is free for its next document
+endings.py          how and when a document has ended
+repeats.py          recognises a put or a take that arrives twice
 rivals.py           when a returning replica must give up its record of a key
 attributes.py       a document's metadata, such as its media type
 subjects.py         the keyed hashes of the people whose data a document holds

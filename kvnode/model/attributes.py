@@ -58,8 +58,8 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
     #: The document's key. Before cluster format 6, it was not stored for a plain document
     #: (``docservice.creation``).
     key: str | None = None
-    #: Random bytes, set only by a create-only write. They make two such writes differ even if their
-    #: content is equal, so that only one of them succeeds.
+    #: Set only by a create-only write, to random bytes or its tag. They make two such writes differ
+    #: even if their content is equal, so that only one of them succeeds.
     nonce: bytes = b""
     #: The document's tenant, which is "" for the default tenant. None if it was not recorded:
     #: before cluster format 6, or in a cluster that is not secure and so has no tenants.
@@ -69,6 +69,10 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
     #: The home's state counter when the document was created (``kvnode.coordinator.homes``). The
     #: coordinator adds it, so it is not part of the fingerprint.
     home_state: int = 0
+    #: The tag of the put that created the document, if it had a nonce (``kvnode.model.repeats``).
+    put_tag: bytes = b""
+    #: The traces that the document has inherited from its key's earlier generations.
+    traces: bytes = b""
 
     def belongs_to(self, tenant: str, subject_hash: bytes) -> bool:
         """Return whether the document has this tenant and this subject."""
@@ -106,6 +110,8 @@ _KEY_OR_TENANT_FIELD: Final = (b"\xa3key", b"\xa6tenant")
 #: The name ``subjects`` in MessagePack. The native core searches for it too (records.cc).
 _SUBJECTS_FIELD: Final = b"\xa8subjects"
 _HOME_FIELD: Final = b"\xa4home"
+_PUT_TAG_FIELD: Final = b"\xa7put_tag"
+_TRACES_FIELD: Final = b"\xa6traces"
 _decode_stored_attributes: Final = msgspec.msgpack.Decoder(StoredAttributes).decode
 _decode_client_part: Final = msgspec.msgpack.Decoder(_UncheckedAttributes).decode
 _encode_json: Final = msgspec.json.Encoder().encode
@@ -158,6 +164,23 @@ def with_home_state(encoded: bytes, state: int) -> bytes:
     if not state:
         del fields["home_state"]
     return msgspec.msgpack.encode(fields)
+
+
+def requests_in(encoded: bytes) -> tuple[bytes, bytes]:
+    """Return ``put_tag`` and ``traces`` of a record's attributes. Invalid attributes have none."""
+    if _PUT_TAG_FIELD not in encoded and _TRACES_FIELD not in encoded:
+        return b"", b""
+    try:
+        attributes = decode_attributes(encoded)
+    except CorruptRecord:
+        return b"", b""
+    return attributes.put_tag, attributes.traces
+
+
+def with_traces(encoded: bytes, traces: bytes) -> bytes:
+    """Add ``traces`` to a new document's attributes, and keep any fields of a later release."""
+    fields = msgspec.msgpack.decode(encoded) if encoded else {}
+    return msgspec.msgpack.encode({**fields, "traces": traces})
 
 
 def client_attributes_json(encoded: bytes) -> bytes:

@@ -12,8 +12,8 @@ Rules for the encoding
 2. The CRC also covers the document id. If a fault moves a record to another document's key, the
    record fails to decode.
 3. The header includes the content's SHA-256, a hash that covers the attributes, and the CRC, which
-   covers the generation. Records with equal headers are therefore equal, so replicas only need to
-   compare headers (``header_of``).
+   covers the generation and the ending. Records with equal headers are therefore equal, so replicas
+   only need to compare headers (``header_of``).
 
 Rules for removing old records
 ------------------------------
@@ -30,10 +30,13 @@ Rules for format versions
 -------------------------
 7. A record is encoded in the oldest version that can hold it. Version 2 adds attributes, larger
    content and erasure. Version 3 adds a key's generation, and the document that a tombstone names.
-   Every version starts with the CRC and the version number, so a record from a later release can be
-   distinguished from a corrupt one.
+   Version 4 adds a tombstone's ending and mark. Every version starts with the CRC and the version
+   number, so a record from a later release can be distinguished from a corrupt one.
 8. Only this module and its native counterpart know what each version can hold. Other code compares
    ``required_format`` with the cluster's format. Backups store a version as an opaque number.
+9. Before version 4, a tombstone's mark is the milliseconds of its retention, which is otherwise in
+   whole seconds. Encoding a mark therefore delays the purge by up to a second. If a tombstone has
+   such a retention by chance, it is decoded with that mark, as earlier releases do.
 """
 
 import struct
@@ -44,6 +47,7 @@ import crc32c
 import msgspec
 
 from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.model.endings import TRACE_BYTES, TRACES_MAX, Cause, Ending
 from kvnode.model.record import (
     ATTRIBUTES_BYTES_MAX,
     CHECKSUM_BYTES,
@@ -52,14 +56,15 @@ from kvnode.model.record import (
     Create,
     Record,
     Tombstone,
+    TombstoneMark,
 )
 from kvnode.native import core
 
 #: The newest record version that this release reads.
-NEWEST_RECORD_VERSION: Final = 3
+NEWEST_RECORD_VERSION: Final = 4
 OLDEST_RECORD_VERSION: Final = 1
 #: By record version, the first cluster format that allows it (``kvnode.topology.formats``).
-_FIRST_FORMAT_BY_VERSION: Final = {1: 4, 2: 5, 3: 6}
+_FIRST_FORMAT_BY_VERSION: Final = {1: 4, 2: 5, 3: 6, 4: 7}
 _V1_CONTENT_BYTES_MAX: Final = 2048
 _FLAG_CREATE: Final = 1
 _FLAG_TOMBSTONE: Final = 2
@@ -67,7 +72,15 @@ _FLAG_ERASED: Final = 4
 _VALID_V2_FLAGS: Final = frozenset(
     {_FLAG_CREATE, _FLAG_CREATE | _FLAG_TOMBSTONE, _FLAG_TOMBSTONE | _FLAG_ERASED}
 )
-_VALID_FLAGS_BY_VERSION: Final = {2: _VALID_V2_FLAGS, 3: _VALID_V2_FLAGS | {_FLAG_TOMBSTONE}}
+_VALID_V3_FLAGS: Final = _VALID_V2_FLAGS | {_FLAG_TOMBSTONE}
+_VALID_FLAGS_BY_VERSION: Final = {
+    2: _VALID_V2_FLAGS,
+    3: _VALID_V3_FLAGS,
+    4: _VALID_V3_FLAGS - {_FLAG_CREATE},
+}
+#: The members by their numbers. Calling an enum is ten times slower.
+_MARKS: Final = tuple(TombstoneMark)
+_CAUSES: Final = tuple(Cause)
 
 _CRC_STRUCT: Final = struct.Struct(">I")
 #: crc, version, flags
@@ -76,19 +89,20 @@ _HEADER_PREFIX_STRUCT: Final = struct.Struct(">IBB")
 _HEADER_AFTER_CRC_STRUCT: Final = struct.Struct(f">BBQQ{CHECKSUM_BYTES}s{FINGERPRINT_BYTES}sQQ")
 HEADER_BYTES: Final = _CRC_STRUCT.size + _HEADER_AFTER_CRC_STRUCT.size
 _FINGERPRINT_OFFSET: Final = _CRC_STRUCT.size + struct.calcsize(f">BBQQ{CHECKSUM_BYTES}s")
-#: In version 3, these follow the header: the generation, and the creation and expiry times of the
+#: From version 3, these follow the header: the generation, and the creation and expiry times of the
 #: document that the tombstone names.
 _GENERATION_STRUCT: Final = struct.Struct(">QQQ")
+#: In version 4, these follow next: mark, cause, ended_at_ms, and the number of traces after them.
+_ENDING_STRUCT: Final = struct.Struct(">BBQB")
+_ENDING_OFFSET: Final = HEADER_BYTES + _GENERATION_STRUCT.size
+_TRACES_OFFSET: Final = _ENDING_OFFSET + _ENDING_STRUCT.size
 #: From version 2, the length of the attributes precedes them.
 _ATTRIBUTES_LENGTH_STRUCT: Final = struct.Struct(">H")
-_ATTRIBUTES_LENGTH_OFFSET_BY_VERSION: Final = {
-    2: HEADER_BYTES,
-    3: HEADER_BYTES + _GENERATION_STRUCT.size,
-}
 #: The size of the largest record that every cluster format allows.
 PLAIN_RECORD_BYTES_MAX: Final = HEADER_BYTES + _V1_CONTENT_BYTES_MAX
 RECORD_BYTES_MAX: Final = (
-    _ATTRIBUTES_LENGTH_OFFSET_BY_VERSION[NEWEST_RECORD_VERSION]
+    _TRACES_OFFSET
+    + TRACES_MAX * TRACE_BYTES
     + _ATTRIBUTES_LENGTH_STRUCT.size
     + ATTRIBUTES_BYTES_MAX
     + CONTENT_BYTES_MAX
@@ -108,18 +122,25 @@ def encode(document_id: bytes, record: Record) -> bytes:
     flags = (_FLAG_CREATE if record.create is not None else 0) | (
         _FLAG_TOMBSTONE if record.tombstone is not None else 0
     )
-    rest = create.content
+    rest, ending, purge_at_ms = create.content, tombstone.ending, tombstone.purge_at_ms
     version = required_version(
         len(rest),
         len(create.attributes),
         erased=tombstone.erased,
         has_generation=bool(create.generation or tombstone.created_at_ms),
+        has_ending=ending is not None,
     )
     if version != 1:
         assert record.create is None or not tombstone.erased, "an erased record has no create"
         rest = _ATTRIBUTES_LENGTH_STRUCT.pack(len(create.attributes)) + create.attributes + rest
         flags |= _FLAG_ERASED if tombstone.erased else 0
-    if version == 3:
+    if ending is not None:
+        count = len(ending.traces) // TRACE_BYTES
+        fields = _ENDING_STRUCT.pack(tombstone.mark, ending.cause, ending.at_ms, count)
+        rest = fields + ending.traces + rest
+    elif tombstone.mark:
+        purge_at_ms += (tombstone.mark - (purge_at_ms - tombstone.deleted_at_ms)) % 1000
+    if version >= 3:
         named = tombstone.created_at_ms, tombstone.expires_at_ms
         rest = _GENERATION_STRUCT.pack(record.generation, *named) + rest
     body = (
@@ -131,7 +152,7 @@ def encode(document_id: bytes, record: Record) -> bytes:
             create.checksum,
             create.fingerprint,
             tombstone.deleted_at_ms,
-            tombstone.purge_at_ms,
+            purge_at_ms,
         )
         + rest
     )
@@ -179,7 +200,7 @@ def _verify_non_v1_record(version: int, flags: int, encoded: bytes) -> None:
             f"{NEWEST_RECORD_VERSION}: upgrade this node"
         )
         raise UnsupportedFormat(msg)
-    size, length_at = len(encoded), _ATTRIBUTES_LENGTH_OFFSET_BY_VERSION.get(version, 0)
+    size, length_at = len(encoded), _attributes_length_offset(encoded)
     attributes_at = length_at + _ATTRIBUTES_LENGTH_STRUCT.size
     if flags not in _VALID_FLAGS_BY_VERSION.get(version, ()) or size < attributes_at:
         msg = f"the record's version ({version}), flags ({flags:#x}) or size ({size}) is invalid"
@@ -192,12 +213,14 @@ def _verify_non_v1_record(version: int, flags: int, encoded: bytes) -> None:
         if not (created_at_ms if flags & _FLAG_TOMBSTONE else is_live_generation):
             msg = f"the record's generation ({generation}) is invalid for its flags ({flags:#x})"
             raise CorruptRecord(msg)
+    elif version == 4:
+        _verify_ending(encoded)
     (attributes,) = _ATTRIBUTES_LENGTH_STRUCT.unpack_from(encoded, length_at)
     content = size - attributes_at - attributes
     if flags & _FLAG_CREATE:
         in_limits = attributes <= ATTRIBUTES_BYTES_MAX and 0 <= content <= CONTENT_BYTES_MAX
         valid = in_limits and version == required_version(
-            content, attributes, erased=False, has_generation=version == 3
+            content, attributes, erased=False, has_generation=version == 3, has_ending=version == 4
         )
     else:
         valid = attributes == content == 0
@@ -209,14 +232,42 @@ def _verify_non_v1_record(version: int, flags: int, encoded: bytes) -> None:
         raise CorruptRecord(msg)
 
 
+def _verify_ending(encoded: bytes) -> None:
+    """Validate the fields that precede the attributes in a record of version 4."""
+    generation, created_at_ms, expires_at_ms = _GENERATION_STRUCT.unpack_from(encoded, HEADER_BYTES)
+    if (generation or expires_at_ms) and not created_at_ms:
+        msg = f"the record's tombstone has the generation {generation}, but names no document"
+        raise CorruptRecord(msg)
+    mark, cause, _, count = _ENDING_STRUCT.unpack_from(encoded, _ENDING_OFFSET)
+    if mark >= len(_MARKS) or cause >= len(_CAUSES) or count > TRACES_MAX:
+        msg = f"the record's mark ({mark}), cause ({cause}) or trace count ({count}) is invalid"
+        raise CorruptRecord(msg)
+
+
+def _attributes_length_offset(encoded: bytes) -> int:
+    """Return where a record from version 2 on has the length of its attributes."""
+    version = encoded[_CRC_STRUCT.size]
+    if version != 4:
+        return _ENDING_OFFSET if version == 3 else HEADER_BYTES
+    count = encoded[_TRACES_OFFSET - 1] if len(encoded) >= _TRACES_OFFSET else 0
+    return _TRACES_OFFSET + count * TRACE_BYTES
+
+
 def required_version(
-    content_bytes: int, attributes_bytes: int, *, erased: bool, has_generation: bool = False
+    content_bytes: int,
+    attributes_bytes: int,
+    *,
+    erased: bool,
+    has_generation: bool = False,
+    has_ending: bool = False,
 ) -> int:
     """Return the version in which a record with these properties is encoded (rule 7).
 
     Args:
         has_generation: Whether the generation is above 0, or the tombstone is named.
     """
+    if has_ending:
+        return 4
     if has_generation:
         return 3
     return 2 if attributes_bytes or erased or content_bytes > _V1_CONTENT_BYTES_MAX else 1
@@ -225,6 +276,11 @@ def required_version(
 def required_format(encoded: bytes) -> int:
     """Return the oldest cluster format that allows a record, which must have passed ``verify``."""
     return _FIRST_FORMAT_BY_VERSION[encoded[_CRC_STRUCT.size]]
+
+
+def first_format_of_version(version: int) -> int:
+    """Return the oldest cluster format that allows a record version, or the newest known one."""
+    return _FIRST_FORMAT_BY_VERSION[min(version, NEWEST_RECORD_VERSION)]
 
 
 def newest_version_in_format(cluster_format: int) -> int:
@@ -278,12 +334,12 @@ def decode_without_verifying(encoded: bytes) -> Record:
         purge_at_ms,
     ) = _HEADER_AFTER_CRC_STRUCT.unpack_from(encoded, _CRC_STRUCT.size)
     create = tombstone = None
-    named = _GENERATION_STRUCT.unpack_from(encoded, HEADER_BYTES) if version == 3 else (0, 0, 0)
+    named = _GENERATION_STRUCT.unpack_from(encoded, HEADER_BYTES) if version >= 3 else (0, 0, 0)
     if flags & _FLAG_CREATE:
         if version == 1:
             attributes, content = b"", encoded[HEADER_BYTES:]
         else:
-            length_at = _ATTRIBUTES_LENGTH_OFFSET_BY_VERSION[version]
+            length_at = _attributes_length_offset(encoded)
             start = length_at + _ATTRIBUTES_LENGTH_STRUCT.size
             stop = start + _ATTRIBUTES_LENGTH_STRUCT.unpack_from(encoded, length_at)[0]
             attributes, content = encoded[start:stop], encoded[stop:]
@@ -291,13 +347,29 @@ def decode_without_verifying(encoded: bytes) -> Record:
             content, created_at_ms, expires_at_ms, checksum, fingerprint, attributes, named[0]
         )
     if flags & _FLAG_TOMBSTONE:
-        tombstone = Tombstone(deleted_at_ms, purge_at_ms, flags & _FLAG_ERASED > 0, *named)
+        own = deleted_at_ms, purge_at_ms, flags & _FLAG_ERASED > 0
+        if version == 4:
+            mark, cause, ended_at_ms, count = _ENDING_STRUCT.unpack_from(encoded, _ENDING_OFFSET)
+            traces = encoded[_TRACES_OFFSET : _TRACES_OFFSET + count * TRACE_BYTES]
+            ending = Ending(_CAUSES[cause], ended_at_ms, traces)
+            tombstone = Tombstone(*own, named[0], named[1], named[2], _MARKS[mark], ending)
+        else:
+            tombstone = _with_mark_from_retention(Tombstone(*own, *named))
     return Record(create, tombstone)
+
+
+def _with_mark_from_retention(tombstone: Tombstone) -> Tombstone:
+    """Return a tombstone from before version 4 with its mark, if one applies to it (rule 9)."""
+    number = (tombstone.purge_at_ms - tombstone.deleted_at_ms) % 1000
+    if not 0 < number < len(_MARKS):
+        return tombstone
+    marked = tombstone.with_mark(_MARKS[number])
+    return marked if marked.is_blind or marked.expiry_mark else tombstone
 
 
 def generation_of(encoded: bytes) -> int:
     """Return the generation of an encoded record, which must have passed ``verify``."""
-    if encoded[_CRC_STRUCT.size] != 3:
+    if encoded[_CRC_STRUCT.size] < 3:
         return 0
     generation: int = _GENERATION_STRUCT.unpack_from(encoded, HEADER_BYTES)[0]
     return generation
@@ -305,9 +377,9 @@ def generation_of(encoded: bytes) -> int:
 
 def attributes_of(encoded: bytes) -> bytes:
     """Return the attributes of an encoded record, which must have passed ``verify``."""
-    length_at = _ATTRIBUTES_LENGTH_OFFSET_BY_VERSION.get(encoded[_CRC_STRUCT.size])
-    if length_at is None:
+    if encoded[_CRC_STRUCT.size] == 1:
         return b""
+    length_at = _attributes_length_offset(encoded)
     start = length_at + _ATTRIBUTES_LENGTH_STRUCT.size
     return encoded[start : start + _ATTRIBUTES_LENGTH_STRUCT.unpack_from(encoded, length_at)[0]]
 

@@ -19,6 +19,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from kvnode.model.attributes import StoredAttributes
+from kvnode.model.endings import Cause, new_ending
 from kvnode.model.record import Record, Tombstone
 from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.topology.ids import is_derived_from_key
@@ -75,7 +76,12 @@ class ErasureOrder(msgspec.Struct, frozen=True, gc=False, array_like=True):
         return is_same_tenant and any(map(self.is_for_subject, attributes.subjects))
 
     def tombstone_for(
-        self, document_id: bytes, record: Record, now_ms: int, retention_ms: int
+        self,
+        document_id: bytes,
+        record: Record,
+        now_ms: int,
+        retention_ms: int,
+        cluster_format: int,
     ) -> Tombstone:
         """Return the tombstone that erases a covered record (rule 3).
 
@@ -83,11 +89,13 @@ class ErasureOrder(msgspec.Struct, frozen=True, gc=False, array_like=True):
         have purged the tombstone's bucket already.
         """
         if record.tombstone is not None:
-            return replace(record.tombstone, erased=True)
+            return record.tombstone.erasing(record)
         is_late = now_ms > self.requested_at_ms + retention_ms // 2
         erased_ms = now_ms if is_late else self.requested_at_ms
-        tombstone = Tombstone(erased_ms, erased_ms + retention_ms, erased=True)
-        return tombstone.naming(record) if is_derived_from_key(document_id) else tombstone
+        ending = new_ending(cluster_format, Cause.ERASED, erased_ms)
+        tombstone = Tombstone(erased_ms, erased_ms + retention_ms, erased=True, ending=ending)
+        has_key = is_derived_from_key(document_id)
+        return tombstone.naming(record) if has_key else tombstone.erasing(record)
 
     def _digest(self, subject_hash: bytes) -> bytes:
         return hashlib.blake2b(subject_hash, salt=self.id, digest_size=_DIGEST_BYTES).digest()

@@ -19,6 +19,8 @@ from math import inf
 import msgspec
 from msgspec.structs import replace
 
+from kvnode.model.attributes import with_traces
+from kvnode.model.endings import Cause, new_ending
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Status, Tombstone, supersedes
 
 
@@ -67,6 +69,8 @@ def propose_successor(wanted: Create, previous: Record) -> Proposal:
     """Propose a document as the generation after ``previous``, and as created later than that."""
     created_at_ms = max(wanted.created_at_ms, previous.created_at_ms + 1)
     create = replace(wanted, created_at_ms=created_at_ms, generation=previous.generation + 1)
+    if traces := previous.traces:
+        create = replace(create, attributes=with_traces(create.attributes, traces))
     purge_at_ms = inf if previous.tombstone is None else previous.tombstone.purge_at_ms
     return Proposal(create, min(previous.ends_at_ms, purge_at_ms))
 
@@ -92,8 +96,9 @@ def is_removed_only_by_purge(record: Record) -> bool:
     return record.generation > 0 or record.expires_at_ms == NEVER_EXPIRES_MS
 
 
-def tombstone_of_expired(record: Record, retention_ms: int) -> Record:
+def tombstone_of_expired(record: Record, retention_ms: int, cluster_format: int) -> Record:
     """Return the tombstone that an expired generation above 0 becomes. All replicas agree on it."""
     expired_at_ms = record.expires_at_ms
-    tombstone = Tombstone(expired_at_ms, expired_at_ms + retention_ms, erased=True)
+    ending = new_ending(cluster_format, Cause.EXPIRED, expired_at_ms)
+    tombstone = Tombstone(expired_at_ms, expired_at_ms + retention_ms, erased=True, ending=ending)
     return Record(tombstone=tombstone.naming(record))

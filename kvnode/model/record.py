@@ -18,7 +18,7 @@ Rules
    replicas could diverge permanently.
 5. A tombstone with the flag ``erased`` removes the create, including its content, checksum,
    fingerprint and attributes. When two tombstones are merged, the result has the flag if either had
-   it.
+   it. Their endings are merged too (``kvnode.model.endings``), whichever tombstone wins.
 
 Rules for keys
 --------------
@@ -55,6 +55,15 @@ from operator import attrgetter
 from typing import ClassVar, Final
 
 import msgspec
+
+from kvnode.model.endings import (
+    UNKNOWN_ENDING,
+    Cause,
+    Ending,
+    merge_endings,
+    merge_traces,
+    traces_in_attributes,
+)
 
 #: The maximum value of the setting ``documents.content_bytes_max``.
 CONTENT_BYTES_MAX: Final = 1_000_000
@@ -103,14 +112,19 @@ class Create(msgspec.Struct, frozen=True, gc=False):
             self.attributes,
         )
 
+    @property
+    def traces(self) -> bytes:
+        """The encoded traces of this document's put, and of earlier requests for its key."""
+        return traces_in_attributes(self.attributes, self.generation, self.created_at_ms)
+
 
 class TombstoneMark(IntEnum):
-    """What a delete knew of its document, where no field of the tombstone can hold that.
+    """What a delete knew of its document, and a merge keeps from the later tombstone.
 
-    The mark is the milliseconds of the tombstone's retention, which is otherwise in whole seconds.
-    Every release preserves it, and a merge keeps the mark of the later tombstone.
+    The numbers are stored on disk.
     """
 
+    NONE = 0
     #: An erasure found no document.
     BLIND = 1
     #: The key's first document had already expired, so the delete does not hold the key.
@@ -130,6 +144,9 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
     generation: int = 0
     created_at_ms: int = 0
     expires_at_ms: int = NEVER_EXPIRES_MS
+    mark: TombstoneMark = TombstoneMark.NONE
+    #: None in a tombstone from before cluster format 7.
+    ending: Ending | None = None
 
     @property
     def is_named(self) -> bool:
@@ -143,7 +160,7 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
         """
         document = _UNKNOWN_DOCUMENT if record is None else record.document
         # A wrong clock may have dated the document after the purge time. The record must still end
-        # after its creation (rule 7). Whole seconds preserve the mark of a blind tombstone.
+        # after its creation (rule 7).
         late_s = max(0, (document.created_at_ms - self.purge_at_ms) // 1000 + 1)
         named = Tombstone(
             self.deleted_at_ms,
@@ -152,6 +169,8 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
             document.generation,
             document.created_at_ms or self.deleted_at_ms,
             document.expires_at_ms,
+            self.mark,
+            self.ending_for(record),
         )
         if record is None or named.generation or record.tombstone is self:
             return named
@@ -160,6 +179,30 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
             return named.with_mark(TombstoneMark.EXPIRED)
         mark = record.tombstone.expiry_mark if record.tombstone else None
         return named if mark is None else named.with_mark(mark)
+
+    def ending_for(self, record: "Record | None") -> Ending | None:
+        """Return this tombstone's ending, with all that ``record`` knows of the document's end.
+
+        An erasure drops the create, and with it the expiry time and the traces.
+        """
+        ending = self.ending
+        if ending is None or record is None:
+            return ending
+        if not self.is_named:
+            ending = ending.in_generation(record.generation)
+        if record.tombstone is not None:
+            ending = merge_endings(ending, record.tombstone.ending) or ending
+        create = record.create
+        if create is None:
+            return ending
+        traces = merge_traces(ending.traces, create.traces)
+        if NEVER_EXPIRES_MS != create.expires_at_ms <= ending.at_ms:
+            return merge_endings(ending, Ending(Cause.EXPIRED, create.expires_at_ms, traces))
+        return ending if traces is ending.traces else Ending(ending.cause, ending.at_ms, traces)
+
+    def erasing(self, record: "Record") -> "Tombstone":
+        """Return this tombstone as one that erases the content of ``record``."""
+        return msgspec.structs.replace(self, erased=True, ending=self.ending_for(record))
 
     def deleting(self, record: "Record | None") -> "Tombstone":
         """Return this tombstone as a client's delete or take of a key's ``record`` (rule 10)."""
@@ -171,35 +214,34 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
             and 0 < live.created_at_ms < self.purge_at_ms
         ):
             # The usual case needs no mark and no later purge, which saves most of the time.
-            times_ms = self.deleted_at_ms, self.purge_at_ms
-            return Tombstone(*times_ms, self.erased, live.generation, live.created_at_ms)
+            own = self.deleted_at_ms, self.purge_at_ms, self.erased
+            return Tombstone(
+                *own, live.generation, live.created_at_ms, ending=self.ending_for(record)
+            )
         named = self.naming(record)
         if named.generation or named.expires_at_ms == NEVER_EXPIRES_MS:
             return named
         mark = named.expiry_mark or TombstoneMark.EXPIRING
         return msgspec.structs.replace(named, expires_at_ms=NEVER_EXPIRES_MS).with_mark(mark)
 
-    def with_mark(self, mark: int) -> "Tombstone":
-        """Return this tombstone with a mark, or none for 0. It is purged under a second later."""
-        extra_ms = (mark - (self.purge_at_ms - self.deleted_at_ms)) % 1000
-        return msgspec.structs.replace(self, purge_at_ms=self.purge_at_ms + extra_ms)
+    def with_mark(self, mark: TombstoneMark) -> "Tombstone":
+        return msgspec.structs.replace(self, mark=mark)
 
     @property
     def expiry_mark(self) -> TombstoneMark | None:
         """The mark that stands for the expiry time of a key's first document, if any."""
         if self.generation or not self.created_at_ms:
             return None
-        return _EXPIRY_MARKS.get((self.purge_at_ms - self.deleted_at_ms) % 1000)
+        return self.mark if self.mark in _EXPIRY_MARKS else None
 
     @property
     def is_blind(self) -> bool:
         """Whether this erasing tombstone was written although no document was found.
 
         Such a tombstone still erases a copy that turns up later, but is no evidence that the
-        document existed. A tombstone that has the mark by chance only makes an erased document
-        count as not found.
+        document existed.
         """
-        return self.erased and (self.purge_at_ms - self.deleted_at_ms) % 1000 == TombstoneMark.BLIND
+        return self.erased and self.mark is TombstoneMark.BLIND
 
     def as_blind(self) -> "Tombstone":
         """Return this tombstone as an erasing one that is blind, unless its delete saw a TTL."""
@@ -248,6 +290,22 @@ class Record(msgspec.Struct, frozen=True, gc=False):
         expires_at_ms = inf if document.generation else document.expires_at_ms or inf
         return expires_at_ms if tombstone is None else min(expires_at_ms, tombstone.purge_at_ms)
 
+    @property
+    def traces(self) -> bytes:
+        """The encoded traces of the latest puts and takes of this id (``kvnode.model.repeats``)."""
+        ending = self.tombstone.ending if self.tombstone else None
+        return merge_traces(
+            self.create.traces if self.create else b"", ending.traces if ending else b""
+        )
+
+    def ending(self, now_ms: int) -> Ending:
+        """Return how the document has ended. The cause is UNKNOWN for a live document."""
+        if self.tombstone is not None:
+            return self.tombstone.ending_for(self) or UNKNOWN_ENDING
+        if self.has_expired(now_ms):
+            return Ending(Cause.EXPIRED, self.expires_at_ms)
+        return UNKNOWN_ENDING
+
     def has_expired(self, now_ms: int) -> bool:
         """Return whether the document's TTL has passed, and no delete came before that."""
         tombstone = self.tombstone
@@ -269,7 +327,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 
 _UNKNOWN_DOCUMENT: Final = Tombstone(0, 0)
-_EXPIRY_MARKS: Final = {int(mark): mark for mark in (TombstoneMark.EXPIRED, TombstoneMark.EXPIRING)}
+_EXPIRY_MARKS: Final = (TombstoneMark.EXPIRED, TombstoneMark.EXPIRING)
 
 
 class VersionSeenByClient(msgspec.Struct, frozen=True, gc=False):
@@ -354,8 +412,10 @@ def merge_oldest_first(records: Iterable[Record]) -> Record:
 
 
 def _merge_tombstones(a: Tombstone, b: Tombstone) -> Tombstone:
-    if (b.purge_at_ms, b.deleted_at_ms) > (a.purge_at_ms, a.deleted_at_ms):
+    if (b.purge_at_ms, b.deleted_at_ms, b.mark) > (a.purge_at_ms, a.deleted_at_ms, a.mark):
         a, b = b, a
+    if (ending := merge_endings(a.ending, b.ending)) != a.ending:
+        a = msgspec.structs.replace(a, ending=ending)
     if b.erased and not a.erased:
         a = msgspec.structs.replace(a, erased=True)
     # As of two creates, the earlier document wins.

@@ -39,6 +39,9 @@ struct Create {
 
 constexpr char kHasCreate = 1, kHasTombstone = 2, kIsErased = 4;
 constexpr size_t kV1ContentBytesMax = 2048;
+// The limits of a tombstone's mark and ending: see kvnode/model/endings.py.
+constexpr uint8_t kMarkMax = 3, kCauseMax = 4, kTracesMax = 12;
+constexpr size_t kTraceBytes = 24;
 // Offsets in a record, which starts with a CRC of four bytes.
 constexpr size_t kVersionAt = 4, kFlagsAt = 5;
 constexpr size_t kTombstoneAt = 4 + 2 + 8 + 8 + 32 + 16, kHeaderBytes = kTombstoneAt + 8 + 8;
@@ -51,7 +54,8 @@ inline char RequiredVersion(const Create& create) {
 
 // Returns the oldest cluster format that allows a record, which must have been decoded.
 inline uint64_t RequiredFormat(const leveldb::Slice& encoded) {
-  return encoded[kVersionAt] == 1 ? 4 : encoded[kVersionAt] == 2 ? 5 : 6;
+  constexpr uint64_t kFirstFormatByVersion[] = {4, 5, 6, 7};
+  return kFirstFormatByVersion[encoded[kVersionAt] - 1];
 }
 
 // Returns whether these bytes have the form of a small record that has a create, and no tombstone.
@@ -91,6 +95,15 @@ struct Tombstone {
   }
 };
 
+// Skips a tombstone's mark and ending, which the core only copies. Returns whether they are valid.
+inline bool SkipEnding(Fields* fields) {
+  const auto mark = fields->TakeNumber<uint8_t>(), cause = fields->TakeNumber<uint8_t>();
+  fields->Take(8);  // the time of the end
+  const auto traces = fields->TakeNumber<uint8_t>();
+  fields->Take(traces * kTraceBytes);
+  return mark <= kMarkMax && cause <= kCauseMax && traces <= kTracesMax;
+}
+
 // Returns whether these bytes have the form of a record that has a tombstone, and no create.
 inline bool DecodeTombstone(const leveldb::Slice& encoded, Tombstone* tombstone) {
   Fields fields(encoded);
@@ -100,13 +113,16 @@ inline bool DecodeTombstone(const leveldb::Slice& encoded, Tombstone* tombstone)
   tombstone->deleted_at_ms = fields.TakeNumber<uint64_t>();
   tombstone->purge_at_ms = fields.TakeNumber<uint64_t>();
   tombstone->erased = flags == (kHasTombstone | kIsErased);
-  if (version == 3) {
+  if (version == 3 || version == 4) {
     tombstone->generation = fields.TakeNumber<uint64_t>();
     tombstone->created_at_ms = fields.TakeNumber<uint64_t>();
     tombstone->expires_at_ms = fields.TakeNumber<uint64_t>();
   }
+  const bool is_named = tombstone->created_at_ms != 0;
+  if (!is_named && (tombstone->generation != 0 || tombstone->expires_at_ms != 0)) return false;
+  if (version == 4 && !SkipEnding(&fields)) return false;
   const bool has_attributes = version != 1 && fields.TakeNumber<uint16_t>() != 0;
-  const char required = tombstone->created_at_ms != 0 ? 3 : tombstone->erased ? 2 : 1;
+  const char required = version == 4 ? 4 : is_named ? 3 : tombstone->erased ? 2 : 1;
   return fields.IsComplete() && fields.Rest().size() <= (version == 1 ? kV1ContentBytesMax : 0) &&
          !has_attributes && version == required && (flags == kHasTombstone || tombstone->erased);
 }
@@ -150,12 +166,14 @@ inline std::string EncodeCreate(const leveldb::Slice& document_id, const Create&
 inline std::string MergeDeletion(const leveldb::Slice& document_id, const leveldb::Slice& existing,
                                  const Create& create, const leveldb::Slice& deletion) {
   if ((deletion[kFlagsAt] & kIsErased) != 0) return deletion.ToString();
-  const bool is_named = deletion[kVersionAt] == 3;
+  // From version 3, the tombstone's fields reach up to the length of its empty attributes.
+  const bool is_extended = deletion[kVersionAt] >= 3;
+  const size_t fields_end = is_extended ? deletion.size() - 2 : kHeaderBytes;
   std::string merged(existing.data(), kTombstoneAt);
   merged.reserve(existing.size() + deletion.size() - kHeaderBytes);
   merged[kFlagsAt] = kHasCreate | kHasTombstone;
-  if (is_named) merged[kVersionAt] = 3;
-  merged.append(deletion.data() + kTombstoneAt, 8 + 8 + (is_named ? 8 + 8 + 8 : 0));
+  if (is_extended) merged[kVersionAt] = deletion[kVersionAt];
+  merged.append(deletion.data() + kTombstoneAt, fields_end - kTombstoneAt);
   if (merged[kVersionAt] != 1) {
     AppendNumber(&merged, static_cast<uint16_t>(create.attributes.size()));
     Append(&merged, create.attributes);

@@ -22,6 +22,7 @@ from kvnode.model.codec import decode, encode
 from kvnode.model.record import Record, Tombstone, merge
 from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.runtime.ports import Clock
+from kvnode.state.cluster_state import ClusterFormat
 from kvnode.topology.ids import is_derived_from_key
 
 #: Twice the highest value of ``http.request_timeout_ms`` (rule 1).
@@ -33,12 +34,18 @@ class ErasureFilter:
     """Replaces content that an erasure order or a recent ``stele erase`` covers."""
 
     def __init__(
-        self, orders: ErasureOrders, clock: Clock, clock_guard: ClockGuard, retention_ms: int
+        self,
+        orders: ErasureOrders,
+        clock: Clock,
+        clock_guard: ClockGuard,
+        retention_ms: int,
+        cluster_format: ClusterFormat,
     ) -> None:
         self._orders = orders
         self._clock = clock
         self._clock_guard = clock_guard
         self._retention_ms = retention_ms
+        self._cluster_format = cluster_format
         #: By id, the tombstone and when it is evicted, oldest first.
         self._recent: OrderedDict[bytes, tuple[Tombstone, float]] = OrderedDict()
 
@@ -63,7 +70,8 @@ class ErasureFilter:
             self._orders.note_arrival(record.create)
             return record
         now_ms = self._clock_guard.now_ms()
-        return Record(None, order.tombstone_for(document_id, record, now_ms, self._retention_ms))
+        terms = self._retention_ms, self._cluster_format.number
+        return Record(None, order.tombstone_for(document_id, record, now_ms, *terms))
 
     def filter_copy(self, document_id: bytes, encoded: bytes) -> bytes | None:
         """Return what a copy becomes: itself, a tombstone, or None (rule 2). Raises StoreError."""

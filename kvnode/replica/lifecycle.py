@@ -293,7 +293,7 @@ class ExpiryAndPurgePolicy:
             return None
         assert old.tombstone is not None
         if new.tombstone is not None and new.tombstone.erased and not old.tombstone.erased:
-            return Record(tombstone=msgspec.structs.replace(old.tombstone, erased=True))
+            return Record(tombstone=old.tombstone.erasing(old))
         return old
 
     def name_tombstone_if_purging(self, partition: int, record: Record) -> Record:

@@ -18,6 +18,7 @@ from kvnode.errors import (
     UpgradeNotFinalized,
     WriteTimeout,
 )
+from kvnode.model.endings import Cause
 from kvnode.rpc.connection import FailureCode, RpcFailure
 
 #: Error classes whose constructor takes only a message, by their RPC error code.
@@ -62,8 +63,9 @@ def to_store_error(lost: RpcFailure) -> StoreError:
 
 def _tombstone_fields(lost: RpcFailure) -> tuple[int, ...]:
     """Return the tombstone that follows a failure's counts."""
+    fields = lost.acked_and_required_counts[2:]
     try:
-        fields = lost.acked_and_required_counts[2:]
-        return msgspec.convert(fields, tuple[int, int, bool, int, int, int])
+        own = msgspec.convert(fields[:6], tuple[int, int, bool, int, int, int])
+        return (*own, *msgspec.convert(fields[6:], tuple[Cause, int])) if fields[6:] else own
     except msgspec.ValidationError:
         return ()

@@ -14,9 +14,9 @@ Rules
    (``kvnode.services.layout.phases``).
 3. A rejection has an error code and a message for the operator. Both reveal only which field of
    HELLO differed.
-4. On a link without TLS, the peer may run an older release that rejects unknown fields in HELLO. So
-   the sender's feature flags are embedded in the nonce instead, after NONCE_WITH_FEATURES_PREFIX.
-   TLS 1.3 uses the same technique to signal a downgrade (RFC 8446, section 4.1.3).
+4. On a link without TLS, the features up to release 0.4 are flags in the nonce, after
+   NONCE_WITH_FEATURES_PREFIX, because release 0.2 rejects further fields in HELLO. TLS 1.3 uses the
+   same technique to signal a downgrade (RFC 8446, section 4.1.3). HELLO lists later features.
 """
 
 import hashlib
@@ -64,8 +64,8 @@ CLIENT_NAME_PREFIX: Final = "client/"
 #: bytes remain, because a nonce only needs to be unique.
 NONCE_WITH_FEATURES_PREFIX: Final = b"stele+"
 #: Each feature's bit in the nonce's byte of feature flags. Features that require TLS have no bit,
-#: because with TLS the features are listed in HELLO. The byte is full, so list a new feature in
-#: HELLO also without TLS, which release 0.3 accepts.
+#: because with TLS the features are listed in HELLO. The byte is full, so add a new feature to
+#: _FEATURES_WITHOUT_BIT.
 _FEATURE_BITS: Final = {
     feature: 1 << index
     for index, feature in enumerate(
@@ -79,6 +79,8 @@ _FEATURE_BITS: Final = {
         )
     )
 }
+#: The features that HELLO lists also without TLS, which every release from 0.3 accepts.
+_FEATURES_WITHOUT_BIT: Final = frozenset({"format7"})
 _NAME_BYTES_MAX: Final = 64
 _RELEASE_VERSION_LENGTH_MAX: Final = 32
 #: The positions of these HELLO fields are fixed across protocol versions, so that a version
@@ -112,8 +114,7 @@ class Handshake:
 
     Args:
         name: A node id, or ``client/...`` for a document service.
-        release: This process's release. It is empty on a link without TLS, where the peer may run
-            an older release that rejects extra fields in HELLO (module rule 4).
+        release: This process's release. It is empty on a link without TLS (module rule 4).
         process: A unique id that distinguishes processes with the same name. It is empty if
             duplicates are impossible.
     """
@@ -150,6 +151,8 @@ class Handshake:
         ]
         if release:
             self._own_hello_fields += [release, list(features), *([process] if process else [])]
+        elif unflagged := [name for name in features if name in _FEATURES_WITHOUT_BIT]:
+            self._own_hello_fields += ["", unflagged]
         self._peer_hello_fields: list[Any] | None = None
         #: The name in the peer's HELLO, which may not be authenticated yet.
         self.claimed_name = ""

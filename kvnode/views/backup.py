@@ -55,6 +55,16 @@ class DeletedDocument(msgspec.Struct, frozen=True, omit_defaults=True):
     expires_at_ms: int = 0
 
 
+class DocumentEnding(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A tombstone's ending (``kvnode.model.endings``) and mark."""
+
+    cause: Literal["taken", "deleted", "erased", "expired", "unknown"]
+    at_ms: int = 0
+    #: JSON holds bytes in Base64.
+    traces: bytes = b""
+    mark: Literal["none", "blind", "expired", "expiring"] = "none"
+
+
 class BackupLine(msgspec.Struct, frozen=True, omit_defaults=True):
     """One document's record, as a line of JSON in a backup file.
 
@@ -87,6 +97,8 @@ class BackupLine(msgspec.Struct, frozen=True, omit_defaults=True):
     generation: int = 0
     #: Set if the line has a named tombstone.
     deleted_document: DeletedDocument | None = None
+    #: Set if the line has a tombstone that was written in cluster format 7 or a later one.
+    ending: DocumentEnding | None = None
 
     @property
     def has_generation(self) -> bool:

@@ -22,17 +22,20 @@ class Release(NamedTuple):
     #: The format of the clusters that this release creates.
     format: int
     has_backups: bool = True
+    #: Whether its nodes accept this tree's handshake without TLS, and so can report their format.
+    accepts_handshake: bool = True
 
 
-LAST_RELEASE: Final = Release("398e5d28", (0, 3), format=6)
+LAST_RELEASE: Final = Release("f115b4ac", (0, 4), format=6)
 #: The releases whose data this tree opens, by commit.
 RELEASES: Final = {
     release.commit: release
     for release in (
         LAST_RELEASE,
+        Release("398e5d28", (0, 3), format=6),
         Release("823ab657", (0, 2), format=5),
         Release("8609ff15", (0, 1), format=4),
-        Release("95abbc4", (0, 1), format=4, has_backups=False),
+        Release("95abbc4", (0, 1), format=4, has_backups=False, accepts_handshake=False),
     )
 }
 

@@ -8,25 +8,32 @@ from typing import Annotated, Final
 
 import typer
 
+from kvnode.topology.formats import OLDEST_SERVED_FORMAT
 from scripts.command import run
 from scripts.stage.cluster import ClusterError
-from scripts.stage.releases import LAST_RELEASE, RELEASES
+from scripts.stage.releases import RELEASES
 from scripts.stage.report import say
 from scripts.upgrade.large import check_large_upgrade
 from scripts.upgrade.rolling import check_rolling_upgrade
 from scripts.upgrade.stopped import check_migration
 
 _RELEASE_0_2: Final = RELEASES["823ab657"]
+#: The last release that runs in a cluster of format 5, and the last without grouped placement.
+_RELEASE_0_3: Final = RELEASES["398e5d28"]
 #: Each check gets the release that creates its cluster, and the release that then runs it.
 _CHECKS: Final[dict[str, Callable[[Path, Path, int], bool]]] = {
-    LAST_RELEASE.commit: partial(check_rolling_upgrade, LAST_RELEASE, LAST_RELEASE),
-    "twelve": partial(check_large_upgrade, LAST_RELEASE),
-    "finalized": partial(check_rolling_upgrade, _RELEASE_0_2, LAST_RELEASE),
-    "unfinalized": partial(check_migration, _RELEASE_0_2, LAST_RELEASE),
+    **{
+        commit: partial(check_rolling_upgrade, release, release)
+        for commit, release in RELEASES.items()
+        if release.format >= OLDEST_SERVED_FORMAT
+    },
+    "twelve": partial(check_large_upgrade, _RELEASE_0_3),
+    "finalized": partial(check_rolling_upgrade, _RELEASE_0_2, _RELEASE_0_3),
+    "unfinalized": partial(check_migration, _RELEASE_0_2, _RELEASE_0_3),
     **{
         commit: partial(check_migration, release, release)
         for commit, release in RELEASES.items()
-        if release is not LAST_RELEASE
+        if release.format < OLDEST_SERVED_FORMAT
     },
 }
 

@@ -14,7 +14,7 @@ from scripts.stage.releases import Environment
 from scripts.stage.report import print_raw, say
 
 
-def check_refusals(cluster: MixedCluster, old: Environment) -> None:
+def check_refusals(cluster: MixedCluster, old: Environment, *, is_reachable: bool = True) -> None:
     """Start a node on its disk and on an empty one, and a document service. All must exit."""
     node = cluster.regions["a"][-1]
     directory = cluster.var.node_directory(node)
@@ -27,6 +27,25 @@ def check_refusals(cluster: MixedCluster, old: Environment) -> None:
     else:
         print_raw("NOT CHECKED (no native core): that the files are unchanged")
 
+    if is_reachable:
+        _expect_new_processes_rejected(cluster, node)
+    else:
+        print_raw("NOT CHECKED (they wait for a response): an empty node and a document service")
+    migration = cluster.migrate_disk(node, exit_code=1)
+    expect("nodes are still running" in migration, f"a migration is rejected, not {migration!r}")
+
+    # A peer that had been finalized would pass its format on to this node.
+    cluster.spawn(node, old)
+    cluster.wait_settled(TIMEOUT_S)
+    cluster.stop(node)
+    expect(read_identity(directory).format_version < OLDEST_SERVED_FORMAT, "the format stays")
+    cluster.spawn(node, old)
+    cluster.wait_settled(TIMEOUT_S)
+    say("the processes of this tree and a migration were rejected")
+
+
+def _expect_new_processes_rejected(cluster: MixedCluster, node: str) -> None:
+    directory = cluster.var.node_directory(node)
     kept = cluster.replace_disk(node, os.environ)
     _expect_node_rejected(cluster, node)
     directory.rename(kept.with_name("unused"))
@@ -40,17 +59,6 @@ def check_refusals(cluster: MixedCluster, old: Environment) -> None:
         check=False,
     )
     _expect_remedies(service.returncode, service.stderr)
-    migration = cluster.migrate_disk(node, exit_code=1)
-    expect("nodes are still running" in migration, f"a migration is rejected, not {migration!r}")
-
-    # A peer that had been finalized would pass its format on to this node.
-    cluster.spawn(node, old)
-    cluster.wait_settled(TIMEOUT_S)
-    cluster.stop(node)
-    expect(read_identity(directory).format_version < OLDEST_SERVED_FORMAT, "the format stays")
-    cluster.spawn(node, old)
-    cluster.wait_settled(TIMEOUT_S)
-    say("a node, an empty node, a document service and a migration were rejected")
 
 
 def _expect_node_rejected(cluster: MixedCluster, node: str) -> str:

@@ -1,4 +1,4 @@
-"""Upgrades a finalized cluster under load, rolls it back, and upgrades it again."""
+"""Upgrades a cluster under load, rolls it back, upgrades it again, and finalizes it."""
 
 import os
 from collections.abc import Callable
@@ -50,6 +50,7 @@ def check_rolling_upgrade(
             print_raw(cluster.stele_of(old, "upgrade", "finalize").rstrip())
             # The empty database has the older format of the cluster's files.
             steps["a disk is replaced"] = partial(cluster.rebuild, cluster.nodes[-1], _NEW)
+        steps["finalize"] = partial(cluster.stele, "upgrade", "finalize")
         target = replace(
             cluster.target(_TENANTS),
             release=release.version,

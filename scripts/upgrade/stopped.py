@@ -50,7 +50,7 @@ def check_migration(
             cluster.wait_replicated(TIMEOUT_S)
             cluster.stele_of(old, "backup", str(backup))
         _expect_restart_rejected(cluster)
-        check_refusals(cluster, old)
+        check_refusals(cluster, old, is_reachable=release.accepts_handshake)
         blocked = _block_keys(cluster, old)
         documents, hints = _crash_with_undelivered_writes(cluster, backed_up)
         _make_up(cluster)

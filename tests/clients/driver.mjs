@@ -29,7 +29,13 @@ async function run([method, ...args]) {
     const isArgument = error instanceof TypeError && !error.cause;
     const code = error instanceof SteleError ? error.code : isArgument ? "argument" : error.name;
     return {
-      error: { code: code ?? null, outcome: error.outcome ?? null, message: error.message },
+      error: {
+        code: code ?? null,
+        outcome: error.outcome ?? null,
+        message: error.message,
+        ended_by: error.endedBy ?? null,
+        ended_at: error.endedAt ?? null,
+      },
     };
   }
 }

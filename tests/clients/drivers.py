@@ -29,6 +29,9 @@ class Failure:
     code: str
     outcome: str | None
     message: str
+    #: With the code "deleted", the cause and the time in ISO format.
+    ended_by: str | None = None
+    ended_at: str | None = None
 
 
 @dataclass
@@ -190,6 +193,9 @@ def _plain(result):
         stele.NotStele: "not-stele",
         stele.TakeOutcomeUnknown: "take-outcome-unknown",
     }
+    if isinstance(result, stele.Deleted):
+        ended_at = result.ended_at and result.ended_at.isoformat()
+        return Failure("deleted", result.outcome, str(result), result.cause, ended_at)
     return Failure(codes.get(type(result)) or result.problem.code, result.outcome, str(result))
 
 
@@ -283,7 +289,8 @@ def _decoded(result):
 
 def _bulk_result(item):
     if problem := item.get("problem"):
-        return Failure(problem["code"], problem["outcome"], problem["detail"])
+        ending = problem.get("cause"), problem.get("ended_at")
+        return Failure(problem["code"], problem["outcome"], problem["detail"], *ending)
     if item["status"] == 204:
         return None
     return _with_bytes(item["document"]) if "document" in item else {"replayed": False} | item

@@ -74,7 +74,7 @@ async def test_errors_for_a_reusable_key_claim_no_wait_and_no_wrong_cause(served
     assert "reused" not in (await served.call("GET", "/objects/k")).problem.detail
     await put(served, "/objects/k", b"same", Stele_TTL=1)
     served.clock.now_ms += 2000
-    assert "has expired" in (await served.call("GET", "/documents?key=k")).problem.detail
+    assert "it expired at" in (await served.call("GET", "/documents?key=k")).problem.detail
 
 
 @pytest.mark.parametrize("query", ["r=1", "w=1", "sloppy=true", "consistency=one"])

@@ -131,7 +131,7 @@ async def test_expired_key_error_reports_when_the_key_is_reusable(served):
         await served.call("GET", by_key("k")),
         await served.call("POST", "/documents", body, Idempotency_Key="k"),
     ):
-        assert "it has expired; its key can be reused" in answer.problem.detail
+        assert "it expired at 2026-01-01T00:00:01Z; its key can be reused" in answer.problem.detail
 
 
 async def test_access_by_key_is_limited_to_the_tokens_tenant_and_scopes():

@@ -81,7 +81,7 @@ async def test_session_gets_503_instead_of_404_for_a_document_it_has_seen(served
     assert (await served.call("GET", path, Stele_Session=token)).problem.code == "not-found"
 
 
-async def test_document_deleted_in_session_gets_410_without_a_replica_read(served):
+async def test_document_deleted_in_session_gets_410_whatever_the_replicas_have(served):
     """The token itself proves the delete."""
     document_id, _ = await create(served)
     path = f"/documents/{document_id}"
@@ -89,15 +89,16 @@ async def test_document_deleted_in_session_gets_410_without_a_replica_read(serve
     token = (await served.call("DELETE", path)).headers["stele-session"]
     served.store.records.update(before)  # a replica that has missed the deletion
     assert (await served.call("GET", path)).status == 200
-    asked = served.store.arrived
-    for later_ms in (0, LAST_MS):
+    for later_ms, failure in ((0, None), (LAST_MS, Unavailable("down"))):
+        served.store.failure = failure
         served.clock.now_ms += later_ms
         gone = (await served.call("GET", path, Stele_Session=token)).problem
         assert (gone.code, gone.acks, gone.required) == ("deleted", None, None)
-        assert served.store.arrived == asked
+        assert (gone.cause, gone.ended_at) == ("unknown", None)
+    served.store.failure = None
     served.clock.now_ms += 1
-    assert (await served.call("GET", path, Stele_Session=token)).problem.code == "deleted"
-    assert served.store.arrived == asked + 1
+    gone = (await served.call("GET", path, Stele_Session=token)).problem
+    assert (gone.code, gone.acks) == ("deleted", 1)
 
 
 async def test_create_is_rejected_if_the_session_has_seen_its_key_deleted(served):

@@ -11,18 +11,22 @@ from hypothesis import strategies as st
 from kvnode.capacity.capacity import UNCOUNTED_RECORD_BYTES_MAX
 from kvnode.model import codec
 from kvnode.model.codec import HEADER_BYTES, encode, required_format
-from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
+from kvnode.model.endings import TRACE_BYTES, Cause, Ending
+from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone, merge
 from kvnode.native import core
 from kvnode.rpc.batches import BUCKET_NUMBER_LIMIT
+from kvnode.storage.keys import record_key
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from kvnode.topology.ids import uuid7
 from tests.native.building import needs_core
+from tests.support.records import endings
 
 pytestmark = needs_core
 
 CREATED_MS = 1000
 ID = uuid7(CREATED_MS, bytes(range(10)))
 ERASURE = Record(tombstone=Tombstone(2000, 5000, True, 0, CREATED_MS))
+ENDED = Record(None, Tombstone(2000, 5000, ending=Ending(Cause.TAKEN, 2000, bytes(TRACE_BYTES))))
 
 
 def created(content=b"text", expires_at_ms=NEVER_EXPIRES_MS, attributes=b""):
@@ -100,6 +104,17 @@ def test_core_rejects_an_erasing_tombstone_of_the_wrong_size_or_format(named):
         assert not is_merged(wrong, created(), is_sound=True)
 
 
+@given(endings, st.booleans(), st.sampled_from([0, CREATED_MS]), st.sampled_from([b"", b"a"]))
+def test_core_merges_an_ending_as_python_does(ending, erased, named_ms, attributes):
+    stored = created(attributes=attributes)
+    deletion = Record(None, Tombstone(2000, 5000, erased, 0, named_ms, ending=ending))
+    pair = ID, encode(ID, deletion)
+    admission = 8, lambda _: True, -1, core.IdFilter(0), False
+    _, changes, *_ = core.merge_plain([pair], *admission, lambda _: stored, 1, 0, int, 7)
+    assert changes[record_key(ID)] == encode(ID, merge(codec.decode(ID, stored), deletion))
+    assert not is_merged(pair[1], stored, cluster_format=6)
+
+
 def test_core_does_not_merge_an_incoming_corrupt_record():
     assert not is_merged(flipped(created()))
     assert not is_merged(flipped(deleted()), created())
@@ -156,8 +171,10 @@ def test_only_small_intact_first_documents_pass_as_such():
 
 
 @given(
-    st.sampled_from([created(), created(attributes=b"a"), deleted(), encode(ID, ERASURE)]),
-    st.dictionaries(st.integers(4, HEADER_BYTES + 26), st.sampled_from([0, 1, 2, 3, 6])),
+    st.sampled_from(
+        [created(), created(attributes=b"a"), deleted(), encode(ID, ERASURE), encode(ID, ENDED)]
+    ),
+    st.dictionaries(st.integers(4, HEADER_BYTES + 36), st.sampled_from([0, 1, 2, 3, 4, 5, 6])),
     st.integers(-3, 3),
 )
 def test_core_accepts_no_record_that_python_rejects(record, changes, extra_bytes):

@@ -61,7 +61,7 @@ async def test_an_expired_key_can_be_set_but_a_deleted_key_cannot(served, wire, 
     assert await wire.call("SET", "old", "v", *options) == OK
     reply = await wire.call("SET", "gone", "v", *options)
     assert reply.startswith(b"-ERR Stele keys are write-once")
-    assert b"a client removed it" in reply
+    assert b"it was erased at" in reply
     assert b"reuse_deleted_keys" in reply
 
 

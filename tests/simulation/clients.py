@@ -15,12 +15,13 @@ from docservice.consistency import Quorums
 from docservice.creation import NewDocument, content_as_bytes
 from docservice.deletes import Deletion
 from docservice.keys import KeyNotFound, KeyService
-from docservice.outcomes import CreateSuccess
+from docservice.outcomes import CreateSuccess, TakeRepeated
 from docservice.session import Session, SessionTokenCodec
 from docservice.takes import Taking
 from docservice.tenants import DEFAULT_TENANT
-from kvnode.errors import StoreError
+from kvnode.errors import StoreError, Unavailable, WriteTimeout
 from kvnode.model.attributes import Attributes
+from kvnode.model.repeats import tag_of_take
 from kvnode.runtime.work import await_callback_result
 from kvnode.store import ReadOptions, WriteOptions, fit_quorum
 from kvnode.topology.ids import id_from_idempotency_key
@@ -128,8 +129,9 @@ class Clients:
         """Take a document. That needs a majority of the owners in each region, or in its home."""
 
         def call(documents, _, *how):
-            return documents.take(Taking(self._visible(document_id), *how))
+            return documents.take(Taking(self._visible(document_id), *how, tag=tag))
 
+        tag = _tag_in(how)
         how |= {"sloppy": False, "each_region": True, "erases": True}
         return await self._request(call, Kind.TAKE, via, document_id, MAJORITY, **how)
 
@@ -138,6 +140,7 @@ class Clients:
     ):
         """Set a key, as ``PUT /objects/KEY`` and ``SET`` do, with that protocol's ``quorums``."""
         new = self._new_document(content.encode(), ttl_s, key, home, fail_if_key_exists=create_only)
+        new = replace(new, request_nonce=how.get("nonce", ""))
 
         def call(keys, *how):
             return keys.put(new, quorums, *how)
@@ -174,8 +177,9 @@ class Clients:
 
     async def take_key(self, via, key, **how):
         def call(keys, *how):
-            return keys.take(key, *how)
+            return keys.take(key, *how, tag=tag)
 
+        tag = _tag_in(how)
         options = WriteOptions(MAJORITY, sloppy=False, quorum_in_each_region=True)
         return await self._request_by_key(call, Kind.TAKE, via, key, options, erases=True, **how)
 
@@ -219,6 +223,7 @@ class Clients:
         key=None,
         if_match=None,
         reuses_everywhere=False,
+        nonce="",
     ):
         """Send a request, and record it with its answer. Raises StoreError or NoAnswer."""
         options_of = ReadOptions if kind is Kind.READ else WriteOptions
@@ -226,7 +231,7 @@ class Clients:
         operation = self._invoke(kind, via, options, timeout_s)
         operation.document_id, operation.erases = document_id, erases
         operation.key, operation.by_key, operation.if_match = key, key is not None, if_match
-        operation.reuses_everywhere = reuses_everywhere
+        operation.reuses_everywhere, operation.nonce = reuses_everywhere, nonce
         if new is not None:
             operation.content, operation.key = content_as_bytes(new.content).decode(), new.key
             operation.ttl_s, operation.create_only = new.ttl_s, new.fail_if_key_exists
@@ -240,6 +245,9 @@ class Clients:
             answer = await self._ask(operation, call, seen, tenant)
         except (StoreError, NoAnswer) as error:
             operation.answer = error
+            if isinstance(error, TakeRepeated):
+                operation.first_result = error
+                operation.answer = Unavailable("it was told that another arrival has taken it")
             if session is not None and isinstance(error, StoreError):
                 session.end(operation, seen)
             raise
@@ -250,6 +258,14 @@ class Clients:
                 operation.document_id = masked(answer.document_id, tenant)
                 answer = msgspec.structs.replace(answer, document_id=operation.document_id)
                 self._tenant_by_id[operation.document_id] = tenant
+            if (
+                isinstance(answer, CreateSuccess)
+                and answer.replayed
+                and operation.twins_among(self.history)
+            ):
+                operation.first_result = answer
+                operation.answer = WriteTimeout("it got the result of another arrival")
+                return answer
             if reuses_everywhere and answer.stored_document.generation:
                 operation.options = replace(options, sloppy=False, quorum_in_each_region=True)
             operation.answer = answer
@@ -283,6 +299,10 @@ class Clients:
             operation.disturbed = True
         task.add_done_callback(ignore_late_answer)
         raise NoAnswer(f"{operation.via} did not answer")
+
+
+def _tag_in(how):
+    return tag_of_take(how["nonce"]) if how.get("nonce") else b""
 
 
 def quorum_of_three(options):

@@ -81,6 +81,7 @@ def random_history(kind, seed, plan=None, **shares):
 
     async def scenario(cluster):
         cluster.features, network = features, cluster.loop.network
+        cluster.watch.has_complete_history = True
         if "homes" in features:
             cluster.labels.give_homes(settings.region_names, seed)
         network.window_bytes = chance.choice(_WINDOWS_BYTES)

@@ -106,6 +106,8 @@ class DiskWatch:
     def __init__(self, rings, region_of, settings, disks, wall_ms, true_s):
         self.violations = []
         self.exempt = Exemptions()
+        #: Whether only the history's requests have ended documents (``checker.endings``).
+        self.has_complete_history = False
         lifecycle = settings.lifecycle
         life_s = max(lifecycle.tombstone_retention_s, lifecycle.clock_skew_max_s)
         reuses = settings.documents.reuse_deleted_keys

@@ -139,6 +139,9 @@ def met_by_key(cluster):
     met = Counter({"key reused": len(created) - len({op.key for op in created})})
     met["create-only put lost"] = sum(op.create_only and op.lost_its_key for op in by_key)
     met["condition failed"] = sum(isinstance(op.answer, ConditionFailed) for op in by_key)
+    for kind in (Kind.CREATE, Kind.TAKE):
+        repeats = (op for op in by_key if op.first_result is not None)
+        met[f"repeated {kind.value} recognised"] = sum(op.kind is kind for op in repeats)
     met["key taken"] = sum(op.won for op in by_key)
     met["later generation taken"] = sum(
         op.won and op.answer.stored_document.generation > 0 for op in by_key

@@ -88,7 +88,7 @@ def back_up_old_disks(ending, directory):
         await backed_up(cluster, directory)
 
         await replace_disks(cluster, disks)
-        assert (await backed_up(cluster, directory)).manifest.version == 3
+        assert (await backed_up(cluster, directory)).manifest.version >= 3
         key.check_backup(directory)
         counts = await restore(cluster, open_backup(directory))
         counter = {"live": "restored", "deleted": "deletions", "erased": "deletions"}

@@ -82,7 +82,7 @@ async def test_older_cluster_is_left_unchanged_and_a_finalized_one_is_joined(clu
 async def test_release_without_the_format_is_recognised_by_its_handshake(cluster):
     cluster.kill("a2", "a3")
     with pytest.MonkeyPatch.context() as monkeypatch:
-        run_previous_release(monkeypatch, "a1")
+        run_previous_release(monkeypatch, "a1", supported=5)
         assert "a1 has format 5" in await outcome(cluster, "a3", begin(cluster, "a3"))
     await cluster.restart("a2", "a3")
 

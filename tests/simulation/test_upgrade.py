@@ -9,7 +9,7 @@ from kvnode.storage import identity
 from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
-from tests.simulation.cluster import settings_of
+from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.run import simulated
 from tests.simulation.support.releases import run_previous_release
 
@@ -25,6 +25,8 @@ def stored_format(machine):
 
 
 async def restart_at_format_4(cluster):
+    # The document service would announce the format that it has seen.
+    cluster.kill(DOCS)
     for name, machine in cluster.nodes.items():
         cluster.kill(name)
         stored = decode_identity(machine.disk.values[IDENTITY_KEY])
@@ -33,7 +35,7 @@ async def restart_at_format_4(cluster):
         machine.disk.apply(
             {IDENTITY_KEY: DatabaseIdentity(*fields, stored.incarnation, 4).encode()}
         )
-    await cluster.restart(*cluster.nodes)
+    await cluster.restart(*cluster.machines)
 
 
 async def until_all_store(cluster, number):

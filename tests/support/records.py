@@ -3,7 +3,15 @@
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from kvnode.model.record import CHECKSUM_BYTES, FINGERPRINT_BYTES, Create, Record, Tombstone
+from kvnode.model.endings import Cause, Ending, Trace, encode_traces
+from kvnode.model.record import (
+    CHECKSUM_BYTES,
+    FINGERPRINT_BYTES,
+    Create,
+    Record,
+    Tombstone,
+    TombstoneMark,
+)
 from kvnode.topology.ids import DOCUMENT_ID_BYTES
 
 U64_MAX = (1 << 64) - 1
@@ -43,6 +51,23 @@ records_of_both_versions = (
         ),
         tombstone=st.none() | tombstones,
     )
+)
+
+_traces = st.builds(Trace, _few_ms, _few_ms, st.sampled_from([b"a" * 8, b"b" * 8]))
+endings = st.builds(
+    lambda cause, at_ms, traces: Ending(cause, at_ms if cause else 0, encode_traces(traces)),
+    st.sampled_from(Cause),
+    st.integers(1, 3),
+    st.lists(_traces, max_size=18),
+)
+#: Records of version 4.
+records_with_endings = st.builds(
+    lambda record, mark, ending: Record(
+        record.create, replace(record.tombstone or Tombstone(0, 1), mark=mark, ending=ending)
+    ),
+    records_of_both_versions,
+    st.sampled_from(TombstoneMark),
+    endings,
 )
 
 _any_ms = st.integers(0, U64_MAX)

@@ -2,8 +2,11 @@
 
 import hashlib
 
+import msgspec
+
 from kvnode.model.attributes import decode_attributes
 from kvnode.model.codec import decode, encode, required_version
+from kvnode.model.endings import TRACE_BYTES, Cause, Ending, decode_traces, encode_traces
 from kvnode.model.record import (
     ATTRIBUTES_BYTES_MAX,
     CHECKSUM_BYTES,
@@ -12,6 +15,7 @@ from kvnode.model.record import (
     Create,
     Record,
     Tombstone,
+    TombstoneMark,
 )
 from kvnode.rpc.batches import check_timestamp_ms
 from kvnode.topology.ids import (
@@ -20,7 +24,7 @@ from kvnode.topology.ids import (
     is_derived_from_key,
     parse_document_id,
 )
-from kvnode.views.backup import BackupLine, DeletedDocument
+from kvnode.views.backup import BackupLine, DeletedDocument, DocumentEnding
 
 _ALL_ZERO_FINGERPRINT = bytes(FINGERPRINT_BYTES)
 #: What an unnamed tombstone names.
@@ -36,7 +40,12 @@ def required_record_version(line: BackupLine) -> int:
     """
     needs_format_6 = line.has_generation or has_subjects(line)
     sizes = len(line.content_bytes), len(line.attributes)
-    return required_version(*sizes, erased=line.erased, has_generation=needs_format_6)
+    return required_version(
+        *sizes,
+        erased=line.erased,
+        has_generation=needs_format_6,
+        has_ending=line.ending is not None,
+    )
 
 
 def has_subjects(line: BackupLine) -> bool:
@@ -61,6 +70,7 @@ def record_to_line(document_id: bytes, encoded: bytes) -> BackupLine:
             erased=tombstone.erased,
             generation=tombstone.generation,
             deleted_document=named,
+            ending=_ending_to_json(tombstone),
         )
     try:
         content = create.content.decode()
@@ -79,6 +89,7 @@ def record_to_line(document_id: bytes, encoded: bytes) -> BackupLine:
         attributes=create.attributes,
         generation=create.generation,
         deleted_document=named,
+        ending=_ending_to_json(tombstone) if tombstone else None,
     )
     return line.with_base64_content(create.content) if content is None else line
 
@@ -111,9 +122,30 @@ def line_to_record(line: BackupLine) -> tuple[DocumentId, bytes]:
         tombstone = Tombstone(
             line.deleted_at_ms, line.delete_at_ms, line.erased, line.generation, *named_times
         )
+        if line.ending is not None:
+            tombstone = _with_ending(tombstone, line.ending, line.id)
     if line.purged or (create is None and tombstone is None):
         raise ValueError(f"the line for {line.id} has no content or tombstone to restore")
     return document_id, encode(document_id, Record(create, tombstone))
+
+
+def _ending_to_json(tombstone: Tombstone) -> DocumentEnding | None:
+    if (ending := tombstone.ending) is None:
+        return None
+    names = {"cause": ending.cause.name.lower(), "mark": tombstone.mark.name.lower()}
+    return msgspec.convert(
+        {**names, "at_ms": ending.at_ms, "traces": ending.traces}, DocumentEnding
+    )
+
+
+def _with_ending(tombstone: Tombstone, given: DocumentEnding, document_id: str) -> Tombstone:
+    """Return a tombstone with a line's ending. Raises ValueError if a record can't store that."""
+    check_timestamp_ms(given.at_ms)
+    traces = given.traces
+    if len(traces) % TRACE_BYTES or traces != encode_traces(decode_traces(traces)):
+        raise ValueError(f"the tombstone of {document_id} has invalid ending.traces")
+    ending = Ending(Cause[given.cause.upper()], given.at_ms, traces)
+    return msgspec.structs.replace(tombstone, mark=TombstoneMark[given.mark.upper()], ending=ending)
 
 
 def _check_generation(document_id: DocumentId, line: BackupLine) -> None:

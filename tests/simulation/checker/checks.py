@@ -23,6 +23,7 @@ I34  At most one take returns a document. A take that won counts as a delete at 
      Declaring a region gone excuses no second winner of such a document.
 I13, I14  What sessions promise: ``sessions``.
 I37, I38  Rejections are true: ``outcomes``.
+I70 to I73  Causes are true, and repeats are recognised: ``endings``.
 I27  A machine that runs undisturbed answers by the deadline, whatever happens to the others.
 
 And once every fault is over and all replicas were repaired:
@@ -59,6 +60,7 @@ from docservice.outcomes import CreateSuccess, DocumentDeleted, DocumentNotFound
 from kvnode.errors import IdempotencyKeyDeleted, StoreError
 from kvnode.model.record import Record, VersionSeenByClient
 from kvnode.store import WriteResult
+from tests.simulation.checker.endings import judge_endings
 from tests.simulation.checker.generations import judge_converged_generations, judge_generations
 from tests.simulation.checker.history import Kind, NoAnswer, Refused, Violation
 from tests.simulation.checker.outcomes import judge_outcomes, may_lose_late
@@ -73,6 +75,8 @@ def judge(history, evidence):
     yield from judge_sessions(_before_reuse(history), evidence)
     for document_id, every in _by_document(history).items():
         yield from judge_outcomes(every, evidence)
+        if evidence.has_complete_history:
+            yield from judge_endings(every, evidence)
         if _has_generations(every):
             yield from judge_generations(every, evidence)
         for what in _contents(every, origins, evidence):

@@ -14,7 +14,7 @@ from math import inf
 import msgspec
 
 from docservice.keys import UnchangedPutResult
-from docservice.outcomes import CreateSuccess, DocumentNotFound, FoundDocument
+from docservice.outcomes import CreateSuccess, DocumentNotFound, FoundDocument, TakeRepeated
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.model.record import Record
 from kvnode.store import ReadOptions, WriteOptions, WriteResult
@@ -83,6 +83,15 @@ class Operation(msgspec.Struct, eq=False):
     #: The number of its session, and the earlier answers in that session, oldest first.
     session: int | None = None
     heard_before: tuple["Operation", ...] = ()
+    #: All arrivals of one put or take have the same nonce.
+    nonce: str = ""
+    #: What a repeat was told of another arrival. That may be long past, so only ``endings`` judges
+    #: it. The other checks see a put with an unknown outcome, or a take without any effect.
+    first_result: CreateSuccess | TakeRepeated | None = None
+
+    def twins_among(self, operations):
+        """Return the other arrivals of this request."""
+        return [op for op in operations if self.nonce and op.nonce == self.nonce and op is not self]
 
     @property
     def acknowledged(self):
@@ -204,6 +213,8 @@ class Operation(msgspec.Struct, eq=False):
             asked += " create-only" if self.create_only else " by key"
         if self.if_match is not None:
             asked += f" if {self.if_match!r}"
+        if self.nonce:
+            asked += f" with {self.nonce!r}"
         if self.session is not None:
             asked += f" in session {self.session}"
         if self.key is not None:

@@ -7,10 +7,12 @@ Rules
 2. A key is used either in the strong mode or in the weak mode, because their guarantees differ.
 3. Every content belongs to one create without a key, or to one body of one key.
 4. Only ``KeyClients`` reuse keys. Other clients avoid those keys, and revisit their own documents.
+5. Most puts and takes have a nonce, and some of those arrive twice (``_send_and_maybe_resend``).
 """
 
 import asyncio
 import contextlib
+from functools import partial
 from itertools import count
 from math import inf
 
@@ -43,6 +45,33 @@ _KEYS = 2
 #: The pause between two requests of a client.
 _PAUSE_S = (0.0, 0.25)
 _TIMEOUTS_S = (0.3, 1.0, 2.0)
+#: How often a put or a take has no nonce, is sent once, or is resent.
+_SENDINGS = {"no nonce": 3, "once": 4, "resent at once": 1, "resent later": 2}
+
+
+async def _send_and_maybe_resend(cluster, chance, send, *, session=None, meanwhile=None, **how):
+    """Send a put or a take as a browser may, and return whether its first arrival succeeded.
+
+    Args:
+        send: Sends the request, given a machine and the options.
+        meanwhile: Sends other requests before a later repeat.
+    """
+    (sending,) = chance.choices(list(_SENDINGS), list(_SENDINGS.values()))
+    how["nonce"] = "" if sending == "no nonce" else f"nonce {chance.getrandbits(48):x}"
+    via = how.pop("via")
+
+    async def resend():
+        await asyncio.sleep(chance.uniform(0.0, chance.choice(_TAKERS_LATE_S[:-1])))
+        await _succeeds(send(chance.choice(cluster.entrances), **how))
+
+    if sending == "resent at once":
+        return (await asyncio.gather(_succeeds(send(via, **how)), resend()))[0]
+    has_succeeded = await _succeeds(send(via, session=session, **how))
+    if sending == "resent later":
+        if meanwhile is not None:
+            await meanwhile()
+        await resend()
+    return has_succeeded
 
 
 class Workload(Trouble):
@@ -92,8 +121,8 @@ class Workload(Trouble):
         cluster, chance = self._cluster, self._chance
         via, timeout_s = chance.choice(cluster.entrances), chance.choice(_TIMEOUTS_S)
         await asyncio.sleep(chance.uniform(0.0, chance.choice(_TAKERS_LATE_S)))
-        with contextlib.suppress(StoreError, NoAnswer):
-            await cluster.take(via, document_id, timeout_s=timeout_s)
+        send = partial(cluster.take, document_id=document_id)
+        await _send_and_maybe_resend(cluster, chance, send, via=via, timeout_s=timeout_s)
 
     async def _call(self, kind):
         cluster, chance = self._cluster, self._chance
@@ -260,6 +289,7 @@ _RACES = {
     "racing puts": ("create only", "create only", "put"),
     "handover": ("take", "take", "create only", "get"),
 }
+_BEFORE_A_REPEAT = ((), ("take",), ("take",), ("take", "put"), ("put",), ("delete",))
 _KEY_TTLS_S = (1, 1, 2, 2, 4, None)
 #: How often a client sends a put that keeps failing.
 _PUT_ATTEMPTS = 2
@@ -294,6 +324,8 @@ class KeyClients(Trouble):
         self._contents = 0
         #: The contents that were acknowledged, by key.
         self._seen = {}
+        #: How many clients are between a request and its repeat. Such requests do not nest.
+        self._interleaved = 0
 
     def vary(self):
         chance = self._chance
@@ -378,7 +410,8 @@ class KeyClients(Trouble):
             case "delete by id":
                 await cluster.delete(via, id_of_key(key), erase=erase, **by_id)
             case "take":
-                await cluster.take_key(via, key, **how)
+                if not await self._send(partial(cluster.take_key, key=key), via, used, **how):
+                    return
         if kind.startswith(("delete", "take")):
             self._spend(used)
 
@@ -387,13 +420,28 @@ class KeyClients(Trouble):
         ttl_s = 1 if cluster.now_s() < used.warm_s else chance.choice(self._ttls_s)
         options = {"ttl_s": ttl_s, "create_only": create_only, **how}
         for _ in range(chance.randint(1, _PUT_ATTEMPTS)):
-            if await _succeeds(cluster.put(via, key, content, quorums, **options)):
+            send = partial(cluster.put, key=key, content=content, quorums=quorums)
+            if await self._send(send, via, used, **options):
                 self._seen.setdefault(key, []).append(content)
                 if ttl_s is None:
                     self._spend(used)
                 return
             await _succeeds(cluster.get(via, key, quorums, **how))
             via = chance.choice(cluster.entrances)
+
+    async def _send(self, send, via, used, **how):
+        """Send a put or a take. Before a repeat, its key may be taken, deleted and set again."""
+
+        async def use_key():
+            self._interleaved += 1
+            for kind in self._chance.choice(_BEFORE_A_REPEAT):
+                await _succeeds(self._call(kind, used))
+            self._interleaved -= 1
+
+        meanwhile = None if self._interleaved else use_key
+        return await _send_and_maybe_resend(
+            self._cluster, self._chance, send, via=via, meanwhile=meanwhile, **how
+        )
 
     def _new_content(self, key):
         self._contents += 1

@@ -23,6 +23,7 @@ from kvnode.model.codec import (
     header_of,
     verify,
 )
+from kvnode.model.endings import TRACE_BYTES, TRACES_MAX, Cause, Ending
 from kvnode.model.record import (
     ATTRIBUTES_BYTES_MAX,
     CONTENT_BYTES_MAX,
@@ -248,7 +249,9 @@ def test_rejects_records_that_are_too_long_or_not_canonical():
     erased = encode(ID, Record(tombstone=Tombstone(1, 2, erased=True)))
     later = encode(ID, Record(msgspec.structs.replace(FULL.create, generation=1)))
     named = encode(ID, Record(tombstone=TOMBSTONE.naming(None)))
-    assert len(later) == RECORD_BYTES_MAX
+    ending = Ending(Cause.DELETED, 5, bytes(TRACES_MAX * TRACE_BYTES))
+    deleted = Record(FULL.create, msgspec.structs.replace(TOMBSTONE, ending=ending))
+    assert len(encode(ID, deleted)) == RECORD_BYTES_MAX
     bodies = [
         full[4:] + b"x",
         small[4:] + bytes(DEFAULT_CONTENT_BYTES_MAX),

@@ -53,7 +53,7 @@ def histories(draw):
                 now_ms += draw(st.integers(0, 1))
                 records.append(deletion_of(records[0], now_ms, erased=draw(st.booleans())))
         elif create.generation:
-            records.append(tombstone_of_expired(records[0], RETENTION_MS))
+            records.append(tombstone_of_expired(records[0], RETENTION_MS, 6))
         now_ms = max(now_ms, create.created_at_ms, create.expires_at_ms) + 1
         history.append(records)
         previous = reduce(merge, records)
@@ -77,7 +77,13 @@ def test_records_of_a_key_survive_encoding(history):
     for records in history:
         for record in (*records, reduce(merge, records)):
             encoded = encode(ID, record)
-            assert decode(ID, encoded) == record
+            decoded = decode(ID, encoded)
+            if record.tombstone is not None and record.tombstone.mark:
+                # This record version holds a mark by delaying the purge.
+                assert 0 <= decoded.tombstone.purge_at_ms - record.tombstone.purge_at_ms < 1000
+                tombstone = replace(decoded.tombstone, purge_at_ms=record.tombstone.purge_at_ms)
+                decoded = Record(decoded.create, tombstone)
+            assert decoded == record
             assert (required_format(encoded) == 6) == bool(record.generation or record.tombstone)
 
 

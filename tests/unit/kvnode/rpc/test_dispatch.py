@@ -336,7 +336,7 @@ RECORDED = {
     Op.COMPARED_SINCE: (["b", [[0, None]]], [bytes(8), 0, [False]]),
     Op.CATCH_UP: ([], [False, [], []]),
     Op.READMISSION: ([], [0]),
-    Op.FORMAT: ([4], [6]),
+    Op.FORMAT: ([4], [7]),
     Op.STANDING: ([[]], []),
     Op.LAYOUT: ([VERSIONS, [], "b", 1, []], [VERSIONS, [], "a", 1, []]),
     Op.ACCESS: ([[[b"tshop", (NOW_MS // 1000).to_bytes(8, "big")]], False], []),

@@ -1,0 +1,63 @@
+"""Recognises a put or a take that arrives twice, because a browser or a proxy has resent it.
+
+The client sends a random *nonce* with each call, and the request's *tag* is a hash of that nonce.
+A document has its put's tag among its attributes. A tombstone has the traces of its document's put
+and takes (``kvnode.model.endings``), and a key's next document inherits them.
+
+Rules
+-----
+1. A repeated put stores nothing, and gets the document that it has created, even if that has ended.
+2. A repeated take erases nothing, even if the key has a later document. The content is not kept
+   for it.
+3. A put's tag also covers its content and options, so a nonce that is sent with other content is
+   another request. The nonce is never stored, so a tag cannot confirm a guess of the content.
+"""
+
+import hashlib
+
+from msgspec.structs import replace
+
+from kvnode.model.attributes import requests_in
+from kvnode.model.endings import REQUEST_TAG_BYTES, Trace, decode_traces
+from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record
+
+
+def tag_of_take(nonce: str) -> bytes:
+    return hashlib.blake2b(nonce.encode(), digest_size=REQUEST_TAG_BYTES, person=b"take").digest()
+
+
+def tag_of_put(nonce: str, *inputs: bytes) -> bytes:
+    """Return the tag of a put, given everything that defines its document (rule 3)."""
+    hashed = hashlib.blake2b(digest_size=REQUEST_TAG_BYTES, person=b"put")
+    for part in (nonce.encode(), *inputs):
+        hashed.update(len(part).to_bytes(8, "big"))
+        hashed.update(part)
+    return hashed.digest()
+
+
+def find_trace(record: Record, tag: bytes) -> Trace | None:
+    """Return the trace that the request with this tag has left in a record, if any."""
+    traces = decode_traces(record.traces) if tag else ()
+    return next((trace for trace in traces if trace.tag == tag), None)
+
+
+def first_result_of_put(held: Record, wanted: Create) -> Create | None:
+    """Return the document that an earlier arrival of a put has created, if ``held`` shows one."""
+    tag, _ = requests_in(wanted.attributes)
+    if (trace := find_trace(held, tag)) is None:
+        return None
+    if held.create is not None and requests_in(held.create.attributes)[0] == tag:
+        return held.create
+    expires_at_ms = wanted.expires_at_ms
+    if expires_at_ms != NEVER_EXPIRES_MS:
+        expires_at_ms += trace.at_ms - wanted.created_at_ms
+    return replace(
+        wanted, created_at_ms=trace.at_ms, expires_at_ms=expires_at_ms, generation=trace.generation
+    )
+
+
+def is_repeated_take(held: Record, erasure: Record) -> bool:
+    """Return whether the take with the tombstone ``erasure`` has ended an earlier generation."""
+    return held.generation > 0 and any(
+        find_trace(held, own.tag) for own in decode_traces(erasure.traces)
+    )

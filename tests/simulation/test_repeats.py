@@ -1,0 +1,131 @@
+"""Puts and takes that arrive twice, and the causes that tombstones report."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from docservice.keys import KeyNotFound, object_quorums
+from docservice.outcomes import DocumentDeleted, TakeRepeated
+from kvnode.errors import IdempotencyKeyReused, WriteTimeout
+from kvnode.model.codec import required_format
+from kvnode.model.endings import Cause
+from kvnode.replica.reservations import TakeReservations
+from kvnode.storage.identity import decode_identity
+from kvnode.storage.keys import IDENTITY_KEY, record_key
+from tests.simulation.clients import SimSession, id_of_key
+from tests.simulation.cluster import DOCS, settings_of
+from tests.simulation.conditions import USUAL
+from tests.simulation.run import simulated
+from tests.simulation.support.takes import secret
+
+_REUSING = replace(USUAL, reuses_deleted_keys=True)
+_PUT, _TAKE = "nonce of the put", "nonce of the take"
+
+
+def _put(cluster, via, content, nonce="", **how):
+    quorums = object_quorums(cluster.machines[via].settings_in_effect)
+    return cluster.put(via, "key", content, quorums, nonce=nonce, **how)
+
+
+async def _cause(cluster, via, document_id, **how):
+    with pytest.raises(DocumentDeleted) as gone:
+        await cluster.read(via, document_id, read=2, sloppy=False, **how)
+    return gone.value.ending.cause
+
+
+@pytest.mark.parametrize(("via", "create_only"), [("a2", True), (DOCS, False)])
+@simulated(conditions=_REUSING)
+async def test_repeats_change_nothing_while_the_key_is_reused(cluster, via, create_only):
+    cluster.watch.has_complete_history = True
+    await _put(cluster, "a1", "zeroth")
+    await cluster.take_key("a1", "key")
+    first = await _put(cluster, "a1", "first", _PUT, create_only=create_only)
+
+    async def repeat_put():
+        again = await _put(cluster, via, "first", _PUT, create_only=create_only)
+        assert again.stored_document.generation == 1, "the repeated put has stored a document"
+        assert again.stored_document.created_at_ms == first.stored_document.created_at_ms
+
+    await repeat_put()
+    await cluster.take_key("a1", "key", nonce=_TAKE)
+    for later in ("second", "third", None):
+        await repeat_put()
+        with pytest.raises(TakeRepeated):
+            await cluster.take_key(via, "key", nonce=_TAKE)
+        if later == "third":
+            assert (await cluster.take_key("a3", "key")).stored_document.content == b"second"
+        if later:
+            await _put(cluster, "a3", later)
+    assert (await cluster.take_key("a3", "key")).stored_document.content == b"third"
+
+
+@simulated()
+async def test_nonce_of_another_put_is_no_repeat(cluster):
+    await _put(cluster, "a1", "first", _PUT)
+    with pytest.raises(IdempotencyKeyReused):
+        await _put(cluster, "a2", "other content", _PUT)
+
+
+@simulated()
+async def test_take_stays_the_cause_after_a_delete_that_has_missed_it(cluster):
+    cluster.watch.has_complete_history = True
+    document_id = await secret(cluster)
+    await cluster.lose("a3")
+    await cluster.take("a1", document_id)
+    await asyncio.sleep(1)
+    await cluster.delete("a2", document_id, write=2, erase=True)
+    await cluster.restart("a3")
+    for via in ("a3", DOCS):
+        assert await _cause(cluster, via, document_id) is Cause.TAKEN
+
+
+@simulated()
+async def test_take_without_a_winner_is_reported_like_any_other(cluster):
+    """So the cause cannot be read as a delivery."""
+    document_id = await secret(cluster)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(TakeReservations, "_vote", lambda *_: False)
+        with pytest.raises(WriteTimeout):
+            await cluster.take("a1", document_id, nonce=_TAKE)
+    with pytest.raises(DocumentDeleted, match="may have delivered it"):
+        await cluster.read("a2", document_id, read=2)
+    with pytest.raises(TakeRepeated):
+        await cluster.take("a2", document_id, nonce=_TAKE)
+
+
+@simulated()
+async def test_session_that_has_seen_the_delete_still_gets_the_cause(cluster):
+    document_id, session = await secret(cluster), SimSession()
+    await cluster.delete("a1", document_id, write=3, session=session)
+    assert await _cause(cluster, "a2", document_id, session=session) is Cause.DELETED
+
+
+@simulated(settings_of())
+async def test_nothing_needs_format_7_until_the_upgrade_is_finalized(cluster):
+    cluster.kill(DOCS)
+    for name, machine in cluster.nodes.items():
+        cluster.kill(name)
+        stored = replace(decode_identity(machine.disk.values[IDENTITY_KEY]), format_version=6)
+        machine.disk.apply({IDENTITY_KEY: stored.encode()})
+    await cluster.restart(*cluster.machines)
+    for via in ("a1", DOCS):
+        old = await secret(cluster)
+        await cluster.take(via, old, nonce=_TAKE + via)
+        assert await _cause(cluster, via, old) is Cause.UNKNOWN
+    created = await _put(cluster, DOCS, "value", _PUT)
+    assert b"put_tag" not in created.stored_document.attributes
+    await cluster.take_key(DOCS, "key", nonce=_TAKE)
+    with pytest.raises(KeyNotFound):
+        await cluster.take_key(DOCS, "key", nonce=_TAKE)
+    assert required_format(cluster.nodes["a1"].disk.values[record_key(id_of_key("key"))]) == 6
+
+    assert (await cluster.nodes["a1"].serving.upgrade.enable_newest_format()).finalized
+    await asyncio.sleep(3)
+    for via in ("a2", DOCS):
+        new = await secret(cluster)
+        await cluster.delete(via, new, write=3)
+        assert await _cause(cluster, via, new) is Cause.DELETED
+    # The take is unknown to a later delete, which must not claim that nobody has read the document.
+    await cluster.delete("a1", old, write=3)
+    assert await _cause(cluster, "a1", old) is Cause.UNKNOWN

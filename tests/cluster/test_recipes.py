@@ -54,6 +54,11 @@ def test_recipes_behave_as_documented_while_another_region_is_down(two, recipes)
     recipes.store_copies("twice", "text", 2, 60)
     assert [bool(recipes.take_copy("twice", 2)) for _ in range(3)] == [True, True, False]
 
+    (reader, read), (_, withdrawn) = (recipes.share_with_status("text") for _ in range(2))
+    assert (recipes.status(read), recipes.reveal(reader)) == ("waiting", "text")
+    recipes.withdraw(withdrawn)
+    assert (recipes.status(read), recipes.status(withdrawn)) == ("read", "withdrawn")
+
     assert recipes.change_address("bob", recipes.address_of("bob").id, "1 New Street")
     assert not recipes.store.get_subject_documents("bob").complete
     token = recipes.start_session("ann")

@@ -3,12 +3,17 @@
 ``tests/cluster/test_recipes.py`` tests races and the loss of a region on a real cluster.
 """
 
+import time
+from types import SimpleNamespace
+
 import pytest
 import stele
 import stele.testing
 
 from tests.examples.accounts import race
 from tests.examples.recipes import race_guesses, recipes_on
+
+DAY_S = 86_400
 
 
 @pytest.fixture
@@ -50,6 +55,25 @@ def test_secret_is_read_three_times_by_eight_racing_readers(recipes):
     recipes.store_copies("key", "hunter2", 3, 60)
     copies = race(*[lambda: recipes.take_copy("key", 3)] * 8)
     assert [copy.content for copy in copies if copy] == ["hunter2"] * 3
+
+
+def test_status_is_reported_for_29_days_even_after_a_late_withdrawal(recipes, url):
+    links = {state: recipes.share_with_status("text") for state in ("read", "withdrawn", "expired")}
+    assert {recipes.status(sender) for _, sender in links.values()} == {"waiting"}
+    assert recipes.reveal(links["read"][0]) == "text"
+    recipes.withdraw(links["withdrawn"][1])
+    elapsed_s = 0
+    recipes.time = SimpleNamespace(time=lambda: time.time() + elapsed_s)
+    for seconds in (DAY_S, 2 * 3600, 27.9 * DAY_S):
+        url.advance(seconds)
+        elapsed_s += seconds
+        for state, (_, sender) in links.items():
+            recipes.withdraw(sender)
+            assert recipes.status(sender) == state
+    url.advance(3600)
+    for _, sender in links.values():
+        with pytest.raises((stele.Deleted, stele.NotFound)):
+            recipes.status(sender)
 
 
 def test_logging_out_everywhere_ends_only_that_users_sessions(recipes, url):

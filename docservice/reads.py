@@ -241,7 +241,14 @@ class Reads:
                 raise DocumentDeleted(reason, acked=acked, required=required)
             raise DocumentNotFound(acked=acked, required=required)
         create = record.create
-        forbidden = entry is not None and create is not None and entry.saw_deletion_of(create)
+        # An id without a key has no later document, whatever date a wrong clock has given this one.
+        forbidden = (
+            entry is not None
+            and create is not None
+            and (
+                entry.saw_deletion_of(create) if is_derived_from_key(document_id) else entry.deleted
+            )
+        )
         if create is None or forbidden or record.status(self._clock.now_ms()) is not Status.ACTIVE:
             seen = self._sessions.entry_for_deletion(record)
             session.add_entry(document_id, seen)

@@ -5,6 +5,7 @@ from collections import Counter
 from itertools import islice
 
 import pytest
+from msgspec.structs import replace
 
 from docservice.outcomes import DocumentDeleted, DocumentNotFound, SessionUnreachable
 from kvnode.coordinator.coordinator import Coordinator
@@ -13,11 +14,12 @@ from kvnode.replica.replica import Replica
 from kvnode.topology.settings import HintSettings, RegionSettings
 from tests.simulation.catching_up import caught_up
 from tests.simulation.clients import SimSession, id_of_key
-from tests.simulation.clocks import NOTICED_S, jump
+from tests.simulation.clocks import NOTICED_S, YEAR_S, jump
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.convergence import level
 from tests.simulation.histories import random_history
 from tests.simulation.run import each_seed, simulate, simulated
+from tests.simulation.support.lifecycle import RETENTION_S, ending
 from tests.simulation.support.regions import TWO, A, B
 
 NODES = ("a1", "a2", "a3")
@@ -304,4 +306,21 @@ async def test_session_keeps_the_delete_of_a_document_that_is_dated_after_its_pu
     await cluster.delete("a1", created.document_id, write=2, session=session)
     with pytest.raises(DocumentDeleted):
         await cluster.read("a3", created.document_id, session=session)
+    await cluster.heal()
+
+
+@simulated(replace(ending(partitions=1), node=settings_of(3, regions="ab").node))
+async def test_session_hides_a_deleted_document_from_the_future_after_its_purge_time(cluster):
+    session = SimSession()
+    jump(cluster, YEAR_S)
+    await asyncio.sleep(NOTICED_S)
+    created = await cluster.create("a1", "from the future", write=3, session=session)
+    await asyncio.sleep(NOTICED_S)
+    jump(cluster, -YEAR_S)
+    await asyncio.sleep(NOTICED_S)
+    cluster.cut_off("b")
+    await cluster.delete("a1", created.document_id, write=2, session=session)
+    await asyncio.sleep(RETENTION_S + 10)
+    with pytest.raises(DocumentDeleted):
+        await cluster.read("b1", created.document_id, session=session)
     await cluster.heal()

@@ -8,6 +8,7 @@ from docservice.keys import KeyNotFound, object_quorums
 from docservice.outcomes import DocumentDeleted, UnknownHome
 from kvnode.coordinator.fast_take import FastTakes
 from kvnode.errors import IdempotencyKeyReused, RejectedByRegion, Unavailable
+from kvnode.model.endings import Cause
 from kvnode.state.cluster_state import ReturnStage
 from kvnode.topology.formats import READMISSION_FORMAT
 from kvnode.topology.settings import RegionSettings
@@ -126,8 +127,9 @@ async def test_no_take_returns_a_document_whose_home_was_declared_gone(cluster):
     say(cluster, "a1", "b", gone=True)
     await heard(cluster, A, "b", 1)
     assert await take(cluster, "a2", while_gone) == "deleted"
-    with pytest.raises(DocumentDeleted):
+    with pytest.raises(DocumentDeleted) as raised:
         await cluster.read("a3", while_gone, read=2, sloppy=False)
+    assert raised.value.ending.cause is Cause.UNKNOWN, "this take has delivered nothing"
     cluster.loop.network.heal_all()
     for name in B:
         cluster.nodes[name].start()

@@ -27,7 +27,6 @@ QUICK_FILES = (
     "simulation/test_forwarding.py",
     "simulation/test_handoff.py",
     "simulation/test_idempotency_keys.py",
-    "simulation/test_key_elections.py",
     "simulation/test_leases.py",
     "simulation/test_reads.py",
     "simulation/test_released_backups.py",

@@ -220,7 +220,7 @@ class LevelDBLife(EngineLife):
 
 MemoryLife.TestCase.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
 LevelDBLife.TestCase.settings = settings(max_examples=15, stateful_step_count=20, deadline=None)
-test_the_memory_engine_behaves_like_its_model = MemoryLife.TestCase
+test_the_memory_engine_behaves_like_its_model = pytest.mark.slow(MemoryLife.TestCase)
 test_the_leveldb_engine_behaves_like_its_model = LevelDBLife.TestCase
 
 

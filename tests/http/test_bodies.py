@@ -142,6 +142,7 @@ def test_parser_agrees_with_reference_implementation(body):
     assert verdict(body) == verdict_of_reference(body)
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(st.data())
 def test_parser_agrees_with_reference_on_mutated_bodies(data):

@@ -3,6 +3,7 @@
 import asyncio
 from functools import partial
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -114,6 +115,7 @@ async def test_operations_share_one_deadline_and_consistency_level(served):
     assert served.store.asked == WriteOptions(2, sloppy=False)
 
 
+@pytest.mark.slow
 async def test_maximum_size_bulk_request_succeeds(served):
     contents = [f"{number:04d}" + "\1" * 300 + "x" * 1744 for number in range(1000)]
     made = results_of(await bulk(served, *map(create, contents)))

@@ -57,6 +57,7 @@ def test_idempotency_key_may_be_bare_or_quoted(key, quoted):
     assert found == expected if 1 <= len(expected) <= 255 else isinstance(found, RequestRefused)
 
 
+@pytest.mark.slow
 @given(header_values)
 def test_idempotency_key_is_printable_ascii_or_rejected(value):
     """An accepted key is valid input for deriving an id. An error does not repeat the key."""
@@ -89,6 +90,7 @@ def test_accepts_any_spelling_of_the_json_content_type(content_type):
     parse.require_json_body(having((hdrs.CONTENT_TYPE, content_type)))
 
 
+@pytest.mark.slow
 @given(header_values, header_values)
 def test_arbitrary_header_values_never_crash_the_parsers(one, other):
     headers = having(
@@ -336,6 +338,7 @@ async def test_read_preconditions_are_evaluated_in_rfc_order(served):
             assert (await served.call(method, UNKNOWN, **headers)).status == 404
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.booleans(), tags), min_size=1), tags)
 def test_etag_list_matches_if_it_contains_the_documents_etag(listed, tag):
     """``tag`` stands for the document's own ETag."""
@@ -348,6 +351,7 @@ def test_etag_list_matches_if_it_contains_the_documents_etag(listed, tag):
     assert conditions.is_not_modified(lines, HELLO) == expected
 
 
+@pytest.mark.slow
 @given(header_values)
 @example('"')
 @example('W/"a" "b"')

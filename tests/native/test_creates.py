@@ -41,6 +41,7 @@ def test_core_and_python_count_the_same_number_of_strings_in_a_json_body(value, 
     assert core.strings_in(body) == count_json_strings(body) == strings(value)
 
 
+@pytest.mark.slow
 @given(
     wanted=st.lists(
         st.builds(

@@ -170,6 +170,7 @@ def test_only_small_intact_first_documents_pass_as_such():
         assert not core.are_first_documents([(ID, first), (ID, other)])
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from(
         [created(), created(attributes=b"a"), deleted(), encode(ID, ERASURE), encode(ID, ENDED)]

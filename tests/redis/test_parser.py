@@ -114,6 +114,7 @@ def fuzz(seeds):
     assert kinds == {"valid", "too large", "malformed"}
 
 
+@pytest.mark.slow
 def test_parsing_is_independent_of_chunking_for_mutated_inputs():
     fuzz(range(3000))
 

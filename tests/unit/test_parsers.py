@@ -243,6 +243,7 @@ def test_arbitrary_bytes_are_parsed_or_rejected_cleanly(name):
         met(parser, changed(parser.samples, chance))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PARSERS)
 def test_long_inputs_take_bounded_time_and_memory(name):
     """A short input that would need gigabytes or hours to parse must be rejected."""

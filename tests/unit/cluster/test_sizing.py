@@ -26,6 +26,7 @@ demands = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(demands)
 def test_planned_cluster_size_is_sufficient_and_minimal(demand):
     """One node fewer is not enough, and neither is one cluster fewer at the maximum size."""

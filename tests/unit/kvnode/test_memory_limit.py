@@ -34,6 +34,7 @@ def read(region, options):
     return region.coordinator.read(region.id, options, region._deadline_s)
 
 
+@pytest.mark.slow
 @heres
 @levels
 @virtually

@@ -169,6 +169,7 @@ def test_first_process_of_a_container_receives_sigterm_sent_during_its_start():
     assert subprocess.check_output(command, text=True, timeout=LONG_S) == "SIGTERM\nready\n"
 
 
+@pytest.mark.slow
 def test_image_entrypoint_keeps_sigterm_until_stele_can_handle_it():
     """The signal is sent before Python has started."""
     containerfile = (ROOT / "deploy" / "Containerfile").read_text()

@@ -37,6 +37,7 @@ async def _order_of(count):
     return ran
 
 
+@pytest.mark.slow
 @given(seeds, delays_s)
 @settings(max_examples=40)
 def test_timers_fire_exactly_when_due_and_in_the_order_of_time(seed, delays):
@@ -73,6 +74,7 @@ def test_order_of_ready_callbacks_varies_with_the_seed():
     assert len({tuple(_run(_order_of(5), seed)) for seed in range(20)}) > 15
 
 
+@pytest.mark.slow
 def test_processes_interleave_randomly_but_keep_their_own_callback_order():
     """The ordering guarantees of asyncio hold within a process, but not between processes."""
 

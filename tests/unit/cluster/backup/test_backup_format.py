@@ -123,6 +123,7 @@ def test_reading_a_backup_returns_only_the_newest_version_of_each_document(layer
         }
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(st.lists(st.lists(lines, max_size=6), min_size=2, max_size=5), st.data())
 def test_merging_incremental_backup_layers_does_not_change_the_backed_up_documents(layers, data):

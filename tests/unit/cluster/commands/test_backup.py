@@ -70,6 +70,7 @@ def place(tmp_path_factory):
     return tmp_path_factory.mktemp("exported")
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(lines=_LINES)
 def test_exported_files_load_as_the_same_documents(place, lines):

@@ -51,6 +51,7 @@ def table(rows):
     return AutoFitTable(("node", "at", "pid", "besides"), rows, ("pid",), ("pid", "at"))
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(WORDS, WORDS, WORDS, WORDS), min_size=1, max_size=5), st.integers(45, 90))
 def test_narrow_table_drops_optional_columns_instead_of_truncating_cells(rows, width):
     """Regression: at 80 columns, ports were cut to three characters beside unimportant columns."""

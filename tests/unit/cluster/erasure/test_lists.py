@@ -112,6 +112,7 @@ KEYS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(KEYS)
 def test_keys_are_read_exactly_or_rejected_and_a_format_makes_any_key_readable(read, keys):
     table = io.StringIO()

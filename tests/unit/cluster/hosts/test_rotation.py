@@ -205,6 +205,7 @@ def test_token_is_in_use_until_it_is_replaced_revoked_or_idle_for_a_day():
     assert len(usage.report(range(1))) == TRACKED_TOKENS_MAX
 
 
+@pytest.mark.slow
 def test_operator_file_is_in_use_until_it_is_replaced_on_its_host_revoked_or_idle_for_a_day():
     now_s, access = 80 * DAY_S, ClusterRegistry()
     usage = TokenUsage(access, SimpleNamespace(now_ms=lambda: now_s * 1000))

@@ -242,6 +242,7 @@ def test_out_of_range_values_raise_the_same_error_as_on_the_server(transport):
     assert [isinstance(one, SteleError) for one in results] == [True, True, True, False, False]
 
 
+@pytest.mark.slow
 @given(st.text(st.characters(exclude_categories=["Cs"]), max_size=200))
 def test_text_is_sent_unchanged(content):
     """NUL, line endings and combining accents are not trimmed, converted or normalised."""

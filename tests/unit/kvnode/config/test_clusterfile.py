@@ -108,6 +108,7 @@ def file(directory, text, name="some.toml"):
     return path
 
 
+@pytest.mark.slow
 @given(clusters)
 def test_a_written_cluster_file_reads_back_as_the_same_settings(tmp_path_factory, settings):
     path = file(tmp_path_factory.mktemp("var"), render_cluster_file(settings))

@@ -625,6 +625,7 @@ async def test_response_corrupted_in_transit_does_not_count_towards_the_quorum()
         assert region.hinting(A1) == {A4}, "it is owed the write"
 
 
+@pytest.mark.slow
 @heres
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
@@ -753,6 +754,7 @@ async def test_tombstones_of_an_earlier_generation_do_not_spare_a_read_its_repai
     assert region.having(later) == {*OWNERS}
 
 
+@pytest.mark.slow
 @heres
 @pytest.mark.parametrize("held", [None, LIVE])
 @pytest.mark.parametrize("quorum", [1, 2, 3])

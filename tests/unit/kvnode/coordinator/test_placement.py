@@ -137,6 +137,7 @@ def test_node_owns_exactly_the_partitions_that_the_ring_assigns_to_it(region):
     ]
 
 
+@pytest.mark.slow
 @given(regions, st.lists(st.integers(0, 6)))
 def test_cached_plans_are_recomputed_only_when_placement_is_notified_of_a_peer_change(
     region, changes

@@ -78,6 +78,7 @@ QUESTIONS = [
 ]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(ids, records), max_size=12))
 @settings(max_examples=30, deadline=None)
 def test_merkle_tree_digests_match_the_stored_records(told):
@@ -169,6 +170,7 @@ def test_children_of_a_merkle_node_divide_its_leaf_range_evenly():
         assert leaves == [*range(3, 3 + width)]
 
 
+@pytest.mark.slow
 @given(st.sets(st.integers(0, MERKLE_LEAF_COUNT - 1), max_size=5), st.sampled_from([1, 4, 512]))
 def test_descending_into_differing_children_finds_exactly_the_differing_leaves(tails, partitions):
     ours, theirs = MerkleForest(partitions, BUCKET_MS), MerkleForest(partitions, BUCKET_MS)
@@ -211,6 +213,7 @@ class Rows(dict[bytes, bytes]):
         return forest, log
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(lives=st.lists(_batches, min_size=1, max_size=4))
 def test_merkle_leaves_survive_any_sequence_of_writes_and_restarts(lives):

@@ -93,8 +93,10 @@ class RememberingNatively(Remembering):
 
 for machine in (Remembering, RememberingNatively):
     machine.TestCase.settings = settings(max_examples=50)
-test_stored_id_is_never_reported_absent = Remembering.TestCase
-test_stored_id_is_never_reported_absent_by_the_native_core = RememberingNatively.TestCase
+test_stored_id_is_never_reported_absent = pytest.mark.slow(Remembering.TestCase)
+test_stored_id_is_never_reported_absent_by_the_native_core = pytest.mark.slow(
+    RememberingNatively.TestCase
+)
 
 
 @both

@@ -43,6 +43,7 @@ async def is_granted(voter, step, ballot):
     )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(STEPS), st.integers(1, 5)), max_size=8))
 @example([("accept", 3), ("accept", 2), ("prepare", 3)])
 @example([("prepare", 3), ("accept first", 3), ("accept first", 4), ("accept", 3)])

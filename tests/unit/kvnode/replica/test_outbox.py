@@ -1,5 +1,6 @@
 """The outbox against a model: no write is dropped silently, and no watermark advances early."""
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -160,7 +161,7 @@ class OutboxModel(RuleBasedStateMachine):
         assert len(rows) == max(map(self.outbox.backlog_count, self.outbox.regions), default=0)
 
 
-TestOutbox = OutboxModel.TestCase
+TestOutbox = pytest.mark.slow(OutboxModel.TestCase)
 TestOutbox.settings = settings(max_examples=75, stateful_step_count=40, deadline=None)
 
 

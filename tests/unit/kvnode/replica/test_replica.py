@@ -261,7 +261,7 @@ class ReplicaLife(RuleBasedStateMachine):
 
 
 ReplicaLife.TestCase.settings = settings(max_examples=60, stateful_step_count=25, deadline=None)
-test_acknowledged_writes_and_hints_survive_crashes = ReplicaLife.TestCase
+test_acknowledged_writes_and_hints_survive_crashes = pytest.mark.slow(ReplicaLife.TestCase)
 
 
 @given(records, records, st.booleans())

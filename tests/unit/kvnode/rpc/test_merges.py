@@ -1,5 +1,6 @@
 """Batched merge requests: each sender gets the outcome of its own record exactly once."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -140,6 +141,7 @@ _anything = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(_anything, max_size=3))
 def test_every_sender_gets_an_outcome_even_for_a_malformed_or_lost_response(answer):
     """A write that is not told of the failure would wait until its deadline."""

@@ -169,6 +169,7 @@ def test_a_node_file_reads_back_as_it_was_written(tmp_path, settings):
     assert read_trust_bundle(plain) is None
 
 
+@pytest.mark.slow
 def test_non_loopback_address_requires_tls_or_the_insecure_setting(tmp_path, settings):
     path = tmp_path / "a1.stele"
     write_credentials_file(path, settings, TRUST)

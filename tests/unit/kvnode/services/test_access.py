@@ -125,6 +125,7 @@ def test_registry_merge_is_commutative_associative_and_idempotent(one, other, th
     assert content(book_of(one, one, other, third, other)) == together
 
 
+@pytest.mark.slow
 @given(entries, entries)
 def test_access_registry_merge_returns_only_the_entries_that_were_new_to_it(one, other):
     """Otherwise nodes would forward the same entries to each other forever."""

@@ -169,6 +169,7 @@ def test_background_work_stays_within_its_share_of_loop_time(held_s, late_s):
     assert together_s <= EVENT_LOOP_TIME_SHARE * throttle.speed_factor * for_s + beginning_s + 1e-6
 
 
+@pytest.mark.slow
 @settings(max_examples=20)
 @given(services)
 def test_busy_services_get_equal_loop_time_regardless_of_step_length(held_s):

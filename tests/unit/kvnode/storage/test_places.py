@@ -2,6 +2,8 @@
 
 import ast
 
+import pytest
+
 from cluster.directory import ClusterDirectory
 from kvnode.storage.places import SetAside, places_outside_database
 from tests.support.project import ROOT
@@ -29,6 +31,7 @@ def nodes_of(tree, kind):
     return (node for node in ast.walk(tree) if isinstance(node, kind))
 
 
+@pytest.mark.slow
 def test_every_function_that_moves_or_copies_files_uses_the_list():
     bypassing = {
         function.name

@@ -181,6 +181,7 @@ def test_preference_list_replaces_a_down_primary_with_the_next_fallback(situatio
     assert preference_list(primaries, fallbacks, up, sloppy=False) == strict
 
 
+@pytest.mark.slow
 @given(situations(), st.sampled_from([None, *NODES]), st.data())
 def test_a_read_asks_nearer_replicas_first_and_fallback_nodes_last(situation, reader, data):
     """The order is the local node, its zone, then by latency.

@@ -262,6 +262,7 @@ async def listening():
             yield client
 
 
+@pytest.mark.slow
 async def test_page_is_fully_rendered_with_a_strict_csp():
     """The page shows the cluster's state before any script has run."""
     async with listening() as client:
@@ -298,6 +299,7 @@ async def test_page_is_fully_rendered_with_a_strict_csp():
         assert (await client.get(f"/ui/inspect/{ID.upper()}")).status == 200
 
 
+@pytest.mark.slow
 async def test_update_stream_sends_only_changed_sections():
     """A page that stays open all day should cause traffic only when something changes."""
 

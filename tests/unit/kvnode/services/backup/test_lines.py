@@ -70,6 +70,7 @@ def test_command_that_knows_no_generations_cannot_back_them_up():
         _reject_outdated_backup_client(page, 2)
 
 
+@pytest.mark.slow
 def test_generations_are_not_restored_into_an_unfinalized_cluster(tmp_path, capsys, monkeypatch):
     backup = write_backup(tmp_path / "backup", [REUSED])
     assert read_manifest(backup).version == 3

@@ -128,6 +128,7 @@ async def test_hint_paging_skips_nothing_if_hints_are_delivered_between_pages(mo
     assert [row.id for row in then.rows] == [DOCUMENTS[0]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spare_ms", [0, 1])
 @virtually
 async def test_missing_document_is_classified_as_purged_or_lost(spare_ms):

@@ -220,6 +220,7 @@ async def test_restore_skips_a_document_that_may_have_been_deleted_and_purged_si
     assert cluster.replica.quarantine.state_of(DOCUMENT) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_purged", [True, False])
 @pytest.mark.parametrize("here", [NEXT, merge(NEXT, GONE_LATER)], ids=["live", "deleted"])
 @pytest.mark.parametrize("brought", [ALIVE, GONE, merge(ALIVE, GONE)], ids=["live", "bare", "both"])

@@ -247,6 +247,7 @@ async def test_phase_advances_as_soon_as_all_nodes_are_done():
     assert first.phase_age_s < 1.0
 
 
+@pytest.mark.slow
 @virtually
 async def test_unreachable_region_blocks_only_the_last_phase():
     """Its nodes must know which nodes may still write to them after a member has left."""
@@ -352,6 +353,7 @@ async def test_layout_is_resent_periodically_to_nodes_that_lack_it():
     assert first._layouts_peer_lacks({}) == [first.own_region_layout]
 
 
+@pytest.mark.slow
 @virtually
 async def test_messages_per_node_do_not_grow_with_cluster_size():
     net = Net(far=16)

@@ -201,6 +201,7 @@ class Node:
         self.world.clock.call_later(_LATENCY_S, on_outcome, answer)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 9, 40])
 async def test_idle_node_sends_only_one_membership_hash_per_second(size):
     """This holds for any cluster size, once all nodes agree."""

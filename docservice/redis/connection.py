@@ -41,7 +41,7 @@ from docservice.redis.prepared_get import PreparedGet
 from docservice.redis.replies import CommandError
 from kvnode.capacity.capacity import SMALL_BYTES_MAX, MemoryReservation
 from kvnode.capacity.listener import ClientListener, ConnectionAdmission
-from kvnode.capacity.sockets import SMALL_INPUT_BYTES_MAX, ClientSocket
+from kvnode.capacity.sockets import ClientSocket
 from kvnode.errors import ShortOfMemory
 from kvnode.model.record import size_limit_remedy
 from kvnode.runtime.work import SuspendedCoroutine, start
@@ -140,8 +140,8 @@ class Connection(ClientSocket):
             self._process_commands()
 
     def data_received(self, data: bytes) -> None:
-        if len(data) > SMALL_INPUT_BYTES_MAX:
-            self._count_large_input(len(data))
+        if len(data) > self._counted_read_bytes:
+            self._count_tls_buffers(len(data))
         if self._is_closing:
             self._discard_input(len(data))
             return
@@ -481,7 +481,10 @@ class Connection(ClientSocket):
         pauses = buffered_bytes > backlog_max and not needs_input and not self._is_closing
         if pauses != self._is_reading_paused and not transport.is_closing() and not self._has_eof:
             self._is_reading_paused = pauses
-            self._set_reading(wants_input=not pauses)
+            if pauses:
+                transport.pause_reading()
+            else:
+                transport.resume_reading()
 
     def _close_with_error(self, error: Exception) -> None:
         """Close the connection with an error, after replying to the commands in flight."""

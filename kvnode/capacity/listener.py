@@ -202,8 +202,7 @@ class ClientListener:
         loop = asyncio.get_running_loop()
         server: asyncio.Server | TlsServer
         self.run_periodic_checks()
-        # ``TlsServer`` needs an event loop with readers, which Windows lacks.
-        if tls is None and sys.platform != "linux":
+        if tls is None:
             server = await loop.create_server(new_connection, host, port, backlog=_LISTEN_BACKLOG)
         else:
             server = TlsServer(

@@ -5,10 +5,6 @@ of connections each read one in every iteration of the event loop, other request
 because they need several iterations. So a request waits in a queue if it is pipelined, or if the
 current iteration has already read several large records. Its timeout starts when it leaves.
 Pipelined requests have their own queue, so that they cannot delay other clients for long.
-
-Uploads take turns too. The event loop would read every socket until it is empty, which takes a
-quarter of a second with a few dozen uploads. So after LARGE_INPUT_BYTES_PER_ITERATION, a connection
-that receives a large chunk stops reading until its turn. Small requests never wait for a turn.
 """
 
 import asyncio
@@ -21,9 +17,6 @@ from kvnode.capacity.capacity import Capacity
 
 #: How many large records each queue may read in one iteration.
 LARGE_RECORDS_PER_ITERATION: Final = 8
-LARGE_INPUT_BYTES_PER_ITERATION: Final = 1024 * 1024
-#: How many waiting uploads may continue in one iteration. Each can read at least one more chunk.
-UPLOADS_RESUMED_PER_ITERATION: Final = 4
 
 
 class RequestScheduler:
@@ -35,43 +28,22 @@ class RequestScheduler:
         self._context = copy_context()
         self._new: deque[Callable[[], None]] = deque()
         self._pipelined: deque[Callable[[], None]] = deque()
-        self._uploads: deque[Callable[[], None]] = deque()
-        self._large_input_bytes = 0
         self._is_scheduled = False
         capacity.large_records_left = LARGE_RECORDS_PER_ITERATION
 
     def call_soon(self, serve_next: Callable[[], None], *, is_pipelined: bool) -> None:
         """Call ``serve_next`` in a later iteration of the event loop."""
         (self._pipelined if is_pipelined else self._new).append(serve_next)
-        self._schedule()
-
-    def count_large_input(self, size_bytes: int, resume_reading: Callable[[], None]) -> bool:
-        """Count a large chunk of input, and return whether its connection may continue to read.
-
-        If it may not, ``resume_reading`` is called at its turn.
-        """
-        self._large_input_bytes += size_bytes
-        self._schedule()
-        if self._large_input_bytes < LARGE_INPUT_BYTES_PER_ITERATION:
-            return True
-        self._uploads.append(resume_reading)
-        return False
-
-    def _schedule(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
             self._loop.call_soon(self._run, context=self._context)
 
     def _run(self) -> None:
-        self._large_input_bytes = 0
         try:
-            for _ in range(min(len(self._uploads), UPLOADS_RESUMED_PER_ITERATION)):
-                self._uploads.popleft()()
-            if self._new or self._pipelined:
-                self._serve(self._new)
-                self._serve(self._pipelined)
+            self._serve(self._new)
+            self._serve(self._pipelined)
         finally:
-            self._is_scheduled = bool(self._new or self._pipelined or self._uploads)
+            self._is_scheduled = bool(self._new or self._pipelined)
             if self._is_scheduled:
                 self._loop.call_soon(self._run, context=self._context)
 

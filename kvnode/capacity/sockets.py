@@ -10,11 +10,10 @@ Rules
    would reset the connection, and the client could lose the last response.
 3. Most clients send a whole request before they read. If a request is rejected while it is still
    arriving, the rest is therefore discarded too, within limits of time and bytes.
-4. Connections that receive large chunks take turns (``kvnode.capacity.scheduler``), even if their
-   input is discarded.
 """
 
 import asyncio
+from math import inf
 from typing import Final, cast
 
 from kvnode.capacity.capacity import MemoryReservation
@@ -29,8 +28,6 @@ DISCARDED_BYTES_MAX: Final = 256 * 1024 * 1024
 UNREAD_TIMEOUT_WHILE_EXHAUSTED_S: Final = 1.0
 #: The TLS buffers for messages up to this size are part of the uncounted cost of a connection.
 UNCOUNTED_TLS_MESSAGE_BYTES: Final = 16 * 1024
-#: A longer chunk of input must be passed to ``_count_large_input``.
-SMALL_INPUT_BYTES_MAX: Final = UNCOUNTED_TLS_MESSAGE_BYTES
 #: The TLS buffers for a read: the socket's, the decryption's, and the latter's spare capacity.
 _TLS_BYTES_PER_READ_BYTE: Final = 3
 #: The size to which the encryption's buffer grows for a large response.
@@ -43,15 +40,14 @@ class ClientSocket(asyncio.Protocol):
     # Beyond 30 attributes without slots, CPython takes a slower path for each of them.
     __slots__ = (
         "_client_listener",
+        "_counted_read_bytes",
         "_discarded_bytes",
         "_expects_more_input",
-        "_is_waiting_for_turn",
         "_last_discarded_at_s",
         "_lingering_since_s",
         "_output",
         "_tls_memory",
         "_uses_tls",
-        "_wants_input",
         "_write_blocked_since_s",
         "loop",
         "transport",
@@ -65,8 +61,8 @@ class ClientSocket(asyncio.Protocol):
         self._output = SendQueue(MemoryReservation(listener.capacity))
         self._uses_tls = False
         self._tls_memory = MemoryReservation(listener.capacity)
-        self._wants_input = True
-        self._is_waiting_for_turn = False
+        #: A larger read must be passed to ``_count_tls_buffers``.
+        self._counted_read_bytes = inf
         #: When the client stopped reading its responses, or None while it keeps up.
         self._write_blocked_since_s: float | None = None
         #: When the lingering close started, or None if it has not.
@@ -81,6 +77,7 @@ class ClientSocket(asyncio.Protocol):
         self._output.connection_made(self.transport)
         self._uses_tls = not self.transport.can_write_eof()
         if self._uses_tls:
+            self._counted_read_bytes = UNCOUNTED_TLS_MESSAGE_BYTES
             # By default, a paused TLS transport keeps reading until it has buffered 256 KiB.
             self.transport.set_read_buffer_limits(high=UNCOUNTED_TLS_MESSAGE_BYTES)  # type: ignore[attr-defined]
 
@@ -105,37 +102,11 @@ class ClientSocket(asyncio.Protocol):
     def _on_responses_sent(self) -> None:
         """Continue to serve the client, which has read its responses after a delay."""
 
-    # Reading
-
-    def _set_reading(self, *, wants_input: bool) -> None:
-        """Pause or resume reading. A connection that waits for its turn resumes only then."""
-        self._wants_input, transport = wants_input, self.transport
-        if transport is None or transport.is_closing():
-            return
-        should_read = wants_input and not self._is_waiting_for_turn
-        if should_read and not transport.is_reading():
-            transport.resume_reading()
-        elif not should_read and transport.is_reading():
-            transport.pause_reading()
-
-    def _count_large_input(self, size_bytes: int) -> None:
-        self._count_tls_buffers(size_bytes)
-        if not (
-            self._is_waiting_for_turn
-            or self._client_listener.scheduler.count_large_input(size_bytes, self._take_turn)
-        ):
-            self._is_waiting_for_turn = True
-            self._set_reading(wants_input=self._wants_input)
-
-    def _take_turn(self) -> None:
-        self._is_waiting_for_turn = False
-        self._last_discarded_at_s = self._client_listener.now_s
-        self._set_reading(wants_input=self._wants_input)
-
     # Memory and deadlines
 
     def _count_tls_buffers(self, read_bytes: int) -> None:
         if self._uses_tls:
+            self._counted_read_bytes = max(self._counted_read_bytes, read_bytes)
             size = _TLS_BYTES_PER_READ_BYTE * read_bytes + _TLS_OUTPUT_BUFFER_BYTES
             self._tls_memory.force(max(self._tls_memory.size, size))
 
@@ -166,8 +137,7 @@ class ClientSocket(asyncio.Protocol):
         ):
             self._abort()
         elif self._lingering_since_s is not None and self.transport is not None:
-            has_input = self._expects_more_input or self._is_waiting_for_turn
-            is_done = not (has_input or self._uses_tls or self._output.unsent_bytes)
+            is_done = not (self._expects_more_input or self._uses_tls or self._output.unsent_bytes)
             if now_s - self._lingering_since_s > timeout_s or (
                 is_done and now_s - self._last_discarded_at_s > LINGERING_CLOSE_S
             ):
@@ -194,7 +164,8 @@ class ClientSocket(asyncio.Protocol):
         transport = self.transport
         if transport is None or transport.is_closing():
             return
-        self._set_reading(wants_input=True)
+        if not transport.is_reading():
+            transport.resume_reading()
         if self._uses_tls and expects_more_input:
             # TLS has no half-close. The response tells the client to close the connection.
             return

@@ -10,9 +10,6 @@ Rules
    the kernel's backlog, because all clients may reconnect at once after a restart. However, a
    handshake older than HANDSHAKE_EVICTABLE_AFTER_S is aborted to admit the next one.
 3. If the process runs out of file descriptors, accepting pauses briefly, as in asyncio.
-4. Several queued connections are accepted in one iteration of the event loop. uvloop's own server
-   accepts one, so on a busy node a new client would wait an iteration for each client before it.
-   The client ports therefore use this server even without TLS.
 """
 
 import asyncio
@@ -23,8 +20,7 @@ from asyncio.trsock import TransportSocket
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from itertools import count
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -59,8 +55,6 @@ _REASON_BY_PROTOCOL_ERROR: Final = {
 TLS_HANDSHAKE_TIMEOUT_S: Final = 3.0
 CONCURRENT_HANDSHAKES_MAX: Final = 256
 _BACKLOG: Final = 1024
-#: These connections need file descriptors before the limit on connections counts them.
-ACCEPTS_PER_ITERATION_MAX: Final = 24
 #: At the handshake limit, a handshake of this age is aborted to admit a new one (rule 2).
 HANDSHAKE_EVICTABLE_AFTER_S: Final = 1.0
 _HANDSHAKE_LIMIT_RETRY_S: Final = 0.01
@@ -88,8 +82,7 @@ class TlsServer(msgspec.Struct, eq=False):
     """A TLS server on all addresses of a host."""
 
     protocol_factory: Callable[[], asyncio.Protocol]
-    #: None serves plain TCP (rule 4).
-    ssl_context: ssl.SSLContext | None
+    ssl_context: ssl.SSLContext
     #: The response to a client that does not use TLS.
     plaintext_response: bytes = b""
     #: Called with the client's address and the reason after a failed TLS handshake.
@@ -133,10 +126,7 @@ class TlsServer(msgspec.Struct, eq=False):
         ]
 
     def close(self) -> None:
-        # Without TLS, the protocol may already be serving. If its task were cancelled, uvloop would
-        # close the socket without calling ``connection_lost``.
-        handshakes = self._start_time_by_handshake_task if self.ssl_context else ()
-        for task in (*self._accept_tasks, *handshakes):
+        for task in (*self._accept_tasks, *self._start_time_by_handshake_task):
             task.cancel()
         for listener in self.sockets:
             # The task would do this later, when the descriptor may already be reused.
@@ -150,7 +140,7 @@ class TlsServer(msgspec.Struct, eq=False):
         )
 
     async def _accept(self, listening: socket.socket) -> None:
-        for attempt in count():
+        while True:
             if (
                 len(self._start_time_by_handshake_task) >= self.handshakes_max
                 and not self._abort_oldest_handshake()
@@ -158,9 +148,7 @@ class TlsServer(msgspec.Struct, eq=False):
                 await asyncio.sleep(_HANDSHAKE_LIMIT_RETRY_S)
                 continue
             try:
-                stream, address = await self._accept_next(
-                    listening, must_wait=attempt % ACCEPTS_PER_ITERATION_MAX == 0
-                )
+                stream, address = await self._loop.sock_accept(listening)
             except ConnectionAbortedError:
                 continue
             except OSError:
@@ -171,17 +159,6 @@ class TlsServer(msgspec.Struct, eq=False):
             )
             self._start_time_by_handshake_task[task] = self._loop.time()
             task.add_done_callback(partial(self._on_handshake_done, stream))
-
-    async def _accept_next(
-        self, listening: socket.socket, *, must_wait: bool
-    ) -> tuple[socket.socket, Any]:
-        if not must_wait:
-            with suppress(BlockingIOError):
-                stream, address = listening.accept()
-                stream.setblocking(False)
-                return stream, address
-        # In uvloop, this waits for the next iteration even if a connection is queued.
-        return await self._loop.sock_accept(listening)
 
     def _on_handshake_done(self, stream: socket.socket, task: asyncio.Task[None]) -> None:
         self._start_time_by_handshake_task.pop(task, None)
@@ -207,7 +184,7 @@ class TlsServer(msgspec.Struct, eq=False):
             if reason is None:
                 return
         stream.close()
-        if reason and self.ssl_context is not None:
+        if reason:
             self.on_handshake_failure(address, reason)
 
     async def _handshake(self, stream: socket.socket) -> str | None:
@@ -215,9 +192,6 @@ class TlsServer(msgspec.Struct, eq=False):
 
         The reason is empty if the client sent nothing, as in a load balancer's TCP health check.
         """
-        if self.ssl_context is None:
-            await self._loop.connect_accepted_socket(self.protocol_factory, stream)
-            return None
         async with asyncio.timeout(TLS_HANDSHAKE_TIMEOUT_S):
             first = await self._peek_first_byte(stream)
             if first == TLS_FIRST_BYTE:

@@ -3,12 +3,10 @@
 import asyncio
 import errno
 import socket
-from contextlib import ExitStack
 from types import SimpleNamespace
 from typing import cast
 
 import pytest
-import uvloop
 
 from kvnode.security import listener as listener_module
 from kvnode.security.listener import ALL_INTERFACES, TlsServer
@@ -106,32 +104,6 @@ async def test_closing_the_server_closes_a_connection_whose_handshake_has_not_st
     )
     with accepted, peer:
         with pytest.raises(asyncio.CancelledError):
-            await server._accept(server.sockets[0])
+            await server._accept(None)
         await server.wait_closed()
         assert accepted.fileno() == -1
-
-
-def test_queued_connections_are_accepted_in_few_iterations():
-    """The server of uvloop needs one iteration for each."""
-
-    async def run():
-        accepted = []
-
-        class Accepted(asyncio.Protocol):
-            def connection_made(self, transport):
-                accepted.append(transport)
-
-        server = TlsServer(Accepted, None)
-        await server.start("127.0.0.1", 0)
-        with ExitStack() as clients:
-            for _ in range(100):
-                clients.enter_context(socket.create_connection(server.sockets[0].getsockname()))
-            for _ in range(15):
-                await asyncio.sleep(0)
-            server.close()
-            await server.wait_closed()
-            for transport in accepted:
-                transport.close()
-        return len(accepted)
-
-    assert uvloop.run(run()) == 100

@@ -49,11 +49,7 @@ from docservice.http.server.messages import (
 from docservice.http.server.parser import HEADER_BYTES_MAX, NativeParseResult, Parser
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.capacity.listener import EVICT_AFTER_IDLE_S, ConnectionAdmission
-from kvnode.capacity.sockets import (
-    DISCARDED_BYTES_MAX,
-    SMALL_INPUT_BYTES_MAX,
-    UNCOUNTED_TLS_MESSAGE_BYTES,
-)
+from kvnode.capacity.sockets import DISCARDED_BYTES_MAX, UNCOUNTED_TLS_MESSAGE_BYTES
 from kvnode.runtime.work import SuspendedCoroutine, start
 
 PIPELINED_REQUESTS_MAX: Final = 32
@@ -188,8 +184,8 @@ class Connection(FlowControl):
                     self._body_started_s = self._listener.now_s
                     self._start_request(request, True)
                     return
-        if len(data) > SMALL_INPUT_BYTES_MAX:
-            self._count_large_input(len(data))
+        if len(data) > self._counted_read_bytes:
+            self._count_tls_buffers(len(data))
         if self._is_closing:
             self._discard_input(len(data))
         elif (

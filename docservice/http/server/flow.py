@@ -47,5 +47,11 @@ class FlowControl(ClientSocket):
         self._pause_or_resume_reading()
 
     def _pause_or_resume_reading(self) -> None:
-        if self._lingering_since_s is None:
-            self._set_reading(wants_input=not (self._body_buffer_is_full or self._queue_is_full))
+        transport = self.transport
+        if transport is None or transport.is_closing() or self._lingering_since_s is not None:
+            return
+        should_pause = self._body_buffer_is_full or self._queue_is_full
+        if should_pause and transport.is_reading():
+            transport.pause_reading()
+        elif not should_pause and not transport.is_reading():
+            transport.resume_reading()

@@ -96,7 +96,7 @@ async def test_delete_without_erase_leaves_the_content_in_the_backup(cluster, tm
     assert (after.layers[0], after.version) == (before.layers[0], 1)
     assert contents(tmp_path) == {"<deleted by mistake>"}
     await erase(cluster, document_id)
-    assert (await backed_up(cluster, tmp_path)).manifest.version == 2
+    assert (await backed_up(cluster, tmp_path)).manifest.version == 4
 
 
 @simulated()

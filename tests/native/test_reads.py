@@ -161,7 +161,14 @@ def test_core_and_python_accept_the_same_session_tokens(ids, random):
 @pytest.mark.slow
 @given(
     content=st.text(max_size=500).map(str.encode) | st.binary(max_size=50),
-    attributes=st.builds(StoredAttributes, MEDIA_TYPES, st.booleans(), key=..., tenant=...),
+    attributes=st.builds(
+        StoredAttributes,
+        MEDIA_TYPES,
+        st.sampled_from([None, "a"]),
+        st.booleans(),
+        key=...,
+        tenant=...,
+    ),
     created_ms=TIMES,
     expires_ms=TIMES,
     document_id=IDS,

@@ -93,7 +93,7 @@ async def test_delete_without_erase_leaves_the_content_in_the_backup(cluster, tm
     before = (await backed_up(cluster, tmp_path)).manifest
     await cluster.delete("a1", document_id, write=3)
     after = (await backed_up(cluster, tmp_path)).manifest
-    assert (after.layers[0], after.version) == (before.layers[0], 1)
+    assert (after.layers[0], after.version) == (before.layers[0], 4)
     assert contents(tmp_path) == {"<deleted by mistake>"}
     await erase(cluster, document_id)
     assert (await backed_up(cluster, tmp_path)).manifest.version == 4

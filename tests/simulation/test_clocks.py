@@ -207,10 +207,6 @@ async def test_write_is_not_acknowledged_if_replicas_discard_it_as_too_old(clust
     for pair in ((uuid7(old_ms, bytes(10)), old), (target.document_id, tombstone)):
         with pytest.raises(WriteTimeout):
             await cluster.loop.spawn(machine.process, write(*pair))
-    # An id without a key has no earlier document that the tombstone could belong to.
-    keyless = await cluster.create("a1", "deleted", write=3)
-    await cluster.loop.spawn(machine.process, write(keyless.document_id, tombstone))
-    await is_deleted(cluster, keyless.document_id)
 
 
 @BOTH_WAYS

@@ -232,7 +232,8 @@ class MerkleForest:
             first = parse_bucket_key(keys[0])
             series = self._buckets[first.family][first.partition]
             series.numbers.extend([int.from_bytes(key[_BUCKET_NUMBER_OFFSET:]) for key in keys])
-            series.digests.extend(map(int.from_bytes, values))
+            # A corrupt digest of any length only has to fail the check of the stored total.
+            series.digests.extend([int.from_bytes(value[:DIGEST_BYTES]) for value in values])
             series.total_digest = reduce(xor, series.digests)
             self._total_digest ^= series.total_digest
 

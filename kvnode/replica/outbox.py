@@ -443,14 +443,7 @@ class Outbox:
         stored position (cursor) in the log.
         """
         newest = max(known, key=lambda cursor: cursor.sequence, default=RegionCursor())
-        # Invariant: low <= the last sequence number < high.
-        low, high = newest.sequence, _SEQUENCE_MAX
-        while high - low > 1:
-            middle = (low + high) // 2
-            found = self._first_entry_at_or_after(middle)
-            low, high = (
-                (middle, high) if found.key_value_pairs or found.lost_key_ranges else (low, middle)
-            )
+        low = self._last_sequence_from(newest.sequence)
         self.last_sequence, self._cumulative_bytes = low, newest.cumulative_bytes
         self._last_sequence_with_record = low
         held = [
@@ -459,7 +452,9 @@ class Outbox:
         ]
         self._last_deleted_sequence = min([low, *held, *(cursor.sequence for cursor in known)])
         if held:
-            first, last = (number // _ENTRIES_PER_SCAN_PAGE for number in (held[0] + 1, low))
+            # A corrupt cursor may be far beyond the last entry.
+            bounds = held[0] + 1, self._last_sequence_from(held[0])
+            first, last = (number // _ENTRIES_PER_SCAN_PAGE for number in bounds)
             self._unindexed_blocks = set(range(first, last + 1))
         found = self._first_entry_at_or_after(low)
         if found.key_value_pairs:
@@ -468,6 +463,18 @@ class Outbox:
             self._last_timestamp_ms = max(self._last_timestamp_ms, entry.appended_at_ms)
         elif found.lost_key_ranges:
             self.skip_all_entries_and_repair()
+
+    def _last_sequence_from(self, low: int) -> int:
+        """Return the sequence number of the last stored entry, or ``low`` if that is higher."""
+        # Invariant: low <= the result < high.
+        high = _SEQUENCE_MAX
+        while high - low > 1:
+            middle = (low + high) // 2
+            found = self._first_entry_at_or_after(middle)
+            low, high = (
+                (middle, high) if found.key_value_pairs or found.lost_key_ranges else (low, middle)
+            )
+        return low
 
     def _first_entry_at_or_after(self, sequence: int) -> CorruptionTolerantScanResult:
         """Scan the disk for the first entry at or after a sequence number.

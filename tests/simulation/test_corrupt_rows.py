@@ -76,7 +76,7 @@ def test_node_starts_or_reports_an_error_for_any_corrupt_row(seed):
         await asyncio.sleep(LIVES_S)
         if machine.refusals:
             return "refused"
-        assert machine.documents is not None
+        assert machine.documents is not None, machine.log[-3:]
         cluster.kill("a1")
         return "put aside" if machine.put_aside else "started"
 

@@ -18,6 +18,7 @@ from kvnode.storage.keys import hint_key
 from kvnode.topology.ids import NodeId, partition_of, uuid7
 from kvnode.topology.settings import AntiEntropySettings, HintSettings, LifecycleSettings
 from tests.simulation.catching_up import staying_behind
+from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
 from tests.simulation.cluster import settings_of
 from tests.simulation.forwarding import not_forwarding
 from tests.simulation.machine import COMMIT_LATENCY_S
@@ -440,14 +441,16 @@ async def _purged_meanwhile(cluster, behind, peer, document_id):
 async def test_delete_of_an_id_with_a_far_future_timestamp_stores_no_tombstone(cluster):
     """Such a tombstone would force every later create to look up its own id on disk.
 
-    A node with a wrong clock generates such ids, and their documents can still be deleted.
+    Wrong clocks generate such ids, and their documents can still be deleted.
     """
     made_up = uuid7(START_MS + 10**9, bytes(10))
     await cluster.delete("a1", made_up)
     assert not holders(cluster, made_up)
-    cluster.nodes["a1"].clock.jump(3600.0)
+    jump(cluster, HOUR_S)
+    await asyncio.sleep(NOTICED_S)
     early = await cluster.create("a1", "of a wrong clock")
-    cluster.nodes["a1"].clock.jump(-3600.0)
+    jump(cluster, -HOUR_S)
+    await asyncio.sleep(NOTICED_S)
     await cluster.delete("a2", early.document_id, write=2)
     with pytest.raises(DocumentDeleted):
         await cluster.read("a3", early.document_id, read=2)

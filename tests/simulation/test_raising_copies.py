@@ -87,6 +87,8 @@ async def test_an_outdated_document_service_gets_the_current_quorums(cluster):
 @simulated(_settings(2, 1, regions="ab"))
 async def test_each_quorum_needs_each_regions_own_majority(cluster):
     await raise_copies_to(cluster, 2, "b")
+    # An election is rejected until its coordinator has the last layout of region b.
+    await asyncio.sleep(2)
     how = {"sloppy": False, "each_region": True}
     for via in ("a1", "b1"):
         created = await cluster.create(via, f"via {via}", key=via, write=QUORUM, **how)

@@ -78,10 +78,11 @@ async def test_session_read_uses_one_replica_if_it_is_up_to_date(cluster, monkey
     for document_id in ids:
         await cluster.delete("a1", document_id, session=session)
     reads.clear()
+    hedged = hedges(cluster)
     for document_id in ids:
         with pytest.raises(DocumentDeleted):
             await cluster.read("a2", document_id, session=session)
-    assert reads.total() == 0
+    assert reads.total() == len(ids) + hedges(cluster) - hedged, "one read finds the cause"
 
 
 def hedges(cluster):

@@ -82,7 +82,8 @@ async def via_service(cluster, method, argument, *, is_traced=False):
     raw = node.subject_hasher("").hash(argument) if isinstance(argument, str) else argument
 
     async def call():
-        tracer = Tracer("docs", cluster.settings.trace, service.clock, node.tracer.entropy)
+        clock = service._client.clock_guard
+        tracer = Tracer("docs", cluster.settings.trace, clock, node.tracer.entropy)
         with use_span(tracer.begin_span("", "server") if is_traced else None):
             return await getattr(service._client, method)("", raw, service.clock.monotonic_s() + 5)
 

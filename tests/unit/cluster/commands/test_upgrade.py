@@ -38,8 +38,7 @@ def run(monkeypatch, command, upgraded):
 
 @pytest.mark.parametrize(("upgraded", "outdated"), [([], "a1, a2, a3"), (["a2"], "a1, a3")])
 def test_older_nodes_do_not_report_the_upgrade_as_finalized(monkeypatch, upgraded, outdated):
-    advice = f"Older release on {outdated}: install release 0.3 on each, or stop all nodes and "
-    advice += "migrate (see docs/upgrade.md)."
+    advice = f"Older release on {outdated}: upgrade and restart each."
     assert run(monkeypatch, upgrade.finalize, upgraded) == (
         upgraded,
         f"Not finalized: the cluster stays at format {PREVIOUS}. {advice}",
@@ -47,3 +46,9 @@ def test_older_nodes_do_not_report_the_upgrade_as_finalized(monkeypatch, upgrade
     )
     posts, summary, _ = run(monkeypatch, upgrade.status, upgraded)
     assert (posts, summary.endswith(advice)) == ([], True)
+
+
+def test_cluster_that_this_release_cannot_serve_is_sent_to_release_0_3(monkeypatch):
+    monkeypatch.setattr(upgrade, "OLDEST_SERVED_FORMAT", NEWEST_FORMAT)
+    _, summary, _ = run(monkeypatch, upgrade.status, [])
+    assert "install release 0.3 on each, or stop all nodes and migrate" in summary

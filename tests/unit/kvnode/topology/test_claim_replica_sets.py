@@ -59,7 +59,7 @@ def read(text, directory):
 
 
 NEW = local(12)
-OLD = msgspec.structs.replace(NEW, initial_placement="scattered")
+OLD = msgspec.structs.replace(NEW, initial_placement="scattered", initial_format=6)
 
 
 @pytest.mark.parametrize(

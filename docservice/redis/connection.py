@@ -58,6 +58,8 @@ COMMAND_SIZE_HEADROOM_BYTES: Final = 256 * 1024
 DRAIN_GRACE_PERIOD_S: Final = 1.0
 #: After this many commands in a row, or one on a large value, other connections get their turn.
 _COMMANDS_PER_LOOP_ITERATION: Final = 128
+#: A pipeline's small replies are written together up to this size, which saves system calls.
+_BATCHED_BYTES_MAX: Final = 1024
 #: The memory of a command in flight, without its arguments and its reply.
 _COMMAND_OVERHEAD_BYTES: Final = 2048
 
@@ -92,6 +94,7 @@ class Connection(ClientSocket):
         self.apply_size_limit()
         #: A parsed command that has to wait for those in flight.
         self._blocked_command: list[bytes] | None = None
+        self._batched_replies = b""
         self._reply_slots: deque[_ReplySlot] = deque()
         #: The keys of the commands in flight, and None for a command that has several.
         self._keys_in_flight: set[bytes | None] = set()
@@ -279,6 +282,7 @@ class Connection(ClientSocket):
             if capacity.large_records_left != large_records_left:
                 budget = 0
         self._is_processing = False
+        self._write_batched_replies()
         if not budget:
             self._schedule_command_processing(is_pipelined=not must_wait)
         buffered_bytes = self._parser.memory_bytes
@@ -415,10 +419,19 @@ class Connection(ClientSocket):
             self._send_reply(reply)
 
     def _send_reply(self, reply: bytes) -> None:
-        self._write(b"", reply)
+        if self._is_processing and len(self._batched_replies) + len(reply) <= _BATCHED_BYTES_MAX:
+            self._batched_replies += reply
+        else:
+            self._write_batched_replies()
+            self._write(b"", reply)
         if self._uses_tls and reply.startswith(b"-OOM") and self._has_large_tls_buffers:
             self._is_closing = True
             self._schedule_command_processing()
+
+    def _write_batched_replies(self) -> None:
+        if replies := self._batched_replies:
+            self._batched_replies = b""
+            self._write(b"", replies)
 
     def _on_reply(self, slot: _ReplySlot, key: bytes | None, reply: bytes | None) -> None:
         """Store a finished command's reply, and send the replies that are ready, in order.

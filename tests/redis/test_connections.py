@@ -11,6 +11,7 @@ from docservice.redis.connection import (
     SLOW_CLIENT_BUFFER_BYTES_MAX,
     UNSENT_REPLY_BYTES_MAX,
 )
+from kvnode.capacity.sockets import ClientSocket
 from kvnode.topology.settings import HttpSettings
 from tests.redis.support import NIL, OK, PONG, RedisWire, bulk, command, serving, until
 from tests.support import http
@@ -283,3 +284,16 @@ async def test_connection_has_tcp_keepalives(served, wire):
     accepted = connection_of(served).transport.get_extra_info("socket")
     assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
     assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 60
+
+
+async def test_small_replies_of_a_pipeline_are_written_together(served, monkeypatch):
+    written, write = [], ClientSocket._write
+
+    def record(connection, *parts):
+        written.append(b"".join(parts))
+        write(connection, *parts)
+
+    monkeypatch.setattr(ClientSocket, "_write", record)
+    async with await served.connect() as wire:
+        assert await wire.pipeline([("PING",)] * 3) == [PONG] * 3
+        assert written == [b"+PONG\r\n" * 3]

@@ -99,6 +99,8 @@ def jumps_confirmed_by_a_restart(*_):
 def new_disks_miss_earlier_jumps(self, peer, sent_ms, reply):
     """A node without a checkpoint does not learn of a clock jump that preceded its start."""
     self.record_peer_time(peer, sent_ms, reply.wall_ms)
+    if not self.is_proven:
+        self.accept_current_time()
 
 
 @instead(
@@ -260,4 +262,6 @@ def orders_dated_by_a_wiped_region(_):
     ),
 )
 def orders_dated_by_a_restarted_majority(patch):
+    """The running node's steady time and the spread of the clocks each prevent the order."""
+    patch.setattr(guard, "is_better", lambda ours, *_: ours is Certainty.UNKNOWN)
     patch.setattr(Search, "clock_spread_ms", property(lambda _: 0))

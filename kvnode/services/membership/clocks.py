@@ -13,7 +13,7 @@ Rules
 2. On a new connection, the node probes the peer's clock before it requests a lease
    (``kvnode.services.membership.lease_manager``). So a node that starts with a wrong clock detects
    this before it serves any partition.
-3. The steady time is stored regularly, and at once when its certainty changes.
+3. The steady time is stored regularly, and at once when it is proven or a jump is witnessed.
 4. The timestamps that record the progress of tombstone purges and cross-region replication normally
    only increase. If they were stored while a clock was ahead, they would stay in the future after
    that clock is corrected. So the node moves them back as soon as its clock agrees with its peers'

@@ -101,7 +101,7 @@ PRESETS = {
     "sessions": {"sessions": 1, "transient": 1, "keys": 0.1},
     "regions": _NO_SPECIAL | {"regions": 1},
     "homes": _NO_SPECIAL
-    | {"regions": 1, "homes": 1, "gone": 0.6, "layouts": 0.2, "three_regions": 0.2, "keys": 0.3},
+    | {"regions": 1, "homes": 1, "gone": 0.6, "layouts": 0.3, "three_regions": 0.2, "keys": 0.6},
     "returns": _NO_SPECIAL | {"returns": 1},
     "layouts": _NO_SPECIAL | {"layouts": 1},
     "copies": _NO_SPECIAL | {"copies": 1},

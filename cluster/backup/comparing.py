@@ -368,6 +368,8 @@ class BackupComparison:
         for tree in trees:
             for family, theirs in enumerate(self._digests_of_tree(tree)):
                 ours = self._digests_by_partition[tree.partition][family]
+                if theirs == ours:
+                    continue
                 for number in sorted(dict(theirs.items() ^ ours.items())):
                     if (digest := theirs.get(number, 0)) != ours.get(number, 0):
                         digests[MerkleTreeRange(tree.partition, family, number)] = digest

@@ -44,7 +44,7 @@ from cluster.backup.index import Index, RecordDigests, filter_index_file
 from cluster.backup.manifest import BackupFile, BackupLayer, LayerPart, Manifest
 from cluster.backup.reading import Backup, document_id_of, read_lines, verify_size_and_checksum
 from cluster.backup.scope import ErasureScope
-from cluster.backup.storage import DATA_FILE_SUFFIX, INDEX_SUFFIX, BackupError, Storage
+from cluster.backup.storage import DATA_FILE_SUFFIX, INDEX_SUFFIX, BackupError
 from cluster.backup.writing import commit_file, earliest_nonzero_time, write_file
 from cluster.zstd import zstd
 from kvnode.replica.hashtree import digest_of, leaf_number_of
@@ -77,18 +77,21 @@ class ContentRemover:
     """Removes erased, expired and purged content from a backup.
 
     Call either ``find_obsolete_content`` or ``find_content_in_scope``, and then ``rewrite_layers``.
+
+    Args:
+        index: An index of any layers of the backup.
     """
 
     def __init__(
-        self, storage: Storage, manifest: Manifest, now_ms: int, cluster_info: BackupClusterInfo
+        self, index: Index, manifest: Manifest, now_ms: int, cluster_info: BackupClusterInfo
     ) -> None:
-        self._storage, self._manifest, self._started_ms = storage, manifest, now_ms
+        self._storage, self._manifest, self._started_ms = index.storage, manifest, now_ms
         #: Clocks that have jumped ahead must not remove a live document.
         self._now_ms = min(now_ms, cluster_info.confirmed_now_ms)
         self._cluster_info = cluster_info
         self._scope: ErasureScope | None = None
         self._layers = [layer for layer in manifest.layers if layer.kind == "records"]
-        self._index = Index(storage, self._layers)
+        self._index = index.with_layers(self._layers)
         self._current_bucket = self._now_ms // manifest.bucket_ms
         #: The digests of the versions to keep, for each document that also has obsolete versions.
         self._digests_to_keep_by_id: dict[bytes, _Digests] = {}

@@ -19,7 +19,8 @@ Rules
 5. In another extra family, KEY_SUMMARIES_FAMILY, range N lists keys in Merkle tree leaf N. Instead
    of a digest, each has the summary of its newest record (``cluster.backup.generations``).
 6. A month of tombstones fills several hundred thousand ranges, of which a run needs few. So the
-   table of ranges is handled in columns, and an entry is built only on request.
+   table of ranges is handled in columns, and an entry is built only on request. A run reads
+   each file's table once, although it indexes several lists of layers (``Index.with_layers``).
 
 The format of an index file, with sizes in bytes:
 
@@ -36,8 +37,9 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import reduce
-from itertools import accumulate, groupby
+from itertools import accumulate, chain, groupby
 from operator import xor
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from cluster.backup.generations import SUMMARY_BYTES
@@ -121,16 +123,28 @@ class _Section:
 class Index:
     """The ids and digests of a backup's records. Raises BackupError if an index file is corrupt."""
 
-    def __init__(self, storage: Storage, layers: Sequence[BackupLayer]) -> None:
-        self._storage = storage
-        #: By partition and family, oldest first.
-        self._sections: defaultdict[tuple[int, int], list[_Section]] = defaultdict(list)
+    def __init__(
+        self,
+        storage: Storage,
+        layers: Sequence[BackupLayer],
+        already_read: Mapping[BackupFile, list[_Section]] = MappingProxyType({}),
+    ) -> None:
+        self.storage = storage
         #: A function that takes a partition, and returns the time up to which the backup has every
         #: delete in that partition.
         self.deletions_complete_to_ms = make_delete_cutoff_lookup(layers)
-        for part in (part for layer in layers if layer.kind == "records" for part in layer.parts):
-            for section in _read_sections(storage, part.index):
-                self._sections[section.partition, section.family].append(section)
+        files = (part.index for layer in layers if layer.kind == "records" for part in layer.parts)
+        self._sections_by_file = {
+            file: already_read.get(file) or _read_sections(storage, file) for file in files
+        }
+        #: By partition and family, oldest first.
+        self._sections: defaultdict[tuple[int, int], list[_Section]] = defaultdict(list)
+        for section in chain.from_iterable(self._sections_by_file.values()):
+            self._sections[section.partition, section.family].append(section)
+
+    def with_layers(self, layers: Sequence[BackupLayer]) -> "Index":
+        """Return the index of other layers of this backup. It reads only their new files."""
+        return Index(self.storage, layers, self._sections_by_file)
 
     def digests_by_number(self, partition: int, family: int) -> dict[int, int]:
         """Return the digest of each non-empty Merkle tree range of one family in a partition."""
@@ -172,7 +186,7 @@ class Index:
     def buckets_listing(self, partition: int, ids: Collection[bytes]) -> list[MerkleTreeRange]:
         """Return a partition's time buckets of which any version lists one of ``ids``."""
         return self._select(
-            partition, _TIME_FAMILIES, lambda section: section.numbers_listing(self._storage, ids)
+            partition, _TIME_FAMILIES, lambda section: section.numbers_listing(self.storage, ids)
         )
 
     def _select(
@@ -191,14 +205,14 @@ class Index:
     def records(self, tree_range: MerkleTreeRange) -> RecordDigests:
         """Return the records in a Merkle tree range. Raises BackupError if they are corrupt."""
         entry = next(self._entries_newest_first(tree_range), None)
-        return {} if entry is None else _read_records(self._storage, entry)
+        return {} if entry is None else _read_records(self.storage, entry)
 
     def tree_range_versions(
         self, tree_range: MerkleTreeRange
     ) -> Iterator[tuple[str, RecordDigests]]:
         """Yield each version of a Merkle tree range, newest first, as (index file, records)."""
         for entry in self._entries_newest_first(tree_range):
-            yield entry.index_file_name, _read_records(self._storage, entry)
+            yield entry.index_file_name, _read_records(self.storage, entry)
 
     def index_files_with_records(self, tree_range: MerkleTreeRange) -> list[str]:
         """Return the names of the index files that list any record in a Merkle tree range."""

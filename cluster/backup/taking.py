@@ -165,19 +165,19 @@ async def take_backup(
         is_kept = not may_replace_configuration(before, layer, info)
         if not is_kept:
             before = replace(before, configuration=info.configuration or before.configuration)
-        manifest, erased = _add_layer_to_manifest(storage, before, layer), 0
+        manifest, erased = _add_layer_to_manifest(index, before, layer), 0
         findings, retained = ScopeFindings([], 0), RetainedCopies()
         if not is_first:
-            remover = ContentRemover(storage, manifest, started_ms, nodes.cluster_info)
+            remover = ContentRemover(index, manifest, started_ms, nodes.cluster_info)
             remover.find_obsolete_content()
-            manifest = _write_manifest_and_prune_files(storage, manifest, remover.rewrite_layers())
+            manifest = _write_manifest_and_prune_files(index, manifest, remover.rewrite_layers())
             erased += remover.removed_content_count
         if scope is not None:
-            remover = ContentRemover(storage, manifest, started_ms, nodes.cluster_info)
+            remover = ContentRemover(index, manifest, started_ms, nodes.cluster_info)
             findings = remover.find_content_in_scope(scope)
-            manifest = _write_manifest_and_prune_files(storage, manifest, remover.rewrite_layers())
+            manifest = _write_manifest_and_prune_files(index, manifest, remover.rewrite_layers())
             erased += remover.removed_content_count
-        manifest = _merge_small_layers(storage, manifest)
+        manifest = _merge_small_layers(index, manifest)
         require_all_files(storage, manifest)
         if scope is not None or not is_first:
             check = partial(require_intact_files, storage, manifest)
@@ -294,7 +294,7 @@ def check_is_backup_of(storage: Storage, cluster_info: BackupClusterInfo) -> Non
     raise BackupError(f"{storage} is not a backup; pass the TARGET of `stele backup`.")
 
 
-def _add_layer_to_manifest(storage: Storage, before: Manifest, layer: BackupLayer) -> Manifest:
+def _add_layer_to_manifest(index: Index, before: Manifest, layer: BackupLayer) -> Manifest:
     """Add a layer (the result of a backup run) to the manifest, and write the manifest.
 
     If the run read the whole cluster, two kinds of earlier layers become redundant and are dropped:
@@ -306,27 +306,27 @@ def _add_layer_to_manifest(storage: Storage, before: Manifest, layer: BackupLaye
         for old in before.layers
         if not layer.is_complete or (old.kind == "records" and old.parts)
     ]
-    return _write_manifest_and_prune_files(storage, before, [*layers, layer])
+    return _write_manifest_and_prune_files(index, before, [*layers, layer])
 
 
-def _merge_small_layers(storage: Storage, manifest: Manifest) -> Manifest:
+def _merge_small_layers(index: Index, manifest: Manifest) -> Manifest:
     layers = [*manifest.layers]
     if any(layer.kind != "records" for layer in layers) or not (chosen := layers_to_merge(layers)):
         return manifest
     merged = merge_layers(
-        storage, manifest, chosen, _new_layer_name(manifest, chosen[-1].complete_to_ms)
+        index.storage, manifest, chosen, _new_layer_name(manifest, chosen[-1].complete_to_ms)
     )
     position = layers.index(chosen[0])
     layers[position : position + len(chosen)] = [merged]
-    return _write_manifest_and_prune_files(storage, manifest, layers)
+    return _write_manifest_and_prune_files(index, manifest, layers)
 
 
 def _write_manifest_and_prune_files(
-    storage: Storage, before: Manifest, layers: Sequence[BackupLayer]
+    index: Index, before: Manifest, layers: Sequence[BackupLayer]
 ) -> Manifest:
     """Write a manifest that lists ``layers``, and delete the files that are no longer listed."""
-    now_ms = max(layer.finished_ms for layer in layers)
-    documents, deletions = Index(storage, layers).count_documents_and_tombstones(
+    storage, now_ms = index.storage, max(layer.finished_ms for layer in layers)
+    documents, deletions = index.with_layers(layers).count_documents_and_tombstones(
         now_ms // before.bucket_ms
     )
     manifest = replace(before, layers=[*layers], documents=documents, deletions=deletions)

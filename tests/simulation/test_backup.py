@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from cluster.backup import comparing, taking, writing
+from cluster.backup import comparing, index, taking, writing
 from cluster.backup.manifest import write_manifest
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError, DirectoryStorage
@@ -151,6 +151,24 @@ async def test_incremental_backups_together_equal_the_cluster_state(cluster):
         alive = [line for line in disks.values() if line.deleted_at_ms is None]
         assert taken.manifest.documents == len(alive) > 0
         assert (await backed_up(cluster, directory)).written_record_count == 0
+
+
+@simulated(ending())
+async def test_incremental_backup_reads_the_table_of_an_index_file_once(cluster, monkeypatch):
+    """After a month of logins, that table has several hundred thousand rows."""
+    read, read_sections = Counter(), index._read_sections
+
+    def counting(storage, file):
+        read[file.name] += 1
+        return read_sections(storage, file)
+
+    with TemporaryDirectory() as place:
+        await cluster.create("a1", "old", write=3)
+        (part,) = (await backed_up(cluster, Path(place))).new_layer.parts
+        await cluster.create("a1", "new", write=3)
+        monkeypatch.setattr(index, "_read_sections", counting)
+        assert (await backed_up(cluster, Path(place))).manifest.documents == 2
+    assert read[part.index.name] == 1
 
 
 @simulated(TWO)

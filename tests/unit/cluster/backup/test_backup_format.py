@@ -289,7 +289,8 @@ def test_deletes_that_an_older_release_logged_in_a_backup_are_kept_until_a_compl
     )
     whole, journal = manifest.layers
     manifest = replace(manifest, layers=[whole, replace(journal, kind="deletions")])
-    taking._add_layer_to_manifest(DirectoryStorage(tmp_path), manifest, BackupLayer(2, 2, **doubt))
+    index = Index(DirectoryStorage(tmp_path), [])
+    taking._add_layer_to_manifest(index, manifest, BackupLayer(2, 2, **doubt))
     (line,) = open_backup(tmp_path).newest_records()
     assert (line.deleted_at_ms is not None) is bool(doubt)
 
@@ -305,9 +306,8 @@ def test_reader_continues_when_a_concurrent_backup_run_replaces_files(
     reader = open_backup(tmp_path)
     lines = reader.newest_records()
     found = [next(lines) for _ in range(already_read)]
-    taking._write_manifest_and_prune_files(
-        storage, manifest, [merge_layers(storage, manifest, manifest.layers, "merged.records")]
-    )
+    merged = merge_layers(storage, manifest, manifest.layers, "merged.records")
+    taking._write_manifest_and_prune_files(Index(storage, []), manifest, [merged])
     assert [path.name for path in tmp_path.glob("*.records")] == ["merged.records"]
     assert [*found, *lines] == [BackupLine(one, "new", 1) for one in IDS]
     assert {fault for _, fault in reader.verify_files()} == {""}

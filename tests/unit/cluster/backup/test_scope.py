@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster.backup.erasing import ContentRemover
 from cluster.backup.generations import CLOCK_SKEW_ALLOWANCE_MS
-from cluster.backup.index import IndexWriter
+from cluster.backup.index import Index, IndexWriter
 from cluster.backup.reading import open_backup, read_lines
 from cluster.backup.scope import build_scope
 from cluster.backup.writing import write_file
@@ -64,7 +64,7 @@ def backup_with_remover(tmp_path, lines):
     parts = backup.manifest.layers[0].parts
     index = write_file(backup.storage, "empty.index", IndexWriter().to_bytes())
     parts[0] = replace(parts[0], index=index)
-    return backup, ContentRemover(backup.storage, backup.manifest, NOW_MS, CLUSTER)
+    return backup, ContentRemover(Index(backup.storage, []), backup.manifest, NOW_MS, CLUSTER)
 
 
 def test_erased_line_leaves_a_tombstone_whose_version_the_manifest_states(tmp_path):

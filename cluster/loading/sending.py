@@ -81,8 +81,8 @@ _REJECTION_MESSAGES: Final = {
     ),
     "key-reused": "the cluster has a different document with this idempotency key; use another key",
     "invalid-document": (
-        "the cluster rejects the document as invalid; if its nodes run an older release than this "
-        "command, upgrade them"
+        "the cluster rejects the document as invalid ({detail}); correct it, or upgrade the nodes "
+        "if they run an older release than this command"
     ),
     "content-too-large": f"the cluster rejects the document as too large ({SIZE_LIMIT_SETTING})",
 }
@@ -442,12 +442,13 @@ class Loader:
         return results
 
     def _count_rejection(self, document: Document, error: stele.SteleError) -> None:
-        if _api_error_code(error) == "deleted" and _may_have_expired(document):
-            # The response does not distinguish expiry from a delete.
+        if isinstance(error, stele.Deleted) and _may_have_expired(document, error):
             self.expired_count += 1
         elif reason := _REJECTION_MESSAGES.get(_api_error_code(error)):
             if document.is_named_file:
                 reason = _NAMED_FILE_REJECTION_MESSAGES.get(_api_error_code(error), reason)
+            if isinstance(error, stele.InvalidDocument):
+                reason = reason.format(detail=error.problem.detail)
             self.rejections.add(RejectedInput(document.position, reason))
         else:
             raise self._to_load_error(error)
@@ -522,10 +523,10 @@ def _first_live(found: _FoundByKey, keys: Iterable[str]) -> stele.Document | Non
     return next((item for key in keys if isinstance(item := found.get(key), stele.Document)), None)
 
 
-def _may_have_expired(document: Document) -> bool:
-    """Return whether a document's expiry time has passed, or an earlier load began its TTL."""
+def _may_have_expired(document: Document, error: stele.Deleted) -> bool:
+    """Return whether a document's expiry time has passed, or an earlier load's TTL may have."""
     if document.expires_at_ms is None:
-        return document.ttl_seconds is not None
+        return document.ttl_seconds is not None and error.cause in ("expired", "unknown")
     return document.expires_at_ms / 1000 <= time.time() + _CLOCK_SKEW_TOLERANCE_S
 
 

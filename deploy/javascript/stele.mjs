@@ -64,10 +64,11 @@ const hasChosenKey = Symbol("hasChosenKey");
 // A server rejects a delete with "generation-required" if it needs the number.
 const UNKNOWN_GENERATION = "unknown";
 // A write can get these errors because its own earlier attempt has succeeded.
+const LOST_RACE_CODES = ["deleted", "key-reused", "precondition-failed"];
+// Any other cause of a document's end, such as one from a later release, is reported as "unknown".
 const ENDINGS = ["taken", "deleted", "erased", "expired"];
 // By this header, a server recognises a put or a take that the browser or a proxy has resent.
 const NONCE_HEADER = "Request-Nonce";
-const LOST_RACE_CODES = ["deleted", "key-reused", "precondition-failed"];
 
 const BACKOFF_MS_MIN = 50;
 const BACKOFF_MS_MAX = 2000;

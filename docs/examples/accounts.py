@@ -1,12 +1,12 @@
 """User accounts: unique names, login codes, personal records, "my data" and "delete my account".
 
-The cluster needs ``documents.reuse_deleted_keys``, and the token the scopes create, read, delete
-and read-subjects.
+The token needs the scopes create, read, delete and read-subjects. To free the name of a deleted
+account, the cluster needs ``documents.reuse_deleted_keys``.
 """
 
+import hashlib
 import secrets
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TypeVar
 
 import stele
@@ -15,8 +15,10 @@ T = TypeVar("T")
 
 
 class Accounts:
-    def __init__(self, store: stele.Client) -> None:
+    def __init__(self, store: stele.Client, home: str = "a") -> None:
         self.store = store
+        #: The region in which the application runs. Logins then need no other region.
+        self.home = home
 
     def sign_up(self, name: str) -> str | None:
         """Return a new user's id, or None if the name is taken."""
@@ -29,27 +31,25 @@ class Accounts:
             return None
         return user
 
-    def new_code(self, user: str) -> str | None:
-        """Replace the user's login code. Returns None if a concurrent call has set another."""
+    def new_code(self, user: str) -> tuple[str, str]:
+        """Return the id of a login attempt for the user's browser, and the code to send them."""
+        attempt, code = secrets.token_urlsafe(16), f"{secrets.randbelow(10**8):08}"
+        content, key = f"{code} {user}", code_key(attempt)
+        until_known(
+            lambda: self.store.create(
+                content, key=key, ttl_seconds=300, subjects=[user], home=self.home
+            )
+        )
+        return attempt, code
 
-        def replace() -> str:
-            code, key = f"{secrets.randbelow(10**8):08}", f"code/{user}"
-            with suppress(stele.NotFound, stele.Deleted):
-                self.store.take(key=key)
-            self.store.put(code, key=key, ttl_seconds=300, subjects=[user], create_only=True)
-            return code
-
+    def log_in(self, attempt: str, code: str) -> str | None:
+        """Return the user, or None. Any guess uses the code up, so it allows only one login."""
         try:
-            return until_known(replace)
-        except stele.PreconditionFailed:
-            return None
-
-    def log_in(self, user: str, code: str) -> bool:
-        """Check a code. Any attempt uses it up, so it allows one guess and one login."""
-        try:
-            return secrets.compare_digest(self.store.take(key=f"code/{user}").data, code.encode())
+            expected, user = self.store.take(key=code_key(attempt)).data.split(b" ", 1)
         except (stele.NotFound, stele.Deleted, stele.TakeOutcomeUnknown):
-            return False
+            return None
+        is_right = secrets.compare_digest(expected, code.encode(errors="replace"))
+        return user.decode() if is_right else None
 
     def save(self, user: str, title: str, text: str) -> bool:
         """Store a personal record. Returns False if the title already has another text."""
@@ -60,16 +60,23 @@ class Accounts:
         return True
 
     def my_data(self, user: str) -> tuple[dict[str, str], bool]:
-        """Return the user's data without the login code, and whether it is certainly all."""
+        """Return the user's data without login codes, and whether it is certainly all."""
         found = self.store.get_subject_documents(user)
-        data = {document.key: document.content for document in found.documents if document.key}
-        data.pop(f"code/{user}", None)
+        data = {
+            document.key: document.content
+            for document in found.documents
+            if document.key and not document.key.startswith("code/")
+        }
         return data, found.complete
 
     def delete_account(self, user: str) -> str | None:
         """Erase the user's data. Returns a receipt to keep, or None if there was nothing."""
         erasure = until_known(lambda: self.store.erase_subject(user, missing_ok=True))
         return erasure.receipt if erasure else None
+
+
+def code_key(attempt: str) -> str:
+    return "code/" + hashlib.sha256(attempt.encode(errors="replace")).hexdigest()
 
 
 def until_known(call: Callable[[], T], attempts: int = 4) -> T:

@@ -6,11 +6,13 @@ On a real cluster, a killed node can lose one take in flight, so a test allows f
 import runpy
 import secrets
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from threading import Barrier
 
 from tests.support.project import ROOT
 
-Accounts = runpy.run_path(str(ROOT / "docs/examples/accounts.py"))["Accounts"]
+_APPLICATION = runpy.run_path(str(ROOT / "docs/examples/accounts.py"))
+Accounts, code_key = _APPLICATION["Accounts"], _APPLICATION["code_key"]
 RACES = 20
 
 
@@ -28,21 +30,23 @@ def race(*calls):
 def test_user_logs_in_again_and_again_but_once_with_each_code(accounts):
     user, logins = accounts.sign_up(new_name()), 0
     for _ in range(RACES):
-        replaced, code = accounts.new_code(user), accounts.new_code(user)
-        logins += accounts.log_in(user, code)
-        assert not accounts.log_in(user, code)
-        assert not accounts.log_in(user, replaced)
+        (attempt, code), (other, _) = accounts.new_code(user), accounts.new_code(user)
+        logins += accounts.log_in(attempt, code) == user
+        assert accounts.log_in(attempt, code) is None
+        assert accounts.log_in(other, code) is None
     assert logins >= RACES - 1
-    code = accounts.new_code(user)
-    assert not accounts.log_in(user, "a wrong guess")
-    assert not accounts.log_in(user, code)
+    attempt, code = accounts.new_code(user)
+    assert accounts.store.get(key=code_key(attempt)).home == "a"
+    assert accounts.log_in(attempt, "a wrong guess \ud800") is None
+    assert accounts.log_in(attempt, code) is None
+    assert accounts.log_in("forged \ud800" * 100, code) is None
 
 
 def test_racing_logins_use_a_code_once(accounts):
     user, wins = accounts.sign_up(new_name()), []
     for _ in range(RACES):
-        code = accounts.new_code(user)
-        wins.append(sum(race(*[lambda code=code: accounts.log_in(user, code)] * 3)))
+        log_in = partial(accounts.log_in, *accounts.new_code(user))
+        wins.append(race(*[log_in] * 3).count(user))
     assert max(wins) == 1
     assert sum(wins) >= RACES - 1
 
@@ -71,12 +75,12 @@ def test_deleted_account_leaves_nothing_and_frees_its_name(accounts):
     for number in range(110):
         assert accounts.save(user, str(number), f"record {number}")
     accounts.save(neighbour, "0", "stays")
-    code = accounts.new_code(user)
+    attempt, code = accounts.new_code(user)
     data, _ = accounts.my_data(user)
-    assert (len(data), code in data.values()) == (111, False)
+    assert (len(data), code_key(attempt) in data) == (111, False)
     assert accounts.delete_account(user).startswith("stele-receipt-")
     assert accounts.my_data(user)[0] == {}
-    assert not accounts.log_in(user, code)
+    assert accounts.log_in(attempt, code) is None
     assert "stays" in accounts.my_data(neighbour)[0].values()
     assert accounts.sign_up(name) not in (None, user)
     accounts.delete_account("a user who never had documents")

@@ -43,11 +43,12 @@ async function share(secret: string, ttlSeconds: number): Promise<string> {
   return sender;
 }
 
+// This is certain only in the secret's home. Another region may not have received a take yet.
 async function stateOf(sender: string): Promise<{ state: State; at?: string | null | undefined }> {
   const expiresAt = (await store.get(statusKey(sender))).content;
   try {
     await store.head(secretKey(readerToken(sender)), QUORUM);
-    return { state: "waiting" };
+    return { state: "waiting", at: expiresAt };
   } catch (error) {
     if (!hasCode(error, "deleted", "not-found")) throw error;
     if (error.code === "not-found") {
@@ -88,7 +89,8 @@ const SHARE_FORM = `<form method="post">
   <button>Share</button></form>`;
 const STYLE = `body { font: 1rem/1.5 system-ui; max-width: 36rem; margin: 3rem auto; padding: 0 1rem }
   label, textarea, input { display: block; width: 100%; box-sizing: border-box; margin-bottom: 1rem }
-  pre { white-space: pre-wrap; overflow-wrap: anywhere } button { font: inherit }`;
+  textarea, input, button { font: inherit; padding: 0.4rem 0.8rem } footer { margin-top: 2rem }
+  pre { white-space: pre-wrap; overflow-wrap: anywhere; background: #f2f2f2; padding: 0.8rem }`;
 
 const escapeHtml = (text: string) => text.replace(/[&<>"]/g, (sign) => `&#${sign.charCodeAt(0)};`);
 const button = (label: string) => `<form method="post"><button>${label}</button></form>`;
@@ -97,11 +99,15 @@ const showStatus = (sender: string): Page => ({ status: 303, body: "", location:
 
 async function statusPage(sender: string): Promise<Page> {
   const { state, at } = await stateOf(sender);
-  const link = `<p>Send <a href="/secret/${readerToken(sender)}">the reader's link</a>,
-    and keep the address of this page.</p>`;
+  const isWaiting = state === "waiting";
+  // Behind a proxy, only the browser knows the site's address.
+  const link = `<p>Send this link to the reader, and keep the address of this page for yourself.</p>
+    <pre><a id="reader" href="/secret/${readerToken(sender)}">the reader's link</a></pre>
+    <script>reader.textContent = reader.href</script>`;
+  const time = at && `<time>${new Date(at).toUTCString()}</time>`;
   const body = `<h2>Status: <span id="state">${state}</span></h2><p>${EXPLANATIONS[state]}</p>
-    ${at ? `<p>Since <time>${new Date(at).toUTCString()}</time></p>` : ""}
-    ${state === "waiting" ? link + button("Withdraw") : ""}`;
+    ${time ? `<p>${isWaiting ? "It expires on" : "That was on"} ${time}.</p>` : ""}
+    ${isWaiting ? link + button("Withdraw") : ""}`;
   return { status: 200, body };
 }
 
@@ -128,9 +134,12 @@ async function route(request: IncomingMessage): Promise<Page> {
     return showStatus(token);
   }
   // Link previews send GET, so only a POST reveals the secret.
-  if (!isPost) return { status: 200, body: `<p>You can see it only once.</p>${button("Reveal")}` };
+  if (!isPost) {
+    return { status: 200, body: `<p>You can see this secret only once.</p>${button("Reveal")}` };
+  }
   const { content } = await store.take(secretKey(token));
-  return { status: 200, body: `<pre id="secret">\n${escapeHtml(content)}</pre>` };
+  const advice = "<p>Copy the secret before you leave this page. It cannot be shown again.</p>";
+  return { status: 200, body: `${advice}<pre id="secret">\n${escapeHtml(content)}</pre>` };
 }
 
 function errorPage(error: unknown): Page {
@@ -152,8 +161,10 @@ const server = createServer(async (request, response) => {
     "Referrer-Policy": "no-referrer",
     ...(location && { Location: location }),
   });
+  const footer = body === SHARE_FORM ? "" : `<footer><a href="/">Share a new secret</a></footer>`;
   response.end(`<!doctype html><html lang="en"><meta name="viewport" content="width=device-width">
-    <title>One-time secret</title><style>${STYLE}</style><h1>One-time secret</h1>${body}`);
+    <title>One-time secret</title><style>${STYLE}</style><h1>One-time secret</h1>
+    ${body}${footer}`);
 });
 server.listen(Number(PORT), "127.0.0.1", () => {
   console.log(`http://127.0.0.1:${(server.address() as AddressInfo).port}`);

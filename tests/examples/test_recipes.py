@@ -57,7 +57,7 @@ def test_secret_is_read_three_times_by_eight_racing_readers(recipes):
     assert [copy.content for copy in copies if copy] == ["hunter2"] * 3
 
 
-def test_status_is_reported_for_29_days_even_after_a_late_withdrawal(recipes, url):
+def test_status_is_reported_for_29_days_even_after_a_late_take_or_withdrawal(recipes, url):
     links = {state: recipes.share_with_status("text") for state in ("read", "withdrawn", "expired")}
     assert {recipes.status(sender) for _, sender in links.values()} == {"waiting"}
     assert recipes.reveal(links["read"][0]) == "text"
@@ -67,13 +67,21 @@ def test_status_is_reported_for_29_days_even_after_a_late_withdrawal(recipes, ur
     for seconds in (DAY_S, 2 * 3600, 27.9 * DAY_S):
         url.advance(seconds)
         elapsed_s += seconds
-        for state, (_, sender) in links.items():
+        for state, (reader, sender) in links.items():
+            assert recipes.reveal(reader) != "text"
             recipes.withdraw(sender)
             assert recipes.status(sender) == state
     url.advance(3600)
     for _, sender in links.values():
         with pytest.raises((stele.Deleted, stele.NotFound)):
             recipes.status(sender)
+
+
+def test_status_of_a_missing_secret_is_unknown_before_its_expiry(recipes, url):
+    _, sender = recipes.share_with_status("text")
+    # The application's clock stays behind, so it cannot tell an expiry from a loss.
+    url.advance(DAY_S + 3600)
+    assert recipes.status(sender) == "unknown"
 
 
 def test_logging_out_everywhere_ends_only_that_users_sessions(recipes, url):

@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+from hashlib import sha256
 from urllib.parse import urljoin
 
 import pytest
@@ -69,7 +70,8 @@ def share(page, secret="hunter2", ttl_seconds=DAY_S):
 
 
 def link_for_reader(page):
-    return urljoin(page.url, page.get_by_role("link").get_attribute("href"))
+    """Return the link as the sender would copy it."""
+    return page.inner_text("#reader")
 
 
 def state(page, link):
@@ -109,13 +111,17 @@ def test_status_page_shows_waiting_read_withdrawn_and_expired(page, store):
     # The site compares the expiry with its own clock, so this TTL has to pass in real time.
     expired = share(page, ttl_seconds=1)
     wait_until(lambda: state(page, expired) == "expired")
+    expiry = page.inner_text("time")
+    late_reader = "/secret/" + sha256(f"reader {expired[-64:]}".encode()).hexdigest()
     for seconds in (0, 2 * 3600, 28 * DAY_S):
         store.advance(seconds)
-        # A late withdrawal does not change the report.
+        # Neither a late reader nor a late withdrawal changes the report.
+        assert page.request.post(urljoin(expired, late_reader)).status == 410
         for link, expected in ((read, "read"), (withdrawn, "withdrawn"), (expired, "expired")):
             assert page.request.post(link).ok
             assert state(page, link) == expected
             expect(page.locator("time")).to_be_visible()
+        assert page.inner_text("time") == expiry
     store.advance(DAY_S)
     assert [page.goto(link).status for link in (read, withdrawn, expired)] == [410] * 3
 

@@ -1,18 +1,20 @@
 """Puts and takes that arrive twice, and the causes that tombstones report."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 from msgspec.structs import replace
 
 from docservice.keys import KeyNotFound, object_quorums
-from docservice.outcomes import DocumentDeleted, TakeRepeated
+from docservice.outcomes import ConditionFailed, DocumentDeleted, DocumentNotFound, TakeRepeated
 from kvnode.errors import IdempotencyKeyReused, WriteTimeout
 from kvnode.model.codec import required_format
 from kvnode.model.endings import Cause
 from kvnode.replica.reservations import TakeReservations
 from kvnode.storage.identity import decode_identity
 from kvnode.storage.keys import IDENTITY_KEY, record_key
+from kvnode.topology.settings import LifecycleSettings
 from tests.simulation.clients import SimSession, id_of_key
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.conditions import USUAL
@@ -20,6 +22,10 @@ from tests.simulation.run import simulated
 from tests.simulation.support.takes import secret
 
 _REUSING = replace(USUAL, reuses_deleted_keys=True)
+_BUCKET_S = 10.0
+_LIFECYCLE = LifecycleSettings(
+    tombstone_retention_s=45.0, purge_bucket_s=_BUCKET_S, sweep_interval_s=1.0
+)
 _PUT, _TAKE = "nonce of the put", "nonce of the take"
 
 
@@ -129,3 +135,33 @@ async def test_nothing_needs_format_7_until_the_upgrade_is_finalized(cluster):
     # The take is unknown to a later delete, which must not claim that nobody has read the document.
     await cluster.delete("a1", old, write=3)
     assert await _cause(cluster, "a1", old) is Cause.UNKNOWN
+
+
+@simulated(settings_of(lifecycle=_LIFECYCLE))
+async def test_expiry_is_reported_until_its_bucket_ends_and_a_take_until_its_purge(cluster):
+    """A status page relies on this: within the retention time, a 404 cannot follow a take."""
+
+    async def report(key):
+        """Return the cause, or None for a 404, after a late take and a late withdrawal."""
+        with suppress(DocumentDeleted, DocumentNotFound):
+            await cluster.take("a2", id_of_key(key))
+        with suppress(KeyNotFound, ConditionFailed):
+            await cluster.delete_key("a3", key, quorums, if_match=key, erase=True)
+        with suppress(DocumentNotFound):
+            return await _cause(cluster, "a1", id_of_key(key))
+        return None
+
+    def now_s():
+        return cluster.nodes["a1"].clock.wall_ms() / 1000
+
+    quorums, keys = object_quorums(cluster.settings), ("expired", "reused", "taken")
+    await cluster.put("a1", "reused", "earlier", quorums, ttl_s=1)
+    await asyncio.sleep(2 * _BUCKET_S - now_s() % _BUCKET_S - _BUCKET_S / 2)
+    for key in keys:
+        await cluster.put("a1", key, key, quorums, ttl_s=1)
+    await cluster.take_key("a1", "taken")
+    for seconds in (1.5, 1.5):
+        await asyncio.sleep(seconds)
+        assert [await report(key) for key in keys] == [Cause.EXPIRED, Cause.EXPIRED, Cause.TAKEN]
+    await asyncio.sleep(_LIFECYCLE.tombstone_retention_s - 6)
+    assert [await report(key) for key in keys] == [None, Cause.EXPIRED, Cause.TAKEN]

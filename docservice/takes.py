@@ -11,6 +11,7 @@ Rules
    its session may have seen that very document deleted.
 4. Every take that erases a document is logged as a delete (``docservice.events``).
 5. A repeated take learns that it has erased the document itself (``kvnode.model.repeats``).
+6. A take that finds only an older state than its session has seen fails, as a read does.
 """
 
 from functools import partial
@@ -160,7 +161,9 @@ class Takes:
     ) -> None:
         if isinstance(taken, Exception):
             done(taken)
-        elif taken.record is None and entry is not None and not entry.deleted:
+        elif (
+            entry is not None and taken.taken_document is None and entry.is_newer_than(taken.record)
+        ):
             start_and_report(self._fail_for_missing_document(wanted, entry, taken), done)
         else:
             try:
@@ -177,8 +180,8 @@ class Takes:
         left = await self._loss_check.drop_if_lost(
             wanted.session, wanted.document_id, entry, wanted.deadline_s
         )
-        if left is not None and left.record is None:
-            raise DocumentNotFound(acked=taken.acked, required=taken.required)
+        if left is not None and left.record in (None, taken.record):
+            return self._acknowledge(wanted, None, taken)
         raise SessionUnreachable(
             "the session token shows that the document was created, but no replica that "
             "responded has received it yet",

@@ -16,7 +16,7 @@ from kvnode.coordinator.waiter import Waiter
 from kvnode.errors import CorruptRecord, ShortOfMemory, StoreError, Unavailable, UnsupportedFormat
 from kvnode.model.codec import decode, encode, header_of
 from kvnode.model.generations import Proposal
-from kvnode.model.record import Record, merge, merge_oldest_first
+from kvnode.model.record import Record, merge, merge_responses
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.replica.votes import BALLOT_LIMIT, Vote, decode_vote
 from kvnode.rpc.connection import RpcFailure
@@ -223,7 +223,8 @@ class Ballot:
             return
         self.records[node] = record
         if record is not None:
-            self.record = merge_oldest_first(filter(None, self.records.values()))
+            records = [*filter(None, self.records.values())]
+            self.record = merge_responses(records, context.clock_guard.now_ms())
         if response.voted_header is not None:
             self.voted_headers.append(response.voted_header)
         self.has_format5_vote |= response.has_format5_vote

@@ -49,7 +49,7 @@ from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.quorum import QuorumState, ReadTally
 from kvnode.errors import CorruptRecord, ReadTimeout, ShortOfMemory, Unavailable, UnsupportedFormat
 from kvnode.model.codec import decode, encode, header_of, verify
-from kvnode.model.record import Record, VersionSeenByClient, merge, merge_oldest_first, supersedes
+from kvnode.model.record import Record, VersionSeenByClient, merge_responses, supersedes
 from kvnode.replica.probation import describe_probation
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import MergeDiscrepancies
@@ -283,7 +283,7 @@ class Read:
         stale = [
             node
             for node, record in self._replica_records
-            if record is None or not _is_at_least_as_new(record, merged)
+            if record is None or not self._is_at_least_as_new(record, merged)
         ]
         self._replica_records = []
         if not stale:
@@ -458,7 +458,7 @@ class Read:
             self._tally.add_absent()
             return
         if self._record_being_repaired is not None:
-            self._up_to_date_replica_count += _is_at_least_as_new(
+            self._up_to_date_replica_count += self._is_at_least_as_new(
                 record, self._record_being_repaired
             )
         if self._first_record is None:
@@ -466,7 +466,7 @@ class Read:
             self._first_record_header = header_of(encoded) if encoded is not None else None
         elif record is not self._first_record:
             self._other_records += (record,)
-            self._merged_record = merge_oldest_first((self._first_record, *self._other_records))
+            self._merged_record = self._merge(self._first_record, *self._other_records)
         self._tally.add_found()
 
     def _start_timer(self) -> None:
@@ -515,7 +515,9 @@ class Read:
             deadline_s = self._context.clock.monotonic_s() + _BACKGROUND_REPAIR_TIMEOUT_S
             self._repair_stale_replicas(self._merged_record, deadline_s, awaited=0)
 
+    def _merge(self, *records: Record) -> Record:
+        return merge_responses(records, self._context.clock_guard.now_ms())
 
-def _is_at_least_as_new(held: Record, wanted: Record) -> bool:
-    """Whether the record ``held`` is at least as new as the record ``wanted``."""
-    return held is wanted or merge(held, wanted) is held
+    def _is_at_least_as_new(self, held: Record, wanted: Record) -> bool:
+        """Whether the record ``held`` is at least as new as the record ``wanted``."""
+        return held is wanted or self._merge(held, wanted) == held

@@ -47,7 +47,7 @@ Source: Shapiro et al., "Conflict-free Replicated Data Types", SSS 2011, section
 """
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from enum import Enum, IntEnum
 from functools import reduce
 from math import inf
@@ -409,6 +409,18 @@ def merge(a: Record, b: Record) -> Record:
 def merge_oldest_first(records: Iterable[Record]) -> Record:
     """Merge one or more records, so that each tombstone meets its document first (rule 7)."""
     return reduce(merge, sorted(records, key=attrgetter("created_at_ms")))
+
+
+def merge_responses(records: Collection[Record], now_ms: int) -> Record:
+    """Merge one or more replicas' records for a request.
+
+    A fast clock may have dated a document after the purge time of its own tombstone. Replicas keep
+    such a tombstone (``kvnode.replica.lifecycle``, rule 12), so until that time it wins here too.
+    """
+    retained = [old for old in records if old.tombstone and now_ms < old.tombstone.purge_at_ms]
+    if retained:
+        records = [new for new in records if not any(presumes_purge_of(new, t) for t in retained)]
+    return merge_oldest_first(records)
 
 
 def _merge_tombstones(a: Tombstone, b: Tombstone) -> Tombstone:

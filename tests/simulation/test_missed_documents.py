@@ -1,16 +1,22 @@
 """Takes, deletes and reads are correct although some replicas have missed a key's document."""
 
 import asyncio
+from contextlib import asynccontextmanager
 
 import pytest
 
 from docservice.consistency import DEFAULT_CONSISTENCY
 from docservice.keys import object_quorums
-from docservice.outcomes import SessionUnreachable
+from docservice.outcomes import DocumentDeleted, SessionUnreachable
+from kvnode.rpc.operations import Op
+from kvnode.topology.settings import HintSettings
 from tests.simulation.clients import SimSession
+from tests.simulation.clocks import NOTICED_S, YEAR_S, jump
 from tests.simulation.convergence import level
 from tests.simulation.run import simulated
 from tests.simulation.support.elections import Key
+from tests.simulation.support.lifecycle import ending
+from tests.simulation.support.regions import LEVELLED, A, B
 
 #: A TTL of one second has passed on every clock by then, and lost links have been noticed.
 EXPIRED_S = 6.0
@@ -18,6 +24,16 @@ EXPIRED_S = 6.0
 
 def at(cluster, level_name):
     return object_quorums(cluster.settings, DEFAULT_CONSISTENCY._replace(consistency=level_name))
+
+
+@asynccontextmanager
+async def in_the_future(cluster):
+    """Have new documents dated after the purge time of any tombstone."""
+    jump(cluster, YEAR_S)
+    await asyncio.sleep(NOTICED_S)
+    yield
+    jump(cluster, -YEAR_S)
+    await asyncio.sleep(NOTICED_S)
 
 
 @simulated()
@@ -32,3 +48,36 @@ async def test_take_reports_no_older_document_than_its_session_has_set(cluster):
     await cluster.heal()
     await level(cluster)
     assert await key.take("a1", session=session) == "second"
+
+
+@simulated(LEVELLED)
+async def test_delete_hides_a_document_that_is_dated_after_its_purge_time(cluster):
+    key = Key(cluster, "the key")
+    for senders, receivers in ((A, B), (B, A)):
+        for sender in senders:
+            key.lose(sender, [Op.SHIP, Op.COMPARE], *receivers)
+    async with in_the_future(cluster):
+        await cluster.put("b1", key.name, "misdated", at(cluster, "quorum"))
+    await cluster.delete("a1", key.id, write=3)
+    assert await key.get("a1", at(cluster, "each_quorum")) is None
+    assert await key.set("b1", "other") == "deleted"
+    assert await key.take("b1") is None
+    await key.release(ops=(Op.SHIP, Op.COMPARE))
+    await level(cluster)
+
+
+@simulated(ending(partitions=1, hints=HintSettings(total_bytes_max=0)))
+async def test_quorum_read_repairs_a_document_that_is_dated_after_its_purge_time(cluster):
+    key = Key(cluster)
+    for name in A:
+        key.lose(name, [Op.COMPARE], *A)
+    key.lose("a1", [Op.MERGE], "a2", "a3")
+    key.lose("a2", [Op.MERGE], "a1", "a3")
+    key.lose("a2", [Op.FETCH], "a1")
+    async with in_the_future(cluster):
+        await cluster.put("a1", key.name, "misdated", at(cluster, "one"))
+    await cluster.delete("a2", key.id)
+    await key.release(ops=(Op.MERGE, Op.FETCH))
+    with pytest.raises(DocumentDeleted):
+        await cluster.read("a1", key.id, read=3)
+    assert cluster.nodes["a1"].stored(key.id).tombstone

@@ -61,6 +61,7 @@ class World:
             node=A1,
             rings=RINGS,
             clock=self.clock,
+            clock_guard=self.clock,
             peers=self,
             replica=SimpleNamespace(
                 is_finally_deleted=lambda _, record: bool(record and record.tombstone)

@@ -8,7 +8,8 @@ Rules
 1. A live document is never replaced. A key is *reusable* once its document has expired. If the
    setting ``documents.reuse_deleted_keys`` is on, it is also reusable after a delete or a take.
 2. One replica's record of a dead document does not prove that the key has no value, unless the key
-   cannot have been reused yet.
+   cannot have been reused yet. A delete that has found no document never rules that out, because
+   the document that it has missed may have had a TTL.
 3. A record *covers* a proposal if it shows that the proposal's election is over. That is so if it
    has at least the proposal's generation, or if it was created after the end of the document that
    the proposal was to follow. In the second case, the key's generations have restarted.
@@ -60,6 +61,7 @@ def may_have_successor(record: Record, latest_now_ms: int, *, reuses_deleted_key
     return tombstone is not None and (
         # A put that missed the delete may have found the document expired.
         tombstone.expiry_mark is not None
+        or tombstone.names_unknown_document
         or NEVER_EXPIRES_MS != tombstone.expires_at_ms <= latest_now_ms
         or latest_now_ms >= min(tombstone.purge_at_ms, record.ends_at_ms)
     )

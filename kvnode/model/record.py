@@ -152,6 +152,11 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
     def is_named(self) -> bool:
         return self.created_at_ms != 0
 
+    @property
+    def names_unknown_document(self) -> bool:
+        """Whether this is a key's tombstone whose delete has found no document (``naming``)."""
+        return self.created_at_ms == self.deleted_at_ms and not self.generation
+
     def naming(self, record: "Record | None") -> "Tombstone":
         """Return this tombstone, named for exactly the document of a key's ``record``.
 

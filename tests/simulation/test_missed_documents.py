@@ -8,6 +8,7 @@ import pytest
 from docservice.consistency import DEFAULT_CONSISTENCY
 from docservice.keys import object_quorums
 from docservice.outcomes import DocumentDeleted, SessionUnreachable
+from kvnode.errors import Unavailable
 from kvnode.rpc.operations import Op
 from kvnode.topology.settings import HintSettings
 from tests.simulation.clients import SimSession
@@ -48,6 +49,31 @@ async def test_take_reports_no_older_document_than_its_session_has_set(cluster):
     await cluster.heal()
     await level(cluster)
     assert await key.take("a1", session=session) == "second"
+
+
+@simulated(LEVELLED)
+async def test_take_does_not_trust_a_delete_that_has_found_no_document(cluster):
+    key = Key(cluster, "the key")
+    cluster.cut_off("b")
+    await cluster.put("a1", key.name, "first", at(cluster, "quorum"), ttl_s=1)
+    await asyncio.sleep(EXPIRED_S)
+    await cluster.delete("b1", key.id, write=2)
+    await cluster.put("a1", key.name, "second", at(cluster, "quorum"))
+    with pytest.raises(Unavailable, match="every region"):
+        await key.take("b1")
+    await cluster.heal()
+    await level(cluster)
+    assert await key.take("b1") == "second"
+
+
+@simulated()
+async def test_take_finds_such_a_delete_on_replicas_that_trust_it(cluster):
+    """Replicas of release 0.4 take the tombstone for final, and grant no reservation."""
+    key = Key(cluster)
+    await cluster.delete("a1", key.id, write=3)
+    for name in ("a2", "a3"):
+        cluster.nodes[name].serving.replica.is_finally_deleted = lambda *_: True
+    assert await key.take("a1") is None
 
 
 @simulated(LEVELLED)

@@ -85,6 +85,8 @@ class Deletion(msgspec.Struct, frozen=True):
     generation: WantedGeneration = None
     #: Whether the id comes from ``id_of_key``, and not from the client.
     by_key: bool = False
+    #: A key's record that the request has already read. The delete names it if no read succeeds.
+    last_read: Record | None = None
 
 
 class Deletes:
@@ -193,9 +195,7 @@ class Deletes:
                 document_id, strict, deadline_s, wanted.session
             )
         elif has_generations:
-            found, is_confirmed = await self._find_generation_to_delete(
-                document_id, quorums, deadline_s, wanted.session
-            )
+            found, is_confirmed = await self._find_generation_to_delete(wanted)
         latest = found.generation if found is not None else 0
         frees_key = has_generations and self._reuses_deleted_keys
         require_generation(generation, latest, frees_key=frees_key, is_confirmed=is_confirmed)
@@ -332,25 +332,25 @@ class Deletes:
         (``kvnode.replica.id_filter``).
 
         The timestamp alone is not enough to skip the tombstone, because a node with a wrong clock
-        may have given a future id to a real document. So this method also reads from the replicas.
+        may have given a future id to a real document. So this method also reads from the replicas,
+        and returns False if a hint or a region that is declared gone may have the document.
         Raises StoreError if no record is found and a replica is unreachable.
         """
         if not self._is_future_dated(document_id):
             return False
-        from_all = ReadOptions(self._copies, sloppy=False, level="all")
-        for options in (ReadOptions(1, sloppy=True), from_all):
-            if (await self._store.read(document_id, options, deadline_s)).record is not None:
-                return False
-        return True
+        nearest = await self._store.read(document_id, ReadOptions(1, sloppy=True), deadline_s)
+        if nearest.record is not None:
+            return False
+        nowhere = await self._loss_check.confirm_lack(document_id, _is_absent, deadline_s)
+        return nowhere is not None
 
-    async def _find_generation_to_delete(
-        self, document_id: DocumentId, quorums: Quorums, deadline_s: float, session: Session
-    ) -> tuple[Record | None, bool]:
+    async def _find_generation_to_delete(self, wanted: Deletion) -> tuple[Record | None, bool]:
         """Return a key's record, and whether a majority has confirmed that it is the latest.
 
         A delete at a low or sloppy quorum must work without a majority, so this does too.
         """
-        now_s = self._clock.monotonic_s
+        document_id, quorums, session = wanted.document_id, wanted.quorums, wanted.session
+        now_s, deadline_s = self._clock.monotonic_s, wanted.deadline_s
         strict = self._strict_majority(ReadOptions(1, False, quorums.write.quorum_in_each_region))
         for options in (strict, ReadOptions(1, sloppy=True)):
             self._require_time_left(deadline_s)
@@ -359,9 +359,9 @@ class Deletes:
                 found, _ = await self._read_before_delete(document_id, options, until_s, session)
                 return found, options is strict
         entry = session.get_document_entry(document_id)
-        if entry is not None and entry.generation and not entry.deleted:
+        if entry is not None and entry.is_newer_than(self._new_tombstone(wanted, wanted.last_read)):
             raise SessionUnreachable("no replica that has the key's document can be reached")
-        return None, False
+        return wanted.last_read, False
 
     async def _read_before_delete(
         self, document_id: DocumentId, options: ReadOptions, deadline_s: float, session: Session

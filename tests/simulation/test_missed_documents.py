@@ -6,9 +6,11 @@ from contextlib import asynccontextmanager
 import pytest
 
 from docservice.consistency import DEFAULT_CONSISTENCY
+from docservice.deletes import Deletes
 from docservice.keys import object_quorums
 from docservice.outcomes import DocumentDeleted, SessionUnreachable
 from kvnode.errors import Unavailable
+from kvnode.replica.partition_states import PartitionStates
 from kvnode.rpc.operations import Op
 from kvnode.topology.settings import HintSettings
 from tests.simulation.clients import SimSession
@@ -74,6 +76,39 @@ async def test_take_finds_such_a_delete_on_replicas_that_trust_it(cluster):
     for name in ("a2", "a3"):
         cluster.nodes[name].serving.replica.is_finally_deleted = lambda *_: True
     assert await key.take("a1") is None
+
+
+@simulated()
+async def test_delete_of_a_key_uses_its_first_read_if_the_next_fails(cluster, monkeypatch):
+    key = Key(cluster)
+    await key.set("a1", "first", ttl_s=1)
+    await asyncio.sleep(EXPIRED_S)
+    start = Deletes.start
+
+    def start_without_leases(*arguments):
+        patch.setattr(PartitionStates, "is_trusted", lambda *_: False)
+        for node in cluster.alive():
+            node.serving.replica.states.invalidate()
+        start(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Deletes, "start", start_without_leases)
+        await cluster.delete_key("a1", key.name, at(cluster, "quorum"), erase=True)
+    assert await key.set("a1", "second") == "created"
+
+
+@simulated(LEVELLED)
+async def test_delete_that_cannot_cover_the_document_of_its_session_is_rejected(cluster):
+    key, session = Key(cluster, "the key"), SimSession()
+    async with in_the_future(cluster):
+        cluster.cut_off("b")
+        await cluster.put("b1", key.name, "misdated", at(cluster, "quorum"), session=session)
+    with pytest.raises(SessionUnreachable):
+        await cluster.delete("a1", key.id, write=2, session=session)
+    await cluster.heal()
+    await cluster.delete("a1", key.id, write=2, session=session)
+    with pytest.raises(DocumentDeleted):
+        await cluster.read("b1", key.id, session=session)
 
 
 @simulated(LEVELLED)

@@ -7,9 +7,9 @@ result. Only if the lookup is not enough does ``_read_and_write`` read from the 
 Rules
 -----
 1. A delete writes a tombstone even for an unknown id, because the create may still be in flight.
-   The exception is an id whose timestamp is in the future: it gets a tombstone only if a replica
-   has a record for it. The delete of a key reads first, to name the generation that it deletes.
-   That takes a majority only if the key may have been reused.
+   The exception is an id whose timestamp is in the future: it gets a tombstone only if some node
+   may have a record for it. The delete of a key reads first, to name the generation that it
+   deletes. That takes a majority only if the key may have been reused.
 2. A conditional delete first reads from a majority of the replicas, at any consistency level,
    because a delete is irreversible. One replica is not enough: it may lack the document, or hold a
    version that loses to a concurrent create with the same key. Repeating a successful conditional
@@ -43,6 +43,7 @@ from docservice.outcomes import (
 )
 from docservice.reads import Reads
 from docservice.session import Session
+from docservice.session_loss import LossCheck
 from docservice.session_rules import SessionRules
 from docservice.tenant_check import belongs_to_other_tenant, is_own_document
 from docservice.tenants import TenantStore
@@ -108,6 +109,7 @@ class Deletes:
         self._receipt_signer = receipt_signer
         self._local_replica, self._events = local_replica, events
         self._copies = settings.replication.copies
+        self._loss_check = LossCheck(store, settings, clock)
         self._reuses_deleted_keys = settings.documents.reuse_deleted_keys
         self._tombstone_retention_ms = int(settings.lifecycle.tombstone_retention_s * 1000)
         self._clock_skew_ms = int(settings.lifecycle.clock_skew_max_s * 1000)
@@ -381,6 +383,10 @@ class Deletes:
 
     def _strict_majority(self, options: ReadOptions) -> ReadOptions:
         return msgspec.structs.replace(at_least_majority(options, self._copies), sloppy=False)
+
+
+def _is_absent(record: Record | None) -> bool:
+    return record is None
 
 
 def _check_delete_condition(

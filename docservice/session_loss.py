@@ -14,9 +14,12 @@ Rules
 3. A session drops an entry whose state is lost. Its client then sees what all other clients see.
 """
 
+from collections.abc import Callable
+
 from docservice.session import Session, SessionEntry
 from docservice.tenants import TenantStore
 from kvnode.errors import StoreError
+from kvnode.model.record import Record
 from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.runtime.ports import Clock
 from kvnode.store import ReadOptions, ReadResult
@@ -41,20 +44,30 @@ class LossCheck:
 
         Returns None if the state exists, or may exist.
         """
-        store, until_s = self._store, attempt_deadline_s(self._now_s(), deadline_s)
+        until_s = attempt_deadline_s(self._now_s(), deadline_s)
         try:
-            fetched = await store.read_uncounted(document_id, self._everywhere, until_s)
-            if not self._is_on_no_replica(entry, fetched) or await store.may_have_hints(until_s):
-                return None
-            fetched = await store.read_uncounted(document_id, self._everywhere, until_s)
+            fetched = await self.confirm_lack(document_id, entry.contradicts, until_s)
         except StoreError:
             # The caller fails the request with the session's own error, which names the remedy.
             return None
-        if not self._is_on_no_replica(entry, fetched):
-            return None
-        session.drop_entry(document_id)
+        if fetched is not None:
+            session.drop_entry(document_id)
         return fetched
 
-    def _is_on_no_replica(self, entry: SessionEntry, fetched: ReadResult) -> bool:
-        # The read leaves out a region that is declared gone.
-        return fetched.response_count >= self._replica_count and entry.contradicts(fetched.record)
+    async def confirm_lack(
+        self, document_id: bytes, lacks_state: Callable[[Record | None], bool], deadline_s: float
+    ) -> ReadResult | None:
+        """Return what the replicas have if no node can have a state, or else None (rules 1 and 2).
+
+        Raises StoreError if a replica does not respond.
+        """
+
+        async def read_if_lacking() -> ReadResult | None:
+            fetched = await self._store.read_uncounted(document_id, self._everywhere, deadline_s)
+            # The read leaves out a region that is declared gone.
+            is_complete = fetched.response_count >= self._replica_count
+            return fetched if is_complete and lacks_state(fetched.record) else None
+
+        if await read_if_lacking() is None or await self._store.may_have_hints(deadline_s):
+            return None
+        return await read_if_lacking()

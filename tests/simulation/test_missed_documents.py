@@ -17,8 +17,10 @@ from tests.simulation.clients import SimSession
 from tests.simulation.clocks import NOTICED_S, YEAR_S, jump
 from tests.simulation.convergence import level
 from tests.simulation.run import simulated
+from tests.simulation.strikes import say
 from tests.simulation.support.elections import Key
 from tests.simulation.support.lifecycle import ending
+from tests.simulation.support.region_loss import heard
 from tests.simulation.support.regions import LEVELLED, A, B
 
 #: A TTL of one second has passed on every clock by then, and lost links have been noticed.
@@ -142,3 +144,21 @@ async def test_quorum_read_repairs_a_document_that_is_dated_after_its_purge_time
     with pytest.raises(DocumentDeleted):
         await cluster.read("a1", key.id, read=3)
     assert cluster.nodes["a1"].stored(key.id).tombstone
+
+
+@simulated(LEVELLED)
+async def test_delete_of_a_future_id_outlasts_the_return_of_a_gone_region(cluster):
+    async with in_the_future(cluster):
+        cluster.cut_off("b")
+        created = await cluster.create("b1", "misdated", write=3)
+    await asyncio.sleep(EXPIRED_S)
+    say(cluster, "a1", "b", gone=True)
+    await heard(cluster, A, "b", 1)
+    await cluster.delete("a1", created.document_id, write=3)
+    cluster.loop.network.heal_all()
+    await heard(cluster, B, "b", 1)
+    say(cluster, "a1", "b", gone=False)
+    await heard(cluster, B, "b", 2)
+    await level(cluster)
+    with pytest.raises(DocumentDeleted):
+        await cluster.read("a1", created.document_id, read=2)

@@ -30,7 +30,7 @@ Rules for incoming records
 4. Anti-entropy skips obsolete buckets. For records with a TTL, the clock of the node that starts
    the repair decides which buckets are obsolete. For tombstones, both nodes' purge marks decide. A
    node removes an expired bucket only after anti-entropy has been skipping it for the maximum clock
-   skew.
+   skew. A rebuild skips no expired bucket (``kvnode.services.repair.exchange``).
 
 Rules for the purge mark
 ------------------------
@@ -182,33 +182,38 @@ class ExpiryAndPurgePolicy:
                 <= self._clock_guard.now_ms() + self.clock_skew_max_ms
             )
             return IncomingRecordDecision.OBSOLETE if is_obsolete else IncomingRecordDecision.STORE
-        if lifetime.family is EXPIRING and (
-            lifetime.expires_or_purge_at_ms // self.bucket_ms < self.first_retained_ttl_bucket()
-        ):
+        if self.is_past_ttl_bucket(lifetime):
             return IncomingRecordDecision.OBSOLETE
-        if (
-            not vouched
-            and lifetime.created_at_ms <= self.maybe_purged_before_ms
-            and lifetime.created_at_ms
-            <= self._purge_states[partition].newest_purged_deletion_ms + self.clock_skew_max_ms
-        ):
+        if not vouched and self._predates_purge(partition, lifetime):
             return IncomingRecordDecision.MAYBE_PURGED
         return IncomingRecordDecision.STORE
+
+    def is_past_ttl_bucket(self, lifetime: RecordLifetime) -> bool:
+        """Return whether a record has a TTL whose bucket has passed on every clock (rule 1)."""
+        return (
+            lifetime.family is EXPIRING
+            and lifetime.expires_or_purge_at_ms // self.bucket_ms < self.first_retained_ttl_bucket()
+        )
+
+    def _predates_purge(self, partition: int, lifetime: RecordLifetime) -> bool:
+        return (
+            lifetime.created_at_ms <= self.maybe_purged_before_ms
+            and lifetime.created_at_ms
+            <= self._purge_states[partition].newest_purged_deletion_ms + self.clock_skew_max_ms
+        )
 
     def may_be_purged(self, partition: int, lifetime: RecordLifetime) -> bool:
         """Return whether a document may have been deleted and purged on the other replicas.
 
         Call this for a document that the other replicas do not have.
         """
-        if (
-            self.classify_incoming_record(partition, lifetime, vouched=False)
-            is IncomingRecordDecision.MAYBE_PURGED
-        ):
-            return True
+        if lifetime.family is DELETED:
+            return False
         # A document that was timestamped by a fast clock can be deleted before its creation time.
         has_purged = bool(self._purge_states[partition].purged_up_to_bucket)
-        is_live = lifetime.family is not DELETED
-        return has_purged and is_live and self._clock_guard.is_in_future(lifetime.created_at_ms)
+        return self._predates_purge(partition, lifetime) or (
+            has_purged and self._clock_guard.is_in_future(lifetime.created_at_ms)
+        )
 
     def was_purged_before_reuse(self, partition: int, old: Record, new: Record) -> bool:
         """Return whether ``old`` is a stale copy of a purged document, whose key ``new`` reuses.

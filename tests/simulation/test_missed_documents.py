@@ -12,14 +12,15 @@ from docservice.outcomes import DocumentDeleted, SessionUnreachable
 from kvnode.errors import Unavailable
 from kvnode.replica.partition_states import PartitionStates
 from kvnode.rpc.operations import Op
+from kvnode.services.service import RunOutcome
 from kvnode.topology.settings import HintSettings
 from tests.simulation.clients import SimSession
 from tests.simulation.clocks import NOTICED_S, YEAR_S, jump
 from tests.simulation.convergence import level
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
-from tests.simulation.support.elections import Key
-from tests.simulation.support.lifecycle import ending
+from tests.simulation.support.elections import STEP_S, Key
+from tests.simulation.support.lifecycle import PURGED_WITHIN_S, ending, holders
 from tests.simulation.support.region_loss import heard
 from tests.simulation.support.regions import LEVELLED, A, B
 
@@ -162,3 +163,27 @@ async def test_delete_of_a_future_id_outlasts_the_return_of_a_gone_region(cluste
     await level(cluster)
     with pytest.raises(DocumentDeleted):
         await cluster.read("a1", created.document_id, read=2)
+
+
+@simulated(ending(partitions=1, hints=HintSettings(total_bytes_max=0)))
+async def test_rebuild_removes_an_expired_generation_whose_tombstone_was_purged(cluster):
+    key = Key(cluster)
+    await key.set("a1", "first", ttl_s=1)
+    await asyncio.sleep(2)
+    await key.set("a1", "second", ttl_s=2)
+    await asyncio.sleep(STEP_S)
+    stale = cluster.nodes["a3"]
+    assert stale.stored(key.id).generation == 1
+
+    async def sweep_nothing():
+        return RunOutcome.IDLE
+
+    stale.serving.background.sweep.run_once = sweep_nothing
+    cluster.pause("a3")
+    await cluster.until(lambda: holders(cluster, key.id) == ["a3"], PURGED_WITHIN_S, "no purge")
+    cluster.resume("a3")
+    await asyncio.sleep(EXPIRED_S)
+    await cluster.ready()
+    await cluster.put("a1", key.name, "third", at(cluster, "one"))
+    assert await key.get("a3", at(cluster, "one")) == "third"
+    assert not any(stale.serving.replica.quarantine.counts.values())

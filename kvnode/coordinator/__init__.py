@@ -5,6 +5,7 @@
     placement.py       chooses the nodes that a request is sent to, and their order
     batching.py        combines concurrent creates, deletes or takes into one write
     backpressure.py    delays large creates while a replica's compaction is behind
+    large_creates.py   limits the large creates in flight, so that small requests stay fast
     write_starter.py   checks whether a write may start, and groups records by replica set
     write.py           one write in flight: replication, acknowledgements and hints
     read.py            one read in flight: nearest replica first, hedging and read repair

@@ -1,7 +1,7 @@
 """The benchmark command: ``python -m scripts.bench``, ``make bench``.
 
-Exit codes: 0 success; 1 a cluster or a request failed; 2 bad arguments; 130 interrupted. In every
-case, all started processes are stopped.
+Exit codes: 0 success; 1 a cluster, a request or the soak failed; 2 bad arguments; 130 interrupted.
+In every case, all started processes are stopped.
 """
 
 from collections.abc import Callable, Coroutine, Sequence
@@ -17,6 +17,7 @@ import uvloop
 from scripts.bench import scaling
 from scripts.bench.ageing.history import measure_history
 from scripts.bench.ageing.logins import measure_logins
+from scripts.bench.ageing.soak import measure_soak
 from scripts.bench.counting import table as counting
 from scripts.bench.databases import measure_databases
 from scripts.bench.growth import measure_growth
@@ -49,6 +50,7 @@ _OPERATIONS_COMPARED: Final = (60, 600)
 _PEER_ROUNDS: Final = 6
 _QUICK: Final = (3, 600)
 _QUICK_DOCUMENTS: Final = 2_000
+_LATENCY_RATE_MIN: Final = 100
 #: The names of the rows in each table.
 _TABLES: Final = {
     "default": [kind.name for kind in DEFAULT_CLUSTER],
@@ -120,10 +122,18 @@ def bench(  # noqa: C901 (one branch for each table)
             metavar="MINUTES", min=0.2, help="Measure only latency, for this many minutes."
         ),
     ] = None,
+    soak: Annotated[
+        float | None,
+        typer.Option(
+            metavar="MINUTES", min=3, help="Only send logins, and check that the nodes level off."
+        ),
+    ] = None,
     rate: Annotated[
         float | None,
         typer.Option(
-            metavar="PER_S", min=100, help="Request rate for --latency (default: half load)."
+            metavar="PER_S",
+            min=1,
+            help="Request rate for --latency (default: half load), or logins for --soak (6).",
         ),
     ] = None,
     on_page: Annotated[
@@ -134,6 +144,7 @@ def bench(  # noqa: C901 (one branch for each table)
     ] = Path("bench"),
 ) -> None:
     """Measure the throughput and the CPU cost of requests."""
+    _check_timed_run(latency, soak, rate)
     by_default = ["peers"] if with_peers else _DEFAULT_TABLES
     if on_page and not with_peers:
         by_default = ["scaling", "peers", "default", "node-loss"]
@@ -187,12 +198,21 @@ def bench(  # noqa: C901 (one branch for each table)
         work = [
             lambda scratch_directory, _: measure_latency(scratch_directory, latency, rate, versions)
         ]
+    if soak is not None:
+        work = [lambda scratch_directory, _: measure_soak(scratch_directory, soak, rate)]
     try:
         versions |= {commit: check_out(commit, directory / "versions") for commit in against or ()}
         _run_all(work, directory, documents, on_page=on_page)
     except (ClusterError, PageError) as error:
         _say(f"bench: {error}")
         raise typer.Exit(1) from error
+
+
+def _check_timed_run(latency: float | None, soak: float | None, rate: float | None) -> None:
+    if latency is not None and soak is not None:
+        raise typer.BadParameter("--latency and --soak are separate runs; pass one of them.")
+    if latency is not None and rate is not None and rate < _LATENCY_RATE_MIN:
+        raise typer.BadParameter(f"--latency needs a --rate of at least {_LATENCY_RATE_MIN}.")
 
 
 def _row_names(wanted: Sequence[str], *, on_page: bool) -> list[str]:
@@ -240,6 +260,8 @@ def _run_all(
                 _show(table, directory, on_page=on_page)
             except PageError as error:
                 page_errors.append(str(error))
+            if table.failure:
+                raise ClusterError(f"the {table.name} failed: {table.failure}.")
     if page_errors:
         raise PageError("\n".join(page_errors))
 

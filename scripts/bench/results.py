@@ -46,6 +46,8 @@ class Table(msgspec.Struct, frozen=True):
     headline: str = ""
     #: Columns that pages leave out: comparisons with other versions, and figures shown elsewhere.
     terminal_only: list[str] = []
+    #: Why the result is not acceptable, if the benchmark has a verdict.
+    failure: str = ""
 
     def for_page(self) -> "Table":
         rows = [

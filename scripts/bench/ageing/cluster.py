@@ -43,6 +43,8 @@ class Usage(NamedTuple):
     cpu_s: float
     #: The bytes written to files and sockets.
     written_bytes: int
+    #: The bytes of the pages that were written to the disk.
+    disk_bytes: int
     cpu_s_by_service: Counter[str]
     #: Its CPU seconds, and its service.
     longest_step: tuple[float, str]
@@ -64,6 +66,10 @@ class AgedCluster(Stele):
         self._hook_directory.mkdir()
         shutil.copy(hook.__file__, self._hook_directory / "sitecustomize.py")
         self.python_path.append(self._hook_directory)
+
+    def use_small_buffers(self) -> None:
+        """Have the nodes run with small buffers, and count nothing. Call this before they start."""
+        (self._hook_directory / hook.SMALL_BUFFERS_FILE).touch()
 
     async def start_with(
         self, records: Callable[[], Records] = tuple, rows: Iterable[tuple[bytes, bytes]] = ()
@@ -105,7 +111,7 @@ class AgedCluster(Stele):
     def usage(self) -> Usage:
         pids = self.running().values()
         by_service: Counter[str] = Counter()
-        written_bytes, longest = 0, (0.0, "")
+        written_bytes, disk_bytes, longest = 0, 0, (0.0, "")
         for pid in pids:
             report = self._hook_directory / str(pid)
             report.unlink(missing_ok=True)
@@ -116,7 +122,9 @@ class AgedCluster(Stele):
                 longest = max(longest, (step_s, name))
             counts = Path(f"/proc/{pid}/io").read_text(encoding="utf-8")
             written_bytes += int(counts.partition("wchar:")[2].split()[0])
-        return Usage(time.monotonic(), Servers(pids).cpu_s(), written_bytes, by_service, longest)
+            disk_bytes += int(counts.partition("\nwrite_bytes:")[2].split()[0])
+        cpu_s = Servers(pids).cpu_s()
+        return Usage(time.monotonic(), cpu_s, written_bytes, disk_bytes, by_service, longest)
 
 
 def now_ms() -> int:

@@ -16,6 +16,9 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 REPORT_SIGNAL: Final = signal.SIGRTMIN + 1
+#: If this file lies beside the copy, a node only shrinks LevelDB's write buffer and block cache.
+SMALL_BUFFERS_FILE: Final = "small-buffers"
+SMALL_BUFFER_BYTES: Final = 512 * 1024
 #: By service, its CPU seconds and those of its longest step.
 _COUNTS: Final[dict[str, tuple[float, float]]] = {}
 
@@ -52,5 +55,16 @@ def _install() -> None:
     signal.signal(REPORT_SIGNAL, _report)
 
 
+def _shrink_buffers() -> None:
+    from kvnode.storage import commit, database  # noqa: PLC0415 (only in a node)
+
+    for module, name in ((commit, "WRITE_BUFFER_BYTES"), (database, "_BLOCK_CACHE_BYTES")):
+        assert hasattr(module, name), name
+        setattr(module, name, SMALL_BUFFER_BYTES)
+
+
 if __name__ == "sitecustomize" and "kvnode" in sys.orig_argv:
-    _install()
+    if Path(__file__).with_name(SMALL_BUFFERS_FILE).exists():
+        _shrink_buffers()
+    else:
+        _install()

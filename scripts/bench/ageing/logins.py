@@ -7,13 +7,13 @@ and the measurement lasts until every code and session has left the disks.
 import asyncio
 import re
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Final
 
-from docservice.client import Client, Deleted, How, NotFound
+from docservice.client import Client, How
 from kvnode.topology.settings import SCRUB_INTERVAL_S
 from scripts.bench.ageing.cluster import (
     HOUR_MS,
@@ -38,7 +38,7 @@ _BUCKET_S: Final = 10
 _TTL_S: Final = 15
 _ERASURE_DEADLINE_S: Final = 40
 _POLL_S: Final = 4.0
-_CONFIG: Final = f"""\
+SHORT_LIFE_CONFIG: Final = f"""\
 [lifecycle]
 tombstone_retention_s = 20
 purge_bucket_s = {_BUCKET_S}
@@ -58,7 +58,7 @@ async def measure_logins(directory: Path, tombstones: int | None) -> Table:
     cold = tombstones // _TOMBSTONES_PER_COLD_DOCUMENT
     logins = max(_CLIENTS, tombstones // _TOMBSTONES_PER_LOGIN)
     started_ms, span_ms = now_ms(), RETAINED_BUCKETS * _BUCKET_S * 1000
-    with closing(AgedCluster(directory / "logins", 3, _CONFIG)) as cluster:
+    with closing(AgedCluster(directory / "logins", 3, SHORT_LIFE_CONFIG)) as cluster:
         await cluster.start_with(
             lambda: chain(
                 documents(range(started_ms - HOUR_MS - cold, started_ms - HOUR_MS), 1000),
@@ -71,7 +71,7 @@ async def measure_logins(directory: Path, tombstones: int | None) -> Table:
             await _wait_for_record_count(cluster, cold + tombstones)
         start = cluster.usage()
         with ThreadPoolExecutor(_CLIENTS) as pool:
-            [*pool.map(partial(_log_in, cluster, logins), range(_CLIENTS))]
+            [*pool.map(partial(_send_logins, cluster, logins), range(_CLIENTS))]
         served = cluster.usage()
         await _wait_for_record_count(cluster, cold + tombstones)
         end = cluster.usage()
@@ -90,7 +90,7 @@ async def measure_logins(directory: Path, tombstones: int | None) -> Table:
     rows = [line("requests", start, served), line("deferred work", served, end)]
     method = [
         f"{logins:,} logins by {_CLIENTS} clients, beside {cold:,} documents of 1 KB and "
-        f"{tombstones:,} tombstones. A login withdraws a code and stores a new one. Four in five "
+        f"{tombstones:,} tombstones. A login stores a code. Four in five "
         "take it, and create and read a session; half of those log out.",
         "Deferred work is the expiry, the purge and the erasure from the files. The deadline of "
         f"{_ERASURE_DEADLINE_S} s makes the nodes rewrite the cold data far more often than by "
@@ -99,19 +99,23 @@ async def measure_logins(directory: Path, tombstones: int | None) -> Table:
     return Table("logins", rows, [*method, *notes])
 
 
-def _log_in(cluster: AgedCluster, logins: int, worker: int) -> None:
+def _send_logins(cluster: AgedCluster, logins: int, worker: int) -> None:
     with Client(cluster.http_url(cluster.nodes[worker % len(cluster.nodes)])) as store:
         for number in range(worker, logins, _CLIENTS):
-            user, code, session = (f"{kind}/{number}" for kind in ("user", "code", "session"))
-            with suppress(NotFound, Deleted):
-                store.take(key=code)
-            store.put("12345678", key=code, ttl_seconds=_TTL_S, subjects=[user], create_only=True)
-            if number % _UNUSED_CODE_PERIOD:
-                store.take(key=code)
-                store.create(user, key=session, ttl_seconds=_TTL_S, subjects=[user], how=_QUORUM)
-                store.get(key=session, how=_QUORUM)
-                if number % 2:
-                    store.delete(key=session, if_match="*", erase=True, how=_QUORUM)
+            log_in(store, number)
+
+
+def log_in(store: Client, number: int) -> None:
+    """Send the requests of one login."""
+    user, code, session = (f"{kind}/{number}" for kind in ("user", "code", "session"))
+    store.create(f"12345678 {user}", key=code, ttl_seconds=_TTL_S, subjects=[user], home="a")
+    if number % _UNUSED_CODE_PERIOD:
+        store.take(key=code)
+        subjects = [user, f"sessions/{user}"]
+        store.create(user, key=session, ttl_seconds=_TTL_S, subjects=subjects, how=_QUORUM)
+        store.get(key=session, how=_QUORUM)
+        if number % 2:
+            store.delete(key=session, if_match="*", erase=True, how=_QUORUM)
 
 
 async def _wait_for_record_count(cluster: AgedCluster, count: int) -> None:

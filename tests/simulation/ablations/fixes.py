@@ -56,7 +56,7 @@ def erasure_of_an_expired_document_has_no_mark(patch):
         if record is None or named.generation or not record.has_expired(self.deleted_at_ms):
             return named
         is_marked = record.tombstone is not None and record.tombstone.expiry_mark is not None
-        return named if is_marked else replace(named, purge_at_ms=self.purge_at_ms)
+        return named if is_marked else named.with_mark(TombstoneMark.NONE)
 
     def marked(self, record):
         deleted = deleting(self, record)

@@ -25,7 +25,13 @@ from kvnode.config.commands import console_command_rewriter
 from kvnode.config.credentials import read_credentials
 from kvnode.config.nodefile import credentials_owner_name
 from kvnode.config.overrides import read_pinned_keys
-from kvnode.errors import AdminRequestRefused, CannotStart, ConfigError, CorruptBlock
+from kvnode.errors import (
+    AdminRequestRefused,
+    CannotStart,
+    ConfigError,
+    CorruptBlock,
+    DatabaseCorrupt,
+)
 from kvnode.node import Node
 from kvnode.process import LogAndSignals, execute_again, run_program
 from kvnode.rpc.requests import Requester
@@ -114,15 +120,7 @@ def _open_storage_engine(
             log.error("engine.failed", detail=detail)
             os._exit(1)
 
-    def release_ballast() -> None:
-        log.warning("disk.filled", detail="a write ran out of space; releasing the ballast file")
-        try:
-            disk.release_ballast()
-        except OSError as error:
-            raise CannotStart(
-                f"the disk is full, and the ballast file that reserves space in {directory} "
-                f"cannot be deleted: {error}"
-            ) from error
+    release_ballast = partial(_release_ballast, disk, directory, log)
 
     def on_disk_full_changed(is_out: bool) -> None:
         disk.is_out_of_space = is_out
@@ -132,29 +130,58 @@ def _open_storage_engine(
         else:
             log.warning("disk.full_cleared", detail="the database is writable again")
 
+    def recover_and_open() -> LevelDBEngine:
+        try:
+            _recover_database(directory, identity, storage, log)
+        except CannotStart as error:
+            if not is_disk_full_error(error):
+                raise
+            release_ballast()
+            _recover_database(directory, identity, storage, log)
+        return LevelDBEngine(
+            directory,
+            asyncio.get_running_loop(),
+            fsync=storage.fsync,
+            failed=on_write_failure,
+            release_space=release_ballast,
+            on_out_of_space_changed=on_disk_full_changed,
+            write_buffer_bytes=write_buffer_bytes,
+        )
+
+    _check_sstables_after_crash(directory, log)
     try:
-        _recover_database(directory, identity, storage, log)
-    except CannotStart as error:
-        if not is_disk_full_error(error):
-            raise
-        release_ballast()
-        _recover_database(directory, identity, storage, log)
-    return LevelDBEngine(
-        directory,
-        asyncio.get_running_loop(),
-        fsync=storage.fsync,
-        failed=on_write_failure,
-        release_space=release_ballast,
-        on_out_of_space_changed=on_disk_full_changed,
-        write_buffer_bytes=write_buffer_bytes,
-    )
+        return recover_and_open()
+    except DatabaseCorrupt as error:
+        # Only the engine compares the key files with the tables.
+        _mark_for_replacement(directory, error)
+    return recover_and_open()
+
+
+def _release_ballast(disk: DiskGuard, directory: Path, log: Log) -> None:
+    log.warning("disk.filled", detail="a write ran out of space; releasing the ballast file")
+    try:
+        disk.release_ballast()
+    except OSError as error:
+        raise CannotStart(
+            f"the disk is full, and the ballast file that reserves space in {directory} "
+            f"cannot be deleted: {error}"
+        ) from error
+
+
+def _mark_for_replacement(directory: Path, error: DatabaseCorrupt) -> None:
+    try:
+        mark_corrupt(directory, str(error))
+    except OSError as reason:
+        raise CannotStart(
+            f"the database in {directory} is corrupt ({error}), and marking it for replacement "
+            f"failed too ({reason}); check the disk"
+        ) from error
 
 
 def _recover_database(
     directory: Path, identity: DatabaseIdentity, storage: StorageSettings, log: Log
 ) -> None:
     """Recover from a crash, or replace a corrupt database. Raises CannotStart."""
-    _check_sstables_after_crash(directory, log)
     for cut in truncate_torn_writes(directory, synced=storage.fsync == "always"):
         detail = f"a write was in flight when this node last stopped; truncated {cut}"
         log.warning("database.mended", detail=detail)

@@ -124,7 +124,6 @@ class IdempotencyConflictLog:
                 self._conflicts_by_row_number.pop(oldest).deduplication_key, None
             )
             self._engine.delete(idempotency_conflict_key(oldest))
-            self._erasure_marks.mark_range_for_rewrite(IDEMPOTENCY_CONFLICT_PREFIX)
         return conflict
 
     def erase_fingerprints(self, is_due: Callable[[IdempotencyConflict], bool]) -> int:
@@ -139,9 +138,7 @@ class IdempotencyConflictLog:
             self._engine.put(
                 idempotency_conflict_key(number), _encode_conflict_row(number, conflict)
             )
-            self._erasure_marks.mark_range_for_rewrite(
-                IDEMPOTENCY_CONFLICT_PREFIX, conflict.met_at_ms
-            )
+            self._erasure_marks.note_dropped_content(conflict.met_at_ms)
         return len(due)
 
     def newest_conflicts(self, limit: int) -> list[IdempotencyConflict]:

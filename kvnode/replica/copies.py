@@ -16,7 +16,6 @@ from kvnode.replica.hints import decode_hint
 from kvnode.replica.outbox import OutboxEntry
 from kvnode.replica.quarantine import QuarantinedCopy
 from kvnode.replica.replica import Replica
-from kvnode.storage.keys import HINT_PREFIX, OUTBOX_PREFIX, QUARANTINE_PREFIX
 from kvnode.topology.ids import DocumentId, NodeId
 
 _COPIES_PER_PAGE: Final = 64
@@ -24,13 +23,6 @@ _COPIES_PER_PAGE: Final = 64
 _IDS_PER_PAGE: Final = 8
 
 CopyLocation = Literal["hint", "outbox", "quarantine"]
-#: For each kind of copy, the key range that must be rewritten to erase such a copy from the
-#: database files (``kvnode.replica.erasure_marks``).
-KEY_PREFIX_BY_COPY_LOCATION: Final[dict[CopyLocation, bytes]] = {
-    "hint": HINT_PREFIX,
-    "outbox": OUTBOX_PREFIX,
-    "quarantine": QUARANTINE_PREFIX,
-}
 
 
 class PendingDocumentCopy(NamedTuple):

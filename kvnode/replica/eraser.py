@@ -1,26 +1,31 @@
 """``Eraser`` removes a document's content from a replica's rows, and then from its files.
 
-Erasure takes two steps. Dropping content from a row marks the row's key range in the same batch
-(``kvnode.replica.erasure_marks``). The files of the marked ranges are rewritten later, at a time
-that the services in ``kvnode.services.removal`` choose.
+Erasure takes two steps. First the content is dropped from the rows. Then their keys are destroyed,
+and the files of any rows without a key are rewritten (``kvnode.services.removal.disk_erasure``).
 """
 
-from collections.abc import Callable, Sequence
+from bisect import bisect_right
+from collections.abc import Sequence
 from functools import partial
+from typing import Final
 
 from kvnode.errors import CorruptRecord
 from kvnode.model.codec import encode, lifetime_of
 from kvnode.model.record import Record, Tombstone
+from kvnode.replica.erasure_marks import OLD_DIGESTS
 from kvnode.replica.replica import Replica
-from kvnode.storage.commit import Engine
 from kvnode.storage.keys import MERKLE_LEAF_SNAPSHOT_PREFIX
+from kvnode.storage.sealing.engine import SealingEngine
 from kvnode.topology.ids import partition_of
+
+#: The size limit for the key range that one call to the storage engine rewrites.
+BYTES_PER_REWRITE_MAX: Final = 256 * 1024 * 1024
 
 
 class Eraser:
     """Erases documents for an operator, and rewrites the files that still hold erased content."""
 
-    def __init__(self, engine: Engine, replica: Replica) -> None:
+    def __init__(self, engine: SealingEngine, replica: Replica) -> None:
         self._engine = engine
         self._replica = replica
 
@@ -67,27 +72,43 @@ class Eraser:
         replica.erase_stored_record(document_id, erased.tombstone)
         replica.votes.drop_if_covered(document_id, encode(document_id, erased))
 
-    async def rewrite_files_to_erase_content(self, slots: Sequence[bytes], stop: bytes) -> int:
-        """Rewrite the database files of a key range, so that deleted content leaves the disk.
+    async def erase_old_digests_and_keys(self) -> None:
+        """Delete the old Merkle digests, and destroy the keys of all rows that were dropped so far.
 
-        The range runs from ``slots[0]`` to ``stop``. ``slots`` lists the first key of each subrange
-        that is marked for rewriting (``kvnode.replica.erasure_marks``). Returns the number of bytes
-        written. Raises DiskErasureFailed, in which case the subranges stay marked.
+        Raises DiskErasureFailed.
         """
-        replica = self._replica
-        if MERKLE_LEAF_SNAPSHOT_PREFIX in slots:
-            replica.records.delete_old_merkle_digests()
-        replica.erasure_marks.mark_ranges_being_rewritten(slots)
-        size_bytes = await self._engine.erase_deleted_from_disk(slots[0], stop)
-        replica.erasure_marks.mark_ranges_rewritten(slots)
-        return size_bytes
+        marks = self._replica.erasure_marks
+        if marks.is_marked(OLD_DIGESTS) or marks.is_marked(MERKLE_LEAF_SNAPSHOT_PREFIX):
+            self._replica.records.delete_old_merkle_digests()
+        marks.start_clearing([OLD_DIGESTS])
+        await self._engine.destroy_dropped_keys()
+        marks.finish_clearing([OLD_DIGESTS])
 
-    async def plan_with_sizes(self, plan: Callable[[Callable[[bytes, bytes], int]], int]) -> int:
-        """Call ``plan`` with a function that returns the size of a key range.
+    async def rewrite_first_slots(self, slots: Sequence[bytes]) -> tuple[int, int]:
+        """Rewrite the files of some of the sorted ``slots``, so that deleted content leaves them.
 
-        That function visits every table, so ``plan`` runs outside the event loop.
+        Returns the number of slots and the bytes written. Raises DiskErasureFailed, in which case
+        the slots stay marked.
         """
-        return await self._engine.run_in_background(partial(plan, self._engine.size_bytes))
+        marks, start = self._replica.erasure_marks, slots[0]
+
+        def size_up_to(slot: bytes) -> int:
+            return self._engine.size_bytes(start, marks.range_end_key(slot))
+
+        # A size is computed from every table.
+        count = await self._engine.run_in_background(
+            partial(bisect_right, slots, BYTES_PER_REWRITE_MAX, lo=1, key=size_up_to)
+        )
+        marks.start_clearing(slots[:count])
+        stop = marks.range_end_key(slots[count - 1])
+        size_bytes = await self._engine.erase_deleted_from_disk(start, stop)
+        marks.finish_clearing(slots[:count])
+        return count, size_bytes
+
+    def has_unerased_content(self) -> bool:
+        """Return whether the files may still reveal content that a committed batch has dropped."""
+        oldest_ms = self._replica.erasure_marks.oldest_unerased_deletion_ms()
+        return oldest_ms is not None or self._engine.has_keys_to_destroy
 
     def old_database_directories(self) -> list[str]:
         """Return the directories that hold this node's earlier databases. Raises OSError."""

@@ -422,8 +422,10 @@ class MerkleLeafStore:
         self._snapshot_batch_number = 0
         self._changes_since_snapshot = 0
         self._used_log_slots: dict[int, None] = {}
-        #: Whether the next batch must write a snapshot and delete all slots.
+        #: Whether the next batch must leave no old digest, in the snapshot or in a slot.
         self.must_delete_history = False
+        #: Whether it must write a snapshot even if the stored one is current.
+        self.must_write_snapshot = False
 
     def load_from_disk(
         self, forest: MerkleForest, chunks: Iterable[bytes], changes: Iterable[bytes]
@@ -458,13 +460,18 @@ class MerkleLeafStore:
 
     def put(self, forest: MerkleForest, changed: list[tuple[int, int]]) -> None:
         """Add the changed Merkle leaves to the batch that is about to be committed."""
+        has_history = self.must_delete_history and bool(changed or self._used_log_slots)
+        must_replace_all = has_history or self.must_write_snapshot
+        self.must_delete_history = self.must_write_snapshot = False
+        if not (changed or must_replace_all):
+            return
         self._last_batch_number += 1
         self._changes_since_snapshot += len(changed)
-        if self.must_delete_history:
+        if must_replace_all:
             self._write_snapshot(forest)
             for slot in self._used_log_slots:
                 self._engine.delete(merkle_leaf_change_key(slot))
-            self._used_log_slots, self.must_delete_history = {}, False
+            self._used_log_slots = {}
             return
         if (
             self._last_batch_number - self._snapshot_batch_number >= LEAF_CHANGE_LOG_SLOTS

@@ -41,7 +41,6 @@ from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.model.codec import decode, encode
 from kvnode.model.record import merge, merge_oldest_first
 from kvnode.replica.copy_index import CopyIndex
-from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, Clock, is_last_page
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
@@ -110,14 +109,12 @@ class Hints:
     def __init__(
         self,
         engine: Engine,
-        erasure_marks: ErasureMarks,
         clock: Clock,
         settings: HintSettings,
         partitions: int,
         owned: Callable[[int], bool],
     ) -> None:
         self._engine = engine
-        self._erasure_marks = erasure_marks
         self._clock = clock
         self.settings = settings
         self._partitions = partitions
@@ -216,7 +213,6 @@ class Hints:
                     return True
                 stored_at_ms, record = earlier_at_ms, encode(document_id, merged)
                 if ours.create is not None and merged.create is not ours.create:
-                    self._erasure_marks.mark_range_for_rewrite(HINT_PREFIX)
                     capped = capped and merged.create is not None
         value = encode_hint(stored_at_ms, record)
         target_bytes = self._stats_by_target.get(target, TargetHintStats()).size_bytes
@@ -248,7 +244,6 @@ class Hints:
             # The current value is unreadable. ``page_for_target`` will count it as lost.
             return False
         self._engine.delete(key)
-        self._erasure_marks.mark_range_for_rewrite(HINT_PREFIX)
         self._adjust_target_stats(target, -1, -len(value))
         self.subjects.remove(document_id, value[HINT_TIMESTAMP_BYTES:])
         if reason == "delivered":

@@ -45,7 +45,6 @@ from kvnode.replica.replica import Replica
 from kvnode.runtime.system import SystemClock
 from kvnode.state.cluster_state import load_layouts_from_disk
 from kvnode.state.node_state import NodeState
-from kvnode.storage.commit import Engine
 from kvnode.storage.database import error_message_of
 from kvnode.storage.disk import sync_directory
 from kvnode.storage.identity import DatabaseIdentity, decode_identity
@@ -72,6 +71,7 @@ from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.places import SetAside
 from kvnode.storage.recovery.powercut import find_corruption_and_torn_writes, truncate_torn_batches
 from kvnode.storage.recovery.replacement import RECOVERED_MARKER_NAME
+from kvnode.storage.sealing.engine import SealingEngine
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 
@@ -166,7 +166,11 @@ async def _open_and_merge_databases(
 
 
 async def merge_databases(
-    old: Engine, new: Engine, settings: ClusterSettings, own: NodeSettings, clock: ClockGuard
+    old: SealingEngine,
+    new: SealingEngine,
+    settings: ClusterSettings,
+    own: NodeSettings,
+    clock: ClockGuard,
 ) -> None:
     """Durably merge a node's old database into its new one. Raises CannotStart or CorruptRecord."""
     known, identity = (decode_identity(engine.get(IDENTITY_KEY)) for engine in (old, new))
@@ -226,7 +230,7 @@ async def merge_databases(
 
 
 async def _merge_records(
-    old: Engine, new: Engine, replica: Replica, partition: int, before: PurgeState
+    old: SealingEngine, new: SealingEngine, replica: Replica, partition: int, before: PurgeState
 ) -> bool:
     """Merge a partition's records from the old database into the new one.
 
@@ -260,7 +264,7 @@ async def _merge_records(
     return purged
 
 
-def _merge_non_record_rows(old: Engine, new: Engine, hints: Hints) -> None:
+def _merge_non_record_rows(old: SealingEngine, new: SealingEngine, hints: Hints) -> None:
     for key, row in scan_prefix(old, HINT_PREFIX):
         if new.get_including_uncommitted(key) is None:
             stored_at_ms, encoded = decode_hint(row)

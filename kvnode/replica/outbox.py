@@ -37,7 +37,6 @@ import msgspec
 
 from kvnode.errors import CorruptRecord
 from kvnode.replica.copy_index import ANY_SUBJECT, subject_prefixes
-from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, Clock, CorruptionTolerantScanResult
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
@@ -112,14 +111,12 @@ class Outbox:
     def __init__(
         self,
         engine: Engine,
-        erasure_marks: ErasureMarks,
         clock: Clock,
         regions: Sequence[str],
         partitions: int,
         bytes_max: int,
     ) -> None:
         self._engine = engine
-        self._erasure_marks = erasure_marks
         self._clock = clock
         self._partitions = partitions
         self._bytes_max = bytes_max
@@ -224,7 +221,6 @@ class Outbox:
         if entry.sequence > self._last_deleted_sequence:
             head = ENTRY_ROW.pack(entry.cumulative_bytes, entry.appended_at_ms, entry.document_id)
             self._engine.put(outbox_key(entry.sequence), head + (record or b""))
-            self._erasure_marks.mark_range_for_rewrite(OUTBOX_PREFIX)
 
     def oldest_entries(self, size_bytes: int) -> list[OutboxEntry]:
         return self.read(self._last_deleted_sequence, size_bytes)
@@ -244,8 +240,6 @@ class Outbox:
             min(waiting, default=self.last_sequence),
             self._last_deleted_sequence + _DELETES_PER_TRIM_MAX,
         )
-        if self._last_deleted_sequence < min(last, self._last_sequence_with_record):
-            self._erasure_marks.mark_range_for_rewrite(OUTBOX_PREFIX)
         first_kept_block = (last + 1) // _ENTRIES_PER_SCAN_PAGE
         for block in range(self._last_deleted_sequence // _ENTRIES_PER_SCAN_PAGE, first_kept_block):
             self._subjects_by_block.pop(block, None)

@@ -19,7 +19,6 @@ import msgspec
 from kvnode.errors import CorruptBlock, CorruptRecord, UnsupportedFormat
 from kvnode.model.codec import verify
 from kvnode.replica.copy_index import CopyIndex
-from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, Clock
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import QUARANTINE_PREFIX, document_id_of, prefix_end_key, quarantine_key
@@ -55,9 +54,8 @@ class QuarantinedCopy(msgspec.Struct, frozen=True):
 class Quarantine:
     """The durable store of quarantined copies."""
 
-    def __init__(self, engine: Engine, erasure_marks: ErasureMarks, clock: Clock) -> None:
+    def __init__(self, engine: Engine, clock: Clock) -> None:
         self._engine = engine
-        self._erasure_marks = erasure_marks
         self._clock = clock
         #: The number of copies in each state.
         self.counts = dict.fromkeys(QuarantineState, 0)
@@ -136,7 +134,6 @@ class Quarantine:
         self.subjects.remove(copy.document_id, encoded)
         self.corrupt_orphan_ids.discard(copy.document_id)
         self._engine.delete(key)
-        self._erasure_marks.mark_range_for_rewrite(QUARANTINE_PREFIX)
         self.counts[state] -= 1
         return True
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import Final
 
-from kvnode.errors import CannotStart, CorruptBlock, CorruptRecord, UnsupportedFormat
+from kvnode.errors import CannotStart, CorruptBlock, CorruptRecord, LostKey, UnsupportedFormat
 from kvnode.model.attributes import subjects_in
 from kvnode.model.codec import (
     DELETED,
@@ -28,6 +28,7 @@ from kvnode.model.codec import (
     RecordLifetime,
     attributes_of,
     has_create,
+    has_tombstone,
     lifetime_of,
     verify,
 )
@@ -45,7 +46,6 @@ from kvnode.replica.id_filter import IdFilter
 from kvnode.replica.scrub_state import ScrubState
 from kvnode.replica.subject_index import SubjectIndex
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, is_last_page
-from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     BUCKET_DIGEST_PREFIX,
     EXPIRY_INDEX_PREFIX,
@@ -59,13 +59,15 @@ from kvnode.storage.keys import (
     expiry_index_key,
     expiry_index_prefix,
     first_key_of_merkle_leaf,
+    parse_bucket_key,
     partition_key_range,
     prefix_end_key,
     record_key,
     scan_prefix_skipping_corruption,
 )
 from kvnode.storage.rows import FixedSizeRowStruct
-from kvnode.topology.ids import DocumentId, partition_of
+from kvnode.storage.sealing.engine import SealingEngine
+from kvnode.topology.ids import DocumentId, creation_time_ms, partition_of
 
 #: The totals row: record count, tombstone count, timestamp of the newest id, XOR of all digests,
 #: and bucket_ms.
@@ -86,7 +88,7 @@ class RecordStore:
     """
 
     def __init__(
-        self, engine: Engine, erasure_marks: ErasureMarks, partitions: int, bucket_ms: int
+        self, engine: SealingEngine, erasure_marks: ErasureMarks, partitions: int, bucket_ms: int
     ) -> None:
         self._engine = engine
         self._erasure_marks = erasure_marks
@@ -199,6 +201,9 @@ class RecordStore:
                 self._changed_record_count += count
                 self.count += count
                 self.forest.xor_into_bucket_digest(TimeBucket(EXPIRING, partition, number), digest)
+            self._engine.note_absent(
+                [key for key, value in changes.items() if _is_plain_create(key, value)]
+            )
             self._engine.put_all(changes)
             for key in obsolete_keys:
                 self._engine.delete(key)
@@ -216,6 +221,7 @@ class RecordStore:
         """
         self._changed_record_count += 1
         if before is None:
+            self._engine.note_absent([record_key(document_id)])
             self._id_filter.add(document_id)
             self.count += 1
         else:
@@ -232,7 +238,7 @@ class RecordStore:
         are still correct. The background scrub checks that soon.
         """
         self._changed_record_count += 1
-        self._erasure_marks.mark_record_for_rewrite(document_id)
+        self._erasure_marks.note_dropped_content()
         lifetime = lifetime_of(encoded)
         lasting = lifetime.family is LASTING
         bucket = None if lasting else self.forest.bucket_of(document_id, lifetime)
@@ -293,14 +299,14 @@ class RecordStore:
         self.subjects.update(document_id, encoded, None)
         self._engine.delete(record_key(document_id))
         if lifetime.family is LASTING:
-            self._erasure_marks.mark_record_for_rewrite(document_id)
+            self._erasure_marks.note_dropped_content()
         elif has_create(encoded):
             # Using the start of the bucket for all its records saves rewriting the mark.
             ended_ms = (
                 lifetime.expires_or_purge_at_ms
                 - lifetime.expires_or_purge_at_ms % self.forest.bucket_ms
             )
-            self._erasure_marks.mark_record_for_rewrite(document_id, ended_ms)
+            self._erasure_marks.note_dropped_content(ended_ms)
 
     def remove_corrupt(self, document_id: bytes, bucket: TimeBucket | None) -> None:
         """Delete a corrupt record.
@@ -317,7 +323,7 @@ class RecordStore:
         if bucket is not None:
             self._remove_corrupt_from_index(document_id, bucket)
         self._engine.delete(record_key(document_id))
-        self._erasure_marks.mark_record_for_rewrite(document_id)
+        self._erasure_marks.note_dropped_content()
 
     def delete_old_merkle_digests(self) -> None:
         """Delete the old Merkle leaf digests from disk, as they could reveal erased content.
@@ -329,6 +335,16 @@ class RecordStore:
         self._changed_record_count += 1
         # A batch is committed only if it contains a change.
         self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
+
+    def replace_lost_digests(self, key: bytes) -> None:
+        """Write a row of the Merkle trees or of the totals again, from memory."""
+        self._engine.delete(key)
+        if key.startswith(BUCKET_DIGEST_PREFIX):
+            if digest := self.forest.digest_of_bucket(parse_bucket_key(key)):
+                self._engine.put(key, digest.to_bytes(8, "big"))
+        else:
+            self._leaf_log.must_write_snapshot = True
+            self.delete_old_merkle_digests()
 
     def delete_expiry_entry(self, document_id: bytes, bucket: TimeBucket) -> None:
         """Delete an expiry index entry whose record has moved to another bucket or is gone."""
@@ -479,7 +495,11 @@ class RecordStore:
         """
         self.due_buckets.load_from_disk()
         self.scrub_state.load_from_disk()
-        stored = self._engine.get(RECORD_TOTALS_KEY)
+        self.subjects.load_from_disk()
+        try:
+            stored = self._engine.get(RECORD_TOTALS_KEY)
+        except LostKey:
+            return False
         if stored is None:
             return True
         self.count, self.deleted_count, newest_ms, total, bucket_ms = _RECORD_TOTALS_ROW.unpack(
@@ -495,10 +515,11 @@ class RecordStore:
         self.forest.load_bucket_rows(
             scan_prefix_skipping_corruption(self._engine, BUCKET_DIGEST_PREFIX)
         )
+        lost_chunks: list[tuple[bytes, bytes]] = []
         chunks = [
             value
             for _, value in scan_prefix_skipping_corruption(
-                self._engine, MERKLE_LEAF_SNAPSHOT_PREFIX
+                self._engine, MERKLE_LEAF_SNAPSHOT_PREFIX, lost_chunks
             )
         ]
         changes = [
@@ -511,7 +532,8 @@ class RecordStore:
             self._leaf_log.load_from_disk(self.forest, chunks, changes)
         except CorruptBlock:
             return False
-        return bool(self.forest.total_digest == total)
+        # Without one chunk, the later ones are loaded into the wrong leaves.
+        return not lost_chunks and bool(self.forest.total_digest == total)
 
     def rebuild_indexes(self) -> Iterator[None]:
         """Rebuild the counts, Merkle trees and expiry index from the records.
@@ -522,7 +544,9 @@ class RecordStore:
         """
         self.forest = MerkleForest(self.forest.partitions, self.forest.bucket_ms)
         self._leaf_log = MerkleLeafStore(self._engine)
+        self._leaf_log.must_write_snapshot = True
         self.count = self.deleted_count = 0
+        newest_ms = self._id_filter.newest_ms
         for prefix in (
             BUCKET_DIGEST_PREFIX,
             MERKLE_LEAF_SNAPSHOT_PREFIX,
@@ -535,6 +559,7 @@ class RecordStore:
         for key, encoded in scan_prefix_skipping_corruption(self._engine, RECORD_PREFIX):
             self.count += 1
             document_id = document_id_of(key)
+            newest_ms = max(newest_ms, creation_time_ms(document_id))
             try:
                 verify(document_id, encoded)
             except (CorruptRecord, UnsupportedFormat):
@@ -544,6 +569,7 @@ class RecordStore:
                 self._add_to_indexes(document_id, encoded, lifetime_of(encoded))
                 self.subjects.update(document_id, None, encoded)
             yield
+        self._id_filter = IdFilter(newest_ms)
         self._changed_record_count += 1
         # A batch is committed only if it contains a change.
         self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
@@ -603,8 +629,7 @@ class RecordStore:
         if not changed:
             return 0
         leaves, buckets = self.forest.pop_changed_digests()
-        if leaves or self._leaf_log.must_delete_history:
-            self._leaf_log.put(self.forest, leaves)
+        self._leaf_log.put(self.forest, leaves)
         if buckets:
             self.due_buckets.note_changes(buckets)
             self._engine.put_all(
@@ -625,3 +650,8 @@ class RecordStore:
         return _RECORD_TOTALS_ROW.pack(
             self.count, self.deleted_count, newest_ms, forest.total_digest, forest.bucket_ms
         )
+
+
+def _is_plain_create(key: bytes, value: bytes) -> bool:
+    """Return whether a change of the fast path stores a record under a new id."""
+    return key.startswith(RECORD_PREFIX) and not has_tombstone(value)

@@ -2,35 +2,61 @@
 
 Rules
 -----
-1. A record with content has one row for each of its subjects. The rows change in the same batch as
-   the record.
+1. A record with content has one entry for each of its subjects. The entries change in the same
+   batch as the record.
 2. A row's key has only a short prefix of the subject's hash, because LevelDB copies keys into its
-   manifest and its log. So a row is only a candidate, and the record decides.
-3. A row may outlast a corrupt record, whose subjects are unknown, until its subject is erased.
+   manifest and its log. So an entry is only a candidate, and the record decides.
+3. The ids are in sealed values (``kvnode.replica.id_trie``), so the link from a subject to a
+   document is erased with a key, like the document.
+4. An entry may outlast a corrupt record, whose subjects are unknown, until its subject is erased.
+5. If a row is lost, its prefix is *incomplete*, and searches report a gap until all records have
+   been indexed again.
+6. Cluster format 6 has a row for each entry, with the id in its key. Such *plain rows* are written
+   until sealing starts, and are then moved. Searches read both kinds.
 """
 
 from collections.abc import Iterator
+from typing import Final
 
 from kvnode.model.attributes import subjects_in
 from kvnode.model.codec import attributes_of
 from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.replica.erasure_marks import ErasureMarks
-from kvnode.storage.commit import Engine
+from kvnode.replica.id_trie import IdTrie
 from kvnode.storage.keys import (
+    INCOMPLETE_SUBJECT_PREFIX,
     SUBJECT_INDEX_PREFIX,
+    SUBJECT_TRIE_PREFIX,
     document_id_of,
-    scan_prefix_skipping_corruption,
+    prefix_end_key,
+    record_key,
+    scan_prefix,
     subject_index_key,
 )
+from kvnode.storage.sealing.engine import SealingEngine
 from kvnode.topology.ids import DocumentId
+
+_PLAIN_ROWS_PER_PAGE: Final = 1000
+_PREFIX_IN_KEY: Final = slice(1, 1 + SUBJECT_PREFIX_BYTES)
 
 
 class SubjectIndex:
     """The rows that map a prefix of a subject's hash to document ids."""
 
-    def __init__(self, engine: Engine, erasure_marks: ErasureMarks) -> None:
+    def __init__(self, engine: SealingEngine, erasure_marks: ErasureMarks) -> None:
         self._engine = engine
         self._erasure_marks = erasure_marks
+        self.has_plain_rows = True
+        #: The incomplete prefixes, and those of them that a running rebuild will complete.
+        self.incomplete: set[bytes] = set()
+        self._rebuilding: set[bytes] = set()
+
+    def load_from_disk(self) -> None:
+        self.incomplete |= {
+            key[_PREFIX_IN_KEY] for key, _ in scan_prefix(self._engine, INCOMPLETE_SUBJECT_PREFIX)
+        }
+        if self._engine.is_sealing:
+            self.check_for_plain_rows()
 
     def update(self, document_id: bytes, before: bytes | None, after: bytes | None) -> None:
         """Follow the change of a verified record. None stands for no record."""
@@ -40,22 +66,105 @@ class SubjectIndex:
             for subject_hash in old:
                 self.remove(subject_hash[:SUBJECT_PREFIX_BYTES], document_id)
             for subject_hash in new:
-                key = subject_index_key(subject_hash[:SUBJECT_PREFIX_BYTES], document_id)
-                self._engine.put(key, b"")
+                self._add(subject_hash[:SUBJECT_PREFIX_BYTES], document_id)
+
+    def _add(self, prefix: bytes, document_id: bytes) -> None:
+        if self._engine.is_sealing:
+            self._trie(prefix).add(_entry_of(document_id))
+        else:
+            self._engine.put(subject_index_key(prefix, document_id), b"")
 
     def remove(self, prefix: bytes, document_id: bytes) -> None:
-        self._engine.delete(subject_index_key(prefix, document_id))
-        self._erasure_marks.mark_range_for_rewrite(SUBJECT_INDEX_PREFIX)
+        if self._engine.is_sealing:
+            self._trie(prefix).remove(_entry_of(document_id))
+        if self.has_plain_rows:
+            key = subject_index_key(prefix, document_id)
+            # The engine checks only values, and even this deletion writes the link into a key.
+            self._engine.delete(key)
+            self._erasure_marks.mark_row(key)
 
     def candidates(
         self, prefix: bytes, gaps: list[tuple[bytes, bytes]], after: bytes | None = None
     ) -> Iterator[DocumentId]:
         """Yield the ids in a prefix's durable rows. Unreadable ranges are added to ``gaps``.
 
-        With the id ``after``, the scan starts behind that id's row.
+        The ids are in the order of their records' keys, and follow the id ``after`` if it is given.
         """
-        start = None if after is None else subject_index_key(prefix, after) + b"\x00"
-        for key, _ in scan_prefix_skipping_corruption(
-            self._engine, SUBJECT_INDEX_PREFIX + prefix, gaps, start
-        ):
-            yield document_id_of(key)
+        last = b"" if after is None else _entry_of(after)
+        while True:
+            if prefix in self.incomplete:
+                gaps.append((SUBJECT_TRIE_PREFIX + prefix, SUBJECT_TRIE_PREFIX + prefix + b"\xff"))
+            # Both pages are read at once, because an entry may move while the caller is suspended.
+            pages = [self._trie(prefix).page_after(last, gaps)]
+            if self.has_plain_rows:
+                pages.append(self._plain_page_after(prefix, last, gaps))
+            ends = [entries[-1] for entries, is_last in pages if not is_last]
+            for entry in sorted({entry for entries, _ in pages for entry in entries}):
+                if not ends or entry <= min(ends):
+                    yield document_id_of(entry)
+            if not ends:
+                return
+            last = min(ends)
+
+    def _trie(self, prefix: bytes) -> IdTrie:
+        return IdTrie(self._engine, SUBJECT_TRIE_PREFIX + prefix, self.drop_lost_row)
+
+    # Lost rows (rule 5) ---------------------------------------------------------------------
+
+    def drop_lost_row(self, key: bytes) -> None:
+        prefix = key[_PREFIX_IN_KEY]
+        self._engine.delete(key)
+        self._engine.put(INCOMPLETE_SUBJECT_PREFIX + prefix, b"")
+        self.incomplete.add(prefix)
+        self._rebuilding.discard(prefix)
+        self._engine.on_check_needed()
+
+    def start_rebuild(self) -> None:
+        """Start completing the incomplete prefixes. Pass every record to ``reindex`` next."""
+        self._rebuilding = set(self.incomplete)
+
+    def reindex(self, document_id: bytes, encoded: bytes) -> None:
+        """Restore the entries of a document's current record, which must be verified."""
+        for subject_hash in subjects_in(attributes_of(encoded)):
+            if (prefix := subject_hash[:SUBJECT_PREFIX_BYTES]) in self._rebuilding:
+                self._add(prefix, document_id)
+
+    def finish_rebuild(self) -> None:
+        """Declare the prefixes complete. Their entries must be durable."""
+        for prefix in self._rebuilding:
+            self._engine.delete(INCOMPLETE_SUBJECT_PREFIX + prefix)
+        self.incomplete -= self._rebuilding
+
+    # Plain rows (rule 6) --------------------------------------------------------------------
+
+    def _plain_page_after(
+        self, prefix: bytes, after: bytes, gaps: list[tuple[bytes, bytes]]
+    ) -> tuple[list[bytes], bool]:
+        first = SUBJECT_INDEX_PREFIX + prefix
+        rows, lost = self._engine.scan_skipping_corruption(
+            first + after + b"\x00", prefix_end_key(first), _PLAIN_ROWS_PER_PAGE
+        )
+        gaps += lost
+        return [key.removeprefix(first) for key, _ in rows], len(rows) < _PLAIN_ROWS_PER_PAGE
+
+    def move_plain_rows(self, start: bytes, limit: int) -> bytes | None:
+        """Move some rows from the key ``start`` on. Returns the next start, or None at the end."""
+        stop = prefix_end_key(SUBJECT_INDEX_PREFIX)
+        rows, _ = self._engine.scan_skipping_corruption(start, stop, limit)
+        for key, _ in rows:
+            if self._engine.get_including_uncommitted(key) is not None:
+                self._add(key[_PREFIX_IN_KEY], document_id_of(key))
+                self._engine.delete(key)
+                self._erasure_marks.mark_row(key)
+        return rows[-1][0] + b"\x00" if len(rows) == limit else None
+
+    def check_for_plain_rows(self) -> None:
+        """Stop looking for plain rows if none is durable. None may be pending."""
+        stop = prefix_end_key(SUBJECT_INDEX_PREFIX)
+        self.has_plain_rows = any(
+            self._engine.scan_skipping_corruption(SUBJECT_INDEX_PREFIX, stop, 1)
+        )
+
+
+def _entry_of(document_id: bytes) -> bytes:
+    return record_key(document_id)[1:]

@@ -34,7 +34,6 @@ import msgspec
 from kvnode.errors import CorruptRecord, Overloaded
 from kvnode.model.codec import decode, decode_without_verifying, encode, header_of
 from kvnode.model.generations import Proposal
-from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.runtime.ports import Clock
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
@@ -157,12 +156,10 @@ class KeyVotes:
     def __init__(
         self,
         engine: Engine,
-        erasure_marks: ErasureMarks,
         clock: Clock,
         on_lost: Callable[[bytes | None], None],
     ) -> None:
         self._engine = engine
-        self._erasure_marks = erasure_marks
         self._now_s = clock.monotonic_s
         self._on_lost = on_lost
         #: By id, oldest first.
@@ -188,8 +185,6 @@ class KeyVotes:
         """Store a verified vote in the current batch, and return the header of its record."""
         header = header_of(encoded_vote[_VOTE_ROW_HEADER.size :])
         replaced = self.open.get(document_id)
-        if replaced is not None:
-            self._erasure_marks.mark_range_for_rewrite(KEY_VOTE_PREFIX)
         since_s = self._now_s() if replaced is None else replaced.since_s
         self.open[document_id] = _OpenVote(header, since_s)
         self._engine.put(key_vote_key(document_id), encoded_vote)
@@ -234,7 +229,6 @@ class KeyVotes:
     def drop(self, document_id: bytes) -> None:
         del self.open[document_id]
         self._engine.delete(key_vote_key(document_id))
-        self._erasure_marks.mark_range_for_rewrite(KEY_VOTE_PREFIX)
 
     def ids_open_for(self, duration_s: float) -> list[bytes]:
         """Return the ids of the keys that have had a vote for at least this long."""

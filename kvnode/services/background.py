@@ -47,6 +47,7 @@ from kvnode.services.repair.handoff import Handoff
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.probation import ProbationReview
 from kvnode.services.repair.scrub import Scrub
+from kvnode.services.repair.sealing import SealingCheck
 from kvnode.services.service import Service
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import ClusterSettings
@@ -112,6 +113,7 @@ class BackgroundServices(ServiceBase):
             context, self.ledger, lambda: self.transfer.peers_to_repair_with
         )
         self.scrub = Scrub(context)
+        self.sealing = SealingCheck(context, self.local_erasure.rewriter.start)
         self.probation_review = ProbationReview(context, self.ledger)
         self.catch_up = CatchUp(context, self.ledger, unreachable_peers)
         # Cross-region replication.
@@ -190,6 +192,7 @@ class BackgroundServices(ServiceBase):
         Changing the order changes the result of every seeded simulation test.
         """
         local: list[Service] = [self.handoff, self.antientropy, self.transfer, self.scrub]
+        local += [self.sealing]
         local += [
             self.sweep,
             self.compaction,

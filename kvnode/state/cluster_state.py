@@ -69,7 +69,8 @@ from kvnode.storage.keys import (
 )
 from kvnode.storage.notes import DiskFullNote
 from kvnode.storage.rows import FixedSizeRowStruct
-from kvnode.topology.formats import NEWEST_FORMAT
+from kvnode.storage.sealing.engine import SealingEngine
+from kvnode.topology.formats import NEWEST_FORMAT, SEALING_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
 
@@ -379,9 +380,13 @@ class RegionStates:
 class ClusterFormat:
     """This node's copy of the cluster's data format version (``kvnode.topology.formats``)."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: SealingEngine) -> None:
         self._engine = engine
         self.number = read_format_version(engine)
+
+    def start_sealing_if_allowed(self) -> None:
+        if self.number >= SEALING_FORMAT:
+            self._engine.start_sealing()
 
     def require(self, number: int, feature: str) -> None:
         """Raise UpgradeNotFinalized unless the cluster has at least the format ``number``.
@@ -406,6 +411,7 @@ class ClusterFormat:
             return False
         write_format_version(self._engine, number)
         self.number = number
+        self.start_sealing_if_allowed()
         return True
 
 

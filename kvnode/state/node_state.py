@@ -12,9 +12,9 @@ import msgspec
 from kvnode.clocks.guard import ClockGuard
 from kvnode.clocks.steady import SavedClockState
 from kvnode.state.cluster_state import ClusterFormat, Incarnations, RegionStates
-from kvnode.storage.commit import Engine
 from kvnode.storage.keys import CLOCK_CHECKPOINT_KEY, CLOCK_JUMPED_KEY, layout_key
 from kvnode.storage.rows import FixedSizeRowStruct
+from kvnode.storage.sealing.engine import SealingEngine
 from kvnode.topology.layout import Layout
 
 #: The state that detects clock jumps across restarts (``ClockGuard.state_to_save``).
@@ -34,7 +34,7 @@ class NodeState:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: SealingEngine,
         clock: ClockGuard,
         *,
         region: str,
@@ -52,6 +52,7 @@ class NodeState:
 
     def load_from_disk(self) -> None:
         """Load the state from the database. Call this once, before the replica is loaded."""
+        self.format.start_sealing_if_allowed()
         checkpoint = self._engine.get(CLOCK_CHECKPOINT_KEY)
         if checkpoint is not None:
             trusted_ms, jump_ms, waited_ms = _CLOCK_CHECKPOINT_ROW.unpack(checkpoint)

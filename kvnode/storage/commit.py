@@ -216,8 +216,12 @@ class Engine(ABC):
         """
 
     @abstractmethod
-    def _start_writing_batch(self, changes: KeyValueChanges) -> None:
-        """Start writing a batch, and later call ``on_commit_finished`` in the event loop."""
+    def _prepare_batch(self) -> None:
+        """Add the last changes to the pending batch, just before its commit starts."""
+
+    @abstractmethod
+    def _start_writing_batch(self) -> None:
+        """Start writing ``batch_in_flight``, and later call ``on_commit_finished`` in the loop."""
 
     @abstractmethod
     def _close_files(self) -> None:
@@ -280,6 +284,10 @@ class Engine(ABC):
             return self._pending[key]
         if key in self.batch_in_flight:
             return self.batch_in_flight[key]
+        return self._get_before_write(key)
+
+    def _get_before_write(self, key: bytes) -> bytes | None:
+        """Like ``get``, for a row that the caller is likely to change."""
         return self.get(key)
 
     def is_all_durable(self) -> bool:
@@ -385,8 +393,11 @@ class Engine(ABC):
             self.is_closed = True
             self.prepare_to_close()
             if not self.has_failed:
-                await self.wait_until_durable()
+                await self._finish_writes()
             self._close_files()
+
+    async def _finish_writes(self) -> None:
+        await self.wait_until_durable()
 
     def on_commit_finished(self, error: BaseException | None) -> None:
         """Report that the batch in flight is durable or has failed. Call it in the event loop."""
@@ -455,7 +466,8 @@ class Engine(ABC):
             return
         self._commit_started_s = self._loop.time()
         self._records_in_flight = self._before_commit_hook()
-        # Cleared only now, or the puts of that callback would schedule another start.
+        self._prepare_batch()
+        # Cleared only now, or the puts of those calls would schedule another start.
         self._commit_start_handle = None
         self.batch_in_flight, self._pending = self._pending, {}
         self._barriers_in_flight, self._pending_barriers = self._pending_barriers, []
@@ -466,4 +478,4 @@ class Engine(ABC):
             self._has_deferrable_barrier,
         )
         self._has_waiting_client = self._has_deferrable_barrier = False
-        self._start_writing_batch(self.batch_in_flight)
+        self._start_writing_batch()

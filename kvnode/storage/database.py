@@ -32,6 +32,7 @@ from kvnode.storage.commit import WRITE_BUFFER_BYTES, KeyValueChanges
 from kvnode.storage.disk import DISK_FULL_ERRNOS, has_free_space
 from kvnode.storage.recovery.mapped import has_io_error_on_read
 from kvnode.storage.recovery.powercut import find_corruption_and_torn_writes
+from kvnode.storage.sealing.page_files import KEY_FILE_NAMES
 
 #: Each node shrinks its write buffer by a random fraction up to this. Replicas get the same writes,
 #: so with equal buffers they would all flush at the same time, and every quorum would be slow.
@@ -106,7 +107,7 @@ def open_database(
             with lock_database(directory):
                 corruption = find_corruption_and_torn_writes(directory).corruption_message
         if corruption is None and read_only:
-            _fsync_write_ahead_logs(directory)
+            fsync_write_ahead_logs(directory)
             return _open(directory, create_if_missing=False, read_only=True)
         if corruption is None:
             return _open(directory, write_buffer_bytes, create_if_missing=False)
@@ -121,10 +122,11 @@ def can_open_read_only() -> bool:
     return leveldb is core
 
 
-def _fsync_write_ahead_logs(directory: Path) -> None:
-    """Fsync LevelDB's logs, so that reads never return writes that a power cut could still lose."""
+def fsync_write_ahead_logs(directory: Path) -> None:
+    """Fsync LevelDB's logs, so that a power cut loses no batch that has been written."""
     for log in directory.glob("*.log"):
-        with log.open("rb") as opened:
+        # LevelDB removes a log only after it has synced the table that replaces it.
+        with suppress(FileNotFoundError), log.open("rb") as opened:
             os.fsync(opened.fileno())
 
 
@@ -180,6 +182,9 @@ def create_database(directory: Path, first: KeyValueChanges) -> None:
         raise CannotStart(msg)
     try:
         directory.mkdir(parents=True, exist_ok=True)
+        # The keys of a database that was deleted would look like corruption.
+        for name in KEY_FILE_NAMES:
+            (directory / name).unlink(missing_ok=True)
         database = _open(directory, create_if_missing=True, error_if_exists=True)
         build_write_batch(database, first, sync=True).write()
         database.close()

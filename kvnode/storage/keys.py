@@ -68,7 +68,15 @@ CLOCK_CHECKPOINT_KEY: Final = b"z"
 CLOCK_JUMPED_KEY: Final = b"Z"
 #: The key ranges whose files may still contain deleted content (``kvnode.replica.erasure_marks``).
 PENDING_ERASURE_PREFIX: Final = b"s"
+#: The subject index of cluster format 6, whose keys have the ids.
 SUBJECT_INDEX_PREFIX: Final = b"S"
+#: The subject index, and its parts that must be rebuilt (``kvnode.replica.subject_index``).
+SUBJECT_TRIE_PREFIX: Final = b"T"
+INCOMPLETE_SUBJECT_PREFIX: Final = b"U"
+#: The state of the key files, and the keys to destroy (``kvnode.storage.sealing.key_ring``).
+KEY_RING_PREFIX: Final = b"K"
+#: The progress of sealing old rows (``kvnode.services.repair.sealing``).
+SEALING_PROGRESS_KEY: Final = b"J"
 ERASURE_ORDER_PREFIX: Final = b"O"
 #: The buckets of tombstones that may have content to erase (``kvnode.replica.due_buckets``).
 DUE_BUCKET_PREFIX: Final = b"D"
@@ -78,6 +86,10 @@ SCRUB_PREFIX: Final = b"C"
 
 def record_key(document_id: bytes) -> bytes:
     return b"r" + document_id[14:] + document_id[:14]
+
+
+def dropped_keys_key(number: int) -> bytes:
+    return KEY_RING_PREFIX + number.to_bytes(8, "big")
 
 
 def key_vote_key(document_id: bytes) -> bytes:

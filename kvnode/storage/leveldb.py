@@ -37,11 +37,11 @@ from kvnode.storage.commit import (
     PENDING_BYTES_MAX_FOR_LARGE_VALUES,
     WRITE_BUFFER_BYTES,
     DiskErasureFailed,
-    Engine,
     KeyValueChanges,
 )
 from kvnode.storage.database import (
     can_open_read_only,
+    fsync_write_ahead_logs,
     has_space_to_open,
     is_disk_full_error,
     open_database,
@@ -51,6 +51,8 @@ from kvnode.storage.notes import DiskFullNote, read_disk_full_notes, write_disk_
 from kvnode.storage.places import places_outside_database, still_exists
 from kvnode.storage.recovery.logcheck import Table
 from kvnode.storage.recovery.replacement import truncate_torn_writes
+from kvnode.storage.sealing.engine import SealingEngine
+from kvnode.storage.sealing.page_files import DiskPageFile, has_key_files, open_key_files
 from kvnode.storage.tables import (
     file_numbers,
     manifest_and_info_log_bytes,
@@ -83,7 +85,7 @@ class ClosedWhileDiskFull(Exception):
     """The engine was closed while the disk was full, and dropped unacknowledged writes."""
 
 
-class LevelDBEngine(Engine):
+class LevelDBEngine(SealingEngine):
     """The storage engine for a database that was created by ``create_database``.
 
     Args:
@@ -94,7 +96,8 @@ class LevelDBEngine(Engine):
             callback, the engine fails on a full disk instead of waiting for space.
 
     Raises:
-        DatabaseCorrupt, CannotStart: See ``kvnode.storage.database.open_database``.
+        DatabaseCorrupt, CannotStart: See ``kvnode.storage.database.open_database``. The same
+            errors report key files that do not belong to the database, or cannot be read.
     """
 
     def __init__(
@@ -124,7 +127,7 @@ class LevelDBEngine(Engine):
         ] = {}
         self._is_closing = False
         try:
-            self._open(read_only=False)
+            self._open_database(read_only=False)
         except CannotStart as error:
             if not is_disk_full_error(error):
                 raise
@@ -147,10 +150,18 @@ class LevelDBEngine(Engine):
         self._reopen_timer: asyncio.TimerHandle | None = None
         #: The size of the MANIFEST and LOG at which plyvel's database is reopened; 0 if unknown.
         self._reopen_at_bytes = 0
+        self._key_files: list[DiskPageFile] = []
+        # A compaction can take minutes, and keys must not wait for it.
+        self._key_file_executor = ThreadPoolExecutor(1, thread_name_prefix="key-files")
+        try:
+            self._load_keys()
+        except CannotStart:
+            self._close_files()
+            raise
         if leveldb is not core:
             self._reopen_periodically()
 
-    def _open(self, *, read_only: bool) -> None:
+    def _open_database(self, *, read_only: bool) -> None:
         self._database = (
             open_database(self._directory, read_only=True) if read_only else self._open_writable()
         )
@@ -160,7 +171,7 @@ class LevelDBEngine(Engine):
     def _open_writable(self) -> leveldb.DB:
         return open_database(self._directory, write_buffer_bytes=self._write_buffer_bytes)
 
-    def get(self, key: bytes) -> bytes | None:
+    def get_stored(self, key: bytes) -> bytes | None:
         """Return the durable value. Raises CorruptBlock when a block fails its checksum."""
         try:
             return self._database.get(key, verify_checksums=True)  # type: ignore[no-any-return]
@@ -168,7 +179,7 @@ class LevelDBEngine(Engine):
             msg = f"LevelDB cannot read a key: {error}"
             raise CorruptBlock(msg) from error
 
-    def scan_skipping_corruption(
+    def scan_stored(
         self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf
     ) -> CorruptionTolerantScanResult:
         """Scan a key range, and return the readable key-value pairs and the corrupt ranges.
@@ -186,7 +197,7 @@ class LevelDBEngine(Engine):
             if after < stop:
                 start += b"\x00"
                 try:
-                    value = self.get(after)
+                    value = self.get_stored(after)
                 except CorruptBlock:
                     after = start
                 else:
@@ -299,7 +310,7 @@ class LevelDBEngine(Engine):
             if not tables:
                 return
             for table in old:
-                self._rewrite_key_unchanged(max(start, table.first_key))
+                self.write_unchanged(max(start, table.first_key))
             await self._wait_for_commits()
             deepest = max(table.level for table in tables)
             await self._compact_range(start, stop)
@@ -324,13 +335,6 @@ class LevelDBEngine(Engine):
                 f"LevelDB did not remove its obsolete table {min(files):06}.ldb"
             )
 
-    def _rewrite_key_unchanged(self, key: bytes) -> None:
-        value = self.get_including_uncommitted(key)
-        if value is None:
-            self.delete(key)
-        else:
-            self.put(key, value)
-
     async def _tables_in_range(self, start: bytes, stop: bytes) -> list[Table]:
         return await self.run_in_background(partial(tables_in_range, self._directory, start, stop))
 
@@ -353,6 +357,21 @@ class LevelDBEngine(Engine):
     async def run_in_background(self, call: Callable[[], _T]) -> _T:
         self._last_compaction_task = future = self._compaction_executor.submit(call)
         return await asyncio.wrap_future(future)
+
+    def _has_key_files(self) -> bool:
+        return has_key_files(self._directory)
+
+    def _open_key_files(self) -> list[DiskPageFile]:
+        self._key_files = self._key_files or open_key_files(self._directory)
+        return self._key_files
+
+    def run_key_file_io(self, call: Callable[[], _T]) -> "asyncio.Future[_T]":
+        return asyncio.wrap_future(self._key_file_executor.submit(call), loop=self._loop)
+
+    def sync_log(self) -> None:
+        if self._fsync_policy != "always":
+            fsync_write_ahead_logs(self._directory)
+            sync_directory(self._directory)
 
     def write_delay_s(self) -> float:
         self._update_backlog()
@@ -405,6 +424,11 @@ class LevelDBEngine(Engine):
         for timer in (self._fsync_timer, self._space_check_timer, self._reopen_timer):
             if timer is not None:
                 timer.cancel()
+        if self.key_ring is not None:
+            self.key_ring.stop()
+        self._key_file_executor.shutdown()
+        while self._key_files:
+            self._key_files.pop().close()
         self._writer.close()
         self._loop.remove_reader(self._write_done_eventfd)
         os.close(self._write_done_eventfd)
@@ -417,7 +441,7 @@ class LevelDBEngine(Engine):
         concurrent.futures.wait([self._last_compaction_task] if self._last_compaction_task else [])
         self._database.close()
 
-    def _start_writing_batch(self, changes: KeyValueChanges) -> None:
+    def _start_writing_stored(self, changes: KeyValueChanges) -> None:
         if not self._is_writable:
             # ``_reopen_after_disk_full`` will start this batch.
             return
@@ -491,14 +515,14 @@ class LevelDBEngine(Engine):
     def _open_writable_or_read_only(self) -> None:
         """Open the database, or open it read-only if the disk is full. Raises CannotStart."""
         try:
-            self._open(read_only=False)
+            self._open_database(read_only=False)
         except CannotStart as error:
             if not (
                 is_disk_full_error(error) and self._on_out_of_space_changed and can_open_read_only()
             ):
                 raise
             self._is_writable = False
-            self._open(read_only=True)
+            self._open_database(read_only=True)
 
     def _reopen_after_disk_full(self, error: BaseException) -> None:
         """Reopen the database and retry the batch in flight, or keep waiting for space."""
@@ -517,10 +541,10 @@ class LevelDBEngine(Engine):
             return
         if not self._is_writable:
             self._wait_for_space(error)
-        elif self.batch_in_flight:
+        elif self.stored_batch_in_flight:
             # The time spent waiting for space must not count as disk latency.
             self._commit_started_s = self._loop.time()
-            self._start_writing_batch(self.batch_in_flight)
+            self._start_writing_stored(self.stored_batch_in_flight)
         else:
             self._set_out_of_space(False)
 

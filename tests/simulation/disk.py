@@ -11,6 +11,7 @@ from tests.support.torn import found_after_power_cut
 _FREE_BYTES = 1 << 30
 #: The number of recent rows that are in the log when power fails. The others are in tables.
 _LOGGED = 8
+_SEALED_HEAD_BYTES = 17
 
 
 class SimDisk(MemoryDisk):
@@ -23,14 +24,20 @@ class SimDisk(MemoryDisk):
         #: written.
         self.failing = None
         self.on_commit = on_commit
+        #: The sealed form of the commit that is being shown; None if a test has written it.
+        self.stored_changes = None
 
-    def apply(self, changes):
+    def apply(self, changes, stored=None):
         """Make one batch durable as a whole. Raises OSError."""
         if self.failing is not False:
-            self.on_commit(self, changes)
-            super().apply(changes)
+            self._commit(changes, stored)
         if self.failing is not None:
             raise OSError(errno.EIO, "the disk fails")
+
+    def _commit(self, changes, stored):
+        self.stored_changes = stored
+        self.on_commit(self, changes)
+        super().apply(changes, stored)
 
     def lose_power(self, under_way, chance, *, begun):
         """Cut the power, and keep what the next start would recover from real, torn files.
@@ -42,6 +49,11 @@ class SimDisk(MemoryDisk):
         Returns:
             The reason why that start discards the database as corrupt, or None.
         """
+        self.stop_key_file_work(chance)
+        self.key_files.lose_power(chance)
+        # A batch that waits for its keys has not reached the log.
+        stored = self.engine.stored_batch_in_flight if under_way else {}
+        under_way = under_way if stored else {}
         last = dict(islice(reversed(self.values.items()), _LOGGED))
         rows = {IDENTITY_KEY: self.values[IDENTITY_KEY]} | last
         found = found_after_power_cut(rows, under_way, chance, begun=begun)
@@ -49,8 +61,7 @@ class SimDisk(MemoryDisk):
             self.replace(found)
             return decode_replaced_database_marker(found[REPLACED_DATABASE_MARKER_KEY]).reason
         if found != rows:
-            self.on_commit(self, under_way)
-            super().apply(under_way)
+            self._commit(under_way, stored)
         return None
 
     def holds_hint(self, target, document_id):
@@ -63,19 +74,19 @@ class SimDisk(MemoryDisk):
         """Remove a value, as if a part of the disk had failed."""
         super().apply({key: None})
 
-    def replace(self, values):
-        """Replace all values, as a restore from a backup does."""
-        self.values = dict(values)
-        self.sorted_keys = sorted(values)
-        self.damaged.clear()
-        if self.old_values:
-            self.old_values.clear()
-
     def flip(self, key, position):
         """Invert one byte of a value without the engine noticing."""
-        damaged = bytearray(self.values[key])
-        damaged[position] ^= 0xFF
-        self.values[key] = bytes(damaged)
+        stored, is_sealed = self.stored(key), self.key_of(key)
+        self.values[key] = _flipped(self.values[key], position)
+        if is_sealed:
+            at = _SEALED_HEAD_BYTES + position % len(self.values[key])
+            self.sealed[key] = self.values[key], _flipped(stored, at)
+
+
+def _flipped(value, position):
+    damaged = bytearray(value)
+    damaged[position] ^= 0xFF
+    return bytes(damaged)
 
 
 class SimSpace:

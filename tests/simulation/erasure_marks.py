@@ -1,30 +1,29 @@
-"""Finds the rows whose content a commit drops without marking their key range for erasure.
+"""Finds the rows whose content a commit drops without arranging for its erasure.
 
-LevelDB keeps a dropped value in its files until its range is rewritten, and only marked ranges are
-rewritten. A hash of the content counts as content, because guesses can be checked against it.
+LevelDB keeps a dropped value in its files. So the commit must list the value's key for destruction,
+or mark its range for a rewrite. A hash of the content counts as content, because guesses can be
+checked against it.
 
 A range that is marked already needs no second mark. So a missing mark shows only after an erasure
 pass has cleared the range, and some histories have a short erasure deadline (``conditions``).
 """
 
 from bisect import bisect_left
+from types import SimpleNamespace
 
 from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.model.codec import decode
 from kvnode.replica.conflicts import _CONFLICT_ROW, IdempotencyConflict
-from kvnode.replica.erasure_marks import ErasureMarks
+from kvnode.replica.erasure_marks import OLD_DIGESTS, ErasureMarks
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.outbox import ENTRY_ROW
 from kvnode.replica.quarantine import _QUARANTINE_ROW_HEADER
 from kvnode.replica.votes import decode_vote
 from kvnode.storage import keys
 
-#: The Merkle digests are hashes of records, so their ranges are marked together with a record's.
-_DIGESTS = (keys.MERKLE_LEAF_SNAPSHOT_PREFIX, keys.BUCKET_DIGEST_PREFIX)
-
 
 def unmarked_drops(disk, changes, partitions):
-    """Return the keys whose content a commit drops, and which no mark covers after the commit.
+    """Return the keys whose content a commit drops, and which nothing will erase.
 
     Args:
         disk: The disk before the commit.
@@ -38,18 +37,21 @@ def unmarked_drops(disk, changes, partitions):
     ]
     if not dropped:
         return []
-    end_of = ErasureMarks(None, None, partitions, 0).range_end_key
-    starts = _marked_ranges(disk, changes)
+    slot_of = ErasureMarks(SimpleNamespace(), None, partitions, 0).slot_of
+    marks = _marked_ranges(disk, changes)
+    listed = b"".join(
+        row or b""
+        for key, row in (disk.stored_changes or {}).items()
+        if key.startswith(keys.KEY_RING_PREFIX)
+    )
 
-    def is_marked(key):
-        return any(start <= key < end_of(start) for start in starts if start[:1] == key[:1])
+    def will_be_erased(key):
+        reference = disk.key_of(key)
+        is_row_erased = slot_of(key) in marks or (reference and reference in listed)
+        # The Merkle digests are hashes of records.
+        return is_row_erased and (key[:1] != keys.RECORD_PREFIX or OLD_DIGESTS in marks)
 
-    return [
-        key
-        for key in dropped
-        if not is_marked(key)
-        or (key.startswith(keys.RECORD_PREFIX) and not all(map(is_marked, _DIGESTS)))
-    ]
+    return [key for key in dropped if not will_be_erased(key)]
 
 
 def _marked_ranges(disk, changes):

@@ -23,7 +23,7 @@ from kvnode.capacity.capacity import Capacity
 from kvnode.client import ClusterClient
 from kvnode.clocks.guard import ClockGuard
 from kvnode.config.running import RunningSettings
-from kvnode.errors import CannotStart, CorruptBlock
+from kvnode.errors import CannotStart, CorruptBlock, DatabaseCorrupt
 from kvnode.model.codec import decode
 from kvnode.node import Node
 from kvnode.security.identity import CERTIFICATE_BACKDATING_S, CertificateSubject, subject_uri
@@ -187,6 +187,7 @@ class NodeMachine(Machine):
         self.on_started = lambda node: None
         self._on_absent = on_absent
         self._latencies = loop.stream(f"disk/{own.id}")
+        self._key_file_chance = loop.stream(f"key files/{own.id}")
         self._power = loop.stream(f"power/{own.id}")
         identity = DatabaseIdentity(
             settings.cluster_id,
@@ -226,7 +227,7 @@ class NodeMachine(Machine):
                 certificates=self.papers,
             )
             await node.start()
-        except CorruptBlock as error:
+        except (CorruptBlock, DatabaseCorrupt) as error:
             self.exit()
             self._start_anew(str(error))
             return
@@ -277,11 +278,20 @@ class NodeMachine(Machine):
     def _open_engine(self, _):
         """Open what is on the disk. Raises CannotStart."""
         return MemoryEngine(
-            self.mounted, self.loop, commit_latency_s=self._latency_s, failed=self._engine_failed
+            self.mounted,
+            self.loop,
+            commit_latency_s=self._latency_s,
+            failed=self._engine_failed,
+            chance=self._key_file_chance,
+            key_latency_s=self._key_latency_s,
         )
 
     def _latency_s(self):
         return self._latencies.uniform(*self.commit_latency_s)
+
+    def _key_latency_s(self):
+        """Return the duration of two syncs."""
+        return 2 * self._key_file_chance.uniform(*self.commit_latency_s)
 
     @property
     def under_way(self):

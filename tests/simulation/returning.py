@@ -119,7 +119,7 @@ class Returns(Trouble):
             await asyncio.sleep(self._chance.uniform(*_QUIET_S))
             name = self._chance.choice(list(self._cluster.nodes))
             happens = self._line.admits(f"former host of {name}", self._cluster.loop.time())
-            values = dict(self._cluster.nodes[name].disk.values)
+            values = self._cluster.nodes[name].disk.image()
             await asyncio.sleep(self._chance.uniform(*_LATER_S))
             others = [one for one in self._cluster.nodes if one != name]
             told = [one for one in others if self._cluster.nodes[one].process.running]

@@ -96,7 +96,7 @@ class Strikes(Trouble):
         if not await self._taken_down(name):
             return
         self._cluster.note(f"{name} is copied")
-        self._copies[name] = dict(self._cluster.nodes[name].disk.values)
+        self._copies[name] = self._cluster.nodes[name].disk.image()
         self._bring_up(name)
 
     async def _put_back(self, name):

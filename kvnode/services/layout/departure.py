@@ -76,11 +76,12 @@ class Departure(ServiceBase):
         if not self.is_pending:
             self._layout_changed = asyncio.get_running_loop().create_future()
             return self._layout_changed
-        epoch, marks = self._rings.layouts[self._region].epoch, self._replica.erasure_marks
+        epoch = self._rings.layouts[self._region].epoch
         if not self._has_handed_over() or self._drop_leftover_rows():
             await self._disk.wait_until_durable()
             return RunOutcome.IDLE
-        if marks.ranges_to_rewrite():
+        await self._disk.wait_until_durable()
+        if self._context.eraser.has_unerased_content():
             try:
                 await self._wait_until_erased()
             except DiskErasureFailed as error:

@@ -1,31 +1,22 @@
-"""``DiskErasureService`` removes deleted content from the database files, within a deadline.
+"""``DiskErasureService`` erases what the engine does not erase by itself, within a deadline.
 
-LevelDB keeps the bytes of a removed value until it rewrites the file. The keys are divided into
-ranges called *slots*. When the replica removes content, it *marks* the slot with the time of the
-removal (``kvnode.replica.erasure_marks``). A *pass* rewrites the files of all marked slots. It
-consists of one or more *steps*, each of which is one call to the storage engine.
+The key of a dropped row is destroyed within a second (``kvnode.storage.sealing``). What remains is
+*marked* (``kvnode.replica.erasure_marks``): old Merkle digests, and the key ranges of dropped rows
+that no key protected. A *pass* deletes the digests, waits for the keys, and then rewrites the files
+of any marked ranges. After a pass, nothing that was dropped before it can be read from the disk.
 
 Rules
 -----
-1. A pass starts when the oldest mark is about half as old as the erasure deadline. Waiting lets one
-   rewrite cover many removals, and still leaves half of the time for the rewrite. All replicas
-   remove the same content at the same moment, so their passes are staggered.
-2. Passes are a minimum time apart. If the node learns of a delete late, the content is due for
-   erasure immediately. Without the minimum, a series of such deletes would cause continuous
-   rewrites.
-3. A step rewrites adjacent slots together, because each step has a fixed cost: it flushes the write
-   buffer and rewrites LevelDB's upper levels. The size of a step is limited, because a shutdown
-   must wait for the step to finish.
-4. A pass pauses between steps to stay within the byte rate of anti-entropy repair. The pauses are
-   shortened if needed, so that the pass finishes within three quarters of the deadline. The native
-   core also paces the writes within a step.
-5. A failed step keeps its marks, and is retried.
+1. A regular pass starts when the oldest mark is half as old as the erasure deadline. Waiting lets
+   one rewrite cover many removals, and still leaves half of the time for the rewrite.
+2. Regular passes are a minimum time apart. If the node learns of a delete late, the content is due
+   for erasure immediately, and a series of such deletes would cause continuous rewrites.
+3. A *step* rewrites neighbouring ranges together, because each step has a fixed cost. Its size is
+   limited, because a shutdown must wait for it.
+4. A failed step keeps its marks, and is retried.
 """
 
 import asyncio
-from bisect import bisect_right
-from collections.abc import Callable, Sequence
-from functools import partial
 from math import inf
 from typing import Final
 
@@ -34,17 +25,6 @@ from kvnode.services.service import RunOutcome
 from kvnode.storage.commit import DiskErasureFailed
 from kvnode.topology.settings import ClusterSettings, LifecycleSettings
 
-#: A key range, from the start key up to the stop key.
-KeyRange = tuple[bytes, bytes]
-
-#: The size limit for the key ranges that one call to the storage engine rewrites together.
-BYTES_PER_FILE_REWRITE_MAX: Final = 256 * 1024 * 1024
-#: Rewriting a gap of this size between two slots is cheaper than another step.
-GAP_BETWEEN_RANGES_BYTES_MAX: Final = 32 * 1024 * 1024
-#: A rewrite pass starts before this fraction of the erasure deadline has elapsed.
-_REWRITE_START_FRACTION_OF_DEADLINE: Final = 1 / 2
-#: A rewrite pass should finish before this fraction of the erasure deadline has elapsed.
-_REWRITE_END_FRACTION_OF_DEADLINE: Final = 3 / 4
 #: The longest time between two checks for content to erase, as a fraction of the erasure deadline.
 #: It is also the minimum time between two rewrite passes.
 CHECK_INTERVAL_FRACTION_OF_DEADLINE: Final = 1 / 16
@@ -81,41 +61,8 @@ class DeadlineService(ServiceBase):
         self._next_round_at_s = -inf
 
 
-def count_ranges_to_rewrite_together(
-    ranges: Sequence[KeyRange], size_bytes: Callable[[bytes, bytes], int]
-) -> int:
-    """Return how many key ranges from the start of ``ranges`` to erase in one file rewrite.
-
-    Nearby ranges are combined because each rewrite has a fixed cost. ``ranges`` must be sorted.
-    Ranges are added while the gaps between them are small and their total size is within
-    BYTES_PER_FILE_REWRITE_MAX. The result is at least 1.
-    """
-    first = ranges[0][0]
-    limit = bisect_right(
-        ranges,
-        BYTES_PER_FILE_REWRITE_MAX,
-        lo=1,
-        key=lambda key_range: size_bytes(first, key_range[1]),
-    )
-
-    def extend_over_small_gaps(length: int) -> int:
-        stop = ranges[length - 1][1]
-        return bisect_right(
-            ranges,
-            GAP_BETWEEN_RANGES_BYTES_MAX,
-            length,
-            limit,
-            key=lambda r: size_bytes(stop, r[0]),
-        )
-
-    length = 1
-    while (further := extend_over_small_gaps(length)) > length:
-        length = further
-    return length
-
-
 class DiskErasureService(DeadlineService):
-    """Schedules and throttles the rewriting of database files that still hold deleted content."""
+    """Runs the regular passes, and the steps of any other."""
 
     name = "erasure"
 
@@ -123,13 +70,25 @@ class DiskErasureService(DeadlineService):
         super().__init__(context)
         self._eraser = context.eraser
         self._erasure_marks = context.replica.erasure_marks
-        #: Held during a step, from claiming its slots until their marks are cleared.
-        self._rewrite_lock = asyncio.Lock()
-        #: The ranges that the current pass has yet to rewrite.
-        self._ranges_to_rewrite: list[KeyRange] = []
-        self._pass_started_at_s = -inf
+        self._step_lock = asyncio.Lock()
+        self.started_pass_count = self.finished_pass_count = 0
+        #: The slots that the current pass has yet to rewrite; None until its keys are destroyed.
+        self._slots: list[bytes] | None = None
+        self._slot_count = 0
+        self._rewritten_table_bytes = 0
+        #: The number of the last regular pass, and its start.
+        self._regular_pass = 0
+        self._regular_pass_started_at_s = -inf
         self._rewritten_bytes_at_pass_start = 0
-        self.rewritten_bytes = 0
+
+    @property
+    def rewritten_bytes(self) -> int:
+        """The bytes of tables and key files that were written to erase content."""
+        return self._rewritten_table_bytes + self._replica.sealing.key_destruction_bytes
+
+    @property
+    def fraction_of_pass_done(self) -> float:
+        return 1 - len(self._slots) / self._slot_count if self._slots else 0.0
 
     @property
     def oldest_unerased_age_s(self) -> float:
@@ -142,76 +101,40 @@ class DiskErasureService(DeadlineService):
         return 0.0 if oldest_ms is None else abs(self._clock.now_ms() - oldest_ms) / 1000
 
     async def run_once(self) -> RunOutcome:
-        self.interval_s = erasure_check_interval_s(self._settings.lifecycle)
-        now_s = self._clock.monotonic_s()
-        if not self._ranges_to_rewrite:
-            if not self._is_erasure_pass_due(now_s):
+        now_s, deadline_s = self._clock.monotonic_s(), self._erasure_deadline_s
+        if self.finished_pass_count >= self._regular_pass:
+            since_last_s = now_s - self._regular_pass_started_at_s
+            is_too_soon = since_last_s < CHECK_INTERVAL_FRACTION_OF_DEADLINE * deadline_s
+            if is_too_soon or self.oldest_unerased_age_s < deadline_s / 2:
                 return RunOutcome.IDLE
-            self._ranges_to_rewrite = self._key_ranges_from_start_keys(
-                self._erasure_marks.ranges_to_rewrite()
-            )
-            self._pass_started_at_s, self._rewritten_bytes_at_pass_start = (
-                now_s,
-                self.rewritten_bytes,
-            )
-        before = len(self._ranges_to_rewrite)
+            self._regular_pass = self.finished_pass_count + 1
+            self._regular_pass_started_at_s = now_s
+            self._rewritten_bytes_at_pass_start = self.rewritten_bytes
         try:
-            size_bytes = await self._erase_next_key_ranges(self._ranges_to_rewrite)
+            await self.advance_to(self._regular_pass)
         except DiskErasureFailed as error:
             self._log.warning("erasure.postponed", reason=str(error))
             return RunOutcome.IDLE
-        if not self._ranges_to_rewrite:
-            took_s = round(self._clock.monotonic_s() - self._pass_started_at_s, 3)
-            size_bytes = self.rewritten_bytes - self._rewritten_bytes_at_pass_start
-            self._log.info("erasure.completed", rewritten_bytes=size_bytes, duration_s=took_s)
-            return RunOutcome.IDLE
-        paced_s = size_bytes / self._settings.antientropy.rate_bytes_per_s
-        left_s = (
-            _REWRITE_END_FRACTION_OF_DEADLINE * self._erasure_deadline_s
-            - self.oldest_unerased_age_s
-        )
-        allowed_s = left_s * (before - len(self._ranges_to_rewrite)) / before
-        self.interval_s = min(paced_s, allowed_s) - (self._clock.monotonic_s() - now_s)
-        return RunOutcome.IDLE if self.interval_s > 0 else RunOutcome.BUSY
+        if self.finished_pass_count < self._regular_pass:
+            return RunOutcome.BUSY
+        took_s = round(self._clock.monotonic_s() - self._regular_pass_started_at_s, 3)
+        size_bytes = self.rewritten_bytes - self._rewritten_bytes_at_pass_start
+        self._log.info("erasure.completed", rewritten_bytes=size_bytes, duration_s=took_s)
+        return RunOutcome.IDLE
 
-    async def rewrite_first_slots(self, slots: Sequence[bytes]) -> None:
-        """Rewrite the files of one step's worth of the sorted ``slots``, outside of any pass.
-
-        Raises DiskErasureFailed.
-        """
-        await self._erase_next_key_ranges(self._key_ranges_from_start_keys(slots))
-
-    def _is_erasure_pass_due(self, now_s: float) -> bool:
-        if (
-            now_s - self._pass_started_at_s
-            < CHECK_INTERVAL_FRACTION_OF_DEADLINE * self._erasure_deadline_s
-        ):
-            return False
-        nodes = self._rings.nodes_of(self._region)
-        turn = nodes.index(self._node) if self._node in nodes else 0
-        share = _REWRITE_START_FRACTION_OF_DEADLINE - CHECK_INTERVAL_FRACTION_OF_DEADLINE * (
-            turn % self._settings.replication.copies % 3
-        )
-        return self.oldest_unerased_age_s >= share * self._erasure_deadline_s
-
-    def _key_ranges_from_start_keys(self, slots: Sequence[bytes]) -> list[KeyRange]:
-        return [(slot, self._erasure_marks.range_end_key(slot)) for slot in slots]
-
-    async def _erase_next_key_ranges(self, ranges: list[KeyRange]) -> int:
-        """Erase deleted content from the next few key ranges, by rewriting their database files.
-
-        ``ranges`` is the caller's list of key ranges that still need erasing. The finished ranges
-        are removed from its front, so the next call continues with the rest. Returns the number of
-        bytes written.
-        """
-        async with self._rewrite_lock:
-            length = await self._eraser.plan_with_sizes(
-                partial(count_ranges_to_rewrite_together, ranges)
-            )
-            slots = [start for start, _ in ranges[:length]]
-            size_bytes = await self._eraser.rewrite_files_to_erase_content(
-                slots, ranges[length - 1][1]
-            )
-        del ranges[:length]
-        self.rewritten_bytes += size_bytes
-        return size_bytes
+    async def advance_to(self, pass_number: int) -> None:
+        """Take the next step, unless that pass has finished. Raises DiskErasureFailed."""
+        async with self._step_lock:
+            if self.finished_pass_count >= pass_number:
+                return
+            self.started_pass_count = self.finished_pass_count + 1
+            if self._slots is None:
+                await self._eraser.erase_old_digests_and_keys()
+                self._slots = self._erasure_marks.ranges_to_rewrite()
+                self._slot_count = len(self._slots)
+            else:
+                count, size_bytes = await self._eraser.rewrite_first_slots(self._slots)
+                del self._slots[:count]
+                self._rewritten_table_bytes += size_bytes
+            if not self._slots:
+                self._slots, self.finished_pass_count = None, self.started_pass_count

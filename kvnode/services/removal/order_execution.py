@@ -2,12 +2,12 @@
 
 An order takes three steps. Its *records* are erased, found by the subject index or, for a tenant,
 by a scan. Then the *copies* in hints, the outbox and the quarantine are dropped. Last, the node
-waits for the *rewrite* of its files.
+waits for the *rewrite*: an erasure pass, which destroys the dropped rows' keys.
 
 Rules
 -----
-1. The rewrite covers every key range that is marked. Content that a take, a TTL or a delete had
-   dropped before the order is in one of them, and nothing shows in which.
+1. The rewrite covers everything that was ever dropped. That includes the subject's content which a
+   take, a TTL or a delete had dropped before the order, although no row shows it any more.
 2. A vote may have been chosen, so it is never dropped. The order waits until the election has
    stored a record, which the replica's filter then erases. That election may bring the vote to
    nodes that have confirmed the order, and they carry it out again.
@@ -150,8 +150,7 @@ class OrderExecutor(ServiceBase):
         job.state.order = msgspec.structs.replace(job.state.order, is_urgent=True)
         self._orders.save(job.state)
         if job.rewrite is not None:
-            # The new rewrite covers every key range that the job is waiting for.
-            self._rewriter.start(None)
+            self._rewriter.start()
 
     def repeat(self, order_id: bytes) -> None:
         """Carry out an order again (rule 8), unless it is still in progress."""
@@ -188,8 +187,7 @@ class OrderExecutor(ServiceBase):
         elif job.rewrite is not None:
             progress.spared_counts = list((spared or {}).items())
         if job is not None and job.rewrite is not None:
-            # This visits every key range, and only an operator's command shows the result.
-            progress.fraction_done = job.rewrite.fraction_done() if state.order.is_urgent else 0.0
+            progress.fraction_done = job.rewrite.fraction_done()
             progress.rewritten_bytes = job.rewrite.rewritten_bytes
             failure = failure or self._rewriter.failure
         elif job is not None:
@@ -443,8 +441,7 @@ class OrderExecutor(ServiceBase):
             self._queue_next_step(job)
             return
         else:
-            rewriter = self._rewriter
-            job.rewrite = rewriter.start(None) if order.is_urgent else PendingRewrite(rewriter)
+            job.rewrite = self._rewriter.start(is_urgent=order.is_urgent)
             self._waiting_for_rewrite.append(job)
         self._report_dropped(job)
 
@@ -482,7 +479,7 @@ class OrderExecutor(ServiceBase):
         return False
 
     def _confirm_rewritten_orders(self) -> None:
-        """Confirm the orders whose rewrite has finished. Their tickets are in ascending order."""
+        """Confirm the orders whose rewrite has finished. Their passes are in ascending order."""
         waiting = self._waiting_for_rewrite
         while waiting and (rewrite := waiting[0].rewrite) and rewrite.is_done:
             state = waiting.popleft().state

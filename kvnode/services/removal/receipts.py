@@ -9,7 +9,7 @@ Rules
    erases the generation that it names and all earlier ones, and leaves a later one alone.
 2. The node reports success only when three conditions hold. It has all pages, and their tombstones
    are durable. No row (record, vote, hint, outbox entry or quarantined copy) still has the content.
-   All files that may have had the content have been rewritten since.
+   An erasure pass has run since (``kvnode.services.removal.disk_erasure``).
 3. A create that is still in flight leaves no new hint (``kvnode.replica.erasure_filter``).
 4. Progress is kept in memory. After a restart the sender learns that pages are missing, and sends
    them again.
@@ -26,7 +26,6 @@ from kvnode.errors import Overloaded, StoreError
 from kvnode.model.codec import decode_without_verifying, is_erased
 from kvnode.model.record import Record, Tombstone, supersedes
 from kvnode.replica.copies import PendingDocumentCopy, pages_of_pending_document_copies
-from kvnode.replica.erasure_marks import NON_RECORD_KEY_RANGES
 from kvnode.rpc.erasure_messages import NodeProgress
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.integrity import is_record_valid
@@ -46,8 +45,6 @@ class _Set(msgspec.Struct):
 
     progress: NodeProgress = msgspec.field(default_factory=lambda: NodeProgress(is_known=True))
     pages: set[int] = set()
-    #: The key ranges of the documents' records.
-    slots: set[bytes] = set()
     document_count: int = 0
     #: The documents whose rows have yet to be erased.
     queued_count: int = 0
@@ -64,7 +61,7 @@ _QueuedDocument = tuple[bytes, Tombstone, _Set]
 
 
 class SetEraser(ServiceBase):
-    """Erases the rows of all queued documents together, and has their files rewritten."""
+    """Erases the rows of all queued documents together, and has them erased from the disk."""
 
     name = "erase"
     interval_s = 0.1
@@ -99,7 +96,6 @@ class SetEraser(ServiceBase):
         if not erasure.progress.error_message:
             erasure.rewrite = erasure.progress.ended_at_ms = None
         for document_id, tombstone in tombstones:
-            erasure.slots.add(self._replica.erasure_marks.slot_of(document_id))
             self._queue.append((document_id, tombstone, erasure))
         self._sleeper.wake()
 
@@ -151,7 +147,7 @@ class SetEraser(ServiceBase):
     def _start_rewrite_if_ready(self, erasure: _Set) -> None:
         is_ready = erasure.is_closed and not erasure.queued_count
         if is_ready and erasure.rewrite is None and not erasure.progress.error_message:
-            erasure.rewrite = self._rewriter.start({*erasure.slots, *NON_RECORD_KEY_RANGES})
+            erasure.rewrite = self._rewriter.start()
 
     def _fail(self, erasure: _Set, message: str) -> None:
         erasure.progress = erasure.progress.failed(message, self._clock.now_ms())

@@ -1,12 +1,10 @@
-"""``UrgentRewriter`` rewrites marked files at once, for an erasure that an operator waits for.
+"""``UrgentRewriter`` runs erasure passes on request, for the erasures that someone waits for.
 
-The regular pass (``kvnode.services.removal.disk_erasure``) clears the same marks, so either may
-finish the work. An erasure therefore keeps no list of its steps. It keeps a *ticket* from
-``kvnode.replica.erasure_marks``, and is complete when no mark from before the ticket is left.
+An erasure keeps no list of its steps. It is complete when a pass that started after it has finished
+(``kvnode.services.removal.disk_erasure``), whoever ran that pass.
 """
 
 import asyncio
-from collections.abc import Collection
 from typing import Final
 
 from kvnode.services.context import ServiceBase, ServiceContext
@@ -14,91 +12,84 @@ from kvnode.services.removal.disk_erasure import DiskErasureService
 from kvnode.services.service import RunOutcome, Sleeper
 from kvnode.storage.commit import DiskErasureFailed
 
-#: The delay before a rewrite, so that requests which arrive together share it.
+#: The delay before a pass, so that requests which arrive together share it.
 _BATCHING_INTERVAL_S: Final = 0.1
-_RETRY_INTERVAL_S: Final = 1.0
+#: The same for erasures that are not urgent, and the delay after a failure.
+_LONG_INTERVAL_S: Final = 1.0
 
 
 class PendingRewrite:
-    """The files that must be rewritten before content that was dropped until now has left the disk.
+    """Tells when the content that was dropped until now has become unreadable on the disk."""
 
-    Args:
-        slots: The key ranges that may have had the content, or None for all.
-    """
-
-    def __init__(self, rewriter: "UrgentRewriter", slots: Collection[bytes] | None = None) -> None:
-        self._marks, self._erasure = rewriter.marks, rewriter.erasure
-        self.ticket = self._marks.new_ticket()
-        self._slots = slots
-        self._bytes_at_start = self._erasure.rewritten_bytes
-        self._slot_count_at_start: int | None = None
-
-    def remaining_slots(self) -> list[bytes]:
-        remaining = self._marks.slots_marked_before(self.ticket, self._slots)
-        if self._slot_count_at_start is None:
-            self._slot_count_at_start = len(remaining)
-        return remaining
+    def __init__(self, erasure: DiskErasureService) -> None:
+        self._erasure = erasure
+        self.pass_number = erasure.started_pass_count + 1
+        self._bytes_at_start = erasure.rewritten_bytes
 
     @property
     def is_done(self) -> bool:
-        if self._slots is None:
-            return not self._marks.is_any_marked_before(self.ticket)
-        return not self.remaining_slots()
+        return self._erasure.finished_pass_count >= self.pass_number
 
     def fraction_done(self) -> float:
-        remaining = len(self.remaining_slots())
-        return 1 - remaining / (self._slot_count_at_start or 1)
+        if self.is_done:
+            return 1.0
+        has_started = self._erasure.started_pass_count == self.pass_number
+        return self._erasure.fraction_of_pass_done if has_started else 0.0
 
     @property
     def rewritten_bytes(self) -> int:
-        """The bytes that the node has rewritten since the ticket, for any reason."""
+        """The bytes that the node has rewritten since this erasure started, for any reason."""
         return self._erasure.rewritten_bytes - self._bytes_at_start
 
 
 class UrgentRewriter(ServiceBase):
-    """Rewrites the requested key ranges step by step, without the pauses of a regular pass."""
+    """Runs passes until every requested one has finished."""
 
     name = "rewrite"
 
     def __init__(self, context: ServiceContext, erasure: DiskErasureService) -> None:
         super().__init__(context)
         self.interval_s = _BATCHING_INTERVAL_S
-        self.marks = context.replica.erasure_marks
-        self.erasure = erasure
-        #: The ticket for which each slot must be rewritten.
-        self._tickets_by_slot: dict[bytes, int] = {}
+        self._erasure = erasure
+        #: The number of the last pass that an urgent erasure waits for, and that any waits for.
+        self._urgent_pass = self._wanted_pass = 0
+        self._next_unurgent_pass_s = 0.0
         self._sleeper = Sleeper()
         #: Why the last step failed, or empty if it did not. A failed step is retried.
         self.failure = ""
 
-    def start(self, slots: Collection[bytes] | None) -> PendingRewrite:
-        """Start rewriting those of ``slots`` that are marked now, or all marked slots for None."""
-        rewrite = PendingRewrite(self, slots)
-        self._tickets_by_slot |= dict.fromkeys(rewrite.remaining_slots(), rewrite.ticket)
-        self.failure = ""
+    def start(self, *, is_urgent: bool = True) -> PendingRewrite:
+        """Request a pass. Unless it is urgent, tables are left to the regular pass."""
+        rewrite = PendingRewrite(self._erasure)
+        self._wanted_pass = rewrite.pass_number
+        if is_urgent:
+            self._urgent_pass, self.failure = rewrite.pass_number, ""
         self._sleeper.wake()
         return rewrite
 
     async def wait_until_erased(self) -> None:
-        """Rewrite all marked files, and return once that is done. Raises DiskErasureFailed."""
-        rewrite = PendingRewrite(self)
-        while slots := rewrite.remaining_slots():
-            await self.erasure.rewrite_first_slots(sorted(slots))
+        """Run a complete pass. Raises DiskErasureFailed."""
+        rewrite = PendingRewrite(self._erasure)
+        while not rewrite.is_done:
+            await self._erasure.advance_to(rewrite.pass_number)
 
     async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
-        self.interval_s = _BATCHING_INTERVAL_S
-        self._tickets_by_slot = {
-            slot: ticket
-            for slot, ticket in self._tickets_by_slot.items()
-            if self.marks.is_marked_before(slot, ticket)
-        }
-        if not self._tickets_by_slot:
+        self.interval_s, number = _BATCHING_INTERVAL_S, self._urgent_pass
+        finished, now_s = self._erasure.finished_pass_count, self._clock.monotonic_s()
+        if finished >= self._wanted_pass:
             self.failure = ""
             return self._sleeper.sleep()
+        if finished >= number:
+            if (
+                now_s < self._next_unurgent_pass_s
+                or self._replica.erasure_marks.ranges_to_rewrite()
+            ):
+                return self._sleeper.sleep(_LONG_INTERVAL_S)
+            self._next_unurgent_pass_s, number = now_s + _LONG_INTERVAL_S, self._wanted_pass
         try:
-            await self.erasure.rewrite_first_slots(sorted(self._tickets_by_slot))
+            await self._erasure.advance_to(number)
         except DiskErasureFailed as error:
-            self.failure, self.interval_s = str(error), _RETRY_INTERVAL_S
+            self.failure, self.interval_s = str(error), _LONG_INTERVAL_S
             return RunOutcome.IDLE
         self.failure = ""
         return RunOutcome.BUSY

@@ -26,7 +26,7 @@ from kvnode.topology.settings import HintSettings
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
 from tests.support.records import records
-from tests.support.replicas import erasure_marks_of, memory_engine
+from tests.support.replicas import memory_engine
 
 TARGETS = [NodeId("a2"), NodeId("a3"), NodeId("a4")]
 PARTITIONS = 2
@@ -56,7 +56,6 @@ class Disk:
         self.engine = memory_engine(self.loop, self.disk, commit_s=1.0)
         self.store = Hints(
             self.engine,
-            erasure_marks_of(self.engine),
             self.loop,
             self._settings,
             PARTITIONS,

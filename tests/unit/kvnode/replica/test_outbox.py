@@ -12,7 +12,7 @@ from kvnode.storage.keys import OUTBOX_PREFIX
 from kvnode.topology.ids import partition_of
 from tests.support.handcranked import HandCrankedLoop, Wall
 from tests.support.memory import MemoryDisk
-from tests.support.replicas import erasure_marks_of, memory_engine
+from tests.support.replicas import memory_engine
 
 REGIONS = ("b", "c")
 PARTITIONS = 4
@@ -41,9 +41,7 @@ class OutboxModel(RuleBasedStateMachine):
         self.engine = memory_engine(self.loop, self.disk)
         self.region_states = RegionStates(self.engine, "a", REGIONS)
         self.region_states.load_from_disk()
-        self.outbox = Outbox(
-            self.engine, erasure_marks_of(self.engine), self.wall, REGIONS, PARTITIONS, BYTES_MAX
-        )
+        self.outbox = Outbox(self.engine, self.wall, REGIONS, PARTITIONS, BYTES_MAX)
         self.outbox.load_from_disk(is_new=is_new, gone=self.region_states.gone_regions)
         self.gathered.clear()
         self.commit()
@@ -169,12 +167,12 @@ def test_all_partitions_are_scheduled_for_repair_with_a_newly_added_region():
     """Existing documents were never queued in the outbox for the new region."""
     disk, loop, wall = MemoryDisk(), HandCrankedLoop(), Wall()
     engine = memory_engine(loop, disk)
-    before = Outbox(engine, erasure_marks_of(engine), wall, ["b"], PARTITIONS, BYTES_MAX)
+    before = Outbox(engine, wall, ["b"], PARTITIONS, BYTES_MAX)
     before.load_from_disk(is_new=True)
     before.append(bytes(16), None)
     loop.run_all()
 
-    after = Outbox(engine, erasure_marks_of(engine), wall, REGIONS, PARTITIONS, BYTES_MAX)
+    after = Outbox(engine, wall, REGIONS, PARTITIONS, BYTES_MAX)
     after.load_from_disk(is_new=False)
 
     assert (len(after.pending_repairs("b")), len(after.pending_repairs("c"))) == (0, PARTITIONS)
@@ -183,7 +181,7 @@ def test_all_partitions_are_scheduled_for_repair_with_a_newly_added_region():
         0,
         0,
     )
-    others = Outbox(engine, erasure_marks_of(engine), wall, ["d"], PARTITIONS, BYTES_MAX)
+    others = Outbox(engine, wall, ["d"], PARTITIONS, BYTES_MAX)
     others.load_from_disk(is_new=False)
     others.delete_acknowledged_entries()
     loop.run_all()
@@ -194,13 +192,13 @@ def test_single_region_cluster_writes_no_outbox_rows():
     """A single-region cluster must not pay for cross-region replication."""
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
-    outbox = Outbox(engine, erasure_marks_of(engine), Wall(), [], 4, bytes_max=0)
+    outbox = Outbox(engine, Wall(), [], 4, bytes_max=0)
     outbox.load_from_disk(is_new=False)
     loop.run_all()
 
     assert disk.values == {}
     assert not outbox.exceeds_size_limit
-    without_room = Outbox(engine, erasure_marks_of(engine), Wall(), ["b"], 4, bytes_max=0)
+    without_room = Outbox(engine, Wall(), ["b"], 4, bytes_max=0)
     without_room.load_from_disk(is_new=True)
     without_room.append(bytes(16), None)
     assert without_room.backlog_fraction("b") == without_room.largest_backlog_bytes > 0
@@ -211,7 +209,7 @@ def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
     monkeypatch.setattr(module, "_DELETES_PER_TRIM_MAX", 3)
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
-    outbox = Outbox(engine, erasure_marks_of(engine), Wall(), REGIONS, PARTITIONS, BYTES_MAX)
+    outbox = Outbox(engine, Wall(), REGIONS, PARTITIONS, BYTES_MAX)
     outbox.load_from_disk(is_new=True)
     for number in range(10):
         outbox.append(bytes([number]) * 16, None)
@@ -235,7 +233,7 @@ def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
         loop.run_all()
         assert sum(key.startswith(OUTBOX_PREFIX) for key in disk.values) == left
         # Regression: entries that remained at a restart were never removed.
-        outbox = Outbox(engine, erasure_marks_of(engine), Wall(), REGIONS, PARTITIONS, BYTES_MAX)
+        outbox = Outbox(engine, Wall(), REGIONS, PARTITIONS, BYTES_MAX)
         outbox.load_from_disk(is_new=False)
         outbox.delete_acknowledged_entries()
     assert (outbox.largest_backlog_bytes, outbox.exceeds_size_limit) == (0, False)
@@ -246,7 +244,7 @@ def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
 def test_dropped_writes_and_completed_repairs_are_counted():
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
-    outbox = Outbox(engine, erasure_marks_of(engine), Wall(), REGIONS, PARTITIONS, BYTES_MAX)
+    outbox = Outbox(engine, Wall(), REGIONS, PARTITIONS, BYTES_MAX)
     outbox.load_from_disk(is_new=True)
     for tail in (0, 1 << 14, 1 << 14):
         outbox.append(bytes(14) + tail.to_bytes(2, "big"), None)
@@ -272,7 +270,7 @@ def test_replication_watermark_does_not_regress_after_a_restart_with_the_clock_s
     loop, wall = HandCrankedLoop(), Wall()
     engine = memory_engine(loop, MemoryDisk())
     for is_new in (True, False):
-        outbox = Outbox(engine, erasure_marks_of(engine), wall, REGIONS, PARTITIONS, BYTES_MAX)
+        outbox = Outbox(engine, wall, REGIONS, PARTITIONS, BYTES_MAX)
         outbox.load_from_disk(is_new=is_new)
         told_ms = outbox.advance_sent_watermark("b")
         loop.run_all()
@@ -285,7 +283,7 @@ def test_scheduling_a_repair_does_not_make_unsent_writes_count_as_replicated():
     """Regression: a region was told that it had all writes, and reported a document as absent."""
     loop, wall = HandCrankedLoop(), Wall()
     engine = memory_engine(loop, MemoryDisk())
-    outbox = Outbox(engine, erasure_marks_of(engine), wall, REGIONS, PARTITIONS, BYTES_MAX)
+    outbox = Outbox(engine, wall, REGIONS, PARTITIONS, BYTES_MAX)
     outbox.load_from_disk(is_new=True)
     outbox.append(bytes(16), None)
     first_ms, wall.time_ms = wall.time_ms, wall.time_ms + 5

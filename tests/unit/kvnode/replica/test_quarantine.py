@@ -29,7 +29,7 @@ def test_quarantined_copies_are_kept_until_resolved(seed, monkeypatch):
     random, disk, held, seen = Random(seed), MemoryDisk(), {}, []
     loop = HandCrankedLoop()
     engine = memory_engine(loop, disk)
-    quarantine = Quarantine(engine, erasure_marks_of(engine), loop)
+    quarantine = Quarantine(engine, loop)
     for step in range(STEPS):
         document_id, encoded = random.choice(IDS), b"%d" % step
         deed = random.randrange(4)
@@ -63,7 +63,7 @@ def test_quarantined_copies_are_kept_until_resolved(seed, monkeypatch):
         states = {one: quarantine.state_of(one) for one in IDS}
         assert states == {one: held[one].state.label if one in held else None for one in IDS}
         engine = memory_engine(loop, disk)
-        again = Quarantine(engine, erasure_marks_of(engine), loop)
+        again = Quarantine(engine, loop)
         again.load_from_disk()
         counts = {state: sum(one.state is state for one in in_order) for state in QuarantineState}
         assert quarantine.counts == again.counts == counts
@@ -73,7 +73,7 @@ def test_unknown_quarantine_state_is_reported_as_corruption():
     """The node must not guess whether the copy was resolved."""
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
-    quarantine = Quarantine(engine, erasure_marks_of(engine), loop)
+    quarantine = Quarantine(engine, loop)
     disk.apply({quarantine_key(IDS[0]): bytes(8) + b"\2"})
     with pytest.raises(CorruptBlock, match="state code 2"):
         quarantine.load_from_disk()

@@ -1,0 +1,25 @@
+"""Repairs or discards a row whose key is lost, according to what the row was for."""
+
+from contextlib import suppress
+
+from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.replica.replica import Replica
+from kvnode.storage import keys
+
+
+def handle_lost_row(replica: Replica, key: bytes) -> None:
+    """Start the repair of a durable row that does not open, and that no batch is changing."""
+    match key[:1]:
+        case keys.RECORD_PREFIX:
+            # A read reports the record to the scrub, which fetches it from another replica.
+            with suppress(CorruptRecord, UnsupportedFormat):
+                replica.get(keys.document_id_of(key))
+        case keys.SUBJECT_TRIE_PREFIX:
+            replica.records.subjects.drop_lost_row(key)
+        case (
+            keys.BUCKET_DIGEST_PREFIX
+            | keys.MERKLE_LEAF_SNAPSHOT_PREFIX
+            | keys.MERKLE_LEAF_CHANGES_PREFIX
+            | keys.RECORD_TOTALS_KEY
+        ):
+            replica.records.replace_lost_digests(key)

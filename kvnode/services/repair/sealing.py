@@ -1,0 +1,225 @@
+"""``SealingCheck`` seals the rows that are not sealed yet, and checks the keys of all others.
+
+A *pass* has these steps:
+
+    check both copies of the key file
+    move the subject index of cluster format 6
+    visit every row: seal it, or check that its key exists, and repair it if not
+    destroy the keys that no row names
+    rebuild the lost parts of the subject index
+
+Rules
+-----
+1. A pass runs when sealing starts, when a key is found missing, and once in each scrub interval.
+   While problems remain, passes repeat at growing intervals.
+2. While unsealed rows may exist, the position is stored, so that a restart loses no progress. Their
+   tables are rewritten once, at the end.
+3. Keys are destroyed only after a pass that this process ran from the start, and that could read
+   every row. Anything less could overlook the row that needs a key.
+4. Sealing writes each row again, so it pauses while the disk is low on space.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import msgspec
+
+from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.model.codec import verify
+from kvnode.replica.hashtree import LeafRange
+from kvnode.replica.lost_rows import handle_lost_row
+from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.service import RunOutcome, Sleeper
+from kvnode.storage.keys import (
+    MERKLE_LEAF_COUNT,
+    RECORD_PREFIX,
+    SEALING_PROGRESS_KEY,
+    SUBJECT_INDEX_PREFIX,
+)
+from kvnode.storage.rows import FixedSizeRowStruct
+from kvnode.storage.sealing.key_file import KeyCensus
+from kvnode.storage.sealing.key_ring import KeyRing
+
+_ROWS_PER_RUN: Final = 256
+#: The pause after the first pass that leaves a problem, and while the disk is low on space.
+_RETRY_INTERVAL_S: Final = 5.0
+#: When the last pass ended, or 0 if unsealed rows may exist. The position of that pass follows.
+_PROGRESS_ROW: Final = FixedSizeRowStruct(">Q")
+
+
+class _Pass(msgspec.Struct):
+    """The state of one pass."""
+
+    key_ring: KeyRing
+    census: KeyCensus
+    #: Whether the census will have every row (rule 3).
+    is_complete: bool
+    #: The engine's counts of lost keys and unsealed writes at the start.
+    counts_at_start: tuple[int, int]
+    #: The next key of the subject index and of the other rows; None once that step has finished.
+    index_position: bytes | None
+    position: bytes | None
+    #: The id after which the rebuild of the subject index continues; None if none is running.
+    reindexed_until: bytes | None = None
+    lost_count: int = 0
+    has_unreadable_records: bool = False
+
+
+class SealingCheck(ServiceBase):
+    """Runs the passes.
+
+    Args:
+        start_rewrite: Starts rewriting the tables that held the rows before they were sealed.
+    """
+
+    name = "sealing"
+    interval_s = 0.1
+
+    def __init__(self, context: ServiceContext, start_rewrite: Callable[[], object]) -> None:
+        super().__init__(context)
+        self._engine = context.replica.sealing
+        self._subjects = context.replica.records.subjects
+        self._start_rewrite = start_rewrite
+        self._sleeper = Sleeper()
+        self._engine.on_check_needed = self._sleeper.wake
+        stored = self._engine.get(SEALING_PROGRESS_KEY) or _PROGRESS_ROW.pack(0)
+        (self._ended_ms,) = _PROGRESS_ROW.unpack_from(stored)
+        self._resume_at = stored[_PROGRESS_ROW.size :]
+        self._pass: _Pass | None = None
+        self._step: Callable[[_Pass], Awaitable[None]] = self._move_index
+        #: The engine's counts of lost keys and unsealed writes that a pass has dealt with.
+        self._handled_counts = 0, 0
+        self._retry_interval_s = self._not_before_s = 0.0
+        #: How many rows this process has sealed, and how many rows of the last pass had no key.
+        self.sealed_row_count = 0
+        self.lost_row_count = 0
+
+    @property
+    def progress(self) -> float | None:
+        """The fraction of the old rows that are sealed; None if that is not in progress."""
+        if self._ended_ms or not self._engine.is_sealing:
+            return None
+        position = self._resume_at if self._pass is None else self._pass.position
+        if position is None or position[:1] > RECORD_PREFIX:
+            return 1.0
+        is_at_records = position.startswith(RECORD_PREFIX)
+        return int.from_bytes(position[1:3]) / MERKLE_LEAF_COUNT if is_at_records else 0.0
+
+    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+        self._node_state.format.start_sealing_if_allowed()
+        key_ring = self._engine.key_ring
+        if key_ring is None:
+            return self._sleeper.sleep(self._settings.antientropy.interval_s)
+        if self._engine.unsealed_write_count != self._handled_counts[1] and self._ended_ms:
+            self._save_progress(0, b"")
+        if self._disk.out_of_space or (self._replica.disk_low and not self._ended_ms):
+            return self._sleeper.sleep(_RETRY_INTERVAL_S)
+        if self._pass is None and (wait_s := self._time_until_next_pass_s(key_ring)) > 0:
+            return self._sleeper.sleep(wait_s)
+        try:
+            if self._pass is None:
+                await self._start_pass(key_ring)
+            else:
+                await self._step(self._pass)
+        except OSError as error:
+            self._log.warning("sealing.postponed", reason=str(error))
+            self._pass, self._not_before_s = None, self._clock.monotonic_s() + _RETRY_INTERVAL_S
+        await self._disk.wait_until_durable()
+        return RunOutcome.BUSY
+
+    def _counts(self) -> tuple[int, int]:
+        return self._engine.lost_key_count, self._engine.unsealed_write_count
+
+    def _has_problem(self, key_ring: KeyRing) -> bool:
+        return bool(
+            not self._ended_ms
+            or self._counts() != self._handled_counts
+            or self.lost_row_count
+            or key_ring.file.broken_pages
+            or self._subjects.incomplete
+        )
+
+    def _time_until_next_pass_s(self, key_ring: KeyRing) -> float:
+        wait_s = self._not_before_s - self._clock.monotonic_s()
+        if self._has_problem(key_ring):
+            return wait_s
+        # The absolute value makes a future-dated pass age too, after the clock has jumped back.
+        age_s = abs(self._clock.now_ms() - self._ended_ms) / 1000
+        return max(wait_s, self._settings.antientropy.effective_scrub_interval_s - age_s)
+
+    async def _start_pass(self, key_ring: KeyRing) -> None:
+        await key_ring.check_pages()
+        counts = self._counts()
+        census = await key_ring.start_census()
+        index_position = SUBJECT_INDEX_PREFIX if self._subjects.has_plain_rows else None
+        start = self._resume_at
+        self._pass = _Pass(key_ring, census, not start, counts, index_position, start)
+        self._step = self._move_index
+
+    async def _move_index(self, state: _Pass) -> None:
+        if state.index_position is not None:
+            state.index_position = self._subjects.move_plain_rows(
+                state.index_position, _ROWS_PER_RUN
+            )
+        else:
+            self._subjects.check_for_plain_rows()
+            self._step = self._visit_rows
+
+    async def _visit_rows(self, state: _Pass) -> None:
+        while state.position is not None:
+            start = state.position
+            rows = self._engine.seal_and_check(start, _ROWS_PER_RUN, state.census)
+            state.position = rows.next_key
+            state.is_complete &= not rows.has_gaps
+            state.lost_count += len(rows.lost)
+            self.sealed_row_count += rows.sealed_count
+            for key in rows.lost:
+                handle_lost_row(self._replica, key)
+            if rows.sealed_count:
+                self._save_progress(0, start)
+            if rows.visited_count:
+                return
+        await state.key_ring.finish_census(state.census if state.is_complete else None)
+        self._subjects.start_rebuild()
+        state.reindexed_until = b"" if self._subjects.incomplete else None
+        self._step = self._rebuild_index
+
+    async def _rebuild_index(self, state: _Pass) -> None:
+        if state.reindexed_until is None:
+            if not state.has_unreadable_records and state.is_complete:
+                self._subjects.finish_rebuild()
+            self._finish_pass(state)
+            return
+        records = self._replica.records
+        everything = LeafRange(0, MERKLE_LEAF_COUNT)
+        page = records.records_in_leaf_range(everything, state.reindexed_until, _ROWS_PER_RUN)
+        state.reindexed_until = page[-1][0] if page else None
+        for document_id, _ in page:
+            try:
+                if (current := records.get_including_uncommitted(document_id)) is not None:
+                    verify(document_id, current)
+                    self._subjects.reindex(document_id, current)
+            except (CorruptRecord, UnsupportedFormat):
+                state.has_unreadable_records = True
+
+    def _finish_pass(self, state: _Pass) -> None:
+        self._pass, self.lost_row_count = None, state.lost_count
+        if state.lost_count:
+            self._log.error("sealing.keys_lost", rows=state.lost_count)
+        is_all_sealed = state.counts_at_start[1] == self._engine.unsealed_write_count
+        if is_all_sealed and not self._ended_ms and self._replica.erasure_marks.ranges_to_rewrite():
+            self._log.info("sealing.completed", rows=self.sealed_row_count)
+            self._start_rewrite()
+        self._save_progress(self._clock.now_ms() if is_all_sealed else 0, b"")
+        self._handled_counts = state.counts_at_start
+        self._retry_interval_s = self._has_problem(state.key_ring) and min(
+            max(2 * self._retry_interval_s, _RETRY_INTERVAL_S),
+            self._settings.antientropy.effective_scrub_interval_s,
+        )
+        self._not_before_s = self._clock.monotonic_s() + self._retry_interval_s
+
+    def _save_progress(self, ended_ms: int, position: bytes) -> None:
+        # The whole key of a row would be a copy that no erasure finds.
+        self._ended_ms, self._resume_at = ended_ms, position[:3]
+        self._engine.put(SEALING_PROGRESS_KEY, _PROGRESS_ROW.pack(ended_ms) + self._resume_at)

@@ -1,0 +1,14 @@
+"""Encrypts each row that holds content with a key of its own, and erases it by destroying that key.
+
+LevelDB never overwrites, so a dropped value stays in its files until they are compacted. A file of
+small keys can be overwritten in place, at a cost that does not depend on the size of the database.
+
+    values.py      which rows are sealed, and the format of a sealed value
+    key_file.py    the two copies of the keys, and how they are overwritten safely
+    page_files.py  the real files behind those copies
+    key_ring.py    the spare keys and the dropped keys, kept in step with the database
+    engine.py      the layer that seals and opens rows, above LevelDB or the simulation's engine
+
+Invariant: a key is durable before its value is written, and is destroyed only after the batch that
+drops its value is durable.
+"""

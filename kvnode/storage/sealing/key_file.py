@@ -1,0 +1,385 @@
+"""``KeyFile``: an array of random keys, the only data of a node that is overwritten in place.
+
+    page := key(16)*254 file_id(8) number(4) generation(8) destroyed_before(8) crc(4)
+
+A free slot is all zeros. Each change has a higher *generation* than the previous one.
+
+Rules
+-----
+1. A page has live keys beside those that change, and a power cut may destroy a page that is being
+   written. So there are two copies, and a page is written only while its other copy is durable.
+2. New keys go only into free slots, and a slot is cleared only if it has the key that the caller
+   names. So no outdated or repeated request destroys another value's key.
+3. Of two valid copies of a page, the later generation wins. The other copy is replaced, because it
+   may still have a destroyed key.
+4. A page without a valid copy is *broken*. Most of its keys may still work, so it is left alone
+   until a census has found out which of them are in use.
+5. A *census* lists the keys that the database's rows name. Any other key is destroyed, unless it is
+   newer than the census. A crash leaves its spare keys behind in this way.
+
+Only one thread at a time may call the methods, except for ``read_key``.
+"""
+
+import errno
+import os
+import struct
+from array import array
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple, Protocol
+
+from crc32c import crc32c
+
+from kvnode.errors import DatabaseCorrupt
+from kvnode.storage.disk import DISK_FULL_ERRNOS
+from kvnode.storage.sealing.values import KEY_BYTES, KeyReference, SpareKey, reference_to, slot_of
+
+PAGE_BYTES: Final = 4096
+KEYS_PER_PAGE: Final = 254
+_KEYS: Final = struct.Struct(f"{KEY_BYTES}s" * KEYS_PER_PAGE)
+_TRAILER: Final = struct.Struct(">8sIQQ")
+_CRC_BYTES: Final = 4
+_FREE: Final = bytes(KEY_BYTES)
+#: A page is refilled once this many of its slots are free. Keys that are handed out together mostly
+#: die together, so this lets one page write destroy many keys.
+_FREE_SLOTS_TO_REFILL_MIN: Final = 64
+_PAGES_PER_SYNC_MAX: Final = 1024
+
+
+class PageFile(Protocol):
+    """One copy of the keys. Every method raises OSError."""
+
+    def read(self, offset: int, size: int) -> bytes: ...
+    def write(self, offset: int, page: bytes) -> None: ...
+    def sync(self) -> None: ...
+    def size(self) -> int: ...
+    def truncate(self, size: int) -> None: ...
+
+
+class KeyFileVersion(NamedTuple):
+    """What the database records about its key file, to detect another or an older one."""
+
+    file_id: bytes
+    generation: int = 0
+    page_count: int = 0
+
+
+class _Page(NamedTuple):
+    """The best valid copy of a page."""
+
+    content: bytes
+    generation: int
+    destroyed_before: int
+    #: The copy that is invalid or older, if any.
+    stale_copy: int | None
+
+
+class KeyCensus:
+    """The slots that the database's rows name (rule 5).
+
+    Args:
+        broken_pages: The pages that were broken when the census started.
+    """
+
+    def __init__(self, broken_pages: frozenset[int]) -> None:
+        self.broken_pages = broken_pages
+        #: For each page, a bit for each slot that is in use.
+        self.used_by_page: dict[int, int] = {}
+        #: The keys that rows expect in the broken pages.
+        self.expected: set[KeyReference] = set()
+
+    def add(self, reference: KeyReference) -> None:
+        number, index = divmod(slot_of(reference), KEYS_PER_PAGE)
+        self.used_by_page[number] = self.used_by_page.get(number, 0) | 1 << index
+        if number in self.broken_pages:
+            self.expected.add(reference)
+
+
+class KeyFile:
+    """Both copies of a node's keys. Call ``load`` first."""
+
+    def __init__(self, files: Sequence[PageFile], version: KeyFileVersion) -> None:
+        self._files = files
+        #: The last change that is durable in both copies.
+        self.version = version
+        #: The generation of the last change that was attempted.
+        self._last_generation = version.generation
+        self._destroyed_before = 0
+        #: For each page, its generation and its number of free slots.
+        self._generations = array("Q", bytes(8 * version.page_count))
+        self._free_counts = bytearray(version.page_count)
+        self.broken_pages: frozenset[int] = frozenset()
+        #: The keys that could not be destroyed yet, because their page is broken.
+        self._dropped_in_broken_pages: set[KeyReference] = set()
+        #: The keys that were generated since the running census started; None without a census.
+        self._newer_than_census: KeyCensus | None = None
+        #: How many copies of a page were replaced by the other copy.
+        self.repaired_page_count = 0
+        self.written_bytes = 0
+
+    def read_key(self, slot: int, copy: int) -> bytes:
+        """Return what one copy has in a slot, unchecked; empty if it is unreadable."""
+        number, index = divmod(slot, KEYS_PER_PAGE)
+        return _read(self._files[copy], number * PAGE_BYTES + index * KEY_BYTES, KEY_BYTES)
+
+    def load(self, dropped_before: int) -> None:
+        """Check that the files belong to the database's state, and make both copies equal.
+
+        Args:
+            dropped_before: The number of the next batch that drops keys, according to the database.
+
+        Raises:
+            DatabaseCorrupt: The files do not belong to this state. Nothing was changed.
+            OSError: The files cannot be read or written.
+        """
+        count = self.version.page_count
+        stored_count = max(file.size() for file in self._files) // PAGE_BYTES
+        if stored_count < count:
+            problem = "truncated or older than its tables" if stored_count else "missing"
+            raise DatabaseCorrupt(f"its key files are {problem}")
+        stale = []
+        for number in range(stored_count):
+            if page := self._read_page(number):
+                self._destroyed_before = max(self._destroyed_before, page.destroyed_before)
+                self._last_generation = max(self._last_generation, page.generation)
+                stale += [number] * (number < count and page.stale_copy is not None)
+        if count and len(self.broken_pages) == count:
+            raise DatabaseCorrupt("its key files are corrupt, or belong to another database")
+        if self._destroyed_before > dropped_before:
+            raise DatabaseCorrupt("its key files are newer than its tables")
+        # A broken page may be the one that had the latest generation.
+        if not self.broken_pages and max(self._generations, default=0) < self.version.generation:
+            raise DatabaseCorrupt("its key files are older than its tables")
+        for file in self._files:
+            # No durable row has a key from the pages that the database does not know.
+            if file.size() > count * PAGE_BYTES:
+                file.truncate(count * PAGE_BYTES)
+            # A killed process may have left a valid page that is not durable yet.
+            file.sync()
+        self.repair(stale)
+
+    def repair(self, numbers: Iterable[int]) -> None:
+        """Check pages, and replace each stale copy (rule 3). Raises OSError."""
+        for number_group in _groups(list(numbers)):
+            pages = {number: page for number in number_group if (page := self._read_page(number))}
+            self._replace_stale_copies(pages)
+
+    def generate(self, count: int) -> list[SpareKey]:
+        """Durably create at least ``count`` keys, or fewer if the disk is full. Raises OSError."""
+        spares: list[SpareKey] = []
+        try:
+            self._refill(spares, count, _FREE_SLOTS_TO_REFILL_MIN)
+            try:
+                self._grow(spares, count)
+            except OSError as error:
+                if error.errno not in DISK_FULL_ERRNOS:
+                    raise
+                self._refill(spares, count, 1)
+        except OSError as error:
+            if error.errno not in DISK_FULL_ERRNOS:
+                raise
+        if self._newer_than_census is not None:
+            for reference, _ in spares:
+                self._newer_than_census.add(reference)
+        return spares
+
+    def destroy(self, references: Iterable[KeyReference], destroyed_before: int) -> None:
+        """Durably clear the slots that still have these keys. Raises OSError.
+
+        Args:
+            destroyed_before: The number of the next batch that drops keys. The database must have
+                all earlier ones durably.
+        """
+        self._destroyed_before = max(self._destroyed_before, destroyed_before)
+        by_page: dict[int, list[KeyReference]] = {}
+        for reference in references:
+            by_page.setdefault(slot_of(reference) // KEYS_PER_PAGE, []).append(reference)
+
+        def clear(number: int, keys: list[bytes]) -> None:
+            for reference in by_page[number]:
+                slot = slot_of(reference)
+                if reference_to(slot, keys[slot % KEYS_PER_PAGE]) == reference:
+                    keys[slot % KEYS_PER_PAGE] = _FREE
+
+        self._change([number for number in by_page if number < self.version.page_count], clear)
+        for number in self.broken_pages:
+            self._dropped_in_broken_pages.update(by_page.get(number, ()))
+
+    # The census ---------------------------------------------------------------------------
+
+    def start_census(self) -> KeyCensus:
+        self._newer_than_census = KeyCensus(frozenset())
+        return KeyCensus(self.broken_pages)
+
+    def destroy_unused(self, census: KeyCensus, numbers: range) -> int:
+        """Destroy the keys in some pages that a complete census lacks, and return their number.
+
+        This also rebuilds the broken pages. Raises OSError.
+        """
+        newer, destroyed_count = self._newer_than_census, 0
+        assert newer is not None
+
+        def clear(number: int, keys: list[bytes]) -> None:
+            nonlocal destroyed_count
+            used = census.used_by_page.get(number, 0) | newer.used_by_page.get(number, 0)
+            for index, secret in enumerate(keys):
+                if secret != _FREE and not used >> index & 1:
+                    keys[index] = _FREE
+                    destroyed_count += 1
+
+        self._change(numbers, clear)
+        wanted = census.expected - self._dropped_in_broken_pages
+        broken = [number for number in census.broken_pages & self.broken_pages if number in numbers]
+        self._write({number: self._salvage(number, wanted) for number in broken})
+        if not self.broken_pages:
+            self._dropped_in_broken_pages.clear()
+        return destroyed_count
+
+    def end_census(self) -> None:
+        self._newer_than_census = None
+
+    def _salvage(self, number: int, wanted: set[KeyReference]) -> list[bytes]:
+        """Return the keys of a broken page that are wanted and intact in either copy."""
+        keys = [_FREE] * KEYS_PER_PAGE
+        for index, slot in enumerate(range(number * KEYS_PER_PAGE, (number + 1) * KEYS_PER_PAGE)):
+            for copy in (0, 1):
+                if reference_to(slot, secret := self.read_key(slot, copy)) in wanted:
+                    keys[index] = secret
+        return keys
+
+    # Pages --------------------------------------------------------------------------------
+
+    def _refill(self, spares: list[SpareKey], count: int, free_min: int) -> None:
+        """Fill the free slots of existing pages, until ``spares`` has ``count`` keys."""
+        is_eligible = self._free_counts.translate(bytes(n >= free_min for n in range(256)))
+        numbers, missing, number = [], count - len(spares), -1
+        while missing > 0 and (number := is_eligible.find(1, number + 1)) >= 0:
+            numbers.append(number)
+            missing -= self._free_counts[number]
+        added: list[SpareKey] = []
+        self._change(numbers, lambda number, keys: added.extend(_fill(number, keys)))
+        spares += added
+
+    def _grow(self, spares: list[SpareKey], count: int) -> None:
+        """Append pages, until ``spares`` has ``count`` keys."""
+        first, added_count = self.version.page_count, -((len(spares) - count) // KEYS_PER_PAGE)
+        pages = {number: [_FREE] * KEYS_PER_PAGE for number in range(first, first + added_count)}
+        added = [spare for number, keys in pages.items() for spare in _fill(number, keys)]
+        self._write(pages)
+        spares += added
+
+    def _change(self, numbers: Sequence[int], edit: Callable[[int, list[bytes]], None]) -> None:
+        """Let ``edit`` change the keys of those pages that are not broken, and write the result."""
+        for number_group in _groups(numbers):
+            pages = {number: page for number in number_group if (page := self._read_page(number))}
+            self._replace_stale_copies(pages)
+            changed = {}
+            for number, page in pages.items():
+                before = list(_KEYS.unpack_from(page.content))
+                edit(number, keys := before.copy())
+                if keys != before:
+                    changed[number] = keys
+            self._write(changed)
+
+    def _read_page(self, number: int) -> _Page | None:
+        """Read both copies of a page, and note whether it is broken."""
+        first, second = (_read(file, number * PAGE_BYTES, PAGE_BYTES) for file in self._files)
+        if first == second:
+            best = self._parse(number, first, None)
+        else:
+            valid = filter(None, (self._parse(number, first, 1), self._parse(number, second, 0)))
+            best = max(valid, key=lambda page: page.generation, default=None)
+        if number < self.version.page_count:
+            self._note_page(number, best)
+        return best
+
+    def _parse(self, number: int, content: bytes, other_copy: int | None) -> _Page | None:
+        if not _has_valid_checksum(content):
+            return None
+        file_id, stored_number, generation, before = _TRAILER.unpack_from(content, _KEYS.size)
+        is_outdated = number < self.version.page_count and generation < self._generations[number]
+        if (file_id, stored_number) != (self.version.file_id, number) or is_outdated:
+            return None
+        return _Page(content, generation, before, other_copy)
+
+    def _note_page(self, number: int, page: _Page | None) -> None:
+        if (page is None) != (number in self.broken_pages):
+            self.broken_pages ^= {number}
+        if page is None:
+            self._free_counts[number] = 0
+        else:
+            self._generations[number] = page.generation
+            self._free_counts[number] = _KEYS.unpack_from(page.content).count(_FREE)
+
+    def _replace_stale_copies(self, pages: Mapping[int, _Page]) -> None:
+        for copy in (0, 1):
+            stale = {n: page.content for n, page in pages.items() if page.stale_copy == copy}
+            self._write_copy(copy, stale)
+            self.repaired_page_count += len(stale)
+
+    def _write(self, keys_by_page: Mapping[int, list[bytes]]) -> None:
+        """Write pages to both copies, one after the other (rule 1)."""
+        if not keys_by_page:
+            return
+        generation = self._last_generation = self._last_generation + 1
+        file_id, _, count = self.version
+        contents = {}
+        for number, keys in keys_by_page.items():
+            trailer = _TRAILER.pack(file_id, number, generation, self._destroyed_before)
+            body = b"".join(keys) + trailer
+            contents[number] = body + crc32c(body).to_bytes(_CRC_BYTES)
+        for copy in (0, 1):
+            self._write_copy(copy, contents)
+        added_count = max(0, max(contents) + 1 - count)
+        self._generations.extend([0] * added_count)
+        self._free_counts.extend(bytes(added_count))
+        self.version = KeyFileVersion(file_id, generation, count + added_count)
+        for number, content in contents.items():
+            self._note_page(number, _Page(content, generation, self._destroyed_before, None))
+
+    def _write_copy(self, copy: int, contents: Mapping[int, bytes]) -> None:
+        if contents:
+            for number, content in contents.items():
+                self._files[copy].write(number * PAGE_BYTES, content)
+            self._files[copy].sync()
+            self.written_bytes += PAGE_BYTES * len(contents)
+
+
+def has_destroyed_keys(files: Sequence[PageFile]) -> bool:
+    """Return whether key files show that their database has dropped a sealed row."""
+    pages = (
+        _read(file, offset, PAGE_BYTES)
+        for file in files
+        for offset in range(0, file.size(), PAGE_BYTES)
+    )
+    return any(
+        _has_valid_checksum(page) and _TRAILER.unpack_from(page, _KEYS.size)[-1] for page in pages
+    )
+
+
+def _has_valid_checksum(page: bytes) -> bool:
+    crc = crc32c(page[:-_CRC_BYTES]).to_bytes(_CRC_BYTES)
+    return len(page) == PAGE_BYTES and crc == page[-_CRC_BYTES:]
+
+
+def _read(file: PageFile, offset: int, size: int) -> bytes:
+    try:
+        return file.read(offset, size)
+    except OSError as error:
+        # A bad sector is corruption like any other, and writing the page again repairs it.
+        if error.errno != errno.EIO:
+            raise
+        return b""
+
+
+def _fill(number: int, keys: list[bytes]) -> Iterator[SpareKey]:
+    """Put a random key into each free slot of a page."""
+    random = _KEYS.unpack(os.urandom(_KEYS.size))
+    for index, secret in enumerate(keys):
+        if secret == _FREE:
+            keys[index] = random[index]
+            yield reference_to(number * KEYS_PER_PAGE + index, keys[index]), keys[index]
+
+
+def _groups(numbers: Sequence[int]) -> Iterator[Sequence[int]]:
+    for first in range(0, len(numbers), _PAGES_PER_SYNC_MAX):
+        yield numbers[first : first + _PAGES_PER_SYNC_MAX]

@@ -1,0 +1,307 @@
+"""``KeyRing`` hands out spare keys and destroys dropped ones, in step with the database's batches.
+
+    "K"           -> file_id(8) generation(8) page_count(8) first(8)
+    "K" number(8) -> reference*                        the keys that one batch has dropped
+
+The rows of dropped keys are numbered without gaps, from ``first`` on.
+
+Rules
+-----
+1. Spare keys are generated and synced ahead of use, so a write needs no second fsync. They exist
+   only in this process: after a crash none is used, because a torn batch may have used it.
+2. The batch that drops a value also lists its key, so a crash cannot separate them. The key is
+   destroyed within DESTRUCTION_INTERVAL_S after that batch is durable, or by the next start.
+3. A batch records the version of the key file that its keys need.
+4. A full disk postpones work on the key file. Any other error stops the node, as it does for a
+   batch (``kvnode.storage.commit``, rule 6).
+"""
+
+import asyncio
+import os
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from math import inf
+from typing import Final, Protocol, TypeVar
+
+from kvnode.storage.commit import DiskErasureFailed, KeyValueChanges
+from kvnode.storage.disk import DISK_FULL_ERRNOS
+from kvnode.storage.keys import KEY_RING_PREFIX, dropped_keys_key
+from kvnode.storage.rows import FixedSizeRowStruct
+from kvnode.storage.sealing.key_file import (
+    KEYS_PER_PAGE,
+    KeyCensus,
+    KeyFile,
+    KeyFileVersion,
+    PageFile,
+)
+from kvnode.storage.sealing.values import (
+    REFERENCE_BYTES,
+    KeyReference,
+    SpareKey,
+    reference_to,
+    slot_of,
+)
+
+DESTRUCTION_INTERVAL_S: Final = 1.0
+#: The spare keys are refilled to a target, once half of it is left. The target doubles if that
+#: happens more often than this, and is halved if it happens far less often.
+_REFILL_INTERVAL_S: Final = 0.5
+_SPARE_KEYS_MIN: Final = 128
+_SPARE_KEYS_MAX: Final = 32_768
+_PAGES_PER_CHECK: Final = 64
+_STATE_ROW: Final = FixedSizeRowStruct(">8sQQQ")
+
+_T = TypeVar("_T")
+
+
+class KeyRingHost(Protocol):
+    """What a ``KeyRing`` needs from its engine."""
+
+    def get_stored(self, key: bytes) -> bytes | None: ...
+    def run_key_file_io(self, call: Callable[[], _T]) -> "asyncio.Future[_T]": ...
+    def sync_log(self) -> None: ...
+    def fail(self, error: BaseException) -> None: ...
+    def note_lost_keys(self) -> None: ...
+
+
+class KeyRing:
+    """The keys of one database. The constructor blocks, and reads all of them once.
+
+    Raises:
+        DatabaseCorrupt: The key files do not belong to the database.
+        CorruptBlock: The database's rows about its keys are unreadable.
+        OSError: The key files cannot be read or written.
+    """
+
+    def __init__(
+        self, host: KeyRingHost, loop: asyncio.AbstractEventLoop, files: Sequence[PageFile]
+    ) -> None:
+        self._host, self._loop = host, loop
+        #: The state row, as of the last batch.
+        self._stored_state = host.get_stored(KEY_RING_PREFIX)
+        file_id, generation, page_count, first = _STATE_ROW.unpack(
+            self._stored_state or _STATE_ROW.pack(os.urandom(8), 0, 0, 0)
+        )
+        #: The first row of dropped keys that the database has, and the first that is not destroyed.
+        self._first_stored: int = first
+        self._destroyed_before: int = first
+        #: The durable rows of dropped keys from ``_destroyed_before`` on.
+        self._dropped: deque[bytes] = deque()
+        while row := host.get_stored(dropped_keys_key(self._dropped_before)):
+            self._dropped.append(row)
+        self._dropped_in_flight = b""
+        self.file = KeyFile(files, KeyFileVersion(file_id, generation, page_count))
+        self._broken_pages: frozenset[int] = frozenset()
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_destroying = self._is_refilling = self._is_closed = False
+        self._refilled_at_s = -inf
+        self._spare_target = _SPARE_KEYS_MIN
+        #: The keys that a batch waits for, and what to call then.
+        self._waiting: tuple[int, Callable[[], None]] | None = None
+        #: The bytes that were written to destroy keys.
+        self.destruction_bytes = 0
+        #: How many keys were found without a row, and destroyed.
+        self.unused_key_count = 0
+        try:
+            self.file.load(self._dropped_before)
+            self.file.destroy(_references_in(self._dropped), self._dropped_before)
+            self._note_destroyed(self._dropped_before)
+        except OSError as error:
+            if error.errno not in DISK_FULL_ERRNOS:
+                raise
+            self._destroy_soon()
+        self._spares: list[SpareKey] = self.file.generate(self._spare_target)[::-1]
+
+    @property
+    def _dropped_before(self) -> int:
+        """The number of the next row of dropped keys."""
+        return self._destroyed_before + len(self._dropped)
+
+    @property
+    def has_dropped_keys(self) -> bool:
+        """Whether the files may still have a key whose value was dropped."""
+        return bool(self._dropped or self._dropped_in_flight or self.file.broken_pages)
+
+    def has_key(self, reference: KeyReference) -> bool:
+        """Return whether either copy still has a key."""
+        slot = slot_of(reference)
+        return any(reference_to(slot, self.file.read_key(slot, n)) == reference for n in (0, 1))
+
+    # One batch ----------------------------------------------------------------------------
+
+    def call_with_spares(self, count: int, done: Callable[[], None]) -> None:
+        """Call ``done`` as soon as there are ``count`` spare keys, or the disk is full."""
+        if len(self._spares) >= count:
+            done()
+        else:
+            self._waiting = count, done
+            self._refill()
+
+    def take_spares(self, count: int) -> list[SpareKey]:
+        """Return ``count`` keys, or fewer if the disk is full."""
+        spares = self._spares
+        taken = spares[max(0, len(spares) - count) :]
+        del spares[len(spares) - len(taken) :]
+        if count and 2 * len(spares) < self._spare_target:
+            self._refill()
+        return taken
+
+    def add_rows(self, batch: KeyValueChanges, dropped: bytes) -> None:
+        """Add the ring's own rows to a batch that drops the keys with these references."""
+        self._dropped_in_flight = dropped
+        if dropped:
+            batch[dropped_keys_key(self._dropped_before)] = dropped
+        state = _STATE_ROW.pack(*self.file.version, self._destroyed_before)
+        if state != self._stored_state:
+            batch[KEY_RING_PREFIX] = self._stored_state = state
+            for number in range(self._first_stored, self._destroyed_before):
+                batch[dropped_keys_key(number)] = None
+            self._first_stored = self._destroyed_before
+
+    def batch_committed(self) -> None:
+        if self._dropped_in_flight:
+            self._dropped.append(self._dropped_in_flight)
+            self._dropped_in_flight = b""
+            self._destroy_soon()
+
+    def _refill(self) -> None:
+        if self._is_refilling:
+            return
+        self._is_refilling, now_s = True, self._loop.time()
+        if now_s - self._refilled_at_s < _REFILL_INTERVAL_S:
+            self._spare_target = min(2 * self._spare_target, _SPARE_KEYS_MAX)
+        elif now_s - self._refilled_at_s > 8 * _REFILL_INTERVAL_S:
+            self._spare_target = max(self._spare_target // 2, _SPARE_KEYS_MIN)
+        self._refilled_at_s = now_s
+        count = self._spare_target + (self._waiting[0] if self._waiting else 0) - len(self._spares)
+        refill = self._run(partial(self.file.generate, count))
+        refill.add_done_callback(partial(self._refilled, count))
+
+    def _refilled(self, count: int, refill: "asyncio.Future[list[SpareKey]]") -> None:
+        self._is_refilling = False
+        if refill.exception() is not None:
+            return
+        # The oldest keys are used first, so that a page's keys seal values of about the same age.
+        self._spares[:0] = refill.result()[::-1]
+        if self._waiting is not None:
+            (wanted, done), self._waiting = self._waiting, None
+            self.call_with_spares(wanted if len(refill.result()) >= count else 0, done)
+
+    # Destruction --------------------------------------------------------------------------
+
+    async def destroy_dropped(self) -> None:
+        """Destroy the keys that the durable batches have dropped. Raises DiskErasureFailed."""
+        try:
+            if self._dropped:
+                await asyncio.shield(self._destroy())
+        except OSError as error:
+            raise DiskErasureFailed(f"the key files cannot be overwritten: {error}") from error
+        if self.file.broken_pages:
+            raise DiskErasureFailed(
+                "a page of the key files is corrupt: try again once the node has repaired it"
+            )
+
+    async def close(self) -> None:
+        """Destroy the dropped keys and the spare ones."""
+        # This lets a running refill finish.
+        await asyncio.wait([self._run(lambda: None)])
+        spares, self._spares = [reference for reference, _ in self._spares], []
+        await asyncio.wait([self._destroy(spares)])
+
+    def stop(self) -> None:
+        """Start no more work on the files, which are about to be closed."""
+        self._is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _destroy_soon(self) -> None:
+        if self._timer is None and not self._is_closed:
+            self._timer = self._loop.call_later(DESTRUCTION_INTERVAL_S, self._destroy_on_timer)
+
+    def _destroy_on_timer(self) -> None:
+        self._timer = None
+        # A slow disk must not collect a queue of these.
+        if self._dropped and not self._is_destroying:
+            self._destroy()
+
+    def _destroy(self, more: Sequence[KeyReference] = ()) -> "asyncio.Future[int]":
+        rows, before = [*self._dropped], self._dropped_before
+
+        def destroy() -> int:
+            written_bytes = self.file.written_bytes
+            self._host.sync_log()
+            self.file.destroy([*_references_in(rows), *more], before)
+            return self.file.written_bytes - written_bytes
+
+        def finished(destruction: "asyncio.Future[int]") -> None:
+            self._is_destroying = False
+            if destruction.exception() is None:
+                self.destruction_bytes += destruction.result()
+                self._note_destroyed(before)
+            if self._dropped:
+                self._destroy_soon()
+
+        self._is_destroying = True
+        destruction = self._run(destroy)
+        destruction.add_done_callback(finished)
+        return destruction
+
+    def _note_destroyed(self, before: int) -> None:
+        while self._destroyed_before < before:
+            self._dropped.popleft()
+            self._destroyed_before += 1
+
+    # Checking -----------------------------------------------------------------------------
+
+    async def check_pages(self) -> None:
+        """Read all pages, and repair those that have one valid copy. Raises OSError."""
+        for numbers in self._page_groups():
+            await asyncio.shield(self._run(partial(self.file.repair, numbers)))
+
+    async def start_census(self) -> KeyCensus:
+        """Return a census of the spare keys. Add the rows once the batch in flight is durable."""
+        census = await asyncio.shield(self._run(self.file.start_census))
+        for reference, _ in self._spares:
+            census.add(reference)
+        return census
+
+    async def finish_census(self, census: KeyCensus | None) -> None:
+        """Destroy the keys that a complete census lacks, or abandon it for None. Raises OSError."""
+        if census is not None:
+            # A key is missing from the census as soon as its row's replacement is in the log.
+            await asyncio.shield(self._run(self._host.sync_log))
+            for numbers in self._page_groups():
+                destruction = self._run(partial(self.file.destroy_unused, census, numbers))
+                self.unused_key_count += await asyncio.shield(destruction)
+        await asyncio.shield(self._run(self.file.end_census))
+
+    def _page_groups(self) -> list[range]:
+        pages = range(self.file.version.page_count)
+        return [pages[first : first + _PAGES_PER_CHECK] for first in pages[::_PAGES_PER_CHECK]]
+
+    def _run(self, call: Callable[[], _T]) -> "asyncio.Future[_T]":
+        """Queue work on the key file. It runs in order, and so do the futures' callbacks."""
+        future = self._host.run_key_file_io(call)
+        future.add_done_callback(self._check_result)
+        return future
+
+    def _check_result(self, future: "asyncio.Future[_T]") -> None:
+        error = future.exception()
+        if error and not (isinstance(error, OSError) and error.errno in DISK_FULL_ERRNOS):
+            self._host.fail(error)
+        elif (broken := self.file.broken_pages) != self._broken_pages:
+            self._broken_pages = broken
+            self._spares = [
+                spare for spare in self._spares if slot_of(spare[0]) // KEYS_PER_PAGE not in broken
+            ]
+            if broken:
+                self._host.note_lost_keys()
+
+
+def _references_in(rows: Iterable[bytes]) -> list[KeyReference]:
+    return [
+        KeyReference(row[at : at + REFERENCE_BYTES])
+        for row in rows
+        for at in range(0, len(row), REFERENCE_BYTES)
+    ]

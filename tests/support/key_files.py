@@ -1,0 +1,111 @@
+"""Key files in memory, with a page cache that a power cut tears."""
+
+import errno
+
+from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, PAGE_BYTES
+from kvnode.storage.sealing.values import KEY_BYTES, reference_to, slot_of
+
+_SECTOR_BYTES = 512
+
+
+class Crash(BaseException):
+    """The process has stopped in the middle of its work on the key files."""
+
+
+class MemoryPageFile:
+    """One copy of the keys."""
+
+    def __init__(self, files):
+        self._files = files
+        #: What a process reads, durable or not.
+        self.content = bytearray()
+        #: For each page that is not synced, by offset, what the disk has instead.
+        self.unsynced = {}
+
+    def read(self, offset, size):
+        return bytes(self.content[offset : offset + size])
+
+    def write(self, offset, page):
+        self._files.step()
+        if self._files.is_full and offset >= len(self.content):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        before = self.read(offset, PAGE_BYTES).ljust(PAGE_BYTES, b"\0")
+        self._files.on_overwrite(offset // PAGE_BYTES, before, page)
+        self.unsynced.setdefault(offset, before)
+        self.content += bytes(max(0, offset - len(self.content)))
+        self.content[offset : offset + len(page)] = page
+
+    def sync(self):
+        self._files.step()
+        self.unsynced.clear()
+
+    def size(self):
+        return len(self.content)
+
+    def truncate(self, size):
+        del self.content[size:]
+        self.unsynced = {offset: page for offset, page in self.unsynced.items() if offset < size}
+
+    def has_key(self, reference, *, durably=False):
+        """Return whether the file has a key: in its cache and on the disk, or in either."""
+        slot = slot_of(reference)
+        number, index = divmod(slot, KEYS_PER_PAGE)
+        offset, at = number * PAGE_BYTES, index * KEY_BYTES
+        cached = self.read(offset + at, KEY_BYTES)
+        on_disk = self.unsynced[offset][at : at + KEY_BYTES] if offset in self.unsynced else cached
+        matches = [reference_to(slot, secret) == reference for secret in {cached, on_disk}]
+        return all(matches) if durably else any(matches)
+
+
+class MemoryKeyFiles:
+    """Both copies of the keys."""
+
+    def __init__(self):
+        self.copies = [MemoryPageFile(self), MemoryPageFile(self)]
+        #: Whether the files cannot grow.
+        self.is_full = False
+        #: Called with a page's number and its old and new bytes, before it is written.
+        self.on_overwrite = lambda number, before, after: None
+        self._steps_left = None
+
+    def step(self):
+        if self._steps_left == 0:
+            raise Crash
+        if self._steps_left is not None:
+            self._steps_left -= 1
+
+    def crash_during(self, call, steps):
+        """Run ``call`` for at most this many writes and syncs. Returns whether it was stopped."""
+        self._steps_left = steps
+        try:
+            call()
+        except Crash:
+            return True
+        finally:
+            self._steps_left = None
+        return False
+
+    def lose_power(self, chance):
+        """Let each unsynced page arrive fully, in part, or not at all, or be destroyed."""
+        for file in self.copies:
+            for offset, before in sorted(file.unsynced.items()):
+                is_destroyed = chance.random() < 0.3
+                arrives = chance.choice((0.0, 0.5, 1.0))
+                for at in range(0, PAGE_BYTES, _SECTOR_BYTES):
+                    sector = slice(offset + at, offset + at + _SECTOR_BYTES)
+                    if is_destroyed:
+                        file.content[sector] = chance.randbytes(_SECTOR_BYTES)
+                    elif chance.random() >= arrives:
+                        file.content[sector] = before[at : at + _SECTOR_BYTES]
+            file.unsynced.clear()
+
+    def has_key(self, reference):
+        """Return whether someone with the disk could still find a key."""
+        return any(file.has_key(reference) for file in self.copies)
+
+    def image(self):
+        return tuple(bytes(file.content) for file in self.copies)
+
+    def restore(self, image):
+        for file, content in zip(self.copies, image, strict=True):
+            file.content, file.unsynced = bytearray(content), {}

@@ -1,5 +1,6 @@
 """A clock and timers that a test moves by hand, for code that needs no coroutines."""
 
+import asyncio
 from heapq import heappop, heappush
 from itertools import count
 
@@ -51,7 +52,13 @@ class HandCrankedLoop:
 
     monotonic_with_suspend_s = monotonic_s
 
-    def call_soon(self, callback, *args):
+    def get_debug(self):
+        return False
+
+    def create_future(self):
+        return asyncio.Future(loop=self)
+
+    def call_soon(self, callback, *args, context=None):
         """Schedule a callback for the next time that the test advances the loop."""
         return self.call_later(0.0, callback, *args)
 

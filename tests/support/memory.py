@@ -159,6 +159,12 @@ class MemoryDisk:
         image.key_files = self.key_files.image()
         return image
 
+    def __deepcopy__(self, _):
+        copy = MemoryDisk()
+        copy.replace(self.image())
+        copy.damaged = set(self.damaged)
+        return copy
+
     def replace(self, values):
         """Replace all values. Unless they are an ``image``, they are stored unsealed."""
         is_image = isinstance(values, DiskImage)

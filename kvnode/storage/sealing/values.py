@@ -51,7 +51,10 @@ SEALED_PREFIXES: Final = b"".join(
     )
 )
 _RECORD, _OUTBOX, _SUBJECT_TRIE = keys.RECORD_PREFIX + keys.OUTBOX_PREFIX + keys.SUBJECT_TRIE_PREFIX
-#: A record's checksum of its content, which is zero if it has none (FORMAT.md, "Record").
+#: A record without content has these flags and no checksum (FORMAT.md, "Record"). Both are checked,
+#: because the record may be corrupt.
+_FLAGS: Final = slice(5, 6)
+_TOMBSTONE_FLAGS: Final = (b"\x02", b"\x06")
 _CHECKSUM: Final = slice(22, 54)
 _NO_CHECKSUM: Final = bytes(32)
 #: The size of an outbox entry that has no record, and of an inner node of the subject index.
@@ -63,7 +66,7 @@ def has_content(key: bytes, value: bytes) -> bool:
     """Return whether an unsealed row with one of the SEALED_PREFIXES has anything to erase."""
     prefix = key[0]
     if prefix == _RECORD:
-        return value[_CHECKSUM] != _NO_CHECKSUM
+        return value[_CHECKSUM] != _NO_CHECKSUM or value[_FLAGS] not in _TOMBSTONE_FLAGS
     if prefix == _OUTBOX:
         return len(value) != _BARE_OUTBOX_ENTRY_BYTES
     return prefix != _SUBJECT_TRIE or len(value) != _INNER_NODE_BYTES

@@ -81,6 +81,7 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
     "Documents": {
         "recover": "repair.recover",
         "export": "export.export",
+        "audit": "audit.audit",
     },
     "Repair and membership": {
         "repair": "repair.repair",

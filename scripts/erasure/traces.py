@@ -14,7 +14,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from scripts.stage.search import find_in_files, raw_and_decoded
+from scripts.stage.search import find_in_files
 
 #: A trace is identified by this many of its first bytes, as in traces.cc.
 _PREFIX_BYTES: Final = 16
@@ -49,10 +49,10 @@ class TraceIndex:
     def search(self, directory: Path) -> dict[int, str]:
         """Return the position of each trace below a directory, with the name of a file with it."""
 
-        def find(path: Path) -> list[tuple[int, str]]:
-            found, name = ctypes.create_string_buffer(self._count), path.name
-            for form in raw_and_decoded(path):
-                _library().find(self._index, form, len(form), found)
-            return [(match.start(), name) for match in re.finditer(b"\x01", found.raw)]
+        def find(piece: bytes) -> list[int]:
+            found = ctypes.create_string_buffer(self._count)
+            _library().find(self._index, piece, len(piece), found)
+            return [match.start() for match in re.finditer(b"\x01", found.raw)]
 
-        return dict(find_in_files(directory, find))
+        files = find_in_files(directory, find, _PREFIX_BYTES)
+        return {position: path.name for path, found in files.items() for position in found}

@@ -205,6 +205,15 @@ def test_a_later_member_that_is_down_is_reported(hosts, monkeypatch, is_old_rele
     assert "a2 cannot be queried" in run(hosts, "outdated", "rotate status")[1]
 
 
+def test_audit_needs_neither_a_node_nor_a_valid_file(hosts):
+    """It has no option for a cluster, so the tests above skip it."""
+    hosts.stele("put", "--key", "audited", content=b"the audited text")
+    words = ["--cluster", ".", "audit", str(hosts.root / "disks")]
+    for state in ("outdated", "revoked", "stopped"):
+        for text, code in ((b"the audited text", 1), (b"an absent text", 0)):
+            assert typed(words, hosts.root / state, text)[0] == code
+
+
 def test_a_node_serves_every_declared_route(hosts):
     for route in vars(routes).values():
         if isinstance(route, routes.AdminRoute):

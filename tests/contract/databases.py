@@ -1,12 +1,16 @@
 """Builds a node's LevelDB database, for tests that corrupt, fill or recover it."""
 
+import asyncio
 from contextlib import closing
 from random import Random
+
+import pytest
 
 from kvnode.native import leveldb
 from kvnode.storage.database import create_database
 from kvnode.storage.identity import DatabaseIdentity
-from kvnode.storage.keys import IDENTITY_KEY
+from kvnode.storage.keys import IDENTITY_KEY, scan_prefix
+from kvnode.storage.leveldb import LevelDBEngine
 from tests.support.torn import write
 
 OWN = DatabaseIdentity("00" * 16, "a1", 256)
@@ -26,3 +30,33 @@ def build(directory, rounds, seed):
                 held[key] = random.randbytes(random.randrange(400))
                 write(opened, {key: held[key]})
     return held
+
+
+def put_sealed(directory, rows):
+    """Seal rows into a closed database. None deletes a row."""
+
+    async def put():
+        engine = _open(directory)
+        engine.start_sealing()
+        for key, value in rows.items():
+            engine.delete(key) if value is None else engine.put(key, value)
+        await engine.close()
+
+    asyncio.run(put())
+
+
+def opened_rows(directory, prefix):
+    """Return the plaintext of the rows with a prefix in a closed database."""
+
+    async def read():
+        engine = _open(directory)
+        try:
+            return dict(scan_prefix(engine, prefix))
+        finally:
+            await engine.close()
+
+    return asyncio.run(read())
+
+
+def _open(directory):
+    return LevelDBEngine(directory, asyncio.get_running_loop(), fsync="always", failed=pytest.fail)

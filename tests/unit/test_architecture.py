@@ -28,6 +28,7 @@ PACKAGES = ("kvnode", "docservice", "cluster")
 #: The layers, lowest first. A module may import from its own line and from earlier lines. Entry
 #: points (``__main__``) are above all layers.
 LAYERS = """
+    cluster.audit
     kvnode.errors kvnode.native kvnode.runtime kvnode.topology
     kvnode.security kvnode.views
     kvnode.model
@@ -215,6 +216,12 @@ def test_nodes_and_document_services_do_not_import_the_cli(imports):
     """This holds for their entry points too, which the layers do not restrict."""
     command = ["cluster"]
     assert [(a, b) for a, b in imports if within(b, command) and not within(a, command)] == []
+
+
+def test_the_auditor_shares_no_code_with_the_engine(imports):
+    auditor = ["cluster.audit"]
+    used = {b.split(".")[0] for a, b in imports if within(a, auditor) and not within(b, auditor)}
+    assert used - sys.stdlib_module_names == {"cryptography"}
 
 
 def test_only_adapters_perform_io(imports):

@@ -1,0 +1,119 @@
+"""``stele audit``: searches a node's files for a text that should have been erased."""
+
+import sys
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from cluster.audit import search
+from cluster.commands.options import Reporter, path
+from cluster.errors import UsageError
+from kvnode.views.formatting import format_count
+
+_STDIN: Final = Path("-")
+_INPUT_BYTES_MAX: Final = 16 * 1024 * 1024
+_LIMITS: Final = "An audit cannot see deleted files, snapshots, or copies in other places."
+
+
+def audit(
+    call: Reporter,
+    directory: Annotated[
+        Path,
+        typer.Argument(
+            metavar="DIRECTORY",
+            help="A node's data directory, a copy of it, or a directory that contains several.",
+        ),
+    ],
+    file: Annotated[
+        Path | None,
+        typer.Argument(
+            metavar="[FILE]",
+            parser=path,
+            help="File with the text to search for (default: standard input). A final line break "
+            "is ignored.",
+        ),
+    ] = None,
+    lines: Annotated[
+        bool, typer.Option("--lines", help="Search for each line of the file separately.")
+    ] = False,
+) -> None:
+    """Search a node's files for a text, to verify an erasure.
+
+    Rows are encrypted, so grep finds nothing even before an erasure. This command also decrypts
+    every live or dropped value whose key is still in the directory. It changes nothing, and the
+    node may be running. Run it before the erasure too, to see that it finds the text.
+
+    The text must match byte for byte. A text of fewer than six bytes may match by chance. The exit
+    code is 0 only if the text was not found and every file was checked.
+    """
+    if not directory.is_dir():
+        raise UsageError(f"{directory} is not a directory. Pass a node's data directory.")
+    texts = _read_texts(file or _STDIN, by_line=lines)
+    result = search.audit(
+        directory,
+        lambda piece: [number for number, text in texts.items() if text in piece],
+        max(map(len, texts.values())),
+    )
+    files = result.files.values()
+    found = sorted(
+        (number, _printable(name), is_sealed)
+        for name, searched in result.files.items()
+        for is_sealed, numbers in ((False, searched.plaintext), (True, searched.sealed))
+        for number in numbers
+    )
+    gaps = [(_printable(name), reason) for name, reason in sorted(result.not_checked.items())]
+    opened_count = sum(searched.opened_count for searched in files)
+    keyless_count = sum(searched.keyless_count for searched in files)
+    value = {
+        "found": [{"text": text, "file": name, "sealed": sealed} for text, name, sealed in found],
+        "complete": not gaps,
+        "not_checked": [{"path": name, "reason": reason} for name, reason in gaps],
+        "files": len(files),
+        "bytes": sum(searched.size_bytes for searched in files),
+        "opened_values": opened_count,
+        "values_without_key": keyless_count,
+    }
+    report = [
+        f"Searched {format_count(len(files), 'file')}. Sealed values: {opened_count:,} opened, "
+        f"{keyless_count:,} without a key.",
+        *(
+            f"Found {f'line {number}' if lines else 'the text'} in {name}, "
+            f"{'sealed with a key that still exists' if is_sealed else 'in plaintext'}."
+            for number, name, is_sealed in found
+        ),
+        *(f"Not checked: {name}: {reason}." for name, reason in gaps),
+    ]
+    if not found:
+        report += ["Not found, but the search was incomplete." if gaps else "Not found.", _LIMITS]
+    call.print_final_result(value, *report, exit_code=bool(found or gaps))
+
+
+def _read_texts(file: Path, *, by_line: bool) -> dict[int, bytes]:
+    """Return the texts to search for, by line number."""
+    try:
+        if file != _STDIN:
+            with file.open("rb") as opened:
+                content = opened.read(_INPUT_BYTES_MAX + 1)
+        elif sys.stdin is None or sys.stdin.isatty():
+            raise UsageError("no text was given. Pipe it to this command, or pass a file.")
+        else:
+            content = sys.stdin.buffer.read(_INPUT_BYTES_MAX + 1)
+    except OSError as error:
+        # The argument may be the secret itself, so the message does not repeat it.
+        raise UsageError(
+            f"cannot read the file with the text: {error.strerror}. Pass a file, or pipe the text "
+            "to this command."
+        ) from error
+    if len(content) > _INPUT_BYTES_MAX:
+        raise UsageError("the input is larger than 16 MiB. Search for a part of it.")
+    # An editor may have added a byte-order mark, with which nothing would match.
+    content = content.removeprefix(b"\xef\xbb\xbf")
+    parts = content.splitlines() if by_line else [content.removesuffix(b"\n").removesuffix(b"\r")]
+    if texts := {number: text for number, text in enumerate(parts, 1) if text}:
+        return texts
+    raise UsageError("the text to search for is empty. Pipe it to this command, or pass a file.")
+
+
+def _printable(name: Path) -> str:
+    return bytes(name).decode(errors="backslashreplace")

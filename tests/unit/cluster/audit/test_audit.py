@@ -1,0 +1,157 @@
+"""The auditor, on files that the real engine has written."""
+
+import os
+import re
+import shutil
+import tracemalloc
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from cluster.audit import files, search
+from cluster.audit.search import audit
+from kvnode.storage.database import create_database, open_database
+from tests.contract.databases import put_sealed
+
+SECRET = b"the password is swordfish"
+PAGE_BYTES = 4096
+
+
+def find(directory, text=SECRET):
+    """Return the suffix of each file that has a text, and whether the text is sealed there."""
+    result = audit(directory, lambda piece: [True] * (text in piece), len(text))
+    return [
+        (path.suffix, bool(file.sealed))
+        for path, file in result.files.items()
+        if file.sealed or file.plaintext
+    ]
+
+
+def gaps(directory):
+    return {path.name: why for path, why in audit(directory, lambda _: (), 1).not_checked.items()}
+
+
+def flush(directory):
+    """Move the log's rows into a table."""
+    with closing(open_database(directory)):
+        pass
+
+
+@pytest.fixture
+def node(tmp_path):
+    create_database(tmp_path / "a1", {})
+    put_sealed(tmp_path / "a1", {b"hint": SECRET})
+    return tmp_path / "a1"
+
+
+def test_a_dropped_value_is_found_for_as_long_as_any_copy_of_its_key_exists(node):
+    assert (find(node), gaps(node)) == ([(".log", True)], {})
+    old_keys = (node / "KEYS.1").read_bytes()
+    put_sealed(node, {b"hint": None})
+    assert (find(node), gaps(node)) == ([], {})
+    (node / "elsewhere").mkdir()
+    misplaced = bytes(PAGE_BYTES) + old_keys
+    for name, content in (("elsewhere/KEYS.0", old_keys), ("KEYS.0", misplaced)):
+        (node / name).write_bytes(content)
+        assert find(node) == [(".ldb", True)]
+        (node / name).write_bytes(b"")
+
+
+@pytest.mark.parametrize("size", [40_000, 2_500_000])
+def test_a_value_is_found_across_log_blocks_and_chunks(node, size):
+    value = Random(size).randbytes(size)
+    put_sealed(node, {b"hint": value})
+    assert find(node, value) == [(".log", True)]
+    flush(node)
+    assert find(node, value) == [(".ldb", True)]
+
+
+@pytest.mark.parametrize("chunk_bytes", [1, 7, 16, 17, 18, 61])
+def test_the_result_does_not_depend_on_where_a_chunk_ends(node, monkeypatch, chunk_bytes):
+    rows = {b"h%d" % number: b"<secret %d>" % number for number in range(10)}
+    put_sealed(node, rows | {b"unsealed": b"<plain text>"})
+    flush(node)
+    for path in node.glob("*.log"):
+        path.unlink()
+    monkeypatch.setattr(files, "_CHUNK_BYTES", chunk_bytes)
+    results = audit(node, re.compile(rb"<secret \d>|<plain text>").findall, 12).files.values()
+    assert {text for file in results for text in file.sealed} == {*rows.values()}
+    assert {text for file in results for text in file.plaintext} == {b"<plain text>"}
+    assert sum(file.opened_count for file in results) == len(rows) + 1
+
+
+def test_the_start_of_a_torn_value_is_found(node):
+    put_sealed(node, {b"hint": SECRET + bytes(50_000)})
+    os.truncate(max(node.glob("*.log")), 20_000)
+    assert find(node) == [(".log", True)]
+
+
+def test_a_text_file_with_the_name_of_a_log_is_searched_completely(tmp_path):
+    (tmp_path / "a1.log").write_bytes(SECRET)
+    assert find(tmp_path) == [(".log", False)]
+
+
+def test_a_value_that_moves_during_the_search_is_found(node, monkeypatch):
+    search_file, moves = search._search_file, [flush]
+
+    def move_and_search(*arguments):
+        while moves:
+            moves.pop()(node)
+        return search_file(*arguments)
+
+    monkeypatch.setattr(search, "_search_file", move_and_search)
+    assert find(node) == [(".ldb", True)]
+
+
+def test_files_that_never_stop_moving_are_reported(node, monkeypatch):
+    def vanish(path, *_):
+        raise FileNotFoundError(path)
+
+    monkeypatch.setattr(search, "_search_file", vanish)
+    assert gaps(node) == {"a1": search.KEEPS_CHANGING}
+
+
+def test_everything_that_was_not_searched_is_reported(node, tmp_path, monkeypatch):
+    flush(node)
+    (table,) = node.glob("*.ldb")
+    table.write_bytes(table.read_bytes()[:-48] + b"\xfe" * 40 + table.read_bytes()[-8:])
+    (node / "KEYS.1").unlink()
+    (node / "copy.gz").write_bytes(b"\x1f\x8b\x08")
+    (node / "link").symlink_to(tmp_path)
+    (node / "dangling").symlink_to("nothing")
+    os.mkfifo(node / "pipe")
+    open_path = Path.open
+
+    def deny(path, *arguments):
+        if path.name == "CURRENT":
+            raise PermissionError(13, "Permission denied")
+        return open_path(path, *arguments)
+
+    monkeypatch.setattr(Path, "open", deny)
+    assert gaps(node) == {
+        table.name: search.CORRUPT_TABLE,
+        "KEYS.1": search.KEY_FILE_MISSING,
+        "copy.gz": search.COMPRESSED,
+        "link": "links to directories are not followed",
+        "dangling": "No such file or directory",
+        "CURRENT": "Permission denied",
+    }
+    assert find(node) == [(".ldb", True)]
+
+
+def test_a_directory_without_a_database_proves_nothing(node):
+    shutil.rmtree(node)
+    node.mkdir()
+    assert gaps(node) == {"a1": search.NO_DATABASE}
+
+
+def test_memory_does_not_grow_with_the_files(node):
+    os.truncate(max(node.glob("*.log")), 32 << 20)
+    tracemalloc.start()
+    try:
+        assert find(node) == [(".log", True)]
+        assert tracemalloc.get_traced_memory()[1] < 12 << 20
+    finally:
+        tracemalloc.stop()

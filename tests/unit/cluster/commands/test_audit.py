@@ -1,0 +1,66 @@
+"""``stele audit`` reports what it found and what it could not check, and never prints the text."""
+
+import json
+
+import pytest
+
+from kvnode.storage.database import create_database
+from tests.contract.databases import put_sealed
+from tests.support.clusters import typed
+
+
+@pytest.fixture
+def audit(tmp_path):
+    create_database(tmp_path / "a1", {})
+    put_sealed(tmp_path / "a1", {b"h1": b"swordfish", b"h2": b"erased text"})
+    put_sealed(tmp_path / "a1", {b"h2": None})
+
+    def run(*words, text=b""):
+        code, out, err = typed(["audit", *words], tmp_path, text)
+        assert "swordfish" not in out + err
+        return code, out + err
+
+    return run
+
+
+@pytest.mark.parametrize("text", [b"swordfish", b"swordfish\n", b"\xef\xbb\xbfswordfish\r\n"])
+def test_a_live_text_is_found(audit, text):
+    code, output = audit("a1", text=text)
+    assert (code, "sealed with a key that still exists" in output) == (1, True)
+
+
+def test_an_erased_text_is_not_found(audit):
+    code, output = audit("a1", text=b"erased text")
+    assert (code, "1 opened, 1 without a key" in output) == (0, True)
+    assert "Not found.\nAn audit cannot see deleted files" in output
+
+
+def test_each_line_of_a_file_is_reported_by_its_number(audit, tmp_path):
+    (tmp_path / "texts").write_bytes(b"erased text\n\nswordfish\n")
+    (tmp_path / "a1" / "notes \udcff [bold]").write_bytes(b"swordfish")
+    code, output = audit("a1", "texts", "--lines", "-o", "json")
+    result = json.loads(output)
+    assert (code, result["complete"]) == (1, True)
+    assert [(item["text"], item["sealed"]) for item in result["found"]] == [(3, True), (3, False)]
+    assert r"line 3 in a1/notes \xff [bold], in plaintext" in audit("a1", "texts", "--lines")[1]
+
+
+def test_a_copy_without_its_key_files_does_not_pass(audit, tmp_path):
+    for path in tmp_path.glob("a1/KEYS.*"):
+        path.unlink()
+    code, output = audit("a1", text=b"swordfish")
+    assert (code, "Not checked: a1/KEYS.0: a key file is missing" in output) == (1, True)
+    assert not json.loads(audit("a1", "-o", "json", text=b"swordfish")[1])["complete"]
+
+
+@pytest.mark.parametrize(
+    ("words", "text", "reason"),
+    [
+        (["a2"], b"text", "not a directory"),
+        (["a1"], b"\n", "is empty"),
+        (["a1", "swordfish"], b"", "cannot read the file with the text"),
+    ],
+)
+def test_invalid_input_is_rejected(audit, words, text, reason):
+    code, output = audit(*words, text=text)
+    assert (code, reason in output) == (2, True)

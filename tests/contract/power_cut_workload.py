@@ -2,6 +2,7 @@
 
 import asyncio
 import ctypes
+import itertools
 import os
 import sys
 from pathlib import Path
@@ -19,6 +20,7 @@ KIB = 1024
 _SIZES = [0, 1, 700, *[30 * KIB] * 10, 40 * KIB, 300 * KIB, 10, 1100 * KIB, 10, 10, 5000, 10, 10]
 #: The commits after which LevelDB switches to a new log.
 _COMPACT_AFTER, _REOPEN_AFTER = 18, 20
+_SEALED_REOPEN_AFTER = 8
 
 
 def batches():
@@ -35,6 +37,15 @@ def batches():
     ]
 
 
+async def _commit(engine, batch):
+    for key, value in batch.items():
+        if value is None:
+            engine.delete(key)
+        else:
+            engine.put(key, value)
+    await engine.wait_until_durable()
+
+
 async def _commit_all(directory, has_long_keys):
     acknowledge, loop = ctypes.CDLL(None).Acknowledge, asyncio.get_running_loop()
     first, *later = long_key_batches() if has_long_keys else batches()
@@ -42,12 +53,7 @@ async def _commit_all(directory, has_long_keys):
     acknowledge(1)
     engine = LevelDBEngine(directory, loop, fsync="always", failed=sys.exit)
     for count, batch in enumerate(later, 2):
-        for key, value in batch.items():
-            if value is None:
-                engine.delete(key)
-            else:
-                engine.put(key, value)
-        await engine.wait_until_durable()
+        await _commit(engine, batch)
         acknowledge(count)
         if has_long_keys or count == _COMPACT_AFTER:
             await engine.compact(b"", b"\xff")
@@ -64,3 +70,35 @@ def long_key_batches():
 
 def main(has_long_keys):
     asyncio.run(_commit_all(Path(os.environ["POWER_CUT_DATABASE"]), has_long_keys))
+
+
+def sealed_batches():
+    """Batches of hints. An empty one stands for the destruction of the dropped keys.
+
+    The large ones grow the key files, free whole pages, and refill them.
+    """
+    steps, serial = [{}], itertools.count()
+    for number, size in enumerate([2, 2, 600, 2, 2, 600, 2, 600, 2]):
+        keys = [b"h%d" % n for n in range(number, number + size)]
+        is_deletion = number == 5
+        steps.append({key: None if is_deletion else b"secret-%06d" % next(serial) for key in keys})
+        steps += [{}] * (number % 2)
+    return steps
+
+
+async def _commit_sealed(directory, fsync):
+    acknowledge, loop = ctypes.CDLL(None).Acknowledge, asyncio.get_running_loop()
+    create_database(directory, batches()[0])
+    engine = LevelDBEngine(directory, loop, fsync=fsync, failed=sys.exit)
+    engine.start_sealing()
+    for count, batch in enumerate(sealed_batches(), 1):
+        await (_commit(engine, batch) if batch else engine.destroy_dropped_keys())
+        acknowledge(count)
+        if count == _SEALED_REOPEN_AFTER:
+            await engine.close()
+            engine = LevelDBEngine(directory, loop, fsync=fsync, failed=sys.exit)
+    await engine.close()
+
+
+def main_sealed(fsync):
+    asyncio.run(_commit_sealed(Path(os.environ["POWER_CUT_DATABASE"]), fsync))

@@ -1,4 +1,7 @@
-"""After ``erase_deleted_from_disk``, no LevelDB file has a deleted or replaced value."""
+"""After ``erase_deleted_from_disk``, no LevelDB file has a deleted or replaced value.
+
+These rows are not sealed, because only such rows need a rewrite.
+"""
 
 import asyncio
 import os
@@ -226,7 +229,37 @@ def test_disk_erasure_leaves_only_current_values_after_any_write_sequence(bench,
             bench.run(bench.engine.compact(start, stop))
         else:
             due = {value.hex(): value for value, key in dropped.items() if start <= key < stop}
+            live = {value.hex(): value for value in current.values()}
+            assert {name for _, name in search(bench.directory, live)} == live.keys()
             bench.run(erase_while_writing(start, stop))
             assert search(bench.directory, due) == []
     bench.settle()
     assert dict(bench.engine.scan(b"\x70", b"\x90", 100)) == current
+
+
+def test_destroying_a_key_erases_a_sealed_value_without_a_rewrite(bench):
+    bench.engine.start_sealing()
+    bench.engine.put(b"hint", SECRET)
+    bench.settle()
+    bench.reopen()
+    assert holders(bench) == [".ldb"]
+    tables = {path: path.read_bytes() for path in bench.directory.glob("*.ldb")}
+    assert not any(SECRET in table for table in tables.values())
+    bench.engine.delete(b"hint")
+    bench.run(bench.engine.destroy_dropped_keys())
+    assert holders(bench) == []
+    assert {path: path.read_bytes() for path in tables} == tables
+
+
+def test_rewriting_a_range_keeps_its_sealed_rows_readable(bench):
+    bench.engine.put(b"hint", SECRET)
+    bench.settle()
+    bench.engine.start_sealing()
+    bench.engine.put(b"hint", b"sealed")
+    bench.settle()
+    bench.run(bench.engine.compact(b"a", b"z"))
+    assert holders(bench) == [".ldb"]
+    bench.run(bench.engine.erase_deleted_from_disk(b"h", b"i"))
+    bench.run(bench.engine.destroy_dropped_keys())
+    bench.reopen()
+    assert (holders(bench), bench.engine.get(b"hint")) == ([], b"sealed")

@@ -233,7 +233,10 @@ class Commit(Engine):
 
     def __init__(self, loop, begin, failed):
         super().__init__(loop, failed)
-        self._start_writing_batch = begin
+        self._start_writing_batch = lambda: begin(self.batch_in_flight)
+
+    def _prepare_batch(self):
+        pass
 
 
 class Committed:

@@ -20,6 +20,7 @@ from kvnode.storage.leveldb import ClosedWhileDiskFull, LevelDBEngine
 from kvnode.storage.recovery.replacement import replace_if_corrupt
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import StorageSettings
+from scripts.stage.search import find_in_database
 from tests.contract.databases import NOW_MS, OWN
 from tests.native.building import needs_core
 from tests.support.mounts import fill, small_disk
@@ -284,3 +285,56 @@ async def test_incarnation_number_is_persisted_if_the_disk_fills_right_after_sta
     writer, number = await started(tmp_path, b"secondid")
     assert number == OWN.incarnation + 2
     await writer.engine.close()
+
+
+def secrets(numbers):
+    return {b"h%d" % number: b"secret-%06d" % number for number in numbers}
+
+
+def readable(directory):
+    return find_in_database(directory, rb"secret-\d{6}")
+
+
+@pytest.mark.usefixtures("library")
+async def test_keys_are_destroyed_on_a_full_disk(disk):
+    create_database(directory := disk / "a1", {})
+    engine = Writer(directory, disk / "ballast", waits=True).engine
+    engine.start_sealing()
+    engine.put_all(secrets(range(100)))
+    await engine.wait_until_durable()
+    assert readable(directory) == {*secrets(range(100)).values()}
+    for key in secrets(range(50)):
+        engine.delete(key)
+    await engine.wait_until_durable()
+    fill(disk / "others")
+    await engine.destroy_dropped_keys()
+    assert readable(directory) == {*secrets(range(50, 100)).values()}
+    await engine.close()
+
+
+@pytest.mark.usefixtures("library")
+async def test_rows_that_get_no_key_on_a_full_disk_are_kept_and_later_erased_by_a_rewrite(disk):
+    create_database(directory := disk / "a1", {})
+    rows, writer = secrets(range(2000)), Writer(directory, disk / "ballast", waits=True)
+    engine, unprotected = writer.engine, []
+    engine.on_unprotected_drop = unprotected.append
+    engine.start_sealing()
+    await engine.wait_until_durable()
+    fill(disk / "others")
+    engine.put_all(rows)
+    async with asyncio.timeout(PATIENCE_S):
+        checked = asyncio.Event()
+        engine.on_check_needed = checked.set
+        await checked.wait()
+        (disk / "others").unlink()
+        await engine.wait_until_durable()
+    assert {key: engine.get(key) for key in rows} == rows
+    assert readable(directory) == {*rows.values()}
+    for key in rows:
+        engine.delete(key)
+    await engine.destroy_dropped_keys()
+    assert 0 < len(unprotected) == engine.unsealed_write_count < len(rows)
+    assert readable(directory) == {rows[key] for key in unprotected}
+    await engine.erase_deleted_from_disk(b"h", b"i")
+    assert readable(directory) == set()
+    await engine.close()

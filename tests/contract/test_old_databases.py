@@ -17,7 +17,7 @@ from kvnode.storage.places import SetAside
 from kvnode.storage.recovery import replacement
 from kvnode.storage.recovery.replacement import replace_if_corrupt
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from tests.contract.databases import NOW_MS, OWN, build
+from tests.contract.databases import NOW_MS, OWN, build, opened_rows, put_sealed
 from tests.support.torn import files_of, write
 
 #: Rows that are taken over as they are.
@@ -31,11 +31,14 @@ def put(directory, key):
         write(opened, {key: b"vote"})
 
 
-@pytest.fixture
-def aside(tmp_path):
+@pytest.fixture(params=["unsealed", "sealed"])
+def aside(request, tmp_path):
     """Move a database aside, as release 0.1.0 did after a power cut. Returns its directory."""
     build(tmp_path, [30, 30], 1)
-    put(tmp_path, BEFORE)
+    if request.param == "sealed":
+        put_sealed(tmp_path, {BEFORE: b"vote"})
+    else:
+        put(tmp_path, BEFORE)
     (log,) = tmp_path.glob("*.log")
     log.write_bytes(log.read_bytes() + b"crc.\x88\x13\x01" + bytes(5000))
     replaced = replace_if_corrupt(tmp_path, OWN, NOW_MS)
@@ -48,8 +51,7 @@ def check_recovered(aside, before):
     """Check that the database has the data of both, and that the old files are unchanged."""
     directory = aside.parent
     assert replace_if_corrupt(directory, OWN, NOW_MS) is None
-    with closing(open_database(directory)) as opened:
-        assert opened.get(BEFORE) == opened.get(SINCE) == b"vote"
+    assert opened_rows(directory, BEFORE[:1]) == {BEFORE: b"vote", SINCE: b"vote"}
     assert files_of(aside) == before | {replacement.RECOVERED_MARKER_NAME: b""}
     assert find_recoverable_databases(directory, synced=True) == []
     assert not (directory / SetAside.RECOVERY_COPY.value).exists()

@@ -208,8 +208,8 @@ programs: $(INSTALLED_DEV) ## Test SnapPass, ccache, Turborepo and Redis clients
 	@$(BIN)/python -m scripts.programs
 
 .PHONY: upgrade-check
-upgrade-check: $(INSTALLED_DEV) ## Test an upgrade, a rollback and migrations
-	@$(BIN)/python -m scripts.upgrade
+upgrade-check: $(INSTALLED_DEV) ## Test an upgrade, a rollback and migrations: make upgrade-check ONLY=sealing DOCUMENTS=500000
+	@$(BIN)/python -m scripts.upgrade $(ONLY) $(if $(DOCUMENTS),--documents $(DOCUMENTS))
 
 .PHONY: large-check
 large-check: $(INSTALLED_DEV) ## Test repair, replication and backup of 1 MB documents

@@ -132,10 +132,12 @@ class LocalCluster:
 
     def show(self, *arguments: str) -> float:
         """Run ``stele`` with its output on the terminal, and return the elapsed seconds."""
+        return self._show(self.command(*arguments), arguments[0])
+
+    def _show(self, command: list[str], name: str) -> float:
         started_s = time.monotonic()
-        code = subprocess.run(self.command(*arguments), cwd=self.directory, check=False).returncode
-        if code:
-            raise ClusterError(f"`stele {arguments[0]}` exited with code {code}")
+        if code := subprocess.run(command, cwd=self.directory, check=False).returncode:
+            raise ClusterError(f"`stele {name}` exited with code {code}")
         return time.monotonic() - started_s
 
     def start_command(self, *arguments: str) -> subprocess.Popen[bytes]:

@@ -40,6 +40,10 @@ class MixedCluster(LocalCluster):
         """Run a release's ``stele`` on this cluster, and return its output."""
         return self._run_with(release, self.command(*arguments))
 
+    def show_with(self, release: Environment, *arguments: str) -> None:
+        """Like ``stele_of``, but with the output on the terminal, and without a time limit."""
+        self._show(_with(release, self.command(*arguments)), arguments[0])
+
     def _run_with(self, release: Environment, command: list[str]) -> str:
         return self._run(_with(release, command), 0).stdout
 

@@ -15,11 +15,15 @@ from scripts.stage.releases import RELEASES
 from scripts.stage.report import say
 from scripts.upgrade.large import check_large_upgrade
 from scripts.upgrade.rolling import check_rolling_upgrade
+from scripts.upgrade.sealing import check_sealing
 from scripts.upgrade.stopped import check_migration
 
 _RELEASE_0_2: Final = RELEASES["823ab657"]
 #: The last release that runs in a cluster of format 5, and the last without grouped placement.
 _RELEASE_0_3: Final = RELEASES["398e5d28"]
+#: The last release that does not seal its rows.
+_RELEASE_0_4: Final = RELEASES["f115b4ac"]
+_SEALING: Final = "sealing"
 #: Each check gets the release that creates its cluster, and the release that then runs it.
 _CHECKS: Final[dict[str, Callable[[Path, Path, int], bool]]] = {
     **{
@@ -36,28 +40,33 @@ _CHECKS: Final[dict[str, Callable[[Path, Path, int], bool]]] = {
         if release.format < OLDEST_SERVED_FORMAT
     },
 }
+_NAMES: Final = (*_CHECKS, _SEALING)
 
 
 def main(
     names: Annotated[
         list[str] | None,
-        typer.Argument(help=f"Clusters to upgrade (default: all): {', '.join(_CHECKS)}."),
+        typer.Argument(help=f"Clusters to upgrade (default: all): {', '.join(_NAMES)}."),
     ] = None,
     regions: Annotated[int, typer.Option(min=1, max=2, help="Number of regions.")] = 2,
+    documents: Annotated[
+        int, typer.Option(min=1_000, help=f"Number of documents in the check {_SEALING}.")
+    ] = 50_000,
     releases: Annotated[
         Path | None, typer.Option(help="Directory that caches the built releases.")
     ] = None,
 ) -> None:
     """Test a rolling upgrade and a rollback, and the migration of older clusters."""
-    if unknown := [name for name in names or () if name not in _CHECKS]:
+    checks = _CHECKS | {_SEALING: partial(check_sealing, _RELEASE_0_4, documents)}
+    if unknown := [name for name in names or () if name not in checks]:
         raise typer.BadParameter(f"there is no check {unknown[0]}; see --help.")
     with TemporaryDirectory(prefix="stele-upgrade-") as scratch:
-        for name in names or _CHECKS:
+        for name in names or checks:
             say(f"upgrade from {name}")
             directory = Path(scratch, name)
             directory.mkdir(exist_ok=True)
             try:
-                passed = _CHECKS[name](directory, releases or Path(scratch), regions)
+                passed = checks[name](directory, releases or Path(scratch), regions)
             except ClusterError as error:
                 typer.echo(f"upgrade-check: {error}", err=True)
                 passed = False

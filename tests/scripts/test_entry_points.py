@@ -41,7 +41,7 @@ SMALLEST_RUNS = {
     "programs": ("", "killed a1", "ccache haproxy npm"),
     "programs.benchmark": ("--size 100 --rounds 2", "p99 ms", "redis-server redis-benchmark"),
     "scenarios": ("hints-delivered", "1 of 1 passed", ""),
-    "upgrade": (f"{LAST_RELEASE.commit} --regions 1", ": passed", ""),
+    "upgrade": (f"{LAST_RELEASE.commit} sealing --regions 1 --documents 1000", ": passed", ""),
 }
 #: The scripts that have a test of their own in this file.
 SEPARATE_RUNS = {

@@ -141,6 +141,14 @@ class IdempotencyConflictLog:
             self._erasure_marks.note_dropped_content(conflict.met_at_ms)
         return len(due)
 
+    def replace_lost_row(self, key: bytes) -> None:
+        """Write a row whose key is lost again from memory, or delete it if it was never loaded."""
+        number = number_after_key_prefix(key)
+        if conflict := self._conflicts_by_row_number.get(number):
+            self._engine.put(key, _encode_conflict_row(number, conflict))
+        else:
+            self._engine.delete(key)
+
     def newest_conflicts(self, limit: int) -> list[IdempotencyConflict]:
         return list(self._conflicts_by_row_number.values())[: -limit - 1 : -1]
 

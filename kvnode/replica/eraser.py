@@ -4,6 +4,7 @@ Erasure takes two steps. First the content is dropped from the rows. Then their 
 and the files of any rows without a key are rewritten (``kvnode.services.removal.disk_erasure``).
 """
 
+import asyncio
 from bisect import bisect_right
 from collections.abc import Sequence
 from functools import partial
@@ -13,6 +14,7 @@ from kvnode.errors import CorruptRecord
 from kvnode.model.codec import encode, lifetime_of
 from kvnode.model.record import Record, Tombstone
 from kvnode.replica.erasure_marks import OLD_DIGESTS
+from kvnode.replica.lost_rows import handle_reported_rows
 from kvnode.replica.replica import Replica
 from kvnode.storage.keys import MERKLE_LEAF_SNAPSHOT_PREFIX
 from kvnode.storage.sealing.engine import SealingEngine
@@ -78,11 +80,24 @@ class Eraser:
         Raises DiskErasureFailed.
         """
         marks = self._replica.erasure_marks
+        await self._drop_unsearchable_rows()
         if marks.is_marked(OLD_DIGESTS) or marks.is_marked(MERKLE_LEAF_SNAPSHOT_PREFIX):
             self._replica.records.delete_old_merkle_digests()
         marks.start_clearing([OLD_DIGESTS])
         await self._engine.destroy_dropped_keys()
         marks.finish_clearing([OLD_DIGESTS])
+
+    async def _drop_unsearchable_rows(self) -> None:
+        """Drop the rows that a search has skipped, which may be copies of any document.
+
+        Those are the rows that do not open, and the outbox entries that were skipped with one.
+        """
+        outbox = self._replica.outbox
+        while self._engine.lost_rows or outbox.has_entries_to_delete:
+            handle_reported_rows(self._replica)
+            outbox.delete_acknowledged_entries()
+            await self._engine.destroy_dropped_keys()
+            await asyncio.sleep(0)
 
     async def rewrite_first_slots(self, slots: Sequence[bytes]) -> tuple[int, int]:
         """Rewrite the files of some of the sorted ``slots``, so that deleted content leaves them.

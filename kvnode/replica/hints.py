@@ -21,7 +21,8 @@ Rules for lost hints
 5. A pending repair is cleared only by an anti-entropy session that started after the last loss.
 6. A pending repair is stored in the same batch as the loss, so a crash cannot lose both the hint
    and the knowledge that it was lost.
-7. Hints that may have been in an unreadable disk block count as lost, like corrupt hints.
+7. Hints that may have been in an unreadable disk block count as lost, like corrupt hints. So does
+   a hint whose key is lost, and it is deleted.
 
 Rules for removing hints
 ------------------------
@@ -37,12 +38,11 @@ from typing import Final, Literal
 import msgspec
 
 from kvnode.capacity.capacity import SMALL_BYTES_MAX
-from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.errors import CorruptRecord, LostKey, UnsupportedFormat
 from kvnode.model.codec import decode, encode
 from kvnode.model.record import merge, merge_oldest_first
 from kvnode.replica.copy_index import CopyIndex
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, Clock, is_last_page
-from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     HINT_PREFIX,
     PENDING_REPAIR_PREFIX,
@@ -58,6 +58,7 @@ from kvnode.storage.keys import (
     prefix_end_key,
     scan_prefix_skipping_corruption,
 )
+from kvnode.storage.sealing.engine import SealingEngine
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.settings import HintSettings
 
@@ -108,7 +109,7 @@ class Hints:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: SealingEngine,
         clock: Clock,
         settings: HintSettings,
         partitions: int,
@@ -159,9 +160,14 @@ class Hints:
         gaps: list[tuple[bytes, bytes]] = []
         for key, value in scan_prefix_skipping_corruption(self._engine, HINT_PREFIX, gaps):
             self._count_stored_hint(hint_target_of(key), document_id_of(key), None, value)
-        for gap in gaps:
+        for start, stop in gaps:
+            if start in self._engine.lost_rows:
+                # It counts as stored until ``drop_lost_row`` is called.
+                self.created_count += 1
+                size_bytes = self._engine.size_of_lost_row(start)
+                self._adjust_target_stats(hint_target_of(start), 1, size_bytes)
             for target, _ in self.target_nodes_with_stats():
-                self._record_unreadable_hints(target, *gap)
+                self._record_unreadable_hints(target, start, stop)
 
     def store_hint(
         self,
@@ -188,6 +194,9 @@ class Hints:
         key, partition = hint_key(target, document_id), partition_of(document_id, self._partitions)
         try:
             held = self._engine.get_including_uncommitted(key)
+        except LostKey:
+            self.drop_lost_row(key)
+            held = None
         except CorruptRecord:
             self._record_lost_hint(target, partition, "corrupt")
             done(False)
@@ -256,6 +265,14 @@ class Hints:
             since_ms = decode_hint(value)[0] if reason == "expired" else None
             self.schedule_repair(target, partition_of(document_id, self._partitions), since_ms)
         return True
+
+    def drop_lost_row(self, key: bytes) -> None:
+        """Delete a durable hint whose key is lost, and schedule a repair in its place."""
+        target = hint_target_of(key)
+        self._adjust_target_stats(target, -1, -self._engine.size_of_lost_row(key))
+        self._engine.delete(key)
+        self.dropped_counts["corrupt"] += 1
+        self.schedule_repair(target, partition_of(document_id_of(key), self._partitions))
 
     def _record_lost_hint(self, target: NodeId, partition: int, loss: HintLossReason) -> None:
         self.created_count += 1
@@ -373,6 +390,9 @@ class Hints:
 
     def _record_unreadable_hints(self, target: NodeId, start: bytes, stop: bytes) -> None:
         """Count one lost hint for each partition that overlaps an unreadable key range."""
+        if start in self._engine.lost_rows:
+            # ``drop_lost_row`` will count it.
+            return
         tails = id_tails_in_hint_key_range(target, start, stop)
         for partition in dict.fromkeys(tail * self._partitions >> 16 for tail in tails):
             if (target, partition) not in self._unreadable_partitions:

@@ -1,10 +1,19 @@
 """Repairs or discards a row whose key is lost, according to what the row was for."""
 
 from contextlib import suppress
+from typing import Final
 
 from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.replica.replica import Replica
 from kvnode.storage import keys
+
+_ROWS_PER_CALL: Final = 256
+
+
+def handle_reported_rows(replica: Replica) -> None:
+    """Handle some of the rows that did not open when they were read."""
+    for key in replica.sealing.take_lost_rows(_ROWS_PER_CALL):
+        handle_lost_row(replica, key)
 
 
 def handle_lost_row(replica: Replica, key: bytes) -> None:
@@ -14,6 +23,18 @@ def handle_lost_row(replica: Replica, key: bytes) -> None:
             # A read reports the record to the scrub, which fetches it from another replica.
             with suppress(CorruptRecord, UnsupportedFormat):
                 replica.get(keys.document_id_of(key))
+        case keys.HINT_PREFIX:
+            replica.hints.drop_lost_row(key)
+        case keys.OUTBOX_PREFIX:
+            replica.outbox.drop_lost_row(key)
+        case keys.KEY_VOTE_PREFIX:
+            replica.votes.drop_lost_row(key)
+        case keys.IDEMPOTENCY_VOTE_PREFIX:
+            replica.format5_votes.drop_lost_row(key)
+        case keys.QUARANTINE_PREFIX:
+            replica.quarantine.drop_lost_row(key)
+        case keys.IDEMPOTENCY_CONFLICT_PREFIX:
+            replica.conflicts.replace_lost_row(key)
         case keys.SUBJECT_TRIE_PREFIX:
             replica.records.subjects.drop_lost_row(key)
         case (

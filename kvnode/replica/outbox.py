@@ -233,13 +233,17 @@ class Outbox:
             self._put_cursor(region)
             self.delete_acknowledged_entries()
 
+    def _last_acknowledged(self) -> int:
+        waiting = (self.cursors[region].sequence for region in self.regions)
+        return min(waiting, default=self.last_sequence)
+
+    @property
+    def has_entries_to_delete(self) -> bool:
+        return self._last_deleted_sequence < min(self._last_acknowledged(), self.last_sequence)
+
     def delete_acknowledged_entries(self) -> None:
         """Delete a batch of the entries that all active regions have acknowledged."""
-        waiting = (self.cursors[region].sequence for region in self.regions)
-        last = min(
-            min(waiting, default=self.last_sequence),
-            self._last_deleted_sequence + _DELETES_PER_TRIM_MAX,
-        )
+        last = min(self._last_acknowledged(), self._last_deleted_sequence + _DELETES_PER_TRIM_MAX)
         first_kept_block = (last + 1) // _ENTRIES_PER_SCAN_PAGE
         for block in range(self._last_deleted_sequence // _ENTRIES_PER_SCAN_PAGE, first_kept_block):
             self._subjects_by_block.pop(block, None)
@@ -308,6 +312,13 @@ class Outbox:
         for region in self.regions:
             self._move_cursor_to_end(region)
         self.delete_acknowledged_entries()
+
+    def drop_lost_row(self, key: bytes) -> None:
+        """Delete an entry whose key is lost. Its document is unknown, so all are repaired."""
+        sequence = number_after_key_prefix(key)
+        if any(self.cursors[region].sequence < sequence for region in self.regions):
+            self.skip_all_entries_and_repair()
+        self._engine.delete(key)
 
     def pending_repairs(self, region: str) -> list[PendingRegionRepair]:
         return list(self._pending_repairs[region].values())

@@ -16,13 +16,13 @@ from typing import Final, Literal
 
 import msgspec
 
-from kvnode.errors import CorruptBlock, CorruptRecord, UnsupportedFormat
+from kvnode.errors import CorruptBlock, CorruptRecord, LostKey, UnsupportedFormat
 from kvnode.model.codec import verify
 from kvnode.replica.copy_index import CopyIndex
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, Clock
-from kvnode.storage.commit import Engine
 from kvnode.storage.keys import QUARANTINE_PREFIX, document_id_of, prefix_end_key, quarantine_key
 from kvnode.storage.rows import FixedSizeRowStruct
+from kvnode.storage.sealing.engine import SealingEngine
 from kvnode.topology.ids import DocumentId
 
 _QUARANTINE_ROW_HEADER: Final = FixedSizeRowStruct(">QB")
@@ -54,13 +54,15 @@ class QuarantinedCopy(msgspec.Struct, frozen=True):
 class Quarantine:
     """The durable store of quarantined copies."""
 
-    def __init__(self, engine: Engine, clock: Clock) -> None:
+    def __init__(self, engine: SealingEngine, clock: Clock) -> None:
         self._engine = engine
         self._clock = clock
         #: The number of copies in each state.
         self.counts = dict.fromkeys(QuarantineState, 0)
         #: The orphans that fail their checksum. Each may have been a live document's only copy.
         self.corrupt_orphan_ids: set[DocumentId] = set()
+        #: All orphans. A row whose key is lost no longer shows its state.
+        self._orphan_ids: set[bytes] = set()
         self.subjects = CopyIndex()
 
     def load_from_disk(self) -> None:
@@ -71,13 +73,16 @@ class Quarantine:
                 self.counts[copy.state] += 1
                 self._index(copy.document_id, copy.state, copy.encoded_record)
             after = copies[-1].document_id
+        # These count until ``drop_lost_row`` is called.
+        lost_count = sum(key.startswith(QUARANTINE_PREFIX) for key in self._engine.lost_rows)
+        self.counts[QuarantineState.AWAITING_CHECK] += lost_count
 
     def add(self, document_id: bytes, encoded: bytes) -> None:
         """Quarantine a copy of a document, unless one is already in quarantine.
 
         The write joins the current batch.
         """
-        if self._engine.get_including_uncommitted(quarantine_key(document_id)) is None:
+        if self._get_before_write(quarantine_key(document_id)) is None:
             self._put(document_id, self._clock.now_ms(), QuarantineState.AWAITING_CHECK, encoded)
             self.counts[QuarantineState.AWAITING_CHECK] += 1
 
@@ -127,15 +132,33 @@ class Quarantine:
     def remove(self, copy: QuarantinedCopy) -> bool:
         """Delete a copy from the quarantine. Returns False if it was already gone."""
         key = quarantine_key(copy.document_id)
-        value = self._engine.get_including_uncommitted(key)
+        value = self._get_before_write(key)
         if value is None:
             return False
         _, state, encoded = decode_quarantine_row(value)
         self.subjects.remove(copy.document_id, encoded)
-        self.corrupt_orphan_ids.discard(copy.document_id)
-        self._engine.delete(key)
-        self.counts[state] -= 1
+        self._delete(copy.document_id, state)
         return True
+
+    def drop_lost_row(self, key: bytes) -> None:
+        """Delete a durable copy whose key is lost, since nobody can recover anything from it."""
+        document_id = document_id_of(key)
+        is_orphan = document_id in self._orphan_ids
+        state = QuarantineState.ORPHAN if is_orphan else QuarantineState.AWAITING_CHECK
+        self._delete(document_id, state)
+
+    def _get_before_write(self, key: bytes) -> bytes | None:
+        try:
+            return self._engine.get_including_uncommitted(key)
+        except LostKey:
+            self.drop_lost_row(key)
+            return None
+
+    def _delete(self, document_id: DocumentId, state: QuarantineState) -> None:
+        self.corrupt_orphan_ids.discard(document_id)
+        self._orphan_ids.discard(document_id)
+        self._engine.delete(quarantine_key(document_id))
+        self.counts[state] -= 1
 
     def _put(
         self, document_id: bytes, quarantined_at_ms: int, state: QuarantineState, encoded: bytes
@@ -149,6 +172,7 @@ class Quarantine:
     def _index(self, document_id: bytes, state: QuarantineState, encoded: bytes) -> None:
         self.subjects.add(document_id, encoded)
         if state is QuarantineState.ORPHAN:
+            self._orphan_ids.add(document_id)
             try:
                 with suppress(UnsupportedFormat):
                     verify(document_id, encoded)

@@ -238,7 +238,7 @@ class RecordStore:
         are still correct. The background scrub checks that soon.
         """
         self._changed_record_count += 1
-        self._erasure_marks.note_dropped_content()
+        self._mark_corrupt_record(document_id)
         lifetime = lifetime_of(encoded)
         lasting = lifetime.family is LASTING
         bucket = None if lasting else self.forest.bucket_of(document_id, lifetime)
@@ -323,7 +323,12 @@ class RecordStore:
         if bucket is not None:
             self._remove_corrupt_from_index(document_id, bucket)
         self._engine.delete(record_key(document_id))
+        self._mark_corrupt_record(document_id)
+
+    def _mark_corrupt_record(self, document_id: bytes) -> None:
         self._erasure_marks.note_dropped_content()
+        # The engine judges by the header whether a record has content, and that may be corrupt.
+        self._erasure_marks.mark_row(record_key(document_id))
 
     def delete_old_merkle_digests(self) -> None:
         """Delete the old Merkle leaf digests from disk, as they could reveal erased content.

@@ -211,9 +211,14 @@ class KeyVotes:
             row = self._engine.get_including_uncommitted(key_vote_key(document_id))
             return decode_vote(document_id, row or b"")
         except CorruptRecord:
-            self.drop(document_id)
-            self._on_lost(document_id)
+            self.drop_lost_row(key_vote_key(document_id))
             return None
+
+    def drop_lost_row(self, key: bytes) -> None:
+        """Delete a vote that cannot be read (rule 3)."""
+        self.open.pop(document_id := document_id_of(key), None)
+        self._engine.delete(key)
+        self._on_lost(document_id)
 
     def drop_if_covered(self, document_id: bytes, encoded: bytes) -> None:
         """Delete a key's vote if it is covered by a verified record that this replica received."""

@@ -84,6 +84,14 @@ class Atlas:
         self._note(machine, document_id)
         return True
 
+    def damages_copy(self, machine, document_id, record):
+        """Like ``damages``, for a record in any row. A vote has None, as it is no copy."""
+        others = [name for name in self._disks if name != machine]
+        if record is not None and not covers(self._merged(document_id, others), record):
+            return False
+        self._note(machine, document_id)
+        return True
+
     def destroyed_since(self, document_id, start_s, machines=None):
         """How many copies of a document were destroyed since a time, on these machines or all."""
         return sum(

@@ -15,6 +15,7 @@ from kvnode.storage.keys import RECORD_PREFIX, document_id_of, record_key
 from tests.simulation.atlas import readable
 from tests.simulation.checker.checks import Violation, judge_converged
 from tests.simulation.invariants import describe
+from tests.simulation.key_faults import PUT_ASIDE
 from tests.simulation.ports import START_MS
 
 #: Hints are delivered by then, even if faults have left long pauses between attempts.
@@ -118,7 +119,8 @@ async def level(cluster):
 
     def missing():
         undecided = fenced(cluster) + hints(cluster) + stale(cluster) + unshipped(cluster)
-        return undecided + damage(cluster) + unlevel(cluster) or wrong_books(cluster)
+        corrupt = damage(cluster) + lost_keys(cluster)
+        return undecided + corrupt + unlevel(cluster) or wrong_books(cluster)
 
     await cluster.until_none(missing, _LEVEL_S, _LOOK_S)
     _judge(cluster)
@@ -198,6 +200,38 @@ def damage(cluster):
         and readable(document_id_of(key), encoded) is None
         and sum(key in other.disk.values for other in cluster.nodes.values()) > 1
     ]
+
+
+def lost_keys(cluster):
+    """List the rows that lack their key, and the nodes that have yet to notice such a fault."""
+    found = []
+    for name, machine in cluster.nodes.items():
+        if machine.disk.damaged_key_pages:
+            found += [f"{name} has no key for {key!r}" for key in machine.disk.rows_without_key()]
+        if machine.on_next_start is not None:
+            found.append(f"{name} has yet to compare its key files with its tables")
+    return found
+
+
+async def sealed(cluster):
+    """Wait until every row with content is sealed, and has its key (I49)."""
+
+    def problems():
+        found = []
+        for machine in cluster.alive():
+            disk, name, ring = machine.disk, machine.name, machine.engine.key_ring
+            found += [f"I49: {name} has no key for {key!r}" for key in disk.rows_without_key()]
+            if ring is None:
+                continue
+            found += [f"{name} has not sealed {key!r}" for key in disk.unsealed_rows()[:_SHOWN]]
+            found += [f"{name} has the broken key page {page}" for page in ring.file.broken_pages]
+            if machine.serving.background.sealing.progress is not None:
+                found.append(f"{name} is still sealing")
+        return found
+
+    await cluster.until_none(problems, _LEVEL_S, _LOOK_S)
+    put_aside = [reason for machine in cluster.nodes.values() for reason in machine.put_aside]
+    assert len(put_aside) == cluster.met[PUT_ASIDE], f"I49: databases are lost: {put_aside}"
 
 
 def forest_of(machine, like):

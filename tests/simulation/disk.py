@@ -82,6 +82,18 @@ class SimDisk(MemoryDisk):
             at = _SEALED_HEAD_BYTES + position % len(self.values[key])
             self.sealed[key] = self.values[key], _flipped(stored, at)
 
+    def note_key_lost(self, key):
+        """Make a row look corrupt to the checks, because a fault has destroyed its key."""
+        stored, self.values[key] = self.stored(key), _flipped(self.values[key], -1)
+        self.sealed[key] = self.values[key], stored
+
+    def forget_rows(self):
+        """Show the checks an empty disk."""
+        MemoryDisk.replace(self, {})
+
+    def key_files_changed(self):
+        """Do nothing, because the engine reads ``key_files`` itself."""
+
 
 def _flipped(value, position):
     damaged = bytearray(value)

@@ -28,7 +28,7 @@ from tests.simulation.checker.workload import (
 from tests.simulation.clocks import ClockFaults
 from tests.simulation.cluster import DOCS, REGION, settings_of
 from tests.simulation.conditions import conditions_of
-from tests.simulation.convergence import converge, delivered, ended, fenced, level
+from tests.simulation.convergence import converge, delivered, ended, fenced, level, sealed
 from tests.simulation.flow import WINDOW_BYTES
 from tests.simulation.interruptions import InterruptedElections
 from tests.simulation.loop import TEST, Order
@@ -95,6 +95,7 @@ def random_history(kind, seed, plan=None, **shares):
             await _converge(cluster)
             await works(cluster)
         await _use_everything(cluster, clients)
+        await sealed(cluster)
 
     conditions = conditions_of(seed, plan, features)
     return simulate(scenario, seed, settings, order=order, conditions=conditions)

@@ -31,6 +31,8 @@ Rules
 9. A power cut costs no node its database, whatever was being written (I1). Peers could fill a new
    one without anybody noticing, but they may have lost power too.
 10. A commit that drops content leaves the content's key range marked for erasure (I39).
+11. No key seals two rows, no row is written before its key is durable, and no key is destroyed
+    while its row is live (I49). ``tests.support.memory`` checks that.
 
 Violations are recorded, not raised: an exception would only disturb the process that commits.
 """
@@ -292,6 +294,8 @@ class DiskWatch:
         )
         record = vote and readable(document_id, encoded)
         if record and record.create is None and record.tombstone.erased:
+            if key_vote_key(document_id) in disk.rows_without_key():
+                return
             create = decode_vote(document_id, vote).proposal.create
             if deletes(record.tombstone, create):
                 self._violated(

@@ -175,6 +175,8 @@ class NodeMachine(Machine):
         self.failed_commits = 0
         #: The reasons why starts have moved databases aside.
         self.put_aside = []
+        #: Set by a fault after which the next start may do so, and called with whether it does.
+        self.on_next_start = None
         self.space = SimSpace()
         #: Seconds (least, most) that a commit takes.
         self.commit_latency_s = COMMIT_LATENCY_S
@@ -212,6 +214,7 @@ class NodeMachine(Machine):
         log = self._new_log()
         try:
             self.engine = self._open_engine(log)
+            self._report_start(is_put_aside=False)
             node = Node(
                 self.settings,
                 self.own,
@@ -307,9 +310,15 @@ class NodeMachine(Machine):
     def _start_anew(self, reason):
         """Move a corrupt database aside and start again, as ``kvnode.__main__`` does."""
         self.put_aside.append(reason)
+        self._report_start(is_put_aside=True)
         replaced = ReplacedDatabaseMarker(0, reason, "damaged")
         self.mounted.replace(self.empty | {REPLACED_DATABASE_MARKER_KEY: replaced.encode()})
         self.start()
+
+    def _report_start(self, *, is_put_aside):
+        call, self.on_next_start = self.on_next_start, None
+        if call is not None:
+            call(is_put_aside)
 
     def _engine_failed(self, _):
         """End the process. After a failed write, only a restart can determine what is durable."""

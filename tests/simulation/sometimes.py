@@ -22,6 +22,7 @@ from kvnode.errors import (
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.topology.layout import RebalancePhase
 from tests.simulation.checker.history import Kind, NoAnswer
+from tests.simulation.key_faults import COUNTED_KEY_FAULTS
 
 _ERRORS = (
     NoAnswer,
@@ -75,11 +76,15 @@ _IN_ERASURES = (
 _COUNTED_BY_FEATURE = {
     "backups": ("backup taken", "backup restored"),
     "settings": ("setting changed",),
+    "key_files": COUNTED_KEY_FAULTS,
     "subject_reads": ("subject read completely", "subject read incompletely"),
     "clocks": ("long clock fault",),
     "broken_link": ("one link broken",),
     "failover": ("failover and failback",),
-    "staged": ("disk wiped in a stage", "clocks jumped in a stage", "region gone in a stage"),
+    "staged": (
+        *("disk wiped in a stage", "clocks jumped in a stage", "region gone in a stage"),
+        *COUNTED_KEY_FAULTS,
+    ),
 }
 
 

@@ -7,6 +7,8 @@ Rules
 2. A disk is changed only while its machine is down, after everything in flight there has ended.
 3. A strike that the plan leaves out does nothing, but draws the same random numbers and takes the
    same time (``plan``).
+4. With the feature "key_files", faults of the key files alternate with the strikes. They have their
+   own stream and line. One that is left out takes no time, so the strikes are as without them.
 """
 
 import asyncio
@@ -17,7 +19,8 @@ from kvnode.errors import AdminRequestRefused
 from kvnode.state.cluster_state import is_region_declared_gone
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of, record_key, region_state_key
 from tests.simulation.clients import PATIENCE_S, TIMEOUT_S
-from tests.simulation.convergence import fenced
+from tests.simulation.convergence import fenced, lost_keys
+from tests.simulation.key_faults import KeyFaults
 from tests.simulation.plan import Trouble
 from tests.simulation.processes import ProcessState
 
@@ -43,6 +46,7 @@ class Strikes(Trouble):
         self._happens = True
         #: Copies of disks, made while their machine was down.
         self._copies = {}
+        self._key_faults = KeyFaults(cluster, plan)
         self._strikes = [
             self._wipe,
             self._back_up,
@@ -67,12 +71,21 @@ class Strikes(Trouble):
                 one.copies == 1 for one in self._cluster.rings.by_region.values()
             ):
                 continue
+            if "key_files" in self._cluster.features:
+                for struck in self._key_faults.draw():
+                    await self._key_faults.strike(*struck)
+                    await self._until_healed(struck[0])
+                    if self._stopped:
+                        return
             name = self._chance.choice(list(self._cluster.nodes))
             await self._carry_out(self._chance.choice(self._strikes), name)
 
     async def _carry_out(self, strike, name):
         self._happens = self._line.admits(f"{strike.__name__} {name}", self._cluster.loop.time())
         await strike(name)
+        await self._until_healed(name)
+
+    async def _until_healed(self, name):
         await self._cluster.until(
             partial(self._over, name), _HEALED_S, f"{name} is not sure of itself"
         )
@@ -192,6 +205,7 @@ class Strikes(Trouble):
                 for peer in machine.serving.peers_in_region
             )
             and not fenced(self._cluster)
+            and not lost_keys(self._cluster)
         )
 
     async def _taken_down(self, name):

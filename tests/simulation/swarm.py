@@ -58,6 +58,7 @@ SHARES = {
     "broken_link": 0.15,
     "disks": 0.25,
     "absences": 0.15,
+    "key_files": 0.7,
     "clocks": 0.2,
     "returns": 0.05,
     "region_faults": 0.5,
@@ -123,7 +124,8 @@ def features_of(kind, seed, **shares):
             drawn -= excluded
     if not drawn & _CLIENTS:
         drawn.add("documents")
-    return frozenset(name for name in drawn if _NEEDS.get(name, name) in drawn)
+    drawn = {name for name in drawn if _NEEDS.get(name, name) in drawn}
+    return frozenset(drawn if drawn & {"disks", "gone"} else drawn - {"key_files"})
 
 
 def draw_settings(features, chance):

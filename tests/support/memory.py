@@ -23,6 +23,8 @@ from kvnode.storage.sealing.engine import SealingEngine
 from kvnode.storage.sealing.key_file import KEYS_PER_PAGE
 from kvnode.storage.sealing.values import (
     KEY_BYTES,
+    SEALED_PREFIXES,
+    has_content,
     is_sealed,
     reference_in,
     reference_to,
@@ -112,8 +114,8 @@ class MemoryDisk:
 
     def _add_sealed(self, key, stored):
         reference = reference_in(stored)
-        assert reference not in self._rows_by_key, f"I50: the key of the row {key!r} is used twice"
-        assert self._is_durable(reference), f"I50: the row {key!r} is written before its key"
+        assert reference not in self._rows_by_key, f"I49: the key of the row {key!r} is used twice"
+        assert self._is_durable(reference), f"I49: the row {key!r} is written before its key"
         self.sealed[key] = self.values[key], stored
         self._rows_by_key[reference] = key
 
@@ -126,7 +128,7 @@ class MemoryDisk:
             if (secret := before[at : at + KEY_BYTES]) != after[at : at + KEY_BYTES]:
                 key = self._rows_by_key.get(reference_to(number * KEYS_PER_PAGE + index, secret))
                 is_live = key is not None and self.key_of(key) is not None
-                assert not is_live, f"I50: the key of the live row {key!r} is destroyed"
+                assert not is_live, f"I49: the key of the live row {key!r} is destroyed"
 
     def rows_without_key(self):
         """Return the rows that can no longer be opened."""
@@ -134,6 +136,14 @@ class MemoryDisk:
             key
             for key in self.sealed
             if (reference := self.key_of(key)) and not self.key_files.has_key(reference)
+        ]
+
+    def unsealed_rows(self):
+        """Return the rows that have content, and that no key protects."""
+        return [
+            key
+            for key, value in self.values.items()
+            if key[0] in SEALED_PREFIXES and has_content(key, value) and not self.key_of(key)
         ]
 
     def forget_unreadable_old_values(self):

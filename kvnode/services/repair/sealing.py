@@ -17,6 +17,7 @@ Rules
 3. Keys are destroyed only after a pass that this process ran from the start, and that could read
    every row. Anything less could overlook the row that needs a key.
 4. Sealing writes each row again, so it pauses while the disk is low on space.
+5. A lost row that a read has met is handled at once, because a pass may take hours.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ import msgspec
 from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.model.codec import verify
 from kvnode.replica.hashtree import LeafRange
-from kvnode.replica.lost_rows import handle_lost_row
+from kvnode.replica.lost_rows import handle_lost_row, handle_reported_rows
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome, Sleeper
 from kvnode.storage.keys import (
@@ -111,6 +112,10 @@ class SealingCheck(ServiceBase):
         key_ring = self._engine.key_ring
         if key_ring is None:
             return self._sleeper.sleep(self._settings.antientropy.interval_s)
+        if self._engine.lost_rows and not self._disk.out_of_space:
+            handle_reported_rows(self._replica)
+            await self._disk.wait_until_durable()
+            return RunOutcome.BUSY
         if self._engine.unsealed_write_count != self._handled_counts[1] and self._ended_ms:
             self._save_progress(0, b"")
         if self._disk.out_of_space or (self._replica.disk_low and not self._ended_ms):

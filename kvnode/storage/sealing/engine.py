@@ -8,13 +8,14 @@ Rules
    unsealed or unreadable, or its key is lost, no key protects it. It is then reported to
    ``on_unprotected_drop``, within the batch, so that its tables get rewritten. Callers therefore
    cannot forget to erase a row.
-3. A row that does not open is corrupt, never absent.
+3. A row that does not open is corrupt, never absent. It is reported, so that it gets replaced
+   (``kvnode.replica.lost_rows``).
 4. A batch is sealed once. A retry on a full disk writes the same bytes.
 """
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
 from typing import Final, NamedTuple, TypeVar
 
@@ -26,6 +27,7 @@ from kvnode.storage.keys import KEY_RING_PREFIX, RECORD_PREFIX, prefix_end_key
 from kvnode.storage.sealing.key_file import KeyCensus, PageFile, has_destroyed_keys
 from kvnode.storage.sealing.key_ring import KeyRing
 from kvnode.storage.sealing.values import (
+    OVERHEAD_BYTES,
     SEALED_PREFIXES,
     has_content,
     is_sealed,
@@ -85,6 +87,8 @@ class SealingEngine(Engine):
         self.unsealed_write_count = 0
         #: How often a row did not open, or a page of keys was found broken.
         self.lost_key_count = 0
+        #: The rows other than records that did not open, until ``take_lost_rows`` returns them.
+        self.lost_rows: dict[bytes, None] = {}
 
     # Implemented by each engine.
 
@@ -181,6 +185,7 @@ class SealingEngine(Engine):
         if key.startswith(RECORD_PREFIX):
             # These bytes fail the record's CRC, so it is repaired like any other corrupt record.
             return stored
+        self.lost_rows[key] = None
         raise LostKey("a row does not open, because its key is lost")
 
     def _unseal(self, key: bytes, stored: bytes) -> bytes | None:
@@ -193,6 +198,32 @@ class SealingEngine(Engine):
     def note_lost_keys(self) -> None:
         self.lost_key_count += 1
         self.on_check_needed()
+
+    def take_lost_rows(self, limit: int) -> Iterator[bytes]:
+        """Yield some of ``lost_rows``, except those that have been replaced since."""
+        for _ in range(min(limit, len(self.lost_rows))):
+            key, _ = self.lost_rows.popitem()
+            try:
+                stored = self.get_stored(key)
+            except CorruptBlock:
+                # Each kind of row has its own handling of unreadable blocks.
+                continue
+            if stored and is_sealed(key, stored) and self._is_lost(key, stored):
+                yield key
+
+    def _is_lost(self, key: bytes, sealed: bytes) -> bool:
+        """Return whether a row does not open, and no batch is changing it."""
+        if key in self._pending or key in self.batch_in_flight:
+            return False
+        if self._unseal(key, sealed) is not None:
+            return False
+        # The row's tables must be rewritten, because the key may be merely corrupt.
+        self._reference_by_key[key] = _UNPROTECTED
+        return True
+
+    def size_of_lost_row(self, key: bytes) -> int:
+        """Return the size that a durable row had before it was sealed."""
+        return len(self.get_stored(key) or b"") - OVERHEAD_BYTES
 
     def scan_skipping_corruption(
         self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf
@@ -349,9 +380,7 @@ class SealingEngine(Engine):
             is_changing = key in self._pending or key in self.batch_in_flight
             if is_sealed(key, stored):
                 census.add(reference_in(stored))
-                if not is_changing and self._unseal(key, stored) is None:
-                    # The row's tables must be rewritten, because the key may be merely corrupt.
-                    self._reference_by_key[key] = _UNPROTECTED
+                if self._is_lost(key, stored):
                     lost.append(key)
             elif not is_changing and has_content(key, stored):
                 self._reference_by_key[key] = _UNPROTECTED

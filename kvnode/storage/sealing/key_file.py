@@ -142,7 +142,7 @@ class KeyFile:
                 self._destroyed_before = max(self._destroyed_before, page.destroyed_before)
                 self._last_generation = max(self._last_generation, page.generation)
                 stale += [number] * (number < count and page.stale_copy is not None)
-        if count and len(self.broken_pages) == count:
+        if count and len(self.broken_pages) == count and not self._has_file_id():
             raise DatabaseCorrupt("its key files are corrupt, or belong to another database")
         if self._destroyed_before > dropped_before:
             raise DatabaseCorrupt("its key files are newer than its tables")
@@ -156,6 +156,15 @@ class KeyFile:
             # A killed process may have left a valid page that is not durable yet.
             file.sync()
         self.repair(stale)
+
+    def _has_file_id(self) -> bool:
+        """Return whether any page names this database, whether its checksum is right or not."""
+        file_id = self.version.file_id
+        return any(
+            _read(file, number * PAGE_BYTES + _KEYS.size, len(file_id)) == file_id
+            for file in self._files
+            for number in range(self.version.page_count)
+        )
 
     def repair(self, numbers: Iterable[int]) -> None:
         """Check pages, and replace each stale copy (rule 3). Raises OSError."""

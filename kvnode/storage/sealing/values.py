@@ -28,6 +28,7 @@ MAGIC: Final = b"\xff" * 5
 _SLOT_BYTES: Final = 4
 _HEAD_BYTES: Final = len(MAGIC) + REFERENCE_BYTES
 _TAG_BYTES: Final = 16
+OVERHEAD_BYTES: Final = _HEAD_BYTES + _TAG_BYTES
 _NONCE: Final = bytes(12)
 
 #: The rows that can hold content, a hash of content, or the link from a subject to a document, in

@@ -10,7 +10,6 @@ from kvnode.coordinator.write_starter import WriteStarter
 from kvnode.model.erasure_order import ErasureOrder
 from kvnode.replica.conflicts import IdempotencyConflictLog
 from kvnode.replica.erasure_filter import ErasureFilter
-from kvnode.replica.erasure_marks import NON_RECORD_KEY_RANGES, ErasureMarks
 from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.replica.replica import Replica
 from kvnode.replica.subject_index import SubjectIndex
@@ -21,7 +20,7 @@ from kvnode.services.removal.erasure_coordinator import ErasureCoordinator
 from kvnode.services.removal.order_execution import OrderExecutor
 from kvnode.services.removal.order_sync import OrderSync
 from kvnode.services.removal.receipts import SetEraser
-from kvnode.services.removal.rewrites import UrgentRewriter
+from kvnode.services.removal.rewrites import PendingRewrite
 from tests.simulation.ablations import ablation, collect_tests, first_failing, instead, played
 from tests.simulation.support import interception
 
@@ -277,19 +276,9 @@ def late_hint_of_an_erased_document_is_stored(*_):
 # Rewriting files --------------------------------------------------------------------------
 
 
-@instead(ErasureMarks, "slots_marked_before", _FALSE_RECEIPT, _ERASING)
-def erasure_is_confirmed_before_the_rewrite(*_):
-    return []
-
-
-@instead(UrgentRewriter, "start", _FALSE_RECEIPT, _ERASING)
-def set_rewrites_only_records(self, original, slots):
-    return original(self, slots and {*slots} - {*NON_RECORD_KEY_RANGES})
-
-
-@instead(ErasureMarks, "is_marked_before", _FALSE_RECEIPT, _ERASING)
-def ticket_ignores_marks_from_before_an_earlier_one(self, original, slot, ticket):
-    return original(self, slot, ticket) and not original(self, slot, ticket - 1)
+@ablation(_FALSE_RECEIPT, _ERASING)
+def erasure_is_confirmed_before_the_pass(patch):
+    patch.setattr(PendingRewrite, "is_done", True)
 
 
 # The reads before a set is erased ---------------------------------------------------------

@@ -32,6 +32,7 @@ I1   What was acknowledged or read, and never deleted, is on every owner's disk.
 I4   What was acknowledged or read as deleted is deleted there, or purged.
 I35  What was taken, or erased by an acknowledged delete, has no content in any owner's record.
 I22  A disk that was wiped, or put back to an old copy, has been fenced (``invariants``).
+I49  Every row with content is sealed, and has its key (``convergence``, ``invariants``).
 
 Requests by key (``Operation.by_key``) reuse keys, so one id has a series of documents. From the
 first such request on, ``generations`` replaces the rules above that assume a single document.

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from tests.simulation.clocks import HOUR_S, RETENTION_S, YEAR_S
 from tests.simulation.cluster import DOCS
+from tests.simulation.key_faults import KINDS
 from tests.simulation.labels import SUBJECTS
 from tests.simulation.staged.script import (
     Back,
@@ -24,6 +25,7 @@ from tests.simulation.staged.script import (
     Gone,
     Heal,
     Jump,
+    Keys,
     Request,
     Script,
     Setup,
@@ -59,7 +61,16 @@ def draw_script(seed):
     writer.warm_up()
     for stage in range(_STAGES):
         writer.add_stage(stage)
+    if "disks" in features:
+        _add_key_faults(writer.steps, writer.setup, Random(f"{seed}/staged key faults"))
     return Script(writer.setup, tuple(writer.steps))
+
+
+def _add_key_faults(steps, setup, chance):
+    """Insert faults of the key files after some waits, when the cluster may be healthy."""
+    waits = [at for at, step in enumerate(steps) if isinstance(step, Wait)]
+    for at in sorted(chance.sample(waits, chance.choice([0, 2, 4, 6])), reverse=True):
+        steps.insert(at + 1, Keys(chance.choice(setup.nodes), chance.choice(KINDS)))
 
 
 def _draw_setup(seed, features, chance):

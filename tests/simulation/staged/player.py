@@ -25,8 +25,9 @@ from tests.simulation.clients import SimSession, id_of_key, quorum_of_three
 from tests.simulation.clocks import ClockFaults
 from tests.simulation.cluster import settings_of
 from tests.simulation.conditions import Conditions
-from tests.simulation.convergence import fenced, level
+from tests.simulation.convergence import fenced, level, lost_keys, sealed
 from tests.simulation.histories import recovered
+from tests.simulation.key_faults import KeyFaults
 from tests.simulation.labels import Label
 from tests.simulation.loop import Order
 from tests.simulation.plan import Plan, PlannedFault
@@ -62,6 +63,7 @@ def play_script(script, plan=None):
         await recovered(cluster)
         cluster.watch.level_s = cluster.now_s()
         await probe(cluster)
+        await sealed(cluster)
         plan.reached |= dict.fromkeys(sorted(states.logged_events(cluster)), "")
 
     conditions = Conditions(
@@ -98,6 +100,7 @@ class _Player:
         self._cluster, self._plan = cluster, plan
         self._clocks = ClockFaults(cluster, plan) if has_jumps else None
         self._strikes = Words(cluster, plan)
+        self._key_faults = KeyFaults(cluster, plan)
         self._latency_s = dict(cluster.loop.network.latency_s)
         self._clients, self._requests, self._jumps = {}, [], []
         #: The step that has declared a region gone, until the region is back.
@@ -157,6 +160,10 @@ class _Player:
             self._cluster.met["disk wiped in a stage"] += 1
             await self._strikes.take_down_and_wipe(step.node)
 
+    async def keys(self, step):
+        if self._gone is None and self._strikes.is_healed(step.node):
+            await self._key_faults.strike(step.node, step.fault)
+
     async def start(self, _=None):
         for name, machine in self._cluster.machines.items():
             if machine.process.state is ProcessState.PAUSED:
@@ -180,6 +187,7 @@ class _Player:
         # Like a wipe, this destroys copies, so the previous loss must have healed.
         has_all_nodes = all(map(self._serves, cluster.nodes))
         is_safe = self._gone is None and has_all_nodes and not fenced(cluster)
+        is_safe = is_safe and not lost_keys(cluster)
         is_safe = is_safe and self._strikes.have_same_region_states()
         if is_safe and await self._declare(step, gone=True):
             cluster.met["region gone in a stage"] += 1

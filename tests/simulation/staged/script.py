@@ -101,6 +101,13 @@ class Wipe(_Step, frozen=True):
     node: str
 
 
+class Keys(_Step, frozen=True):
+    """A fault strikes a node's key files (``key_faults``), if all nodes are healthy."""
+
+    node: str
+    fault: str
+
+
 class Start(_Step, frozen=True):
     """All machines run again."""
 
@@ -132,7 +139,7 @@ class Erase(_Step, frozen=True):
     via: str
 
 
-Step = Request | Wait | Cut | Slow | Heal | Stop | Wipe | Start | Jump | Gone | Back | Erase
+Step = Request | Wait | Cut | Slow | Heal | Stop | Wipe | Keys | Start | Jump | Gone | Back | Erase
 
 
 class Script(_Data, frozen=True):
@@ -146,6 +153,7 @@ class Script(_Data, frozen=True):
         named, counts = {}, {}
         for step in self.steps:
             line = step.client if isinstance(step, Request) else "n0"
+            line = "y" if isinstance(step, Keys) else line
             counts[line] = counts.get(line, -1) + 1
             named[f"{line}.{counts[line]}"] = step
         return named

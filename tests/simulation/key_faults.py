@@ -26,6 +26,7 @@ from tests.simulation.clients import PATIENCE_S, TIMEOUT_S
 
 #: The name under which ``SimCluster.met`` counts the databases that rule 3 lets nodes put aside.
 PUT_ASIDE = "database put aside for its key files"
+_UNSEALED = "rows written without keys on a full disk"
 KINDS = (
     "page in one copy",
     "page in one copy, stopped",
@@ -42,8 +43,10 @@ COUNTED_KEY_FAULTS = (
     *dict.fromkeys(f"key files: {kind.partition(', ')[0]}" for kind in KINDS),
     *(f"key of a row {prefix} lost" for prefix in "rhtT"),
     PUT_ASIDE,
+    _UNSEALED,
 )
 _SETTLED_S = TIMEOUT_S + PATIENCE_S
+_CRASHES_WHILE_FULL = 2
 _FULL_S = (1.0, 4.0)
 #: How long a node runs between the copy of its disk and the rollback.
 _COPY_AGE_S = (0.05, 0.5, 2.5)
@@ -79,13 +82,22 @@ class KeyFaults:
         self._inject(machine, what, old)
         machine.disk.key_files_changed()
         if is_stopped:
-            del cluster.in_repair[name]
-            cluster.note(f"{name} starts")
-            machine.start()
+            self._bring_up(machine)
+        # Each crash leaves the spare keys behind, until no slot is free.
+        for _ in range(_CRASHES_WHILE_FULL * (kind == "full, stopped")):
+            await asyncio.sleep(0.1)
+            await self._take_down(machine, is_settled=False)
+            self._bring_up(machine)
         if what == "full":
             await asyncio.sleep(self._chance.uniform(*_FULL_S))
             machine.disk.key_files.is_full = machine.space.is_low_on_space = False
             cluster.note(f"the disk of {name} has room")
+            cluster.met[_UNSEALED] += bool(machine.engine.unsealed_write_count)
+
+    def _bring_up(self, machine):
+        del self._cluster.in_repair[machine.name]
+        self._cluster.note(f"{machine.name} starts")
+        machine.start()
 
     async def _take_down(self, machine, *, is_settled):
         self._cluster.in_repair[machine.name] = None

@@ -33,6 +33,7 @@ RESOURCE_COST_COEFFICIENTS: Final = {
     "index": 0.01,  # memory for table indexes, as a fraction of the database; large databases
     "engine": 192 * 2**20,  # bytes of LevelDB's write buffers and cache, as configured
     "overhead": 135,  # bytes on disk per document, besides its content; large databases
+    "sealing": 65,  # bytes more for a sealed value and its sealing key; kvnode/storage/FORMAT.md
     "compressed": 0.51,  # compression ratio of text between regions; bench: regions
     "answer": 620,  # bytes of a response, besides the content
     "rebuilt": 4_400,  # documents per second that a replacement node receives; repair-cost
@@ -121,7 +122,8 @@ def plan_capacity(workload: Workload) -> CapacityPlan:
 def node_usage(workload: Workload, nodes: int) -> NodeResourceUsage:
     """Return the resources that each node uses, given the number of nodes per region."""
     documents = workload.documents * workload.copies / nodes
-    disk_bytes = documents * (workload.content_bytes + _cost_coefficient("overhead"))
+    overhead_bytes = _cost_coefficient("overhead") + _cost_coefficient("sealing")
+    disk_bytes = documents * (workload.content_bytes + overhead_bytes)
     reads, created, _ = _node_request_rates(workload, nodes)
     response_bytes = reads * (
         _cost_coefficient("answer") + workload.content_bytes

@@ -86,7 +86,7 @@ def put(
     key: Annotated[
         str | None,
         typer.Option(
-            help="Idempotency key. Repeating the command with the same key does not create a "
+            help="The document's key. Repeating the command with the same key does not create a "
             "duplicate.",
             callback=decode_key_as_utf_8,
         ),

@@ -423,7 +423,7 @@ class ClientCore(ABC):
         """Erase all documents that were created with a subject, in every region.
 
         The call returns once the reachable nodes have dropped the documents. The result reports
-        whether that includes every node. Their files are rewritten later; poll ``get_erasure``.
+        whether that includes every node. Poll ``get_erasure`` to learn when it is complete.
 
         Args:
             subject: Exactly as in the documents' ``subjects``.

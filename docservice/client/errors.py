@@ -211,7 +211,7 @@ _ERROR_CATALOGUE_TEXT: Final = """
 422 invalid-document: The body has invalid fields
     The body is JSON, but a field is missing, unknown or of the wrong type, or a value is out of
     range. See /docs for the fields.
-422 key-reused: The idempotency key is already in use
+422 key-reused: The key is already in use
     A document with different content, TTL, attributes or subjects was already created with this
     key. Use a new key for a new document.
 428 generation-required: The delete must name a generation

@@ -144,7 +144,7 @@ _DocumentIdString = Annotated[str, Meta(extra_json_schema={"format": "uuid"})]
 _LookupKey = Annotated[
     str,
     Meta(
-        description="The idempotency key that the document was created with, instead of its id.",
+        description="The key that the document was created with, instead of its id.",
         extra_json_schema=_KEY_SCHEMA,
     ),
 ]

@@ -537,7 +537,7 @@ _RESPONSE_HEADERS: Final[Mapping[str, _JsonObject]] = {
         "same-origin",
     ),
     "Idempotency-Replayed": _response_header(
-        "An earlier request with this idempotency key already created the document.", "true"
+        "An earlier request with this key already created the document.", "true"
     ),
     "Stele-Receipt": _response_header(
         "After an erasing delete: a receipt to keep, for `stele restore --replay`.",
@@ -619,7 +619,7 @@ _ERASURE_ID_PARAMETER: Final = _ID_PARAMETER | {
 }
 _KEY_PARAMETER: Final = _query_parameter(
     "key",
-    "The idempotency key that the document was created with: up to 255 bytes in UTF-8, without "
+    "The key that the document was created with: up to 255 bytes in UTF-8, without "
     "quotation marks.",
     {"type": "string", "minLength": 1, "maxLength": KEY_LENGTH_MAX},
 ) | {"required": True}

@@ -115,7 +115,8 @@ SETTING_DESCRIPTIONS: Final = {
     "antientropy.scrub_interval_s": (
         "Pause between two scrubs, in which a node verifies all its records at an eighth of "
         "rate_bytes_per_s. Corruption that a request or a repair finds is handled within "
-        "interval_s. Default: a week, or interval_s if that is below 600."
+        "interval_s. The key files are checked as often as the records. Default: a week, or "
+        "interval_s if that is below 600."
     ),
     "lifecycle.tombstone_retention_s": (
         "How long the tombstone of a deleted document is kept. Choose more than the longest node "
@@ -127,8 +128,8 @@ SETTING_DESCRIPTIONS: Final = {
         "tombstone_retention_s."
     ),
     "lifecycle.erasure_deadline_s": (
-        "A running node removes erased and expired content from all its files within this time. "
-        "A shorter deadline costs more compaction."
+        "A running node erases all copies and hashes of erased and expired content from its files "
+        "within this time. Until rows are sealed, a shorter deadline costs more compaction."
     ),
     "lifecycle.purge_bucket_s": (
         "Expired documents and old tombstones are purged in time buckets of this length. Cannot be "

@@ -12,10 +12,12 @@
     quarantine.py      stale copies of documents that may have been purged
     copies.py          one view of hints, outbox entries and quarantined copies, for erasure
     copy_index.py      finds the hints and quarantined copies of a subject
-    erasure_marks.py   the key ranges whose files may still contain deleted content
+    erasure_marks.py   the dropped content that destroying a sealing key does not erase
     due_buckets.py     the buckets of tombstones that may still have content to erase
-    eraser.py          erases a document for an operator, and rewrites the marked files
+    eraser.py          erases a document for an operator, and dropped content from the files
+    lost_rows.py       repairs or discards a row whose sealing key is lost
     subject_index.py   finds the records of a subject
+    id_trie.py         stores that index's ids in values, which can be sealed
     subject_listing.py lists a page of them, for an application
     erasure_orders.py  the instructions to erase a subject or a tenant, and their progress
     erasure_filter.py  keeps erased content from being stored again

@@ -2,6 +2,7 @@
 
     keys.py        the layout of all keys (FORMAT.md describes the values)
     commit.py      group commit: many writes, one batch, one fsync
+    sealing/       encrypts each row that has content, and erases it by destroying its sealing key
     leveldb.py     the LevelDB engine; writer.py is the thread that writes its batches
     backlog.py     how long large writes should wait while compaction is behind
     tables.py      lists LevelDB's files, to verify that erasure has rewritten them

@@ -10,8 +10,8 @@
     erased_copy_cleaner.py      drops erased and expired content from hints, the outbox and the
                                 quarantine
     undelivered.py              finds overdue erasures that other nodes have not received
-    disk_erasure.py             rewrites the files that still contain dropped content, before the
-                                deadline
+    disk_erasure.py             erases old digests, and rewrites the files of dropped rows that
+                                were not sealed, before the deadline
 
 Erasure with a receipt, for ``stele erase`` and for applications:
 
@@ -24,7 +24,7 @@ Erasure with a receipt, for ``stele erase`` and for applications:
     subject_search.py           lists a subject's documents
     order_execution.py          erases a subject or a tenant
     order_sync.py               delivers those orders to the nodes that missed them
-    rewrites.py                 rewrites files at once, and tracks when that is done
+    rewrites.py                 runs an erasure pass at once, and tracks when it is done
 
 Invariant: a tombstone is removed only when every replica holds exactly the same tombstones, and no
 node holds a hint for their partition.

@@ -9,6 +9,7 @@
     probation.py     lets a rebuilt replica count toward majorities again
     vote_copier.py   restores the votes of such a replica from its peers
     scrub.py         verifies every record's checksum, and replaces corrupt records
+    sealing.py       seals old rows, finds lost sealing keys, and destroys unused ones
 
 Invariant: a hint is deleted only when its target has durably acknowledged it, or when a repair has
 been scheduled in its place.

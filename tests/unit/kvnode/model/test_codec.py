@@ -46,6 +46,7 @@ from kvnode.storage.keys import (
     prefix_end_key,
     record_key,
 )
+from kvnode.storage.sealing.values import reference_to, seal
 from kvnode.topology.ids import NodeId, parse_document_id, partition_of
 from tests.support.pages import example_bytes
 from tests.support.records import any_records, creates, document_ids, records, tombstones
@@ -338,6 +339,8 @@ def test_format_doc_example_matches_the_encoder():
         hint_key(NodeId("a3"), document_id),
         hint.removesuffix(record),
     ]
+    secret, sealed = example_bytes(page, "### Sealed example")
+    assert seal(record_key(document_id), record, (reference_to(300, secret), secret)) == sealed
 
 
 def test_error_for_a_corrupt_record_does_not_depend_on_its_content():

@@ -8,12 +8,14 @@ Rules
    threads get no work, because they are not repeatable.
 2. LevelDB's threads still compact when they like. That changes its files, but not what they hold.
    So no random number that matters may be drawn after one that depends on the number of files.
-3. ``values`` is what LevelDB returned for each key right after its last commit. Every start must
-   find exactly that.
+3. The disk keeps each committed row in plaintext and as it is stored. LevelDB must return the
+   stored form right after the commit, and every start must find exactly that.
 4. A killed process leaves its files as they are. A power cut tears the end of the log, or the
    tables of a machine that was starting.
 5. Occasionally the disk fills up. Then a part of a batch gets into the log, and the engine must
    make room, open the database again, and repeat the batch.
+6. The engine reads real key files. Its writes also go to ``key_files``, which checks them, and
+   decides what a crash or a fault leaves. That is then copied to the real files.
 """
 
 import errno
@@ -34,10 +36,11 @@ from kvnode.storage.database import create_database, open_database
 from kvnode.storage.identity import decode_identity, decode_replaced_database_marker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
 from kvnode.storage.recovery.replacement import mark_corrupt
+from kvnode.storage.sealing.page_files import KEY_FILE_NAMES, open_key_files
 from tests.simulation import cluster
 from tests.simulation.disk import SimDisk
 from tests.simulation.machine import NodeMachine
-from tests.support.memory import MemoryDisk
+from tests.support.memory import KeyFileQueue
 from tests.support.torn import (
     PADDING_KEY,
     PAGE_BYTES,
@@ -71,30 +74,46 @@ class LevelDBDisk(SimDisk):
         self.losses = []
         #: Whether a start must put the database aside.
         self.is_damaged = False
-        #: The engine that has opened the database, even if its process is dead.
-        self._engine = None
         #: The log, and how much of it was synced; None: all.
         self._synced = None
 
     def opened(self, engine):
         """Check that a start has found all that was durable (rule 3)."""
-        self._engine, self._synced = engine, None
+        self.engine, self._synced = engine, None
         found = rows_in(engine._database)
         found.pop(PADDING_KEY, None)
         if self.is_damaged and REPLACED_DATABASE_MARKER_KEY not in found:
             # The node is about to notice.
             return
-        if found != self.values:
+        if found != (rows := self._stored_rows()):
             if not self.is_damaged:
-                self.losses.append(f"a start of {self.name} finds {_changes(self.values, found)}")
+                self.losses.append(f"a start of {self.name} finds {_changes(rows, found)}")
             super().replace(found)
         self.is_damaged = False
 
+    def _stored_rows(self):
+        return {key: self.stored(key) for key in (*self.values, *self.ring_rows)}
+
+    def open_key_files(self):
+        return list(map(_MirroredFile, open_key_files(self.directory), self.key_files.copies))
+
+    def key_files_changed(self):
+        """Copy ``key_files`` to the real files, in place. An empty one is removed."""
+        for name, content in zip(KEY_FILE_NAMES, self.key_files.image(), strict=True):
+            path = self.directory / name
+            if content:
+                path.touch()
+                with path.open("r+b") as opened:
+                    opened.write(content)
+                    opened.truncate()
+            else:
+                path.unlink(missing_ok=True)
+
     def close(self):
         """Release the files, as a process exit does. LevelDB writes nothing at that point."""
-        if self._engine is not None and not self._engine._database.closed:
-            self._engine._close_files()
-        self._engine = None
+        if self.engine is not None and not self.engine._database.closed:
+            self.engine._close_files()
+        self.engine = self.key_file_work = None
 
     def release_ballast(self):
         """Free some space, as ``DiskGuard`` does by deleting the ballast."""
@@ -103,16 +122,16 @@ class LevelDBDisk(SimDisk):
 
     def write(self, write_batch, *, sync):
         """Write the batch that the engine has in flight. Raises IOError."""
-        changes = self._engine.batch_in_flight
+        changes, stored = self.engine.batch_in_flight, self.engine.stored_batch_in_flight
         if self.failing is not False:
-            self.on_commit(self, changes)
             if not sync and self._synced is None:
                 self._synced = self._end_of_log()
             write_batch()
             if sync:
                 self._synced = None
-            database = self._engine._database
-            MemoryDisk.apply(self, {key: database.get(key) for key in changes})
+            self._commit(changes, stored)
+            if any(self.engine._database.get(key) != value for key, value in stored.items()):
+                self.losses.append(f"LevelDB on {self.name} does not return what was written")
         if self.failing is not None:
             raise self._error(errno.EIO)
 
@@ -141,17 +160,21 @@ class LevelDBDisk(SimDisk):
 
     def lose_power(self, under_way, chance, *, begun):
         """Tear the files, and open a copy of them to learn what the next start will find."""
-        left = self._torn(under_way, Random(chance.random()), begun=begun)
+        self.stop_key_file_work(chance)
+        self.key_files.lose_power(chance)
+        # A batch that waits for its keys has not reached the log.
+        stored = self.engine.stored_batch_in_flight if under_way else {}
+        left = self._torn(stored, Random(chance.random()), begun=begun)
         put_files(self.directory, left)
+        self.key_files_changed()
         found = found_at_start(left, decode_identity(self.values[IDENTITY_KEY]))
         found.pop(PADDING_KEY, None)
-        if found == self.values:
+        before = self._stored_rows()
+        if found == before:
             return None
-        if found == changed(self.values, under_way):
-            self.on_commit(self, under_way)
-            MemoryDisk.apply(self, under_way)
+        if found == changed(before, stored):
+            self._commit(under_way, stored)
             return None
-        before = self.values
         super().replace(found)
         if REPLACED_DATABASE_MARKER_KEY in found:
             return decode_replaced_database_marker(found[REPLACED_DATABASE_MARKER_KEY]).reason
@@ -160,7 +183,7 @@ class LevelDBDisk(SimDisk):
     def _torn(self, under_way, chance, *, begun):
         """End the process, and return the parts of its files that have reached the disk."""
         if under_way:
-            database = self._engine._database
+            database = self.engine._database
             self._pad(database, under_way, chance)
             if self._synced is None:
                 self._synced = self._end_of_log()
@@ -191,16 +214,18 @@ class LevelDBDisk(SimDisk):
     def replace(self, values):
         self.close()
         shutil.rmtree(self.directory, ignore_errors=True)
-        create_database(self.directory, dict(values))
         super().replace(values)
+        create_database(self.directory, self._stored_rows())
+        self.key_files_changed()
 
     def lose(self, key):
+        super().lose(key)
         self._overwrite(key, None)
 
     def flip(self, key, position):
         """See ``SimDisk``. The checksums of LevelDB are computed after that, so they are right."""
         super().flip(key, position)
-        self._overwrite(key, self.values[key])
+        self._overwrite(key, self.stored(key))
 
     def damage(self, key):
         """Invert a bit of a key in the tables, so that LevelDB's index leads to another key.
@@ -209,7 +234,7 @@ class LevelDBDisk(SimDisk):
         key of the same block, then fails.
         """
         self.is_damaged = True
-        value = self.values[key]
+        value = self.stored(key)
         for table in self.directory.glob("*.ldb"):
             content = table.read_bytes()
             place = content.find(value) - _LAST_OF_KEY_BYTES
@@ -220,12 +245,33 @@ class LevelDBDisk(SimDisk):
                     opened.write(bytes([content[place] ^ 1]))
 
     def _overwrite(self, key, value):
-        if self._engine is not None and not self._engine._database.closed:
-            write(self._engine._database, {key: value}, sync=True)
+        if self.engine is not None and not self.engine._database.closed:
+            write(self.engine._database, {key: value}, sync=True)
         else:
             with closing(open_database(self.directory)) as database:
                 write(database, {key: value}, sync=True)
-        MemoryDisk.apply(self, {key: value})
+
+
+class _MirroredFile:
+    """A real key file, whose changes are made in a ``MemoryPageFile`` first (rule 6)."""
+
+    def __init__(self, real, mirror):
+        self._real, self._mirror = real, mirror
+
+    def __getattr__(self, name):
+        return getattr(self._real, name)
+
+    def write(self, offset, page):
+        self._mirror.write(offset, page)
+        self._real.write(offset, page)
+
+    def sync(self):
+        self._mirror.sync()
+        self._real.sync()
+
+    def truncate(self, size):
+        self._mirror.truncate(size)
+        self._real.truncate(size)
 
 
 class LevelDBMachine(NodeMachine):
@@ -237,7 +283,9 @@ class LevelDBMachine(NodeMachine):
 
     def _open_engine(self, log):
         disk = self.mounted
+        disk.stop_key_file_work(self._key_file_chance)
         disk.close()
+        replaced_count = len(self.events("database.replaced"))
         # The fault handler belongs to the whole interpreter.
         with patch.multiple(
             "kvnode.__main__", record_fatal_signals=lambda _: None, SystemClock=lambda: self.clock
@@ -248,6 +296,11 @@ class LevelDBMachine(NodeMachine):
         engine._on_failure = self._engine_failed
         engine._writer = _Writer(self, engine)
         engine._compaction_executor = _AtOnce()
+        engine.run_key_file_io = KeyFileQueue(engine, disk, self.loop, self._key_latency_s).run
+        if self.on_next_start and (replaced := self.events("database.replaced")[replaced_count:]):
+            self.put_aside.append(replaced[0].fields["reason"])
+            self._report_start(is_put_aside=True)
+            disk.is_damaged = True
         disk.opened(engine)
         return engine
 
@@ -314,10 +367,14 @@ def on_leveldb(*, full_one_in=40):
         disks.append(LevelDBDisk(Path(tempfile.mkdtemp(dir=root), name), name, on_commit))
         return disks[-1]
 
+    def mirrored_key_files(directory):
+        return next(disk for disk in disks if disk.directory == directory).open_key_files()
+
     with (
         memory_directory() as root,
         patch.multiple(LevelDBMachine, create=True, new_disk=new_disk, full_one_in=full_one_in),
         patch.object(cluster, "NodeMachine", LevelDBMachine),
+        patch("kvnode.storage.leveldb.open_key_files", mirrored_key_files),
     ):
         try:
             yield

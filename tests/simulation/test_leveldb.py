@@ -4,6 +4,7 @@ Most simulations run on ``MemoryEngine``. These tests show that it behaves like 
 """
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -12,10 +13,12 @@ from kvnode.storage.keys import record_key
 from tests.simulation import conditions
 from tests.simulation.convergence import level
 from tests.simulation.histories import random_history
+from tests.simulation.key_faults import KINDS
 from tests.simulation.leveldb import on_leveldb
 from tests.simulation.loop import SimLoop
 from tests.simulation.nemesis import Nemesis
-from tests.simulation.run import digest, each_seed, simulated
+from tests.simulation.run import digest, each_seed, simulate, simulated
+from tests.simulation.support.key_files import survive_key_fault
 from tests.simulation.support.repairs import OFTEN
 
 #: A commit takes longer than this.
@@ -38,7 +41,13 @@ def test_invariants_hold_on_leveldb_under_random_faults(seed):
 def test_no_document_is_resurrected_on_leveldb_under_disk_faults():
     """Disks are also wiped, swapped and restored, and LevelDB compacts the purged data."""
     with on_leveldb():
-        random_history("lifetimes", 2)
+        random_history("lifetimes", 2, key_files=1)
+
+
+@on_leveldb(full_one_in=None)
+@pytest.mark.parametrize("kind", sorted({*KINDS}))
+def test_documents_survive_a_fault_of_real_key_files(kind):
+    simulate(partial(survive_key_fault, kind=kind), 0, OFTEN)
 
 
 def test_simulation_gives_the_same_result_on_leveldb_and_in_memory(monkeypatch):

@@ -194,6 +194,40 @@ class MemoryDisk:
             self.old_values.clear()
 
 
+class KeyFileQueue:
+    """Runs an engine's work on its key files in order, and in simulated time."""
+
+    def __init__(self, engine, disk, loop, latency_s):
+        self._engine, self._disk, self._loop, self._latency_s = engine, disk, loop, latency_s
+        self._queue = deque()
+
+    def run(self, call):
+        self._queue.append((call, future := self._loop.create_future()))
+        if len(self._queue) == 1:
+            self._start()
+        return future
+
+    def _start(self):
+        call = self._queue[0][0]
+        if self._disk.engine is self._engine:
+            self._disk.key_file_work = call
+        self._loop.call_later(self._latency_s(), self._finish, call)
+
+    def _finish(self, call):
+        # A test that restarts a node on the same loop leaves the old engine's timers running.
+        if self._disk.engine is not self._engine:
+            return
+        _, future = self._queue.popleft()
+        self._disk.key_file_work = None
+        try:
+            future.set_result(call())
+        except OSError as error:
+            future.set_exception(error)
+        self._disk.forget_unreadable_old_values()
+        if self._queue:
+            self._start()
+
+
 class MemoryEngine(SealingEngine):
     """The engine of one process on a MemoryDisk.
 
@@ -215,8 +249,7 @@ class MemoryEngine(SealingEngine):
         super().__init__(loop, failed)
         self._disk = disk
         self._commit_latency_s = commit_latency_s
-        self._key_latency_s = key_latency_s or commit_latency_s
-        self._key_file_queue = deque()
+        self._key_file_queue = KeyFileQueue(self, disk, loop, key_latency_s or commit_latency_s)
         disk.engine = self
         disk.stop_key_file_work(chance or Random(0))
         self._load_keys()
@@ -278,30 +311,7 @@ class MemoryEngine(SealingEngine):
         return self._disk.key_files.copies
 
     def run_key_file_io(self, call):
-        self._key_file_queue.append((call, future := self._loop.create_future()))
-        if len(self._key_file_queue) == 1:
-            self._start_key_file_work()
-        return future
-
-    def _start_key_file_work(self):
-        call = self._key_file_queue[0][0]
-        if self._disk.engine is self:
-            self._disk.key_file_work = call
-        self._loop.call_later(self._key_latency_s(), self._finish_key_file_work, call)
-
-    def _finish_key_file_work(self, call):
-        # A test that restarts a node on the same loop leaves the old engine's timers running.
-        if self._disk.engine is not self:
-            return
-        _, future = self._key_file_queue.popleft()
-        self._disk.key_file_work = None
-        try:
-            future.set_result(call())
-        except OSError as error:
-            future.set_exception(error)
-        self._disk.forget_unreadable_old_values()
-        if self._key_file_queue:
-            self._start_key_file_work()
+        return self._key_file_queue.run(call)
 
     def sync_log(self):
         """Do nothing, because every commit is synced."""

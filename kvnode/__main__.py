@@ -31,6 +31,7 @@ from kvnode.errors import (
     ConfigError,
     CorruptBlock,
     DatabaseCorrupt,
+    KeyFilesMismatch,
 )
 from kvnode.node import Node
 from kvnode.process import LogAndSignals, execute_again, run_program
@@ -59,6 +60,7 @@ from kvnode.storage.recovery.replacement import (
     replace_if_corrupt,
     truncate_torn_writes,
 )
+from kvnode.storage.sealing.page_files import MISMATCH_MARKER_NAME
 from kvnode.topology.formats import OLDEST_SERVED_FORMAT
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import NodeSettings, StorageSettings
@@ -170,6 +172,8 @@ def _release_ballast(disk: DiskGuard, directory: Path, log: Log) -> None:
 
 def _mark_for_replacement(directory: Path, error: DatabaseCorrupt) -> None:
     try:
+        if isinstance(error, KeyFilesMismatch):
+            (directory / MISMATCH_MARKER_NAME).touch()
         mark_corrupt(directory, str(error))
     except OSError as reason:
         raise CannotStart(

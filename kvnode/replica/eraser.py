@@ -77,7 +77,7 @@ class Eraser:
     async def erase_old_digests_and_keys(self) -> None:
         """Delete the old Merkle digests, and destroy the keys of all rows that were dropped so far.
 
-        Raises DiskErasureFailed.
+        Raises DiskErasureFailed. The caller must finish clearing the mark OLD_DIGESTS.
         """
         marks = self._replica.erasure_marks
         await self._drop_unsearchable_rows()
@@ -85,7 +85,6 @@ class Eraser:
             self._replica.records.delete_old_merkle_digests()
         marks.start_clearing([OLD_DIGESTS])
         await self._engine.destroy_dropped_keys()
-        marks.finish_clearing([OLD_DIGESTS])
 
     async def _drop_unsearchable_rows(self) -> None:
         """Drop the rows that a search has skipped, which may be copies of any document.

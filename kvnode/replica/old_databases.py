@@ -1,8 +1,9 @@
-"""Recovers data from databases that were wrongly replaced as corrupt after a power cut.
+"""Recovers data from databases that were replaced, although they can still be read.
 
 Version 0.1.0 mistook a torn write for corruption, so its nodes moved their database to a
 ``damaged-*`` directory and continued with an empty one. If all replicas of a document did so, the
-document exists only in those directories.
+document exists only in those directories. The same can happen if key files do not match their
+tables, as after a power cut of disks that ignore fsync, or in a copy of a running node's directory.
 
 Rules
 -----
@@ -17,6 +18,7 @@ Rules
 4. The new database's partitions were fenced (taken out of service) because it was empty. After the
    merge, a partition returns to service unless one of these applies:
    - It was fenced in the old database.
+   - The old database's key files did not match, so it lacks some writes or some keys.
    - Other nodes have purged its tombstones since the database was replaced.
    - The layout or the region's state has changed.
    - The node no longer owns it (``kvnode.services.layout.transfer``, rule 5).
@@ -27,7 +29,7 @@ Rules
 import asyncio
 import os
 import shutil
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Final
@@ -35,7 +37,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvnode.clocks.guard import ClockGuard
-from kvnode.errors import CannotStart, CorruptRecord, StoreError, UnsupportedFormat
+from kvnode.errors import CannotStart, CorruptBlock, CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.model.codec import verify
 from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.replica.hints import Hints, decode_hint, encode_hint
@@ -64,7 +66,7 @@ from kvnode.storage.keys import (
     partition_key_range,
     purge_state_key,
     region_state_key,
-    scan_prefix,
+    scan_prefix_skipping_corruption,
     scan_range,
 )
 from kvnode.storage.leveldb import LevelDBEngine
@@ -72,6 +74,7 @@ from kvnode.storage.places import SetAside
 from kvnode.storage.recovery.powercut import find_corruption_and_torn_writes, truncate_torn_batches
 from kvnode.storage.recovery.replacement import RECOVERED_MARKER_NAME
 from kvnode.storage.sealing.engine import SealingEngine
+from kvnode.storage.sealing.page_files import MISMATCH_MARKER_NAME
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 
@@ -90,7 +93,7 @@ _ROW_CONFLICT_RESOLVERS: Final[Mapping[bytes, Callable[[bytes, bytes], bytes]]] 
 
 
 def find_recoverable_databases(directory: Path, *, synced: bool) -> Sequence[Path]:
-    """Return the old databases in ``directory`` that were wrongly replaced as corrupt.
+    """Return the old databases in ``directory`` that can be merged into the live one.
 
     Databases that have already been recovered are omitted. The oldest is first. Raises OSError.
     """
@@ -98,7 +101,8 @@ def find_recoverable_databases(directory: Path, *, synced: bool) -> Sequence[Pat
     for aside in SetAside.DAMAGED.find(directory):
         if (aside / "CURRENT").is_file() and not (aside / RECOVERED_MARKER_NAME).exists():
             inspection = find_corruption_and_torn_writes(aside, synced=synced)
-            if inspection.corruption_message is None and inspection.torn_writes:
+            is_readable = inspection.torn_writes or (aside / MISMATCH_MARKER_NAME).exists()
+            if inspection.corruption_message is None and is_readable:
                 found.append(aside)
     return found
 
@@ -153,12 +157,17 @@ async def _open_and_merge_databases(
     async with AsyncExitStack() as opened:
         engines = []
         for files in (directory, old):
-            engines.append(LevelDBEngine(files, loop, fsync="always", failed=on_engine_failure))
+            engines.append(
+                LevelDBEngine(
+                    files, loop, fsync="always", failed=on_engine_failure, only_to_read=files == old
+                )
+            )
             opened.push_async_callback(engines[-1].close)
         new, before = engines
         try:
             clock = ClockGuard(SystemClock(), settings.lifecycle)
-            await merge_databases(before, new, settings, own, clock)
+            is_complete = not (old / MISMATCH_MARKER_NAME).exists()
+            await merge_databases(before, new, settings, own, clock, is_complete=is_complete)
         except asyncio.CancelledError as error:
             raise CannotStart(
                 f"cannot write to the database in {directory}: {error_message_of(failures[0])}"
@@ -171,6 +180,8 @@ async def merge_databases(
     settings: ClusterSettings,
     own: NodeSettings,
     clock: ClockGuard,
+    *,
+    is_complete: bool = True,
 ) -> None:
     """Durably merge a node's old database into its new one. Raises CannotStart or CorruptRecord."""
     known, identity = (decode_identity(engine.get(IDENTITY_KEY)) for engine in (old, new))
@@ -205,7 +216,8 @@ async def merge_databases(
         current = replica.lifecycle.purge_state(partition)
         before = decode_purge_state(old.get(purge_state_key(partition)) or PurgeState().encode())
         purged = await _merge_records(old, new, replica, partition, before)
-        stays_fenced = (current.fenced or is_empty) and (before.fenced or purged or changed)
+        is_outdated = before.fenced or purged or changed or not is_complete
+        stays_fenced = (current.fenced or is_empty) and is_outdated
         state = current.with_purged_up_to(
             before.purged_up_to_bucket, before.newest_purged_deletion_ms
         )
@@ -265,7 +277,7 @@ async def _merge_records(
 
 
 def _merge_non_record_rows(old: SealingEngine, new: SealingEngine, hints: Hints) -> None:
-    for key, row in scan_prefix(old, HINT_PREFIX):
+    for key, row in _rows_that_open(old, HINT_PREFIX):
         if new.get_including_uncommitted(key) is None:
             stored_at_ms, encoded = decode_hint(row)
             if (filtered := _filter_erased(hints, key, encoded)) is not None:
@@ -276,12 +288,21 @@ def _merge_non_record_rows(old: SealingEngine, new: SealingEngine, hints: Hints)
             with suppress(StoreError):
                 hints.store_hint(*hint, lambda _: None, capped=False)
     for prefix, resolve in _ROW_CONFLICT_RESOLVERS.items():
-        for key, row in scan_prefix(old, prefix):
+        for key, row in _rows_that_open(old, prefix):
             if prefix == QUARANTINE_PREFIX:
                 encoded = decode_quarantine_row(row)[2]
                 if _filter_erased(hints, key, encoded) != encoded:
                     continue
             new.put(key, resolve(new.get_including_uncommitted(key) or row, row))
+
+
+def _rows_that_open(old: SealingEngine, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the rows with a prefix, except those without a key. Raises CorruptBlock."""
+    gaps: list[tuple[bytes, bytes]] = []
+    yield from scan_prefix_skipping_corruption(old, prefix, gaps)
+    for start, stop in gaps:
+        if old.scan_stored(start, stop, 1).lost_key_ranges:
+            raise CorruptBlock(f"the old database is corrupt after the key {start.hex()}")
 
 
 def _filter_erased(hints: Hints, key: bytes, encoded: bytes) -> bytes | None:

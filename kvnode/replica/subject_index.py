@@ -31,6 +31,7 @@ from kvnode.storage.keys import (
     prefix_end_key,
     record_key,
     scan_prefix,
+    scan_prefix_skipping_corruption,
     subject_index_key,
 )
 from kvnode.storage.sealing.engine import SealingEngine
@@ -94,10 +95,10 @@ class SubjectIndex:
         while True:
             if prefix in self.incomplete:
                 gaps.append((SUBJECT_TRIE_PREFIX + prefix, SUBJECT_TRIE_PREFIX + prefix + b"\xff"))
-            # Both pages are read at once, because an entry may move while the caller is suspended.
-            pages = [self._trie(prefix).page_after(last, gaps)]
-            if self.has_plain_rows:
-                pages.append(self._plain_page_after(prefix, last, gaps))
+            # An entry may move at any moment, even between these two reads. In this order, that
+            # shows it twice rather than never.
+            pages = [self._plain_page_after(prefix, last, gaps)] if self.has_plain_rows else []
+            pages.append(self._trie(prefix).page_after(last, gaps))
             ends = [entries[-1] for entries, is_last in pages if not is_last]
             for entry in sorted({entry for entries, _ in pages for entry in entries}):
                 if not ends or entry <= min(ends):
@@ -114,6 +115,9 @@ class SubjectIndex:
     def drop_lost_row(self, key: bytes) -> None:
         prefix = key[_PREFIX_IN_KEY]
         self._engine.delete(key)
+        # Nothing could reach the rows below it, or erase their entries.
+        for below, _ in scan_prefix_skipping_corruption(self._engine, key):
+            self._engine.delete(below)
         self._engine.put(INCOMPLETE_SUBJECT_PREFIX + prefix, b"")
         self.incomplete.add(prefix)
         self._rebuilding.discard(prefix)

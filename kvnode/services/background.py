@@ -227,5 +227,6 @@ def background_rates(settings: ClusterSettings) -> dict[str, int]:
         Handoff.name: settings.hints.rate_bytes_per_s,
         AntiEntropy.name: repair_bytes_per_s,
         Scrub.name: repair_bytes_per_s // _SCRUB_SLOWDOWN_FACTOR,
+        SealingCheck.name: repair_bytes_per_s,
         Compaction.name: repair_bytes_per_s,
     }

@@ -94,6 +94,7 @@ class LevelDBEngine(SealingEngine):
         release_space: Called when the disk is full, before the database is reopened.
         on_out_of_space_changed: Called with each new value of ``out_of_space``. Without this
             callback, the engine fails on a full disk instead of waiting for space.
+        only_to_read: Accept key files that do not match the tables. Nothing may be written.
 
     Raises:
         DatabaseCorrupt, CannotStart: See ``kvnode.storage.database.open_database``. The same
@@ -110,6 +111,7 @@ class LevelDBEngine(SealingEngine):
         release_space: Callable[[], None] = lambda: None,
         on_out_of_space_changed: Callable[[bool], None] | None = None,
         write_buffer_bytes: int = WRITE_BUFFER_BYTES,
+        only_to_read: bool = False,
     ) -> None:
         super().__init__(loop, failed)
         self._directory = directory
@@ -154,7 +156,7 @@ class LevelDBEngine(SealingEngine):
         # A compaction can take minutes, and keys must not wait for it.
         self._key_file_executor = ThreadPoolExecutor(1, thread_name_prefix="key-files")
         try:
-            self._load_keys()
+            self._load_keys(only_to_read=only_to_read)
         except CannotStart:
             self._close_files()
             raise

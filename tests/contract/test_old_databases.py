@@ -1,12 +1,16 @@
 """A database that was moved aside for a torn write is recovered, despite any interruption."""
 
+import asyncio
 import errno
 import os
 import shutil
 from contextlib import closing
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
+from kvnode.__main__ import _open_storage_engine
 from kvnode.errors import CannotStart
 from kvnode.replica import old_databases
 from kvnode.replica.old_databases import find_recoverable_databases, recover_old_databases
@@ -16,9 +20,10 @@ from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.places import SetAside
 from kvnode.storage.recovery import replacement
 from kvnode.storage.recovery.replacement import replace_if_corrupt
+from kvnode.storage.sealing.page_files import KEY_FILE_NAMES
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from tests.contract.databases import NOW_MS, OWN, build, opened_rows, put_sealed
-from tests.support.torn import files_of, write
+from tests.support.torn import files_of, put_files, write
 
 #: Rows that are taken over as they are.
 BEFORE, SINCE = idempotency_vote_key(bytes(16)), idempotency_vote_key(b"\1" * 16)
@@ -138,3 +143,25 @@ def test_unfinished_database_recovery_by_an_older_release_blocks_startup(tmp_pat
     (tmp_path / f"taking-back.{state}").mkdir()
     with pytest.raises(CannotStart, match="start the node with that release"):
         replace_if_corrupt(tmp_path, OWN, NOW_MS)
+
+
+@pytest.mark.parametrize("problem", ["older", "newer"])
+def test_database_whose_key_files_are_from_another_moment_is_recovered(tmp_path, problem):
+    directory, moments = tmp_path / "node", []
+    build(directory, [30], 1)
+    for rows in ({BEFORE: b"vote", SINCE: b"old"}, {SINCE: b"new" * 9}):
+        put_sealed(directory, rows | {idempotency_vote_key(bytes([len(rows)]) * 15 + b"x"): b"-"})
+        moments.append(files_of(directory))
+    keys, tables = moments if problem == "older" else reversed(moments)
+    put_files(directory, tables | {name: keys[name] for name in KEY_FILE_NAMES})
+
+    async def start():
+        log = SimpleNamespace(error=lambda *_, **__: None)
+        await _open_storage_engine(directory, OWN, SETTINGS.storage, None, log).close()
+
+    with patch("kvnode.__main__.record_fatal_signals"):
+        asyncio.run(start())
+    assert opened_rows(directory, BEFORE) == {}
+    recover_old_databases(directory, SETTINGS, A1)
+    assert opened_rows(directory, BEFORE) == {BEFORE: b"vote"}
+    assert opened_rows(directory, SINCE) == {}

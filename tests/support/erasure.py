@@ -8,14 +8,16 @@ from kvnode.services.removal.deleted_content_eraser import DeletedContentEraser
 from kvnode.services.removal.disk_erasure import DiskErasureService
 from kvnode.services.removal.erased_copy_cleaner import ErasedCopyCleaner
 from kvnode.services.removal.handlers import LocalErasure
+from kvnode.services.repair.sealing import SealingCheck
 from kvnode.services.service import RunOutcome
 from kvnode.storage.identity import DatabaseIdentity
 from kvnode.storage.keys import IDENTITY_KEY
+from kvnode.topology.formats import NEWEST_FORMAT, SEALING_FORMAT
 from kvnode.topology.ids import NodeId, id_from_idempotency_key
 from kvnode.topology.settings import LifecycleSettings
 from tests.support.context import context_of
 from tests.support.memory import MemoryDisk
-from tests.support.replicas import format5_vote_rows, memory_engine, new_replica
+from tests.support.replicas import format5_vote_rows, memory_engine, new_replica, node_state_of
 
 NOW_MS = 1_800_000_000_000
 DAY_S = 86_400
@@ -28,7 +30,8 @@ ERASED = Tombstone(NOW_MS, NOW_MS + 1000 * 30 * DAY_S, erased=True)
 class Node:
     """A replica with its erasure services, on a disk that keeps old values."""
 
-    def __init__(self, hints=None, **lifecycle):
+    def __init__(self, hints=None, *, is_sealing=True, **lifecycle):
+        self._format = NEWEST_FORMAT if is_sealing else SEALING_FORMAT - 1
         self.disk = MemoryDisk()
         self.disk.old_values = {}
         self.passed_s, self.jumped_s, self.is_owner = 0.0, 0.0, True
@@ -42,13 +45,16 @@ class Node:
         self.start()
 
     def start(self, incarnation=1):
-        self.disk.apply({IDENTITY_KEY: DatabaseIdentity("0" * 32, "a1", 1, incarnation).encode()})
+        identity = DatabaseIdentity("0" * 32, "a1", 1, incarnation, format_version=self._format)
+        self.disk.apply({IDENTITY_KEY: identity.encode()})
         self.engine = memory_engine(disk=self.disk, commit_s=0.0)
         self.replica = replica = new_replica(
             self.engine, self.clock, owned=lambda _: self.is_owner, **self._settings
         )
-        assert replica.load_from_disk()
-        log = SimpleNamespace(info=lambda *_, **__: None)
+        if not replica.load_from_disk():
+            assert self.disk.damaged_key_pages, "the Merkle trees are inconsistent"
+            list(replica.records.rebuild_indexes())
+        log = SimpleNamespace(info=lambda *_, **__: None, error=lambda *_, **__: None)
         lifecycle = self._settings["lifecycle"]
         context = context_of(replica=replica, clock=self.clock, lifecycle=lifecycle, log=log)
         self.deleted_content_eraser, self.erased_copy_cleaner = (
@@ -57,6 +63,18 @@ class Node:
         )
         self.erasure = DiskErasureService(context)
         self.requests = LocalErasure(context, self.erasure)
+        self.sealing = SealingCheck(context, self.requests.rewriter.start)
+
+    def finalize(self):
+        self._format = SEALING_FORMAT
+        node_state_of(self.replica).format.upgrade_to(SEALING_FORMAT)
+
+    async def check_sealing(self, runs=1000):
+        """Run the service until it sleeps. Returns False if it needs more runs than that."""
+        for _ in range(runs):
+            if await self.sealing.run_once() is not RunOutcome.BUSY:
+                return True
+        return False
 
     async def merge(self, create=None, tombstone=None):
         self.replica.merge_verified(ID, encode(ID, Record(create, tombstone)))
@@ -77,7 +95,8 @@ class Node:
         for service in (self.deleted_content_eraser, self.erased_copy_cleaner, self.erasure):
             while await service.run_once() is RunOutcome.BUSY:
                 pass
-        await self.replica.disk.wait_until_durable()
+        # This is the engine's timer, which runs in real time.
+        await self.engine.destroy_dropped_keys()
 
     async def run_erasures(self):
         local = self.requests

@@ -51,7 +51,7 @@ class MemoryPageFile:
         slot = slot_of(reference)
         number, index = divmod(slot, KEYS_PER_PAGE)
         offset, at = number * PAGE_BYTES, index * KEY_BYTES
-        cached = self.read(offset + at, KEY_BYTES)
+        cached = bytes(self.content[offset + at : offset + at + KEY_BYTES])
         on_disk = self.unsynced[offset][at : at + KEY_BYTES] if offset in self.unsynced else cached
         matches = [reference_to(slot, secret) == reference for secret in {cached, on_disk}]
         return all(matches) if durably else any(matches)
@@ -109,3 +109,11 @@ class MemoryKeyFiles:
     def restore(self, image):
         for file, content in zip(self.copies, image, strict=True):
             file.content, file.unsynced = bytearray(content), {}
+
+
+def lose_key(disk, key):
+    """Corrupt the key of a ``MemoryDisk``'s row in both copies, which breaks its page."""
+    page, index = divmod(slot_of(disk.key_of(key)), KEYS_PER_PAGE)
+    disk.damaged_key_pages.add(page)
+    for copy in disk.key_files.copies:
+        copy.content[page * PAGE_BYTES + index * KEY_BYTES] ^= 1

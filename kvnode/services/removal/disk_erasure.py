@@ -20,6 +20,7 @@ import asyncio
 from math import inf
 from typing import Final
 
+from kvnode.replica.erasure_marks import OLD_DIGESTS
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome
 from kvnode.storage.commit import DiskErasureFailed
@@ -137,4 +138,6 @@ class DiskErasureService(DeadlineService):
                 del self._slots[:count]
                 self._rewritten_table_bytes += size_bytes
             if not self._slots:
+                # Only this mark is backdated, so it must outlast the others.
+                self._erasure_marks.finish_clearing([OLD_DIGESTS])
                 self._slots, self.finished_pass_count = None, self.started_pass_count

@@ -122,6 +122,8 @@ class SealingCheck(ServiceBase):
             return self._sleeper.sleep(_RETRY_INTERVAL_S)
         if self._pass is None and (wait_s := self._time_until_next_pass_s(key_ring)) > 0:
             return self._sleeper.sleep(wait_s)
+        if not self._background_throttle.allowed_bytes(self.name, self._clock.monotonic_s()):
+            return RunOutcome.THROTTLED
         try:
             if self._pass is None:
                 await self._start_pass(key_ring)
@@ -175,6 +177,7 @@ class SealingCheck(ServiceBase):
         while state.position is not None:
             start = state.position
             rows = self._engine.seal_and_check(start, _ROWS_PER_RUN, state.census)
+            self._background_throttle.spend_bytes(self.name, rows.visited_bytes)
             state.position = rows.next_key
             state.is_complete &= not rows.has_gaps
             state.lost_count += len(rows.lost)

@@ -19,12 +19,18 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
 from typing import Final, NamedTuple, TypeVar
 
-from kvnode.errors import CannotStart, CorruptBlock, DatabaseCorrupt, LostKey
+from kvnode.errors import CannotStart, CorruptBlock, DatabaseCorrupt, KeyFilesMismatch, LostKey
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, CorruptionTolerantScanResult, is_last_page
 from kvnode.storage.commit import DiskErasureFailed, Engine, KeyValueChanges
 from kvnode.storage.disk import DISK_FULL_ERRNOS
 from kvnode.storage.keys import KEY_RING_PREFIX, RECORD_PREFIX, prefix_end_key
-from kvnode.storage.sealing.key_file import KeyCensus, PageFile, has_destroyed_keys
+from kvnode.storage.sealing.key_file import (
+    KeyCensus,
+    KeyFile,
+    KeyFileVersion,
+    PageFile,
+    has_destroyed_keys,
+)
 from kvnode.storage.sealing.key_ring import KeyRing
 from kvnode.storage.sealing.values import (
     OVERHEAD_BYTES,
@@ -52,6 +58,7 @@ class CheckedRows(NamedTuple):
     #: Where to continue; None after the last row.
     next_key: bytes | None
     visited_count: int
+    visited_bytes: int
     sealed_count: int
     #: The rows whose key is lost.
     lost: list[bytes]
@@ -71,6 +78,8 @@ class SealingEngine(Engine):
         super().__init__(loop, failed)
         #: None until sealing has started.
         self.key_ring: KeyRing | None = None
+        #: The keys of a database that is only read, whatever state they are in.
+        self._unchecked_keys: KeyFile | None = None
         self.on_unprotected_drop: Callable[[bytes], None] = lambda _: None
         #: Called when sealing starts, when a row is left unsealed, and when a lost key is noticed.
         self.on_check_needed: Callable[[], None] = lambda: None
@@ -127,13 +136,18 @@ class SealingEngine(Engine):
     def is_sealing(self) -> bool:
         return self.key_ring is not None
 
-    def _load_keys(self) -> None:
-        """Load the keys of a database that has any. Raises DatabaseCorrupt or CannotStart."""
+    def _load_keys(self, *, only_to_read: bool = False) -> None:
+        """Load the keys of a database that has any. Raises DatabaseCorrupt or CannotStart.
+
+        With ``only_to_read``, the key files are neither checked nor changed.
+        """
         try:
-            if self.get_stored(KEY_RING_PREFIX) is not None:
+            if only_to_read:
+                self._unchecked_keys = KeyFile(self._open_key_files(), KeyFileVersion(b""))
+            elif self.get_stored(KEY_RING_PREFIX) is not None:
                 self.key_ring = KeyRing(self, self._loop, self._open_key_files())
             elif self._has_key_files() and has_destroyed_keys(self._open_key_files()):
-                raise DatabaseCorrupt("its key files are newer than its tables")
+                raise KeyFilesMismatch("its key files are newer than its tables")
         except CorruptBlock as error:
             raise DatabaseCorrupt(f"its list of keys is unreadable: {error}") from error
         except OSError as error:
@@ -189,11 +203,20 @@ class SealingEngine(Engine):
         raise LostKey("a row does not open, because its key is lost")
 
     def _unseal(self, key: bytes, stored: bytes) -> bytes | None:
-        if self.key_ring is None:
+        file = self._unchecked_keys if self.key_ring is None else self.key_ring.file
+        if file is None:
             return None
-        slot, read_key = slot_of(reference_in(stored)), self.key_ring.file.read_key
-        value = unseal(key, stored, read_key(slot, 0))
-        return unseal(key, stored, read_key(slot, 1)) if value is None else value
+        slot, has_read_error = slot_of(reference_in(stored)), False
+        for copy in (0, 1):
+            if (secret := file.read_key(slot, copy)) is None:
+                has_read_error = True
+            elif (value := unseal(key, stored, secret)) is not None:
+                return value
+        if has_read_error:
+            # The error may pass, so the row must not be discarded yet.
+            self.note_lost_keys()
+            raise CorruptBlock("a row does not open, because its key file cannot be read")
+        return None
 
     def note_lost_keys(self) -> None:
         self.lost_key_count += 1
@@ -215,7 +238,10 @@ class SealingEngine(Engine):
         """Return whether a row does not open, and no batch is changing it."""
         if key in self._pending or key in self.batch_in_flight:
             return False
-        if self._unseal(key, sealed) is not None:
+        try:
+            if self._unseal(key, sealed) is not None:
+                return False
+        except CorruptBlock:
             return False
         # The row's tables must be rewritten, because the key may be merely corrupt.
         self._reference_by_key[key] = _UNPROTECTED
@@ -240,7 +266,7 @@ class SealingEngine(Engine):
                 stored_bytes += len(stored)
                 try:
                     value = self._open(key, stored) if is_sealed(key, stored) else stored
-                except LostKey:
+                except CorruptBlock:
                     gaps.append((key, key + b"\x00"))
                 else:
                     value_bytes += len(value)
@@ -391,4 +417,5 @@ class SealingEngine(Engine):
             next_key = page[-1][0] + b"\x00"
         else:
             next_key = stop if stop[0] <= SEALED_PREFIXES[-1] else None
-        return CheckedRows(next_key, len(page), sealed_count, lost, bool(gaps))
+        size_bytes = sum(len(stored) for _, stored in page)
+        return CheckedRows(next_key, len(page), size_bytes, sealed_count, lost, bool(gaps))

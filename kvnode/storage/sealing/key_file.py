@@ -29,7 +29,7 @@ from typing import Final, NamedTuple, Protocol
 
 from crc32c import crc32c
 
-from kvnode.errors import DatabaseCorrupt
+from kvnode.errors import DatabaseCorrupt, KeyFilesMismatch
 from kvnode.storage.disk import DISK_FULL_ERRNOS
 from kvnode.storage.sealing.values import KEY_BYTES, KeyReference, SpareKey, reference_to, slot_of
 
@@ -108,16 +108,16 @@ class KeyFile:
         self._generations = array("Q", bytes(8 * version.page_count))
         self._free_counts = bytearray(version.page_count)
         self.broken_pages: frozenset[int] = frozenset()
-        #: The keys that could not be destroyed yet, because their page is broken.
-        self._dropped_in_broken_pages: set[KeyReference] = set()
+        #: For each page whose last write has failed, the copy that may not be durable.
+        self._unsynced_copies: dict[int, int] = {}
         #: The keys that were generated since the running census started; None without a census.
         self._newer_than_census: KeyCensus | None = None
         #: How many copies of a page were replaced by the other copy.
         self.repaired_page_count = 0
         self.written_bytes = 0
 
-    def read_key(self, slot: int, copy: int) -> bytes:
-        """Return what one copy has in a slot, unchecked; empty if it is unreadable."""
+    def read_key(self, slot: int, copy: int) -> bytes | None:
+        """Return what one copy has in a slot, unchecked; None if the disk reports an error."""
         number, index = divmod(slot, KEYS_PER_PAGE)
         return _read(self._files[copy], number * PAGE_BYTES + index * KEY_BYTES, KEY_BYTES)
 
@@ -133,9 +133,8 @@ class KeyFile:
         """
         count = self.version.page_count
         stored_count = max(file.size() for file in self._files) // PAGE_BYTES
-        if stored_count < count:
-            problem = "truncated or older than its tables" if stored_count else "missing"
-            raise DatabaseCorrupt(f"its key files are {problem}")
+        if count and not stored_count:
+            raise DatabaseCorrupt("its key files are missing")
         stale = []
         for number in range(stored_count):
             if page := self._read_page(number):
@@ -144,11 +143,13 @@ class KeyFile:
                 stale += [number] * (number < count and page.stale_copy is not None)
         if count and len(self.broken_pages) == count and not self._has_file_id():
             raise DatabaseCorrupt("its key files are corrupt, or belong to another database")
+        if stored_count < count:
+            raise KeyFilesMismatch("its key files are truncated or older than its tables")
         if self._destroyed_before > dropped_before:
-            raise DatabaseCorrupt("its key files are newer than its tables")
+            raise KeyFilesMismatch("its key files are newer than its tables")
         # A broken page may be the one that had the latest generation.
         if not self.broken_pages and max(self._generations, default=0) < self.version.generation:
-            raise DatabaseCorrupt("its key files are older than its tables")
+            raise KeyFilesMismatch("its key files are older than its tables")
         for file in self._files:
             # No durable row has a key from the pages that the database does not know.
             if file.size() > count * PAGE_BYTES:
@@ -191,8 +192,12 @@ class KeyFile:
                 self._newer_than_census.add(reference)
         return spares
 
-    def destroy(self, references: Iterable[KeyReference], destroyed_before: int) -> None:
+    def destroy(
+        self, references: Iterable[KeyReference], destroyed_before: int
+    ) -> set[KeyReference]:
         """Durably clear the slots that still have these keys. Raises OSError.
+
+        Returns the keys that are in broken pages. The caller must pass them again later.
 
         Args:
             destroyed_before: The number of the next batch that drops keys. The database must have
@@ -210,8 +215,7 @@ class KeyFile:
                     keys[slot % KEYS_PER_PAGE] = _FREE
 
         self._change([number for number in by_page if number < self.version.page_count], clear)
-        for number in self.broken_pages:
-            self._dropped_in_broken_pages.update(by_page.get(number, ()))
+        return {reference for number in self.broken_pages for reference in by_page.get(number, ())}
 
     # The census ---------------------------------------------------------------------------
 
@@ -236,11 +240,8 @@ class KeyFile:
                     destroyed_count += 1
 
         self._change(numbers, clear)
-        wanted = census.expected - self._dropped_in_broken_pages
         broken = [number for number in census.broken_pages & self.broken_pages if number in numbers]
-        self._write({number: self._salvage(number, wanted) for number in broken})
-        if not self.broken_pages:
-            self._dropped_in_broken_pages.clear()
+        self._write({number: self._salvage(number, census.expected) for number in broken})
         return destroyed_count
 
     def end_census(self) -> None:
@@ -251,7 +252,7 @@ class KeyFile:
         keys = [_FREE] * KEYS_PER_PAGE
         for index, slot in enumerate(range(number * KEYS_PER_PAGE, (number + 1) * KEYS_PER_PAGE)):
             for copy in (0, 1):
-                if reference_to(slot, secret := self.read_key(slot, copy)) in wanted:
+                if reference_to(slot, secret := self.read_key(slot, copy) or b"") in wanted:
                     keys[index] = secret
         return keys
 
@@ -291,7 +292,11 @@ class KeyFile:
 
     def _read_page(self, number: int) -> _Page | None:
         """Read both copies of a page, and note whether it is broken."""
-        first, second = (_read(file, number * PAGE_BYTES, PAGE_BYTES) for file in self._files)
+        unsynced = self._unsynced_copies.get(number)
+        first, second = (
+            b"" if copy == unsynced else _read(file, number * PAGE_BYTES, PAGE_BYTES) or b""
+            for copy, file in enumerate(self._files)
+        )
         if first == second:
             best = self._parse(number, first, None)
         else:
@@ -347,16 +352,20 @@ class KeyFile:
 
     def _write_copy(self, copy: int, contents: Mapping[int, bytes]) -> None:
         if contents:
+            # After a failed sync, the page cache may have a page that the disk never gets.
+            self._unsynced_copies |= dict.fromkeys(contents, copy)
             for number, content in contents.items():
                 self._files[copy].write(number * PAGE_BYTES, content)
             self._files[copy].sync()
+            for number in contents:
+                del self._unsynced_copies[number]
             self.written_bytes += PAGE_BYTES * len(contents)
 
 
 def has_destroyed_keys(files: Sequence[PageFile]) -> bool:
     """Return whether key files show that their database has dropped a sealed row."""
     pages = (
-        _read(file, offset, PAGE_BYTES)
+        _read(file, offset, PAGE_BYTES) or b""
         for file in files
         for offset in range(0, file.size(), PAGE_BYTES)
     )
@@ -370,14 +379,14 @@ def _has_valid_checksum(page: bytes) -> bool:
     return len(page) == PAGE_BYTES and crc == page[-_CRC_BYTES:]
 
 
-def _read(file: PageFile, offset: int, size: int) -> bytes:
+def _read(file: PageFile, offset: int, size: int) -> bytes | None:
     try:
         return file.read(offset, size)
     except OSError as error:
         # A bad sector is corruption like any other, and writing the page again repairs it.
         if error.errno != errno.EIO:
             raise
-        return b""
+        return None
 
 
 def _fill(number: int, keys: list[bytes]) -> Iterator[SpareKey]:

@@ -12,17 +12,19 @@ Rules
 2. The batch that drops a value also lists its key, so a crash cannot separate them. The key is
    destroyed within DESTRUCTION_INTERVAL_S after that batch is durable, or by the next start.
 3. A batch records the version of the key file that its keys need.
-4. A full disk postpones work on the key file. Any other error stops the node, as it does for a
-   batch (``kvnode.storage.commit``, rule 6).
+4. A full disk or a lack of file descriptors postpones work on the key file. Any other error stops
+   the node, as it does for a batch (``kvnode.storage.commit``, rule 6).
+5. A key in a broken page cannot be destroyed yet. It stays listed until the page is readable.
 """
 
 import asyncio
+import errno
 import os
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import inf
-from typing import Final, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 from kvnode.storage.commit import DiskErasureFailed, KeyValueChanges
 from kvnode.storage.disk import DISK_FULL_ERRNOS
@@ -50,9 +52,15 @@ _REFILL_INTERVAL_S: Final = 0.5
 _SPARE_KEYS_MIN: Final = 128
 _SPARE_KEYS_MAX: Final = 32_768
 _PAGES_PER_CHECK: Final = 64
+_POSTPONING_ERRNOS: Final = {*DISK_FULL_ERRNOS, errno.EMFILE, errno.ENFILE}
 _STATE_ROW: Final = FixedSizeRowStruct(">8sQQQ")
 
 _T = TypeVar("_T")
+
+
+class _Destruction(NamedTuple):
+    written_bytes: int
+    postponed: set[KeyReference]
 
 
 class KeyRingHost(Protocol):
@@ -91,6 +99,8 @@ class KeyRing:
         while row := host.get_stored(dropped_keys_key(self._dropped_before)):
             self._dropped.append(row)
         self._dropped_in_flight = b""
+        #: The dropped keys in broken pages (rule 5).
+        self._postponed: set[KeyReference] = set()
         self.file = KeyFile(files, KeyFileVersion(file_id, generation, page_count))
         self._broken_pages: frozenset[int] = frozenset()
         self._timer: asyncio.TimerHandle | None = None
@@ -105,12 +115,12 @@ class KeyRing:
         self.unused_key_count = 0
         try:
             self.file.load(self._dropped_before)
-            self.file.destroy(_references_in(self._dropped), self._dropped_before)
+            self._postponed = self.file.destroy(_references_in(self._dropped), self._dropped_before)
             self._note_destroyed(self._dropped_before)
         except OSError as error:
             if error.errno not in DISK_FULL_ERRNOS:
                 raise
-            self._destroy_soon()
+        self._destroy_soon()
         self._spares: list[SpareKey] = self.file.generate(self._spare_target)[::-1]
 
     @property
@@ -121,12 +131,17 @@ class KeyRing:
     @property
     def has_dropped_keys(self) -> bool:
         """Whether the files may still have a key whose value was dropped."""
-        return bool(self._dropped or self._dropped_in_flight or self.file.broken_pages)
+        return bool(self._has_work or self._dropped_in_flight or self.file.broken_pages)
+
+    @property
+    def _has_work(self) -> bool:
+        return bool(self._dropped or self._postponed)
 
     def has_key(self, reference: KeyReference) -> bool:
         """Return whether either copy still has a key."""
         slot = slot_of(reference)
-        return any(reference_to(slot, self.file.read_key(slot, n)) == reference for n in (0, 1))
+        secrets = (self.file.read_key(slot, copy) or b"" for copy in (0, 1))
+        return any(reference_to(slot, secret) == reference for secret in secrets)
 
     # One batch ----------------------------------------------------------------------------
 
@@ -149,6 +164,9 @@ class KeyRing:
 
     def add_rows(self, batch: KeyValueChanges, dropped: bytes) -> None:
         """Add the ring's own rows to a batch that drops the keys with these references."""
+        if self._first_stored < self._destroyed_before:
+            # This batch deletes the rows that list them.
+            dropped += b"".join(sorted(self._postponed))
         self._dropped_in_flight = dropped
         if dropped:
             batch[dropped_keys_key(self._dropped_before)] = dropped
@@ -193,11 +211,12 @@ class KeyRing:
     async def destroy_dropped(self) -> None:
         """Destroy the keys that the durable batches have dropped. Raises DiskErasureFailed."""
         try:
-            if self._dropped:
+            if self._has_work:
                 await asyncio.shield(self._destroy())
         except OSError as error:
             raise DiskErasureFailed(f"the key files cannot be overwritten: {error}") from error
-        if self.file.broken_pages:
+        # A broken page may be an old one, which has keys that were destroyed before.
+        if self._postponed or self.file.broken_pages:
             raise DiskErasureFailed(
                 "a page of the key files is corrupt: try again once the node has repaired it"
             )
@@ -216,31 +235,31 @@ class KeyRing:
             self._timer.cancel()
 
     def _destroy_soon(self) -> None:
-        if self._timer is None and not self._is_closed:
+        if self._timer is None and self._has_work and not self._is_closed:
             self._timer = self._loop.call_later(DESTRUCTION_INTERVAL_S, self._destroy_on_timer)
 
     def _destroy_on_timer(self) -> None:
         self._timer = None
         # A slow disk must not collect a queue of these.
-        if self._dropped and not self._is_destroying:
+        if self._has_work and not self._is_destroying:
             self._destroy()
 
-    def _destroy(self, more: Sequence[KeyReference] = ()) -> "asyncio.Future[int]":
-        rows, before = [*self._dropped], self._dropped_before
+    def _destroy(self, spares: Sequence[KeyReference] = ()) -> "asyncio.Future[_Destruction]":
+        rows, before, retried = [*self._dropped], self._dropped_before, {*self._postponed}
 
-        def destroy() -> int:
+        def destroy() -> _Destruction:
             written_bytes = self.file.written_bytes
             self._host.sync_log()
-            self.file.destroy([*_references_in(rows), *more], before)
-            return self.file.written_bytes - written_bytes
+            postponed = self.file.destroy([*_references_in(rows), *retried, *spares], before)
+            return _Destruction(self.file.written_bytes - written_bytes, postponed)
 
-        def finished(destruction: "asyncio.Future[int]") -> None:
+        def finished(destruction: "asyncio.Future[_Destruction]") -> None:
             self._is_destroying = False
             if destruction.exception() is None:
-                self.destruction_bytes += destruction.result()
+                self.destruction_bytes += destruction.result().written_bytes
+                self._postponed = self._postponed - retried | destruction.result().postponed
                 self._note_destroyed(before)
-            if self._dropped:
-                self._destroy_soon()
+            self._destroy_soon()
 
         self._is_destroying = True
         destruction = self._run(destroy)
@@ -288,7 +307,7 @@ class KeyRing:
 
     def _check_result(self, future: "asyncio.Future[_T]") -> None:
         error = future.exception()
-        if error and not (isinstance(error, OSError) and error.errno in DISK_FULL_ERRNOS):
+        if error and not (isinstance(error, OSError) and error.errno in _POSTPONING_ERRNOS):
             self._host.fail(error)
         elif (broken := self.file.broken_pages) != self._broken_pages:
             self._broken_pages = broken

@@ -2,12 +2,15 @@
 
 import errno
 import os
+import shutil
 from pathlib import Path
 from typing import Final
 
 from kvnode.storage.disk import sync_directory
 
 KEY_FILE_NAMES: Final = ("KEYS.0", "KEYS.1")
+#: Marks a database that was replaced because of KeyFilesMismatch, so ``stele recover`` offers it.
+MISMATCH_MARKER_NAME: Final = "MISMATCHED-KEYS"
 
 
 class DiskPageFile:
@@ -50,6 +53,7 @@ def open_key_files(directory: Path) -> list[DiskPageFile]:
     files: list[DiskPageFile] = []
     try:
         for name in KEY_FILE_NAMES:
+            _unshare(directory / name)
             files += [DiskPageFile(directory / name)]
         sync_directory(directory)
     except OSError:
@@ -57,3 +61,17 @@ def open_key_files(directory: Path) -> list[DiskPageFile]:
             file.close()
         raise
     return files
+
+
+def _unshare(path: Path) -> None:
+    """Replace a file that has other hard links with a copy.
+
+    A directory that was copied with ``cp -al`` would otherwise destroy the keys of its original.
+    """
+    copy = path.with_name(f"{path.name}.copy")
+    copy.unlink(missing_ok=True)
+    if path.exists() and path.stat().st_nlink > 1:
+        shutil.copy(path, copy)
+        with copy.open("rb") as opened:
+            os.fsync(opened.fileno())
+        copy.replace(path)

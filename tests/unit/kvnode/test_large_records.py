@@ -117,9 +117,9 @@ async def test_batch_delete_of_large_documents_is_split_into_several_commits():
     await owner.replica.disk.wait_until_durable()
     apply = owner.disk.apply
 
-    def measured(changes):
+    def measured(changes, stored):
         commits.append(sum(len(value or b"") for value in changes.values()))
-        apply(changes)
+        apply(changes, stored)
 
     owner.disk.apply = measured
     tombstone, done = Tombstone(2, LATER_MS), asyncio.get_running_loop().create_future()

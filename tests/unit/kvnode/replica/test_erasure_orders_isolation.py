@@ -82,7 +82,7 @@ async def test_outbox_is_read_in_short_pages_and_only_once_after_a_restart():
     node = Node()
 
     def start():
-        outbox = Outbox(node.engine, node.replica.erasure_marks, node.clock, ["b"], 4, 1 << 30)
+        outbox = Outbox(node.engine, node.clock, ["b"], 4, 1 << 30)
         outbox.load_from_disk(is_new=True)
         return outbox
 

@@ -11,8 +11,6 @@ from kvnode.model.record import Create, Record, Tombstone, merge
 from kvnode.replica.hints import Hints, decode_hint, encode_hint
 from kvnode.runtime.ports import CorruptionTolerantScanResult
 from kvnode.storage.keys import (
-    HINT_PREFIX,
-    PENDING_ERASURE_PREFIX,
     PENDING_REPAIR_PREFIX,
     hint_key,
     hint_prefix,
@@ -117,18 +115,17 @@ def test_dropping_a_hint_and_scheduling_a_repair_in_its_place_are_one_atomic_wri
     disk.hold(A2, document(0))
     ((document_id, value),) = disk.store.page_for_target(A2, b"", 10)
     batches = []
-    begin = disk.engine._start_writing_batch
+    begin = disk.engine._start_writing_stored
 
     def watched(changes):
         batches.append(changes)
         begin(changes)
 
-    disk.engine._start_writing_batch = watched
+    disk.engine._start_writing_stored = watched
     assert disk.store.remove_hint(A2, document_id, value, loss)
     disk.loop.run_all()
     keys = [
         hint_key(A2, document_id),
-        PENDING_ERASURE_PREFIX + HINT_PREFIX,
         pending_repair_key(A2, 0),
     ]
     assert [list(batch) for batch in batches] == [keys]

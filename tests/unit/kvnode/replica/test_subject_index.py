@@ -1,4 +1,4 @@
-"""The subject index follows the records, and tickets follow the erasure marks."""
+"""The subject index follows the records, in both of its formats."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from kvnode.errors import Overloaded
 from kvnode.model.codec import encode
 from kvnode.model.record import Record, Tombstone
 from kvnode.replica import erasure_orders
-from kvnode.storage.keys import SUBJECT_INDEX_PREFIX, record_key, subject_index_key
+from kvnode.storage.keys import record_key, subject_index_key
 from tests.support.erasure import ERASED, NOW_MS, Node
 from tests.support.erasure_orders import ANN, BOB, IDS, TWIN, carry_out, document, order_for
 
@@ -21,7 +21,9 @@ async def merge(node, document_id, record):
 
 
 def index_rows(node):
-    return {key for key in node.disk.values if key.startswith(SUBJECT_INDEX_PREFIX)}
+    prefixes = {key[1:4] for key in node.disk.values if key[:1] in (b"S", b"T")}
+    candidates = node.replica.records.subjects.candidates
+    return {subject_index_key(p, id_) for p in prefixes for id_ in candidates(p, [])}
 
 
 records = st.builds(
@@ -31,12 +33,15 @@ records = st.builds(
 ) | st.sampled_from([Record(None, ERASED), Record(None, Tombstone(NOW_MS, ERASED.purge_at_ms))])
 
 
-@given(st.lists(st.tuples(st.sampled_from(IDS), records), max_size=8))
+@given(st.lists(st.tuples(st.sampled_from(IDS), records), max_size=8), st.integers(0, 8))
 @settings(max_examples=60, deadline=None)
-def test_index_has_exactly_the_subjects_of_the_records_with_content(merges):
+def test_index_has_exactly_the_subjects_of_the_records_with_content(merges, finalized_at):
     async def run():
-        node = Node()
-        for pair in merges:
+        node = Node(is_sealing=False)
+        for number, pair in enumerate(merges):
+            if number == finalized_at:
+                node.finalize()
+            await node.check_sealing(runs=number % 2)
             await merge(node, *pair)
         stored = {id_: found[0].create for id_ in IDS if (found := node.replica.get(id_))}
         assert index_rows(node) == {
@@ -86,33 +91,6 @@ async def test_one_tenant_cannot_use_up_the_orders_of_others(monkeypatch):
     orders.require_space("bank", is_operator=False)
     orders.require_space("shop", is_operator=True)
     await asyncio.sleep(0)
-
-
-@pytest.mark.slow
-@given(st.lists(st.sampled_from(["mark", "ticket", "start", "fail", "finish"]), max_size=12))
-@settings(max_examples=200, deadline=None)
-def test_ticket_is_pending_exactly_while_an_earlier_deletion_is_on_disk(steps):
-    async def run():
-        marks = Node().replica.erasure_marks
-        on_disk, being_rewritten, deletions_by_ticket = set(), None, {}
-        for number, step in enumerate(steps):
-            if step == "mark":
-                marks.mark_range_for_rewrite(b"h")
-                on_disk.add(number)
-            elif step == "ticket":
-                deletions_by_ticket[marks.new_ticket()] = set(on_disk)
-            elif step == "start":
-                marks.mark_ranges_being_rewritten([b"h"])
-                being_rewritten = set(on_disk)
-            elif step == "finish" and being_rewritten is not None:
-                marks.mark_ranges_rewritten([b"h"])
-                on_disk -= being_rewritten
-            if step in ("fail", "finish"):
-                being_rewritten = None
-            for ticket, deletions in deletions_by_ticket.items():
-                assert marks.is_marked_before(b"h", ticket) == bool(deletions & on_disk)
-
-    asyncio.run(run())
 
 
 async def test_order_that_arrives_during_a_commit_finds_a_record_of_the_next_commit():

@@ -271,9 +271,9 @@ async def test_restore_applies_backpressure_for_slow_disks(monkeypatch):
     disk = cluster.owners[A1].disk
     apply = disk.apply
 
-    def count(changes):
+    def count(changes, stored):
         written.append(sum(key.startswith(RECORD_PREFIX) for key in changes))
-        apply(changes)
+        apply(changes, stored)
 
     disk.apply = count
     assert await cluster.take(*[ALIVE] * 200) == RestoreResult(restored=200)

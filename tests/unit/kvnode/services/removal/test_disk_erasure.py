@@ -1,24 +1,19 @@
 """Erasure: marks for dropped content, the steps of a pass, and rows that reveal content."""
 
 import asyncio
-from itertools import pairwise
+from functools import partial
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvnode.errors import Overloaded
 from kvnode.model.codec import encode
 from kvnode.model.record import Create, Record, Tombstone
-from kvnode.replica.erasure_marks import NON_RECORD_KEY_RANGES
+from kvnode.replica.eraser import BYTES_PER_REWRITE_MAX
 from kvnode.replica.hashtree import digest_of
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.services.removal import receipts
-from kvnode.services.removal.disk_erasure import (
-    BYTES_PER_FILE_REWRITE_MAX,
-    GAP_BETWEEN_RANGES_BYTES_MAX,
-    count_ranges_to_rewrite_together,
-)
 from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import HINT_PREFIX, idempotency_vote_key, record_key
 from kvnode.topology.settings import HintSettings
@@ -28,23 +23,29 @@ from tests.support.replicas import node_state_of
 OTHER = Create(b"a rival", NOW_MS + 1, 0, b"CHECKSUM" * 4, b"fingerpr" * 2)
 
 
-async def test_erasure_removes_the_digest_of_the_erased_record_from_the_merkle_trees():
+@pytest.fixture(params=[True, False], ids=["sealed", "unsealed"])
+def new_node(request):
+    return partial(Node, is_sealing=request.param)
+
+
+async def test_erasure_removes_the_digest_of_the_erased_record_from_the_merkle_trees(new_node):
     """A leaf with one record is a hash of its checksum, so it could reveal the content."""
-    node, deleted = Node(), Tombstone(NOW_MS, ERASED.purge_at_ms)
+    node, deleted = new_node(), Tombstone(NOW_MS, ERASED.purge_at_ms)
     records = Record(SECRET), Record(SECRET, deleted)
     digests = [digest_of(ID, encode(ID, record)).to_bytes(8, "big") for record in records]
     await node.merge(SECRET)
     await node.merge(tombstone=deleted)
     node.start(2)
     await node.merge(tombstone=ERASED)
-    assert [node.holds(digest) for digest in digests] == ["mn", "nt"]
+    assert "m" in node.holds(digests[0])
+    assert node.holds(digests[1]) == "nt"
     await node.work()
     assert [node.holds(digest) for digest in digests] == ["", ""]
     node.start(3)
 
 
-async def test_retrying_a_create_after_erasure_leaves_no_hash_of_the_content_on_disk():
-    node = Node()
+async def test_retrying_a_create_after_erasure_leaves_no_hash_of_the_content_on_disk(new_node):
+    node = new_node()
     await node.vote()
     await node.merge(tombstone=ERASED)
     assert idempotency_vote_key(ID) not in node.disk.values
@@ -53,8 +54,10 @@ async def test_retrying_a_create_after_erasure_leaves_no_hash_of_the_content_on_
     assert node.holds(SECRET.fingerprint) == ""
 
 
-async def test_content_hashes_kept_for_idempotency_are_erased_when_the_node_loses_the_partition():
-    node = Node()
+async def test_content_hashes_kept_for_idempotency_are_erased_when_the_node_loses_the_partition(
+    new_node,
+):
+    node = new_node()
     await node.vote()
     await node.work()
     assert node.holds(SECRET.fingerprint) == "v"
@@ -64,8 +67,8 @@ async def test_content_hashes_kept_for_idempotency_are_erased_when_the_node_lose
     assert node.holds(SECRET.fingerprint) == ""
 
 
-async def test_records_of_a_moved_partition_are_erased_from_disk():
-    node = Node()
+async def test_unsealed_records_of_a_moved_partition_are_erased_at_half_the_deadline():
+    node = Node(is_sealing=False)
     await node.merge(SECRET)
     node.replica.records.remove_transferred_records([ID])
     await node.work(DAY_S / 4)
@@ -74,8 +77,8 @@ async def test_records_of_a_moved_partition_are_erased_from_disk():
     assert node.holds(SECRET.content) == ""
 
 
-async def test_content_that_loses_a_conflict_is_erased_but_the_conflict_stays_in_the_log():
-    node = Node()
+async def test_content_that_loses_a_conflict_is_erased_but_the_conflict_stays_in_the_log(new_node):
+    node = new_node()
     for create in (OTHER, SECRET):
         await node.merge(create)
     assert node.holds(OTHER.fingerprint[:8]) == "cr"
@@ -87,25 +90,29 @@ async def test_content_that_loses_a_conflict_is_erased_but_the_conflict_stays_in
     assert (conflict.lost_created_at_ms, conflict.lost_fingerprint) == (OTHER.created_at_ms, b"")
 
 
-async def test_full_hint_store_still_accepts_a_tombstone_that_erases_the_content_of_a_hint():
+async def test_full_hint_store_still_accepts_a_tombstone_that_erases_the_content_of_a_hint(
+    new_node,
+):
     size_bytes = 8 + len(encode(ID, Record(SECRET)))
-    node = Node(HintSettings(target_bytes_max=size_bytes))
+    node = new_node(HintSettings(target_bytes_max=size_bytes))
     await node.hint(SECRET)
     await node.hint(tombstone=ERASED)
     await node.work()
     assert node.holds(SECRET.content) == ""
 
 
-async def test_tombstone_of_an_earlier_document_does_not_erase_a_hint_that_reuses_its_key():
-    node = Node()
+async def test_tombstone_of_an_earlier_document_does_not_erase_a_hint_that_reuses_its_key(new_node):
+    node = new_node()
     await node.merge(tombstone=Tombstone(NOW_MS - 2000, NOW_MS - 1000, erased=True))
     await node.hint(SECRET)
     await node.work()
     assert node.replica.hints.merge_hints_for_document(ID, 0) == encode(ID, Record(SECRET))
 
 
-async def test_forward_clock_jump_does_not_erase_a_deleted_document_that_is_still_recoverable():
-    node = Node(recovery_window_s=2 * DAY_S)
+async def test_forward_clock_jump_does_not_erase_a_deleted_document_that_is_still_recoverable(
+    new_node,
+):
+    node = new_node(recovery_window_s=2 * DAY_S)
     deleted = Tombstone(NOW_MS, ERASED.purge_at_ms)
     await node.merge(SECRET, deleted)
     await node.hint(SECRET, deleted)
@@ -122,13 +129,13 @@ async def test_forward_clock_jump_does_not_erase_a_deleted_document_that_is_stil
 async def test_key_range_still_needs_erasure_after_a_crash_or_a_new_delete_during_its_compaction():
     node = Node()
     erasure_marks = node.replica.erasure_marks
-    erasure_marks.mark_range_for_rewrite(HINT_PREFIX)
-    erasure_marks.mark_ranges_being_rewritten([HINT_PREFIX])
+    erasure_marks.mark_row(HINT_PREFIX)
+    erasure_marks.start_clearing([HINT_PREFIX])
     node.passed_s = 5
-    erasure_marks.mark_range_for_rewrite(HINT_PREFIX)
+    erasure_marks.mark_row(HINT_PREFIX)
     await node.replica.disk.wait_until_durable()
     crashed = dict(node.disk.values)
-    erasure_marks.mark_ranges_rewritten([HINT_PREFIX])
+    erasure_marks.finish_clearing([HINT_PREFIX])
     await node.replica.disk.wait_until_durable()
     node.start(2)
     assert node.replica.erasure_marks.oldest_unerased_deletion_ms() == NOW_MS + 5000
@@ -146,10 +153,9 @@ async def test_whole_database_is_marked_for_erasure_compaction_after_an_older_re
     assert node.replica.erasure_marks.ranges_to_rewrite() == []
     node.start(4)
     erasure_marks = node.replica.erasure_marks
-    slots = [
-        slot for slot in erasure_marks.ranges_to_rewrite() if slot not in NON_RECORD_KEY_RANGES
-    ]
-    assert len(slots) + len(NON_RECORD_KEY_RANGES) == len(erasure_marks.ranges_to_rewrite())
+    marked = erasure_marks.ranges_to_rewrite()
+    slots = [slot for slot in marked if slot.startswith(b"r")]
+    assert b"".join(slot for slot in marked if slot not in slots) == b"STVchlqtvw"
     assert [*map(erasure_marks.range_end_key, slots)] == [*slots[1:], b"s"]
     assert slots[0] <= record_key(bytes(16))
 
@@ -157,9 +163,9 @@ async def test_whole_database_is_marked_for_erasure_compaction_after_an_older_re
 @pytest.mark.parametrize("is_owner", [True, False])
 @pytest.mark.parametrize("is_corrupt", [True, False])
 async def test_erase_removes_all_local_copies_even_if_the_partition_is_untrusted_or_has_moved(
-    is_owner, is_corrupt
+    new_node, is_owner, is_corrupt
 ):
-    node = Node()
+    node = new_node()
     await node.vote()
     for create in (OTHER, SECRET):
         await node.merge(create)
@@ -179,8 +185,8 @@ async def test_erase_removes_all_local_copies_even_if_the_partition_is_untrusted
     )
 
 
-async def test_create_in_flight_leaves_no_hint_after_the_confirmation():
-    node = Node()
+async def test_create_in_flight_leaves_no_hint_after_the_confirmation(new_node):
+    node = new_node()
     assert (await node.erase_now()).is_clean
     await node.hint(SECRET)
     assert node.holds(SECRET.content) == ""
@@ -189,9 +195,9 @@ async def test_create_in_flight_leaves_no_hint_after_the_confirmation():
     )
 
 
-async def test_erase_request_fails_if_the_queue_or_the_disk_is_full(monkeypatch):
+async def test_erase_request_fails_if_the_queue_or_the_disk_is_full(new_node, monkeypatch):
     monkeypatch.setattr(receipts, "QUEUED_DOCUMENTS_MAX", 1)
-    node = Node()
+    node = new_node()
     node.requests.start_or_poll_one(ID, ERASED)
     with pytest.raises(Overloaded):
         node.requests.start_or_poll_one(bytes(16), ERASED)
@@ -201,46 +207,62 @@ async def test_erase_request_fails_if_the_queue_or_the_disk_is_full(monkeypatch)
     await asyncio.sleep(0)
 
 
-@pytest.mark.parametrize(("deadline_s", "rest_s"), [(DAY_S, 32), (160, 20), (1, 0.125)])
-async def test_erasure_pass_is_throttled_unless_the_deadline_is_near(deadline_s, rest_s):
-    node = Node(erasure_deadline_s=deadline_s)
-    node.engine.size_bytes = lambda *_: BYTES_PER_FILE_REWRITE_MAX
-    for slot in NON_RECORD_KEY_RANGES[:2]:
-        node.replica.erasure_marks.mark_range_for_rewrite(slot)
-    node.passed_s = deadline_s / 2
-    assert await node.erasure.run_once() is RunOutcome.IDLE
-    assert node.erasure.interval_s == rest_s
-    assert node.replica.erasure_marks.ranges_to_rewrite() == [NON_RECORD_KEY_RANGES[1]]
+async def test_sealed_node_erases_without_rewriting_a_table():
+    node = Node()
+    node.engine.erase_deleted_from_disk = pytest.fail
+    await node.merge(SECRET)
+    await node.hint(SECRET)
+    progress = await node.erase_now()
+    assert (progress.is_clean, node.holds(SECRET.content)) == (True, "")
+    assert progress.rewritten_bytes > 0
 
 
-@given(
-    st.lists(
-        st.sampled_from(
-            [
-                0,
-                1,
-                GAP_BETWEEN_RANGES_BYTES_MAX,
-                GAP_BETWEEN_RANGES_BYTES_MAX + 1,
-                BYTES_PER_FILE_REWRITE_MAX,
-            ]
-        ),
-        min_size=1,
-    )
-)
-def test_erasure_step_covers_as_many_ranges_as_its_limits_allow(sizes):
-    """Even positions are marked ranges, and odd ones are the gaps between them."""
-    ranges = [(at, at + 1) for at in range(0, len(sizes), 2)]
+@pytest.mark.parametrize(("size_bytes", "steps"), [(1, 1), (BYTES_PER_REWRITE_MAX + 1, 3)])
+async def test_step_covers_as_many_ranges_as_its_limit_allows(size_bytes, steps):
+    node, rewritten = Node(), []
 
-    def size_bytes(start, stop):
-        return sum(sizes[start:stop])
+    async def rewrite(start, stop):
+        rewritten.append((start, stop))
+        return 0
 
-    def fits(step):
-        gaps = [size_bytes(one[1], following[0]) for one, following in pairwise(step)]
-        return (
-            size_bytes(0, step[-1][1]) <= BYTES_PER_FILE_REWRITE_MAX
-            and max(gaps, default=0) <= GAP_BETWEEN_RANGES_BYTES_MAX
-        )
+    node.engine.size_bytes, node.engine.erase_deleted_from_disk = lambda *_: size_bytes, rewrite
+    for slot in (b"V", b"c", b"h"):
+        node.replica.erasure_marks.mark_row(slot)
+    await node.work()
+    assert (len(rewritten), rewritten[0][0], rewritten[-1][1]) == (steps, b"V", b"i")
 
-    length = count_ranges_to_rewrite_together(ranges, size_bytes)
-    assert length == 1 or fits(ranges[:length])
-    assert length == len(ranges) or not fits(ranges[: length + 1])
+
+@given(st.lists(st.sampled_from(["drop", "wait", "step", "fail"]), max_size=12), st.booleans())
+@settings(max_examples=60, deadline=None)
+def test_erasure_is_done_only_once_all_earlier_drops_have_left_the_disk(steps, is_sealing):
+    async def run():
+        node, drops, waiting = Node(is_sealing=is_sealing), [], []
+        node.engine.size_bytes = lambda *_: BYTES_PER_REWRITE_MAX + 1
+        for number, step in enumerate([*steps, *["step"] * 8]):
+            if step == "drop":
+                drops.append(content := b"secret %d." % number)
+                node.engine.put(key := (b"h", b"q")[number % 2], content)
+                await node.engine.wait_until_durable()
+                node.engine.delete(key)
+            elif step == "wait":
+                waiting.append((node.requests.rewriter.start(), drops.copy()))
+            else:
+                node.engine.out_of_space = step == "fail"
+                await node.requests.rewriter.run_once()
+            assert not any(node.holds(c) for w, earlier in waiting if w.is_done for c in earlier)
+        assert all(rewrite.is_done for rewrite, _ in waiting)
+
+    asyncio.run(run())
+
+
+async def test_deadline_of_a_late_delete_survives_a_restart_during_the_pass():
+    node = Node(is_sealing=False)
+    await node.merge(SECRET)
+    await node.work()
+    node.passed_s += DAY_S
+    await node.merge(tombstone=ERASED)
+    assert await node.erasure.run_once() is RunOutcome.BUSY
+    await node.replica.disk.wait_until_durable()
+    node.start(2)
+    await node.work(0)
+    assert node.holds(SECRET.content) == ""

@@ -129,8 +129,9 @@ def erase(
 ) -> None:
     """Erase documents, a subject or a tenant from every node's files now, and print a receipt.
 
-    This cannot be undone. It also works for documents that are already deleted. Each result is
-    erased, already erased or not found.
+    The nodes destroy the key of each copy, and rewrite the files of any copy that had no key. This
+    cannot be undone. It also works for documents that are already deleted. Each result is erased,
+    already erased or not found.
 
     Exits with code 1 unless the receipt is complete: everything was found, every node has
     confirmed, and every --backup is clean. Documents with a later date are not erased, and are

@@ -203,15 +203,15 @@ def _summarise(receipt: Receipt) -> Iterator[str]:
         yield "This was a dry run, so nothing was erased."
     elif receipt.nodes:
         confirmed = sum(node.state == "confirmed" for node in receipt.nodes)
-        claim = "that the content is gone from their files"
+        claim = "that the content can no longer be read from their files"
         if receipt.obstacles & {"failed", "no_result"}:
             claim = "only a part of this erasure"
         elif receipt.remaining != 0:
-            claim = "that the content that this erasure covers is gone from their files"
+            claim = "that the covered content can no longer be read from their files"
         elif not any(target.is_found for target in receipt.targets):
-            claim = "that their files have no such content"
+            claim = "that no such content can be read from their files"
         elif not all(target.is_found for target in receipt.targets):
-            claim = "that the content that was found is gone from their files"
+            claim = "that the content that was found can no longer be read from their files"
         yield f"{confirmed} of {format_count(len(receipt.nodes), 'node')} confirmed {claim}."
     elif all(target.result == "not_found" for target in receipt.targets) and not receipt.error:
         yield "No node has such a document, so nothing was erased from the cluster."

@@ -257,6 +257,12 @@ groups:
         annotations:
           summary: "{{ $labels.node }} found corrupt records"
           do: "Check the disk's health, and keep the other replicas up. `stele doctor` shows whether the records were repaired. If it recurs, run `stele replace {{ $labels.node }}`."
+      - alert: SteleKeysLost
+        expr: increase(stele_lost_keys_total[10m]) + stele_broken_key_pages > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "both key files of {{ $labels.node }} are damaged"
+          do: "Check the disk's health, and keep the other replicas up. `stele doctor` shows whether the documents were repaired. If it recurs, run `stele replace {{ $labels.node }}`."
 
   - name: stele-regions
     rules:

@@ -184,7 +184,7 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     nodes: int
     #: How many nodes may still serve a document, for example because they are down.
     nodes_pending_drop: int
-    #: How many nodes may still have a document in their files.
+    #: How many nodes may still have a readable document in their files.
     nodes_pending_rewrite: int
     #: How many former nodes have disks that are not known to be wiped.
     nodes_unwiped: int

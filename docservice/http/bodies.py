@@ -320,7 +320,8 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     documents: Annotated[int, Meta(description="The documents that were found so far.")]
     unreadable: Annotated[bool, Meta(description="Every node has dropped the documents.")]
     complete: Annotated[
-        bool, Meta(description="No node's files contain the documents. Backups are not covered.")
+        bool,
+        Meta(description="No node's files reveal the documents. Backups are not covered."),
     ]
     remaining: Annotated[
         int | None,
@@ -332,7 +333,7 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     nodes: Annotated[int, Meta(description="The nodes of all regions.")]
     nodes_pending_drop: Annotated[int, Meta(description="Nodes that may still serve a document.")]
     nodes_pending_rewrite: Annotated[
-        int, Meta(description="Nodes whose files may still contain a document.")
+        int, Meta(description="Nodes from whose files a document may still be readable.")
     ]
     nodes_unwiped: Annotated[
         int, Meta(description="Former nodes whose disks are not known to be wiped.")

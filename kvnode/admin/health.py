@@ -62,6 +62,8 @@ _INFORMATIONAL_CHECKS: Final = frozenset(
         "commits",
         "conflicts",
         "damage",
+        "keys",
+        "sealing",
         "orphans",
         "comparisons",
         "downtime",
@@ -232,6 +234,8 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
         ),
         "purge": list(_blocked_purge_findings(node)),
         "damage": list(_corruption_findings(node)),
+        "keys": list(_key_file_findings(node)),
+        "sealing": list(_sealing_findings(node)),
         "orphans": [
             *finding_if("orphans", orphans, count=orphans),
             *finding_if("quarantine", quarantined, count=quarantined),
@@ -415,6 +419,34 @@ def _corruption_findings(node: Node) -> Iterator[Finding]:
         yield make_finding("damage", own, count=healed or 1, replaced=healed)
     if quarantined := len(node.replica.quarantine.corrupt_orphan_ids):
         yield make_finding("damage-quarantined", own, count=quarantined)
+
+
+def _key_file_findings(node: Node) -> Iterator[Finding]:
+    """Report the damage to the key files, whether it is repaired or not."""
+    own, status = node.own_settings.id, node.background.sealing.status()
+    if status.broken_page_count:
+        yield make_finding("keys-broken", own, count=status.broken_page_count)
+    if status.lost_key_count:
+        yield make_finding("keys-lost", own, count=status.lost_key_count)
+    if status.repaired_page_count:
+        yield make_finding("keys-repaired", own, count=status.repaired_page_count)
+    # The reason is stored as text, by the start that found the files unusable.
+    if node.database_replaced_reason.startswith("its key files"):
+        yield make_finding("keys-unusable", own, why=node.database_replaced_reason)
+
+
+def _sealing_findings(node: Node) -> Iterator[Finding]:
+    """Report the rows that are not sealed yet, and the rewrite of the tables that held them."""
+    own, status = node.own_settings.id, node.background.sealing.status()
+    if status.unsealed_row_count:
+        yield make_finding("unsealed", own, count=status.unsealed_row_count)
+    elif status.progress is not None:
+        values = FindingValues(progress=status.progress)
+        if node.replica.disk_low:
+            values["kind"] = "paused"
+        yield make_finding("sealing", own, **values)
+    elif status.rewrite_progress is not None:
+        yield make_finding("sealing-rewrite", own, progress=status.rewrite_progress)
 
 
 def _probation_findings(node: Node) -> Iterator[Finding]:

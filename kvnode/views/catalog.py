@@ -42,7 +42,8 @@ FindingCode = Literal[
     "settings-restart", "settings-failed", "settings-range", "edge-settings", "one-host",
     "restored-copies", "erasure-ahead", "erasure-limit", "damage-quarantined",
     "token-expiring", "rotation-unfinished", "rotation-lagging", "rotation-missed",
-    "clock-unconfirmed", "region-blocks-takes",
+    "clock-unconfirmed", "region-blocks-takes", "keys-broken", "keys-lost", "keys-repaired",
+    "keys-unusable", "unsealed", "sealing", "sealing-rewrite",
 ]  # fmt: skip
 
 #: How to replace an operator file that is beside ca.key, or that is somewhere else.
@@ -488,6 +489,92 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "documents or never received them, and the node cannot tell which."
             ),
             degrades_cluster=False,
+        ),
+        "keys-broken": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"has {format_counts(v['count'], 'page')} of keys with no intact copy, and cannot "
+                "confirm erasures"
+            ),
+            advice="check the disk's health, and keep the other replicas up while it repairs them",
+            cause=(
+                "The same page failed its checksum in KEYS.0 and KEYS.1. The node checks every "
+                "row, and then rebuilds the page from the keys that still work."
+            ),
+            degrades_cluster=False,
+        ),
+        "keys-lost": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"found {format_counts(v['count'], 'row')} whose key is missing from its key files"
+            ),
+            advice=(
+                "check the disk's health, and keep the other replicas up: the node fetches the "
+                "documents from them"
+            ),
+            cause=(
+                "KEYS.0 and KEYS.1 are both corrupt, or partly outdated. A document without its "
+                "key counts as a corrupt record. Any other such row is dropped or written again."
+            ),
+            degrades_cluster=False,
+        ),
+        "keys-repaired": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"repaired {format_counts(v['count'], 'page')} of a key file from the other copy"
+            ),
+            advice="nothing was lost; check the disk's health, unless the host has lost power",
+            cause=(
+                "KEYS.0 or KEYS.1 was corrupt, missing or outdated, or a power cut interrupted a "
+                "write to it."
+            ),
+        ),
+        "keys-unusable": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: f"started with an empty database, because {format_values(v['why'])}",
+            advice=(
+                "keep the other replicas up until it is rebuilt, and copy or restore a data "
+                "directory only as a whole"
+            ),
+            cause=(
+                "KEYS.0 and KEYS.1 were removed or destroyed, or are from another time than the "
+                "rest of the data directory. The node has set its old database aside."
+            ),
+            degrades_cluster=False,
+        ),
+        "unsealed": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"wrote {format_counts(v['count'], 'row')} unencrypted, because its disk was too "
+                "full for more keys"
+            ),
+            advice="free up space; the node then seals them by itself",
+            cause=(
+                "The key files could not grow. Such rows can be erased too, but only by rewriting "
+                "the files that hold them."
+            ),
+            degrades_cluster=False,
+        ),
+        "sealing": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"is sealing its older rows ({format_numbers(v['progress'], '.0%')} done)"
+            ),
+            advice="wait; erasures take longer until it has finished",
+            advice_by_kind={"paused": "free up space: sealing pauses while the disk is low on it"},
+            cause=(
+                "After the upgrade to cluster format 7, each node encrypts every existing row "
+                "with a key of its own. A restart loses no progress."
+            ),
+        ),
+        "sealing-rewrite": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                "is rewriting the files that held rows before they were sealed "
+                f"({format_numbers(v['progress'], '.0%')} done)"
+            ),
+            advice="wait; erasures are confirmed once it has finished",
+            cause="The unencrypted form of a row stays in the files until they are rewritten.",
         ),
         "removals": FindingType(
             Severity.CRITICAL,

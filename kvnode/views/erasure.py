@@ -107,18 +107,19 @@ class NodeErasureReceipt(msgspec.Struct):
     #: one of ``old_database_directories`` may still contain it. "interrupted": the node lacks a
     #: page of the set or has restarted, so the erasure must be repeated.
     state: Literal["confirmed", "partial", "running", "failed", "unreachable", "interrupted"]
-    #: When the node finished rewriting its files, in UTC on its own clock.
+    #: When the content became unreadable in the node's files, in UTC on its own clock.
     completed_at: str | None = None
     #: The kinds of rows that still had the content when the node received the request.
     removed_from: list[str] = []
+    #: What the node has written meanwhile to destroy keys, and to rewrite tables.
     rewritten_bytes: int = 0
-    #: Directories of databases that the node no longer uses. An erasure does not rewrite them.
+    #: Directories of databases that the node no longer uses. An erasure does not cover them.
     old_database_directories: list[str] = msgspec.field(default_factory=list, name="set_aside")
     #: Why the state is "failed", "unreachable" or "interrupted", or what delays a "running" node.
     reason: str = ""
     #: Whether the content can no longer be read from the node.
     is_dropped: bool = False
-    #: How much of the current step is done, from 0 to 1. The steps are dropping and rewriting.
+    #: How much of the current step is done, from 0 to 1. The steps are dropping and erasing.
     progress: float = 0.0
 
 

@@ -78,6 +78,8 @@ class FindingValues(TypedDict, total=False):
     left: int | Sequence[str]
     #: How full the queue of writes for another region is (1 = at its limit).
     fullness: NumberOrList
+    #: How much of some work is done, from 0 to 1.
+    progress: NumberOrList
     #: The offset between a node's clock and the clocks of its peers.
     apart_s: NumberOrList
     #: The average duration of a durable write.

@@ -94,6 +94,12 @@ SteleRotationUnfinished 1h 24h 26h warning stele_cluster
 SteleCorruption 1s 9s 12s critical
     stele_scrub_corrupt_total 0x9 1x99
     stele_corrupt_records_total 0x9 0x99
+SteleKeysLost 1s 9s 12s critical
+    stele_lost_keys_total 0x9 1x99
+    stele_broken_key_pages 0x9 0x99
+SteleKeysLost 1s 9s 12s critical
+    stele_lost_keys_total 0x9 0x99
+    stele_broken_key_pages 0x9 1x99
 SteleRegionCutOff 1s 9s 13s critical region node_region
     stele_region_connected_nodes{region="b"} 3x9 0x99
     stele_region_connected_nodes{region="b",node="a2"} 3x9 0x99

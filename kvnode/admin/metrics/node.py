@@ -112,6 +112,30 @@ def _storage_metrics(node: Node) -> Iterator[Metric]:
         "Corrupt records that were quarantined, because no other replica has their document.",
         scrub.quarantined_count,
     )
+    sealing = node.background.sealing.status()
+    yield gauge(
+        "stele_sealing_remaining_ratio",
+        "The share of the rows from before cluster format 7 that are still being sealed.",
+        0.0 if sealing.progress is None else 1 - sealing.progress,
+    )
+    yield counter(
+        "stele_unsealed_writes",
+        "Rows written unencrypted, because the disk was too full for more keys.",
+        replica.sealing.unsealed_write_count,
+    )
+    yield counter(
+        "stele_lost_keys", "Rows whose key was missing from both key files.", sealing.lost_key_count
+    )
+    yield gauge(
+        "stele_broken_key_pages",
+        "Pages of keys that are corrupt in both key files, and not rebuilt yet.",
+        sealing.broken_page_count,
+    )
+    yield counter(
+        "stele_repaired_key_pages",
+        "Pages of one key file that were repaired from the other.",
+        sealing.repaired_page_count,
+    )
     yield gauge(
         "stele_fenced_partitions",
         "Partitions that this node does not serve until they are rebuilt.",
@@ -257,7 +281,7 @@ def _expiry_and_purge_metrics(node: Node) -> Iterator[Metric]:
     )
     yield counter(
         "stele_erasure_rewritten_bytes",
-        "Bytes rewritten to remove dropped content from files.",
+        "Bytes of key files and tables that were rewritten to erase dropped content.",
         background.erasure.rewritten_bytes,
     )
     yield gauge(

@@ -13,7 +13,7 @@ Rules
 1. A pass runs when sealing starts, when a key is found missing, and once in each scrub interval.
    While problems remain, passes repeat at growing intervals.
 2. While unsealed rows may exist, the position is stored, so that a restart loses no progress. Their
-   tables are rewritten once, at the end.
+   tables are rewritten once, at the end, and a start resumes that.
 3. Keys are destroyed only after a pass that this process ran from the start, and that could read
    every row. Anything less could overlook the row that needs a key.
 4. Sealing writes each row again, so it pauses while the disk is low on space.
@@ -31,6 +31,7 @@ from kvnode.model.codec import verify
 from kvnode.replica.hashtree import LeafRange
 from kvnode.replica.lost_rows import handle_lost_row, handle_reported_rows
 from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.removal.rewrites import PendingRewrite
 from kvnode.services.service import RunOutcome, Sleeper
 from kvnode.storage.keys import (
     MERKLE_LEAF_COUNT,
@@ -47,6 +48,21 @@ _ROWS_PER_RUN: Final = 256
 _RETRY_INTERVAL_S: Final = 5.0
 #: When the last pass ended, or 0 if unsealed rows may exist. The position of that pass follows.
 _PROGRESS_ROW: Final = FixedSizeRowStruct(">Q")
+
+
+class SealingStatus(msgspec.Struct, frozen=True):
+    """What operators are told about a node's keys."""
+
+    #: The fraction of the old rows that are sealed, and of their tables that are rewritten. Each is
+    #: None unless that work is in progress.
+    progress: float | None = None
+    rewrite_progress: float | None = None
+    #: The rows that were written without a key on a full disk, until a pass has sealed them.
+    unsealed_row_count: int = 0
+    broken_page_count: int = 0
+    #: The totals since the process started.
+    lost_key_count: int = 0
+    repaired_page_count: int = 0
 
 
 class _Pass(msgspec.Struct):
@@ -77,11 +93,15 @@ class SealingCheck(ServiceBase):
     name = "sealing"
     interval_s = 0.1
 
-    def __init__(self, context: ServiceContext, start_rewrite: Callable[[], object]) -> None:
+    def __init__(
+        self, context: ServiceContext, start_rewrite: Callable[[], PendingRewrite]
+    ) -> None:
         super().__init__(context)
         self._engine = context.replica.sealing
         self._subjects = context.replica.records.subjects
         self._start_rewrite = start_rewrite
+        self._rewrite: PendingRewrite | None = None
+        self._is_first_run = True
         self._sleeper = Sleeper()
         self._engine.on_check_needed = self._sleeper.wake
         stored = self._engine.get(SEALING_PROGRESS_KEY) or _PROGRESS_ROW.pack(0)
@@ -107,13 +127,37 @@ class SealingCheck(ServiceBase):
         is_at_records = position.startswith(RECORD_PREFIX)
         return int.from_bytes(position[1:3]) / MERKLE_LEAF_COUNT if is_at_records else 0.0
 
+    def status(self) -> SealingStatus:
+        engine, progress, rewrite = self._engine, self.progress, self._rewrite
+        file = engine.key_ring and engine.key_ring.file
+        # A new database has a first pass too, which finds nothing to seal.
+        has_old_rows = self._replica.records.count and (
+            self.sealed_row_count
+            or self._resume_at
+            or self._subjects.has_plain_rows
+            or self._replica.disk_low
+        )
+        unsealed_count = engine.unsealed_write_count - self._handled_counts[1]
+        return SealingStatus(
+            progress=progress if has_old_rows else None,
+            rewrite_progress=None if not rewrite or rewrite.is_done else rewrite.fraction_done(),
+            unsealed_row_count=unsealed_count,
+            lost_key_count=len(engine.missing_keys),
+            broken_page_count=len(file.broken_pages) if file else 0,
+            repaired_page_count=file.corrupt_copy_count if file else 0,
+        )
+
     async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+        if self._is_first_run:
+            self._is_first_run = False
+            self._resume_rewrite()
         self._node_state.format.start_sealing_if_allowed()
         key_ring = self._engine.key_ring
         if key_ring is None:
             return self._sleeper.sleep(self._settings.antientropy.interval_s)
         if self._engine.lost_rows and not self._disk.out_of_space:
-            handle_reported_rows(self._replica)
+            if count := handle_reported_rows(self._replica):
+                self._log.error("sealing.keys_lost", rows=count)
             await self._disk.wait_until_durable()
             return RunOutcome.BUSY
         if self._engine.unsealed_write_count != self._handled_counts[1] and self._ended_ms:
@@ -134,6 +178,12 @@ class SealingCheck(ServiceBase):
             self._pass, self._not_before_s = None, self._clock.monotonic_s() + _RETRY_INTERVAL_S
         await self._disk.wait_until_durable()
         return RunOutcome.BUSY
+
+    def _resume_rewrite(self) -> None:
+        marks = self._replica.erasure_marks
+        oldest_ms = marks.oldest_unerased_deletion_ms()
+        if marks.ranges_to_rewrite() and oldest_ms is not None and oldest_ms <= self._ended_ms:
+            self._rewrite = self._start_rewrite()
 
     def _counts(self) -> tuple[int, int]:
         return self._engine.lost_key_count, self._engine.unsealed_write_count
@@ -218,7 +268,7 @@ class SealingCheck(ServiceBase):
         is_all_sealed = state.counts_at_start[1] == self._engine.unsealed_write_count
         if is_all_sealed and not self._ended_ms and self._replica.erasure_marks.ranges_to_rewrite():
             self._log.info("sealing.completed", rows=self.sealed_row_count)
-            self._start_rewrite()
+            self._rewrite = self._start_rewrite()
         self._save_progress(self._clock.now_ms() if is_all_sealed else 0, b"")
         self._handled_counts = state.counts_at_start
         self._retry_interval_s = self._has_problem(state.key_ring) and min(

@@ -35,6 +35,7 @@ from kvnode.storage.sealing.key_ring import KeyRing
 from kvnode.storage.sealing.values import (
     OVERHEAD_BYTES,
     SEALED_PREFIXES,
+    KeyReference,
     has_content,
     is_sealed,
     reference_in,
@@ -48,6 +49,7 @@ _NOTHING_TO_ERASE: Final = b""
 _UNPROTECTED: Final = b"?"
 #: The limit on the rows whose key is cached.
 _CACHED_ROWS_MAX: Final = 16_384
+_COUNTED_MISSING_KEYS_MAX: Final = 100_000
 
 _T = TypeVar("_T")
 
@@ -96,6 +98,8 @@ class SealingEngine(Engine):
         self.unsealed_write_count = 0
         #: How often a row did not open, or a page of keys was found broken.
         self.lost_key_count = 0
+        #: The keys that rows have needed, and that neither copy had.
+        self.missing_keys: set[KeyReference] = set()
         #: The rows other than records that did not open, until ``take_lost_rows`` returns them.
         self.lost_rows: dict[bytes, None] = {}
 
@@ -195,6 +199,7 @@ class SealingEngine(Engine):
     def _open(self, key: bytes, stored: bytes) -> bytes:
         if (value := self._unseal(key, stored)) is not None:
             return value
+        self._count_if_key_is_missing(stored)
         self.note_lost_keys()
         if key.startswith(RECORD_PREFIX):
             # These bytes fail the record's CRC, so it is repaired like any other corrupt record.
@@ -217,6 +222,12 @@ class SealingEngine(Engine):
             self.note_lost_keys()
             raise CorruptBlock("a row does not open, because its key file cannot be read")
         return None
+
+    def _count_if_key_is_missing(self, sealed: bytes) -> None:
+        reference = reference_in(sealed)
+        has_key = self.key_ring is not None and self.key_ring.has_key(reference)
+        if not has_key and len(self.missing_keys) < _COUNTED_MISSING_KEYS_MAX:
+            self.missing_keys.add(reference)
 
     def note_lost_keys(self) -> None:
         self.lost_key_count += 1
@@ -243,6 +254,7 @@ class SealingEngine(Engine):
                 return False
         except CorruptBlock:
             return False
+        self._count_if_key_is_missing(sealed)
         # The row's tables must be rewritten, because the key may be merely corrupt.
         self._reference_by_key[key] = _UNPROTECTED
         return True

@@ -114,6 +114,8 @@ class KeyFile:
         self._newer_than_census: KeyCensus | None = None
         #: How many copies of a page were replaced by the other copy.
         self.repaired_page_count = 0
+        #: How many of those were corrupt, missing or rolled back, and not merely one write behind.
+        self.corrupt_copy_count = 0
         self.written_bytes = 0
 
     def read_key(self, slot: int, copy: int) -> bytes | None:
@@ -327,7 +329,14 @@ class KeyFile:
     def _replace_stale_copies(self, pages: Mapping[int, _Page]) -> None:
         for copy in (0, 1):
             stale = {n: page.content for n, page in pages.items() if page.stale_copy == copy}
+            file = self._files[copy]
+            corrupt_count = sum(
+                pages[number].generation <= self.version.generation
+                or not _has_valid_checksum(_read(file, number * PAGE_BYTES, PAGE_BYTES))
+                for number in stale
+            )
             self._write_copy(copy, stale)
+            self.corrupt_copy_count += corrupt_count
             self.repaired_page_count += len(stale)
 
     def _write(self, keys_by_page: Mapping[int, list[bytes]]) -> None:

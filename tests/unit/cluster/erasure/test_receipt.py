@@ -104,7 +104,7 @@ def test_progress_is_that_of_the_slowest_node_in_the_earliest_step(fake):
     erasure, reports = Erasure(None), []
     erasure.add_targets([DocumentTarget(id=IDS[0], tenant="")])
     erasure.run(60, lambda *report: reports.append(report))
-    assert reports == [("sending", 0), ("searching", 0.5), ("rewriting files", 0.2)]
+    assert reports == [("sending", 0), ("searching", 0.5), ("erasing from disk", 0.2)]
 
 
 @pytest.mark.parametrize(

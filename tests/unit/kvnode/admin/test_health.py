@@ -22,6 +22,7 @@ from kvnode.capacity.capacity import Resource
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.security import listener
 from kvnode.security.authority import CERTIFICATE_VALIDITY_DAYS
+from kvnode.services.repair.sealing import SealingStatus
 from kvnode.topology.settings import ClusterSettings, HttpSettings, NodeSettings
 from kvnode.views.catalog import FINDING_TYPES_BY_CATEGORY, FINDING_TYPES_BY_CODE, FindingCode
 from kvnode.views.expiry import CertificateWarning, certificate_findings
@@ -47,6 +48,10 @@ def scrub(**counts):
     return Fake(**{f"{name}_count": counts.get(name, 0) for name in names})
 
 
+def sealing(**values):
+    return {"background.sealing.status": lambda: SealingStatus(**values)}
+
+
 def node():
     return Fake(
         own_settings=Fake(id="a1"),
@@ -58,6 +63,7 @@ def node():
         capacity=Fake(shortage_warnings={}),
         config=Fake(keys_awaiting_restart=[], problems={}),
         certificates=None,
+        database_replaced_reason="",
         unwiped_nodes=list,
         transport=Fake(connected=lambda peer: peer != "a3"),
         rings=Fake(region_of={"a2": "a", "a3": "a", "b1": "b"}),
@@ -86,6 +92,7 @@ def node():
         background_throttle=Fake(lag_s=0.0),
         background=Fake(
             scrub=scrub(),
+            sealing=Fake(status=SealingStatus),
             removal_verifier=Fake(surviving_copy_count=0),
             purge=Fake(vetoes={}),
             own_erasure_overdue_s=0.0,
@@ -117,6 +124,12 @@ def test_healthy_node_has_no_findings():
     ("changes", "code", "severity", "values"),
     [
         ({"replica.disk_low": True}, "disk", "critical", {}),
+        (sealing(progress=0.0), "sealing", "note", {"progress": 0.0}),
+        (sealing(rewrite_progress=0.5), "sealing-rewrite", "note", {"progress": 0.5}),
+        (sealing(progress=0.0, unsealed_row_count=2), "unsealed", "warning", {"count": 2}),
+        (sealing(broken_page_count=1), "keys-broken", "warning", {"count": 1}),
+        (sealing(lost_key_count=3), "keys-lost", "warning", {"count": 3}),
+        (sealing(repaired_page_count=1), "keys-repaired", "note", {"count": 1}),
         (
             {"replica.erasure_orders.fullest_tenant": lambda: ("shop", 8, 10)},
             *("erasure-limit", "warning", {"why": "tenant shop", "count": 10}),

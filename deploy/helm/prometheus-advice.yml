@@ -9,6 +9,7 @@ SteleCertificateEnds: "The controller renews the nodes' certificates, so check i
 SteleTokenExpires: "If the chart's `tokens` lists the application, let it reload its Secret, which the controller renews monthly. Otherwise `stele doctor` prints the command that replaces the token."
 SteleRotationUnfinished: "`stele rotate status` lists the old tokens in use. Let applications reload their token Secrets, then set the chart's `rotation.finish` to the value of `rotation.start`."
 SteleCorruption: "Keep the other replicas up so that the records can be repaired. If it recurs, delete the claim data-{{ $labels.pod }} and the pod {{ $labels.pod }}."
+SteleKeysLost: "Keep the other replicas up so that the documents can be repaired. If it recurs, delete the claim data-{{ $labels.pod }} and the pod {{ $labels.pod }}."
 SteleBackupFailed: "`kubectl --namespace {{ $labels.namespace }} logs --prefix -l app.kubernetes.io/component=backup` shows the cause. The alert clears when the next backup starts, and fires again if that fails too."
 SteleBackupOld: "Find the failed backup with `kubectl get pods --all-namespaces -l app.kubernetes.io/component=backup`, and read its log. An interrupted backup resumes where it stopped."
 SteleBackupMissing: "Set the chart's `backup.url` or `backup.size`. If one is set, read the log of the latest backup Job. Silence this alert for a cluster that needs no backups."

@@ -70,6 +70,8 @@ class LevelDBDisk(SimDisk):
         self.directory = directory
         #: How often a write found no space.
         self.full_count = 0
+        #: The engine whose last write found no space, and that batch.
+        self._overflowed = None, None
         #: Durable data that was missing at a start.
         self.losses = []
         #: Whether a start must put the database aside.
@@ -123,6 +125,10 @@ class LevelDBDisk(SimDisk):
     def write(self, write_batch, *, sync):
         """Write the batch that the engine has in flight. Raises IOError."""
         changes, stored = self.engine.batch_in_flight, self.engine.stored_batch_in_flight
+        (engine, first_attempt), self._overflowed = self._overflowed, (None, None)
+        if engine is self.engine and first_attempt != stored:
+            # No row would name the keys of the first attempt, whose bytes are in the log.
+            self.losses.append(f"I49: {self.name} seals a batch again, and abandons its first keys")
         if self.failing is not False:
             if not sync and self._synced is None:
                 self._synced = self._end_of_log()
@@ -138,6 +144,7 @@ class LevelDBDisk(SimDisk):
     def overflow(self, write_batch, chance):
         """Write as much of a batch as there is space for. Raises IOError."""
         self.full_count += 1
+        self._overflowed = self.engine, dict(self.engine.stored_batch_in_flight)
         log, before_bytes = self._end_of_log()
         write_batch()
         _, after_bytes = self._end_of_log()
@@ -367,6 +374,9 @@ def on_leveldb(*, full_one_in=40):
         disks.append(LevelDBDisk(Path(tempfile.mkdtemp(dir=root), name), name, on_commit))
         return disks[-1]
 
+    def losses():
+        return "\n".join(loss for disk in disks for loss in disk.losses)
+
     def mirrored_key_files(directory):
         return next(disk for disk in disks if disk.directory == directory).open_key_files()
 
@@ -378,11 +388,13 @@ def on_leveldb(*, full_one_in=40):
     ):
         try:
             yield
-            losses = [loss for disk in disks for loss in disk.losses]
-            assert not losses, "\n".join(losses)
+        except BaseException as error:
+            error.add_note(losses())
+            raise
         finally:
             for disk in disks:
                 disk.close()
+        assert not losses(), losses()
 
 
 def _changes(before, found):

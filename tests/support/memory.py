@@ -20,7 +20,7 @@ from kvnode.errors import CorruptBlock
 from kvnode.runtime.ports import CorruptionTolerantScanResult
 from kvnode.storage.keys import KEY_RING_PREFIX, SEALING_PROGRESS_KEY
 from kvnode.storage.sealing.engine import SealingEngine
-from kvnode.storage.sealing.key_file import KEYS_PER_PAGE
+from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, PAGE_BYTES
 from kvnode.storage.sealing.values import (
     KEY_BYTES,
     SEALED_PREFIXES,
@@ -137,6 +137,13 @@ class MemoryDisk:
             for key in self.sealed
             if (reference := self.key_of(key)) and not self.key_files.has_key(reference)
         ]
+
+    def destroy_key_of(self, key):
+        """Corrupt the key of one row in both files, which breaks its page."""
+        number, index = divmod(slot_of(self.key_of(key)), KEYS_PER_PAGE)
+        self.damaged_key_pages.add(number)
+        for file in self.key_files.copies:
+            file.content[number * PAGE_BYTES + index * KEY_BYTES] ^= 1
 
     def unsealed_rows(self):
         """Return the rows that have content, and that no key protects."""

@@ -1,6 +1,5 @@
 """Ablations of the LevelDB engine's safeguards. The engine in memory has none of them."""
 
-from kvnode.storage.commit import Engine
 from kvnode.storage.database import is_disk_full_error
 from kvnode.storage.leveldb import LevelDBEngine
 from tests.simulation.ablations import collect_tests, first_failing, instead
@@ -20,7 +19,25 @@ def batches_not_synced(self, original, *arguments, **options):
 @instead(LevelDBEngine, "on_commit_finished", "I18: ", _ACKNOWLEDGED)
 def batch_forgotten_on_a_full_disk(self, original, error):
     """After a write that found no space, the database is opened again, but nothing is repeated."""
-    self._start_writing_batch = lambda _: Engine.on_commit_finished(self, None)
+    if error is not None:
+
+        def forget(_):
+            del self._start_writing_stored
+            original(self, None)
+
+        self._start_writing_stored = forget
+    original(self, error)
+
+
+@instead(LevelDBEngine, "on_commit_finished", "I49: .* seals a batch again", _ACKNOWLEDGED)
+def batch_sealed_again_on_a_full_disk(self, original, error):
+    if error is not None:
+
+        def seal_again(_):
+            del self._start_writing_stored
+            self._start_writing_batch()
+
+        self._start_writing_stored = seal_again
     original(self, error)
 
 
@@ -28,14 +45,14 @@ def batch_forgotten_on_a_full_disk(self, original, error):
 def database_not_reopened_after_full_disk(self, original, error):
     """After a write that found no space, the batch is repeated without opening the database."""
     if error is not None and is_disk_full_error(error):
-        self._start_writing_batch(self.batch_in_flight)
+        self._start_writing_stored(self.stored_batch_in_flight)
     else:
         original(self, error)
 
 
 @instead(
     LevelDBEngine,
-    "get",
+    "get_stored",
     "a majority of its replicas do not have it",
     first_failing(tests.test_document_corrupt_on_all_replicas_is_not_reported_absent),
 )

@@ -332,7 +332,7 @@ class KeyFile:
             file = self._files[copy]
             corrupt_count = sum(
                 pages[number].generation <= self.version.generation
-                or not _has_valid_checksum(_read(file, number * PAGE_BYTES, PAGE_BYTES))
+                or not _has_valid_checksum(_read(file, number * PAGE_BYTES, PAGE_BYTES) or b"")
                 for number in stale
             )
             self._write_copy(copy, stale)

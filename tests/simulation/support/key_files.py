@@ -20,7 +20,7 @@ async def survive_key_fault(cluster, kind):
         kept.append(await cluster.create("a2", f"kept at {cluster.now_s():.3f}", write=2))
         await asyncio.sleep(0.4)
     await strike
-    assert not (cluster.nodes["a1"].refusals or cluster.nodes["a1"].failed_commits), "a1 stops"
+    assert (cluster.nodes["a1"].refusals, cluster.nodes["a1"].failed_commits) == ([], 0), "a1 stops"
     await recovered(cluster)
     await level(cluster)
     await sealed(cluster)

@@ -124,7 +124,6 @@ class IdempotencyConflictLog:
                 self._conflicts_by_row_number.pop(oldest).deduplication_key, None
             )
             self._engine.delete(idempotency_conflict_key(oldest))
-            self._erasure_marks.mark_range_for_rewrite(IDEMPOTENCY_CONFLICT_PREFIX)
         return conflict
 
     def erase_fingerprints(self, is_due: Callable[[IdempotencyConflict], bool]) -> int:
@@ -139,10 +138,16 @@ class IdempotencyConflictLog:
             self._engine.put(
                 idempotency_conflict_key(number), _encode_conflict_row(number, conflict)
             )
-            self._erasure_marks.mark_range_for_rewrite(
-                IDEMPOTENCY_CONFLICT_PREFIX, conflict.met_at_ms
-            )
+            self._erasure_marks.note_dropped_content(conflict.met_at_ms)
         return len(due)
+
+    def replace_lost_row(self, key: bytes) -> None:
+        """Write a row whose key is lost again from memory, or delete it if it was never loaded."""
+        number = number_after_key_prefix(key)
+        if conflict := self._conflicts_by_row_number.get(number):
+            self._engine.put(key, _encode_conflict_row(number, conflict))
+        else:
+            self._engine.delete(key)
 
     def newest_conflicts(self, limit: int) -> list[IdempotencyConflict]:
         return list(self._conflicts_by_row_number.values())[: -limit - 1 : -1]

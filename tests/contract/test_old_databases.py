@@ -1,12 +1,16 @@
 """A database that was moved aside for a torn write is recovered, despite any interruption."""
 
+import asyncio
 import errno
 import os
 import shutil
 from contextlib import closing
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
+from kvnode.__main__ import _open_storage_engine
 from kvnode.errors import CannotStart
 from kvnode.replica import old_databases
 from kvnode.replica.old_databases import find_recoverable_databases, recover_old_databases
@@ -16,9 +20,10 @@ from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.places import SetAside
 from kvnode.storage.recovery import replacement
 from kvnode.storage.recovery.replacement import replace_if_corrupt
+from kvnode.storage.sealing.page_files import KEY_FILE_NAMES
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from tests.contract.databases import NOW_MS, OWN, build
-from tests.support.torn import files_of, write
+from tests.contract.databases import NOW_MS, OWN, build, opened_rows, put_sealed
+from tests.support.torn import files_of, put_files, write
 
 #: Rows that are taken over as they are.
 BEFORE, SINCE = idempotency_vote_key(bytes(16)), idempotency_vote_key(b"\1" * 16)
@@ -31,11 +36,14 @@ def put(directory, key):
         write(opened, {key: b"vote"})
 
 
-@pytest.fixture
-def aside(tmp_path):
+@pytest.fixture(params=["unsealed", "sealed"])
+def aside(request, tmp_path):
     """Move a database aside, as release 0.1.0 did after a power cut. Returns its directory."""
     build(tmp_path, [30, 30], 1)
-    put(tmp_path, BEFORE)
+    if request.param == "sealed":
+        put_sealed(tmp_path, {BEFORE: b"vote"})
+    else:
+        put(tmp_path, BEFORE)
     (log,) = tmp_path.glob("*.log")
     log.write_bytes(log.read_bytes() + b"crc.\x88\x13\x01" + bytes(5000))
     replaced = replace_if_corrupt(tmp_path, OWN, NOW_MS)
@@ -48,8 +56,7 @@ def check_recovered(aside, before):
     """Check that the database has the data of both, and that the old files are unchanged."""
     directory = aside.parent
     assert replace_if_corrupt(directory, OWN, NOW_MS) is None
-    with closing(open_database(directory)) as opened:
-        assert opened.get(BEFORE) == opened.get(SINCE) == b"vote"
+    assert opened_rows(directory, BEFORE[:1]) == {BEFORE: b"vote", SINCE: b"vote"}
     assert files_of(aside) == before | {replacement.RECOVERED_MARKER_NAME: b""}
     assert find_recoverable_databases(directory, synced=True) == []
     assert not (directory / SetAside.RECOVERY_COPY.value).exists()
@@ -136,3 +143,25 @@ def test_unfinished_database_recovery_by_an_older_release_blocks_startup(tmp_pat
     (tmp_path / f"taking-back.{state}").mkdir()
     with pytest.raises(CannotStart, match="start the node with that release"):
         replace_if_corrupt(tmp_path, OWN, NOW_MS)
+
+
+@pytest.mark.parametrize("problem", ["older", "newer"])
+def test_database_whose_key_files_are_from_another_moment_is_recovered(tmp_path, problem):
+    directory, moments = tmp_path / "node", []
+    build(directory, [30], 1)
+    for rows in ({BEFORE: b"vote", SINCE: b"old"}, {SINCE: b"new" * 9}):
+        put_sealed(directory, rows | {idempotency_vote_key(bytes([len(rows)]) * 15 + b"x"): b"-"})
+        moments.append(files_of(directory))
+    keys, tables = moments if problem == "older" else reversed(moments)
+    put_files(directory, tables | {name: keys[name] for name in KEY_FILE_NAMES})
+
+    async def start():
+        log = SimpleNamespace(error=lambda *_, **__: None)
+        await _open_storage_engine(directory, OWN, SETTINGS.storage, None, log).close()
+
+    with patch("kvnode.__main__.record_fatal_signals"):
+        asyncio.run(start())
+    assert opened_rows(directory, BEFORE) == {}
+    recover_old_databases(directory, SETTINGS, A1)
+    assert opened_rows(directory, BEFORE) == {BEFORE: b"vote"}
+    assert opened_rows(directory, SINCE) == {}

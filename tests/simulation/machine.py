@@ -23,7 +23,7 @@ from kvnode.capacity.capacity import Capacity
 from kvnode.client import ClusterClient
 from kvnode.clocks.guard import ClockGuard
 from kvnode.config.running import RunningSettings
-from kvnode.errors import CannotStart, CorruptBlock
+from kvnode.errors import CannotStart, CorruptBlock, DatabaseCorrupt
 from kvnode.model.codec import decode
 from kvnode.node import Node
 from kvnode.security.identity import CERTIFICATE_BACKDATING_S, CertificateSubject, subject_uri
@@ -175,6 +175,8 @@ class NodeMachine(Machine):
         self.failed_commits = 0
         #: The reasons why starts have moved databases aside.
         self.put_aside = []
+        #: Set by a fault after which the next start may do so, and called with whether it does.
+        self.on_next_start = None
         self.space = SimSpace()
         #: Seconds (least, most) that a commit takes.
         self.commit_latency_s = COMMIT_LATENCY_S
@@ -187,6 +189,7 @@ class NodeMachine(Machine):
         self.on_started = lambda node: None
         self._on_absent = on_absent
         self._latencies = loop.stream(f"disk/{own.id}")
+        self._key_file_chance = loop.stream(f"key files/{own.id}")
         self._power = loop.stream(f"power/{own.id}")
         identity = DatabaseIdentity(
             settings.cluster_id,
@@ -211,6 +214,7 @@ class NodeMachine(Machine):
         log = self._new_log()
         try:
             self.engine = self._open_engine(log)
+            self._report_start(is_put_aside=False)
             node = Node(
                 self.settings,
                 self.own,
@@ -226,7 +230,7 @@ class NodeMachine(Machine):
                 certificates=self.papers,
             )
             await node.start()
-        except CorruptBlock as error:
+        except (CorruptBlock, DatabaseCorrupt) as error:
             self.exit()
             self._start_anew(str(error))
             return
@@ -277,11 +281,20 @@ class NodeMachine(Machine):
     def _open_engine(self, _):
         """Open what is on the disk. Raises CannotStart."""
         return MemoryEngine(
-            self.mounted, self.loop, commit_latency_s=self._latency_s, failed=self._engine_failed
+            self.mounted,
+            self.loop,
+            commit_latency_s=self._latency_s,
+            failed=self._engine_failed,
+            chance=self._key_file_chance,
+            key_latency_s=self._key_latency_s,
         )
 
     def _latency_s(self):
         return self._latencies.uniform(*self.commit_latency_s)
+
+    def _key_latency_s(self):
+        """Return the duration of two syncs."""
+        return 2 * self._key_file_chance.uniform(*self.commit_latency_s)
 
     @property
     def under_way(self):
@@ -297,9 +310,15 @@ class NodeMachine(Machine):
     def _start_anew(self, reason):
         """Move a corrupt database aside and start again, as ``kvnode.__main__`` does."""
         self.put_aside.append(reason)
+        self._report_start(is_put_aside=True)
         replaced = ReplacedDatabaseMarker(0, reason, "damaged")
         self.mounted.replace(self.empty | {REPLACED_DATABASE_MARKER_KEY: replaced.encode()})
         self.start()
+
+    def _report_start(self, *, is_put_aside):
+        call, self.on_next_start = self.on_next_start, None
+        if call is not None:
+            call(is_put_aside)
 
     def _engine_failed(self, _):
         """End the process. After a failed write, only a restart can determine what is durable."""

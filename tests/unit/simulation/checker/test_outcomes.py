@@ -18,6 +18,7 @@ from kvnode.errors import (
 from kvnode.model.codec import encode
 from kvnode.model.record import Create, Record, Status, Tombstone
 from kvnode.replica.conflicts import IdempotencyConflict, _encode_conflict_row, without_fingerprints
+from kvnode.replica.erasure_marks import OLD_DIGESTS
 from kvnode.replica.hints import encode_hint
 from kvnode.replica.outbox import ENTRY_ROW
 from kvnode.replica.quarantine import _QUARANTINE_ROW_HEADER
@@ -27,10 +28,10 @@ from kvnode.store import ReadResult, WriteOptions
 from scripts.exemptions import Exemptions
 from tests.simulation.checker.history import Kind, NoAnswer, Operation
 from tests.simulation.checker.outcomes import judge_outcomes
+from tests.simulation.disk import SimDisk
 from tests.simulation.erasure_marks import unmarked_drops
 from tests.simulation.invariants import BOUNDS
 from tests.simulation.progress import is_stuck
-from tests.support.memory import MemoryDisk
 
 ID = bytes(16)
 MINE = Create(b"mine", 1, 0, hashlib.sha256(b"mine").digest())
@@ -151,12 +152,12 @@ DROPS = {
 def marks_of(key):
     starts = [key[:1]]
     if key.startswith(keys.RECORD_PREFIX):
-        starts = [key[:3], keys.MERKLE_LEAF_SNAPSHOT_PREFIX, keys.BUCKET_DIGEST_PREFIX]
+        starts = [key[:2] + b"\0", OLD_DIGESTS]
     return {keys.PENDING_ERASURE_PREFIX + start: bytes(8) for start in starts}
 
 
 def unmarked(before, changes):
-    disk = MemoryDisk()
+    disk = SimDisk("a1", lambda *_: None)
     disk.apply(before)
     return unmarked_drops(disk, changes, 16)
 

@@ -8,6 +8,7 @@ from kvnode.model.codec import decode, encode
 from kvnode.model.generations import Proposal
 from kvnode.model.record import Create, Record, Tombstone, merge
 from kvnode.replica.copies import pages_of_pending_document_copies
+from kvnode.replica.outbox import Outbox
 from kvnode.replica.votes import Vote
 from kvnode.store import WriteOptions, check_repeated_idempotency_key
 from tests.support.erasure import DAY_S, ERASED, ID, NOW_MS, Node
@@ -25,8 +26,11 @@ def erased(generation):
 async def node_with_copies(record, **lifecycle):
     """Return a node that has a record in a hint, in its outbox and in its quarantine."""
     node = Node(**lifecycle)
+    # Region b has not acknowledged the entry, so the outbox keeps it.
+    node.replica.outbox = outbox = Outbox(node.engine, node.clock, ["b"], 1, 1 << 30)
+    outbox.load_from_disk(is_new=True, gone=())
     await node.hint(record.create, record.tombstone)
-    node.replica.outbox.append(ID, encode(ID, record))
+    outbox.append(ID, encode(ID, record))
     node.replica.quarantine.add(ID, encode(ID, record))
     await node.replica.disk.wait_until_durable()
     assert node.holds(record.create.content) == "hqw"

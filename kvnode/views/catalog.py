@@ -1243,14 +1243,16 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
         "recoverable": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                "mistook an unfinished write for corruption after a power cut, and moved its "
-                f"intact database to {format_values(v['directory'])}"
+                f"has moved a database that can still be read to {format_values(v['directory'])}"
             ),
             advice=(
                 "run `stele recover` to restore that database, which may hold the only copy of "
                 "some documents"
             ),
-            cause="An older release mistook an unfinished write for corruption.",
+            cause=(
+                "Its key files did not match its tables, or an older release mistook an unfinished "
+                "write for corruption."
+            ),
             degrades_cluster=False,
         ),
         "aside": FindingType(

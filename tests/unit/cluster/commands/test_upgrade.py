@@ -13,7 +13,7 @@ from tests.support.admin import cluster_of_file, fake_admin_api
 PREVIOUS = NEWEST_FORMAT - 1
 
 
-def run(monkeypatch, command, upgraded):
+def run(monkeypatch, command, upgraded, can_finalize=False):
     """Run a command in a cluster of the previous format. Returns the POSTs, text and exit code."""
     settings, posts, printed = settings_of(), [], []
     statuses = [
@@ -24,6 +24,8 @@ def run(monkeypatch, command, upgraded):
     def respond(node, request):
         if request.route is routes.FINALIZE_UPGRADE:
             posts.append(node.id)
+            if can_finalize:
+                return UpgradeView(NEWEST_FORMAT, NEWEST_FORMAT, True, statuses)
         if node.id in upgraded:
             return UpgradeView(PREVIOUS, NEWEST_FORMAT, False, statuses)
         return UpgradeView(PREVIOUS, PREVIOUS, True, [])
@@ -46,6 +48,11 @@ def test_older_nodes_do_not_report_the_upgrade_as_finalized(monkeypatch, upgrade
     )
     posts, summary, _ = run(monkeypatch, upgrade.status, upgraded)
     assert (posts, summary.endswith(advice)) == ([], True)
+
+
+def test_finalizing_says_that_sealing_starts(monkeypatch):
+    _, summary, exit_code = run(monkeypatch, upgrade.finalize, ["a1", "a2", "a3"], True)
+    assert ("seals its existing rows" in summary, exit_code) == (True, 0)
 
 
 def test_cluster_that_this_release_cannot_serve_is_sent_to_release_0_3(monkeypatch):

@@ -4,6 +4,7 @@
 
 #include "database.h"
 #include "documents.h"
+#include "gcm.h"
 #include "hashtree.h"
 #include "http.h"
 #include "id_filter.h"
@@ -13,6 +14,7 @@
 #include "representation.h"
 #include "responses.h"
 #include "routes.h"
+#include "sealing.h"
 #include "session.h"
 #include "writer.h"
 
@@ -20,7 +22,7 @@ namespace stele {
 namespace {
 
 // Increase this, here and in __init__.py, whenever the interface to Python changes.
-constexpr int kInterface = 18;
+constexpr int kInterface = 19;
 
 PyMethodDef functions[] = {Method<AddLeaves>("add_leaves", METH_FASTCALL),
                            Method<MergePlain>("merge_plain", METH_VARARGS),
@@ -34,6 +36,7 @@ PyMethodDef functions[] = {Method<AddLeaves>("add_leaves", METH_FASTCALL),
                            Method<CreateResultJson>("create_result_json", METH_FASTCALL),
                            Method<SplitDocumentTarget>("split_document_target", METH_FASTCALL),
                            Method<StringsIn>("strings_in", METH_O),
+                           Method<SealValue>("seal", METH_FASTCALL),
                            {}};
 PyModuleDef definition = {
     PyModuleDef_HEAD_INIT, "core", nullptr, -1, functions, nullptr, nullptr, nullptr, nullptr};
@@ -41,6 +44,10 @@ PyModuleDef definition = {
 }  // namespace
 
 PyMODINIT_FUNC PyInit_core() {
+  if (!CipherPassesSelfTest()) {
+    PyErr_SetString(PyExc_ImportError, "its AES-GCM from OpenSSL gives wrong results");
+    return nullptr;
+  }
   PyObject* module = PyModule_Create(&definition);
   const std::string version =
       std::to_string(leveldb::kMajorVersion) + "." + std::to_string(leveldb::kMinorVersion);

@@ -18,6 +18,7 @@
 #include "env.h"
 #include "python.h"
 #include "readonly.h"
+#include "sealing.h"
 
 namespace stele {
 
@@ -26,9 +27,9 @@ class Database : public std::enable_shared_from_this<Database> {
  public:
   ~Database() { env.Closing(); }
 
-  // Reads the record under a key. Records that are read repeatedly are cached, because LevelDB
-  // searches its memtables and one table per level, which takes as long as the rest of a native
-  // read.
+  // Reads the record under a key, and fails if it is sealed and either large or does not open.
+  // Records that are read repeatedly are cached, because LevelDB searches its memtables and one
+  // table per level, which takes as long as the rest of a native read.
   leveldb::Status GetRecord(const std::string& key, std::string* record);
 
   // All point reads and all writes must go through these wrappers. An exception inside LevelDB
@@ -45,8 +46,12 @@ class Database : public std::enable_shared_from_this<Database> {
   std::unique_ptr<const leveldb::FilterPolicy> filter;
   std::unique_ptr<leveldb::Cache> cache;
   std::unique_ptr<leveldb::DB> leveldb;
+  // The engine owns these descriptors, and keeps them open for as long as it reads the database.
+  KeyFiles key_files{-1, -1};
 
  private:
+  leveldb::Status GetUncachedRecord(const std::string& key, std::string* record);
+
   // Returns whether a key was probably read recently, and records this read.
   bool IsRepeated(const std::string& key);
 

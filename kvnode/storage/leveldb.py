@@ -128,6 +128,7 @@ class LevelDBEngine(SealingEngine):
             object, tuple[DiskFullNote | None, Callable[[], None]]
         ] = {}
         self._is_closing = False
+        self._key_files: list[DiskPageFile] = []
         try:
             self._open_database(read_only=False)
         except CannotStart as error:
@@ -152,7 +153,6 @@ class LevelDBEngine(SealingEngine):
         self._reopen_timer: asyncio.TimerHandle | None = None
         #: The size of the MANIFEST and LOG at which plyvel's database is reopened; 0 if unknown.
         self._reopen_at_bytes = 0
-        self._key_files: list[DiskPageFile] = []
         # A compaction can take minutes, and keys must not wait for it.
         self._key_file_executor = ThreadPoolExecutor(1, thread_name_prefix="key-files")
         try:
@@ -169,6 +169,12 @@ class LevelDBEngine(SealingEngine):
         )
         self._is_writable = not read_only
         self.native_database = self._database if leveldb is core else None
+        self._share_key_files()
+
+    def _share_key_files(self) -> None:
+        """Let the native core open sealed rows. The files stay open until the engine is closed."""
+        if leveldb is core and self._key_files:
+            self._database.use_key_files(*(file.descriptor for file in self._key_files))
 
     def _open_writable(self) -> leveldb.DB:
         return open_database(self._directory, write_buffer_bytes=self._write_buffer_bytes)
@@ -365,7 +371,13 @@ class LevelDBEngine(SealingEngine):
 
     def _open_key_files(self) -> list[DiskPageFile]:
         self._key_files = self._key_files or open_key_files(self._directory)
+        self._share_key_files()
         return self._key_files
+
+    def _unseal(self, key: bytes, stored: bytes) -> bytes | None:
+        value: bytes | None = self._database.unseal(key, stored) if leveldb is core else None
+        # The core does not tell a lost key from a failed read, so Python decides.
+        return super()._unseal(key, stored) if value is None else value
 
     def run_key_file_io(self, call: Callable[[], _T]) -> "asyncio.Future[_T]":
         return asyncio.wrap_future(self._key_file_executor.submit(call), loop=self._loop)

@@ -30,7 +30,7 @@ def shared_toolchain(options: Options) -> Toolchain:
     return Toolchain(
         description="this system's shared libraries (needed at run time)",
         compiler=compiler(options),
-        compile_flags=_python_flags(),
+        compile_flags=(*_python_flags(), "-DSTELE_SHARED_OPENSSL"),
         # With -lleveldb, the linker would take a static library if there is no shared one.
         link_flags=("-l:libleveldb.so", "-l:libcrypto.so"),
         is_static=False,

@@ -136,6 +136,27 @@ def read_anything(random, database):
         called(random, call)
 
 
+def unseal_anything(random, database):
+    """Fuzz the opening of values, as a corrupt database would return them."""
+    keys, secret = os.memfd_create("keys"), random.randbytes(16)
+    os.write(keys, secret)
+    database.use_key_files(-1, keys)
+    document_id = bytes(16)
+    key, batch = b"r" + document_id, database.write_batch()
+    for _ in range(100):
+        record = sealed(document_id, live_body(random, random.randbytes(random.randrange(9000))))
+        intact = core.seal(key, record, (bytes(12), secret))
+        stored = random.choice([changed(random, intact), intact[: random.randrange(40)]])
+        assert database.unseal(key, stored) == (record if stored == intact else None)
+        batch.put(key, stored)
+        batch.write()
+        found = core.read_live(Create, b"ab", 1, 8, database, bytes(16), 5, (document_id, b"", b""))
+        assert found is None or stored == intact
+    database.use_key_files(-1, -1)
+    os.close(keys)
+    called(random, core.seal)
+
+
 def create_anything(random):
     """Fuzz creates with untrusted input."""
     body = b'{"content": "a\\n\\u00e9\\ud83d\\ude00/\xc3\xa9"}'
@@ -220,6 +241,7 @@ def main(seed):
             assert database.approximate_size(b"", b"9") >= 0
             parse_anything(random)
             read_anything(random, database)
+            unseal_anything(random, database)
             create_anything(random)
             for one in (database, *kept[-6:]):
                 calls = [name for name in dir(one) if not name.startswith("_")]

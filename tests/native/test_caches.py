@@ -15,6 +15,7 @@ import select
 from collections import Counter
 from contextlib import closing
 from hashlib import sha256
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -25,6 +26,9 @@ from kvnode.model.codec import encode
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone
 from kvnode.native import core
 from kvnode.storage.keys import RECORD_PREFIX, record_key
+from kvnode.storage.sealing.key_file import KeyFile, KeyFileVersion
+from kvnode.storage.sealing.page_files import open_key_files
+from kvnode.storage.sealing.values import is_sealed, seal
 from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.ids import id_from_idempotency_key, partition_of, uuid7
 from tests.native.building import needs_core
@@ -54,10 +58,16 @@ class Model:
             b"key", REGION, KEPT_MS, PARTITIONS, client_attributes_json, *[""] * 4
         )
         self.id_filter = core.IdFilter(0)
+        self.key_files = open_key_files(Path(directory))
+        self.spares = KeyFile(self.key_files, KeyFileVersion(bytes(8))).generate(4 * STEPS)
         self.open()
+
+    def use_key_files(self):
+        self.database.use_key_files(*(file.descriptor for file in self.key_files))
 
     def open(self):
         self.database = core.DB(self.directory, create_if_missing=True, lru_cache_size=1 << 16)
+        self.use_key_files()
         self.batch = self.database.write_batch()
         self.id_filter = core.IdFilter(self.id_filter.newest_ms, generation_ids=4, filter_ids=4)
         for document_id in self.records:
@@ -68,6 +78,8 @@ class Model:
         self.writer.close()
         self.database.close()
         os.close(self.written)
+        for file in self.key_files:
+            file.close()
 
     # Random input
 
@@ -112,8 +124,18 @@ class Model:
             for document_id, record in changes.items()
         }
 
+    def seal_some(self, rows):
+        return rows | {
+            key: seal(key, value, self.spares.pop())
+            for key, value in rows.items()
+            if value and self.random.random() < 0.7
+        }
+
+    def plaintext(self, key, stored):
+        return self.database.unseal(key, stored) if stored and is_sealed(key, stored) else stored
+
     def write_rows(self, rows):
-        for key, value in rows.items():
+        for key, value in self.seal_some(rows).items():
             self.batch.delete(key) if value is None else self.batch.put(key, value)
         self.batch.write()
 
@@ -127,7 +149,7 @@ class Model:
         changes = self.some_changes()
         allowed = {document_id: [self.live(document_id)] for document_id in changes}
         rows = self.apply(changes)
-        self.writer.write(self.database, FILLER | rows, False)
+        self.writer.write(self.database, FILLER | self.seal_some(rows), False)
         for _ in range(200):
             for document_id, before in allowed.items():
                 assert self.read_live(document_id) in (*before, self.live(document_id))
@@ -166,6 +188,7 @@ class Model:
         """Open the database read-only first, as a node with a full disk does."""
         self.database.close()
         self.database = core.DB(self.directory, read_only=True)
+        self.use_key_files()
         self.check(self.ids)
         # A write that fails must not show in any cache.
         rejected = self.database.write_batch()
@@ -194,12 +217,13 @@ class Model:
     def check(self, ids):
         """Compare the database's own rows, and then every reader, with the model."""
         rows = {record_key(name): encode(name, record) for name, record in self.records.items()}
-        assert rows_in(self.database, RECORD_PREFIX) == rows
+        stored = rows_in(self.database, RECORD_PREFIX)
+        assert {key: self.plaintext(key, value) for key, value in stored.items()} == rows
         for document_id in ids:
             key, create = record_key(document_id), self.live(document_id)
             body = create and document_json(document_id, create)
             wanted = self.database, MASK, NOW_MS, document_id, None
-            assert self.database.get(key) == rows.get(key)
+            assert self.database.get(key) == stored.get(key)
             assert not (key in rows and self.id_filter.surely_absent(document_id))
             # The second read of a record caches it, and the third finds it in the cache.
             for _ in range(self.random.randrange(1, 4)):

@@ -14,6 +14,7 @@ from typing import Final, NewType
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from kvnode.native import core
 from kvnode.storage import keys
 
 #: A key's slot in the key file, followed by the key's name.
@@ -94,6 +95,8 @@ def slot_of(reference: bytes) -> int:
 
 
 def seal(key: bytes, value: bytes, spare: SpareKey) -> bytes:
+    if core is not None:
+        return core.seal(key, value, spare)  # type: ignore[no-any-return]
     head = MAGIC + spare[0]
     return head + AESGCM(spare[1]).encrypt(_NONCE, value, head + key)
 

@@ -1,0 +1,69 @@
+#include "sealing.h"
+
+#include <unistd.h>
+
+#include "arguments.h"
+#include "gcm.h"
+
+namespace stele {
+namespace {
+
+using leveldb::Slice;
+
+constexpr std::string_view kMagic = "\xff\xff\xff\xff\xff";
+constexpr size_t kReferenceBytes = 12, kHeadBytes = kMagic.size() + kReferenceBytes;
+constexpr uint64_t kPageBytes = 4096, kKeysPerPage = 254;
+static_assert(kSealingBytes == kHeadBytes + kTagBytes);
+
+// Returns the data that a value's tag also covers: its head, and the key of its row.
+std::string AssociatedData(const char* sealed, const Slice& key) {
+  std::string associated;
+  associated.reserve(kHeadBytes + key.size());
+  associated.append(sealed, kHeadBytes).append(key.data(), key.size());
+  return associated;
+}
+
+}  // namespace
+
+bool IsSealed(const Slice& stored) {
+  return stored.size() >= kSealingBytes && stored.starts_with({kMagic.data(), kMagic.size()});
+}
+
+bool Unseal(const KeyFiles& files, const Slice& key, const Slice& sealed, std::string* plaintext) {
+  if (!IsSealed(sealed)) return false;
+  const uint64_t slot = NumberAt<uint32_t>(sealed.data() + kMagic.size());
+  const uint64_t offset = slot / kKeysPerPage * kPageBytes + slot % kKeysPerPage * sizeof(Secret);
+  const std::string associated = AssociatedData(sealed.data(), key);
+  const Slice encrypted(sealed.data() + kHeadBytes, sealed.size() - kHeadBytes);
+  plaintext->resize(sealed.size() - kSealingBytes);
+  return std::any_of(files.begin(), files.end(), [&](int descriptor) {
+    Secret secret;
+    return pread(descriptor, secret.data(), sizeof secret, static_cast<off_t>(offset)) ==
+               sizeof secret &&
+           Decrypt(secret, associated, encrypted, plaintext->data());
+  });
+}
+
+PyObject* SealValue(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
+  Slice key, value, reference, secret_bytes;
+  PyObject* spare;
+  Secret secret;
+  if (!Unpack(arguments, count, &key, &value, &spare) ||
+      !UnpackTuple(spare, &reference, &secret_bytes)) {
+    return nullptr;
+  }
+  if (reference.size() != kReferenceBytes || secret_bytes.size() != secret.size()) {
+    PyErr_SetString(PyExc_ValueError, "a reference has 12 bytes, and a key has 16");
+    return nullptr;
+  }
+  std::copy_n(secret_bytes.data(), secret.size(), secret.begin());
+  Reference sealed(
+      PyBytes_FromStringAndSize(nullptr, static_cast<Py_ssize_t>(value.size() + kSealingBytes)));
+  if (sealed == nullptr) return nullptr;
+  char* const head = PyBytes_AsString(sealed.get());
+  std::copy_n(reference.data(), reference.size(), std::copy(kMagic.begin(), kMagic.end(), head));
+  Encrypt(secret, AssociatedData(head, key), value, head + kHeadBytes);
+  return sealed.release();
+}
+
+}  // namespace stele

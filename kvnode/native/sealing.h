@@ -1,0 +1,33 @@
+// Seals and opens values. kvnode/storage/sealing/values.py defines their format, and key_file.py
+// beside it defines where their keys are.
+
+#ifndef STELE_NATIVE_SEALING_H_
+#define STELE_NATIVE_SEALING_H_
+
+#include <array>
+#include <string>
+
+#include "python.h"
+
+namespace stele {
+
+// How much longer a sealed value is than its plaintext.
+constexpr size_t kSealingBytes = 33;
+
+// Returns whether the value of a row that can have content is sealed.
+bool IsSealed(const leveldb::Slice& stored);
+
+// The descriptors of both copies of a database's keys, or -1 before sealing has started.
+using KeyFiles = std::array<int, 2>;
+
+// Returns false unless one of the copies has a key that opens this row. No key is cached, so a
+// destroyed key opens nothing.
+bool Unseal(const KeyFiles& files, const leveldb::Slice& key, const leveldb::Slice& sealed,
+            std::string* plaintext);
+
+// seal(key, value, (reference, secret)) -> bytes
+PyObject* SealValue(PyObject* module, PyObject* const* arguments, Py_ssize_t count);
+
+}  // namespace stele
+
+#endif  // STELE_NATIVE_SEALING_H_

@@ -327,6 +327,9 @@ async def test_order_is_carried_out_after_a_crash(cluster):
     )
     cluster.kill("a2")
     await cluster.restart("a2")
+    # The client may send another order, which would hide that this one is forgotten.
+    first, *_ = cluster.nodes["a2"].serving.replica.erasure_orders.states.values()
+    await cluster.until(lambda: first.confirmed_at_ms, 20.0, "I46: the order is not resumed")
     await cluster.until(lambda: erasure.order_id, 20.0, "no response")
     await cluster.erasers.finish()
 

@@ -57,7 +57,7 @@ def new_keys_overwrite_used_slots(original, number, keys):
 @instead(KeyFile, "destroy", _LOST, _REPEATED)
 def slot_cleared_whatever_key_it_has(self, original, references, before):
     slots = map(slot_of, references)
-    original(self, [reference_to(slot, self.read_key(slot, 0)) for slot in slots], before)
+    return original(self, [reference_to(slot, self.read_key(slot, 0)) for slot in slots], before)
 
 
 _HALF_DESTROYED = crashes.test_destruction_that_has_reached_one_copy_is_completed_by_a_start
@@ -136,7 +136,7 @@ def dropped_keys_wait_for_an_erasure_pass(_):
 
 @instead(KeyRing, "__init__", _CONTENT_LEFT, _erasure(is_killed=True))
 def start_forgets_the_dropped_keys(self, original, *arguments):
-    destroy, KeyFile.destroy = KeyFile.destroy, lambda *_: None
+    destroy, KeyFile.destroy = KeyFile.destroy, lambda *_: set()
     try:
         original(self, *arguments)
     finally:

@@ -56,8 +56,8 @@ async def test_nothing_remains_only_once_a_spared_document_has_left_the_files(cl
     await erasure_orders.create(cluster, "a1", "first", "ann", quorum=3)
     erasure = bytes.fromhex((await erasure_orders.erase_subject(cluster, "a1", "ann")).erasure)
 
-    async def poll():
-        await asyncio.sleep(1)
+    async def poll(after_s=1.0):
+        await asyncio.sleep(after_s)
         state = await erasure_orders.as_application(cluster, "a2", "subject_erasure", "", erasure)
         assert state.is_complete
         return state.remaining_count
@@ -72,7 +72,8 @@ async def test_nothing_remains_only_once_a_spared_document_has_left_the_files(cl
             document_id, record, record.created_at_ms, 10**9, NEWEST_FORMAT
         )
         machine.serving.replica.erase_stored_record(document_id, tombstone)
-    assert (await poll(), len(erasure_orders.holders(cluster, "spared"))) == (None, 3), "I43"
+    # Its keys are destroyed within a second.
+    assert (await poll(0.05), len(erasure_orders.holders(cluster, "spared"))) == (None, 3), "I43"
     assert (await poll(), erasure_orders.holders(cluster, "spared")) == (0, [])
 
 

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 import plyvel
 
+from cluster.audit.sealed import Decrypter, Keys
 from cluster.zstd import zstd
 from kvnode.config.secret import read_secret
 from kvnode.model.attributes import StoredAttributes, encode_attributes
@@ -28,6 +29,7 @@ _BACKUP: Final = "the backup"
 #: A replica stores these traces of a document. The others would reveal a leak, such as in a log.
 _STORED: Final = frozenset({"content", "key", "SHA-256", "fingerprint", "subject's hash"})
 _EXAMPLES_MAX: Final = 3
+_TAG_BYTES: Final = 16
 T = TypeVar("T")
 
 
@@ -172,9 +174,15 @@ def _in_parallel(places: Mapping[str, Path], examine: Callable[[Path], T]) -> di
 
 def _contents_in(directory: Path) -> list[str]:
     """Return the content of each live record in a stopped node's database."""
-    with closing(plyvel.DB(str(directory))) as database:
+    with closing(plyvel.DB(str(directory))) as database, (directory / "KEYS.0").open("rb") as file:
+        keys = Keys()
+        keys.add(file)
+
+        def opened(value: bytes) -> bytes:
+            return b"".join(Decrypter(keys).decrypt([value]))[:-_TAG_BYTES] or value
+
         rows = database.iterator(prefix=RECORD_PREFIX, fill_cache=False)
-        records = (decode(document_id_of(key), value) for key, value in rows)
+        records = (decode(document_id_of(key), opened(value)) for key, value in rows)
         return [
             record.create.content.decode()
             for record in records

@@ -1,16 +1,18 @@
-"""Measures what meeting the erasure deadline costs a node: ``make erasure-cost``.
+"""Measures what a large erasure costs a node: ``make erasure-cost``.
 
 Every replica does the same work, so the cluster has one node. It is filled through the bulk API,
-and a random 1 % of its documents are erased, which marks nearly every key range. A client then
-alternates reads and creates at a fixed rate, before and during the pass that rewrites the files.
+and a random 1 % of its documents are erased, which touches nearly every page of its key files. A
+client alternates reads and creates at a fixed rate, before the erasure and until it is complete.
 Latency counts from when a request was due, so a stall counts for every request that it delays.
 """
 
 import http.client
 import json
+import re
 import tempfile
 import time
 from collections.abc import Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from random import Random
@@ -26,20 +28,19 @@ _BULK: Final = 500
 _CONTENT_BYTES: Final = 200
 _REQUESTS_PER_S: Final = 400
 
-#: When a request was due, its method, and its latency in seconds.
-_Sample = tuple[float, str, float]
-
 
 def main(
     documents: Annotated[int, typer.Option(min=1000, help="Number of documents.")] = 2_000_000,
-    deadline_s: Annotated[float, typer.Option(min=10, help="Erasure deadline in seconds.")] = 240.0,
+    baseline_s: Annotated[
+        float, typer.Option(min=1, help="Seconds of requests before the erasure.")
+    ] = 30.0,
 ) -> None:
-    """Erase 1 % of the documents, and report bytes rewritten, time and client latency."""
+    """Erase 1 % of the documents, and report bytes written, time and client latency."""
     config = "[replication]\ncopies = 1\n[storage]\nballast_bytes = 0\n"
-    config += f"[lifecycle]\nerasure_deadline_s = {deadline_s}\nsweep_interval_s = 1\n"
     with (
         tempfile.TemporaryDirectory(prefix="stele-erasure-") as directory,
         closing(LocalCluster(Path(directory), nodes=1, config=config)) as cluster,
+        ThreadPoolExecutor(1) as thread,
     ):
         cluster.up()
         rng, ids = Random(0), list[str]()
@@ -49,37 +50,37 @@ def main(
             ids += [result["id"] for result in results]
         rng.shuffle(ids)
         erased, kept = ids[: len(ids) // 100], ids[len(ids) // 100 :]
-        erased_s = time.monotonic()
-        for at in range(0, len(erased), _BULK):
-            page = erased[at : at + _BULK]
-            _bulk(
-                cluster,
-                [{"op": "delete", "id": document_id, "erase": True} for document_id in page],
-            )
         # LevelDB finishes the compactions that the load has caused.
-        time.sleep(max(0.0, erased_s + deadline_s / 4 - time.monotonic()))
-        files = (cluster.var.root / "nodes" / _NODE).iterdir()
+        time.sleep(baseline_s)
+        files = cluster.var.node_directory(_NODE).iterdir()
         stored_bytes = sum(path.stat().st_size for path in files)
-        samples = _measure_until_rewritten(cluster, kept, erased_s + 2 * deadline_s)
-        ended_s, (event,) = time.monotonic(), cluster.events(_NODE, "erasure.completed")
+        before = _measure_until(cluster, kept, thread.submit(time.sleep, baseline_s))
+        erasure = thread.submit(_erase, cluster, erased)
+        during = _measure_until(cluster, kept, erasure)
+        written_bytes, duration_s = erasure.result()
     typer.echo(f"{len(ids):,} documents in {stored_bytes / 1e6:,.0f} MB, {len(erased):,} erased")
-    typer.echo(
-        f"rewritten: {event['rewritten_bytes'] / 1e6:,.0f} MB in {event['duration_s']:.1f} s"
-    )
-    typer.echo(f"gone {ended_s - erased_s:.0f} s after the erasure; deadline: {deadline_s:g} s")
-    started_s = ended_s - event["duration_s"] - 1
+    typer.echo(f"complete {duration_s:.1f} s after the erasure started")
+    typer.echo(f"written to destroy the keys: {written_bytes / 1e6:,.2f} MB")
     for method, name in (("GET", "reads"), ("POST", "creates")):
-        before = [
-            latency_s
-            for at, sent_method, latency_s in samples
-            if sent_method == method and at + latency_s < started_s
-        ]
-        during = [
-            latency_s
-            for at, sent_method, latency_s in samples
-            if sent_method == method and at + latency_s >= started_s
-        ]
-        typer.echo(f"{name:<8} before: {_quantiles(before)}   during: {_quantiles(during)}")
+        quantiles = _quantiles(before[method]), _quantiles(during[method])
+        typer.echo(f"{name:<8} before: {quantiles[0]}   during: {quantiles[1]}")
+
+
+def _erase(cluster: LocalCluster, ids: Sequence[str]) -> tuple[float, float]:
+    """Erase documents, and return the bytes written and the seconds until a receipt is complete."""
+    before_bytes, started_s = _written_bytes(cluster), time.monotonic()
+    for at in range(0, len(ids), _BULK):
+        page = ids[at : at + _BULK]
+        _bulk(cluster, [{"op": "delete", "id": document_id, "erase": True} for document_id in page])
+    # A receipt waits for everything that the node has dropped before.
+    cluster.stele("erase", ids[-1])
+    return _written_bytes(cluster) - before_bytes, time.monotonic() - started_s
+
+
+def _written_bytes(cluster: LocalCluster) -> float:
+    metrics = call("GET", f"{cluster.ops_url(_NODE)}/metrics").body.decode()
+    (value,) = re.findall(r"(?m)^stele_erasure_rewritten_bytes_total (\S+)$", metrics)
+    return float(value)
 
 
 def _bulk(cluster: LocalCluster, operations: Sequence[object]) -> list[dict[str, Any]]:
@@ -92,16 +93,16 @@ def _bulk(cluster: LocalCluster, operations: Sequence[object]) -> list[dict[str,
     return results
 
 
-def _measure_until_rewritten(
-    cluster: LocalCluster, ids: list[str], limit_s: float
-) -> list[_Sample]:
-    samples: list[_Sample] = []
+def _measure_until(
+    cluster: LocalCluster, ids: list[str], end: "Future[Any]"
+) -> dict[str, list[float]]:
+    """Return the latencies in seconds, by method."""
+    samples: dict[str, list[float]] = {"GET": [], "POST": []}
     body = json.dumps({"content": "x" * _CONTENT_BYTES})
     address = cluster.http_url(_NODE).removeprefix("http://")
     with closing(http.client.HTTPConnection(address, timeout=30)) as connection:
-        while not cluster.events(_NODE, "erasure.completed"):
-            if (second_s := time.monotonic()) > limit_s:
-                raise ClusterError("the files were not rewritten within twice the deadline")
+        while not end.done():
+            second_s = time.monotonic()
             for number in range(_REQUESTS_PER_S):
                 due_s = second_s + number / _REQUESTS_PER_S
                 time.sleep(max(0.0, due_s - time.monotonic()))
@@ -112,11 +113,11 @@ def _measure_until_rewritten(
                     )
                 else:
                     method = "GET"
-                    connection.request(method, f"/documents/{ids[len(samples) % len(ids)]}")
+                    connection.request(method, f"/documents/{ids[len(samples[method]) % len(ids)]}")
                 response = connection.getresponse()
                 if (text := response.read()) and response.status not in (200, 201):
                     raise ClusterError(f"a {method} failed: {text!r}")
-                samples.append((due_s, method, time.monotonic() - due_s))
+                samples[method].append(time.monotonic() - due_s)
     return samples
 
 

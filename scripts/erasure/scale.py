@@ -224,21 +224,20 @@ class _Run:
         return responded_s, time.monotonic() - started_s
 
     def _measure_rewrites(self) -> None:
-        """Erase 1 document and then many. A first erasure clears the ranges that loading marked."""
+        """Erase one document, and then many."""
         cluster, figures = self._cluster, []
-        for count in (1, 1, self._list_size):
+        for count in (1, self._list_size):
             documents, started_s = self._sample(_BANK, count), time.monotonic()
             self._population.erased.update(documents)
             nodes = self._erase(*self._arguments_for(documents))["nodes"]
             rewritten_bytes = sum(node["rewritten_bytes"] for node in nodes)
             elapsed_s = time.monotonic() - started_s
             figures.append(
-                f"erasing {count:,} rewrites {rewritten_bytes / 1e6:,.1f} MB in {elapsed_s:.1f} s"
+                f"erasing {count:,} rewrites {rewritten_bytes / 1e6:,.2f} MB in {elapsed_s:.1f} s"
             )
         tables = (cluster.var.node_directory(node).glob("*.ldb") for node in cluster.nodes)
         stored_bytes = sum(path.stat().st_size for paths in tables for path in paths)
-        say(f"after loading, {figures[0]}")
-        self._note(f"of {stored_bytes / 1e6:,.0f} MB on all nodes, {'; '.join(figures[1:])}")
+        self._note(f"of {stored_bytes / 1e6:,.0f} MB on all nodes, {'; '.join(figures)}")
 
     # Erasures under faults ----------------------------------------------------------------------
 
@@ -297,7 +296,7 @@ class _Run:
         targets = (*replayed["documents"], *replayed["subjects"], *replayed["tenants"])
         results = Counter(target["result"] for target in targets)
         rewritten_bytes = sum(node["rewritten_bytes"] for node in replayed["nodes"])
-        say(f"complete after another {rewritten_bytes / 1e6:,.0f} MB of rewrites: {dict(results)}")
+        say(f"complete after another {rewritten_bytes / 1e6:,.2f} MB of rewrites: {dict(results)}")
 
     def _requested_count(self) -> int:
         logs = (self._cluster.var.log_file(node).read_bytes() for node in (_HOLDER, _KILLED))

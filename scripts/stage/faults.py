@@ -23,6 +23,7 @@ _FLAP_S: Final = 0.7
 _RESET_S: Final = 0.3
 _BLOCKED: Final = Impairment(blocks=True)
 #: The name of the file that fills a node's disk.
+_DATA_FILES: Final = ("*.ldb", "*.log", "KEYS.*")
 _FILLER: Final = "others"
 
 
@@ -171,7 +172,7 @@ class Faults:
 
 
 def _flip_a_bit(directory: Path) -> None:
-    path = random.choice([*directory.glob("*.ldb"), *directory.glob("*.log")])
+    path = random.choice([path for name in _DATA_FILES for path in directory.glob(name)])
     content = bytearray(path.read_bytes() or b"\0")
     content[random.randrange(len(content))] ^= 1 << random.randrange(8)
     path.write_bytes(content)

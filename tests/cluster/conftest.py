@@ -4,6 +4,7 @@ A start takes seconds, so most tests share a cluster, which is restored to healt
 A test must count only its own documents and requests, never the totals.
 """
 
+import os
 from contextlib import closing
 
 import pytest
@@ -73,3 +74,12 @@ def two(shared, collector):
     """Regions a and b of three nodes each, ready."""
     exports = f'otlp_endpoint = "{collector.url}"\n' if CAN_EXPORT else ""
     return shared(regions=2, config=QUICK + REGIONS + UNTRACED + exports)
+
+
+@pytest.fixture
+def core_hider(monkeypatch, tmp_path):
+    """While this file exists, the import of the core fails in every new Python process."""
+    file = tmp_path / "sitecustomize.py"
+    file.write_text("import sys\nsys.modules['kvnode.native.core'] = None\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    return file

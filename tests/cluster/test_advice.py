@@ -18,7 +18,6 @@ import urllib.request
 from contextlib import closing
 from pathlib import Path
 
-import plyvel
 import pytest
 from msgspec.structs import replace
 
@@ -29,10 +28,11 @@ from kvnode.config.nodefile import read_trust_bundle
 from kvnode.config.writing import write_credentials_file
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.security.authority import CERTIFICATE_VALIDITY_DAYS, CertificateAuthority
-from kvnode.storage.keys import quarantine_key, record_key
+from kvnode.storage.keys import RECORD_PREFIX, quarantine_key, record_key
 from kvnode.topology.ids import parse_document_id
 from scripts.stage.cluster import ClusterError, wait_until
 from tests.cluster.hosts import WITHIN_S, Hosts
+from tests.contract.databases import opened_rows, put_sealed
 from tests.support.clusters import QUICK, Cluster, typed
 
 pytestmark = pytest.mark.cluster
@@ -359,15 +359,16 @@ def test_corrupt_only_copies_are_restored_or_given_up(tmp_path):
         operator.stele("backup", "backup")
         unsaved = operator.stele("put", content=b"unsaved").split()[0]
         operator.stele("down")
-        with closing(plyvel.DB(str(operator.var.node_directory("a1")))) as database:
-            for number, document_id in enumerate(map(parse_document_id, (*saved, unsaved))):
-                key = record_key(document_id)
-                database.put(key, corrupt := database.get(key).replace(b"saved", b"waved"))
-                if number:
-                    # The scrub does this only after a purge, which takes too long here.
-                    header = bytes(8) + bytes([QuarantineState.ORPHAN])
-                    database.put(quarantine_key(document_id), header + corrupt)
-                    database.delete(key)
+        directory, changes = operator.var.node_directory("a1"), {}
+        records = opened_rows(directory, RECORD_PREFIX)
+        for number, document_id in enumerate(map(parse_document_id, (*saved, unsaved))):
+            key = record_key(document_id)
+            changes[key] = corrupt = records[key].replace(b"saved", b"waved")
+            if number:
+                # The scrub does this only after a purge, which takes too long here.
+                header = bytes(8) + bytes([QuarantineState.ORPHAN])
+                changes |= {quarantine_key(document_id): header + corrupt, key: None}
+        put_sealed(directory, changes)
         operator.start_all()
         restore = operator.wait_for("found 1 corrupt record and has repaired only 0")[0]
         advice = operator.wait_for("has quarantined 2 corrupt records")

@@ -30,6 +30,8 @@ def test_receipts_are_replayed_in_a_restored_cluster_and_its_backup(make_cluster
             shop.create("to be erased", key=name, subjects=[name])
         single, receipts = shop.create("to be erased"), []
         old.stele("backup", str(backup))
+        assert search(old.var.root, traces)
+        assert search(backup, traces)
         ann, bob = (msgspec.to_builtins(shop.erase_subject(name)) for name in ("ann", "bob"))
         shop.delete(single.id, erase=True, receipts=receipts)
     deleted = {"receipt": receipts[0]}
@@ -63,6 +65,7 @@ def test_receipts_are_replayed_in_a_restored_cluster_and_its_backup(make_cluster
         assert search(new.var.root, traces) == []
         assert shop.get(key="later").content == "later"
         assert bank.get(key="ann").content == "of the bank"
+        assert search(new.var.root, traces_of(b"of the bank"))
     assert search(backup, traces)
     strings = [ann["receipt"], bob["receipt"], deleted["receipt"]]
     for text in ("\r\n".join(strings), json.dumps(strings), json.dumps(replayed)):
@@ -87,6 +90,8 @@ def test_erasing_deletes_are_replayed_in_a_cluster_that_has_only_the_backup(make
         for key in ("single", "bulk", "object", "taken", "subject"):
             client.create("to be erased", key=key, subjects=[key])
         old.stele("backup", str(backup))
+        assert search(old.var.root, traces)
+        assert search(backup, traces)
         client.delete(key="single", erase=True, receipts=receipts)
         assert client.delete_many(keys=["bulk"], erase=True, receipts=receipts) == [None]
         taken = client.take(key="taken")
@@ -99,6 +104,7 @@ def test_erasing_deletes_are_replayed_in_a_cluster_that_has_only_the_backup(make
     new.stele("up", "--like", str(backup), *new.up_options)
     new.stele("restore", str(backup), "--replay", str(file))
     assert search(new.var.root, traces) == []
+    assert search(new.var.root, traces_of(b"later"))
     assert new.stele("get", "--key", "reused").stdout.strip() == '"later"'
     # Only a cluster with the same secret can update the backup.
     erase(old, "--receipt", file, "--backup", backup)

@@ -15,7 +15,10 @@ pytestmark = pytest.mark.cluster
 def put(cluster, *options):
     """Store a unique document, and return its id and the traces that it leaves in files."""
     content = f"secret {uuid4()}".encode()
-    return cluster.stele("put", *options, content=content).stdout.strip(), traces_of(content)
+    document = cluster.stele("put", *options, content=content).stdout.strip()
+    traces = traces_of(content)
+    assert {"content", "SHA-256"} <= {name for _, name in search(cluster.var.root, traces)}
+    return document, traces
 
 
 def test_list_of_keys_is_erased_from_the_nodes_and_then_from_the_backup(single, tmp_path):

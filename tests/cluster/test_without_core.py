@@ -1,7 +1,6 @@
 """A real cluster in plain Python, as it runs where the native core could not be built."""
 
 import asyncio
-import os
 
 import pytest
 import stele
@@ -16,15 +15,6 @@ pytestmark = pytest.mark.cluster
 
 #: A busy machine must not cause timeouts.
 CONFIG = f"{QUICK}{REDIS_ENABLED}[http]\nrequest_timeout_ms = 30000\n"
-
-
-@pytest.fixture
-def core_hider(monkeypatch, tmp_path):
-    """While this file exists, the import of the core fails in every new Python process."""
-    file = tmp_path / "sitecustomize.py"
-    file.write_text("import sys\nsys.modules['kvnode.native.core'] = None\n")
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    return file
 
 
 def uses_core(cluster):

@@ -29,7 +29,7 @@ SMALLEST_RUNS = {
     "demo": ("", "a > b", "envoy"),
     "disaster": ("--documents 1000", " 0 violations", ""),
     "erasure": ("--deadline-s 20", "With a deadline of 20 s", ""),
-    "erasure.cost": ("--documents 1000 --deadline-s 10", "after the erasure", ""),
+    "erasure.cost": ("--documents 1000 --baseline-s 1", "after the erasure", ""),
     "erasure.scale": ("--documents 20000", "PASSED", ""),
     "failover": ("--only failback --backlog 100", "a region returns", "envoy"),
     "hardening": ("", "| instructions per call |", "valgrind"),

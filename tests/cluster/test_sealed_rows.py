@@ -137,20 +137,20 @@ def overwrite_first_page(*names):
     return damage
 
 
-#: Each damage gets a directory with earlier copies of the nodes' files, and that of a3.
-#: It is followed by what doctor must report, and whether the database must be replaced.
+def copy_from(node, *, keys):
+    return lambda earlier, directory: copy_files(earlier / node, directory, keys=keys)
+
+
+#: Each damage gets a directory with earlier copies of the nodes' files, and the directory of a3.
+#: It is followed by the finding that doctor must report, and a part of its text.
 DAMAGES = {
-    "missing": (remove("KEYS.0", "KEYS.1"), "key files are missing", True),
-    "foreign": (lambda old, a3: copy_files(old / "a2", a3, keys=True), "key files", True),
-    "older": (lambda old, a3: copy_files(old / "a3", a3, keys=True), "older than its tables", True),
-    "newer": (
-        lambda old, a3: copy_files(old / "a3", a3, keys=False),
-        "newer than its tables",
-        True,
-    ),
-    "one copy is missing": (remove("KEYS.0"), "key file", False),
-    "one copy is corrupt": (overwrite_first_page("KEYS.1"), "key file", False),
-    "both copies of a page": (overwrite_first_page("KEYS.0", "KEYS.1"), "key", False),
+    "missing": (remove("KEYS.0", "KEYS.1"), "keys-unusable", "key files are missing"),
+    "foreign": (copy_from("a2", keys=True), "keys-unusable", "belong to another database"),
+    "older": (copy_from("a3", keys=True), "keys-unusable", "older than its tables"),
+    "newer": (copy_from("a3", keys=False), "keys-unusable", "newer than its tables"),
+    "one copy is missing": (remove("KEYS.0"), "keys-repaired", "from the other copy"),
+    "one copy is corrupt": (overwrite_first_page("KEYS.1"), "keys-repaired", "repaired 1 page"),
+    "both copies of a page": (overwrite_first_page("KEYS.0", "KEYS.1"), "keys-lost", "is missing"),
 }
 
 
@@ -161,7 +161,7 @@ DAMAGES = {
 def test_a_node_with_damaged_key_files_is_repaired_and_doctor_names_the_cause(
     make_cluster, tmp_path, name
 ):
-    damage, cause, is_replaced = DAMAGES[name]
+    damage, code, cause = DAMAGES[name]
     cluster = make_cluster(config=f"{QUICK}[antientropy]\ninterval_s = 2\n")
     cluster.up()
     directory, url = cluster.var.node_directory("a3"), f"{cluster.http_url('a1')}/documents"
@@ -174,22 +174,22 @@ def test_a_node_with_damaged_key_files_is_repaired_and_doctor_names_the_cause(
         return {result["id"]: secret for result, secret in zip(results, secrets, strict=True)}
 
     documents = create_many(0)
-    cluster.stop("a2", "a3")
-    for node in ("a2", "a3"):
-        shutil.copytree(cluster.var.node_directory(node), tmp_path / "old" / node)
+    cluster.stop("a3")
+    shutil.copytree(directory, tmp_path / "old" / "a3")
     cluster.restore_all_nodes()
     erased_id = next(iter(documents))
     del documents[erased_id]
     assert call("DELETE", f"{url}/{erased_id}?erase=true&w=all").status == 204
     documents |= create_many(300)
+    shutil.copytree(cluster.var.node_directory("a2"), tmp_path / "old" / "a2")
     cluster.stop("a3")
     damage(tmp_path / "old", directory)
     cluster.restore_all_nodes()
 
     check_readable(cluster, dict(itertools.islice(documents.items(), 0, None, 20)))
-    wait_until(lambda: cause in " ".join(cluster.stele("doctor", exit_code=None).stdout.split()))
-    print(cluster.stele("doctor", exit_code=None).stdout)
-    assert bool(cluster.events("a3", "database.replaced")) == is_replaced
+    wait_until(lambda: f'"{code}"' in cluster.stele("doctor", "-o", "json", exit_code=None).stdout)
+    assert cause in cluster.stele("doctor", exit_code=None).stdout
+    assert bool(cluster.events("a3", "database.replaced")) == (code == "keys-unusable")
     for aside in directory.glob("damaged-*"):
         shutil.rmtree(aside)
     wait_until(lambda: opened_on(cluster, "a3") == {*documents.values()})

@@ -294,7 +294,6 @@ class LevelDBEngine(SealingEngine):
             await self.run_in_background(partial(sync_directory, self._directory))
         except (OSError, CorruptBlock) as error:
             raise DiskErasureFailed(f"the database's files can't be read: {error}") from error
-        self._places = await self.run_in_background(partial(_places_or_error, self._directory))
         written_bytes = await self.run_in_background(
             partial(self._estimate_compacted_bytes, before_bytes, start, stop)
         )
@@ -408,8 +407,15 @@ class LevelDBEngine(SealingEngine):
     def size_bytes(self, start: bytes, stop: bytes) -> int:
         return int(self._database.approximate_size(start, stop))
 
+    async def destroy_dropped_keys(self) -> None:
+        await super().destroy_dropped_keys()
+        if self._is_closing:
+            raise DiskErasureFailed("the erasure cannot be confirmed, because the node is stopping")
+        # An operator may have copied the files meanwhile, with these keys.
+        self._places = await self.run_key_file_io(partial(_places_or_error, self._directory))
+
     def old_database_directories(self) -> list[str]:
-        # Stele creates no place while the database is open, so the last search has found them all.
+        # Each erasure searches for them.
         if isinstance(self._places, OSError):
             raise OSError(f"cannot search {self._directory} for old databases: {self._places}")
         return [str(place) for place in self._places if still_exists(place)]

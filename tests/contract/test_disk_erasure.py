@@ -159,11 +159,22 @@ def test_disk_erasure_does_not_trust_a_corrupt_manifest(bench, position):
 def test_engine_reports_that_it_could_not_search_for_old_databases(bench):
     denied = PermissionError("denied")
     with patch("kvnode.storage.leveldb.places_outside_database", side_effect=denied):
-        bench.run(bench.engine.erase_deleted_from_disk(b"a", b"z"))
+        bench.run(bench.engine.destroy_dropped_keys())
     with pytest.raises(OSError, match=r"cannot search .* denied"):
         bench.engine.old_database_directories()
-    bench.run(bench.engine.erase_deleted_from_disk(b"a", b"z"))
+    bench.run(bench.engine.destroy_dropped_keys())
     assert bench.engine.old_database_directories() == []
+
+
+def test_an_erasure_without_a_rewrite_notices_a_copy_that_was_made_while_the_node_ran(bench):
+    bench.engine.start_sealing()
+    bench.engine.put(b"hint", SECRET)
+    bench.settle()
+    copy = shutil.copytree(bench.directory, bench.directory / "copy")
+    bench.engine.delete(b"hint")
+    bench.run(bench.engine.destroy_dropped_keys())
+    assert holders(bench)
+    assert bench.engine.old_database_directories() == [str(copy)]
 
 
 def test_nothing_that_visits_every_file_or_table_runs_in_the_event_loop(bench, monkeypatch):
@@ -190,6 +201,7 @@ def test_nothing_that_visits_every_file_or_table_runs_in_the_event_loop(bench, m
         patches.setattr(engine, "_writer", writer)
         bench.run(engine.erase_deleted_from_disk(b"a", b"z"))
         bench.run(engine.compact(b"a", b"z"))
+        bench.run(engine.destroy_dropped_keys())
         engine.old_database_directories()
     assert threads
     assert threading.current_thread() not in threads

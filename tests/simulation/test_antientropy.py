@@ -112,6 +112,7 @@ async def test_corrupt_copy_of_a_document_that_was_purged_meanwhile_is_quarantin
     await level(cluster)
     await cluster.delete("a1", document_id, write=3, erase=True)
     await cluster.until(lambda: not damage_findings(sick), 120.0, "the copy is not erased")
+    await asyncio.sleep(0.1)
     assert sick.serving.replica.quarantine.state_of(document_id) is None
 
 
@@ -274,4 +275,6 @@ async def test_concurrent_repairs_of_a_returning_node_rarely_transfer_a_record_t
         await cluster.create(f"a{1 + number % 2}", f"missed {number}", write=2)
     await cluster.restart("a3")
     await cluster.until_none(lambda: unlevel(cluster), _WITHIN_S)
+    # A repair is counted once it is durable.
+    await asyncio.sleep(0.1)
     assert missed <= repairs(cluster) < 1.25 * missed

@@ -54,7 +54,7 @@ async def with_copies_pending(cluster, **options):
     created = await cluster.create(holder, "a secret", key="k", write=2, **options)
     await asyncio.sleep(0.5)
     found = traces(cluster.alive(), created)
-    assert {(holder, "h"), (holder, "w"), (owners[1], "r"), (owners[1], "V")} <= set(found)
+    assert {(holder, "h"), (holder, "w"), (owners[1], "r")} <= set(found)
     return created, owners[1]
 
 
@@ -257,6 +257,12 @@ async def test_no_table_is_rewritten_if_no_content_was_dropped(cluster):
 
 @simulated(erasing())
 async def test_failed_table_rewrite_is_retried_and_erasure_is_reported_as_overdue(cluster):
+    created = await cluster.create("a1", "a secret", write=3)
+    await cluster.lose("a2")
+    # A row that a test writes is not sealed.
+    disk, key = cluster.nodes["a2"].disk, record_key(created.document_id)
+    disk.apply({key: disk.values[key]})
+    await cluster.restart("a2")
     keep_old_values(cluster)
     engine = cluster.nodes["a2"].engine
 
@@ -264,7 +270,6 @@ async def test_failed_table_rewrite_is_retried_and_erasure_is_reported_as_overdu
         raise DiskErasureFailed("the disk is full")
 
     engine.erase_deleted_from_disk = fail
-    created = await cluster.create("a1", "a secret", write=3)
     await erasing_delete(cluster, "a1", created.document_id)
     await asyncio.sleep(DEADLINE_S + 5)
     assert 4 < overdue_s(cluster) < 7

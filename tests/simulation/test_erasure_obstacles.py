@@ -8,7 +8,7 @@ import pytest
 from kvnode.errors import Unavailable, UnsupportedFormat
 from kvnode.rpc.erasure_messages import ProgressQuery, SearchRequest
 from kvnode.storage.commit import DiskErasureFailed
-from kvnode.storage.keys import record_key
+from kvnode.storage.keys import HINT_PREFIX, record_key
 from kvnode.views.erasure import DocumentToErase
 from scripts.stage.search import search
 from tests.simulation.run import simulated
@@ -36,10 +36,13 @@ async def order_erasure_of_shop(node):
 
 
 @pytest.mark.parametrize("kind", ["subject", "set"])
+@pytest.mark.parametrize("step", ["destroy_dropped_keys", "erase_deleted_from_disk"])
 @simulated(erasing())
-async def test_erasure_fails_while_files_cannot_be_rewritten(cluster, kind):
+async def test_erasure_fails_while_files_cannot_be_rewritten(cluster, kind, step):
     await create(cluster, "a1", "secret", "ann", key="k", quorum=3)
-    with patch.object(MemoryEngine, "erase_deleted_from_disk", side_effect=DiskErasureFailed("IO")):
+    for machine in cluster.alive():
+        machine.serving.replica.erasure_marks.mark_row(HINT_PREFIX)
+    with patch.object(MemoryEngine, step, side_effect=DiskErasureFailed("IO")):
         if kind == "set":
             await erase_page(cluster, "a1", 0, [DocumentToErase(key="k")])
             job = SET_ID, 1

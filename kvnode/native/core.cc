@@ -22,7 +22,7 @@ namespace stele {
 namespace {
 
 // Increase this, here and in __init__.py, whenever the interface to Python changes.
-constexpr int kInterface = 19;
+constexpr int kInterface = 20;
 
 PyMethodDef functions[] = {Method<AddLeaves>("add_leaves", METH_FASTCALL),
                            Method<MergePlain>("merge_plain", METH_VARARGS),
@@ -36,6 +36,7 @@ PyMethodDef functions[] = {Method<AddLeaves>("add_leaves", METH_FASTCALL),
                            Method<CreateResultJson>("create_result_json", METH_FASTCALL),
                            Method<SplitDocumentTarget>("split_document_target", METH_FASTCALL),
                            Method<StringsIn>("strings_in", METH_O),
+                           Method<ReferenceTo>("reference_to", METH_FASTCALL),
                            Method<SealValue>("seal", METH_FASTCALL),
                            {}};
 PyModuleDef definition = {

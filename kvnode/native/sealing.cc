@@ -3,6 +3,7 @@
 #include <unistd.h>
 
 #include "arguments.h"
+#include "blake2b.h"
 #include "gcm.h"
 
 namespace stele {
@@ -11,7 +12,8 @@ namespace {
 using leveldb::Slice;
 
 constexpr std::string_view kMagic = "\xff\xff\xff\xff\xff";
-constexpr size_t kReferenceBytes = 12, kHeadBytes = kMagic.size() + kReferenceBytes;
+constexpr size_t kNameBytes = 8, kReferenceBytes = sizeof(uint32_t) + kNameBytes;
+constexpr size_t kHeadBytes = kMagic.size() + kReferenceBytes;
 constexpr uint64_t kPageBytes = 4096, kKeysPerPage = 254;
 static_assert(kSealingBytes == kHeadBytes + kTagBytes);
 
@@ -42,6 +44,19 @@ bool Unseal(const KeyFiles& files, const Slice& key, const Slice& sealed, std::s
                sizeof secret &&
            Decrypt(secret, associated, encrypted, plaintext->data());
   });
+}
+
+PyObject* ReferenceTo(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
+  uint64_t slot;
+  Slice secret;
+  if (!Unpack(arguments, count, &slot, &secret)) return nullptr;
+  if (slot > UINT32_MAX) {
+    PyErr_SetString(PyExc_ValueError, "a slot has 32 bits");
+    return nullptr;
+  }
+  std::string reference;
+  AppendNumber(&reference, static_cast<uint32_t>(slot));
+  return ToBytes(reference.append(Blake2b(secret, kNameBytes).data(), kNameBytes));
 }
 
 PyObject* SealValue(PyObject*, PyObject* const* arguments, Py_ssize_t count) {

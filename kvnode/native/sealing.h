@@ -25,6 +25,9 @@ using KeyFiles = std::array<int, 2>;
 bool Unseal(const KeyFiles& files, const leveldb::Slice& key, const leveldb::Slice& sealed,
             std::string* plaintext);
 
+// reference_to(slot, secret) -> bytes
+PyObject* ReferenceTo(PyObject* module, PyObject* const* arguments, Py_ssize_t count);
+
 // seal(key, value, (reference, secret)) -> bytes
 PyObject* SealValue(PyObject* module, PyObject* const* arguments, Py_ssize_t count);
 

@@ -155,6 +155,7 @@ def unseal_anything(random, database):
     database.use_key_files(-1, -1)
     os.close(keys)
     called(random, core.seal)
+    called(random, core.reference_to)
 
 
 def create_anything(random):

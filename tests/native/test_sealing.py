@@ -21,7 +21,13 @@ from kvnode.storage.sealing import values
 from kvnode.storage.sealing.engine import SealingEngine
 from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, PAGE_BYTES, KeyFile, KeyFileVersion
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES, open_key_files
-from kvnode.storage.sealing.values import KEY_BYTES, reference_in, reference_to, slot_of
+from kvnode.storage.sealing.values import (
+    KEY_BYTES,
+    reference_in,
+    reference_to_in_python,
+    seal_in_python,
+    slot_of,
+)
 from tests.native.building import needs_core
 from tests.support.torn import memory_directory
 
@@ -39,11 +45,6 @@ VALUES = st.builds(
 )
 
 
-def seal_in_python(key, value, spare):
-    with patch.object(values, "core", None):
-        return values.seal(key, value, spare)
-
-
 @pytest.fixture(scope="module")
 def stored_keys():
     """A database with three pages of keys, its key file, and those keys."""
@@ -59,8 +60,13 @@ def stored_keys():
 
 @given(key=st.binary(max_size=60), value=VALUES, slot=st.integers(0, 2**32 - 1), secret=SECRETS)
 def test_seals_the_same_bytes_as_python(key, value, slot, secret):
-    spare = reference_to(slot, secret), secret
+    spare = reference_to_in_python(slot, secret), secret
     assert core.seal(key, value, spare) == seal_in_python(key, value, spare)
+
+
+@given(slot=st.integers(0, 2**32 - 1), secret=SECRETS | st.binary(max_size=KEY_BYTES))
+def test_names_a_key_as_python_does_even_if_it_is_truncated(slot, secret):
+    assert core.reference_to(slot, secret) == reference_to_in_python(slot, secret)
 
 
 @pytest.mark.parametrize("spare", [(bytes(11), bytes(16)), (bytes(12), bytes(32))])
@@ -89,8 +95,9 @@ def test_opens_what_python_opens_and_no_tampered_value(stored_keys, value, numbe
         (KEY[:-1], sealed),
         (record_key(bytes(16)), sealed),
     ):
-        secret = key_file.read_key(slot_of(reference_in(tampered)), 0)
-        assert values.unseal(key, tampered, secret) is None
+        if values.is_sealed(key, tampered):
+            secret = key_file.read_key(slot_of(reference_in(tampered)), 0)
+            assert values.unseal(key, tampered, secret) is None
         assert database.unseal(key, tampered) is None
 
 

@@ -318,11 +318,12 @@ class KeyFile:
         return _Page(content, generation, before, other_copy)
 
     def _note_page(self, number: int, page: _Page | None) -> None:
-        if (page is None) != (number in self.broken_pages):
+        was_broken = number in self.broken_pages
+        if (page is None) != was_broken:
             self.broken_pages ^= {number}
         if page is None:
             self._free_counts[number] = 0
-        else:
+        elif was_broken or page.generation != self._generations[number]:
             self._generations[number] = page.generation
             self._free_counts[number] = _KEYS.unpack_from(page.content).count(_FREE)
 
@@ -356,8 +357,10 @@ class KeyFile:
         self._generations.extend([0] * added_count)
         self._free_counts.extend(bytes(added_count))
         self.version = KeyFileVersion(file_id, generation, count + added_count)
-        for number, content in contents.items():
-            self._note_page(number, _Page(content, generation, self._destroyed_before, None))
+        self.broken_pages = self.broken_pages.difference(contents)
+        for number, keys in keys_by_page.items():
+            self._generations[number] = generation
+            self._free_counts[number] = keys.count(_FREE)
 
     def _write_copy(self, copy: int, contents: Mapping[int, bytes]) -> None:
         if contents:

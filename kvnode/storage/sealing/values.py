@@ -8,6 +8,8 @@ slot still has the key of a value. The cipher is AES-128-GCM. Each key seals one
 is constant. The tag also covers the row's key, so a value does not open in another row.
 """
 
+import struct
+from collections.abc import Callable
 from hashlib import blake2b
 from typing import Final, NewType
 
@@ -26,7 +28,7 @@ KEY_BYTES: Final = 16
 REFERENCE_BYTES: Final = 12
 #: No record has version 255, and no time, count or ballot starts like this.
 MAGIC: Final = b"\xff" * 5
-_SLOT_BYTES: Final = 4
+_SLOT: Final = struct.Struct(">I")
 _HEAD_BYTES: Final = len(MAGIC) + REFERENCE_BYTES
 _TAG_BYTES: Final = 16
 OVERHEAD_BYTES: Final = _HEAD_BYTES + _TAG_BYTES
@@ -82,8 +84,8 @@ def is_sealed(key: bytes, value: bytes) -> bool:
     )
 
 
-def reference_to(slot: int, secret: bytes) -> KeyReference:
-    return KeyReference(slot.to_bytes(_SLOT_BYTES) + blake2b(secret, digest_size=8).digest())
+def reference_to_in_python(slot: int, secret: bytes) -> KeyReference:
+    return KeyReference(_SLOT.pack(slot) + blake2b(secret, digest_size=8).digest())
 
 
 def reference_in(sealed: bytes) -> KeyReference:
@@ -91,12 +93,11 @@ def reference_in(sealed: bytes) -> KeyReference:
 
 
 def slot_of(reference: bytes) -> int:
-    return int.from_bytes(reference[:_SLOT_BYTES])
+    slot: int = _SLOT.unpack_from(reference)[0]
+    return slot
 
 
-def seal(key: bytes, value: bytes, spare: SpareKey) -> bytes:
-    if core is not None:
-        return core.seal(key, value, spare)  # type: ignore[no-any-return]
+def seal_in_python(key: bytes, value: bytes, spare: SpareKey) -> bytes:
     head = MAGIC + spare[0]
     return head + AESGCM(spare[1]).encrypt(_NONCE, value, head + key)
 
@@ -109,3 +110,12 @@ def unseal(key: bytes, sealed: bytes, secret: bytes) -> bytes | None:
         return AESGCM(secret).decrypt(_NONCE, sealed[_HEAD_BYTES:], sealed[:_HEAD_BYTES] + key)
     except InvalidTag:
         return None
+
+
+# These run for every row, where a wrapper would take as long as the core's function.
+reference_to: Final[Callable[[int, bytes], KeyReference]] = (
+    reference_to_in_python if core is None else core.reference_to
+)
+seal: Final[Callable[[bytes, bytes, SpareKey], bytes]] = (
+    seal_in_python if core is None else core.seal
+)

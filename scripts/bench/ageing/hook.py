@@ -16,9 +16,10 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 REPORT_SIGNAL: Final = signal.SIGRTMIN + 1
-#: If this file lies beside the copy, a node only shrinks LevelDB's write buffer and block cache.
+#: If this file lies beside the copy, a node only shrinks the buffers and caches that fill slowly.
 SMALL_BUFFERS_FILE: Final = "small-buffers"
 SMALL_BUFFER_BYTES: Final = 512 * 1024
+_SMALL_PROMISE_GROUP: Final = 256
 #: By service, its CPU seconds and those of its longest step.
 _COUNTS: Final[dict[str, tuple[float, float]]] = {}
 
@@ -56,11 +57,16 @@ def _install() -> None:
 
 
 def _shrink_buffers() -> None:
+    from kvnode.replica import votes  # noqa: PLC0415 (only in a node)
     from kvnode.storage import commit, database  # noqa: PLC0415 (only in a node)
 
-    for module, name in ((commit, "WRITE_BUFFER_BYTES"), (database, "_BLOCK_CACHE_BYTES")):
+    for module, name, size in (
+        (commit, "WRITE_BUFFER_BYTES", SMALL_BUFFER_BYTES),
+        (database, "_BLOCK_CACHE_BYTES", SMALL_BUFFER_BYTES),
+        (votes, "_PROMISES_PER_GROUP", _SMALL_PROMISE_GROUP),
+    ):
         assert hasattr(module, name), name
-        setattr(module, name, SMALL_BUFFER_BYTES)
+        setattr(module, name, size)
 
 
 if __name__ == "sitecustomize" and "kvnode" in sys.orig_argv:

@@ -12,7 +12,9 @@ from urllib.error import URLError
 import pytest
 
 from scripts.stage.cluster import call, wait_until
+from scripts.stage.search import search, traces_of
 from tests.cluster.documents import check_readable, create
+from tests.cluster.erasing import erase
 from tests.native.building import needs_core
 from tests.support.clusters import QUICK
 from tests.support.mounts import fill, small_disk
@@ -121,7 +123,7 @@ def _is_low(cluster, node):
     return low
 
 
-def test_node_with_a_full_disk_rejects_creates_but_accepts_deletes_until_space_is_freed(small):
+def test_node_with_a_full_disk_rejects_creates_but_deletes_and_erases_until_space_is_freed(small):
     """One process goes through all stages: low on space, completely full, and freed."""
     documents = create(small, "a1", 30, "?w=all")
     pid = small.running()["a3"]
@@ -142,6 +144,11 @@ def test_node_with_a_full_disk_rejects_creates_but_accepts_deletes_until_space_i
         del documents[document_id]
     for document_id in deleted:
         assert call("GET", f"{url}/{document_id}").status == 410
+    erased, content = documents.popitem()
+    assert search(others.parent, traces := traces_of(content.encode()))
+    # The receipt is not complete, because a3 runs on a copy of its first directory.
+    assert {node["state"] for node in erase(small, erased, exit_code=1)["nodes"]} == {"confirmed"}
+    assert search(others.parent, traces) == []
     check_readable(small, documents)
     others.unlink()
     wait_until(lambda: not _is_low(small, "a3"))

@@ -196,4 +196,4 @@ def test_a_node_with_damaged_key_files_is_repaired_and_doctor_names_the_cause(
     wait_until(lambda: (directory / "KEYS.0").read_bytes() == (directory / "KEYS.1").read_bytes())
     gets = {"operations": [{"op": "get", "id": document_id} for document_id in documents]}
     results = call("POST", f"{cluster.http_url('a3')}/documents/_bulk", gets).json["results"]
-    assert [result.get("content") for result in results] == [*documents.values()]
+    assert [result["document"]["content"] for result in results] == [*documents.values()]

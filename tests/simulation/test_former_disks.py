@@ -104,7 +104,7 @@ async def _fail(*_):
     ("method", "replacement", "remains"),
     [
         ("old_database_directories", lambda: ["/d/damaged-1"], "is in /d/damaged-1"),
-        ("erase_deleted_from_disk", _fail, "a block is corrupt"),
+        ("destroy_dropped_keys", _fail, "a block is corrupt"),
     ],
 )
 @simulated(FOUR, seeds=1)

@@ -13,7 +13,7 @@ from tests.simulation.support.lifecycle import PURGED_WITHIN_S, ending
 def fill_disk(cluster, name):
     """Hold the node's next commit back indefinitely, as the engine does until there is space."""
     engine, cluster.nodes[name].space.is_low_on_space = cluster.nodes[name].engine, True
-    engine.out_of_space, engine._start_writing_batch = True, lambda _: None
+    engine.out_of_space, engine._start_writing_stored = True, lambda _: None
     # The real engine writes the note to a file.
     engine.call_when_durable_even_if_disk_full = lambda _, done: cluster.loop.call_soon(done)
     engine.put(b"\xff held back", b"")

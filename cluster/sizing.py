@@ -8,14 +8,17 @@ Rules
    cluster is too small, the documents are sharded over several clusters.
 3. The coefficients were measured on one machine with small documents. For other hardware or
    document sizes, measure them again with ``make bench`` and ``make growth``.
+4. A *short-lived* document, such as a login code or a session, is created with a key at quorum. It
+   is then taken or erased, which leaves a tombstone, or it expires. Later, each replica removes the
+   tombstone or the expired document.
 
 docs/capacity.md explains the model.
 """
 
-from itertools import count
+from math import exp
 from typing import Final, NamedTuple
 
-from kvnode.topology.settings import NODES_MAX
+from kvnode.topology.settings import NODES_MAX, SCRUB_INTERVAL_S, LifecycleSettings
 from kvnode.topology.watching import FULL_MESH_NODES_MAX
 
 #: Each coefficient has its unit and its source: a row of ``make bench``, ``make growth`` (the
@@ -38,6 +41,15 @@ RESOURCE_COST_COEFFICIENTS: Final = {
     "answer": 620,  # bytes of a response, besides the content
     "rebuilt": 4_400,  # documents per second that a replacement node receives; repair-cost
     "repair rate": 8 * 2**20,  # bytes per second; the default of antientropy.rate_bytes_per_s
+    "erasure": 2 * 4096,  # bytes written in each second with an erasure: a page of each key file
+    "amplification": 8,  # bytes written for each byte stored; bench: uploads
+    "tombstone": 200,  # bytes on disk per tombstone; the databases of bench: logins
+    "scrub": 7.5,  # us to scrub a record; bench: history
+    # ``make bench ONLY=logins`` prints the values that fit its run. Each is for one replica.
+    "keyed write": 1_400.0,  # us for a create with a key, a take or a delete
+    "keyed write bytes": 750,  # bytes written for the same, besides the content
+    "removal": 600.0,  # us of deferred work for a short-lived document
+    "removal bytes": 200,  # bytes written for the same
 }
 
 #: A node's resource limits. They are chosen, not measured: they leave CPU for peaks and for a
@@ -60,12 +72,27 @@ class Workload(NamedTuple):
     #: The replication factor in each region.
     copies: int = 3
     content_bytes: int = 1024
+    #: The short-lived documents that are taken or erased, and those that expire (rule 4).
+    taken_per_s: float = 0.0
+    expiring_per_s: float = 0.0
+    retention_s: float = LifecycleSettings().tombstone_retention_s
+
+    @property
+    def short_lived_per_s(self) -> float:
+        return self.taken_per_s + self.expiring_per_s
+
+    @property
+    def keyed_writes_per_s(self) -> float:
+        """The creates, takes and deletes of short-lived documents."""
+        return self.short_lived_per_s + self.taken_per_s
 
     def divided_among_clusters(self, clusters: int) -> "Workload":
         return self._replace(
             reads_per_s=self.reads_per_s / clusters,
             writes_per_s=self.writes_per_s / clusters,
             documents=self.documents / clusters,
+            taken_per_s=self.taken_per_s / clusters,
+            expiring_per_s=self.expiring_per_s / clusters,
         )
 
 
@@ -79,6 +106,9 @@ class NodeResourceUsage(NamedTuple):
     network_bytes: float
     #: The time that it takes to rebuild the node from its peers.
     rebuild_s: float
+    #: Bytes written to the disk per second.
+    disk_write_bytes: float
+    tombstones: float
 
     @property
     def utilisation_by_resource(self) -> dict[str, float]:
@@ -96,6 +126,13 @@ class NodeResourceUsage(NamedTuple):
         return max(self.utilisation_by_resource.values()) <= 1
 
 
+class Cost(NamedTuple):
+    """What one kind of work costs a node in each second."""
+
+    cpu_us: float
+    disk_write_bytes: float
+
+
 class CapacityPlan(NamedTuple):
     """A deployment that is large enough for a workload."""
 
@@ -109,22 +146,28 @@ class CapacityPlan(NamedTuple):
 def plan_capacity(workload: Workload) -> CapacityPlan:
     """Return the smallest deployment for a workload: fewest clusters, then fewest nodes."""
     nodes_max = NODES_MAX // workload.regions
-    highest_share = max(node_usage(workload, nodes_max).utilisation_by_resource.values())
-    # Sharding does not divide the idle load, so a few more clusters may be needed.
-    for clusters in count(max(1, int(highest_share))):
-        part = workload.divided_among_clusters(clusters)
-        for nodes in range(workload.copies, nodes_max + 1):
-            if (usage := node_usage(part, nodes)).is_within_limits:
-                return CapacityPlan(clusters, nodes, usage)
-    raise AssertionError("unreachable: the loop above ends only by returning")
+
+    def usage(clusters: int, nodes: int) -> NodeResourceUsage:
+        return node_usage(workload.divided_among_clusters(clusters), nodes)
+
+    too_few, clusters = 0, 1
+    while not usage(clusters, nodes_max).is_within_limits:
+        too_few, clusters = clusters, 2 * clusters
+    while (middle := (too_few + clusters) // 2) > too_few:
+        if usage(middle, nodes_max).is_within_limits:
+            clusters = middle
+        else:
+            too_few = middle
+    sizes = range(workload.copies, nodes_max + 1)
+    nodes = next(size for size in sizes if usage(clusters, size).is_within_limits)
+    return CapacityPlan(clusters, nodes, usage(clusters, nodes))
 
 
 def node_usage(workload: Workload, nodes: int) -> NodeResourceUsage:
     """Return the resources that each node uses, given the number of nodes per region."""
-    documents = workload.documents * workload.copies / nodes
-    overhead_bytes = _cost_coefficient("overhead") + _cost_coefficient("sealing")
-    disk_bytes = documents * (workload.content_bytes + overhead_bytes)
-    reads, created, _ = _node_request_rates(workload, nodes)
+    documents, tombstones = _stored_counts(workload, nodes)
+    disk_bytes = documents * _document_bytes(workload) + tombstones * _cost_coefficient("tombstone")
+    reads, created, _ = _node_request_rates(_as_plain_requests(workload), nodes)
     response_bytes = reads * (
         _cost_coefficient("answer") + workload.content_bytes
     ) + created * _cost_coefficient("answer")
@@ -136,40 +179,99 @@ def node_usage(workload: Workload, nodes: int) -> NodeResourceUsage:
         disk_bytes=disk_bytes,
         network_bytes=response_bytes + peer_bytes_sent_per_s(workload, nodes),
         rebuild_s=max(
-            documents / _cost_coefficient("rebuilt"), disk_bytes / _cost_coefficient("repair rate")
+            (documents + tombstones) / _cost_coefficient("rebuilt"),
+            disk_bytes / _cost_coefficient("repair rate"),
         ),
+        disk_write_bytes=request_cost(workload, nodes).disk_write_bytes
+        + deferred_cost(workload, nodes).disk_write_bytes
+        + _stored_bytes_per_s(workload, nodes) * _cost_coefficient("amplification"),
+        tombstones=tombstones,
     )
 
 
 def cpu_cores_per_node(workload: Workload, nodes: int) -> float:
     """Return the CPU cores that each node uses.
 
-    Any node may receive a read, and forwards it if it does not store the document. So a larger
-    cluster forwards a larger fraction of reads. Each open connection to a peer also costs CPU while
-    idle. This idle cost stops growing once a cluster has FULL_MESH_NODES_MAX nodes, because larger
-    clusters close idle connections between regions.
+    Each open connection to a peer costs CPU while idle. This idle cost stops growing once a cluster
+    has FULL_MESH_NODES_MAX nodes, because larger clusters close idle connections between regions.
     """
-    reads, created, arriving = _node_request_rates(workload, nodes)
+    scrub_us = sum(_stored_counts(workload, nodes)) * _cost_coefficient("scrub") / SCRUB_INTERVAL_S
     work_us = (
-        reads
-        * (
-            _cost_coefficient("read")
-            + _cost_coefficient("hop") * _forwarded_read_fraction(workload, nodes)
-        )
-        + created * _cost_coefficient("create")
-        + arriving * _cost_coefficient("ship")
+        request_cost(workload, nodes).cpu_us + deferred_cost(workload, nodes).cpu_us + scrub_us
     )
     links = min(nodes * workload.regions, FULL_MESH_NODES_MAX) - 1
     return work_us / 1e6 + _cost_coefficient("rest") + _cost_coefficient("link") * links
 
 
+def request_cost(workload: Workload, nodes: int) -> Cost:
+    """Return what requests cost each node, with the erasure that follows a take at once.
+
+    Any node may receive a read, and forwards it if it does not store the document. So a larger
+    cluster forwards a larger fraction of reads. A keyed write from another region is assumed to
+    cost as much as a local one.
+    """
+    reads, created, arriving = _node_request_rates(workload, nodes)
+    share = workload.copies / nodes
+    keyed_writes = share * workload.keyed_writes_per_s
+    hop_us = _cost_coefficient("hop") * _forwarded_read_fraction(workload, nodes)
+    return Cost(
+        cpu_us=reads * (_cost_coefficient("read") + hop_us)
+        + created * _cost_coefficient("create")
+        + arriving * _cost_coefficient("ship")
+        + keyed_writes * _cost_coefficient("keyed write"),
+        disk_write_bytes=keyed_writes * _cost_coefficient("keyed write bytes")
+        + _fraction_of_seconds_with(share * workload.short_lived_per_s)
+        * _cost_coefficient("erasure"),
+    )
+
+
+def deferred_cost(workload: Workload, nodes: int) -> Cost:
+    """Return what the removal of expired documents and old tombstones costs each node."""
+    removals = workload.short_lived_per_s * workload.copies / nodes
+    return Cost(
+        removals * _cost_coefficient("removal"), removals * _cost_coefficient("removal bytes")
+    )
+
+
+def _stored_bytes_per_s(workload: Workload, nodes: int) -> float:
+    """Return the size of the new rows that reach each node's tables, and so are compacted."""
+    return (workload.copies / nodes) * (
+        workload.writes_per_s * _document_bytes(workload)
+        + workload.short_lived_per_s * workload.content_bytes
+        + workload.taken_per_s * _cost_coefficient("tombstone")
+    )
+
+
+def _fraction_of_seconds_with(events_per_s: float) -> float:
+    """Return the fraction of all seconds that have an event, if events come at random times."""
+    return 1 - exp(-events_per_s)
+
+
+def _stored_counts(workload: Workload, nodes: int) -> tuple[float, float]:
+    """Return the numbers of documents and of tombstones on each node."""
+    share = workload.copies / nodes
+    return share * workload.documents, share * workload.taken_per_s * workload.retention_s
+
+
+def _document_bytes(workload: Workload) -> float:
+    return workload.content_bytes + _cost_coefficient("overhead") + _cost_coefficient("sealing")
+
+
 def peer_bytes_sent_per_s(workload: Workload, nodes: int) -> float:
     """Return the bytes per second that a node sends to peers, for reads and replication."""
-    reads, created, arriving = _node_request_rates(workload, nodes)
+    reads, created, arriving = _node_request_rates(_as_plain_requests(workload), nodes)
     forwarded = reads * _forwarded_read_fraction(workload, nodes)
     copies = (created + arriving) * (workload.copies - 1)
     shipped = created * (workload.regions - 1) * _cost_coefficient("compressed")
     return (forwarded + copies + shipped) * (workload.content_bytes + _cost_coefficient("overhead"))
+
+
+def _as_plain_requests(workload: Workload) -> Workload:
+    """Return the reads and writes that cause about the same traffic. A take counts as both."""
+    return workload._replace(
+        reads_per_s=workload.reads_per_s + workload.taken_per_s,
+        writes_per_s=workload.writes_per_s + workload.keyed_writes_per_s,
+    )
 
 
 def _node_request_rates(workload: Workload, nodes: int) -> tuple[float, float, float]:

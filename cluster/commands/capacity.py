@@ -8,21 +8,43 @@ from cluster import sizing
 from cluster.commands.options import Reporter
 from cluster.commands.tables import AutoFitTable
 from kvnode.model.record import CONTENT_BYTES_MAX
-from kvnode.topology.settings import NODES_MAX, REGIONS_MAX
+from kvnode.topology.settings import NODES_MAX, REGIONS_MAX, LifecycleSettings
 from kvnode.views.formatting import format_count
 
+_NUMBER_MAX: Final = 1e100
+_MB: Final = 1e6
 _GB: Final = 1e9
+_RETENTION_S: Final = round(LifecycleSettings().tombstone_retention_s)
 
 
 def capacity(
     call: Reporter,
     reads: Annotated[float, typer.Option(min=0, help="Reads per second, summed over all regions.")],
-    writes: Annotated[
-        float, typer.Option(min=0, help="Writes per second, summed over all regions.")
-    ],
     documents: Annotated[
         float, typer.Option(min=0, help="Number of stored documents, such as 50e9.")
     ],
+    writes: Annotated[
+        float, typer.Option(min=0, help="Writes per second, summed over all regions.")
+    ] = 0,
+    taken: Annotated[
+        float,
+        typer.Option(
+            min=0,
+            help="Documents per second that are created with a key, and later taken or erased, "
+            "such as login codes. Do not count them in --writes.",
+        ),
+    ] = 0,
+    expiring: Annotated[
+        float,
+        typer.Option(
+            min=0,
+            help="Documents per second that are created with a key and left to expire, such as "
+            "sessions. Do not count them in --writes.",
+        ),
+    ] = 0,
+    retention_s: Annotated[
+        float, typer.Option(min=0, help="Seconds for which a tombstone is kept.")
+    ] = _RETENTION_S,
     regions: Annotated[int, typer.Option(min=1, max=REGIONS_MAX, help="Number of regions.")] = 1,
     copies: Annotated[
         int, typer.Option(min=1, max=9, help="Replication factor in each region.")
@@ -36,7 +58,23 @@ def capacity(
     The estimate is based on measurements on one machine; see docs/capacity.md. The measurements
     used 1 KB documents, so much larger documents need more CPU than estimated.
     """
-    plan = sizing.plan_capacity(sizing.Workload(reads, writes, documents, regions, copies, size))
+    for name, number in (
+        ("reads", reads),
+        ("writes", writes),
+        ("documents", documents),
+        ("taken", taken),
+        ("expiring", expiring),
+        ("retention-s", retention_s),
+    ):
+        # Typer's own limits let NaN pass.
+        if not number <= _NUMBER_MAX:
+            message = f"{number} is out of range; pass a number from 0 to {_NUMBER_MAX:g}."
+            raise typer.BadParameter(message, param_hint=f"'--{name}'")
+    plan = sizing.plan_capacity(
+        sizing.Workload(
+            reads, writes, documents, regions, copies, size, taken, expiring, retention_s
+        )
+    )
     use, shares, nodes = (
         plan.usage_per_node,
         plan.usage_per_node.utilisation_by_resource,
@@ -55,6 +93,8 @@ def capacity(
         ("cores", use.cores, "CPU"),
         ("memory, GB", use.memory_bytes / _GB, ""),
         ("disk, GB", use.disk_bytes / _GB, "disk"),
+        ("disk writes, MB/s", use.disk_write_bytes / _MB, ""),
+        *([("tombstones, millions", use.tombstones / 1e6, "")] if taken else []),
         ("network, GB/s", use.network_bytes / _GB, "network"),
     )
 

@@ -3,10 +3,12 @@
 import asyncio
 import json
 import os
+import re
 import shutil
+import subprocess
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from hashlib import sha256
 from math import inf
 from pathlib import Path
@@ -31,6 +33,7 @@ HOUR_MS: Final = 3_600_000
 RETAINED_BUCKETS: Final = 720
 TIMEOUT_S: Final = 1_800.0
 _RECORDS_PER_COMMIT: Final = 5_000
+_SOCKET: Final = re.compile(r"(\S+ +\S+) +users:.*?\bpid=(\d+).* bytes_sent:(\d+)")
 
 #: Records with their ids.
 Records = Iterable[tuple[bytes, Record]]
@@ -43,11 +46,17 @@ class Usage(NamedTuple):
     cpu_s: float
     #: The bytes written to files and sockets.
     written_bytes: int
-    #: The bytes of the pages that were written to the disk.
-    disk_bytes: int
+    #: The bytes sent on each open connection. The kernel's own count of disk writes is no
+    #: alternative: it counts a whole folio of the page cache, up to megabytes, for each change.
+    sent_bytes_by_socket: Counter[str]
     cpu_s_by_service: Counter[str]
     #: Its CPU seconds, and its service.
     longest_step: tuple[float, str]
+
+    def file_bytes_since(self, before: "Usage") -> int:
+        """Return the bytes written since then, except those sent on connections that are open."""
+        sent = self.sent_bytes_by_socket - before.sent_bytes_by_socket
+        return self.written_bytes - before.written_bytes - sent.total()
 
     def service_s(self, *names: str) -> float:
         return sum(self.cpu_s_by_service[name] for name in names)
@@ -111,7 +120,7 @@ class AgedCluster(Stele):
     def usage(self) -> Usage:
         pids = self.running().values()
         by_service: Counter[str] = Counter()
-        written_bytes, disk_bytes, longest = 0, 0, (0.0, "")
+        written_bytes, longest = 0, (0.0, "")
         for pid in pids:
             report = self._hook_directory / str(pid)
             report.unlink(missing_ok=True)
@@ -122,9 +131,15 @@ class AgedCluster(Stele):
                 longest = max(longest, (step_s, name))
             counts = Path(f"/proc/{pid}/io").read_text(encoding="utf-8")
             written_bytes += int(counts.partition("wchar:")[2].split()[0])
-            disk_bytes += int(counts.partition("\nwrite_bytes:")[2].split()[0])
-        cpu_s = Servers(pids).cpu_s()
-        return Usage(time.monotonic(), cpu_s, written_bytes, disk_bytes, by_service, longest)
+        sent_bytes, cpu_s = _sent_bytes_by_socket(pids), Servers(pids).cpu_s()
+        return Usage(time.monotonic(), cpu_s, written_bytes, sent_bytes, by_service, longest)
+
+
+def _sent_bytes_by_socket(pids: Collection[int]) -> Counter[str]:
+    ss = ["ss", "-tinpHO", "state", "established"]
+    listed = subprocess.run(ss, check=True, capture_output=True, text=True).stdout
+    found = _SOCKET.findall(listed)
+    return Counter({ends: int(sent) for ends, pid, sent in found if int(pid) in pids})
 
 
 def now_ms() -> int:

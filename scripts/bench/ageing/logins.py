@@ -7,12 +7,21 @@ and the measurement lasts until every code and session has left the disks.
 import asyncio
 import re
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import partial
-from itertools import chain
+from itertools import chain, cycle, islice
+from operator import add
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
+from cluster.sizing import (
+    RESOURCE_COST_COEFFICIENTS,
+    Cost,
+    Workload,
+    deferred_cost,
+    node_usage,
+    request_cost,
+)
 from docservice.client import Client, How
 from kvnode.topology.settings import SCRUB_INTERVAL_S
 from scripts.bench.ageing.cluster import (
@@ -34,6 +43,10 @@ _TOMBSTONES_PER_LOGIN: Final = 200
 _CLIENTS: Final = 6
 #: One in this many codes is never used, and expires.
 _UNUSED_CODE_PERIOD: Final = 5
+#: Of the sessions, half are logged out and half expire.
+_USED_CODES: Final = 1 - 1 / _UNUSED_CODE_PERIOD
+_NODES: Final = 3
+_CONTENT_BYTES: Final = 16
 _BUCKET_S: Final = 10
 _TTL_S: Final = 15
 _ERASURE_DEADLINE_S: Final = 40
@@ -52,13 +65,22 @@ _UNERASED_AGE: Final = re.compile(rb"(?m)^stele_erasure_pending_seconds\S* (\S+)
 _QUORUM: Final = How("quorum", sloppy=False)
 
 
+class Used(NamedTuple):
+    """What all nodes have used for some work."""
+
+    cpu_us: float
+    file_bytes: float
+    #: To files and sockets.
+    written_bytes: float
+
+
 async def measure_logins(directory: Path, tombstones: int | None) -> Table:
     """Measure the requests of logins, and the work that they leave. Raises ClusterError."""
     notes, tombstones = list(machine(directory)), tombstones or _TOMBSTONES
     cold = tombstones // _TOMBSTONES_PER_COLD_DOCUMENT
     logins = max(_CLIENTS, tombstones // _TOMBSTONES_PER_LOGIN)
     started_ms, span_ms = now_ms(), RETAINED_BUCKETS * _BUCKET_S * 1000
-    with closing(AgedCluster(directory / "logins", 3, SHORT_LIFE_CONFIG)) as cluster:
+    with closing(AgedCluster(directory / "logins", _NODES, SHORT_LIFE_CONFIG)) as cluster:
         await cluster.start_with(
             lambda: chain(
                 documents(range(started_ms - HOUR_MS - cold, started_ms - HOUR_MS), 1000),
@@ -70,39 +92,94 @@ async def measure_logins(directory: Path, tombstones: int | None) -> Table:
         for _ in range(3):
             await _wait_for_record_count(cluster, cold + tombstones)
         start = cluster.usage()
-        with ThreadPoolExecutor(_CLIENTS) as pool:
-            [*pool.map(partial(_send_logins, cluster, logins), range(_CLIENTS))]
-        served = cluster.usage()
+        with ThreadPoolExecutor(_CLIENTS) as pool, ExitStack() as stack:
+            urls = islice(cycle(map(cluster.http_url, cluster.nodes)), _CLIENTS)
+            stores = [stack.enter_context(Client(url)) for url in urls]
+            [*pool.map(partial(_send_logins, logins), range(_CLIENTS), stores)]
+            served = cluster.usage()
         await _wait_for_record_count(cluster, cold + tombstones)
         end = cluster.usage()
 
-    def line(name: str, before: Usage, after: Usage) -> Line:
+    def used_per_login(before: Usage, after: Usage) -> Used:
         idle_share = (after.at_s - before.at_s) / (start.at_s - rest.at_s)
-        cpu_s = after.cpu_s - before.cpu_s - idle_share * (start.cpu_s - rest.cpu_s)
-        size_bytes = after.written_bytes - before.written_bytes
-        idle_bytes = idle_share * (start.written_bytes - rest.written_bytes)
-        return {
-            "per login, on three nodes": name,
-            "CPU ms": 1000 * cpu_s / logins,
-            "KB written": (size_bytes - idle_bytes) / 1000 / logins,
-        }
+        pairs = zip(_used(before, after), _used(rest, start), strict=True)
+        return Used(*((total - idle_share * idle) / logins for total, idle in pairs))
 
-    rows = [line("requests", start, served), line("deferred work", served, end)]
+    rows, coefficients = compare_with_model(
+        logins / (served.at_s - start.at_s),
+        used_per_login(start, served),
+        used_per_login(served, end),
+    )
+    fitting = ", ".join(f'"{name}": {value:.0f}' for name, value in coefficients.items())
     method = [
         f"{logins:,} logins by {_CLIENTS} clients, beside {cold:,} documents of 1 KB and "
         f"{tombstones:,} tombstones. A login stores a code. Four in five "
         "take it, and create and read a session; half of those log out.",
-        "Deferred work is the expiry, the purge and the erasure from the files. The deadline of "
-        f"{_ERASURE_DEADLINE_S} s makes the nodes rewrite the cold data far more often than by "
-        "default. The bytes include those sent to sockets. Idle use is subtracted.",
+        "Deferred work is the expiry, the purge and the erasure from the files. The bytes written "
+        "include those sent to sockets. Idle use is subtracted.",
+        "The predictions are those of `stele capacity`. Its total includes later compactions.",
+        f"These coefficients in `cluster/sizing.py` would fit this run: {fitting}.",
     ]
     return Table("logins", rows, [*method, *notes])
 
 
-def _send_logins(cluster: AgedCluster, logins: int, worker: int) -> None:
-    with Client(cluster.http_url(cluster.nodes[worker % len(cluster.nodes)])) as store:
-        for number in range(worker, logins, _CLIENTS):
-            log_in(store, number)
+def _used(before: Usage, after: Usage) -> Used:
+    written_bytes = after.written_bytes - before.written_bytes
+    return Used(1e6 * (after.cpu_s - before.cpu_s), after.file_bytes_since(before), written_bytes)
+
+
+def compare_with_model(
+    logins_per_s: float, requests: Used, deferred: Used
+) -> tuple[list[Line], dict[str, float]]:
+    """Return the table's rows, and the model's coefficients that would predict these costs."""
+    workload, per_login = _workload(logins_per_s), _NODES / logins_per_s
+
+    def line(name: str, used: Used, predicted: Cost) -> Line:
+        return {
+            "per login, on three nodes": name,
+            "CPU ms": used.cpu_us / 1000,
+            "predicted ms": per_login * predicted.cpu_us / 1000,
+            "KB to files": used.file_bytes / 1000,
+            "predicted KB": per_login * predicted.disk_write_bytes / 1000,
+            "KB written": used.written_bytes / 1000,
+        }
+
+    rows, coefficients = [], {}
+    for name, used, model, key, count_per_s in (
+        ("requests", requests, request_cost, "keyed write", workload.keyed_writes_per_s),
+        ("deferred work", deferred, deferred_cost, "removal", workload.short_lived_per_s),
+    ):
+        predicted = model(workload, _NODES)
+        rows.append(line(name, used, predicted))
+        for coefficient, error in (
+            (key, used.cpu_us / per_login - predicted.cpu_us),
+            (f"{key} bytes", used.file_bytes / per_login - predicted.disk_write_bytes),
+        ):
+            coefficients[coefficient] = (
+                RESOURCE_COST_COEFFICIENTS[coefficient] + error / count_per_s
+            )
+    busy, idle = node_usage(workload, _NODES), node_usage(_workload(0), _NODES)
+    predicted = Cost(1e6 * (busy.cores - idle.cores), busy.disk_write_bytes)
+    return [*rows, line("total", Used(*map(add, requests, deferred)), predicted)], coefficients
+
+
+def _workload(logins_per_s: float) -> Workload:
+    """Return what ``log_in`` sends, as it would be passed to ``stele capacity``."""
+    sessions_per_s = _USED_CODES * logins_per_s
+    return Workload(
+        reads_per_s=sessions_per_s,
+        writes_per_s=0,
+        documents=0,
+        regions=1,
+        content_bytes=_CONTENT_BYTES,
+        taken_per_s=sessions_per_s + sessions_per_s / 2,
+        expiring_per_s=logins_per_s - sessions_per_s / 2,
+    )
+
+
+def _send_logins(logins: int, worker: int, store: Client) -> None:
+    for number in range(worker, logins, _CLIENTS):
+        log_in(store, number)
 
 
 def log_in(store: Client, number: int) -> None:

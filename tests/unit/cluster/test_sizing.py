@@ -9,11 +9,13 @@ from hypothesis import strategies as st
 
 from cluster.sizing import RESOURCE_COST_COEFFICIENTS, Workload, node_usage, plan_capacity
 from kvnode.topology.settings import NODES_MAX, REGIONS_MAX
+from scripts.bench.ageing.logins import Used, compare_with_model
 from scripts.bench.results import lines_of
 
 #: How far measurements may drift before the model needs new coefficients. On a shared machine the
 #: same create may take 50 % longer.
 LENIENCE = 0.5
+SHORT_LIVED = "taken_per_s", "expiring_per_s"
 
 demands = st.builds(
     Workload,
@@ -23,6 +25,9 @@ demands = st.builds(
     regions=st.integers(1, REGIONS_MAX),
     copies=st.integers(1, 9),
     content_bytes=st.integers(1, 100_000),
+    taken_per_s=st.floats(0, 1e5),
+    expiring_per_s=st.floats(0, 1e5),
+    retention_s=st.floats(0, 1e8),
 )
 
 
@@ -45,7 +50,10 @@ def test_planned_cluster_size_is_sufficient_and_minimal(demand):
 
 
 @pytest.mark.slow
-@given(demands, st.sampled_from(["reads_per_s", "writes_per_s", "documents"]))
+@given(
+    demands,
+    st.sampled_from([name for name in Workload._fields if name.endswith("_s")] + ["documents"]),
+)
 def test_higher_demand_never_needs_fewer_resources(demand, what):
     more = demand._replace(**{what: 2 * getattr(demand, what)})
     assert node_usage(more, 9).cores >= node_usage(demand, 9).cores
@@ -67,3 +75,37 @@ def test_cpu_coefficients_match_the_benchmark_table(name, row):
     """This fails when the table is updated and the model needs to follow."""
     cpu_us = {line[""]: line["Stele"] for line in lines_of("peers")}[f"{row}, 33 connections"]
     assert RESOURCE_COST_COEFFICIENTS[name] == pytest.approx(cpu_us, rel=LENIENCE)
+
+
+def test_a_month_of_takes_leaves_tombstones_and_expiry_leaves_none():
+    idle = Workload(0, 0, 0, 1)
+    taken, expiring = (node_usage(idle._replace(**{name: 1}), 6) for name in SHORT_LIVED)
+    assert (taken.tombstones, expiring.tombstones) == (30 * 86_400 / 2, 0)
+    assert taken.disk_bytes > expiring.disk_bytes == 0
+    assert taken.rebuild_s > 0
+    assert taken.cores > expiring.cores > node_usage(idle, 6).cores
+
+
+def test_erasure_writes_two_pages_a_second_at_most_whatever_is_stored(monkeypatch):
+    def written(taken_per_s, documents=0):
+        return node_usage(Workload(0, 0, documents, 1, taken_per_s=taken_per_s), 3).disk_write_bytes
+
+    rare, frequent = written(0.001), written(1_000)
+    assert (written(0), written(1_000, 1e9)) == (0, frequent)
+    monkeypatch.setitem(RESOURCE_COST_COEFFICIENTS, "erasure", 0)
+    assert rare - written(0.001) == pytest.approx(0.001 * 8_192, rel=0.01)
+    assert frequent - written(1_000) == pytest.approx(8_192)
+
+
+def test_coefficients_that_the_benchmark_prints_predict_its_run(monkeypatch):
+    run = 50.0, Used(9_000, 8_000, 0), Used(2_000, 1_500, 0)
+    for name, value in compare_with_model(*run)[1].items():
+        monkeypatch.setitem(RESOURCE_COST_COEFFICIENTS, name, value)
+    requests, deferred, total = compare_with_model(*run)[0]
+    assert (requests["predicted ms"], requests["predicted KB"]) == pytest.approx((9, 8))
+    assert (deferred["predicted ms"], deferred["predicted KB"]) == pytest.approx((2, 1.5))
+    assert total["predicted ms"] == pytest.approx(11, rel=0.02)
+
+
+def test_plan_for_an_absurd_workload_is_found_quickly():
+    assert plan_capacity(Workload(1e100, 0, 0, 1, taken_per_s=1e100)).clusters > 1e90

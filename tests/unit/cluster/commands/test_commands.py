@@ -42,8 +42,17 @@ from tests.support.statuses import status_of
 
 def test_capacity_example_in_the_manual_is_what_the_command_prints(capsys):
     page = (ROOT / "docs/capacity.md").read_text()
-    command, shown = re.search(r"    stele (.+?)\n\n```\n(.+?)```", page, re.DOTALL).groups()
-    assert stele(capsys, *command.split())[0].split() == shown.split()
+    examples = re.findall(r"    stele (.+?)\n\n```\n(.+?)```", page, re.DOTALL)
+    assert len(examples) == 2
+    for command, shown in examples:
+        assert stele(capsys, *command.split())[0].split() == shown.split()
+
+
+@pytest.mark.parametrize("option", ["--reads", "--taken", "--retention-s"])
+@pytest.mark.parametrize("number", ["nan", "inf", "1e308"])
+def test_capacity_command_rejects_numbers_that_it_cannot_compute_with(capsys, option, number):
+    load = ("capacity", "--reads", "1", "--documents", "1", option, number)
+    assert "out of range" in stele(capsys, *load, exit_code=2)[1]
 
 
 def test_capacity_command_works_without_a_cluster(capsys):

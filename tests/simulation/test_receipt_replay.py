@@ -67,6 +67,10 @@ async def test_replay_outlasts_expired_orders_and_waits_for_a_node_that_is_down(
 async def test_replay_of_a_pending_erasure_rewrites_the_files_at_once(cluster):
     keep_old_values(cluster)
     await create(cluster, "a1", "old", "ann", quorum=3)
+    await asyncio.sleep(2)
+    # An application's erasure leaves the tables of unsealed rows to the regular pass.
+    for machine in cluster.alive():
+        machine.serving.replica.erasure_marks.mark_row(b"h")
     order = (await via_service(cluster, "erase_subject", "ann")).order
     assert len(await states_after(cluster, 3, "a2", order.id.hex())) == 3
     status = await replay(cluster, order)

@@ -130,6 +130,8 @@ class DiskWatch:
         #: When each create and each tombstone was first durable, and when each tombstone was first
         #: purged, by document.
         self.stored_s = {}
+        #: For each document, the tombstones that a record has had, rather than only a hint.
+        self.applied_tombstones = {}
         #: By node and id, its former tombstones, each with the latest time on any clock at its end.
         self._replaced_tombstones = {}
         self.purged_tombstones_s = {}
@@ -697,6 +699,8 @@ class DiskWatch:
         self.commits.setdefault(document_id, []).append(commit)
         if is_record:
             self.holdings.note(document_id, disk.name, self._true_s(), record)
+            if record and record.tombstone:
+                self.applied_tombstones.setdefault(document_id, set()).add(record.tombstone)
         if record is not None and record.create is not None:
             self.contents[record.create.content] = document_id
             self.ids_of.setdefault(record.create.content, {})[document_id] = None

@@ -368,7 +368,8 @@ class ReceiptWatch:
         """Yield a violation for each later document that a repeated erasure has removed (I45)."""
         for document_id, erased_at_ms, generation, first_ended_s in self._repeats:
             stored = self._cluster.watch.stored_s.get(document_id, {})
-            tombstones = [part for part in stored if isinstance(part, Tombstone)]
+            # A tombstone in a hint that was never delivered has removed nothing.
+            tombstones = self._cluster.watch.applied_tombstones.get(document_id, ())
             for create in (part for part in stored if isinstance(part, Create)):
                 if generation not in (None, create.generation):
                     # With coarse clocks, another request may have had the same timestamp.

@@ -11,6 +11,7 @@
     scaling.py     the cost of writes on three, six and twelve nodes
     peers/         the same operations in PostgreSQL, Valkey, etcd and a minimal C program
     ageing/        background work and logins in a cluster that has run for a month
+    erasure/       erasure beside cold data, and the requests that seal rows
     counting/      the Python calls and bytecodes of one request
 
 ``latency.py``, ``large.py``, ``uploads.py``, ``regions.py``, ``repair.py``, ``subjects.py``,

@@ -20,6 +20,8 @@ from scripts.bench.ageing.logins import measure_logins
 from scripts.bench.ageing.soak import measure_soak
 from scripts.bench.counting import table as counting
 from scripts.bench.databases import measure_databases
+from scripts.bench.erasure import requests as sealing
+from scripts.bench.erasure import table as erasure
 from scripts.bench.growth import measure_growth
 from scripts.bench.kinds import DEFAULT_CLUSTER, KINDS, Kind, with_baselines
 from scripts.bench.large import measure_large
@@ -47,6 +49,7 @@ _REQUESTS: Final = (15, 1_000)
 _DEFAULT: Final = (5, 6_000)
 _OPERATIONS: Final = (20, 2_000)
 _OPERATIONS_COMPARED: Final = (60, 600)
+_SEALING: Final = (12, 3_000)
 _PEER_ROUNDS: Final = 6
 _QUICK: Final = (3, 600)
 _QUICK_DOCUMENTS: Final = 2_000
@@ -59,6 +62,8 @@ _TABLES: Final = {
     "peers": list(peers.ROWS_BY_NAME),
     "scaling": list(scaling.ROWS_BY_NAME),
     "node-loss": ["node-loss"],
+    "erasure": ["erasure"],
+    "sealing": list(sealing.ROWS_BY_NAME),
     "calls": list(counting.ROWS_BY_NAME),
 }
 #: The tables that are measured if the command line names no row.
@@ -90,7 +95,7 @@ def _say(message: str) -> None:
     typer.echo(message, err=True)
 
 
-def bench(  # noqa: C901 (one branch for each table)
+def bench(  # noqa: C901, PLR0912 (one branch for each table)
     rounds: Annotated[
         int | None, typer.Option(min=ROUNDS_MIN, help="Measured rounds (3 to 60 by default).")
     ] = None,
@@ -189,6 +194,11 @@ def bench(  # noqa: C901 (one branch for each table)
         work.append(
             partial(peers.measure_peers, names=names, say=_say, versions=versions, rounds=count)
         )
+    if "erasure" in names:
+        count = rounds or erasure.ROUNDS
+        work.append(partial(erasure.measure_erasure, say=_say, versions=versions, rounds=count))
+    if sealing.ROWS_BY_NAME.keys() & names:
+        work.append(partial(sealing.measure_requests, names=names, say=_say, plan=plan(_SEALING)))
     if "node-loss" in names:
         work.append(partial(measure_node_loss, versions=versions))
     if counting.ROWS_BY_NAME.keys() & names:

@@ -116,6 +116,7 @@ async def measure(directory: Path, documents: int) -> Line:
 def _open_replica(directory: Path, *, fsync: str) -> tuple[LevelDBEngine, Replica]:
     loop = asyncio.get_running_loop()
     engine = LevelDBEngine(directory / "database", loop, fsync=fsync, failed=_disk_failed)
+    engine.start_sealing()
     settings = ClusterSettings(
         cluster_id="0" * 32, replication=ReplicationSettings(partitions=_PARTITIONS), node=()
     )

@@ -80,7 +80,8 @@ class Lane:
         if self._connections == 1:
             request_s = _UNBATCHED_REQUEST_S_MAX
         request_s += 1 / work.rate_per_s if work.rate_per_s else 0.0
-        return _BURST_S_MAX + burst_size(requests, self._connections) * request_s
+        fixed_s = _BURST_S_MAX + self._servers.deferred_s
+        return fixed_s + burst_size(requests, self._connections) * request_s
 
     async def disconnect(self) -> None:
         self._load = None

@@ -41,6 +41,8 @@ class Servers:
         self._pause_s = pause_s
         #: The number of cores that the servers use when idle.
         self.idle_cores = 0.0
+        #: How long to wait after a burst, for work that the servers start on a timer.
+        self.deferred_s = 0.0
 
     def cpu_s(self) -> float:
         """Return the total CPU seconds of the processes since they started. Raises ClusterError."""
@@ -69,6 +71,7 @@ class Servers:
         """
         started_s, before_s = time.monotonic(), self.cpu_s()
         responses = (await load.send(requests, rate_per_s)).require_success()
+        await asyncio.sleep(self.deferred_s)
         await self.settle(self._pause_s, 5.0)
         idle_s = self.idle_cores * (time.monotonic() - started_s)
         return responses, (self.cpu_s() - before_s - idle_s) * 1e6

@@ -131,6 +131,15 @@ def test_drill_restores_a_backup(python, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.cluster
+def test_erasure_benchmark_reports_its_tables(python):
+    sizes = "--rounds", "2", "--requests", "50", "--documents", "200"
+    output = python("-m", "scripts.bench", "--only", "erasure", "--only", "sealing", *sizes)
+    assert "| erase a person, s " in output
+    assert "| create with subject, W=1 " in output
+
+
+@pytest.mark.long
+@pytest.mark.cluster
 def test_isolation_benchmark_reports_its_latencies(python):
     """Its limits on latency are lifted, because a test must pass on a busy machine."""
     sizes = {"_HINTS": 400, "_ERASING_S": 12, "_ERASURES_PER_S": 1, "_REQUESTS_PER_S": 20}

@@ -97,6 +97,7 @@ class AgedCluster(Stele):
         settings, loop = self.var.settings(), asyncio.get_running_loop()
         partitions, lifecycle = settings.replication.partitions, settings.lifecycle
         engine = LevelDBEngine(self.var.node_directory(node), loop, fsync="os", failed=fail)
+        assert engine.is_sealing, "a new cluster seals its rows"
         engine.prepare_to_close()  # This lifts the throttle on compactions.
         clock = ClockGuard(SystemClock(), lifecycle)
         marks = ErasureMarks(engine, clock, partitions, lifecycle.erasure_deadline_s)

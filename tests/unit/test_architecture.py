@@ -281,6 +281,7 @@ def test_adapters_for_keys_reach_documents_only_through_the_key_service(modules,
 def test_only_the_codec_knows_record_versions(modules):
     """A new version then changes the codec, and no request path."""
     version = re.compile(r"(?i)(?:^|_)v\d+(?:_|$)|^k?V\d|kVersionAt")
+    other_versions = re.compile("CGROUP|^aes_v8_")
     code = {
         module: [
             getattr(node, field, "") for node in ast.walk(tree) for field in ("id", "attr", "name")
@@ -293,7 +294,7 @@ def test_only_the_codec_knows_record_versions(modules):
     knowing = {
         module
         for module, names in code.items()
-        if any(version.search(name or "") and "CGROUP" not in name for name in names)
+        if any(version.search(name or "") and not other_versions.search(name) for name in names)
     }
     assert knowing == {"kvnode.model.codec", "codec.h"}
 

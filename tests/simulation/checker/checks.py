@@ -217,6 +217,9 @@ def _takes(winners, evidence):
             is_excused = evidence.exempt(
                 document_id, destroyed_copies=_has_home_lost_its_disks(one, other, evidence)
             )
+        elif one.homes and other.homes and one.homes.isdisjoint(other.homes):
+            # These are two rivals for one key, and each has its own taker.
+            is_excused = one.answer.stored_document.content != other.answer.stored_document.content
         else:
             is_excused = is_reused or _is_destroyed(document_id, evidence, too_many=too_many)
         if not is_excused:

@@ -1,11 +1,13 @@
 """Three nodes with cold documents that have subjects, and the bytes that the nodes write."""
 
+import asyncio
 import subprocess
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import islice
+from math import inf
 from pathlib import Path
 from random import Random
 from threading import Event
@@ -27,6 +29,7 @@ _DOCUMENTS_PER_BULK: Final = 500
 _POLL_S: Final = 0.5
 #: Longer than a dropped key waits for its destruction.
 _QUIET_S: Final = 1.5
+_IDLE_BYTES_MAX: Final = 4096
 #: Codes and sessions are swept and purged within a minute. The erasure deadline is the default.
 _CONFIG: Final = """\
 [documents]
@@ -45,8 +48,9 @@ class Erasure(NamedTuple):
     seconds: float
     cpu_s: float
     written_bytes: int
-    #: The tables that LevelDB wrote during the takes and after them, before the erasure.
-    compacted_bytes: int
+    #: The tables among those bytes, and the tables that were written during the takes before.
+    table_bytes: int
+    takes_table_bytes: int
 
 
 class ColdCluster(Stele):
@@ -76,7 +80,12 @@ class ColdCluster(Stele):
         return Servers(self.running().values())
 
     async def settle(self) -> None:
-        await self.servers.settle(_QUIET_S, TIMEOUT_S)
+        """Wait until the nodes stop writing. Their CPU time would show the scrub for hours."""
+        before_bytes = -inf
+        async with asyncio.timeout(TIMEOUT_S):
+            while (now_bytes := self.written_bytes()) > before_bytes + _IDLE_BYTES_MAX:
+                before_bytes = now_bytes
+                await asyncio.sleep(_QUIET_S)
 
     def written_bytes(self) -> int:
         """Return the bytes that the nodes have written to their databases and key files.
@@ -118,7 +127,7 @@ class ColdCluster(Stele):
     async def erase_after_takes(self) -> Erasure:
         """Store and take codes, and then erase the next person. Raises ClusterError."""
         person, servers = self._erased_people, self.servers
-        with self.watching_tables() as tables, Client(self.http_urls) as client:
+        with self.watching_tables() as takes_tables, Client(self.http_urls) as client:
             found = client.get_subject_documents(f"person/{person}").documents
             if len(found) != DOCUMENTS_PER_PERSON:
                 raise ClusterError(f"person/{person} has {len(found)} documents.")
@@ -127,15 +136,15 @@ class ColdCluster(Stele):
                 client.create("12345678", key=key, ttl_seconds=300, subjects=[key])
             for key in keys:
                 client.take(key=key)
-            # Their lookups can start compactions, which no erasure causes or waits for.
-            await self.settle()
         before_bytes, before_s, started_s = self.written_bytes(), servers.cpu_s(), time.monotonic()
-        self._erase(f"person/{person}")
-        seconds = time.monotonic() - started_s
-        await self.settle()
+        with self.watching_tables() as tables:
+            self._erase(f"person/{person}")
+            seconds = time.monotonic() - started_s
+            await self.settle()
         self._erased_people += 1
-        written_bytes = self.written_bytes() - before_bytes
-        return Erasure(seconds, servers.cpu_s() - before_s, written_bytes, sum(tables.values()))
+        cpu_s, written_bytes = servers.cpu_s() - before_s, self.written_bytes() - before_bytes
+        table_bytes = sum(tables.values())
+        return Erasure(seconds, cpu_s, written_bytes, table_bytes, sum(takes_tables.values()))
 
     def _erase(self, subject: str) -> None:
         # A version that rewrites its files can exceed the timeout of ``self.stele``.

@@ -114,7 +114,7 @@ def erasure_column(erasures: Sequence[Erasure]) -> _Column:
         "its CPU time, s": median(erasure.cpu_s for erasure in erasures),
         "its writes, MB": median(written_mb),
         "the most in any round, MB": max(written_mb),
-        "compactions after all takes, MB": sum(e.compacted_bytes for e in erasures) / _MB,
+        "tables written during the takes, MB": max(e.takes_table_bytes for e in erasures) / _MB,
     }
 
 
@@ -156,10 +156,10 @@ def _method(rounds: int, documents: int) -> list[str]:
         "The columns are the numbers of cold documents of 1 KB on three nodes. Bytes and CPU time "
         "are summed over the nodes. The bytes are those passed to write() for databases and keys, "
         "including the zeros that preallocate LevelDB's log.",
-        f"In each of {rounds} rounds, {TAKES} codes are stored and taken. Once the nodes are idle, "
-        f"`stele erase` erases a person with {DOCUMENTS_PER_PERSON} documents; its time includes "
-        f"the start of the command. Then {_SECRETS_PER_ROUND} secrets are taken. The figures are "
-        "medians, and the compactions are the sum of all rounds.",
+        f"In each of {rounds} rounds, {TAKES} codes are stored and taken, and `stele erase` erases "
+        f"a person with {DOCUMENTS_PER_PERSON} documents. Its time includes the start of the "
+        f"command. Then {_SECRETS_PER_ROUND} secrets are taken. The figures are medians; the "
+        "tables during the takes are the most in any round.",
         f"The hour is extrapolated: logs and keys from {paced} logins at one a second, and tables "
         f"from {fast:,} more at full speed. Both runs include the sweep and the purge, which come "
         "after seconds instead of days.",

@@ -283,6 +283,18 @@ class DiskWatch:
         )
         return has_stayed and self._excused(disk.name, document_id, old)
 
+    def _gives_way_to_expired(self, disk, key, before):
+        """Whether the record of ``_gives_way`` has expired, so that nothing is stored instead."""
+        document_id = document_id_of(key)
+        stayed = (self._disks[owner].values.get(key) for owner in self._owners(document_id))
+        return any(
+            (record := readable(document_id, encoded))
+            and not record.tombstone
+            and self._expired(disk, record)
+            and self._gives_way(disk, document_id, before, encoded)
+            for encoded in stayed
+        )
+
     def _purge_state_changed(self, disk, key, state):
         self.atlas.fences(disk.name, key, is_fenced=state.fenced)
         if state.fenced:
@@ -321,6 +333,8 @@ class DiskWatch:
         if new is None:
             if disk.name not in self._owners(document_id):
                 self._handed_over(disk, document_id, old)
+                return
+            if old and self._gives_way_to_expired(disk, record_key(document_id), before):
                 return
             if old is None or old.tombstone is not None:
                 if old and self._latest_ms and old.tombstone.purge_at_ms > self._latest_ms():

@@ -13,6 +13,7 @@ Rules
    each replica in the other region. A repair session counts only if it started after the repair was
    scheduled. This node polls the local replicas. Each replica reports its progress, and starts the
    repairs that are missing (``kvnode.services.repair.ledger``, rule 4).
+3. A write may exist only in this node's hints. So the polls of a partition start once none is left.
 """
 
 from collections.abc import Sequence
@@ -65,7 +66,7 @@ class RegionRepair(OutboxReader):
             # A repair covers only the writes that were durable when it started.
             await self._replica.disk.wait_until_durable()
         for region in self._outbox.regions:
-            repairs = self._outbox.pending_repairs(region)
+            repairs = self._repairs_to_poll(region)
             for first in range(0, len(repairs), _PARTITIONS_PER_REQUEST_MAX):
                 await self._poll_repair_status(
                     region, repairs[first : first + _PARTITIONS_PER_REQUEST_MAX]
@@ -83,6 +84,18 @@ class RegionRepair(OutboxReader):
             if key[0] in pending
         }
         return RunOutcome.IDLE
+
+    def _repairs_to_poll(self, region: str) -> list[PendingRegionRepair]:
+        """Return the pending repairs that need not wait for hints (rule 3)."""
+        hints, repairs = self._replica.hints, self._outbox.pending_repairs(region)
+        if not hints.stored_count:
+            return repairs
+        polled = {serial_number for serial_number, _ in self._repair_sequence_at_first_poll}
+        return [
+            repair
+            for repair in repairs
+            if repair.serial_number in polled or not hints.has_hints_in_partition(repair.partition)
+        ]
 
     async def _drop_oldest_outbox_entries(self) -> bool:
         """Drop the oldest outbox entries, and return whether any could be dropped."""

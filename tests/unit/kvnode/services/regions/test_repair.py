@@ -294,3 +294,26 @@ async def test_write_evicted_from_the_outbox_is_assigned_to_a_live_local_replica
     assert regions.service._choose_local_replica(document_id) == A3
     regions.down = {A2, A3}
     assert regions.service._choose_local_replica(document_id) == A2
+
+
+@virtually
+async def test_cross_region_repair_counts_only_from_the_delivery_of_earlier_hints():
+    """No replica may have the write before that, so a repair would not copy it."""
+    regions, document_id = Regions(), DocumentId(bytes(16))
+    hints = regions.replica.hints
+
+    async def repair_everything():
+        await regions.service.run_once()
+        for ledger in regions.ledgers.values():
+            ledger.finish_attempt(ledger.start_attempt(C1), range(PARTITIONS))
+        await regions.service.run_once()
+
+    hints.store_hint(A2, document_id, encode(document_id, Record(CREATE)), lambda _: None)
+    regions.outbox.schedule_repair("c", 0, 5)
+    await repair_everything()
+    assert regions.outbox.pending_repairs("c")
+    hints.remove_hint(A2, *hints.page_for_target(A2, b"", 1)[0], "delivered")
+    await regions.service.run_once()
+    assert regions.outbox.pending_repairs("c")
+    await repair_everything()
+    assert not regions.outbox.pending_repairs("c")

@@ -22,13 +22,17 @@ def respond_with(cluster, method, change):
 
 @pytest.mark.parametrize(
     ("remaining", "expected"),
-    [(0, "can no longer be read"), (2, "2 documents remain"), (None, "did not finish on every node")],
+    [
+        (0, "that the content can no"),
+        (2, "2 documents remain"),
+        (None, "did not finish on every node"),
+    ],
 )
 def test_only_a_final_search_shows_that_the_content_is_gone(fake, remaining, expected):
     respond_with(fake, "status", lambda status: setattr(status, "remaining", remaining))
     text = " ".join(fake.run("--subject", "ann").stdout.split())
     assert expected in text
-    assert ("can no longer be read" in text, "Pending:" in text) == (remaining == 0, False)
+    assert ("that the content can no" in text, "Pending:" in text) == (remaining == 0, False)
     receipt = fake.receipt("--subject", "ann")
     assert receipt["remaining"] == receipt["subjects"][0]["remaining"] == remaining
 

@@ -294,9 +294,9 @@ function showErasure(response) {
   element("progress").hidden = false;
   showBody(JSON.stringify(erasure, null, 2));
   const state = erasure.complete
-    ? "They have left the files of all nodes."
+    ? "They can no longer be read from the files of any node."
     : erasure.unreadable
-      ? "They are unreadable, and leave the nodes' files later."
+      ? "No request can read them, and they are erased from the files next."
       : "Some nodes have yet to drop them.";
   const remaining = `Remaining in a final search: ${erasure.remaining ?? "unknown"}.`;
   showStatus(`Documents to erase: ${erasure.documents}. ${state} ${remaining} Keep the receipt.`);

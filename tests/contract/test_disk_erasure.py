@@ -245,6 +245,7 @@ def test_disk_erasure_leaves_only_current_values_after_any_write_sequence(bench,
             assert {name for _, name in search(bench.directory, live)} == live.keys()
             bench.run(erase_while_writing(start, stop))
             assert search(bench.directory, due) == []
+            bench.settle()
     bench.settle()
     assert dict(bench.engine.scan(b"\x70", b"\x90", 100)) == current
 

@@ -213,7 +213,8 @@ def judge_document(run: Observations, log: DocumentLog) -> DocumentOutcome:
             result=_best_result(target, "erased" if is_ours else found.result),
             generation=found.generation if target.generation is None else target.generation,
             recovered_copies=_union([target.recovered_copies, found.recovered_copies]),
-            unchecked_nodes=found.unchecked_nodes,
+            # A request that failed has checked no node.
+            unchecked_nodes=found.unchecked_nodes if found.result else target.unchecked_nodes,
             other_tenants=found.other_tenants,
             error=found.error,
             remaining=found.remaining,

@@ -570,3 +570,14 @@ def test_line_of_a_node_has_the_problems_of_all_its_jobs():
     [line] = combine_node_reports([node("failed"), node("running", is_dropped=False), partial])
     assert (line.state, line.is_dropped) == ("failed", False)
     assert line.old_database_directories == ["old"]
+
+
+def test_failed_request_does_not_make_a_document_certainly_missing():
+    """The command would then report that no node has it, and would not send it again."""
+    name = str(UUID(int=1))
+    unchecked = ErasedDocument(name, "", "not_found", unchecked_nodes={"a2": "unreachable"})
+    failed = ErasedDocument(name, "", None, error="the region serves no clients")
+    responses = [DocumentResponse(found, START_MS, 5000) for found in (unchecked, failed)]
+    log = DocumentLog(DocumentTarget(tenant="", id=name), responses=responses)
+    target = judge_document(Observations(started_at_ms=START_MS), log).target
+    assert (target.unchecked_nodes, target.is_left_alone) == ({"a2": "unreachable"}, False)

@@ -40,7 +40,7 @@ REGISTRY = keys.ACCESS_CONTROL_PREFIX
 #: By the prefix of its rows, how to observe a kind of state, or why it must not survive a restore.
 STATE = {
     keys.RECORD_PREFIX: lambda hosts: hosts.stele("get", "--key", "large", "--tenant", "shop"),
-    keys.SUBJECT_INDEX_PREFIX: lambda hosts: query(
+    keys.SUBJECT_TRIE_PREFIX: lambda hosts: query(
         hosts, "erase --subject user:1 --tenant shop --dry-run"
     )["subjects"][0]["ids"],
     keys.EXPIRY_INDEX_PREFIX: lambda hosts: fetch(hosts, routes.LIFECYCLE).partitions_with_expiring,
@@ -81,7 +81,8 @@ STATE = {
     ),
     **rows(
         "RECORD_TOTALS_KEY BUCKET_DIGEST_PREFIX MERKLE_LEAF_SNAPSHOT_PREFIX "
-        "MERKLE_LEAF_CHANGES_PREFIX DUE_BUCKET_PREFIX SCRUB_PREFIX",
+        "MERKLE_LEAF_CHANGES_PREFIX DUE_BUCKET_PREFIX SCRUB_PREFIX SUBJECT_INDEX_PREFIX "
+        "INCOMPLETE_SUBJECT_PREFIX",
         "Each node derives these from the records that it has.",
     ),
     **rows(
@@ -89,6 +90,7 @@ STATE = {
         "FILE_IDENTITY_KEY OWN_INCARNATION_PREFIX PENDING_ERASURE_PREFIX",
         "These describe the lost disks. With them, every new disk would look rolled back.",
     ),
+    **rows("KEY_RING_PREFIX SEALING_PROGRESS_KEY", "Each node seals its rows with its own keys."),
     **rows("CLOCK_CHECKPOINT_KEY CLOCK_JUMPED_KEY", "The outage would look like a clock jump."),
 }
 

@@ -192,8 +192,8 @@ class BackgroundServices(ServiceBase):
         Changing the order changes the result of every seeded simulation test.
         """
         local: list[Service] = [self.handoff, self.antientropy, self.transfer, self.scrub]
-        local += [self.sealing]
         local += [
+            self.sealing,
             self.sweep,
             self.compaction,
             self.purge,

@@ -24,8 +24,8 @@ from tests.simulation.atlas import readable
 from tests.simulation.checker.checks import Violation
 from tests.simulation.clients import PATIENCE_S, TIMEOUT_S
 
-#: The name under which ``SimCluster.met`` counts the databases that rule 3 lets nodes put aside.
-PUT_ASIDE = "database put aside for its key files"
+#: The name under which ``SimCluster.met`` counts the databases that rule 3 lets nodes set aside.
+PUT_ASIDE = "database set aside for its key files"
 _UNSEALED = "rows written without keys on a full disk"
 KINDS = (
     "page in one copy",

@@ -13,7 +13,7 @@ Rules
    each replica in the other region. A repair session counts only if it started after the repair was
    scheduled. This node polls the local replicas. Each replica reports its progress, and starts the
    repairs that are missing (``kvnode.services.repair.ledger``, rule 4).
-3. A write may exist only in this node's hints. So the polls of a partition start once none is left.
+3. A write may exist only in this node's hints, so a partition is polled only once it has no hints.
 """
 
 from collections.abc import Sequence

@@ -51,7 +51,7 @@ _PROGRESS_ROW: Final = FixedSizeRowStruct(">Q")
 
 
 class SealingStatus(msgspec.Struct, frozen=True):
-    """What operators are told about a node's keys."""
+    """The state of a node's sealing keys, as reported to operators."""
 
     #: The fraction of the old rows that are sealed, and of their tables that are rewritten. Each is
     #: None unless that work is in progress.
@@ -271,13 +271,14 @@ class SealingCheck(ServiceBase):
             self._rewrite = self._start_rewrite()
         self._save_progress(self._clock.now_ms() if is_all_sealed else 0, b"")
         self._handled_counts = state.counts_at_start
-        self._retry_interval_s = self._has_problem(state.key_ring) and min(
+        longer_s = min(
             max(2 * self._retry_interval_s, _RETRY_INTERVAL_S),
             self._settings.antientropy.effective_scrub_interval_s,
         )
+        self._retry_interval_s = longer_s if self._has_problem(state.key_ring) else 0.0
         self._not_before_s = self._clock.monotonic_s() + self._retry_interval_s
 
     def _save_progress(self, ended_ms: int, position: bytes) -> None:
-        # The whole key of a row would be a copy that no erasure finds.
+        # A row's complete key may contain an id, and no erasure would remove it from here.
         self._ended_ms, self._resume_at = ended_ms, position[:3]
         self._engine.put(SEALING_PROGRESS_KEY, _PROGRESS_ROW.pack(ended_ms) + self._resume_at)

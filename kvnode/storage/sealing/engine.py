@@ -158,7 +158,7 @@ class SealingEngine(Engine):
             raise CannotStart(f"cannot use the database's key files: {error}") from error
 
     def start_sealing(self) -> None:
-        """Seal rows from the pending batch on, for good. On a full disk, call this again later."""
+        """Seal all rows from the pending batch on. On a full disk, call this again later."""
         if self.key_ring is None:
             try:
                 self.key_ring = KeyRing(self, self._loop, self._open_key_files())
@@ -190,7 +190,7 @@ class SealingEngine(Engine):
                 value = self._open(key, stored)
                 reference = _UNPROTECTED if value is stored else reference_in(stored)
             else:
-                reference = _UNPROTECTED if stored and has_content(key, stored) else b""
+                reference = _erasure_of_unsealed(key, stored)
             if len(self._reference_by_key) >= _CACHED_ROWS_MAX:
                 self._reference_by_key.clear()
             self._reference_by_key[key] = reference
@@ -336,10 +336,8 @@ class SealingEngine(Engine):
             stored = self.get_stored(key)
         except CorruptBlock:
             return _UNPROTECTED
-        if stored is None:
-            return _NOTHING_TO_ERASE
-        if not is_sealed(key, stored):
-            return _UNPROTECTED if has_content(key, stored) else _NOTHING_TO_ERASE
+        if stored is None or not is_sealed(key, stored):
+            return _erasure_of_unsealed(key, stored)
         reference = reference_in(stored)
         return reference if self.key_ring and self.key_ring.has_key(reference) else _UNPROTECTED
 
@@ -431,3 +429,8 @@ class SealingEngine(Engine):
             next_key = stop if stop[0] <= SEALED_PREFIXES[-1] else None
         size_bytes = sum(len(stored) for _, stored in page)
         return CheckedRows(next_key, len(page), size_bytes, sealed_count, lost, bool(gaps))
+
+
+def _erasure_of_unsealed(key: bytes, stored: bytes | None) -> bytes:
+    """Return what must happen when a row that is absent or not sealed is dropped."""
+    return _UNPROTECTED if stored is not None and has_content(key, stored) else _NOTHING_TO_ERASE

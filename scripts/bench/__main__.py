@@ -15,6 +15,7 @@ import typer
 import uvloop
 
 from scripts.bench import scaling
+from scripts.bench.ageing import codes
 from scripts.bench.ageing.history import measure_history
 from scripts.bench.ageing.logins import measure_logins
 from scripts.bench.ageing.soak import measure_soak
@@ -62,6 +63,7 @@ _TABLES: Final = {
     "peers": list(peers.ROWS_BY_NAME),
     "scaling": list(scaling.ROWS_BY_NAME),
     "node-loss": ["node-loss"],
+    "codes": ["codes"],
     "erasure": ["erasure"],
     "sealing": list(sealing.ROWS_BY_NAME),
     "calls": list(counting.ROWS_BY_NAME),
@@ -194,9 +196,14 @@ def bench(  # noqa: C901, PLR0912 (one branch for each table)
         work.append(
             partial(peers.measure_peers, names=names, say=_say, versions=versions, rounds=count)
         )
-    if "erasure" in names:
-        count = rounds or erasure.ROUNDS
-        work.append(partial(erasure.measure_erasure, say=_say, versions=versions, rounds=count))
+    work += [
+        partial(measure, say=_say, versions=versions, rounds=rounds or default_rounds)
+        for name, measure, default_rounds in (
+            ("codes", codes.measure_codes, codes.ROUNDS),
+            ("erasure", erasure.measure_erasure, erasure.ROUNDS),
+        )
+        if name in names
+    ]
     if sealing.ROWS_BY_NAME.keys() & names:
         work.append(partial(sealing.measure_requests, names=names, say=_say, plan=plan(_SEALING)))
     if "node-loss" in names:

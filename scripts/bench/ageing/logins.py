@@ -6,6 +6,7 @@ and the measurement lasts until every code and session has left the disks.
 
 import asyncio
 import re
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
@@ -23,7 +24,6 @@ from cluster.sizing import (
     request_cost,
 )
 from docservice.client import Client, How
-from kvnode.topology.settings import SCRUB_INTERVAL_S
 from scripts.bench.ageing.cluster import (
     HOUR_MS,
     RETAINED_BUCKETS,
@@ -35,7 +35,7 @@ from scripts.bench.ageing.cluster import (
     taken_codes,
 )
 from scripts.bench.results import Line, Table, machine
-from scripts.stage.cluster import call
+from scripts.stage.cluster import LocalCluster, call
 
 _TOMBSTONES: Final = 1_000_000
 _TOMBSTONES_PER_COLD_DOCUMENT: Final = 20
@@ -48,18 +48,16 @@ _USED_CODES: Final = 1 - 1 / _UNUSED_CODE_PERIOD
 _NODES: Final = 3
 _CONTENT_BYTES: Final = 16
 _BUCKET_S: Final = 10
-_TTL_S: Final = 15
+TTL_S: Final = 15
 _ERASURE_DEADLINE_S: Final = 40
 _POLL_S: Final = 4.0
-SHORT_LIFE_CONFIG: Final = f"""\
+LIFECYCLE_CONFIG: Final = f"""\
 [lifecycle]
 tombstone_retention_s = 20
 purge_bucket_s = {_BUCKET_S}
 erasure_deadline_s = {_ERASURE_DEADLINE_S}
 sweep_interval_s = 2
 clock_skew_max_s = 1
-[antientropy]
-scrub_interval_s = {SCRUB_INTERVAL_S}
 """
 _UNERASED_AGE: Final = re.compile(rb"(?m)^stele_erasure_pending_seconds\S* (\S+)")
 _QUORUM: Final = How("quorum", sloppy=False)
@@ -80,24 +78,24 @@ async def measure_logins(directory: Path, tombstones: int | None) -> Table:
     cold = tombstones // _TOMBSTONES_PER_COLD_DOCUMENT
     logins = max(_CLIENTS, tombstones // _TOMBSTONES_PER_LOGIN)
     started_ms, span_ms = now_ms(), RETAINED_BUCKETS * _BUCKET_S * 1000
-    with closing(AgedCluster(directory / "logins", _NODES, SHORT_LIFE_CONFIG)) as cluster:
+    with closing(AgedCluster(directory / "logins", _NODES, LIFECYCLE_CONFIG)) as cluster:
         await cluster.start_with(
             lambda: chain(
                 documents(range(started_ms - HOUR_MS - cold, started_ms - HOUR_MS), 1000),
                 taken_codes(tombstones, started_ms + HOUR_MS, span_ms, span_ms + 2 * HOUR_MS),
             )
         )
-        await _wait_for_record_count(cluster, cold + tombstones)
+        await wait_for_record_count([cluster], cold + tombstones)
         rest = cluster.usage()
         for _ in range(3):
-            await _wait_for_record_count(cluster, cold + tombstones)
+            await wait_for_record_count([cluster], cold + tombstones)
         start = cluster.usage()
         with ThreadPoolExecutor(_CLIENTS) as pool, ExitStack() as stack:
             urls = islice(cycle(map(cluster.http_url, cluster.nodes)), _CLIENTS)
             stores = [stack.enter_context(Client(url)) for url in urls]
             [*pool.map(partial(_send_logins, logins), range(_CLIENTS), stores)]
             served = cluster.usage()
-        await _wait_for_record_count(cluster, cold + tombstones)
+        await wait_for_record_count([cluster], cold + tombstones)
         end = cluster.usage()
 
     def used_per_login(before: Usage, after: Usage) -> Used:
@@ -182,29 +180,34 @@ def _send_logins(logins: int, worker: int, store: Client) -> None:
         log_in(store, number)
 
 
+def is_used(number: int) -> bool:
+    """Return whether the code with this number is taken before it expires."""
+    return bool(number % _UNUSED_CODE_PERIOD)
+
+
 def log_in(store: Client, number: int) -> None:
     """Send the requests of one login."""
     user, code, session = (f"{kind}/{number}" for kind in ("user", "code", "session"))
-    store.create(f"12345678 {user}", key=code, ttl_seconds=_TTL_S, subjects=[user], home="a")
-    if number % _UNUSED_CODE_PERIOD:
+    store.create(f"12345678 {user}", key=code, ttl_seconds=TTL_S, subjects=[user], home="a")
+    if is_used(number):
         store.take(key=code)
         subjects = [user, f"sessions/{user}"]
-        store.create(user, key=session, ttl_seconds=_TTL_S, subjects=subjects, how=_QUORUM)
+        store.create(user, key=session, ttl_seconds=TTL_S, subjects=subjects, how=_QUORUM)
         store.get(key=session, how=_QUORUM)
         if number % 2:
             store.delete(key=session, if_match="*", erase=True, how=_QUORUM)
 
 
-async def _wait_for_record_count(cluster: AgedCluster, count: int) -> None:
+async def wait_for_record_count(clusters: Sequence[LocalCluster], count: int) -> None:
     """Poll at least once, until each node has ``count`` records and nothing left to erase."""
     async with asyncio.timeout(TIMEOUT_S):
         while True:
             await asyncio.sleep(_POLL_S)
-            if not sum(_has_work(cluster, node, count) for node in cluster.nodes):
+            if not sum(_has_work(each, node, count) for each in clusters for node in each.nodes):
                 return
 
 
-def _has_work(cluster: AgedCluster, node: str, count: int) -> bool:
+def _has_work(cluster: LocalCluster, node: str, count: int) -> bool:
     records = cluster.view(node, "lifecycle")["records"]
     metrics = call("GET", f"{cluster.ops_url(node)}/metrics").body
     (age_s,) = _UNERASED_AGE.findall(metrics)

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from docservice.client import Client, SteleError
 from scripts.bench.ageing import hook
 from scripts.bench.ageing.cluster import AgedCluster
-from scripts.bench.ageing.logins import SHORT_LIFE_CONFIG, log_in
+from scripts.bench.ageing.logins import LIFECYCLE_CONFIG, log_in
 from scripts.bench.requests import contents
 from scripts.bench.results import Line, Table, machine
 from scripts.bench.servers import Servers, endpoints, fill
@@ -139,7 +139,7 @@ def _disk_bytes(directory: Path) -> int:
 async def measure_soak(directory: Path, minutes: float, rate_per_s: float | None) -> Table:
     """Run the soak in a new cluster, and return its trend and verdict. Raises ClusterError."""
     notes, rate_per_s = list(machine(directory)), rate_per_s or LOGINS_PER_S
-    with closing(AgedCluster(directory / "soak", 3, SHORT_LIFE_CONFIG)) as cluster:
+    with closing(AgedCluster(directory / "soak", 3, LIFECYCLE_CONFIG)) as cluster:
         cluster.use_small_buffers()
         cluster.up()
         await fill(endpoints(cluster), contents(_COLD_DOCUMENTS, Random(1)))

@@ -32,6 +32,17 @@ _POLL_S: Final = 0.1
 Put = Callable[[str, str], Request]
 
 
+class CodeRecipe(NamedTuple):
+    """How an application keeps login codes in a store."""
+
+    endpoints: Sequence[Endpoint]
+    #: Builds the requests that store a code, from its key, its user and its TTL in seconds.
+    store: Callable[[str, str, int], list[Request]]
+    take: Callable[[str], Request]
+    #: The requests that remove expired codes, if the store does not do that by itself.
+    clean_up: Sequence[Request] = ()
+
+
 class Store(NamedTuple):
     """A running store, filled with documents."""
 
@@ -39,6 +50,7 @@ class Store(NamedTuple):
     servers: Servers
     #: The work for each operation, by its name in ``table.OPERATIONS``.
     works: Mapping[str, Work]
+    codes: CodeRecipe | None = None
 
 
 class Host:

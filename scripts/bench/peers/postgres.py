@@ -20,6 +20,7 @@ from scripts.bench.peers.hosting import (
     COPIES,
     HOST,
     KEY_FILE,
+    CodeRecipe,
     Host,
     ProcessTrees,
     Store,
@@ -37,7 +38,14 @@ _STATEMENTS: Final = {
     b"put": b"insert into documents values ($1, $2)",
     b"delete": b"delete from documents where id = $1",
     b"take": b"delete from documents where id = $1 returning content",
+    b"put-code": b"insert into codes values ($1, $2, $3, now() + $4::int * interval '1 s')",
+    b"take-code": b"delete from codes where id = $1 and expires > now() returning content",
 }
+_SCHEMA: Final = b"""
+    create table documents (id uuid primary key, content text not null);
+    create table codes (id uuid primary key, content text, subject text, expires timestamptz);
+    create index on codes (subject);
+    create index on codes (expires)"""
 _SYNC: Final = b"S\0\0\0\4"
 
 
@@ -59,8 +67,9 @@ def _bin_directory() -> Path | None:
 async def start(host: Host) -> list[Store]:
     ports = free_ports(COPIES)
     pids = [_start_server(host, ports[0], "initdb", "--auth=trust", "--encoding=UTF8")]
-    table = _query(b"create table documents (id uuid primary key, content text not null)")
-    await wait_until_served(Endpoint(HOST, ports[0], greeting=(_startup("local"),)), table)
+    await wait_until_served(
+        Endpoint(HOST, ports[0], greeting=(_startup("local"),)), _query(_SCHEMA)
+    )
     copy = "pg_basebackup", "--write-recovery-conf", "--checkpoint=fast", f"--host={HOST}"
     # The replicas keep these settings. Naming a missing client certificate keeps libpq from looking
     # for one in root's home directory, which PostgreSQL's user cannot read.
@@ -84,7 +93,9 @@ async def start(host: Host) -> list[Store]:
         "delete-2": Work(with_replica, deletes),
         "take": Work(with_replica, takes),
     }
-    return [Store(name(), ProcessTrees(pids), works)]
+    clean_up = _query(b"delete from codes where expires <= now()"), _query(b"vacuum codes")
+    codes = CodeRecipe(with_replica, _put_code, partial(_execute, b"take-code"), clean_up)
+    return [Store(name(), ProcessTrees(pids), works, codes)]
 
 
 def _start_server(host: Host, port: int, program: str, *arguments: str) -> int:
@@ -148,6 +159,10 @@ def _get(key: str) -> Request:
 
 def _put(key: str, text: str) -> Request:
     return _execute(b"put", key, text.encode())
+
+
+def _put_code(key: str, user: str, ttl_s: int) -> list[Request]:
+    return [_execute(b"put-code", key, b"12345678", user.encode(), ttl_s.to_bytes(4))]
 
 
 def _execute(statement: bytes, key: str, *more: bytes) -> Request:

@@ -17,6 +17,7 @@ from scripts.bench.peers.hosting import (
     COPIES,
     HOST,
     KEY_FILE,
+    CodeRecipe,
     Host,
     Store,
     free_ports,
@@ -74,7 +75,8 @@ async def start(host: Host) -> list[Store]:
         "delete-2": Work(primaries, deletes),
         "take": Work(primaries, takes),
     }
-    stores = [Store(with_version(_PROGRAMS[program], program), Servers(pids), works)]
+    codes = CodeRecipe(primaries, _set_code, partial(_write, 1, "GETDEL"))
+    stores = [Store(with_version(_PROGRAMS[program], program), Servers(pids), works, codes)]
     if shutil.which("webdis") and not host.tls:
         stores.append(await _webdis(host, primary, pids))
     return stores
@@ -86,6 +88,10 @@ def _get(key: str) -> Request:
 
 def _set_if_new(key: str, text: str) -> Request:
     return _write(1, "SET", key, text, "NX")
+
+
+def _set_code(key: str, user: str, ttl_s: int) -> list[Request]:
+    return [_write(1, "SET", key, f"12345678 {user}", "NX", "EX", str(ttl_s))]
 
 
 def _write(replicas: int, *words: str) -> Request:

@@ -67,6 +67,7 @@ from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Promise, Purged
 from kvnode.rpc.response_types import DONE, PromiseResponse, Veto
 from kvnode.rpc.schema import Empty
+from kvnode.runtime.work import run_concurrently
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome
 from kvnode.state.cluster_state import RegionStates
@@ -76,6 +77,9 @@ from kvnode.topology.rings import LayoutVersion, Rings
 
 #: The page size when searching for the newest tombstone.
 _TOMBSTONES_PER_PAGE = 1000
+#: So many partitions are proposed at once. Their votes then share commits and socket writes, which
+#: cost far more than the votes themselves.
+_PARTITIONS_PER_RUN = 32
 
 
 class PurgeProposal(msgspec.Struct, frozen=True):
@@ -280,34 +284,40 @@ class TombstonePurger(ServiceBase):
                 for partition in self._owned_partitions
                 if partition in self.vetoes
             }
-        while self._next_partition_index < len(self._owned_partitions):
-            partition = self._owned_partitions[self._next_partition_index]
-            self._next_partition_index += 1
-            leader = next(filter(self._is_up, self._rings.owners(partition)), None)
-            if leader == self._node:
-                await self._voter.read_due_buckets(partition)
-            proposal = self._voter.propose(partition) if leader == self._node else None
-            if proposal is not None:
-                await self._run_proposal(proposal)
-                return RunOutcome.BUSY
-            self.vetoes.pop(partition, None)
+        if proposals := await self._next_proposals():
+            await self._run_proposals(proposals)
+            return RunOutcome.BUSY
         self._next_partition_index = 0
         if self._purged_partition_count:
             self._log.info("purge.agreed", partitions=self._purged_partition_count)
             self._purged_partition_count = 0
         return RunOutcome.IDLE
 
-    async def _run_proposal(self, proposal: PurgeProposal) -> None:
-        """Collect all nodes' votes on a proposed purge, and then commit it or record the veto."""
+    async def _next_proposals(self) -> list[PurgeProposal]:
+        """Return the due purges of the next partitions for which this node is the proposer."""
+        proposals: list[PurgeProposal] = []
+        owned = self._owned_partitions
+        while self._next_partition_index < len(owned) and len(proposals) < _PARTITIONS_PER_RUN:
+            partition = owned[self._next_partition_index]
+            self._next_partition_index += 1
+            leader = next(filter(self._is_up, self._rings.owners(partition)), None)
+            if leader == self._node:
+                await self._voter.read_due_buckets(partition)
+            if leader == self._node and (proposal := self._voter.propose(partition)):
+                proposals.append(proposal)
+            else:
+                self.vetoes.pop(partition, None)
+        return proposals
+
+    async def _run_proposals(self, proposals: Sequence[PurgeProposal]) -> None:
+        """Collect all nodes' votes on each proposal, and then commit it or record its veto."""
         await self._replica.disk.wait_until_durable()
-        layouts = self._voter.stable_layout_versions()
-        veto = Veto.LAYOUT if layouts is None else self._voter.replica_veto_reason(proposal)
-        absent = self.long_absent_nodes()
-        if veto is None and not self._has_majority(self._region, proposal.partition, absent):
-            veto = Veto.MINORITY
-        if veto is not None:
-            self._record_veto(proposal, self._node, veto)
+        layouts, absent = self._voter.stable_layout_versions(), self.long_absent_nodes()
+        if layouts is None:
+            for proposal in proposals:
+                self._record_veto(proposal, self._node, Veto.LAYOUT)
             return
+        proposals = [proposal for proposal in proposals if self._cast_own_vote(proposal, absent)]
         region_of, is_gone = self._rings.region_of, self._region_states.is_gone
         others = [
             node
@@ -316,33 +326,38 @@ class TombstonePurger(ServiceBase):
         ]
         state_changes = self._region_states.change_count
         informed_nodes = dict.fromkeys(filter(self._knows_region_states, others))
-        assert layouts is not None, "otherwise this node has vetoed"
-        request = Promise(**msgspec.structs.asdict(proposal), layouts=layouts)
-        responses = await self._requester.send_all(others, Op.PROMISE, request)
-        remote_veto = self._find_veto(proposal.partition, responses, informed_nodes, absent)
-        if remote_veto is not None:
-            self._record_veto(proposal, *remote_veto)
-            return
-        if (
-            self._region_states.change_count != state_changes
-            or self._voter.stable_layout_versions() != layouts
-        ):
-            reason = (
-                Veto.UNAWARE if self._region_states.change_count != state_changes else Veto.LAYOUT
+        send_all = self._requester.send_all
+        requests = (Promise(**msgspec.structs.asdict(each), layouts=layouts) for each in proposals)
+        votes = await run_concurrently(send_all(others, Op.PROMISE, each) for each in requests)
+        late_veto = None
+        if self._region_states.change_count != state_changes:
+            late_veto = self._node, Veto.UNAWARE
+        elif self._voter.stable_layout_versions() != layouts:
+            late_veto = self._node, Veto.LAYOUT
+        purges = []
+        for proposal, responses in zip(proposals, votes, strict=True):
+            partition = proposal.partition
+            if veto := self._find_veto(partition, responses, informed_nodes, absent) or late_veto:
+                self._record_veto(proposal, *veto)
+                continue
+            self.vetoes.pop(partition, None)
+            self._voter.commit(proposal)
+            purges.append(
+                Purged(partition, proposal.purge_up_to_bucket, proposal.newest_tombstone_time_ms)
             )
-            self._record_veto(proposal, self._node, reason)
-            return
-        self.vetoes.pop(proposal.partition, None)
-        self._voter.commit(proposal)
         await self._replica.disk.wait_until_durable()
-        purged = Purged(
-            proposal.partition,
-            proposal.purge_up_to_bucket,
-            proposal.newest_tombstone_time_ms,
-        )
         # A node that misses this message learns of the purge from the next repair.
-        await self._requester.send_all(others, Op.PURGED, purged)
-        self._purged_partition_count += 1
+        await run_concurrently(send_all(others, Op.PURGED, each) for each in purges)
+        self._purged_partition_count += len(purges)
+
+    def _cast_own_vote(self, proposal: PurgeProposal, absent: Container[NodeId]) -> bool:
+        """Return whether this node agrees to its own proposal. If not, record its veto."""
+        veto = self._voter.replica_veto_reason(proposal)
+        if veto is None and not self._has_majority(self._region, proposal.partition, absent):
+            veto = Veto.MINORITY
+        if veto is not None:
+            self._record_veto(proposal, self._node, veto)
+        return veto is None
 
     def _find_veto(
         self,

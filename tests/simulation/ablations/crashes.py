@@ -23,12 +23,13 @@ def hint_released_when_it_was_sent(patch):
     hint_dropped_without_acknowledgement(patch)
 
 
-@instead(TombstonePurger, "_run_proposal", "I22: ", cut_at("purge", "power", "a1", stride=50))
-async def purged_before_promises(self, original, proposal):
+@instead(TombstonePurger, "_run_proposals", "I22: ", cut_at("purge", "power", "a1", stride=50))
+async def purged_before_promises(self, original, proposals):
     """The proposer purges before it has collected the promises of the other replicas."""
-    self._voter.commit(proposal)
+    for proposal in proposals:
+        self._voter.commit(proposal)
     await self._replica.disk.wait_until_durable()
-    await original(self, proposal)
+    await original(self, proposals)
 
 
 @instead(

@@ -1,6 +1,7 @@
 """A purge needs every node's agreement, and each veto is recorded with its node and reason."""
 
 import asyncio
+from itertools import groupby
 from math import inf
 from types import SimpleNamespace
 
@@ -134,7 +135,7 @@ class Net:
 
         def reply(_, answer, size_bytes):
             assert not size_bytes
-            if op is Op.PROMISE:
+            if op is Op.PROMISE and answer.veto is None:
                 assert self.nodes[node].replica._engine.is_all_durable()
             on_outcome(received(op, answer))
 
@@ -173,6 +174,17 @@ async def test_tombstones_are_purged_once_all_replicas_agree():
     net.up.discard(A2)
     await net.one_pass()
     assert net.first.purges() == [DUE, DUE, DUE, 0]
+
+
+@pytest.mark.parametrize(("per_run", "rounds"), [(1, 2), (2, 1)])
+@virtually
+async def test_due_partitions_share_a_round_of_votes(per_run, rounds, monkeypatch):
+    monkeypatch.setattr("kvnode.services.removal.purge._PARTITIONS_PER_RUN", per_run)
+    net = Net()
+    await net.fill()
+    await net.one_pass()
+    assert net.first.purges() == [DUE, DUE, 0, 0]
+    assert [op for op, _ in groupby(op for _, op in net.asked)] == [Op.PROMISE, Op.PURGED] * rounds
 
 
 @virtually

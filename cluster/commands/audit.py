@@ -41,8 +41,8 @@ def audit(
     """Search a node's files for a text, to verify an erasure.
 
     Rows are encrypted, so grep finds nothing even before an erasure. This command also decrypts
-    every live or dropped value whose key is still in the directory. It changes nothing, and the
-    node may be running. Run it before the erasure too, to see that it finds the text.
+    every live or dropped value whose sealing key is still in the directory. It changes nothing, and
+    the node may be running. Run it before the erasure too, to see that it finds the text.
 
     The text must match byte for byte. A text of fewer than six bytes may match by chance. The exit
     code is 0 only if the text was not found and every file was checked.
@@ -76,10 +76,10 @@ def audit(
     }
     report = [
         f"Searched {format_count(len(files), 'file')}. Sealed values: {opened_count:,} opened, "
-        f"{keyless_count:,} without a key.",
+        f"{keyless_count:,} without a sealing key.",
         *(
             f"Found {f'line {number}' if lines else 'the text'} in {name}, "
-            f"{'sealed with a key that still exists' if is_sealed else 'in plaintext'}."
+            f"{'in a value whose sealing key still exists' if is_sealed else 'in plaintext'}."
             for number, name, is_sealed in found
         ),
         *(f"Not checked: {name}: {reason}." for name, reason in gaps),

@@ -191,7 +191,7 @@ def _build_error_body(
 
 
 _UNKNOWN_WRITE_OUTCOME_MESSAGE: Final = (
-    "A write may or may not have been applied. Retry a create with its idempotency key. A repeated "
+    "A write may or may not have been applied. Retry a create with its key. A repeated "
     "take, conditional write or delete of a key may fail because this attempt succeeded, or act on "
     "the next document of its key."
 )

@@ -349,7 +349,7 @@ def read_deduplicated_documents(
             yield DuplicateDocument(item.position, key, item.tenant)
         else:
             position = FilePosition(sources[number].name, *where)
-            reason = f"the idempotency key is already used by the document at {position}"
+            reason = f"the key is already used by the document at {position}"
             if item.is_named_file:
                 reason = f"{position} has the same name; load each with its own --prefix"
             yield RejectedInput(item.position, reason)

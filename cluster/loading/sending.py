@@ -79,7 +79,7 @@ _REJECTION_MESSAGES: Final = {
         "this document was deleted and stays deleted; to store its content again, load it as "
         "JSON or CSV with a new idempotency_key"
     ),
-    "key-reused": "the cluster has a different document with this idempotency key; use another key",
+    "key-reused": "the cluster has a different document with this key; use another key",
     "invalid-document": (
         "the cluster rejects the document as invalid ({detail}); correct it, or upgrade the nodes "
         "if they run an older release than this command"

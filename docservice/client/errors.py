@@ -182,12 +182,12 @@ _ERROR_CATALOGUE_TEXT: Final = """
 410 deleted: The document is deleted
     The document was deleted or its TTL has expired, and it never comes back. The field cause is
     taken, deleted, erased, expired or unknown, and ended_at has the time. The outcome is applied if
-    this very take has arrived twice, and has erased the document. Reads and creates with its
-    idempotency key return this error for lifecycle.tombstone_retention_s after a delete (30 days by
-    default). After an expiry, they do so until the current lifecycle.purge_bucket_s ends (the full
-    hour by default), which may be only seconds later. After that, the key is not found and can be
-    reused. PUT /objects/KEY and Redis can set an expired key at once, and with
-    documents.reuse_deleted_keys a deleted key too.
+    this very take has arrived twice, and has erased the document. Reads and creates with its key
+    return this error for lifecycle.tombstone_retention_s after a delete (30 days by default). After
+    an expiry, they do so until the current lifecycle.purge_bucket_s ends (the full hour by
+    default), which may be only seconds later. After that, the key is not found and can be reused.
+    PUT /objects/KEY and Redis can set an expired key at once, and with documents.reuse_deleted_keys
+    a deleted key too.
 412 precondition-failed: A precondition of the request failed
     The condition in If-Match, If-Unmodified-Since or, on a delete, If-None-Match is false: the
     document has a different ETag or does not exist. Nothing was done.
@@ -240,8 +240,8 @@ _ERROR_CATALOGUE_TEXT: Final = """
 502 node-lost (retryable, unknown): The connection to the node was lost
     The load balancer sent the request to a node, and the connection broke before the response.
     The outcome is unknown.
-    Repeat a create with the same idempotency key, or a delete that can't reach its key's next
-    document (Stele-Generation or If-Match). Do not repeat a take.
+    Repeat a create with the same key, or a delete that can't reach its key's next document
+    (Stele-Generation or If-Match). Do not repeat a take.
 503 unavailable (retryable): Too few replicas are available
     Fewer replicas are reachable than the request needs. Nothing was written. Retry after a moment,
     or request a lower consistency level. If the field same_region is true, do not send the request
@@ -265,14 +265,14 @@ _ERROR_CATALOGUE_TEXT: Final = """
     valid replicas.
 504 write-timeout (retryable, unknown): Too few replicas confirmed the write in time
     Some replicas may hold the write, so its outcome is unknown.
-    Repeat a create with the same idempotency key, or a delete that can't reach its key's next
-    document (Stele-Generation or If-Match). Do not repeat a take.
+    Repeat a create with the same key, or a delete that can't reach its key's next document
+    (Stele-Generation or If-Match). Do not repeat a take.
 504 read-timeout (retryable): Too few replicas responded in time
     Too few replicas responded before the deadline. Retry, or request a lower consistency level.
 504 no-answer (retryable, unknown): No node responded in time
     The load balancer timed out while waiting for a node. The outcome is unknown.
-    Repeat a create with the same idempotency key, or a delete that can't reach its key's next
-    document (Stele-Generation or If-Match). Do not repeat a take.
+    Repeat a create with the same key, or a delete that can't reach its key's next document
+    (Stele-Generation or If-Match). Do not repeat a take.
 505 http-version-not-supported: Only HTTP/1.1 and HTTP/1.0 are supported
     Send the request as HTTP/1.1.
 507 disk-low (retryable): The disk is nearly full

@@ -26,12 +26,12 @@ def audit(tmp_path):
 @pytest.mark.parametrize("text", [b"swordfish", b"swordfish\n", b"\xef\xbb\xbfswordfish\r\n"])
 def test_a_live_text_is_found(audit, text):
     code, output = audit("a1", text=text)
-    assert (code, "sealed with a key that still exists" in output) == (1, True)
+    assert (code, "whose sealing key still exists" in output) == (1, True)
 
 
 def test_an_erased_text_is_not_found(audit):
     code, output = audit("a1", text=b"erased text")
-    assert (code, "1 opened, 1 without a key" in output) == (0, True)
+    assert (code, "1 opened, 1 without a sealing key" in output) == (0, True)
     assert "Not found.\nAn audit cannot see deleted files" in output
 
 

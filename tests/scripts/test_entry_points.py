@@ -140,6 +140,17 @@ def test_erasure_benchmark_reports_its_tables(python):
 
 @pytest.mark.long
 @pytest.mark.cluster
+@pytest.mark.parametrize(
+    ("table", "row"),
+    [("history", "sweep per document"), ("logins", "deferred work"), ("codes", "Stele, a key per")],
+)
+def test_ageing_benchmark_reports_its_table(table, row, python):
+    sizes = "--rounds", "2", "--documents", "200"
+    assert f"| {row}" in python("-m", "scripts.bench", "--only", table, *sizes)
+
+
+@pytest.mark.long
+@pytest.mark.cluster
 def test_isolation_benchmark_reports_its_latencies(python):
     """Its limits on latency are lifted, because a test must pass on a busy machine."""
     sizes = {"_HINTS": 400, "_ERASING_S": 12, "_ERASURES_PER_S": 1, "_REQUESTS_PER_S": 20}

@@ -18,7 +18,7 @@ import msgspec
 from docservice.client import Client
 from kvnode.model.erasure_order import ErasureOrder
 from kvnode.replica.erasure_orders import OrderState
-from kvnode.storage.keys import ERASURE_ORDER_PREFIX
+from kvnode.storage.keys import ERASURE_ORDER_PREFIX, SEALING_PROGRESS_KEY
 from kvnode.topology.settings import SCRUB_INTERVAL_S
 from scripts.bench.ageing.cluster import (
     HOUR_MS,
@@ -52,6 +52,10 @@ scrub_interval_s = {SCRUB_INTERVAL_S}
 rate_bytes_per_s = 4_000_000_000
 """
 _PERIODIC_SERVICES: Final = ("sweep", "purge", "verify", "reclaim", "window", "anti-entropy")
+#: These read every row, once in each scrub interval.
+_WEEKLY_SERVICES: Final = ("scrub", "sealing")
+#: This row dates the last check of the sealing keys in 1970, so the next one is due.
+_OVERDUE_KEY_CHECK: Final = SEALING_PROGRESS_KEY, (1).to_bytes(8)
 
 
 class _Result(NamedTuple):
@@ -89,7 +93,8 @@ async def measure_history(directory: Path, tombstones: int | None) -> Table:
         f"each bucket that is removed, or {orders:,} erasure orders. The backup's figure covers "
         "the command and two nodes, and every other figure one node.",
         f"A day at rest is extrapolated from {2 * _REPAIR_INTERVAL_S} s in which the periodic "
-        f"services run {_SPEED_UP} times as often as by default, and has a seventh of a scrub.",
+        f"services run {_SPEED_UP} times as often as by default. It has a seventh of the weekly "
+        "scrub and check of the sealing keys, which the start-up does not include.",
         f"The longest step of a background service took {1000 * step_s:.0f} ms (`{service}`).",
     ]
     return Table("history", rows, [*method, *notes])
@@ -99,8 +104,9 @@ async def _with_tombstones(directory: Path, count: int) -> _Result:
     with closing(AgedCluster(directory, 2, _CONFIG)) as cluster:
         span_ms = _RETENTION_MS - 3 * HOUR_MS
         first_ms, nodes = now_ms() + 2 * HOUR_MS, cluster.nodes
-        await cluster.start_with(partial(taken_codes, count, first_ms, span_ms, _RETENTION_MS))
-        await Servers(cluster.running().values()).settle()
+        tombstones = partial(taken_codes, count, first_ms, span_ms, _RETENTION_MS)
+        await cluster.start_with(tombstones, [_OVERDUE_KEY_CHECK])
+        await Servers(cluster.running().values()).settle(within_s=TIMEOUT_S)
         started = cluster.usage()
         for node in nodes:
             await asyncio.to_thread(wait_until, partial(_has_scrubbed, cluster, node), TIMEOUT_S)
@@ -113,14 +119,16 @@ async def _with_tombstones(directory: Path, count: int) -> _Result:
             return used_s * days / _SPEED_UP
 
         days = _DAY_S / (after.at_s - before.at_s) / len(nodes)
-        periodic_s, scrub_s = daily_s(*_PERIODIC_SERVICES), after.service_s("scrub") / len(nodes)
+        periodic_s = daily_s(*_PERIODIC_SERVICES)
+        scrub_s = after.service_s(*_WEEKLY_SERVICES) / len(nodes)
+        start_s = (started.cpu_s - started.service_s(*_WEEKLY_SERVICES)) / len(nodes)
         other_s = (after.cpu_s - before.cpu_s) * days - periodic_s * _SPEED_UP
         costs = {
             "a day at rest, s": other_s + periodic_s + scrub_s * _DAY_S / SCRUB_INTERVAL_S,
             "of that, anti-entropy": daily_s("anti-entropy"),
             "of that, sweep and purge": daily_s("sweep", "purge"),
-            "one scrub, s": scrub_s,
-            "start-up until quiet, s": (started.cpu_s - started.service_s("scrub")) / len(nodes),
+            "one scrub and key check, s": scrub_s,
+            "start-up until quiet, s": start_s,
             f"backup of {_BACKED_UP_CHANGES} changes, s": _incremental_backup_s(cluster),
         }
         return _Result(costs, cluster.usage().longest_step)

@@ -2,7 +2,8 @@
 
 The client sends a random *nonce* with each call, and the request's *tag* is a hash of that nonce.
 A document has its put's tag among its attributes. A tombstone has the traces of its document's put
-and takes (``kvnode.model.endings``), and a key's next document inherits them.
+and takes (``kvnode.model.endings``), and a key's next document inherits them. The replicas keep
+those that it has missed (``kvnode.replica.orphan_traces``).
 
 Rules
 -----
@@ -14,11 +15,19 @@ Rules
 """
 
 import hashlib
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from kvnode.model.attributes import requests_in
-from kvnode.model.endings import REQUEST_TAG_BYTES, Trace, decode_traces
+from kvnode.model.attributes import requests_in, with_traces
+from kvnode.model.endings import (
+    REQUEST_TAG_BYTES,
+    TRACE_BYTES,
+    UNKNOWN_ENDING,
+    Trace,
+    decode_traces,
+    encode_traces,
+)
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record
 
 
@@ -61,3 +70,28 @@ def is_repeated_take(held: Record, erasure: Record) -> bool:
     return held.generation > 0 and any(
         find_trace(held, own.tag) for own in decode_traces(erasure.traces)
     )
+
+
+def with_first_arrival(held: Record, erasure: Record, known: Iterable[bytes]) -> Record:
+    """Add the trace of a take's first arrival to a later generation that has not inherited it.
+
+    Args:
+        erasure: The take's tombstone.
+        known: Encoded traces from the key's replicas (``kvnode.replica.orphan_traces``).
+    """
+    tags = {own.tag for own in decode_traces(erasure.traces)}
+    firsts = [
+        trace
+        for encoded in known
+        if not len(encoded) % TRACE_BYTES
+        for trace in decode_traces(encoded)
+        if trace.tag in tags and trace.generation < held.generation
+    ]
+    if not firsts or is_repeated_take(held, erasure):
+        return held
+    traces = encode_traces([*firsts, *decode_traces(held.traces)])
+    if held.tombstone is not None:
+        ending = replace(held.tombstone.ending or UNKNOWN_ENDING, traces=traces)
+        return Record(held.create, replace(held.tombstone, ending=ending))
+    assert held.create is not None
+    return Record(replace(held.create, attributes=with_traces(held.create.attributes, traces)))

@@ -26,6 +26,7 @@
     format5_votes.py   the votes from before cluster format 6
     conflicts.py       idempotency keys that were used with two bodies
     reservations.py    reserves documents for takes (read-once requests)
+    orphan_traces.py   the takes that a key's next document has missed, to recognise their repeats
     probation.py       the partitions in which this replica does not count toward a majority
     pauses.py          detects process pauses, during which it may have missed writes
     old_databases.py   recovers data from a database that was wrongly replaced as corrupt

@@ -29,7 +29,7 @@ Source of rules 1 to 3: load-linked and store-conditional; Jensen, Hagensen and 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from kvnode.errors import (
@@ -130,6 +130,14 @@ class TakeReservations:
         self._reservations[document_id] = self._new_reservation(token, duration_s, record, 1)
         return ReserveResult.GRANTED, encoded
 
+    def build_response(
+        self, document_id: bytes, result: ReserveResult, encoded: bytes | None
+    ) -> ReserveResponse:
+        """Return the response to RESERVE, given the outcome of ``reserve``."""
+        return ReserveResponse(
+            result, encoded, self._replica.orphan_traces.get(document_id) or UNSET
+        )
+
     def reserve_all(
         self,
         wanted: Sequence[tuple[bytes, bytes | None]],
@@ -151,6 +159,10 @@ class TakeReservations:
         is_current, partitions = epoch >= self._get_layout_epoch(), self._partitions
         outcomes: list[tuple[ReserveResult, bytes | None]] = []
         for document_id, header in wanted:
+            if replica.orphan_traces.get(document_id):
+                # Only the response to RESERVE can report these.
+                outcomes.append(_REFUSAL)
+                continue
             if (
                 is_current
                 and document_id not in held
@@ -263,7 +275,8 @@ class TakeReservations:
         state, encoded = self.reserve(
             request.document_id, request.token, request.epoch, request.known_header, timeout_s
         )
-        connection.reply(request_id, ReserveResponse(state, encoded), len(encoded or b""))
+        response = self.build_response(request.document_id, state, encoded)
+        connection.reply(request_id, response, len(encoded or b""))
 
     def _handle_consume(
         self, connection: Responder[VoteResponse], request_id: int, _: float, request: Consume

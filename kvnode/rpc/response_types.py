@@ -168,6 +168,8 @@ class ReserveResponse(FieldStruct):
 
     result: ReserveResult
     record: bytes | None
+    #: Only cluster format 7 has traces, so no earlier release gets this field.
+    orphan_traces: bytes | UnsetType = UNSET
 
 
 # From a coordinator.

@@ -82,6 +82,8 @@ ERASURE_ORDER_PREFIX: Final = b"O"
 DUE_BUCKET_PREFIX: Final = b"D"
 #: The scrub's checkpoint and suspects (``kvnode.replica.scrub_state``).
 SCRUB_PREFIX: Final = b"C"
+#: The traces of takes that their keys' records lack (``kvnode.replica.orphan_traces``).
+ORPHAN_TRACE_PREFIX: Final = b"N"
 
 
 def record_key(document_id: bytes) -> bytes:

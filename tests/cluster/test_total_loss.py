@@ -71,7 +71,7 @@ STATE = {
         "These copies were deleted or lost a conflict, and must not come back.",
     ),
     **rows(
-        "KEY_VOTE_PREFIX BALLOT_CEILING_KEY IDEMPOTENCY_VOTE_PREFIX",
+        "KEY_VOTE_PREFIX BALLOT_CEILING_KEY IDEMPOTENCY_VOTE_PREFIX ORPHAN_TRACE_PREFIX",
         "An election's acknowledged result is a record, and no earlier request is in flight.",
     ),
     **rows(

@@ -8,9 +8,13 @@ from msgspec.structs import replace
 
 from docservice.keys import KeyNotFound, object_quorums
 from docservice.outcomes import ConditionFailed, DocumentDeleted, DocumentNotFound, TakeRepeated
+from kvnode.coordinator import election
 from kvnode.errors import IdempotencyKeyReused, WriteTimeout
 from kvnode.model.codec import required_format
 from kvnode.model.endings import Cause
+from kvnode.model.generations import propose_successor
+from kvnode.model.record import Record
+from kvnode.replica.orphan_traces import OrphanTraces
 from kvnode.replica.reservations import TakeReservations
 from kvnode.storage.identity import decode_identity
 from kvnode.storage.keys import IDENTITY_KEY, record_key
@@ -165,3 +169,31 @@ async def test_expiry_is_reported_until_its_bucket_ends_and_a_take_until_its_pur
         assert [await report(key) for key in keys] == [Cause.EXPIRED, Cause.EXPIRED, Cause.TAKEN]
     await asyncio.sleep(_LIFECYCLE.tombstone_retention_s - 6)
     assert [await report(key) for key in keys] == [None, Cause.EXPIRED, Cause.TAKEN]
+
+
+@pytest.mark.parametrize("has_successor_ended", [False, True])
+@pytest.mark.parametrize("has_lagging_replica", [False, True])
+@simulated(conditions=_REUSING)
+async def test_repeat_is_recognised_after_a_put_that_missed_the_take(
+    cluster, has_lagging_replica, has_successor_ended
+):
+    """A put that finds a document expired may elect the next one while a take is erasing it."""
+    first = Record((await _put(cluster, "a1", "first")).stored_document)
+    await asyncio.sleep(1)
+    await cluster.take_key("a1", "key", nonce=_TAKE)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(election, "propose_successor", lambda new, _: propose_successor(new, first))
+        if has_lagging_replica:
+            # Only the replica that misses the next document still knows of the take.
+            patch.setattr(OrphanTraces, "note_merge", lambda *_: None)
+            cluster.kill("a3")
+        await _put(cluster, "a1", "second")
+        if has_successor_ended:
+            await cluster.take_key("a1", "key")
+    await asyncio.sleep(1)
+    cluster.kill("a1", "a2")
+    await cluster.restart(*(("a2", "a3") if has_lagging_replica else ("a1", "a2")))
+    with pytest.raises(TakeRepeated):
+        await cluster.take_key("a2", "key", nonce=_TAKE)
+    if not has_successor_ended:
+        assert (await cluster.take_key("a3", "key")).stored_document.content == b"second"

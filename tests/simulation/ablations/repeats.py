@@ -10,11 +10,13 @@ from kvnode.coordinator import election, fast_take, take
 from kvnode.model import endings, generations, record
 from kvnode.model.endings import Cause, Ending
 from kvnode.model.record import Create
+from kvnode.replica.orphan_traces import OrphanTraces
 from tests.simulation.ablations import ablation, collect_tests, instead, played
 
 tests = collect_tests("tests/simulation/test_repeats.py")
 
 _REPEATS = partial(tests.test_repeats_change_nothing_while_the_key_is_reused, 0, "a2", True)
+_MISSED = partial(tests.test_repeat_is_recognised_after_a_put_that_missed_the_take, 0, False, False)
 _UPGRADE = partial(tests.test_nothing_needs_format_7_until_the_upgrade_is_finalized, 0)
 _STORED_AGAIN = "has stored a document|already used with a different body|can be reused after"
 
@@ -99,3 +101,8 @@ def a_generation_inherits_no_traces(attributes, _):
 )
 def a_tag_ignores_the_content(original, nonce, *_):
     return original(nonce)
+
+
+@instead(OrphanTraces, "note_merge", "DID NOT RAISE", _MISSED)
+def the_next_document_discards_the_trace_of_a_concurrent_take(*_):
+    return None

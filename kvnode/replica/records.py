@@ -67,7 +67,7 @@ from kvnode.storage.keys import (
 )
 from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.storage.sealing.engine import SealingEngine
-from kvnode.topology.ids import DocumentId, creation_time_ms, partition_of
+from kvnode.topology.ids import DOCUMENT_ID_BYTES, DocumentId, creation_time_ms, partition_of
 
 #: The totals row: record count, tombstone count, timestamp of the newest id, XOR of all digests,
 #: and bucket_ms.
@@ -556,11 +556,11 @@ class RecordStore:
             BUCKET_DIGEST_PREFIX,
             MERKLE_LEAF_SNAPSHOT_PREFIX,
             MERKLE_LEAF_CHANGES_PREFIX,
-            EXPIRY_INDEX_PREFIX,
         ):
             for key, _ in scan_prefix_skipping_corruption(self._engine, prefix):
                 self._engine.delete(key)
                 yield
+        yield from self._clear_expiry_index()
         for key, encoded in scan_prefix_skipping_corruption(self._engine, RECORD_PREFIX):
             self.count += 1
             document_id = document_id_of(key)
@@ -578,6 +578,29 @@ class RecordStore:
         self._changed_record_count += 1
         # A batch is committed only if it contains a change.
         self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
+
+    def _clear_expiry_index(self) -> Iterator[None]:
+        """Delete the expiry index, except the entries of corrupt records.
+
+        Only its entry shows when a corrupt record ends. Without the entry, the record would stay
+        forever if the other replicas removed their copies before it was repaired.
+        """
+        corrupt = set()
+        for key, encoded in scan_prefix_skipping_corruption(self._engine, RECORD_PREFIX):
+            try:
+                with contextlib.suppress(UnsupportedFormat):
+                    verify(document_id_of(key), encoded)
+            except CorruptRecord:
+                corrupt.add(document_id_of(key))
+        for key, _ in scan_prefix_skipping_corruption(self._engine, EXPIRY_INDEX_PREFIX):
+            if (document_id := document_id_of(key)) in corrupt:
+                # A bucket exists only while it has a digest (``_remove_corrupt_from_index``).
+                bucket = parse_bucket_key(key[:-DOCUMENT_ID_BYTES])
+                self.forest.xor_into_bucket_digest(bucket, digest_of(document_id, b""))
+                self.deleted_count += bucket.family is DELETED
+            else:
+                self._engine.delete(key)
+            yield
 
     def set_horizon(self, now_ms: int, horizon_ms: int) -> bool:
         """Tell the id filter that timestamps after ``horizon_ms`` are implausible.

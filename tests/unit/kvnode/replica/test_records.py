@@ -295,9 +295,34 @@ def test_tree_rebuild_skips_corrupt_records():
         assert not interrupted.load_from_disk(), "the next start begins again"
         store.engine.set_before_commit_hook(store.records._write_digests_and_totals)
     assert store.records.count == len(store.ids)
+    for document_id in store.ids[:3]:
+        bucket = store.records.find_bucket_in_expiry_index(document_id)
+        store.records.remove_corrupt(document_id, bucket)
     leaves, buckets = store.digests()
     assert store.records.forest.total_digest == reduce(xor, [*leaves.values(), *buckets.values()])
     store.restart()
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_corrupt_records_stay_in_their_buckets_when_the_trees_are_rebuilt(seed):
+    """Once its other copies have expired, only the sweep can remove a corrupt record."""
+    store = Store(Random(seed))
+    for document_id in store.ids:
+        encoded = store.held[document_id] = store.drawn(document_id)
+        store.records.put(document_id, encoded, lifetime_of(encoded), None)
+    store.loop.run_all()
+    buckets = {one: bucket_of(one, encoded) for one, encoded in store.held.items()}
+    corrupt = [document_id for document_id in store.ids if buckets[document_id]][::2]
+    store.disk.apply(dict.fromkeys(map(record_key, corrupt), b"damaged"))
+    for _ in store.records.rebuild_indexes():
+        pass
+    store.restart()
+    assert {one: store.records.find_bucket_in_expiry_index(one) for one in store.ids} == buckets
+    for document_id in corrupt:
+        store.records.remove_corrupt(document_id, buckets[document_id])
+        del store.held[document_id]
+    store.restart()
+    store.check()
 
 
 def test_tombstone_restored_after_corruption_is_indexed_again():

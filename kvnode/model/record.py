@@ -119,9 +119,9 @@ class Create(msgspec.Struct, frozen=True, gc=False):
 
 
 class TombstoneMark(IntEnum):
-    """What a delete knew of its document, and a merge keeps from the later tombstone.
+    """What a delete knew of its document. The numbers are stored on disk.
 
-    The numbers are stored on disk.
+    A merge keeps the mark of the later tombstone, but never forgets that the document had a TTL.
     """
 
     NONE = 0
@@ -129,7 +129,7 @@ class TombstoneMark(IntEnum):
     BLIND = 1
     #: The key's first document had already expired, so the delete does not hold the key.
     EXPIRED = 2
-    #: The key's first document had a TTL that had not passed yet.
+    #: The key's first document had a TTL, which the delete did not see pass.
     EXPIRING = 3
 
 
@@ -155,7 +155,9 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
     @property
     def names_unknown_document(self) -> bool:
         """Whether this is a key's tombstone whose delete has found no document (``naming``)."""
-        return self.created_at_ms == self.deleted_at_ms and not self.generation
+        # A later delete moves ``deleted_at_ms``, but the ending keeps the time of the first.
+        first_ms = self.ending.at_ms if self.ending and self.is_named else self.deleted_at_ms
+        return self.created_at_ms in (self.deleted_at_ms, first_ms) and not self.generation
 
     def naming(self, record: "Record | None") -> "Tombstone":
         """Return this tombstone, named for exactly the document of a key's ``record``.
@@ -440,6 +442,9 @@ def _merge_tombstones(a: Tombstone, b: Tombstone) -> Tombstone:
         a.is_named and (a.created_at_ms, a.expires_at_ms) <= (b.created_at_ms, b.expires_at_ms)
     ):
         a = msgspec.structs.replace(a, created_at_ms=b.created_at_ms, expires_at_ms=b.expires_at_ms)
+    # The later delete holds the key, but a put that has missed it may have seen the TTL pass.
+    if b.expiry_mark and not a.expiry_mark:
+        a = a.with_mark(TombstoneMark.EXPIRING)
     return a
 
 

@@ -31,7 +31,7 @@ from math import inf
 from docservice.keys import KeyNotFound, UnchangedPutResult
 from docservice.outcomes import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
-from kvnode.model.record import Create, Tombstone
+from kvnode.model.record import Create, Tombstone, TombstoneMark
 from tests.simulation.checker.history import Kind, Violation
 from tests.simulation.checker.outcomes import may_lose_late
 
@@ -609,10 +609,18 @@ def _rejections(key):
 
 def _may_have_read_nothing(key, delete):
     """Whether a delete without its replicas may have forgotten that its document had expired."""
+    expired = {t.created_at_ms for t in key.tombstones if t.expiry_mark is TombstoneMark.EXPIRED}
+
+    def is_unmarked(tombstone):
+        # The merge of an unmarked tombstone with an earlier, marked one gets this mark.
+        if tombstone.expiry_mark is TombstoneMark.EXPIRING:
+            return tombstone.created_at_ms in expired
+        return not tombstone.expiry_mark
+
     unmarked_s = [
         at_s
         for tombstone, at_s in key.tombstones.items()
-        if not (tombstone.generation or tombstone.expires_at_ms or tombstone.expiry_mark)
+        if not (tombstone.generation or tombstone.expires_at_ms) and is_unmarked(tombstone)
     ]
     return (
         delete.kind is Kind.DELETE

@@ -1,7 +1,7 @@
 """Generations of a key: merging their records, and a replica's promises and votes."""
 
 from functools import reduce
-from itertools import permutations
+from itertools import permutations, product
 
 import pytest
 from hypothesis import given
@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from docservice.session import Session, entry_for_deleted_document, entry_for_live_document
 from kvnode.errors import NotPartitionOwner, Overloaded, ReplicaFenced, StaleCopy
 from kvnode.model.codec import decode, encode, required_format
-from kvnode.model.generations import propose_successor, tombstone_of_expired
+from kvnode.model.endings import Cause, Ending
+from kvnode.model.generations import may_have_successor, propose_successor, tombstone_of_expired
 from kvnode.model.record import (
     Record,
     Tombstone,
@@ -133,6 +134,27 @@ def test_only_a_delete_before_the_expiry_holds_a_key_in_any_order_with_erasures(
             merged = reduce(merge, order)
             assert merged.ends_at_ms >= 10_000
             assert merged.has_expired(10**6) == (expires_at_ms == 5)
+
+
+@pytest.mark.parametrize("expires_at_ms", [5, 5000])
+def test_no_merge_of_tombstones_rules_out_the_successor_of_a_document_with_a_ttl(expires_at_ms):
+    """Each tombstone is written where the others have not arrived yet."""
+    first = Record(document(1, expires_at_ms))
+    writers = [
+        lambda tombstone: tombstone.deleting(first),
+        lambda tombstone: tombstone.erasing(first).naming(first),
+        lambda tombstone: tombstone.deleting(None),
+        lambda tombstone: tombstone.naming(None).as_blind(),
+    ]
+    for chosen in product(writers, repeat=3):
+        records = [
+            Record(None, write(Tombstone(ms, ms + 10_000, ending=Ending(Cause.DELETED, ms))))
+            for write, ms in zip(chosen, [10, 20, 30], strict=True)
+        ]
+        for a, b, c in permutations(records):
+            merged = merge(merge(a, b), c)
+            assert merged == merge(c, merge(b, a)) == merge(merged, c)
+            assert may_have_successor(merged, 6000, reuses_deleted_keys=False)
 
 
 def test_unnamed_tombstone_deletes_a_document_from_a_clock_that_was_far_ahead():

@@ -104,3 +104,13 @@ def tombstone_of_expired(record: Record, retention_ms: int, cluster_format: int)
     ending = new_ending(cluster_format, Cause.EXPIRED, expired_at_ms)
     tombstone = Tombstone(expired_at_ms, expired_at_ms + retention_ms, erased=True, ending=ending)
     return Record(tombstone=tombstone.naming(record))
+
+
+def is_tombstone_of_expired(record: Record) -> bool:
+    """Return whether a record is the result of ``tombstone_of_expired``, and not of a delete."""
+    tombstone = record.tombstone
+    return (
+        tombstone is not None
+        and tombstone.generation > 0
+        and tombstone.deleted_at_ms == tombstone.expires_at_ms
+    )

@@ -58,6 +58,9 @@ Rules for times
     the deleted document. A coordinator that sees neither of the two takes the key for unused. Its
     record must not replace the tombstone, or nothing would stop that document from returning. So
     the tombstone wins until it is purged, as it does before its purge time.
+13. A node that has missed the delete and the purge of a key's later generation turns its copy into
+    a tombstone when the TTL ends. That tombstone outlasts the purge, and would replace the key's
+    next document. So rule 2 applies to it as to the copy, but it is dropped, not quarantined.
 """
 
 from enum import Enum, auto
@@ -67,6 +70,7 @@ import msgspec
 
 from kvnode.clocks.guard import ClockGuard
 from kvnode.model.codec import DELETED, EXPIRING, RecordLifetime, time_bucket_of
+from kvnode.model.generations import is_tombstone_of_expired
 from kvnode.model.record import NEVER_EXPIRES_MS, Record, presumes_purge_of
 from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.settings import LifecycleSettings
@@ -215,6 +219,15 @@ class ExpiryAndPurgePolicy:
             has_purged and self._clock_guard.is_in_future(lifetime.created_at_ms)
         )
 
+    def may_be_expiry_of_purged(self, partition: int, record: Record) -> bool:
+        """Return whether a record is the tombstone of an expired copy that may be stale (rule 13).
+
+        Call this for a record that another replica does not have.
+        """
+        return is_tombstone_of_expired(record) and self.may_be_purged(
+            partition, RecordLifetime(EXPIRING, record.expires_at_ms, record.created_at_ms, 0)
+        )
+
     def was_purged_before_reuse(self, partition: int, old: Record, new: Record) -> bool:
         """Return whether ``old`` is a stale copy of a purged document, whose key ``new`` reuses.
 
@@ -224,7 +237,7 @@ class ExpiryAndPurgePolicy:
         state = self._purge_states[partition]
         return (
             state.purged_up_to_bucket > 0
-            and old.tombstone is None
+            and (old.tombstone is None or is_tombstone_of_expired(old))
             and old.created_at_ms <= state.newest_purged_deletion_ms + self.clock_skew_max_ms
             and old.created_at_ms + self.retention_ms <= new.created_at_ms
         )

@@ -1,7 +1,7 @@
 """Takes, deletes and reads are correct although some replicas have missed a key's document."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
@@ -9,13 +9,15 @@ from docservice.consistency import DEFAULT_CONSISTENCY
 from docservice.deletes import Deletes
 from docservice.keys import object_quorums
 from docservice.outcomes import DocumentDeleted, SessionUnreachable
-from kvnode.errors import Unavailable
+from kvnode.errors import Unavailable, WriteTimeout
 from kvnode.replica.partition_states import PartitionStates
 from kvnode.rpc.operations import Op
 from kvnode.services.service import RunOutcome
 from kvnode.topology.settings import HintSettings
 from tests.simulation.clients import SimSession
 from tests.simulation.clocks import NOTICED_S, YEAR_S, jump
+from tests.simulation.cluster import settings_of
+from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import level
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
@@ -187,3 +189,94 @@ async def test_rebuild_removes_an_expired_generation_whose_tombstone_was_purged(
     await cluster.put("a1", key.name, "third", at(cluster, "one"))
     assert await key.get("a3", at(cluster, "one")) == "third"
     assert not any(stale.serving.replica.quarantine.counts.values())
+
+
+@pytest.mark.parametrize("key_set", ["before", "after"])
+@pytest.mark.parametrize("kept_in", ["records", "hint"])
+@simulated(
+    ending(partitions=1, hints=HintSettings(window_s=10)),
+    conditions=Conditions(erasure_deadline_s=8.0),
+)
+async def test_expiry_on_a_node_that_missed_a_purge_spares_the_next_value(
+    cluster, kept_in, key_set
+):
+    """a3 misses an early delete, and turns its copy into a tombstone that outlasts the purge.
+
+    The key is set again ``before`` or ``after`` a3 has returned.
+    """
+    key, stale = Key(cluster), cluster.nodes["a3"]
+    await key.set("a1", "first", ttl_s=1)
+    await asyncio.sleep(2)
+    if kept_in == "hint":
+        key.lose("a3", [Op.MERGE], "a2")
+    await key.set("a3", "second", ttl_s=int(PURGED_WITHIN_S))
+    await asyncio.sleep(STEP_S)
+    assert stale.stored(key.id).generation == 1
+    cluster.cut_off("a3")
+    # After a restart a3 has no lease, and so keeps even an expired hint.
+    cluster.kill("a3")
+    stale.start()
+    await key.release()
+    await asyncio.sleep(EXPIRED_S)
+    key.control("a3")
+    await cluster.delete("a1", key.id, write=2)
+    await cluster.until(lambda: stale.stored(key.id).tombstone, 2 * PURGED_WITHIN_S, "no sweep")
+    await asyncio.sleep(2.5)
+    assert holders(cluster, key.id) == ["a3"]
+    assert cluster.hints_of("a3", "a2", key.id) == (kept_in == "hint")
+    if key_set == "before":
+        assert await key.set("a1", "third") == "created"
+    # No repair spreads a tombstone before the next put.
+    key.lose("a1", [Op.COMPARE], "a2", "a3")
+    key.lose("a2", [Op.COMPARE], "a1", "a3")
+    key.lose("a3", [Op.MERGE], *(["a1"] if kept_in == "hint" else ["a1", "a2"]))
+    cluster.loop.network.heal_all()
+    await cluster.until(lambda: stale.events("node.rebuilt"), 20.0, "not rebuilt")
+    if key_set == "after":
+        await cluster.until(lambda: not cluster.hints_of("a3", "a2", key.id), 20.0, "no handoff")
+        cluster.cut_off("a2" if kept_in == "hint" else "a3")
+        await asyncio.sleep(EXPIRED_S)
+        await cluster.put("a1", key.name, "third", at(cluster, "one"))
+        await cluster.heal()
+    await key.release(ops=(Op.COMPARE, Op.MERGE))
+    await level(cluster)
+    assert await key.get("a1") == "third"
+
+
+@pytest.mark.parametrize("erase", [False, True])
+@simulated(settings_of(4))
+async def test_delete_that_finds_no_document_does_not_hide_that_a_key_has_expired(cluster, erase):
+    """a3 gets both tombstones of the key's first document, but not the next document."""
+    key = Key(cluster)
+    await key.set("a1", "first", ttl_s=1)
+    cluster.cut_off("a4")
+    await asyncio.sleep(EXPIRED_S)
+    await cluster.delete("a1", key.id, write=3, sloppy=False)
+    cluster.cut_off("a3")
+    await asyncio.sleep(EXPIRED_S)
+    with suppress(WriteTimeout):
+        await cluster.delete("a4", key.id, erase=erase)
+    assert await key.set("a1", "second") == "created"
+    cluster.loop.network.heal("a3", "a4")
+    cluster.loop.network.heal("a4", "a3")
+    await cluster.until(lambda: not cluster.hints_of("a4", "a3", key.id), 20.0, "no handoff")
+    with pytest.raises(Unavailable):
+        await key.take("a3")
+    await cluster.heal()
+    assert await key.take("a3") == "second"
+
+
+@simulated()
+async def test_two_deletes_that_find_no_document_do_not_rule_out_a_later_one(cluster):
+    key = Key(cluster)
+    cluster.cut_off("a3")
+    await asyncio.sleep(EXPIRED_S)
+    await key.set("a1", "first", ttl_s=1)
+    for _ in range(2):
+        await asyncio.sleep(1.0)
+        with suppress(WriteTimeout):
+            await cluster.delete("a3", key.id)
+    assert await key.set("a1", "second") == "created"
+    with pytest.raises(Unavailable):
+        await key.take("a3")
+    await cluster.heal()

@@ -12,9 +12,11 @@ from kvnode.coordinator.election import KeyElection
 from kvnode.coordinator.keyed import IdempotentCreates
 from kvnode.coordinator.write_starter import WriteStarter
 from kvnode.model.record import Tombstone, TombstoneMark
+from kvnode.replica import lifecycle
 from tests.simulation.ablations import ablation, collect_tests, instead, played
 
 scenarios = collect_tests("tests/simulation/test_reuse_across_regions.py")
+missed = collect_tests("tests/simulation/test_missed_documents.py")
 test_clocks_at_start = collect_tests("tests/simulation/test_clocks_at_start.py")
 
 
@@ -140,3 +142,15 @@ def coordinator_trusts_any_timestamp(*_):
 )
 def new_node_trusts_its_wall_clock(original, records, guard):
     return None if guard.state is ClockState.UNKNOWN else original(records, guard)
+
+
+@instead(
+    lifecycle,
+    "is_tombstone_of_expired",
+    "None == 'third'",
+    partial(
+        missed.test_expiry_on_a_node_that_missed_a_purge_spares_the_next_value, 0, "hint", "before"
+    ),
+)
+def expiry_of_a_stale_copy_counts_as_a_delete(_):
+    return False

@@ -373,6 +373,12 @@ class ComparedSince(FieldStruct):
     partitions: Sequence[tuple[int, int | None]]
 
 
+class HintQuery(FieldStruct):
+    """HAS_HINTS."""
+
+    partitions: Sequence[int]
+
+
 # Between regions.
 
 

@@ -394,6 +394,13 @@ class RepairStatus(FieldStruct):
     is_repaired: list[bool]
 
 
+class HintedPartitions(FieldStruct):
+    """HAS_HINTS."""
+
+    #: Those of the request's partitions in which the responder has hints.
+    partitions: list[int]
+
+
 # Between regions.
 
 

@@ -20,6 +20,7 @@ from kvnode.topology.settings import (
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import ended, level
 from tests.simulation.run import simulated
+from tests.simulation.support.failback import settled
 from tests.simulation.support.regions import (
     COMPARED,
     LEVELLED,
@@ -392,3 +393,34 @@ async def test_fenced_remote_replicas_do_not_count_towards_a_quorum(cluster):
     await level(cluster)
     found = await cluster.read("a1", there.document_id, read=2, sloppy=False, each_region=True)
     assert found.stored_document.content == b"there"
+
+
+@simulated(settings_of(5, regions="ab", between=SHIPPED, partitions=8))
+async def test_repair_for_a_lost_outbox_includes_a_delete_that_only_another_nodes_hint_has(cluster):
+    """The hint is delivered after the first repairs, and no outbox has the delete any more."""
+    coordinator, holder, owners = "a1", "a2", ("a3", "a4", "a5")
+    await settled(cluster, cluster.nodes)
+    documents = [await cluster.create("a3", f"document {number}") for number in range(20)]
+    created = next(
+        document
+        for document in documents
+        if set(cluster.owners_in_region("a", document.document_id)) == set(owners)
+    )
+    await level(cluster)
+    cluster.cut_off("b")
+    await cluster.lose(*owners)
+    await asyncio.sleep(5)
+    await cluster.delete(coordinator, created.document_id, write=2)
+    deleted_ms = cluster.nodes[coordinator].clock.latest_ms()
+    cluster.kill(holder)
+    cluster.wipe(coordinator)
+    cluster.loop.network.heal_all()
+    for name in (coordinator, *owners):
+        cluster.nodes[name].start()
+    await asyncio.sleep(20)
+    await cluster.restart(holder)
+    watermarks = cluster.nodes["b1"].serving.watermarks
+    await cluster.until(lambda: watermarks.region_watermark_ms("a") > deleted_ms, 30, "it stalls")
+    for name in ("a3", "b1"):
+        with pytest.raises(DocumentDeleted):
+            await cluster.read(name, created.document_id, read=3)

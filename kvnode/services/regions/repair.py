@@ -13,23 +13,29 @@ Rules
    each replica in the other region. A repair session counts only if it started after the repair was
    scheduled. This node polls the local replicas. Each replica reports its progress, and starts the
    repairs that are missing (``kvnode.services.repair.ledger``, rule 4).
-3. A write may exist only in this node's hints, so a partition is polled only once it has no hints.
+3. A write may exist only in hints, on any node of this region. So a repair session counts only if
+   it started after every node has reported no hints in the partition. A node that purges leave out
+   is left out here too. The replicas are also polled before that, so that a node that is down
+   delays the watermark, but not the writes that they already have.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from kvnode.replica.outbox import PendingRegionRepair
-from kvnode.rpc.connection import RpcFailure
+from kvnode.rpc.batches import check_partition
+from kvnode.rpc.connection import Handler, Responder, RpcFailure
+from kvnode.rpc.dispatch import route
 from kvnode.rpc.operations import Op
-from kvnode.rpc.request_types import ComparedSince
-from kvnode.rpc.response_types import RepairStatus
+from kvnode.rpc.request_types import ComparedSince, HintQuery
+from kvnode.rpc.response_types import HintedPartitions, RepairStatus
 from kvnode.services.context import ServiceContext
 from kvnode.services.delivery import deliver_records_to_replicas
 from kvnode.services.integrity import is_record_from_newer_release
 from kvnode.services.regions.shipping import OutboxReader
 from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import RunOutcome
+from kvnode.topology.formats import HINT_QUERY_FORMAT
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 
 #: How often the replicas are polled for repair status, as a multiple of ``ship_interval_s``.
@@ -57,6 +63,8 @@ class RegionRepair(OutboxReader):
         #: For each pending repair and replica, the replica's incarnation and its ledger's sequence
         #: number at the first poll (``kvnode.services.repair.ledger``).
         self._repair_sequence_at_first_poll: dict[tuple[int, NodeId], tuple[bytes, int]] = {}
+        #: The serial numbers of the pending repairs that no longer wait for hints (rule 3).
+        self._repairs_without_hints: set[int] = set()
 
     async def run_once(self) -> RunOutcome:
         self._outbox.delete_acknowledged_entries()
@@ -66,11 +74,11 @@ class RegionRepair(OutboxReader):
             # A repair covers only the writes that were durable when it started.
             await self._replica.disk.wait_until_durable()
         for region in self._outbox.regions:
-            repairs = self._repairs_to_poll(region)
+            repairs = self._outbox.pending_repairs(region)
             for first in range(0, len(repairs), _PARTITIONS_PER_REQUEST_MAX):
-                await self._poll_repair_status(
-                    region, repairs[first : first + _PARTITIONS_PER_REQUEST_MAX]
-                )
+                batch = repairs[first : first + _PARTITIONS_PER_REQUEST_MAX]
+                await self._check_for_hints(batch)
+                await self._poll_repair_status(region, batch)
         # Discard the sequence numbers of repairs that are no longer pending. A pending repair also
         # gets a new number when more writes are added to it.
         pending = {
@@ -83,19 +91,56 @@ class RegionRepair(OutboxReader):
             for key, baseline in self._repair_sequence_at_first_poll.items()
             if key[0] in pending
         }
+        self._repairs_without_hints &= pending
         return RunOutcome.IDLE
 
-    def _repairs_to_poll(self, region: str) -> list[PendingRegionRepair]:
-        """Return the pending repairs that need not wait for hints (rule 3)."""
-        hints, repairs = self._replica.hints, self._outbox.pending_repairs(region)
-        if not hints.stored_count:
-            return repairs
-        polled = {serial_number for serial_number, _ in self._repair_sequence_at_first_poll}
-        return [
-            repair
+    async def _check_for_hints(self, repairs: Sequence[PendingRegionRepair]) -> None:
+        """Start counting repair sessions for the partitions that have no hints left (rule 3)."""
+        peers = self._peers_that_may_have_hints()
+        if not all(map(self._is_up, peers)):
+            return
+        has_hints = self._replica.hints.has_hints_in_partition
+        waiting = {
+            repair.partition: repair.serial_number
             for repair in repairs
-            if repair.serial_number in polled or not hints.has_hints_in_partition(repair.partition)
-        ]
+            if repair.serial_number not in self._repairs_without_hints
+            and not has_hints(repair.partition)
+        }
+        if not waiting:
+            return
+        for _, response in await self._requester.send_all(
+            peers, Op.HAS_HINTS, HintQuery([*waiting])
+        ):
+            if isinstance(response, RpcFailure):
+                return
+            for partition in response.partitions:
+                waiting.pop(partition, None)
+        cleared = set(waiting.values())
+        self._repairs_without_hints |= cleared
+        self._repair_sequence_at_first_poll = {
+            key: baseline
+            for key, baseline in self._repair_sequence_at_first_poll.items()
+            if key[0] not in cleared
+        }
+
+    def _peers_that_may_have_hints(self) -> list[NodeId]:
+        if self._node_state.format.number < HINT_QUERY_FORMAT:
+            return []
+        is_absent = self._context.is_down_past_tombstone_retention
+        nodes = self._rings.nodes_of(self._region)
+        return [node for node in nodes if node != self._node and not is_absent(node)]
+
+    def handlers(self) -> Mapping[int, Handler]:
+        return route(Op.HAS_HINTS, self._handle_hint_query)
+
+    def _handle_hint_query(
+        self, connection: Responder[HintedPartitions], request_id: int, _: float, query: HintQuery
+    ) -> None:
+        for partition in query.partitions:
+            check_partition(partition, self._rings.partitions)
+        has_hints = self._replica.hints.has_hints_in_partition
+        hinted = list(filter(has_hints, dict.fromkeys(query.partitions)))
+        connection.reply(request_id, HintedPartitions(hinted), 3 * len(hinted))
 
     async def _drop_oldest_outbox_entries(self) -> bool:
         """Drop the oldest outbox entries, and return whether any could be dropped."""
@@ -162,7 +207,8 @@ class RegionRepair(OutboxReader):
                 response = self._ledger.poll_repairs_with_region(region, query)
             self._collect_incomplete_repairs(owner, owner_repairs, response, incomplete)
         for repair in repairs:
-            if repair.serial_number not in incomplete:
+            number = repair.serial_number
+            if number in self._repairs_without_hints and number not in incomplete:
                 self._outbox.complete_repair(repair)
 
     def _build_repair_status_query(

@@ -41,6 +41,9 @@ _FALLBACK = (
     test_regions.test_overflowing_cross_region_outbox_keeps_a_write_that_is_stored_only_as_a_hint
 )
 _LOST = test_regions.test_lost_outbox_schedules_a_full_cross_region_repair
+_HINTED = (
+    test_regions.test_repair_for_a_lost_outbox_includes_a_delete_that_only_another_nodes_hint_has
+)
 _PURGE = test_regions.test_a_purge_waits_for_a_region_that_is_cut_off
 _POWER = test_regions.test_region_power_loss_during_a_batch_loses_no_write
 _FOUND = test_regions.test_new_document_is_readable_from_another_region
@@ -103,6 +106,12 @@ def watermark_ignores_the_outbox(self, region):
 @instead(Outbox, "schedule_full_repair", "I20|assert", first_failing(_LOST))
 def lost_outbox_schedules_no_repair(self):
     """A node that lost its disk, and so its outbox, schedules no cross-region repair."""
+
+
+@instead(RegionRepair, "_peers_that_may_have_hints", "DID NOT RAISE", first_failing(_HINTED))
+def repair_ignores_the_hints_of_other_nodes(self):
+    """The watermark passes a delete that was in another node's hints during the repair."""
+    return []
 
 
 @ablation("I20|still", first_failing(_OVERFLOWS))

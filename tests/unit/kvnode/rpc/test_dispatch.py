@@ -52,6 +52,7 @@ from kvnode.services.membership.upgrade import RollingUpgrade
 from kvnode.services.regions.catchup import RegionCatchUp
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
 from kvnode.services.regions.readmission import Readmission
+from kvnode.services.regions.repair import RegionRepair
 from kvnode.services.regions.watermark_tree import WatermarkAggregator
 from kvnode.services.removal.disk_erasure import DiskErasureService
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator
@@ -229,6 +230,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             **RepairLedger(context_of(replica=replica, rings=RINGS)).handlers(),
             **RegionCatchUp(context, watermarks, None, bool).handlers(),
             **Readmission(context, None, None).handlers(),
+            **RegionRepair(context, None).handlers(),
             **TombstonePurger(context, knows_region_states=lambda _: True).handlers(),
             **LocalErasure(context, DiskErasureService(context)).handlers(requests),
             **StubSubjects(SimpleNamespace(clock=clock)).handlers(requests),
@@ -334,6 +336,7 @@ RECORDED = {
     Op.WATERMARK: ([1], [NOW_MS]),
     Op.REPORT: ([None, [["b", 1, 5, 4, "b1"]]], [NOW_MS, []]),
     Op.COMPARED_SINCE: (["b", [[0, None]]], [bytes(8), 0, [False]]),
+    Op.HAS_HINTS: ([[0]], [[]]),
     Op.CATCH_UP: ([], [False, [], []]),
     Op.READMISSION: ([], [0]),
     Op.FORMAT: ([4], [7]),

@@ -11,7 +11,7 @@ from kvnode.model.record import Create, Record
 from kvnode.replica import outbox
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
-from kvnode.rpc.response_types import RepairStatus
+from kvnode.rpc.response_types import HintedPartitions, RepairStatus
 from kvnode.services.regions import repair as region_repair
 from kvnode.services.regions.repair import RegionRepair
 from kvnode.services.repair.ledger import RepairLedger
@@ -52,13 +52,17 @@ class Regions:
         self.refused = set()
         self.entrusted = []
         self.events = []
+        #: By node, the response to HAS_HINTS if it is not "no hints".
+        self.hint_responses = {}
+        self.absent = set()
         context = context_of(
             A1,
             replica=self.replica,
             rings=self.rings,
-            requester=SimpleNamespace(send=self.ask),
+            requester=SimpleNamespace(send=self.ask, send_all=self.query_hints),
             merge_batcher=SimpleNamespace(send=self.entrust),
             transport=self,
+            is_down_past_tombstone_retention=self.absent.__contains__,
             clock=self.clock,
             log=SimpleNamespace(warning=lambda event, **_: self.events.append(event)),
         )
@@ -97,6 +101,10 @@ class Regions:
         said.incarnation_id = self.incarnations[node]
         answer.set_result(LOST if node in self.down else said)
         return answer
+
+    async def query_hints(self, nodes, op, _):
+        assert op is Op.HAS_HINTS
+        return [(node, self.hint_responses.get(node, HintedPartitions([]))) for node in nodes]
 
     def entrust(self, targets, flat, _, sender, **__):
         (target,), (document_id, encoded) = targets, flat
@@ -316,4 +324,33 @@ async def test_cross_region_repair_counts_only_from_the_delivery_of_earlier_hint
     await regions.service.run_once()
     assert regions.outbox.pending_repairs("c")
     await repair_everything()
+    assert not regions.outbox.pending_repairs("c")
+
+
+@pytest.mark.parametrize("response", [HintedPartitions([0]), LOST])
+@pytest.mark.parametrize("outcome", ["delivered", "absent"])
+@virtually
+async def test_cross_region_repair_waits_for_the_hints_of_a_node_that_is_no_replica(
+    response, outcome
+):
+    regions = Regions()
+
+    async def repair_and_poll():
+        for ledger in regions.ledgers.values():
+            ledger.finish_attempt(ledger.start_attempt(C1), range(PARTITIONS))
+        await regions.service.run_once()
+
+    regions.hint_responses[A3] = response
+    regions.outbox.schedule_repair("c", 0, 5)
+    await regions.service.run_once()
+    assert regions.ledgers[A2].partitions_awaiting_repair(C1) == [0], "other writes need not wait"
+    await repair_and_poll()
+    assert regions.outbox.pending_repairs("c")
+    if outcome == "absent":
+        regions.absent.add(A3)
+    else:
+        regions.hint_responses.clear()
+    await regions.service.run_once()
+    assert regions.outbox.pending_repairs("c"), "the earlier sessions do not count"
+    await repair_and_poll()
     assert not regions.outbox.pending_repairs("c")

@@ -11,6 +11,7 @@ Rules
 
 import asyncio
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -186,7 +187,7 @@ class NodeMachine(Machine):
         #: Whether it serves the document API over HTTP, from its next start on.
         self.serves_http = False
         #: Called with each node that has started.
-        self.on_started = lambda node: None
+        self.on_built = lambda node: None
         self._on_absent = on_absent
         self._latencies = loop.stream(f"disk/{own.id}")
         self._key_file_chance = loop.stream(f"key files/{own.id}")
@@ -207,6 +208,10 @@ class NodeMachine(Machine):
         self.is_secure, self.papers = True, Papers(issued_at_s)
         shown = self.papers.shown_by(self.own, self.settings.cluster_id)
         self.loop.network.certificates[self.name] = shown
+
+    def _build_components(self, node, *arguments):
+        Node._build_components(node, *arguments)
+        self.on_built(node)
 
     async def main(self, entropy):
         """Run a node as ``kvnode.__main__`` does, without the listener for operators."""
@@ -229,6 +234,8 @@ class NodeMachine(Machine):
                 release="1.0",
                 certificates=self.papers,
             )
+            # A node serves its peers before its start has finished, so it is watched from here on.
+            node._build_components = partial(self._build_components, node)
             await node.start()
         except (CorruptBlock, DatabaseCorrupt) as error:
             self.exit()
@@ -239,7 +246,6 @@ class NodeMachine(Machine):
             self.exit()
             return
         self._show_absences(node)
-        self.on_started(node)
         self.node = node
         follow_settings(
             self,

@@ -99,7 +99,7 @@ class ReceiptWatch:
         self.met = Counter()
         for machine in cluster.nodes.values():
             machine.disk.old_values = {}
-            machine.on_started = self._watch_orders
+            machine.on_built = self._watch_orders
 
     # Observations -------------------------------------------------------------------------
 

@@ -29,6 +29,8 @@ from kvnode.topology.ids import NodeId
 #: How often the orders that a peer did not accept are offered again.
 _RETRY_INTERVAL_S: Final = 2.0
 _EXPIRY_CHECKS_PER_RETENTION: Final = 32
+#: The search for expired orders lets requests run after this many, which take about 1 ms.
+_ORDERS_PER_STEP: Final = 4096
 
 
 class _Cursor(msgspec.Struct):
@@ -118,11 +120,16 @@ class OrderSync(ServiceBase):
 
     async def _expire_old_orders(self) -> None:
         until_ms = self._replica.lifecycle.time_passed_on_all_clocks_ms() - self._retention_ms
-        expired = [
-            order_id
-            for order_id, state in self._orders.states.items()
-            if state.order.requested_at_ms < until_ms and state.confirmed_at_ms is not None
-        ]
+        expired: list[bytes] = []
+        states = [*self._orders.states.values()]
+        for start in range(0, len(states), _ORDERS_PER_STEP):
+            if start:
+                await asyncio.sleep(0)
+            expired += [
+                state.order.id
+                for state in states[start : start + _ORDERS_PER_STEP]
+                if state.order.requested_at_ms < until_ms and state.confirmed_at_ms is not None
+            ]
         for start in range(0, len(expired), ORDERS_PER_MESSAGE_MAX):
             ids = expired[start : start + ORDERS_PER_MESSAGE_MAX]
             responses = await asyncio.gather(

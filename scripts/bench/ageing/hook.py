@@ -24,7 +24,7 @@ _SMALL_PROMISE_GROUP: Final = 256
 _COUNTS: Final[dict[str, tuple[float, float]]] = {}
 
 
-def _timed_step(service: str, step: Callable[[object], object], argument: object) -> object:
+def _timed_step(service: str, step: Callable[[Any], object], argument: object) -> object:
     started_s = time.thread_time()
     try:
         return step(argument)
@@ -41,16 +41,29 @@ def _report(*_: object) -> None:
 
 
 def _install() -> None:
-    from kvnode.services import background_throttle, runner  # noqa: PLC0415 (only in a node)
+    from kvnode.runtime.system import SystemClock  # noqa: PLC0415 (only in a node)
+    from kvnode.services import background_throttle, runner  # noqa: PLC0415
+    from kvnode.services.removal.order_sync import OrderSync  # noqa: PLC0415
 
     timed_run = vars(runner)["_TimedRun"]
 
-    def counted_run(coroutine: Any, clock: object) -> object:  # noqa: ANN401 (has a frame)
+    def counted_run(coroutine: Any, clock: object) -> Any:  # noqa: ANN401 (has a frame)
         timed = partial(partial, _timed_step, coroutine.cr_frame.f_locals["self"].name)
         steps = SimpleNamespace(send=timed(coroutine.send), throw=timed(coroutine.throw))
         return timed_run(steps, clock)
 
     vars(runner)["_TimedRun"] = counted_run
+    # Orders are offered by tasks of their own, and looked up by a peer's handler.
+    offer, lacking = vars(OrderSync)["_offer_next_page"], OrderSync.lacking_orders
+
+    async def counted_offer(self: OrderSync, peer: str) -> None:
+        await counted_run(offer(self, peer), SystemClock())
+
+    def counted_lacking(self: OrderSync, offered: object) -> object:
+        return _timed_step(self.name, partial(lacking, self), offered)
+
+    for name, method in (("_offer_next_page", counted_offer), ("lacking_orders", counted_lacking)):
+        setattr(OrderSync, name, method)
     # Background work finishes sooner, but takes the same CPU time.
     vars(background_throttle).update(EVENT_LOOP_TIME_SHARE=0.9, BACKGROUND_SPEED_FRACTION_MIN=1.0)
     signal.signal(REPORT_SIGNAL, _report)

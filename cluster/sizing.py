@@ -44,10 +44,10 @@ RESOURCE_COST_COEFFICIENTS: Final = {
     "erasure": 2 * 4096,  # bytes written in each second with an erasure: a page of each key file
     "amplification": 8,  # bytes written for each byte stored; bench: uploads
     "tombstone": 200,  # bytes on disk per tombstone; the databases of bench: logins
-    "scrub": 7.5,  # us to scrub a record; bench: history
+    "scrub": 9.0,  # us to scrub a record and check its sealing key; bench: history
     # ``make bench ONLY=logins`` prints the values that fit its run. Each is for one replica.
     "keyed write": 1_400.0,  # us for a create with a key, a take or a delete
-    "keyed write bytes": 750,  # bytes written for the same, besides the content
+    "keyed write bytes": 2_300,  # bytes written for the same, besides the content
     "removal": 600.0,  # us of deferred work for a short-lived document
     "removal bytes": 200,  # bytes written for the same
 }

@@ -467,7 +467,7 @@ class DiskWatch:
             covers(held, wanted)
             # Only the winner of a conflict is sent on. It may in turn lose to a third document.
             or covers(held, self._after_conflict(wanted))
-            or self._has_ignored(owner, document_id, wanted)
+            or self._has_ignored(owner, document_id, wanted, held)
             or quarantine_key(document_id) in disk.values
             or owner in self.purged.get(document_id, ())
             or self._expired_or_displaced(disk, wanted)
@@ -480,12 +480,14 @@ class DiskWatch:
         winner = self._displaced_by.get(record.create)
         return record if winner is None else merge(winner, Record(tombstone=record.tombstone))
 
-    def _has_ignored(self, owner, document_id, wanted):
-        """Whether a delete may have met an overdue tombstone, which has been replaced since.
+    def _has_ignored(self, owner, document_id, wanted, held):
+        """Whether a record may have met an overdue tombstone, which has been replaced since.
 
-        A replica keeps such a tombstone until the purge, and rejects the key's later records.
+        A replica keeps such a tombstone until the purge, and rejects the key's later records. A
+        document is excused only while the replica still reports the key as deleted.
         """
-        return wanted.create is None and any(
+        is_deleted = held is not None and held.tombstone is not None
+        return (wanted.create is None or is_deleted) and any(
             presumes_purge_of(wanted, old) and replaced_ms >= wanted.created_at_ms
             for old, replaced_ms in self._replaced_tombstones.get((owner, document_id), ())
         )

@@ -113,8 +113,9 @@ async def measure_logins(directory: Path, tombstones: int | None) -> Table:
         f"{logins:,} logins by {_CLIENTS} clients, beside {cold:,} documents of 1 KB and "
         f"{tombstones:,} tombstones. A login stores a code. Four in five "
         "take it, and create and read a session; half of those log out.",
-        "Deferred work is the expiry, the purge and the erasure from the files. The bytes written "
-        "include those sent to sockets. Idle use is subtracted.",
+        "Deferred work is the expiry, the purge and the erasure from the files, as far as they "
+        "follow the last request. The bytes written include those sent to sockets. Idle use is "
+        "subtracted.",
         "The predictions are those of `stele capacity`. Its total includes later compactions.",
         f"These coefficients in `cluster/sizing.py` would fit this run: {fitting}.",
     ]

@@ -27,7 +27,6 @@ import ssl
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from importlib.metadata import version
 from typing import Any, Final, NamedTuple, cast
 
 import msgspec
@@ -51,6 +50,7 @@ from kvnode.admin.operators import (
     AuthError,
     OperatorAuthenticator,
 )
+from kvnode.admin.reports import installed_version
 from kvnode.admin.traces import TraceEndpoints, parse_document_id_or_raise
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, Unavailable
 from kvnode.native import NO_CORE_WARNING
@@ -472,7 +472,7 @@ def _json_response_with_version(
     result: msgspec.Struct | dict[str, Any], status: int = 200
 ) -> web.Response:
     """Build a JSON response that also contains this release's version."""
-    body = {"version": version("stele"), **msgspec.to_builtins(result)}
+    body = {"version": installed_version(), **msgspec.to_builtins(result)}
     return web.json_response(body, status=status)
 
 

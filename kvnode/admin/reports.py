@@ -45,8 +45,8 @@ _SETTINGS_NOT_BACKED_UP: Final = (COPIES_KEY, "edge.", "trace.otlp_endpoint")
 
 
 @cache
-def _installed_version() -> str:
-    """Return this package's version. Reading it takes longer than the rest of a status."""
+def installed_version() -> str:
+    """Return this package's version. Reading it is slow, and leaves reference cycles behind."""
     return version("stele")
 
 
@@ -63,7 +63,7 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
     problems = {check.name: check.problem for check in checks}
     refused = health.failed_handshakes(node)
     return nodes.NodeStatus(
-        version=_installed_version(),
+        version=installed_version(),
         uses_native_core=not NO_CORE_WARNING,
         native_core_problem=NO_CORE_WARNING,
         node=node.own_settings.id,

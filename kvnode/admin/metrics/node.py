@@ -10,13 +10,13 @@ ALL_PEERS_LABEL, because a changing selection of peers could make it decrease.
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import nlargest
-from importlib.metadata import version
 from typing import Any, Final
 
 from prometheus_client.core import Metric
 
 from kvnode.admin.health import run_checks
 from kvnode.admin.metrics.families import counter, gauge, summary
+from kvnode.admin.reports import installed_version
 from kvnode.native import NO_CORE_WARNING
 from kvnode.node import Node
 from kvnode.replica.quarantine import QuarantineState
@@ -35,7 +35,7 @@ def node_metrics(node: Node) -> Iterator[Metric]:
     yield gauge(
         "stele_build_info",
         "Always 1. The labels give the release, and whether the native core is in use.",
-        {(version("stele"), str(not NO_CORE_WARNING).lower()): 1},
+        {(installed_version(), str(not NO_CORE_WARNING).lower()): 1},
         by=("version", "compiled"),
     )
     yield from _request_metrics(node)

@@ -20,6 +20,7 @@ REPORT_SIGNAL: Final = signal.SIGRTMIN + 1
 SMALL_BUFFERS_FILE: Final = "small-buffers"
 SMALL_BUFFER_BYTES: Final = 512 * 1024
 _SMALL_PROMISE_GROUP: Final = 256
+_SMALL_HISTORY_SAMPLES: Final = 6
 #: By service, its CPU seconds and those of its longest step.
 _COUNTS: Final[dict[str, tuple[float, float]]] = {}
 
@@ -70,6 +71,7 @@ def _install() -> None:
 
 
 def _shrink_buffers() -> None:
+    from kvnode.admin.console import history  # noqa: PLC0415 (only in a node)
     from kvnode.replica import votes  # noqa: PLC0415 (only in a node)
     from kvnode.storage import commit, database  # noqa: PLC0415 (only in a node)
 
@@ -77,6 +79,7 @@ def _shrink_buffers() -> None:
         (commit, "WRITE_BUFFER_BYTES", SMALL_BUFFER_BYTES),
         (database, "_BLOCK_CACHE_BYTES", SMALL_BUFFER_BYTES),
         (votes, "_PROMISES_PER_GROUP", _SMALL_PROMISE_GROUP),
+        (history, "HISTORY_SAMPLES_KEPT", _SMALL_HISTORY_SAMPLES),
     ):
         assert hasattr(module, name), name
         setattr(module, name, size)

@@ -3,8 +3,8 @@
 Rules
 -----
 1. The retention and the TTLs are shortened as in the table ``logins``, so a document's whole life
-   takes under a minute. LevelDB's write buffer and cache, and the cache of election promises, are
-   shrunk too, because they would take the whole run to fill.
+   takes under a minute. LevelDB's write buffer and cache, the cache of election promises and the
+   console's history are shrunk too, because they would take the whole run to fill.
 2. The first third of the run is for warming up. A figure has levelled off unless it is higher in
    the last third than in the second, by more than its tolerance.
 3. Sizes rise and fall with each purge and compaction, so their peaks are compared.

@@ -110,6 +110,8 @@ class RecordStore:
         #: Whether the stored ids are being scanned again, because an id with a future timestamp
         #: makes ``_id_filter`` require a disk lookup for every new id.
         self._is_rescanning_future_ids = False
+        #: How many ids ``_id_filter`` has kept although their records were removed.
+        self._stale_id_count = 0
         self._leaf_log = MerkleLeafStore(engine)
         #: The number of records that the current batch changes.
         self._changed_record_count = 0
@@ -294,6 +296,7 @@ class RecordStore:
         """Delete a record that has expired, was purged, or was moved to the quarantine."""
         self._changed_record_count += 1
         self.count -= 1
+        self._stale_id_count += 1
         lifetime = lifetime_of(encoded)
         self._remove_from_indexes(document_id, encoded, lifetime)
         self.subjects.update(document_id, encoded, None)
@@ -621,6 +624,18 @@ class RecordStore:
         if self._is_rescanning_future_ids:
             self._id_scan_position = RECORD_PREFIX
         return self._is_rescanning_future_ids
+
+    def renew_id_filter(self, stale_ids_min: int) -> bool:
+        """Start an empty id filter if most ids in the current one have been removed.
+
+        A Bloom filter cannot drop an id, so it would grow with every key that the node ever stored.
+        Returns whether a new filter was started. The caller must then act as after ``set_horizon``.
+        """
+        if self.is_loading_id_filter or self._stale_id_count < max(stale_ids_min, 4 * self.count):
+            return False
+        self._id_filter = IdFilter(self._id_filter.newest_ms)
+        self._id_scan_position, self._stale_id_count = RECORD_PREFIX, 0
+        return True
 
     @property
     def is_loading_id_filter(self) -> bool:

@@ -18,6 +18,8 @@ _POLL_INTERVAL_S: Final = 1.0
 _INITIAL_RECORDS: Final = 10_000
 #: Reading this many records costs about as much as one lookup that the filter would have saved.
 _RECORDS_PER_MISSED_LOOKUP: Final = 32
+#: A filter is replaced only once it has this many removed ids, which take 1 to 2 MB.
+_STALE_IDS_MIN: Final = 500_000
 
 
 class IdFilterBuilder(ServiceBase):
@@ -27,7 +29,8 @@ class IdFilterBuilder(ServiceBase):
     no record, so it never costs much more than they do, and a node at rest does not read its disk.
 
     The filter relies on the timestamps in UUIDv7 ids. Ids with future timestamps can make it
-    ineffective, in which case the service scans again.
+    ineffective, in which case the service scans again. It also does so once most of the filter's
+    ids have been removed, which keeps its memory in proportion to the stored records.
 
     The service also regularly advances the filter's *horizon*: the latest timestamp that an id can
     plausibly have (``kvnode.replica.id_filter``).
@@ -40,6 +43,9 @@ class IdFilterBuilder(ServiceBase):
 
     async def run_once(self) -> RunOutcome:
         guard, records = self._node_state.clock_guard, self._replica.records
+        if records.renew_id_filter(_STALE_IDS_MIN):
+            # The scan reads only durable records.
+            await self._disk.wait_until_durable()
         now_ms = guard.now_ms()
         horizon_ms = now_ms + guard.tolerance_ms + _ID_CLOCK_SKEW_MARGIN_MS
         if guard.is_reliable and records.set_horizon(now_ms, horizon_ms):

@@ -199,7 +199,8 @@ class Reads:
             options = msgspec.structs.replace(options, version_seen_by_client=entry.seen_version)
         try:
             fetched = await self._store.read(document_id, options, deadline_s)
-            if fetched.required <= fetched.copies // 2 and self._may_be_stale(document_id, fetched):
+            is_minority = fetched.required <= fetched.copies // 2
+            if is_minority and self._may_be_stale(document_id, fetched.record, entry):
                 majority = at_least_majority(options, self._copies)
                 # The client has asked for one replica, so it does not fail for want of more. A
                 # delete that follows this read needs some of the time too.
@@ -288,12 +289,19 @@ class Reads:
             return is_derived_from_key(document_id)
         return not self._sessions.may_have_been_purged(entry)
 
-    def _may_be_stale(self, document_id: DocumentId, fetched: ReadResult) -> bool:
-        """Return whether a read has found a dead document whose key may have a later one."""
-        record, now_ms = fetched.record, self._now_ms()
+    def _may_be_stale(
+        self, document_id: DocumentId, record: Record | None, entry: SessionEntry | None
+    ) -> bool:
+        """Return whether a read has found a dead document whose key may have a later one.
+
+        A document also counts as dead if only the session has seen its end.
+        """
+        if record is None:
+            return False
+        now_ms, create = self._now_ms(), record.create
+        has_seen_end = entry is not None and create is not None and entry.saw_deletion_of(create)
         return (
-            record is not None
-            and record.status(now_ms) is not Status.ACTIVE
+            (has_seen_end or record.status(now_ms) is not Status.ACTIVE)
             and is_derived_from_key(document_id)
             and may_have_successor(
                 record, now_ms + self._clock_skew_ms, reuses_deleted_keys=self._reuses_deleted_keys

@@ -528,6 +528,21 @@ async def test_replica_that_missed_a_generation_does_not_hide_it(cluster):
     assert await key.get(A2, session=session) == "third"
 
 
+@simulated(FIVE)
+async def test_slow_replica_does_not_hide_the_successor_of_what_a_session_saw_expire(cluster):
+    key, session = Key(cluster), SimSession()
+    for name, machine in cluster.nodes.items():
+        machine.clock.jump((-1 if name == A1 else 0) - machine.clock.ahead_s)
+    await asyncio.sleep(5)
+    await key.set("a4", "first", ttl_s=2)
+    await asyncio.sleep(2.2)
+    for sender in cluster.nodes:
+        key.lose(sender, ELECTION, A1)
+    assert await key.get(A2, session=session) is None
+    assert await key.set("a4", "second") == "created"
+    assert await key.get(A1, object_quorums(cluster.settings), session=session) == "second"
+
+
 @simulated(reusing(ending(hints=HintSettings(total_bytes_max=0))))
 async def test_old_document_stays_deleted_after_its_successor_has_expired(cluster):
     key = Key(cluster, "key")

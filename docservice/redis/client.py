@@ -1,7 +1,7 @@
 """The state of a Redis connection, and the commands that take no keys."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
@@ -21,6 +21,7 @@ from docservice.redis.replies import (
     unsupported_feature_error,
 )
 from docservice.service import Service
+from kvnode.runtime.work import next_iteration
 
 #: The release of Redis whose replies the supported commands follow. Clients choose commands by it.
 REDIS_VERSION: Final = b"7.0.0"
@@ -53,6 +54,8 @@ class Client(msgspec.Struct, eq=False):
     #: would take effect one by one.
     is_in_transaction: bool = False
     has_quit: bool = False
+    #: Waits until a command may read its next large value (``kvnode.capacity.scheduler``).
+    next_turn: Callable[[], Awaitable[None]] = next_iteration
 
 
 class ClientCommands:

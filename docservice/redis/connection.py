@@ -88,7 +88,11 @@ class Connection(ClientSocket):
         super().__init__(loop, listener)
         self._listener, self._dispatcher = listener, dispatcher
         self._client = Client(
-            client_id, self._client_address, self._reserve_memory, not dispatcher.needs_token
+            client_id,
+            self._client_address,
+            self._reserve_memory,
+            not dispatcher.needs_token,
+            next_turn=listener.scheduler.next_turn,
         )
         self._parser = Parser(UNAUTHENTICATED_COMMAND_BYTES_MAX)
         self.apply_size_limit()

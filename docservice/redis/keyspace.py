@@ -77,9 +77,11 @@ class KeyCommands:
             client, keys, arguments[1:], NULL_REPLY_BY_PROTOCOL[client.resp_version]
         )
 
-    async def exists(self, _: Client, keys: KeyService, arguments: list[bytes]) -> bytes:
+    async def exists(self, client: Client, keys: KeyService, arguments: list[bytes]) -> bytes:
         count = 0
-        async with aclosing(self._fetch_in_batches(self._read, keys, arguments[1:])) as batches:
+        async with aclosing(
+            self._fetch_in_batches(client, self._read, keys, arguments[1:])
+        ) as batches:
             async for batch in batches:
                 count += sum(_raise_if_error(result) is not None for result in batch)
         return integer_reply(count)
@@ -120,7 +122,7 @@ class KeyCommands:
     ) -> bytes:
         values: list[bytes] = []
         size = 0
-        async with aclosing(self._fetch_in_batches(self._read, keys, names)) as batches:
+        async with aclosing(self._fetch_in_batches(client, self._read, keys, names)) as batches:
             async for batch in batches:
                 contents = [
                     None if found is None else found.stored_document.content
@@ -212,10 +214,10 @@ class KeyCommands:
             _read_and_erase, keys, key, NULL_REPLY_BY_PROTOCOL[client.resp_version]
         )
 
-    async def delete(self, _: Client, keys: KeyService, arguments: list[bytes]) -> bytes:
+    async def delete(self, client: Client, keys: KeyService, arguments: list[bytes]) -> bytes:
         """Run DEL or UNLINK."""
         count, names = 0, list(dict.fromkeys(arguments[1:]))
-        async with aclosing(self._fetch_in_batches(_erase_unread, keys, names)) as batches:
+        async with aclosing(self._fetch_in_batches(client, _erase_unread, keys, names)) as batches:
             async for batch in batches:
                 count += sum(isinstance(result, FoundDocument) for result in batch)
                 if errors := [result for result in batch if isinstance(result, Exception)]:
@@ -228,7 +230,7 @@ class KeyCommands:
         return self._now_s() + self._timeout_s
 
     async def _fetch_in_batches(
-        self, fetch: _DocumentFetcher, keys: KeyService, names: list[bytes]
+        self, client: Client, fetch: _DocumentFetcher, keys: KeyService, names: list[bytes]
     ) -> AsyncGenerator[Sequence[FoundDocument | Exception | None], None]:
         """Fetch keys in concurrent batches that share one deadline, and yield results in order."""
         deadline_s, remaining, has_large_value = self._new_deadline_s(), deque(names), False
@@ -254,7 +256,7 @@ class KeyCommands:
             yield await run_concurrently(map(fetch_or_error, next_batch()))
             if remaining:
                 # Local reads never suspend, so a long command would keep other clients waiting.
-                await next_iteration()
+                await (client.next_turn() if has_large_value else next_iteration())
 
 
 async def finish_get(read: PendingRead, missing_reply: bytes) -> bytes:

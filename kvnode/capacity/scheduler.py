@@ -5,6 +5,9 @@ of connections each read one in every iteration of the event loop, other request
 because they need several iterations. So a request waits in a queue if it is pipelined, or if the
 current iteration has already read several large records. Its timeout starts when it leaves.
 Pipelined requests have their own queue, so that they cannot delay other clients for long.
+
+libuv accepts only one connection in each iteration. So after a turn with large records, the queues
+leave a few iterations to other work, or a new client would wait one turn for each client before it.
 """
 
 import asyncio
@@ -17,6 +20,9 @@ from kvnode.capacity.capacity import Capacity
 
 #: How many large records each queue may read in one iteration.
 LARGE_RECORDS_PER_ITERATION: Final = 8
+#: The limits of the pause after such a turn. An iteration with nothing to do takes microseconds.
+SPARE_ITERATIONS: Final = 32
+_SPARE_TIME_MAX_S: Final = 0.01
 
 
 class RequestScheduler:
@@ -38,19 +44,42 @@ class RequestScheduler:
             self._is_scheduled = True
             self._loop.call_soon(self._run, context=self._context)
 
+    def next_turn(self) -> asyncio.Future[None]:
+        """Return a future after which a running request may read its next large record."""
+        turn: asyncio.Future[None] = self._loop.create_future()
+
+        def start_turn() -> None:
+            # The request resumes only in the next iteration, so its record is counted here.
+            self._capacity.large_records_left -= 1
+            if not turn.done():
+                turn.set_result(None)
+
+        self.call_soon(start_turn, is_pipelined=True)
+        return turn
+
     def _run(self) -> None:
+        large_count = 0
         try:
-            self._serve(self._new)
-            self._serve(self._pipelined)
+            large_count += self._serve(self._new)
+            large_count += self._serve(self._pipelined)
         finally:
             self._is_scheduled = bool(self._new or self._pipelined)
             if self._is_scheduled:
-                self._loop.call_soon(self._run, context=self._context)
+                until_s = self._loop.time() + _SPARE_TIME_MAX_S
+                self._pause(SPARE_ITERATIONS if large_count else 0, until_s)
 
-    def _serve(self, queue: deque[Callable[[], None]]) -> None:
+    def _pause(self, iterations: int, until_s: float) -> None:
+        if iterations and self._loop.time() < until_s:
+            self._loop.call_soon(self._pause, iterations - 1, until_s, context=self._context)
+        else:
+            self._loop.call_soon(self._run, context=self._context)
+
+    def _serve(self, queue: deque[Callable[[], None]]) -> int:
+        """Give a queue its turn, and return how many large records it has read."""
         capacity = self._capacity
         capacity.large_records_left = LARGE_RECORDS_PER_ITERATION
         for _ in range(len(queue)):
             queue.popleft()()
             if not capacity.large_records_left:
                 break
+        return LARGE_RECORDS_PER_ITERATION - capacity.large_records_left

@@ -2,12 +2,17 @@
 
 import asyncio
 import gc
+from collections import Counter
 from contextlib import suppress
 from functools import partial
 
 import pytest
 
-from kvnode.capacity.scheduler import LARGE_RECORDS_PER_ITERATION, RequestScheduler
+from kvnode.capacity.scheduler import (
+    LARGE_RECORDS_PER_ITERATION,
+    SPARE_ITERATIONS,
+    RequestScheduler,
+)
 from kvnode.errors import Overloaded, ShortOfMemory, StoreError
 from kvnode.model.codec import encode
 from kvnode.model.record import Record, Tombstone
@@ -162,8 +167,23 @@ async def test_pipelines_of_large_reads_take_turns_and_small_ones_do_not_wait():
     await asyncio.sleep(0)
     assert len(served) == 50 + LARGE_RECORDS_PER_ITERATION
     scheduler.call_soon(partial(serve, "new", 10), is_pipelined=False)
-    await asyncio.sleep(0)
-    served.remove("new")
-    for _ in range(50 // LARGE_RECORDS_PER_ITERATION):
+    for _ in range(50 * SPARE_ITERATIONS):
         await asyncio.sleep(0)
+    assert served.index("new") == 50 + LARGE_RECORDS_PER_ITERATION
+    served.remove("new")
     assert served == list(range(100))
+
+
+@virtually
+async def test_turns_with_large_records_leave_iterations_in_which_to_accept_clients():
+    scheduler = RequestScheduler(asyncio.get_running_loop(), new_capacity())
+    turns = [scheduler.next_turn() for _ in range(3 * LARGE_RECORDS_PER_ITERATION)]
+    turns[0].cancel()
+    iterations_by_turns_granted = Counter()
+    while not turns[-1].done():
+        await asyncio.sleep(0)
+        iterations_by_turns_granted[sum(turn.done() for turn in turns)] += 1
+    pauses = [
+        iterations_by_turns_granted[number * LARGE_RECORDS_PER_ITERATION] for number in (1, 2)
+    ]
+    assert 2 * min(pauses) >= SPARE_ITERATIONS

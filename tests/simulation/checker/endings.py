@@ -33,8 +33,18 @@ def judge_endings(operations, evidence):
                 yield Violation.of("I71", f"the cause hides {take}", op)
         yield from _unrecognised_repeats(take, operations, evidence)
     for op in operations:
-        if op.first_result is not None and all(twin.refused for twin in op.twins_among(operations)):
+        if op.first_result is not None and not _may_have_arrived_before(op, operations, evidence):
             yield Violation.of("I73", "no earlier arrival has taken effect", op)
+
+
+def _may_have_arrived_before(repeat, operations, evidence):
+    if not all(twin.refused for twin in repeat.twins_among(operations)):
+        return True
+    if not isinstance(repeat.first_result, CreateSuccess):
+        return False
+    # A server that forwards a put sends it to another owner if the first does not respond.
+    stored_s = evidence.stored_s.get(repeat.document_id, {})
+    return stored_s.get(repeat.first_result.stored_document, -inf) >= repeat.invoked_s
 
 
 def _is_explained(report, operations, evidence):

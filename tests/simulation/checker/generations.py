@@ -58,13 +58,19 @@ def judge_converged_generations(operations, held, evidence, now_s):
             if live and now_s < document.expires_s:
                 what = f"{document} is not deleted everywhere: {op}"
                 yield from key.survival("I4", what, document, op)
-            # An earlier generation that had expired is not this delete's document. Repair skips it,
-            # and each replica erases it within the deadline after its TTL.
+            # Repair skips expired documents, and each replica erases them within the deadline after
+            # their TTL. That is all that removes a document which had ended before this delete, or
+            # whose tombstone has been replaced by a later generation that has expired too.
+            later = [one for one in key.documents.values() if one.generation > document.generation]
             had_ended = document.expires_s < op.invoked_s and any(
-                later.generation > document.generation and later.sent_s < op.invoked_s
-                for later in key.documents.values()
+                one.sent_s < op.invoked_s for one in later
             )
-            if op.erases and copies and not (had_ended and now_s < key.erasure_due_s(document)):
+            is_skipped = had_ended or any(
+                max(document.expires_s, one.expires_s) < now_s
+                and any(record and record.create == one.create for record in held)
+                for one in later
+            )
+            if op.erases and copies and not (is_skipped and now_s < key.erasure_due_s(document)):
                 what = f"{document} is not erased everywhere: {op}"
                 yield from key.survival("I35", what, document, op)
 

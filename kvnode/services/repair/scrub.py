@@ -188,6 +188,8 @@ class Scrub(ServiceBase):
             return
         left, forest = _RECORDS_PER_RUN, self._replica.records.forest
         while self._segments_to_check and left > 0 and self._unfinished_bucket_check is None:
+            # The previous segment's correction is a write in flight too (rule 3).
+            await self._disk.wait_until_durable()
             segment = self._segments_to_check.popleft()
             if not isinstance(segment, TimeBucket):
                 page, _ = self._read_leaves(segment, 1)

@@ -345,3 +345,22 @@ async def test_suspect_bucket_is_read_in_limited_steps(disks):
         steps.append([])
         await disks.scrub.run_once()
     assert (disks.logged, max(map(len, steps))) == (["bucket.corrected"], 128)
+
+
+@virtually
+async def test_one_round_corrects_the_digests_of_all_suspects():
+    """Each correction is a write, which must not prevent the next one."""
+    disks = Disks()
+    await disks.one_pass()
+    records, expected = disks.here.replica.records, disks.roots(disks.there)
+    for leaf in range(20, 30):
+        records.forest.set_leaf_digest(leaf, leaf)
+        records.scrub_state.suspect_durably(leaf)
+    for number in range(10**6, 10**6 + 10):
+        bucket = TimeBucket(LifetimeFamily.DELETED, 0, number)
+        records.forest.xor_into_bucket_digest(bucket, number)
+        records.scrub_state.suspect_durably(bucket)
+    await disks.here.replica.disk.wait_until_durable()
+    while await disks.scrub.run_once() is not RunOutcome.IDLE:
+        pass
+    assert (disks.roots(disks.here), records.scrub_state.suspects) == (expected, {})

@@ -44,7 +44,7 @@ class Table(msgspec.Struct, frozen=True):
     notes: list[str] = []
     #: A sentence for the README.
     headline: str = ""
-    #: Columns that pages leave out: comparisons with other versions, and figures shown elsewhere.
+    #: The columns and rows that pages leave out: other versions, and figures shown elsewhere.
     terminal_only: list[str] = []
     #: Why the result is not acceptable, if the benchmark has a verdict.
     failure: str = ""
@@ -53,6 +53,7 @@ class Table(msgspec.Struct, frozen=True):
         rows = [
             {column: value for column, value in row.items() if column not in self.terminal_only}
             for row in self.rows
+            if next(iter(row.values())) not in self.terminal_only
         ]
         return msgspec.structs.replace(self, rows=rows)
 

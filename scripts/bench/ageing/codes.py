@@ -163,7 +163,9 @@ async def measure_codes(
         "PostgreSQL is a `DELETE` of the expired codes and a `VACUUM`, and that of Valkey is the "
         "expiry. Neither removes the codes from its files, and Valkey has no index of subjects.",
     )
-    return Table("codes", [_line(lane, lanes[0]) for lane in lanes], [*method, *notes])
+    lines = [_line(lane, lanes[0]) for lane in lanes]
+    compared = [f"{version}, {title}" for version in [*versions][1:] for title in _RECIPES]
+    return Table("codes", lines, [*method, *notes], terminal_only=compared)
 
 
 async def _start_peers(host: Host, say: Callable[[str], None]) -> list[_Lane]:

@@ -517,6 +517,7 @@ async def test_id_filter_is_filled_in_the_background_after_startup():
     left = [False, True, True]
     records = SimpleNamespace(
         load_next_page_into_id_filter=lambda _: left.pop(),
+        renew_id_filter=lambda _: False,
         is_loading_id_filter=True,
         missed_lookup_count=0,
     )

@@ -11,7 +11,7 @@ from docservice.outcomes import CreateSuccess, DocumentDeleted, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, WriteTimeout
 from kvnode.model import record
 from kvnode.model.codec import encode
-from kvnode.model.record import Create, Record, Tombstone, merge
+from kvnode.model.record import Create, Record, Tombstone, TombstoneMark, merge
 from kvnode.storage.keys import record_key
 from kvnode.store import ReadOptions, ReadResult, WriteOptions, WriteResult
 from kvnode.topology.rings import build_initial_rings
@@ -372,4 +372,4 @@ def test_delete_of_a_conflicts_loser_is_delivered_only_with_its_tombstone(winner
 def test_checker_imports_only_data_types_from_the_merge_rules():
     imported = vars(generations).values()
     shared = {one for one in imported if getattr(one, "__module__", "") == record.__name__}
-    assert shared == {Create, Tombstone}
+    assert shared == {Create, Tombstone, TombstoneMark}

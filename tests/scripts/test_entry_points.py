@@ -8,6 +8,8 @@ import socket
 import subprocess
 import sys
 from contextlib import closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -145,8 +147,11 @@ def test_erasure_benchmark_reports_its_tables(python):
     [("history", "sweep per document"), ("logins", "deferred work"), ("codes", "Stele, a key per")],
 )
 def test_ageing_benchmark_reports_its_table(table, row, python):
-    sizes = "--rounds", "2", "--documents", "200"
-    assert f"| {row}" in python("-m", "scripts.bench", "--only", table, *sizes)
+    # PostgreSQL runs as another user, who cannot enter pytest's directories.
+    with TemporaryDirectory() as directory:
+        Path(directory).chmod(0o711)
+        options = "--rounds", "2", "--documents", "200", "--directory", directory
+        assert f"| {row}" in python("-m", "scripts.bench", "--only", table, *options)
 
 
 @pytest.mark.long

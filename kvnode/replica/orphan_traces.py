@@ -9,7 +9,7 @@ Rules
 1. A replica stores such a trace in the batch that discards the tombstone. Each replica that voted
    for the take thus has the tombstone, the trace, or a record that has inherited it.
 2. A row has only the end of the id, because it outlives the key's tombstone. Tags are random, so
-   another key with the same end is not affected.
+   a take of another key with the same end is never mistaken for a repeat.
 3. Only the KEYS_MAX keys with the latest traces have a row. Repeats arrive within seconds.
 """
 

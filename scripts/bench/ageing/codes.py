@@ -3,8 +3,8 @@
 Rules
 -----
 1. Each client sends the requests of one code after another. One code in five is never taken.
-2. In each round, every store gets the same codes, in random order. The round ends when no cluster
-   has a record or an unerased byte left, so it includes the expiry, the purge and the erasure.
+2. In each round, the stores get the same codes, and take turns in random order. The round ends when
+   no cluster has a record or unerased content left, so it includes expiry, purge and erasure.
 3. A round is much shorter than the scrub's interval, so it includes no scrub.
 """
 

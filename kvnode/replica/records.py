@@ -261,16 +261,15 @@ class RecordStore:
     def correct_leaf_digest(self, tail: int, digest: int) -> bool:
         """Set a Merkle leaf's digest to ``digest``, and return whether that changed it.
 
-        Nothing is changed while writes are in flight. The leaf in memory already includes those
-        writes, but ``digest`` covers only durable records.
+        Nothing is changed while writes to the leaf are in flight. The leaf in memory already
+        includes those writes, but ``digest`` covers only durable records.
 
         Args:
             digest: The XOR of the digests of the leaf's durable records.
         """
-        if (
-            not self._engine.is_all_durable()
-            or self.forest.digest_of_leaf_range(LeafRange(tail, 1)) == digest
-        ):
+        is_right = self.forest.digest_of_leaf_range(LeafRange(tail, 1)) == digest
+        start, stop = first_key_of_merkle_leaf(tail), first_key_of_merkle_leaf(tail + 1)
+        if is_right or not self._engine.is_range_durable(start, stop):
             return False
         self.forest.set_leaf_digest(tail, digest)
         self.forest.mark_leaf_changed(tail)
@@ -282,10 +281,11 @@ class RecordStore:
     def correct_bucket_digest(self, bucket: TimeBucket, digest: int) -> bool:
         """Set a time bucket's Merkle digest to ``digest``, and return whether that changed it.
 
-        Nothing is changed while writes are in flight.
+        Nothing is changed while writes to the bucket are in flight.
         """
         change = self.forest.digest_of_bucket(bucket) ^ digest
-        if not self._engine.is_all_durable() or not change:
+        prefix = expiry_index_prefix(bucket)
+        if not change or not self._engine.is_range_durable(prefix, prefix_end_key(prefix)):
             return False
         self.forest.xor_into_bucket_digest(bucket, change)
         self._changed_record_count += 1

@@ -41,6 +41,7 @@ Source of rule 6: Rebello et al., "Can Applications Recover from fsync Failures?
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from itertools import chain
 from math import exp, inf
 from typing import Final, Protocol, TypeVar
 
@@ -293,6 +294,10 @@ class Engine(ABC):
     def is_all_durable(self) -> bool:
         """Return whether all changes so far are durable."""
         return not (self._pending or self.batch_in_flight)
+
+    def is_range_durable(self, start: bytes, stop: bytes) -> bool:
+        """Return whether all changes so far to the keys with start <= key < stop are durable."""
+        return not any(start <= key < stop for key in chain(self._pending, self.batch_in_flight))
 
     @property
     def pending_bytes(self) -> int:

@@ -14,9 +14,10 @@ Rules
    reads of it with "unknown". No copy will ever be found if all other replicas lack the record and
    may have purged its document. The record is then quarantined, as an intact copy would be.
 3. Each digest is recomputed from the records on disk. A record that the disk has lost is then
-   missing from the digest, so anti-entropy fetches it again. No digest is corrected while a write
-   is in flight. A bucket's records are spread over its partition, so the bucket may change while a
-   pass reads them. If its digest differs at the partition's end, the bucket is read by itself.
+   missing from the digest, so anti-entropy fetches it again. A digest is not corrected while a
+   write that changes it is in flight. A bucket's records are spread over its partition, so the
+   bucket may change while a pass reads them. If its digest differs at the partition's end, the
+   bucket is read by itself.
 4. A record from a newer release is left unchanged, and so is the digest that includes it.
 5. A large bucket is read over several calls of ``run_once``. Its digest is corrected only if the
    bucket has not changed in the meantime.
@@ -188,7 +189,7 @@ class Scrub(ServiceBase):
             return
         left, forest = _RECORDS_PER_RUN, self._replica.records.forest
         while self._segments_to_check and left > 0 and self._unfinished_bucket_check is None:
-            # The previous segment's correction is a write in flight too (rule 3).
+            # A write in flight would put off the correction for an interval (rule 3).
             await self._disk.wait_until_durable()
             segment = self._segments_to_check.popleft()
             if not isinstance(segment, TimeBucket):

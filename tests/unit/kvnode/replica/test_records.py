@@ -113,9 +113,12 @@ class Store:
 
     def scrub(self):
         """Correct the digests of all leaves and of all known buckets."""
+        before = dict(self.held)
         self.put()
-        assert not self.records.correct_leaf_digest(0, 1), "a write is under way"
-        assert not self.records.correct_bucket_digest(TimeBucket(LifetimeFamily.DELETED, 0, 9), 1)
+        for document_id, encoded in before.items() ^ self.held.items():
+            assert not self.records.correct_leaf_digest(leaf_number_of(document_id), 1), "in flight"
+            if bucket := bucket_of(document_id, encoded):
+                assert not self.records.correct_bucket_digest(bucket, 1), "in flight"
         self.loop.run_all()
         leaves, buckets = self.digests()
         for tail in TAILS:

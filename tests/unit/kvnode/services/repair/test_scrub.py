@@ -364,3 +364,20 @@ async def test_one_round_corrects_the_digests_of_all_suspects():
     while await disks.scrub.run_once() is not RunOutcome.IDLE:
         pass
     assert (disks.roots(disks.here), records.scrub_state.suspects) == (expected, {})
+
+
+async def test_scrub_corrects_digests_on_a_node_that_is_never_idle(disks):
+    here, forest = disks.here, disks.here.replica.records.forest
+    here.commit_s, buckets = 0.001, [*forest.all_buckets()]
+    forest.set_leaf_digest(7, 12345)
+    for wrong, bucket in enumerate(buckets, 1):
+        forest.load_bucket_digest(bucket, wrong)
+
+    def write_again():
+        here.replica._engine.put(b"~other row", b"")
+        here.replica.disk.call_when_durable(write_again)
+
+    write_again()
+    await disks.one_pass()
+    here.replica._engine.has_failed = True
+    assert disks.roots(here) == disks.roots(disks.there)

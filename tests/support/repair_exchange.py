@@ -16,9 +16,9 @@ HERE, THERE = NodeId("a1"), NodeId("a2")
 class Two:
     """Two replicas with some documents. The first one starts the repairs."""
 
-    def __init__(self, documents):
+    def __init__(self, documents, now_ms=1_000_000):
         self.documents = documents
-        self.clock = LoopClock()
+        self.clock = LoopClock(now_ms)
         self.here, self.there = (Owner(self.clock, PARTITIONS) for _ in range(2))
         self.wire = Wire({HERE: self.here, THERE: self.there})
         for document_id, records in documents.items():

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from kvnode.model.codec import LifetimeFamily
+from kvnode.model.codec import LifetimeFamily, encode, lifetime_of
 from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.connection import RpcFailure
@@ -21,7 +21,7 @@ from kvnode.rpc.response_types import (
 from kvnode.services.repair import exchange, tree_reader
 from kvnode.services.repair.exchange import RepairAborted
 from kvnode.storage.keys import TimeBucket, expiry_index_key
-from kvnode.topology.ids import DocumentId
+from kvnode.topology.ids import DocumentId, id_from_idempotency_key, partition_of
 from tests.support.owners import virtually
 from tests.support.repair_exchange import HERE, PARTITIONS, THERE, Two, join
 
@@ -351,3 +351,30 @@ def test_repair_pauses_for_clients_unless_it_rebuilds_the_partition(is_fenced):
         assert (took_s >= leaves / exchange._PAGES_PER_PAUSE * exchange._PAUSE_S) != is_fenced
 
     check()
+
+
+@pytest.mark.parametrize("is_mine", [True, False])
+async def test_rebuild_compares_a_generation_that_is_swept_meanwhile(is_mine):
+    """Its tombstone is in a bucket that did not exist when the buckets were compared."""
+    key = id_from_idempotency_key(bytes(16), "", "key")
+    expired = Record(Create(b"", 1, 2, b"c" * 32, b"f" * 16, generation=1))
+    two = Two({}, now_ms=LATER_MS)
+    holder, partition = two.here if is_mine else two.there, partition_of(key, PARTITIONS)
+    encoded = encode(key, expired)
+    holder.replica.records.put(key, encoded, lifetime_of(encoded), None)
+    bucket = holder.replica.records.find_bucket_in_expiry_index
+    two.there.replica.states.set_purge_state(partition, PurgeState(1, 1, 5))
+    two.here.replica.states.set_purge_state(partition, PurgeState(1, 1, 5, fenced=True))
+    request = two.wire.request
+
+    def sweep_before_page(node, op, *rest):
+        if op is Op.PAGE and not holder.stored(key).tombstone:
+            assert holder.replica.remove_if_expired_or_purged(
+                key, bucket(key), expiring=1, deleted=0
+            )
+        holder.replica.disk.call_when_durable(lambda: request(node, op, *rest))
+
+    two.wire.request = sweep_before_page
+    assert partition in (await two.compare()).repaired_partitions
+    assert two.here.stored(key) == two.there.stored(key)
+    assert (two.here.stored(key) is None) == is_mine

@@ -86,13 +86,13 @@ class ErasureOrder(msgspec.Struct, frozen=True, gc=False, array_like=True):
         """Return the tombstone that erases a covered record (rule 3).
 
         A node that applies the order late uses its own time. The other replicas could otherwise
-        have purged the tombstone's bucket already.
+        have purged the tombstone's bucket already. The ending has the order's time in any case.
         """
         if record.tombstone is not None:
             return record.tombstone.erasing(record)
         is_late = now_ms > self.requested_at_ms + retention_ms // 2
         erased_ms = now_ms if is_late else self.requested_at_ms
-        ending = new_ending(cluster_format, Cause.ERASED, erased_ms)
+        ending = new_ending(cluster_format, Cause.ERASED, self.requested_at_ms)
         tombstone = Tombstone(erased_ms, erased_ms + retention_ms, erased=True, ending=ending)
         has_key = is_derived_from_key(document_id)
         return tombstone.naming(record) if has_key else tombstone.erasing(record)

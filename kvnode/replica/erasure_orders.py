@@ -30,8 +30,9 @@ import msgspec
 from kvnode.errors import CorruptRecord, Overloaded
 from kvnode.model.attributes import decode_attributes, subjects_in
 from kvnode.model.codec import decode_without_verifying, lifetime_of
+from kvnode.model.endings import Cause
 from kvnode.model.erasure_order import ErasureOrder
-from kvnode.model.record import Create
+from kvnode.model.record import Create, Tombstone
 from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX, scan_prefix_skipping_corruption
@@ -84,6 +85,7 @@ class ErasureOrders:
         self._expired_until_ms = -1
         self._by_tenant_and_prefix: dict[tuple[str, bytes], list[ErasureOrder]] = {}
         self._count_by_tenant: Counter[str] = Counter()
+        self._count_by_request_time: Counter[int] = Counter()
         self._urgent_count = 0
         #: No order covers a document that was created after this time.
         self.created_until_ms = -1
@@ -104,6 +106,14 @@ class ErasureOrders:
                 if create.created_at_ms <= order.created_until_ms and order.concerns(attributes):
                     return order
         return None
+
+    def has_derived(self, tombstone: Tombstone) -> bool:
+        """Return whether a tombstone erases its document at the time of a retained order."""
+        times, ending = self._count_by_request_time, tombstone.ending
+        return tombstone.erased and (
+            tombstone.deleted_at_ms in times
+            or (ending is not None and ending.cause is Cause.ERASED and ending.at_ms in times)
+        )
 
     def note_arrival(self, create: Create | None) -> None:
         """Record an uncovered document in the orders for its subjects (rule 6)."""
@@ -243,6 +253,9 @@ class ErasureOrders:
                 self._count_by_tenant[order.tenant] -= 1
                 if not self._count_by_tenant[order.tenant]:
                     del self._count_by_tenant[order.tenant]
+                self._count_by_request_time[order.requested_at_ms] -= 1
+                if not self._count_by_request_time[order.requested_at_ms]:
+                    del self._count_by_request_time[order.requested_at_ms]
         if any(
             order.created_until_ms
             == (self.created_until_ms if order.subject_prefix else self.tenants_created_until_ms)
@@ -279,6 +292,7 @@ class ErasureOrders:
         key, until_ms = (order.tenant, order.subject_prefix), order.created_until_ms
         self._by_tenant_and_prefix.setdefault(key, []).append(order)
         self._count_by_tenant[order.tenant] += 1
+        self._count_by_request_time[order.requested_at_ms] += 1
         self._urgent_count += order.is_urgent
         self.created_until_ms = max(self.created_until_ms, until_ms)
         if not order.subject_prefix:

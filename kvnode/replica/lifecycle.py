@@ -58,11 +58,14 @@ Rules for times
     the deleted document. A coordinator that sees neither of the two takes the key for unused. Its
     record must not replace the tombstone, or nothing would stop that document from returning. So
     the tombstone wins until it is purged, as it does before its purge time.
-13. A node that has missed the delete and the purge of a key's later generation turns its copy into
-    a tombstone when the TTL ends. That tombstone outlasts the purge, and would replace the key's
-    next document. So rule 2 applies to it as to the copy, but it is dropped, not quarantined.
+13. A node that has missed the delete and the purge of a key's document may *derive* a tombstone
+    from its copy: when the TTL of a later generation ends, or when an erasure order covers the
+    copy. That tombstone outlasts the purge, and would replace the key's next document. So rule 2
+    applies to it as to the copy, but it is dropped, not quarantined. No client relies on it,
+    because every replica derives its own.
 """
 
+from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final
 
@@ -71,7 +74,7 @@ import msgspec
 from kvnode.clocks.guard import ClockGuard
 from kvnode.model.codec import DELETED, EXPIRING, RecordLifetime, time_bucket_of
 from kvnode.model.generations import is_tombstone_of_expired
-from kvnode.model.record import NEVER_EXPIRES_MS, Record, presumes_purge_of
+from kvnode.model.record import NEVER_EXPIRES_MS, Record, Tombstone, presumes_purge_of
 from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.settings import LifecycleSettings
 
@@ -146,10 +149,21 @@ class IncomingRecordDecision(Enum):
 
 
 class ExpiryAndPurgePolicy:
-    """Decides when records expire and tombstones are purged, and tracks each partition's purges."""
+    """Decides when records expire and tombstones are purged, and tracks each partition's purges.
 
-    def __init__(self, guard: ClockGuard, settings: LifecycleSettings, partitions: int) -> None:
+    Args:
+        is_derived_from_order: Returns whether a tombstone is the result of an erasure order.
+    """
+
+    def __init__(
+        self,
+        guard: ClockGuard,
+        settings: LifecycleSettings,
+        partitions: int,
+        is_derived_from_order: Callable[[Tombstone], bool] = lambda _: False,
+    ) -> None:
         self._clock_guard = guard
+        self._is_derived_from_order = is_derived_from_order
         self.bucket_ms = max(1, round(settings.purge_bucket_s * 1000))
         self.clock_skew_max_ms = round(settings.clock_skew_max_s * 1000)
         self.retention_ms = round(settings.tombstone_retention_s * 1000)
@@ -219,12 +233,19 @@ class ExpiryAndPurgePolicy:
             has_purged and self._clock_guard.is_in_future(lifetime.created_at_ms)
         )
 
-    def may_be_expiry_of_purged(self, partition: int, record: Record) -> bool:
-        """Return whether a record is the tombstone of an expired copy that may be stale (rule 13).
+    def _is_derived_tombstone(self, record: Record) -> bool:
+        """Return whether a replica has derived a key's tombstone from its copy (rule 13)."""
+        tombstone = record.tombstone
+        if tombstone is None or not tombstone.is_named:
+            return False
+        return is_tombstone_of_expired(record) or self._is_derived_from_order(tombstone)
+
+    def may_be_derived_from_purged(self, partition: int, record: Record) -> bool:
+        """Return whether a record is the tombstone of a copy that may be stale (rule 13).
 
         Call this for a record that another replica does not have.
         """
-        return is_tombstone_of_expired(record) and self.may_be_purged(
+        return self._is_derived_tombstone(record) and self.may_be_purged(
             partition, RecordLifetime(EXPIRING, record.expires_at_ms, record.created_at_ms, 0)
         )
 
@@ -237,7 +258,7 @@ class ExpiryAndPurgePolicy:
         state = self._purge_states[partition]
         return (
             state.purged_up_to_bucket > 0
-            and (old.tombstone is None or is_tombstone_of_expired(old))
+            and (old.tombstone is None or self._is_derived_tombstone(old))
             and old.created_at_ms <= state.newest_purged_deletion_ms + self.clock_skew_max_ms
             and old.created_at_ms + self.retention_ms <= new.created_at_ms
         )

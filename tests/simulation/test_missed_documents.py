@@ -19,9 +19,11 @@ from tests.simulation.clocks import NOTICED_S, YEAR_S, jump
 from tests.simulation.cluster import settings_of
 from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import level
+from tests.simulation.labels import Label
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
 from tests.simulation.support.elections import STEP_S, Key
+from tests.simulation.support.erasure_orders import erase_subject
 from tests.simulation.support.lifecycle import PURGED_WITHIN_S, ending, holders
 from tests.simulation.support.region_loss import heard
 from tests.simulation.support.regions import LEVELLED, A, B
@@ -193,12 +195,13 @@ async def test_rebuild_removes_an_expired_generation_whose_tombstone_was_purged(
 
 @pytest.mark.parametrize("key_set", ["before", "after"])
 @pytest.mark.parametrize("kept_in", ["records", "hint"])
+@pytest.mark.parametrize("ended_by", ["expiry", "order", "late order"])
 @simulated(
-    ending(partitions=1, hints=HintSettings(window_s=10)),
+    ending(partitions=1, hints=HintSettings(window_s=10), retention_s=60.0),
     conditions=Conditions(erasure_deadline_s=8.0),
 )
-async def test_expiry_on_a_node_that_missed_a_purge_spares_the_next_value(
-    cluster, kept_in, key_set
+async def test_tombstone_of_a_copy_that_missed_a_purge_spares_the_next_value(
+    cluster, ended_by, kept_in, key_set
 ):
     """a3 misses an early delete, and turns its copy into a tombstone that outlasts the purge.
 
@@ -209,7 +212,8 @@ async def test_expiry_on_a_node_that_missed_a_purge_spares_the_next_value(
     await asyncio.sleep(2)
     if kept_in == "hint":
         key.lose("a3", [Op.MERGE], "a2")
-    await key.set("a3", "second", ttl_s=int(PURGED_WITHIN_S))
+    cluster.labels.by_content["second"] = Label(subjects=("user:1",))
+    await key.set("a3", "second", ttl_s=45 if ended_by == "expiry" else None)
     await asyncio.sleep(STEP_S)
     assert stale.stored(key.id).generation == 1
     cluster.cut_off("a3")
@@ -220,9 +224,15 @@ async def test_expiry_on_a_node_that_missed_a_purge_spares_the_next_value(
     await asyncio.sleep(EXPIRED_S)
     key.control("a3")
     await cluster.delete("a1", key.id, write=2)
-    await cluster.until(lambda: stale.stored(key.id).tombstone, 2 * PURGED_WITHIN_S, "no sweep")
-    await asyncio.sleep(2.5)
-    assert holders(cluster, key.id) == ["a3"]
+    if ended_by != "expiry":
+        # a3 is reachable just long enough to receive the order.
+        await asyncio.sleep(32.0 * (ended_by == "order"))
+        await erase_subject(cluster, "a1", "user:1")
+        await asyncio.sleep(32.0 * (ended_by == "late order"))
+        (state,) = cluster.nodes["a1"].serving.replica.erasure_orders.states.values()
+        stale.serving.replica.erasure_orders.add(state.order)
+    await cluster.until(lambda: holders(cluster, key.id) == ["a3"], 90.0, "no purge")
+    assert stale.stored(key.id).tombstone
     assert cluster.hints_of("a3", "a2", key.id) == (kept_in == "hint")
     if key_set == "before":
         assert await key.set("a1", "third") == "created"

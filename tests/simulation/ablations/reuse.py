@@ -13,6 +13,7 @@ from kvnode.coordinator.keyed import IdempotentCreates
 from kvnode.coordinator.write_starter import WriteStarter
 from kvnode.model.record import Tombstone, TombstoneMark
 from kvnode.replica import lifecycle
+from kvnode.replica.erasure_orders import ErasureOrders
 from tests.simulation.ablations import ablation, collect_tests, instead, played
 
 scenarios = collect_tests("tests/simulation/test_reuse_across_regions.py")
@@ -144,13 +145,26 @@ def new_node_trusts_its_wall_clock(original, records, guard):
     return None if guard.state is ClockState.UNKNOWN else original(records, guard)
 
 
+_stale_tombstone = partial(
+    missed.test_tombstone_of_a_copy_that_missed_a_purge_spares_the_next_value, 0
+)
+
+
+@instead(
+    ErasureOrders,
+    "has_derived",
+    "None == 'third'",
+    partial(_stale_tombstone, "order", "hint", "before"),
+)
+def erasure_of_a_stale_copy_counts_as_a_delete(*_):
+    return False
+
+
 @instead(
     lifecycle,
     "is_tombstone_of_expired",
     "None == 'third'",
-    partial(
-        missed.test_expiry_on_a_node_that_missed_a_purge_spares_the_next_value, 0, "hint", "before"
-    ),
+    partial(_stale_tombstone, "expiry", "hint", "before"),
 )
 def expiry_of_a_stale_copy_counts_as_a_delete(_):
     return False

@@ -14,7 +14,9 @@ RETENTION_S = 20.0
 PURGED_WITHIN_S = RETENTION_S + 25.0
 
 
-def ending(nodes=3, hints=None, partitions=16, sweep_interval_s=1.0, copies=3):
+def ending(
+    nodes=3, hints=None, partitions=16, sweep_interval_s=1.0, copies=3, retention_s=RETENTION_S
+):
     """Return settings with retention times of seconds instead of months."""
     return settings_of(
         nodes,
@@ -23,7 +25,7 @@ def ending(nodes=3, hints=None, partitions=16, sweep_interval_s=1.0, copies=3):
         hints=hints,
         antientropy=AntiEntropySettings(interval_s=2.0),
         lifecycle=LifecycleSettings(
-            tombstone_retention_s=RETENTION_S,
+            tombstone_retention_s=retention_s,
             purge_bucket_s=2.0,
             sweep_interval_s=sweep_interval_s,
             clock_skew_max_s=5.0,

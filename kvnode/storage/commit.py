@@ -291,10 +291,6 @@ class Engine(ABC):
         """Like ``get``, for a row that the caller is likely to change."""
         return self.get(key)
 
-    def is_all_durable(self) -> bool:
-        """Return whether all changes so far are durable."""
-        return not (self._pending or self.batch_in_flight)
-
     def is_range_durable(self, start: bytes, stop: bytes) -> bool:
         """Return whether all changes so far to the keys with start <= key < stop are durable."""
         return not any(start <= key < stop for key in chain(self._pending, self.batch_in_flight))

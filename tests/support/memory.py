@@ -262,6 +262,9 @@ class MemoryEngine(SealingEngine):
         self._load_keys()
         disk.forget_unreadable_old_values()
 
+    def is_all_durable(self):
+        return not (self._pending or self.batch_in_flight)
+
     def get_stored(self, key):
         if key in self._disk.damaged:
             raise CorruptBlock(f"the value of {key.hex()} is damaged")

@@ -1,6 +1,8 @@
 """Proves that the tests find bugs: removing any one safeguard violates an invariant."""
 
+import re
 from inspect import isfunction, signature
+from pathlib import Path
 
 import pytest
 
@@ -67,6 +69,20 @@ def test_every_ablation_still_applies():
             assert patch.changes, f"{ablated.patch.__name__} changes nothing"
             for name, old, new in patch.changes:
                 assert _accepts_calls_of(new, old), f"{ablated.patch.__name__} does not fit {name}"
+
+
+def test_ablations_use_only_private_names_that_exist():
+    """A replacement that uses an outdated name crashes its node, and so proves nothing."""
+    root = Path(__file__).parents[2]
+
+    def find(pattern, *folders):
+        paths = [path for folder in folders for path in (root / folder).rglob("*.py")]
+        return {name for path in paths for name in re.findall(pattern, path.read_text())}
+
+    used = find(r"(?<!sys)\.(_[a-z]\w*)\b(?! = )", "tests/simulation/ablations")
+    defined = find(r"\b_[a-z]\w*", "kvnode", "docservice", "cluster")
+    defined |= find(r"(?:def |\.(?=\w+ = ))(_[a-z]\w*)", "tests/simulation", "tests/support")
+    assert used - defined == set()
 
 
 class _CheckedPatch(pytest.MonkeyPatch):

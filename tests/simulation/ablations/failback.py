@@ -134,7 +134,7 @@ async def slow_region_left_out(self, original, *arguments):
 )
 def watermark_compared_with_own_clock(self, region):
     """The watermark of a region whose clocks are ahead passes before its writes have arrived."""
-    until_ms = self._wall_ms_at(self._lags[region].until_s)
+    until_ms = self._unix_ms_at(self._lags[region].until_s)
     return self._watermarks.region_watermark_ms(region) >= until_ms
 
 

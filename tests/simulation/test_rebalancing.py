@@ -8,11 +8,14 @@ rules 2 and 3).
 import asyncio
 import contextlib
 from itertools import product
+from unittest.mock import patch
 
 import pytest
 
 from docservice.outcomes import DocumentNotFound, FoundDocument
 from kvnode.errors import StoreError
+from kvnode.services.layout.phases import LayoutPhaseService
+from kvnode.services.membership.lease_manager import LeaseManager
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.layout import RebalancePhase
 from kvnode.topology.settings import AntiEntropySettings, HintSettings
@@ -62,14 +65,21 @@ async def test_node_on_an_old_disk_snapshot_does_not_use_its_stale_layout(cluste
     for link in (("a2", "a4"), ("a4", "a2")):
         cluster.loop.network.cut(*link)
     old = cluster.nodes["a2"]
-    old.start()
-    await cluster.until(
-        lambda: old.documents is not None and old.serving.transport.connected(NodeId("a1")),
-        30.0,
-        "a1 and a2 are not connected",
-        poll_s=0.000_1,
-    )
-    await asyncio.gather(*(_created(cluster, "a2", f"by an old copy {n}") for n in range(60)))
+    # The current layout or a check-in would usually overtake the writes, and fence the replica.
+    with (
+        patch.object(LayoutPhaseService, "_merge_peer_message", lambda *_: None),
+        patch.object(LeaseManager, "_send_checkin", lambda *_: None),
+    ):
+        old.start()
+        await cluster.until(
+            lambda: (
+                old.documents is not None and "a1" in old.serving.layouts._peer_epochs_at_handshake
+            ),
+            30.0,
+            "a1 and a2 have not completed a handshake",
+        )
+        await asyncio.sleep(0.1)
+        await asyncio.gather(*(_created(cluster, "a2", f"by an old copy {n}") for n in range(60)))
     cluster.kill("a2")
     cluster.loop.network.heal_all()
     await cluster.restart("a3")

@@ -222,13 +222,17 @@ class SimLoop(asyncio.BaseEventLoop):
         return timer
 
     def call_soon(self, callback, *args, context=None):
-        # ``close`` does not know the coroutines without a task, so the garbage collector closes
-        # those later. Their ``finally`` blocks may still complete futures.
-        if self._closed and not isinstance(sys.exception(), GeneratorExit):
+        if self._closed:
             self._check_closed()
         handle = SimHandle(self._now_s, callback, args, self, context)
         self._ready.append(handle)
         return handle
+
+    def _check_closed(self):
+        # ``close`` does not know the coroutines without a task, so the garbage collector closes
+        # those later. Their ``finally`` blocks may still complete futures and send requests.
+        if not isinstance(sys.exception(), GeneratorExit):
+            super()._check_closed()
 
     def _call_soon(self, callback, args, context):
         """Schedule a callback for the base class, which uses this method in a few places."""

@@ -248,3 +248,23 @@ async def test_paused_process_runs_nothing_until_resumed(loop):
     loop.resume("n1")
     await asyncio.sleep(1.2)
     assert diary.entries == [(1, "tick"), (11.5, "tick"), (12.5, "tick")]
+
+
+@pytest.mark.parametrize(
+    "schedule", [SimLoop.call_soon, lambda loop, call: loop.call_later(1, call)]
+)
+def test_only_an_abandoned_coroutine_may_use_a_closed_loop(schedule):
+    loop = SimLoop(0)
+
+    async def abandoned():
+        try:
+            await asyncio.sleep(0)
+        finally:
+            schedule(loop, pytest.fail)
+
+    coroutine = abandoned()
+    coroutine.send(None)
+    loop.close()
+    coroutine.close()
+    with pytest.raises(RuntimeError, match="closed"):
+        schedule(loop, pytest.fail)

@@ -483,6 +483,7 @@ class RecordStore:
         """Reclaim the space of removed records in the partitions ``first`` to ``last``.
 
         Returns the number of bytes written. The expiry index is too small to be worth compacting.
+        Raises DiskErasureFailed.
         """
         partitions = self.forest.partitions
         start, _ = partition_key_range(first, partitions)

@@ -198,15 +198,16 @@ class Engine(ABC):
     async def compact(self, start: bytes, stop: bytes) -> int:
         """Reclaim the space of deleted and replaced values in the range start <= key < stop.
 
-        Reads and writes continue meanwhile. Returns how many bytes the compaction wrote.
+        Reads and writes continue meanwhile. Returns how many bytes the compaction wrote. Raises
+        DiskErasureFailed if the files cannot be rewritten now.
         """
 
     @abstractmethod
     async def erase_deleted_from_disk(self, start: bytes, stop: bytes) -> int:
         """Remove all deleted and replaced values in the range start <= key < stop from the disk.
 
-        Unlike ``compact``, this guarantees the removal. Returns the number of bytes written. Raises
-        DiskErasureFailed if the values cannot be removed now.
+        Unlike ``compact``, this must guarantee the removal. Returns the number of bytes written.
+        Raises DiskErasureFailed if the values cannot be removed now.
         """
 
     @abstractmethod

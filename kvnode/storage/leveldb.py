@@ -258,14 +258,10 @@ class LevelDBEngine(SealingEngine):
         return None
 
     async def compact(self, start: bytes, stop: bytes) -> int:
-        """Compact all tables that overlap a key range, and return the number of bytes written."""
+        """Rewrite a key range as an erasure does, because a plain compaction may free nothing."""
         if self.out_of_space:
             await self.wait_until_durable()
-        before_bytes = await self.run_in_background(self._total_table_bytes_written)
-        await self.run_in_background(partial(self._database.compact_range, start=start, stop=stop))
-        return await self.run_in_background(
-            partial(self._estimate_compacted_bytes, before_bytes, start, stop)
-        )
+        return await self.erase_deleted_from_disk(start, stop)
 
     async def erase_deleted_from_disk(self, start: bytes, stop: bytes) -> int:
         """Rewrite every table that overlaps with the range, and check that the old files are gone.

@@ -56,7 +56,7 @@ async def _commit_all(directory, has_long_keys):
         await _commit(engine, batch)
         acknowledge(count)
         if has_long_keys or count == _COMPACT_AFTER:
-            await engine.compact(b"", b"\xff")
+            await engine._compact_range(b"", b"\xff")
         elif count == _REOPEN_AFTER:
             await engine.close()
             engine = LevelDBEngine(directory, loop, fsync="always", failed=sys.exit)

@@ -2,6 +2,7 @@
 
 from hashlib import sha256
 from random import Random
+from types import SimpleNamespace
 
 from kvnode.model.codec import encode, lifetime_of
 from kvnode.model.record import Create, Record
@@ -43,6 +44,20 @@ def test_compaction_preserves_data_and_concurrent_writes(bench):
     assert dict(found)[b"050"] == b"again"
 
 
+def test_compaction_reclaims_values_that_were_deleted_before_their_first_flush(tmp_path):
+    """LevelDB flushes all versions into one table, which a plain compaction then leaves alone."""
+    bench, chance = LevelDBBench(tmp_path), Random(0)
+    keys = [b"%04d" % number for number in range(DOCUMENTS)]
+    bench.engine.put_all({key: chance.randbytes(CONTENT_BYTES) for key in keys})
+    bench.settle()
+    for key in keys[1:]:
+        bench.engine.delete(key)
+    bench.settle()
+    bench.run(bench.engine.compact(b"0", b"9"))
+    assert bench.engine.size_bytes(b"0", b"9") < 10 * CONTENT_BYTES
+    bench.close()
+
+
 def documents(clock, ttl_ms):
     """(id, encoded record) of documents that LevelDB can't compress."""
     chance = Random(ttl_ms)
@@ -76,9 +91,27 @@ def test_disk_space_of_expired_documents_is_reclaimed(tmp_path):
     assert bench.failures == []
 
 
-def services_of(replica, clock):
+def test_failed_compaction_is_logged_and_does_not_stop_the_node(tmp_path):
+    bench, clock, logged = LevelDBBench(tmp_path), StoppedWallClock(), []
+    clock.monotonic_with_suspend_s = lambda: 0.0
+    log = SimpleNamespace(warning=lambda event, **fields: logged.append((event, fields["reason"])))
+    replica = new_replica(bench.engine, clock, partitions=PARTITIONS)
+    sweep, reclaim = services_of(replica, clock, log=log)
+    sweep.add_to_removed_record_count(0, 1)
+    bench.engine.prepare_to_close()
+    bench.run(until_idle(reclaim))
+    bench.close()
+    assert logged == [
+        (
+            "disk.not_compacted",
+            "the database files cannot be rewritten, because the node is stopping",
+        )
+    ]
+
+
+def services_of(replica, clock, **parts):
     rings = rings_with({"a": [(NodeId("a1"),)] * PARTITIONS})
-    context = context_of(replica=replica, rings=rings, clock=clock)
+    context = context_of(replica=replica, rings=rings, clock=clock, **parts)
     sweep = Sweep(context)
     return sweep, Compaction(context, sweep)
 

@@ -59,7 +59,7 @@ def test_disk_erasure_removes_an_old_value_that_normal_compaction_keeps(bench):
     replace_secret(bench)
     assert holders(bench) == [".log"]
     for _ in range(2):
-        bench.run(bench.engine.compact(b"a", b"z"))
+        bench.run(bench.engine._compact_range(b"a", b"z"))
     assert holders(bench) == [".ldb"]
     bench.run(bench.engine.erase_deleted_from_disk(b"m", b"m\x00"))
     assert holders(bench) == []
@@ -238,7 +238,7 @@ def test_disk_erasure_leaves_only_current_values_after_any_write_sequence(bench,
         if step == "reopen":
             bench.reopen()
         elif step == "compact":
-            bench.run(bench.engine.compact(start, stop))
+            bench.run(bench.engine._compact_range(start, stop))
         else:
             due = {value.hex(): value for value, key in dropped.items() if start <= key < stop}
             live = {value.hex(): value for value in current.values()}
@@ -270,7 +270,7 @@ def test_rewriting_a_range_keeps_its_sealed_rows_readable(bench):
     bench.engine.start_sealing()
     bench.engine.put(b"hint", b"sealed")
     bench.settle()
-    bench.run(bench.engine.compact(b"a", b"z"))
+    bench.run(bench.engine._compact_range(b"a", b"z"))
     assert holders(bench) == [".ldb"]
     bench.run(bench.engine.erase_deleted_from_disk(b"h", b"i"))
     bench.run(bench.engine.destroy_dropped_keys())

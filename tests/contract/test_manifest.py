@@ -90,5 +90,5 @@ def test_a_corrupt_manifest_is_not_given_a_valid_checksum(tmp_path):
         for _ in range(20):
             bench.engine.put(b"r" * 33_333, b"")
             bench.settle()
-            bench.run(bench.engine.compact(b"r", b"s"))
+            bench.run(bench.engine._compact_range(b"r", b"s"))
         assert manifest_of(bench).stat().st_size > 2 * MIB

@@ -12,7 +12,8 @@ Rules
    LevelDB first flushes its write buffer, and then rewrites all tables that overlap the flushed
    keys. Those tables span all partitions, even if the group is small.
 3. One group is compacted at a time, and only after ``Sweep`` has finished removing its records.
-4. The removal counts are lost in a restart. That space is reclaimed with later removals.
+4. The removal counts are lost in a restart, or if a compaction fails. That space is reclaimed with
+   later removals.
 """
 
 from collections.abc import Sequence
@@ -22,6 +23,7 @@ from typing import Final
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.service import RunOutcome
+from kvnode.storage.commit import DiskErasureFailed
 
 #: Partitions are compacted when at most this many records remain for each removed record.
 _LIVE_TO_DEAD_RECORD_RATIO_MAX: Final = 3
@@ -47,7 +49,11 @@ class Compaction(ServiceBase):
         if not self._background_throttle.allowed_bytes(self.name, self._clock.monotonic_s()):
             return RunOutcome.THROTTLED
         removed = sum(self._sweep.removed_count_by_partition.pop(partition, 0) for partition in due)
-        size_bytes = await self._replica.records.compact(due[0], due[-1])
+        try:
+            size_bytes = await self._replica.records.compact(due[0], due[-1])
+        except DiskErasureFailed as error:
+            self._log.warning("disk.not_compacted", partition=due[0], reason=str(error))
+            return RunOutcome.IDLE
         self._background_throttle.spend_bytes(self.name, size_bytes)
         self.compacted_partition_count += len(due)
         self._log.debug(

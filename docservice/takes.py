@@ -114,7 +114,8 @@ class Takes:
         self, wanted: Taking, checks_tenant: bool, done: ResultCallback[FoundDocument]
     ) -> None:
         entry = wanted.session.get_document_entry(wanted.document_id)
-        if entry is not None and self._sessions.may_have_been_purged(entry):
+        # A document that the session has seen deleted may outlive its tombstone's purge time.
+        if entry is not None and not entry.deleted and self._sessions.may_have_been_purged(entry):
             entry = None
         if checks_tenant or (entry is not None and entry.deleted):
             start_and_report(self._read_and_take(wanted, entry, checks_tenant=checks_tenant), done)

@@ -290,3 +290,16 @@ async def test_two_deletes_that_find_no_document_do_not_rule_out_a_later_one(clu
     with pytest.raises(Unavailable):
         await key.take("a3")
     await cluster.heal()
+
+
+@pytest.mark.parametrize("key", [None, "key"])
+@simulated(ending())
+async def test_take_never_returns_a_document_that_its_session_has_seen_deleted(cluster, key):
+    """Only a3 has the tombstone, and it stays away until after the purge time."""
+    session = SimSession()
+    created = await cluster.create("a3", "text", key=key, write=3, session=session)
+    cluster.cut_off("a3")
+    await cluster.delete("a3", created.document_id, session=session)
+    await asyncio.sleep(PURGED_WITHIN_S)
+    with pytest.raises(WriteTimeout, match="shows as deleted"):
+        await cluster.take("a1", created.document_id, session=session)

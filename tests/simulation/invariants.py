@@ -824,7 +824,11 @@ class DiskWatch:
             return
         if fewest < operation.replicas:
             self._violated("I18", f"fewer replicas than said, {found}", document_id)
-        if len({*replicas, *holders}) < stored.acked:
+        # A node that has an erasure order acknowledges a key's hint, but may store nothing.
+        erased_count = (
+            stored.hints if stored.hints and self._is_ordered_erased(stored.record) else 0
+        )
+        if len({*replicas, *holders}) < stored.acked - erased_count:
             self._violated("I18", f"fewer nodes than said, {found}", document_id)
 
     def is_misled(self, machine, at_s):

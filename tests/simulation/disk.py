@@ -56,6 +56,8 @@ class SimDisk(MemoryDisk):
         under_way = under_way if stored else {}
         last = dict(islice(reversed(self.values.items()), _LOGGED))
         rows = {IDENTITY_KEY: self.values[IDENTITY_KEY]} | last
+        # The marker of an earlier replacement would look like the result of this power cut.
+        rows.pop(REPLACED_DATABASE_MARKER_KEY, None)
         found = found_after_power_cut(rows, under_way, chance, begun=begun)
         if REPLACED_DATABASE_MARKER_KEY in found:
             self.replace(found)

@@ -15,6 +15,7 @@ import pytest
 
 from scripts.corebuild.conda import RATTLER
 from scripts.hosts.network import missing
+from scripts.memory import __main__ as memory
 from scripts.stage.cluster import LocalCluster
 from scripts.stage.releases import LAST_RELEASE
 from tests.support.project import ROOT
@@ -37,7 +38,6 @@ SMALLEST_RUNS = {
     "hardening": ("", "| instructions per call |", "valgrind"),
     "hosts.story": ("", "the stolen file's access", ""),
     "large": ("--documents 4", "export and load: ok", ""),
-    "memory": ("--connections 20 --seconds 1 --only 'Redis one burst'", "burst", ""),
     "mutants": ("--at kvnode/coordinator/quorum.py --count 1 --minutes 0.2", "mutant", ""),
     "package": ("", "dist/stele.pyz", ""),
     "programs": ("", "killed a1", "ccache haproxy npm"),
@@ -47,7 +47,8 @@ SMALLEST_RUNS = {
 }
 #: The scripts that have a test of their own in this file.
 SEPARATE_RUNS = {
-    *("corebuild.conda_pin", "drill", "erasure.isolation", "kubernetes", "reference", "screenshot")
+    *("corebuild.conda_pin", "drill", "erasure.isolation", "kubernetes", "memory", "reference"),
+    "screenshot",
 }
 #: The remaining scripts, each with the file that runs it.
 RUN_BY = {
@@ -102,8 +103,8 @@ def with_constants(script, main, **constants):
     """Return Python's arguments for a script whose size or output file has no option."""
     lines = ["from pathlib import PosixPath", f"import scripts.{script} as script"]
     for name, value in constants.items():
-        lines += [f"assert hasattr(script, {name!r})", f"script.{name} = {value!r}"]
-    return "-c", "\n".join([*lines, f"script.{main}()"])
+        lines += [f"script.{name}  # It must exist.", f"script.{name} = {value!r}"]
+    return "-c", "\n".join([*lines, f"raise SystemExit(script.{main}())"])
 
 
 @pytest.mark.long
@@ -115,8 +116,6 @@ def test_script_succeeds_at_its_smallest_size(script, python):
         require(program)
     if script == "hosts.story" and (reason := missing()):
         pytest.skip(f"no test hosts: {reason}")
-    if script == "memory" and not os.access("/sys/fs/cgroup", os.W_OK):
-        pytest.skip("this user cannot create cgroups")
     assert expected in python("-m", f"scripts.{script}", *shlex.split(arguments))
 
 
@@ -162,6 +161,18 @@ def test_isolation_benchmark_reports_its_latencies(python):
     limits = {"_P99_RATIO_MAX": 10**6, "_BASELINE_P99_MAX_S": TIMEOUT_S}
     output = python(*with_constants("erasure.isolation", "main", **sizes, **limits))
     assert "12 subjects erased" in output
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+@pytest.mark.skipif(not os.access("/sys/fs/cgroup", os.W_OK), reason="cannot create cgroups")
+def test_overloaded_nodes_stay_within_their_memory(python):
+    """Clients that never read reach the limit at any speed. A busy machine needs long deadlines."""
+    config = memory._CONFIG + "[http]\nrequest_timeout_ms = 60000\n"
+    deadlines = {"_CONFIG": config, "_RECOVERY_S": 60, "clients._RESPONSE_TIMEOUT_S": 60}
+    options = "--connections", "60", "--seconds", "5", "--only", "Redis one slow readers"
+    output = python(*with_constants("memory.__main__", "main", **deadlines), *options)
+    assert "slow readers" in output
 
 
 @pytest.mark.long

@@ -22,7 +22,7 @@ from tests.simulation.convergence import level
 from tests.simulation.labels import Label
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
-from tests.simulation.support.elections import STEP_S, Key
+from tests.simulation.support.elections import STEP_S, Key, reusing
 from tests.simulation.support.erasure_orders import erase_subject
 from tests.simulation.support.lifecycle import PURGED_WITHIN_S, ending, holders
 from tests.simulation.support.region_loss import heard
@@ -251,6 +251,29 @@ async def test_tombstone_of_a_copy_that_missed_a_purge_spares_the_next_value(
     await key.release(ops=(Op.COMPARE, Op.MERGE))
     await level(cluster)
     assert await key.get("a1") == "third"
+
+
+@pytest.mark.parametrize(("was_set", "value"), [(False, None), (True, "next")])
+@simulated(reusing(settings_of(3)))
+async def test_unconfirmed_delete_takes_effect_late_but_spares_a_later_generation(
+    cluster, was_set, value
+):
+    """A first document may be a resent create of the deleted one, so the tombstone removes it."""
+    key = Key(cluster)
+    if was_set:
+        await key.set("a1", "first")
+    await asyncio.sleep(STEP_S)
+    cluster.cut_off("a3")
+    await asyncio.sleep(EXPIRED_S)
+    if was_set:
+        await cluster.delete("a1", key.id, write=2)
+    with pytest.raises(WriteTimeout, match="only a majority"):
+        await cluster.delete("a3", key.id, write=1)
+    await asyncio.sleep(EXPIRED_S)
+    assert await key.set("a1", "next") == "created"
+    await cluster.heal()
+    await level(cluster)
+    assert await key.get("a1") == value
 
 
 @pytest.mark.parametrize("erase", [False, True])

@@ -428,11 +428,11 @@ class LevelDBEngine(SealingEngine):
 
     def prepare_to_close(self) -> None:
         self._is_closing = True
-        self._stop_throttling_compactions()
+        self.stop_throttling_compactions()
         if self.out_of_space:
             super().on_commit_finished(ClosedWhileDiskFull())
 
-    def _stop_throttling_compactions(self) -> None:
+    def stop_throttling_compactions(self) -> None:
         if leveldb is core and not self._database.closed:
             self._database.unthrottle()
 
@@ -453,7 +453,7 @@ class LevelDBEngine(SealingEngine):
 
     def _close_database(self) -> None:
         """Wait for any running compaction, and close the database."""
-        self._stop_throttling_compactions()
+        self.stop_throttling_compactions()
         concurrent.futures.wait([self._last_compaction_task] if self._last_compaction_task else [])
         self._database.close()
 

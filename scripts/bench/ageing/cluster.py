@@ -98,7 +98,7 @@ class AgedCluster(Stele):
         partitions, lifecycle = settings.replication.partitions, settings.lifecycle
         engine = LevelDBEngine(self.var.node_directory(node), loop, fsync="os", failed=fail)
         assert engine.is_sealing, "a new cluster seals its rows"
-        engine.prepare_to_close()  # This lifts the throttle on compactions.
+        engine.stop_throttling_compactions()
         clock = ClockGuard(SystemClock(), lifecycle)
         marks = ErasureMarks(engine, clock, partitions, lifecycle.erasure_deadline_s)
         store = RecordStore(engine, marks, partitions, round(lifecycle.purge_bucket_s * 1000))

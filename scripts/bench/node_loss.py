@@ -23,6 +23,7 @@ from scripts.bench.requests import Request, contents, http, read, succeeds
 from scripts.bench.results import Line, Table, machine
 from scripts.bench.rounds import measure_idle
 from scripts.bench.servers import Servers, endpoints, fill
+from scripts.bench.versions import THIS_TREE
 from scripts.stage.cluster import wait_until
 
 _NODES: Final = 12
@@ -112,8 +113,8 @@ class _Trial:
         )
         busiest = max(down, key=down.__getitem__)
         return {
-            "request": kind,
             "version": version,
+            "request": kind,
             "mean us before": fmean(before.values()),
             "busiest us": down[busiest],
             "x its load before": down[busiest] / before[busiest],
@@ -142,9 +143,9 @@ async def measure_node_loss(
     lines = [trial.line(version, kind) for kind in _REQUESTS for version, trial in trials.items()]
     method = [
         (
-            f"Each version creates {_NODES} nodes in three zones, with {documents:,} documents of "
-            f"1 KB. Requests go to all running nodes, over {_CONNECTIONS} connections each. The "
-            f"figures are medians of {_ROUNDS} rounds, in which the versions alternate."
+            f"{_NODES} nodes in three zones, with {documents:,} documents of 1 KB. Requests go to "
+            f"all running nodes, over {_CONNECTIONS} connections each. The figures are medians of "
+            f"{_ROUNDS} rounds."
         ),
         (
             "us: one node's CPU time in microseconds per request to the cluster, minus its idle "
@@ -156,4 +157,5 @@ async def measure_node_loss(
             "records again, without clients, at the default `antientropy.rate_bytes_per_s`."
         ),
     ]
-    return Table("node-loss", lines, [*method, *notes])
+    others = [version for version in versions if version != THIS_TREE]
+    return Table("node-loss", lines, [*method, *notes], terminal_only=["version", *others])

@@ -58,7 +58,7 @@ DAMAGES_READ: dict[str, Callable[[Path], object]] = {
     "damages",
     [
         pytest.param(["log"], id="a log"),
-        pytest.param([*DAMAGES, *DAMAGES_READ], id="every file", marks=pytest.mark.long),
+        pytest.param([*DAMAGES], id="every file", marks=pytest.mark.long),
     ],
 )
 def test_node_with_corrupt_files_recovers_without_data_loss(cluster, damages):
@@ -68,16 +68,29 @@ def test_node_with_corrupt_files_recovers_without_data_loss(cluster, damages):
     for name in damages:
         documents |= create(cluster, "a2", 20, "?w=all")
         cluster.kill("a3")
-        if name in DAMAGES_READ:
-            start(cluster, "a3")  # what its log held is in a table now
-            cluster.kill("a3")
         for path in directory.glob("damaged-*"):
             shutil.rmtree(path)
-        (DAMAGES | DAMAGES_READ)[name](directory)
+        DAMAGES[name](directory)
         start(cluster, "a3")
         check_readable(cluster, documents)
-        assert list(directory.glob("damaged-*")) or name in DAMAGES_READ, name
+        assert list(directory.glob("damaged-*")), name
     assert '"event": "database.replaced"' in cluster.logs()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("damage", DAMAGES_READ)
+def test_node_with_a_corrupt_table_returns_no_wrong_data(make_cluster, damage):
+    """The node restarts whenever a compaction finds the damage, so the cluster is not shared."""
+    cluster = make_cluster(config=QUICK)
+    cluster.up()
+    cluster.wait_connected()
+    documents = create(cluster, "a1", 130, "?w=all")
+    cluster.kill("a3")
+    start(cluster, "a3")  # what its log held is in a table now
+    cluster.kill("a3")
+    DAMAGES_READ[damage](cluster.var.node_directory("a3"))
+    start(cluster, "a3")
+    check_readable(cluster, documents)
 
 
 @pytest.mark.long

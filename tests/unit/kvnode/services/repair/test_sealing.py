@@ -75,6 +75,19 @@ async def test_pass_destroys_the_spare_keys_of_a_crashed_process_unless_a_row_is
     assert not node.disk.rows_without_key()
 
 
+async def test_census_leaves_a_dropped_key_to_the_destruction_that_records_its_batch():
+    """Otherwise tables from before that batch would seem to fit the key files."""
+    node = await node_with_documents(is_sealing=True)
+    reference = node.disk.key_of(record_key(IDS[0]))
+    node.engine.delete(record_key(IDS[0]))
+    await node.engine.wait_until_durable()
+    node.engine.key_ring.stop()
+    assert await node.check_sealing()
+    assert node.disk.key_files.has_key(reference)
+    await node.engine.key_ring.destroy_dropped()
+    assert not node.disk.key_files.has_key(reference)
+
+
 async def test_rows_that_a_full_disk_left_unsealed_are_sealed_later():
     node = Node()
     assert await node.check_sealing()

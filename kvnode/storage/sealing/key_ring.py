@@ -288,7 +288,8 @@ class KeyRing:
     async def finish_census(self, census: KeyCensus | None) -> None:
         """Destroy the keys that a complete census lacks, or abandon it for None. Raises OSError."""
         if census is not None:
-            # ``_destroy`` also records their batches, by which a start detects older tables.
+            # Dropped keys are left to ``_destroy``, because it records their batch in the key
+            # files. A start needs that record to detect tables that were rolled back.
             for reference in _references_in([*self._dropped, self._dropped_in_flight]):
                 census.add(reference)
             # A key is missing from the census as soon as its row's replacement is in the log.

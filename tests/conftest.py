@@ -41,6 +41,13 @@ settings.load_profile("repeatable")
 _COMPUTING_MAX = 8
 
 
+@pytest.fixture
+def system_certificates(monkeypatch):
+    """Restore the public authorities, for a program that downloads or rejects an empty list."""
+    monkeypatch.delenv("SSL_CERT_FILE")
+    monkeypatch.delenv("SSL_CERT_DIR")
+
+
 def _is_quick_run(config):
     return config.option.markexpr == "not slow and not long"
 

@@ -116,6 +116,7 @@ def python_of(generator):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("system_certificates")
 @pytest.mark.parametrize("language", CLIENTS)
 async def test_client_generated_from_the_openapi_document_works(served, tmp_path, language):
     tools, program, *commands = CLIENTS[language]

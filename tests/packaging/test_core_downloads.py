@@ -15,7 +15,8 @@ from scripts.corebuild.commands import BuildError, run
 from scripts.corebuild.compiler import Compiler
 from scripts.corebuild.options import Options
 
-pytestmark = pytest.mark.long  # They download.
+# They download.
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("system_certificates")]
 
 needs_apt = pytest.mark.needs("apt-get")
 needs_gxx = pytest.mark.needs("g++")
@@ -23,13 +24,6 @@ needs_pins = pytest.mark.skipif(
     conda.SUBDIRS.get(platform.machine()) not in json.loads(conda.PINS.read_text()),
     reason="no conda packages are pinned for this machine",
 )
-
-
-@pytest.fixture(autouse=True)
-def system_certificates(monkeypatch):
-    """The other tests trust no public authority."""
-    monkeypatch.delenv("SSL_CERT_FILE")
-    monkeypatch.delenv("SSL_CERT_DIR")
 
 
 @pytest.mark.parametrize(

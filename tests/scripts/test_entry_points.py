@@ -199,10 +199,8 @@ def test_reference_rewrites_its_pages(python, tmp_path):
 
 
 @pytest.mark.long
-def test_conda_packages_can_be_pinned(python, tmp_path, monkeypatch):
-    # The solver needs the system's certificate authorities.
-    monkeypatch.delenv("SSL_CERT_FILE")
-    monkeypatch.delenv("SSL_CERT_DIR")
+@pytest.mark.usefixtures("system_certificates")
+def test_conda_packages_can_be_pinned(python, tmp_path):
     python("-m", "pip", "install", "--target", "rattler-library", "--no-deps", RATTLER)
     pins = tmp_path / "pins.json"
     pins.write_text("{}")

@@ -1,5 +1,6 @@
 """Drives a headless Chromium with Playwright, for tests and screenshots."""
 
+import os
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -29,8 +30,13 @@ def chromium() -> Iterator[Browser]:
     """Launch Chromium with a temporary profile, and close it when the block exits."""
     program = find_chromium()
     assert program is not None
+    # Chromium creates a Unix socket under TMPDIR, and aborts if its path exceeds 107 bytes.
+    environment: dict[str, str | float | bool] = dict(os.environ)
+    environment.pop("TMPDIR", None)
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=program, args=list(_FLAGS))
+        browser = playwright.chromium.launch(
+            executable_path=program, args=list(_FLAGS), env=environment
+        )
         try:
             yield browser
         finally:

@@ -5,7 +5,7 @@ import os
 import subprocess
 import sys
 from contextlib import ExitStack
-from itertools import islice
+from itertools import islice, product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -132,9 +132,11 @@ async def test_each_server_that_stele_is_compared_with_serves_its_workloads_and_
     # Unlike tmp_path, this directory can be opened to PostgreSQL's user.
     with TemporaryDirectory() as directory, ExitStack() as running:
         sides = await peer.start(Host(Path(directory), TEXTS, running, is_secure=is_secure))
-        for side in sides:
-            assert side.works.keys() <= {row.name for row in peers.OPERATIONS}
-            for work in side.works.values():
+        names = [row.name for row in peers.OPERATIONS]
+        assert {name for side in sides for name in side.works} <= set(names)
+        # As in the benchmark, all reads precede the deletes, because webdis shares Valkey's keys.
+        for name, side in product(names, sides):
+            if work := side.works.get(name):
                 async with connected(work.endpoints, 2) as load:
                     responses, cpu_us = await side.servers.burst(load, islice(work.requests, 50))
                     assert responses.count == 50

@@ -170,7 +170,8 @@ def test_overloaded_nodes_stay_within_their_memory(python):
     """Clients that never read reach the limit at any speed. A busy machine needs long deadlines."""
     config = memory._CONFIG + "[http]\nrequest_timeout_ms = 60000\n"
     deadlines = {"_CONFIG": config, "_RECOVERY_S": 60, "clients._RESPONSE_TIMEOUT_S": 60}
-    options = "--connections", "60", "--seconds", "5", "--only", "Redis one slow readers"
+    # Large requests may use 96 MiB, and each client holds at least one response of 1 MB.
+    options = "--connections", "120", "--seconds", "5", "--only", "Redis one slow readers"
     output = python(*with_constants("memory.__main__", "main", **deadlines), *options)
     assert "slow readers" in output
 

@@ -100,7 +100,15 @@ def test_region_that_was_declared_permanently_lost_rejects_requests_until_it_is_
 
 @pytest.mark.long
 def test_session_token_prevents_stale_cross_region_reads(two):
-    """This is a short run of what `make session-reads` measures."""
-    blind, knowing = lines(asyncio.run(probe(two, 2.0)))
-    assert blind["found at once"] < blind["reads"]
-    assert knowing["found at once"] == knowing["reads"] > 0
+    """This is a short run of what `make session-reads` measures.
+
+    For some seconds after a start or a pause, region b confirms every read with region a. The token
+    shows its effect only once reads without it can miss.
+    """
+
+    def misses_only_without_token():
+        blind, knowing = lines(asyncio.run(probe(two, 2.0)))
+        assert knowing["found at once"] == knowing["reads"] > 0
+        return blind["found at once"] < blind["reads"]
+
+    wait_until(misses_only_without_token)

@@ -29,8 +29,20 @@ def shown(cluster, wanted):
     return {trace["trace_id"]: trace for trace in view["traces"]}
 
 
+def wait_for_local_reads(cluster, node):
+    """For some seconds after a start or a pause, a node confirms reads with the other region."""
+    created, _ = ask(cluster, node, "POST", "/documents?w=all", "read until it stays local")
+
+    def is_read_local():
+        _, read = ask(cluster, node, "GET", created.headers["Location"])
+        return all(span["name"] != "rpc.read_here" for span in shown(cluster, read)[read]["spans"])
+
+    wait_until(is_read_local)
+
+
 def test_traces_of_create_read_and_delete_are_found_by_document_id(two):
     """Each trace includes all requests to replicas, in both regions."""
+    wait_for_local_reads(two, "a2")
     created, create = ask(two, "a1", "POST", "/documents?w=2", "found by its id")
     document = f"/documents/{created.json['id']}"
     two.wait_replicated()
@@ -56,7 +68,7 @@ def test_traces_of_create_read_and_delete_are_found_by_document_id(two):
     assert f"POST /documents, trace {create}" in told
     assert "· rpc.merge to a2" in told
     assert re.search(r"acked=[23]\b", told), "two are waited for, and the third may be as quick"
-    assert read in two.stele("traces", "--slowest").stdout
+    assert read in two.stele("traces", "--slowest", "--limit", "500").stdout
     assert "no node has trace" in two.stele("trace", "1" * 32, exit_code=1).stderr
     assert "neither a trace id" in two.stele("trace", "x", exit_code=2).stderr
     # The log records when the other region received the write.

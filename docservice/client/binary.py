@@ -1,16 +1,18 @@
 """Documents whose content is not text, and their JSON.
 
-A program reads ``content`` as bytes. JSON has no bytes, so the HTTP API sends base64 and adds the
-field ``encoding``. These subclasses give serializers the same. msgspec encodes bytes as base64 by
-itself. FastAPI, Flask and Django rely on ``dataclasses.asdict``, which has no hook for a value. It
-passes each field's name object to ``getattr``, so a name of its own tells it from a program.
+``content`` is bytes for every reader, and in every copy. JSON has no bytes, so the HTTP API sends
+base64 and adds the field ``encoding``. The documents here have that field too. msgspec encodes
+bytes as base64 by itself, and ``BinaryContent`` has the web frameworks do so. They encode only that
+one value, so their own filters decide which fields are sent.
 """
 
-from base64 import b64decode, b64encode
+import sys
+from base64 import b64encode
 from dataclasses import dataclass
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal, Self, TypeVar
 
 from docservice.client.model import (
+    Document,
     ExtendedDocument,
     ReusedKeyDocument,
     SubjectDocument,
@@ -18,56 +20,109 @@ from docservice.client.model import (
 )
 
 _Class = TypeVar("_Class", bound=type[ExtendedDocument])
+_CONTENT_SLOT: Final = vars(Document)["content"]
 
 
-class _FieldName(str):
-    """Equal to a plain name, but never the same object."""
+class BinaryContent(bytes):
+    """Bytes whose text form is base64, in ``str`` and in the JSON of web frameworks."""
 
     __slots__ = ()
 
+    def __new__(cls, data: bytes) -> Self:
+        """Register the type with the frameworks, which may have been imported after the client."""
+        _register_encoders()
+        return super().__new__(cls, data)
 
-_SERIALIZED_CONTENT: Final = _FieldName("content")
+    def __str__(self) -> str:
+        return b64encode(self).decode()
+
+    def __html__(self) -> str:
+        """Return base64. Flask's JSON encoder has no other hook for a value."""
+        return str(self)
+
+    @property
+    def __pydantic_serializer__(self) -> object:
+        """The serializer that pydantic uses where it knows no type, as in ``dict[str, Any]``."""
+        core = sys.modules.get("pydantic_core")
+        if core is None:
+            raise AttributeError("__pydantic_serializer__")
+        as_text = {"type": "function-plain", "function": str, "when_used": "json"}
+        return core.SchemaSerializer({"type": "bytes", "serialization": as_text})
 
 
-class _Base64ForSerializers:
+def _register_encoders() -> None:
+    """Add ``BinaryContent`` to the encoders of FastAPI and Django, if the program uses them.
+
+    Both fail on bytes that are not UTF-8, and neither calls a method of the value. No other type is
+    affected.
+    """
+    # A module that another thread is importing may not have its names yet.
+    getattr(sys.modules.get("fastapi.encoders"), "ENCODERS_BY_TYPE", {})[BinaryContent] = str
+    django = getattr(sys.modules.get("django.core.serializers.json"), "DjangoJSONEncoder", None)
+    if django is not None and not hasattr(django, "encodes_stele_content"):
+        default = django.default
+        django.default = lambda self, o: (
+            str(o) if isinstance(o, BinaryContent) else default(self, o)
+        )
+        django.encodes_stele_content = True
+
+
+class _Binary:
     __slots__ = ()
-
-    def __getattribute__(self, name: str) -> Any:  # noqa: ANN401
-        value = super().__getattribute__(name)
-        return b64encode(value).decode() if name is _SERIALIZED_CONTENT else value
 
     def __post_init__(self: Any) -> None:
-        # ``dataclasses.replace`` reads the fields as a serializer does.
-        if isinstance(self.content, str):
-            set_frozen_field(self, "content", b64decode(self.content, validate=True))
+        # ``replace`` may give text as the content. The struct keeps plain bytes, because msgspec
+        # encodes no subclass of bytes.
+        content = _stored_content(self)
+        is_text = isinstance(content, str)
+        set_frozen_field(self, "encoding", None if is_text else "base64")
+        if isinstance(content, BinaryContent):
+            _CONTENT_SLOT.__set__(self, bytes(content))
+
+    @property
+    def data(self) -> bytes:
+        """The content as plain bytes."""
+        content = _stored_content(self)
+        return content.encode() if isinstance(content, str) else content
+
+
+def _stored_content(document: object) -> str | bytes:
+    content: str | bytes = _CONTENT_SLOT.__get__(document)
+    return content
+
+
+def _content(document: object) -> str | bytes:
+    content = _stored_content(document)
+    return content if isinstance(content, str) else BinaryContent(content)
 
 
 def _as_dataclass(cls: _Class) -> _Class:
     dataclass(init=False, repr=False, eq=False, match_args=False)(cls)
-    cls.__dataclass_fields__["content"].name = _SERIALIZED_CONTENT
+    # In the class body, the property would count as the field's default value.
+    cls.content = property(_content)  # type: ignore[assignment]
     return cls
 
 
 @_as_dataclass
-class BinaryDocument(_Base64ForSerializers, ExtendedDocument, frozen=True, kw_only=True):
+class BinaryDocument(_Binary, ExtendedDocument, frozen=True, kw_only=True):
     """A document whose content is not valid UTF-8."""
 
     content: bytes
-    #: How ``content`` appears in JSON.
-    encoding: Literal["base64"] = "base64"
+    #: How ``content`` appears in JSON. None in a copy whose content was replaced with text.
+    encoding: Literal["base64"] | None = "base64"
 
 
 @_as_dataclass
-class BinaryReusedKeyDocument(_Base64ForSerializers, ReusedKeyDocument, frozen=True, kw_only=True):
+class BinaryReusedKeyDocument(_Binary, ReusedKeyDocument, frozen=True, kw_only=True):
     """A ``ReusedKeyDocument`` whose content is not valid UTF-8."""
 
     content: bytes
-    encoding: Literal["base64"] = "base64"
+    encoding: Literal["base64"] | None = "base64"
 
 
 @_as_dataclass
-class BinarySubjectDocument(_Base64ForSerializers, SubjectDocument, frozen=True, kw_only=True):
+class BinarySubjectDocument(_Binary, SubjectDocument, frozen=True, kw_only=True):
     """A ``SubjectDocument`` whose content is not valid UTF-8."""
 
     content: bytes
-    encoding: Literal["base64"] = "base64"
+    encoding: Literal["base64"] | None = "base64"

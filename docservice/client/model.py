@@ -4,8 +4,8 @@ Returned documents are also dataclasses, so that web frameworks can serialize th
 ``docservice.client.binary`` has the subclasses for content that is not text.
 """
 
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import asdict, dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Literal, get_args
 
@@ -13,6 +13,7 @@ import msgspec
 
 from docservice.client import arguments
 from docservice.client.redaction import Redacted, ShownFields
+from docservice.client.schemas import PydanticSupport
 
 #: How many replicas a request needs. The server's documentation explains each level.
 Consistency = Literal["one", "two", "quorum", "all", "local_quorum", "each_quorum"]
@@ -47,7 +48,7 @@ class How(msgspec.Struct, frozen=True):
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)
-class Document(Redacted, frozen=True, kw_only=True):  # type: ignore[misc]
+class Document(Redacted, PydanticSupport, frozen=True, kw_only=True):  # type: ignore[misc]
     """A stored document, as ``get`` and ``take`` return it."""
 
     id: str
@@ -62,7 +63,7 @@ class Document(Redacted, frozen=True, kw_only=True):  # type: ignore[misc]
     @property
     def data(self) -> bytes:
         """The content as bytes, whether it was created from text or from bytes."""
-        return self.content.encode()
+        return self.content.encode() if isinstance(self.content, str) else self.content
 
     @property
     def attributes(self) -> Mapping[str, Any]:
@@ -88,15 +89,6 @@ class Document(Redacted, frozen=True, kw_only=True):  # type: ignore[misc]
         times = ("created_at", self.created_at), ("delete_at", self.delete_at)
         return [("id", self.id), ("size", len(self.data)), *times]
 
-    @classmethod
-    def __get_pydantic_core_schema__(cls, source: type, build: Callable[[type], Any]) -> object:
-        """Have pydantic, which FastAPI uses for annotated routes, serialize binary content too."""
-        return {**build(source), "serialization": {"type": "function-wrap", "function": _serialize}}
-
-
-def _serialize(document: Document, default: Callable[[Document], object]) -> object:
-    return asdict(document) if hasattr(document, "encoding") else default(document)
-
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)
 class ExtendedDocument(Document, frozen=True, kw_only=True):  # type: ignore[misc]
@@ -109,11 +101,6 @@ class ExtendedDocument(Document, frozen=True, kw_only=True):  # type: ignore[mis
 
     content: str | bytes  # type: ignore[assignment]
     attributes: Mapping[str, Any] = {}
-
-    @property
-    def data(self) -> bytes:
-        """The content as bytes."""
-        return self.content.encode() if isinstance(self.content, str) else self.content
 
     def __hash__(self) -> int:
         """Hash the id and the checksum only, because attributes are not hashable."""
@@ -136,7 +123,7 @@ class SubjectDocument(ReusedKeyDocument, frozen=True, kw_only=True):  # type: ig
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)
-class SubjectDocuments(msgspec.Struct, frozen=True, kw_only=True):
+class SubjectDocuments(PydanticSupport, frozen=True, kw_only=True):  # type: ignore[misc]
     """A subject's live documents, in no particular order, and what was searched to find them."""
 
     documents: list[SubjectDocument]
@@ -151,7 +138,7 @@ class SubjectDocuments(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)
-class CreatedDocument(Redacted, frozen=True, kw_only=True):  # type: ignore[misc]
+class CreatedDocument(Redacted, PydanticSupport, frozen=True, kw_only=True):  # type: ignore[misc]
     """The result of a create: the document's metadata, without its content."""
 
     id: str
@@ -169,7 +156,7 @@ class CreatedDocument(Redacted, frozen=True, kw_only=True):  # type: ignore[misc
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)
-class Erasure(msgspec.Struct, frozen=True, kw_only=True):
+class Erasure(PydanticSupport, frozen=True, kw_only=True):  # type: ignore[misc]
     """The state of a subject's erasure, as ``erase_subject`` and ``get_erasure`` return it."""
 
     id: str

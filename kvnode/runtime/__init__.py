@@ -7,5 +7,6 @@ log.py        structured events
 streams.py    standard output and standard error
 coredumps.py  keeps documents out of core dumps
 work.py       runs a coroutine without a task
+waits.py      whether a client still waits for its take or delete
 recent.py     a cache of recently used entries
 """

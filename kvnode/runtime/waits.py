@@ -1,0 +1,99 @@
+"""Decides whether a take, or the delete of a key, may still erase anything.
+
+A take that runs for nobody destroys a secret unread, and a late delete can remove the key's next
+value. Each such request therefore carries a ``ClientWait`` from its socket to its coordinator.
+
+Rules
+-----
+1. The coordinator checks the wait just before it stores or sends the first tombstone. That step is
+   the *point of no return*: after it, the tombstone reaches every replica, however late.
+2. The wait is over once the client has left, or ERASE_WITHIN_TIMEOUT of the request's timeout has
+   passed. The rest of the timeout is needed to erase the document and to respond.
+3. The timeout counts from the earliest time at which the request can have arrived. A process cannot
+   tell how long input has been in a socket, so it assumes that the input it finds after a pause has
+   waited through the entire pause (``PauseMeter``).
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextvars import copy_context
+from typing import Final
+
+import msgspec
+
+from kvnode.errors import Unavailable
+
+#: The share of a request's timeout within which it must reach its point of no return.
+ERASE_WITHIN_TIMEOUT: Final = 0.8
+#: The input from a pause has been read after this many checks without a new connection. The event
+#: loop polls its sockets between any two, and needs a few polls to accept and read a connection.
+_QUIET_CHECKS: Final = 10
+_CHECK_INTERVAL_S: Final = 0.001
+
+
+class ClientWait(msgspec.Struct, frozen=True):
+    """A client's wait for the response to a take or a delete."""
+
+    #: ``Clock.monotonic_with_suspend_s``, because a client gives up on a suspended machine too.
+    now_s: Callable[[], float]
+    #: The earliest time at which the request can have arrived.
+    since_s: float
+    timeout_s: float
+    has_left: Callable[[], bool]
+
+    def remaining_s(self) -> float:
+        """Return the seconds that are left of the request's timeout."""
+        return self.since_s + self.timeout_s - self.now_s()
+
+    def rejection(self) -> Unavailable | None:
+        """Return the request's error if the wait is over, or None if the request may erase."""
+        waited_s = self.now_s() - self.since_s
+        if waited_s >= ERASE_WITHIN_TIMEOUT * self.timeout_s:
+            return Unavailable(
+                f"the request may have waited for {waited_s:.3f} s, which leaves too little of its "
+                f"timeout of {self.timeout_s:g} s, so nothing was taken or deleted: send it again"
+            )
+        if self.has_left():
+            return Unavailable(
+                "the client has closed its side of the connection, so nothing was taken or "
+                "deleted: send the request again, and keep the connection open until the response"
+            )
+        return None
+
+
+class PauseMeter:
+    """Adds up a process's pauses, to tell how long input may have waited in them (rule 3).
+
+    Input may have waited for ``total_s``, less the value that ``settled_s`` had when it was read.
+
+    Args:
+        backlog: The most connections that can wait to be accepted.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, backlog: int = 0) -> None:
+        self._loop, self._backlog = loop, backlog
+        #: The checks must not inherit the trace of the request that has noticed the pause.
+        self._context = copy_context()
+        #: The length of all pauses so far, and of those whose input has been read.
+        self.total_s = self.settled_s = 0.0
+        self._checks_left = self._connections_left = 0
+
+    def add_pause(self, paused_s: float) -> None:
+        """Record a pause that has just ended."""
+        if not self._checks_left:
+            self._loop.call_later(_CHECK_INTERVAL_S, self._check, context=self._context)
+        self.total_s += paused_s
+        self._checks_left, self._connections_left = _QUIET_CHECKS, self._backlog
+
+    def add_connection(self) -> None:
+        """Record a new connection. Others from the pause may be behind it in the backlog."""
+        if self._checks_left and self._connections_left:
+            self._checks_left = _QUIET_CHECKS
+            self._connections_left -= 1
+
+    def _check(self) -> None:
+        self._checks_left -= 1
+        if self._checks_left:
+            self._loop.call_later(_CHECK_INTERVAL_S, self._check, context=self._context)
+        else:
+            self.settled_s = self.total_s

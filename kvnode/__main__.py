@@ -31,7 +31,9 @@ from kvnode.errors import (
     ConfigError,
     CorruptBlock,
     DatabaseCorrupt,
+    DatabaseUnreadable,
     KeyFilesMismatch,
+    ReadFailed,
 )
 from kvnode.node import Node
 from kvnode.process import LogAndSignals, execute_again, run_program
@@ -238,6 +240,8 @@ def _restart_with_new_database(directory: Path, reason: str, log: Log) -> None:
 async def _start_node(node: Node, directory: Path, log: Log) -> None:
     try:
         await node.start()
+    except ReadFailed as error:
+        raise DatabaseUnreadable(str(error)) from error
     except CorruptBlock as error:
         try:
             _restart_with_new_database(directory, str(error), log)

@@ -21,15 +21,28 @@ class MemoryPageFile:
         self.content = bytearray()
         #: For each page that is not synced, by offset, what the disk has instead.
         self.unsynced = {}
+        #: Returns whether reading the page with this number fails now.
+        self.fails_to_read = lambda number: False
+        #: The pages that fail to read until they are written again.
+        self.bad_pages = set()
 
     def read(self, offset, size):
+        self.check_readable(offset)
         return bytes(self.content[offset : offset + size])
+
+    def check_readable(self, offset):
+        if offset // PAGE_BYTES in self.bad_pages or self.fails_to_read(offset // PAGE_BYTES):
+            raise OSError(errno.EIO, "Input/output error")
+
+    def drop_cache(self):
+        """Do nothing, because errors also strike cached pages here."""
 
     def write(self, offset, page):
         self._files.step()
         if self._files.is_full and offset >= len(self.content):
             raise OSError(errno.ENOSPC, "No space left on device")
-        before = self.read(offset, PAGE_BYTES).ljust(PAGE_BYTES, b"\0")
+        before = bytes(self.content[offset : offset + PAGE_BYTES]).ljust(PAGE_BYTES, b"\0")
+        self.bad_pages.discard(offset // PAGE_BYTES)
         self._files.on_overwrite(offset // PAGE_BYTES, before, page)
         self.unsynced.setdefault(offset, before)
         self.content += bytes(max(0, offset - len(self.content)))

@@ -11,6 +11,7 @@ Rules
 3. A row that does not open is corrupt, never absent. It is reported, so that it gets replaced
    (``kvnode.replica.lost_rows``).
 4. A batch is sealed once. A retry on a full disk writes the same bytes.
+5. A row that the disk fails to read is neither corrupt nor absent (``kvnode.storage.read_errors``).
 """
 
 import asyncio
@@ -19,7 +20,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
 from typing import Final, NamedTuple, TypeVar
 
-from kvnode.errors import CannotStart, CorruptBlock, DatabaseCorrupt, KeyFilesMismatch, LostKey
+from kvnode.errors import (
+    CannotStart,
+    CorruptBlock,
+    DatabaseCorrupt,
+    DatabaseUnreadable,
+    KeyFilesMismatch,
+    LostKey,
+    ReadFailed,
+)
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, CorruptionTolerantScanResult, is_last_page
 from kvnode.storage.commit import DiskErasureFailed, Engine, KeyValueChanges
 from kvnode.storage.disk import DISK_FULL_ERRNOS
@@ -140,7 +149,7 @@ class SealingEngine(Engine):
     def is_sealing(self) -> bool:
         return self.key_ring is not None
 
-    def _load_keys(self, *, only_to_read: bool = False) -> None:
+    def _load_keys(self, *, only_to_read: bool = False, has_bad_sectors: bool = False) -> None:
         """Load the keys of a database that has any. Raises DatabaseCorrupt or CannotStart.
 
         With ``only_to_read``, the key files are neither checked nor changed.
@@ -149,19 +158,25 @@ class SealingEngine(Engine):
             if only_to_read:
                 self._unchecked_keys = KeyFile(self._open_key_files(), KeyFileVersion(b""))
             elif self.get_stored(KEY_RING_PREFIX) is not None:
-                self.key_ring = KeyRing(self, self._loop, self._open_key_files())
+                files = self._open_key_files()
+                self.key_ring = KeyRing(self, self._loop, files, has_bad_sectors=has_bad_sectors)
             elif self._has_key_files() and has_destroyed_keys(self._open_key_files()):
                 raise KeyFilesMismatch("its key files are newer than its tables")
+        except ReadFailed as error:
+            raise DatabaseUnreadable(str(error)) from error
         except CorruptBlock as error:
             raise DatabaseCorrupt(f"its list of keys is unreadable: {error}") from error
         except OSError as error:
             raise CannotStart(f"cannot use the database's key files: {error}") from error
 
     def start_sealing(self) -> None:
-        """Seal all rows from the pending batch on. On a full disk, call this again later."""
+        """Seal all rows from the pending batch on. On a full or failing disk, call this again."""
         if self.key_ring is None:
             try:
                 self.key_ring = KeyRing(self, self._loop, self._open_key_files())
+            except (ReadFailed, DatabaseUnreadable):
+                # Rows stay unsealed until the next call, as on a full disk.
+                return
             except OSError as error:
                 if error.errno not in DISK_FULL_ERRNOS:
                     self.fail(error)
@@ -218,14 +233,14 @@ class SealingEngine(Engine):
             elif (value := unseal(key, stored, secret)) is not None:
                 return value
         if has_read_error:
-            # The error may pass, so the row must not be discarded yet.
-            self.note_lost_keys()
-            raise CorruptBlock("a row does not open, because its key file cannot be read")
+            if self.key_ring is not None:
+                self.key_ring.note_read_error(slot)
+            raise ReadFailed("the disk cannot read the key files: check the disk")
         return None
 
     def _count_if_key_is_missing(self, sealed: bytes) -> None:
         reference = reference_in(sealed)
-        has_key = self.key_ring is not None and self.key_ring.has_key(reference)
+        has_key = self.key_ring is not None and self.key_ring.may_have_key(reference)
         if not has_key and len(self.missing_keys) < _COUNTED_MISSING_KEYS_MAX:
             self.missing_keys.add(reference)
 
@@ -339,7 +354,8 @@ class SealingEngine(Engine):
         if stored is None or not is_sealed(key, stored):
             return _erasure_of_unsealed(key, stored)
         reference = reference_in(stored)
-        return reference if self.key_ring and self.key_ring.has_key(reference) else _UNPROTECTED
+        is_protected = self.key_ring is not None and self.key_ring.may_have_key(reference)
+        return reference if is_protected else _UNPROTECTED
 
     def _start_writing_batch(self) -> None:
         if self.key_ring is None:

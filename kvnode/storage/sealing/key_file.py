@@ -16,11 +16,13 @@ Rules
    until a census has found out which of them are in use.
 5. A *census* lists the keys that the database's rows name. Any other key is destroyed, unless it is
    newer than the census. A crash leaves its spare keys behind in this way.
+6. A page is *unreadable*, and not broken, if it has no valid copy and the disk reports an error for
+   a copy. Nothing is written to it. It becomes broken only if the error lasts while the disk reads
+   other pages of the same file (``kvnode.storage.read_errors``).
 
 Only one thread at a time may call the methods, except for ``read_key``.
 """
 
-import errno
 import os
 import struct
 from array import array
@@ -29,8 +31,9 @@ from typing import Final, NamedTuple, Protocol
 
 from crc32c import crc32c
 
-from kvnode.errors import DatabaseCorrupt, KeyFilesMismatch
+from kvnode.errors import DatabaseCorrupt, DatabaseUnreadable, KeyFilesMismatch
 from kvnode.storage.disk import DISK_FULL_ERRNOS
+from kvnode.storage.read_errors import is_bad_sector
 from kvnode.storage.sealing.values import KEY_BYTES, KeyReference, SpareKey, reference_to, slot_of
 
 PAGE_BYTES: Final = 4096
@@ -53,6 +56,7 @@ class PageFile(Protocol):
     def sync(self) -> None: ...
     def size(self) -> int: ...
     def truncate(self, size: int) -> None: ...
+    def drop_cache(self) -> None: ...
 
 
 class KeyFileVersion(NamedTuple):
@@ -108,6 +112,11 @@ class KeyFile:
         self._generations = array("Q", bytes(8 * version.page_count))
         self._free_counts = bytearray(version.page_count)
         self.broken_pages: frozenset[int] = frozenset()
+        self.unreadable_pages: frozenset[int] = frozenset()
+        #: How many checks in a row have found the same pages unreadable, and no others.
+        self._failed_check_count = 0
+        #: The pages whose read errors count as corruption (rule 6).
+        self._bad_pages: frozenset[int] = frozenset()
         #: For each page whose last write has failed, the copy that may not be durable.
         self._unsynced_copies: dict[int, int] = {}
         #: The keys that were generated since the running census started; None without a census.
@@ -116,20 +125,28 @@ class KeyFile:
         self.repaired_page_count = 0
         #: How many of those were corrupt, missing or rolled back, and not merely one write behind.
         self.corrupt_copy_count = 0
+        #: How many broken pages were rebuilt.
+        self.rebuilt_page_count = 0
         self.written_bytes = 0
+
+    @property
+    def unusable_pages(self) -> frozenset[int]:
+        return self.broken_pages | self.unreadable_pages
 
     def read_key(self, slot: int, copy: int) -> bytes | None:
         """Return what one copy has in a slot, unchecked; None if the disk reports an error."""
         number, index = divmod(slot, KEYS_PER_PAGE)
-        return _read(self._files[copy], number * PAGE_BYTES + index * KEY_BYTES, KEY_BYTES)
+        return self._read(copy, number, index * KEY_BYTES, KEY_BYTES)
 
-    def load(self, dropped_before: int) -> None:
+    def load(self, dropped_before: int, *, has_bad_sectors: bool = False) -> None:
         """Check that the files belong to the database's state, and make both copies equal.
 
         Args:
             dropped_before: The number of the next batch that drops keys, according to the database.
+            has_bad_sectors: Whether the same read errors have lasted long enough for rule 6.
 
         Raises:
+            DatabaseUnreadable: Too little can be read to decide. Nothing was changed.
             DatabaseCorrupt: The files do not belong to this state. Nothing was changed.
             OSError: The files cannot be read or written.
         """
@@ -137,12 +154,7 @@ class KeyFile:
         stored_count = max(file.size() for file in self._files) // PAGE_BYTES
         if count and not stored_count:
             raise DatabaseCorrupt("its key files are missing")
-        stale = []
-        for number in range(stored_count):
-            if page := self._read_page(number):
-                self._destroyed_before = max(self._destroyed_before, page.destroyed_before)
-                self._last_generation = max(self._last_generation, page.generation)
-                stale += [number] * (number < count and page.stale_copy is not None)
+        stale = self._read_all_pages(stored_count, has_bad_sectors=has_bad_sectors)
         if count and len(self.broken_pages) == count and not self._has_file_id():
             raise DatabaseCorrupt("its key files are corrupt, or belong to another database")
         if stored_count < count:
@@ -160,11 +172,48 @@ class KeyFile:
             file.sync()
         self.repair(stale)
 
+    def _read_all_pages(self, stored_count: int, *, has_bad_sectors: bool) -> list[int]:
+        """Read the files at a start, and return the pages that have a stale copy.
+
+        Raises DatabaseUnreadable.
+        """
+        stale: list[int] = []
+        #: For each copy, its latest generation and the pages that it fails to read.
+        latest, failing = [0, 0], [set[int](), set[int]()]
+        unknown: set[int] = set()
+        for number in range(stored_count):
+            copies = self._read_copies(number)
+            page = self._best_copy(number, copies)
+            for copy, content in enumerate(copies):
+                if content is None:
+                    failing[copy].add(number)
+                elif page and content == page.content:
+                    latest[copy] = max(latest[copy], page.generation)
+            if page:
+                self._destroyed_before = max(self._destroyed_before, page.destroyed_before)
+                self._last_generation = max(self._last_generation, page.generation)
+                stale += [number] * (
+                    number < self.version.page_count and page.stale_copy is not None
+                )
+            elif None in copies:
+                unknown.add(number)
+        for copy in (0, 1):
+            # The other file may have been rolled back, and lack keys that this one has.
+            if latest[1 - copy] < self.version.generation:
+                unknown |= failing[copy]
+        if unknown:
+            if not (has_bad_sectors and self._reads_other_pages(frozenset(unknown), stored_count)):
+                raise _unreadable(min(unknown), len(unknown))
+            self._bad_pages = self.unreadable_pages
+            for number in self._bad_pages:
+                self._read_page(number)
+        return stale
+
     def _has_file_id(self) -> bool:
         """Return whether any page names this database, whether its checksum is right or not."""
         file_id = self.version.file_id
         return any(
-            _read(file, number * PAGE_BYTES + _KEYS.size, len(file_id)) == file_id
+            file.read(number * PAGE_BYTES + _KEYS.size, len(file_id)) == file_id
             for file in self._files
             for number in range(self.version.page_count)
         )
@@ -199,7 +248,7 @@ class KeyFile:
     ) -> set[KeyReference]:
         """Durably clear the slots that still have these keys. Raises OSError.
 
-        Returns the keys that are in broken pages. The caller must pass them again later.
+        Returns the keys in broken or unreadable pages. The caller must pass them again later.
 
         Args:
             destroyed_before: The number of the next batch that drops keys. The database must have
@@ -217,12 +266,13 @@ class KeyFile:
                     keys[slot % KEYS_PER_PAGE] = _FREE
 
         self._change([number for number in by_page if number < self.version.page_count], clear)
-        return {reference for number in self.broken_pages for reference in by_page.get(number, ())}
+        skipped = by_page.keys() & self.unusable_pages
+        return {reference for number in skipped for reference in by_page[number]}
 
     # The census ---------------------------------------------------------------------------
 
     def start_census(self) -> KeyCensus:
-        self._newer_than_census = KeyCensus(frozenset())
+        self._newer_than_census = KeyCensus(self.broken_pages)
         return KeyCensus(self.broken_pages)
 
     def destroy_unused(self, census: KeyCensus, numbers: range) -> int:
@@ -243,20 +293,53 @@ class KeyFile:
 
         self._change(numbers, clear)
         broken = [number for number in census.broken_pages & self.broken_pages if number in numbers]
-        self._write({number: self._salvage(number, census.expected) for number in broken})
+        wanted = census.expected | newer.expected if broken else set()
+        rebuilt = {number: keys for number in broken if (keys := self._salvage(number, wanted))}
+        self._write(rebuilt)
+        self.rebuilt_page_count += len(rebuilt)
         return destroyed_count
 
     def end_census(self) -> None:
         self._newer_than_census = None
 
-    def _salvage(self, number: int, wanted: set[KeyReference]) -> list[bytes]:
-        """Return the keys of a broken page that are wanted and intact in either copy."""
+    def _salvage(self, number: int, wanted: set[KeyReference]) -> list[bytes] | None:
+        """Return the wanted keys that either copy of a broken page has; None after a read error."""
         keys = [_FREE] * KEYS_PER_PAGE
         for index, slot in enumerate(range(number * KEYS_PER_PAGE, (number + 1) * KEYS_PER_PAGE)):
             for copy in (0, 1):
-                if reference_to(slot, secret := self.read_key(slot, copy) or b"") in wanted:
+                if (secret := self.read_key(slot, copy)) is None:
+                    return None
+                if reference_to(slot, secret) in wanted:
                     keys[index] = secret
         return keys
+
+    # Read errors --------------------------------------------------------------------------
+
+    def recheck(self, suspects: Iterable[int]) -> None:
+        """Read the unreadable pages and some others, and apply rule 6. Raises OSError."""
+        before = self.unreadable_pages
+        self.repair(sorted(before.union(n for n in suspects if n < self.version.page_count)))
+        self._failed_check_count += bool(before) and before == self.unreadable_pages
+        if is_bad_sector(self._failed_check_count):
+            self._failed_check_count = 0
+            if self._reads_other_pages(self.unreadable_pages, self.version.page_count):
+                self._bad_pages |= self.unreadable_pages
+                self.repair(sorted(self.unreadable_pages))
+
+    def _reads_other_pages(self, failing: frozenset[int], count: int) -> bool:
+        """Return whether the disk itself, and not just the page cache, reads both files."""
+        for file in self._files:
+            file.drop_cache()
+        others = [number for number in range(count) if number not in failing]
+        return all(
+            any(_read(file, number * PAGE_BYTES, PAGE_BYTES) for number in others)
+            for file in self._files
+        )
+
+    def _read(self, copy: int, number: int, offset: int, size: int) -> bytes | None:
+        """Read from one copy of a page. A bad sector reads as empty, and other errors as None."""
+        content = _read(self._files[copy], number * PAGE_BYTES + offset, size)
+        return b"" if content is None and number in self._bad_pages else content
 
     # Pages --------------------------------------------------------------------------------
 
@@ -293,19 +376,22 @@ class KeyFile:
             self._write(changed)
 
     def _read_page(self, number: int) -> _Page | None:
-        """Read both copies of a page, and note whether it is broken."""
+        """Read both copies of a page, and note whether it is broken or unreadable."""
+        return self._best_copy(number, self._read_copies(number))
+
+    def _read_copies(self, number: int) -> list[bytes | None]:
         unsynced = self._unsynced_copies.get(number)
-        first, second = (
-            b"" if copy == unsynced else _read(file, number * PAGE_BYTES, PAGE_BYTES) or b""
-            for copy, file in enumerate(self._files)
-        )
+        return [b"" if n == unsynced else self._read(n, number, 0, PAGE_BYTES) for n in (0, 1)]
+
+    def _best_copy(self, number: int, copies: Sequence[bytes | None]) -> _Page | None:
+        first, second = (content or b"" for content in copies)
         if first == second:
             best = self._parse(number, first, None)
         else:
             valid = filter(None, (self._parse(number, first, 1), self._parse(number, second, 0)))
             best = max(valid, key=lambda page: page.generation, default=None)
         if number < self.version.page_count:
-            self._note_page(number, best)
+            self._note_page(number, best, is_unreadable=best is None and None in copies)
         return best
 
     def _parse(self, number: int, content: bytes, other_copy: int | None) -> _Page | None:
@@ -317,13 +403,19 @@ class KeyFile:
             return None
         return _Page(content, generation, before, other_copy)
 
-    def _note_page(self, number: int, page: _Page | None) -> None:
-        was_broken = number in self.broken_pages
-        if (page is None) != was_broken:
+    def _note_page(self, number: int, page: _Page | None, *, is_unreadable: bool) -> None:
+        was_broken, was_unreadable = number in self.broken_pages, number in self.unreadable_pages
+        if (page is None and not is_unreadable) != was_broken:
             self.broken_pages ^= {number}
+        if is_unreadable != was_unreadable:
+            self.unreadable_pages ^= {number}
+            self._failed_check_count = 0
         if page is None:
             self._free_counts[number] = 0
-        elif was_broken or page.generation != self._generations[number]:
+            return
+        if number in self._bad_pages:
+            self._bad_pages -= {number}
+        if was_broken or was_unreadable or page.generation != self._generations[number]:
             self._generations[number] = page.generation
             self._free_counts[number] = _KEYS.unpack_from(page.content).count(_FREE)
 
@@ -358,6 +450,7 @@ class KeyFile:
         self._free_counts.extend(bytes(added_count))
         self.version = KeyFileVersion(file_id, generation, count + added_count)
         self.broken_pages = self.broken_pages.difference(contents)
+        self._bad_pages = self._bad_pages.difference(contents)
         for number, keys in keys_by_page.items():
             self._generations[number] = generation
             self._free_counts[number] = keys.count(_FREE)
@@ -375,14 +468,23 @@ class KeyFile:
 
 
 def has_destroyed_keys(files: Sequence[PageFile]) -> bool:
-    """Return whether key files show that their database has dropped a sealed row."""
-    pages = (
-        _read(file, offset, PAGE_BYTES) or b""
-        for file in files
-        for offset in range(0, file.size(), PAGE_BYTES)
-    )
-    return any(
-        _has_valid_checksum(page) and _TRAILER.unpack_from(page, _KEYS.size)[-1] for page in pages
+    """Return whether key files show that their database has dropped a sealed row.
+
+    Raises DatabaseUnreadable.
+    """
+    for number in range(max(file.size() for file in files) // PAGE_BYTES):
+        copies = [_read(file, number * PAGE_BYTES, PAGE_BYTES) for file in files]
+        valid = [page for page in copies if page and _has_valid_checksum(page)]
+        if any(_TRAILER.unpack_from(page, _KEYS.size)[-1] for page in valid):
+            return True
+        if None in copies and not valid:
+            raise _unreadable(number, 1)
+    return False
+
+
+def _unreadable(first: int, count: int) -> DatabaseUnreadable:
+    return DatabaseUnreadable(
+        f"the disk cannot read the key files (first page: {first}, pages: {count})"
     )
 
 
@@ -392,12 +494,10 @@ def _has_valid_checksum(page: bytes) -> bool:
 
 
 def _read(file: PageFile, offset: int, size: int) -> bytes | None:
+    """Return None for any error: which one a failing disk reports depends on its file system."""
     try:
         return file.read(offset, size)
-    except OSError as error:
-        # A bad sector is corruption like any other, and writing the page again repairs it.
-        if error.errno != errno.EIO:
-            raise
+    except OSError:
         return None
 
 

@@ -14,7 +14,7 @@ Rules
 3. A batch records the version of the key file that its keys need.
 4. A full disk or a lack of file descriptors postpones work on the key file. Any other error stops
    the node, as it does for a batch (``kvnode.storage.commit``, rule 6).
-5. A key in a broken page cannot be destroyed yet. It stays listed until the page is readable.
+5. A key in a broken or unreadable page cannot be destroyed yet. It stays listed until it can.
 """
 
 import asyncio
@@ -29,6 +29,7 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 from kvnode.storage.commit import DiskErasureFailed, KeyValueChanges
 from kvnode.storage.disk import DISK_FULL_ERRNOS
 from kvnode.storage.keys import KEY_RING_PREFIX, dropped_keys_key
+from kvnode.storage.read_errors import RECHECK_INTERVAL_S
 from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.storage.sealing.key_file import (
     KEYS_PER_PAGE,
@@ -78,12 +79,18 @@ class KeyRing:
 
     Raises:
         DatabaseCorrupt: The key files do not belong to the database.
+        DatabaseUnreadable: The disk reports errors for the key files (``KeyFile.load``).
         CorruptBlock: The database's rows about its keys are unreadable.
         OSError: The key files cannot be read or written.
     """
 
     def __init__(
-        self, host: KeyRingHost, loop: asyncio.AbstractEventLoop, files: Sequence[PageFile]
+        self,
+        host: KeyRingHost,
+        loop: asyncio.AbstractEventLoop,
+        files: Sequence[PageFile],
+        *,
+        has_bad_sectors: bool = False,
     ) -> None:
         self._host, self._loop = host, loop
         #: The state row, as of the last batch.
@@ -99,10 +106,14 @@ class KeyRing:
         while row := host.get_stored(dropped_keys_key(self._dropped_before)):
             self._dropped.append(row)
         self._dropped_in_flight = b""
-        #: The dropped keys in broken pages (rule 5).
+        #: The dropped keys in broken or unreadable pages (rule 5).
         self._postponed: set[KeyReference] = set()
         self.file = KeyFile(files, KeyFileVersion(file_id, generation, page_count))
         self._broken_pages: frozenset[int] = frozenset()
+        #: The pages in which the read of a key has failed since the last check.
+        self._suspect_pages: set[int] = set()
+        #: Stays set until the check that it starts has finished.
+        self._recheck_timer: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._is_destroying = self._is_refilling = self._is_closed = False
         self._refilled_at_s = -inf
@@ -114,7 +125,7 @@ class KeyRing:
         #: How many keys were found without a row, and destroyed.
         self.unused_key_count = 0
         try:
-            self.file.load(self._dropped_before)
+            self.file.load(self._dropped_before, has_bad_sectors=has_bad_sectors)
             self._postponed = self.file.destroy(_references_in(self._dropped), self._dropped_before)
             self._note_destroyed(self._dropped_before)
         except OSError as error:
@@ -122,6 +133,7 @@ class KeyRing:
                 raise
         self._destroy_soon()
         self._spares: list[SpareKey] = self.file.generate(self._spare_target)[::-1]
+        self._recheck_soon()
 
     @property
     def _dropped_before(self) -> int:
@@ -131,17 +143,17 @@ class KeyRing:
     @property
     def has_dropped_keys(self) -> bool:
         """Whether the files may still have a key whose value was dropped."""
-        return bool(self._has_work or self._dropped_in_flight or self.file.broken_pages)
+        return bool(self._has_work or self._dropped_in_flight or self.file.unusable_pages)
 
     @property
     def _has_work(self) -> bool:
         return bool(self._dropped or self._postponed)
 
-    def has_key(self, reference: KeyReference) -> bool:
-        """Return whether either copy still has a key."""
+    def may_have_key(self, reference: KeyReference) -> bool:
+        """Return whether either copy still has a key, or cannot be read."""
         slot = slot_of(reference)
-        secrets = (self.file.read_key(slot, copy) or b"" for copy in (0, 1))
-        return any(reference_to(slot, secret) == reference for secret in secrets)
+        secrets = (self.file.read_key(slot, copy) for copy in (0, 1))
+        return any(secret is None or reference_to(slot, secret) == reference for secret in secrets)
 
     # One batch ----------------------------------------------------------------------------
 
@@ -215,6 +227,8 @@ class KeyRing:
                 await asyncio.shield(self._destroy())
         except OSError as error:
             raise DiskErasureFailed(f"the key files cannot be overwritten: {error}") from error
+        if self.file.unreadable_pages:
+            raise DiskErasureFailed("the disk cannot read the key files: check the disk")
         # A broken page may be an old one, which has keys that were destroyed before.
         if self._postponed or self.file.broken_pages:
             raise DiskErasureFailed(
@@ -231,8 +245,9 @@ class KeyRing:
     def stop(self) -> None:
         """Start no more work on the files, which are about to be closed."""
         self._is_closed = True
-        if self._timer is not None:
-            self._timer.cancel()
+        for timer in (self._timer, self._recheck_timer):
+            if timer is not None:
+                timer.cancel()
 
     def _destroy_soon(self) -> None:
         if self._timer is None and self._has_work and not self._is_closed:
@@ -273,6 +288,29 @@ class KeyRing:
 
     # Checking -----------------------------------------------------------------------------
 
+    def note_read_error(self, slot: int) -> None:
+        """Check a slot's page soon, and keep checking it while it is unreadable."""
+        self._suspect_pages.add(slot // KEYS_PER_PAGE)
+        self._recheck_soon()
+
+    @property
+    def has_read_errors(self) -> bool:
+        return bool(self._suspect_pages or self.file.unreadable_pages)
+
+    def _recheck_soon(self) -> None:
+        if self._recheck_timer is None and self.has_read_errors and not self._is_closed:
+            self._recheck_timer = self._loop.call_later(RECHECK_INTERVAL_S, self._recheck)
+
+    def _recheck(self) -> None:
+        suspects = [*self._suspect_pages]
+
+        def finished(_: "asyncio.Future[None]") -> None:
+            self._suspect_pages.difference_update(suspects)
+            self._recheck_timer = None
+            self._recheck_soon()
+
+        self._run(partial(self.file.recheck, suspects)).add_done_callback(finished)
+
     async def check_pages(self) -> None:
         """Read all pages, and repair those that have one valid copy. Raises OSError."""
         for numbers in self._page_groups():
@@ -310,6 +348,7 @@ class KeyRing:
         return future
 
     def _check_result(self, future: "asyncio.Future[_T]") -> None:
+        self._recheck_soon()
         error = future.exception()
         if error and not (isinstance(error, OSError) and error.errno in _POSTPONING_ERRNOS):
             self._host.fail(error)

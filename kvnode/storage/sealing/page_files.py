@@ -40,6 +40,9 @@ class DiskPageFile:
     def truncate(self, size: int) -> None:
         os.ftruncate(self.descriptor, size)
 
+    def drop_cache(self) -> None:
+        os.posix_fadvise(self.descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+
     def close(self) -> None:
         os.close(self.descriptor)
 

@@ -80,8 +80,8 @@ _BROKEN = crashes.test_broken_page_keeps_its_keys_until_a_census_rebuilds_it
 
 
 @instead(KeyFile, "load", _LOST, _BROKEN)
-def broken_page_cleared_without_a_census(self, original, dropped_before):
-    original(self, dropped_before)
+def broken_page_cleared_without_a_census(self, original, dropped_before, **options):
+    original(self, dropped_before, **options)
     self._write({number: self._salvage(number, set()) for number in self.broken_pages})
 
 
@@ -105,8 +105,8 @@ def census_destroys_newer_keys(self, original, *arguments):
 
 
 @instead(KeyFile, "load", _MISMATCH, _fault("tables rolled back"))
-def key_files_newer_than_the_tables_are_accepted(self, original, dropped_before):
-    original(self, dropped_before + 1_000_000)
+def key_files_newer_than_the_tables_are_accepted(self, original, dropped_before, **options):
+    original(self, dropped_before + 1_000_000, **options)
 
 
 # The key ring -----------------------------------------------------------------------------
@@ -135,10 +135,10 @@ def dropped_keys_wait_for_an_erasure_pass(_):
 
 
 @instead(KeyRing, "__init__", _CONTENT_LEFT, _erasure(is_killed=True))
-def start_forgets_the_dropped_keys(self, original, *arguments):
+def start_forgets_the_dropped_keys(self, original, *arguments, **options):
     destroy, KeyFile.destroy = KeyFile.destroy, lambda *_: set()
     try:
-        original(self, *arguments)
+        original(self, *arguments, **options)
     finally:
         KeyFile.destroy = destroy
 

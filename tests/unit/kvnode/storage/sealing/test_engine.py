@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.errors import CorruptBlock, DatabaseCorrupt, LostKey
+from kvnode.errors import CorruptBlock, DatabaseCorrupt, LostKey, ReadFailed
 from kvnode.runtime.ports import is_last_page
 from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, KeyCensus
@@ -185,5 +185,5 @@ async def test_row_is_not_lost_while_its_key_files_merely_report_errors():
         with pytest.raises(CorruptBlock) as raised:
             engine.get(b"h")
         assert not engine.seal_and_check(b"h", 10, KeyCensus(frozenset())).lost
-    assert (type(raised.value), engine.lost_rows) == (CorruptBlock, {})
+    assert (type(raised.value), engine.lost_rows) == (ReadFailed, {})
     assert engine.get(b"h") == b"the only copy"

@@ -1,6 +1,7 @@
 """The key file keeps every live key and no destroyed one, whatever happens to its two copies."""
 
 import errno
+from contextlib import suppress
 from functools import partial
 from random import Random
 from unittest.mock import patch
@@ -9,7 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.errors import DatabaseCorrupt
+from kvnode.errors import DatabaseCorrupt, DatabaseUnreadable
+from kvnode.storage.read_errors import BAD_SECTOR_AFTER_S, RECHECK_INTERVAL_S
 from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, PAGE_BYTES, KeyFile, KeyFileVersion
 from kvnode.storage.sealing.values import slot_of
 from tests.support.key_files import MemoryKeyFiles
@@ -161,3 +163,91 @@ def test_copy_whose_sync_has_failed_is_written_again_before_the_other(copy):
     )
     file.destroy(references[:1], 0)
     assert not files.has_key(references[0])
+
+
+# Read errors ------------------------------------------------------------------------------
+
+CHECKS = round(BAD_SECTOR_AFTER_S / RECHECK_INTERVAL_S)
+
+
+def take_census(file, live):
+    file.repair(range(file.version.page_count))
+    census = file.start_census()
+    for reference in live:
+        census.add(reference)
+    file.destroy_unused(census, range(file.version.page_count))
+    file.end_census()
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_read_errors_at_any_moment_lose_no_live_key_and_keep_no_dropped_one(seed):
+    chance = Random(seed)
+    files, file, live = filled()
+    dropped, pending = [], set()
+    if chance.random() < 0.3:
+        # This breaks the page, and spares its keys.
+        for copy in files.copies:
+            copy.content[PAGE_BYTES - 1] ^= 1
+    for _ in range(6):
+        for copy in files.copies:
+            share = chance.choice((0, 0.01, 0.5, 1, 1))
+            copy.fails_to_read = lambda _, share=share: chance.random() < share
+        chance.shuffle(live)
+        dropped, pending, live = dropped + live[:20], pending | {*live[:20]}, live[20:]
+        pending = file.destroy(pending, 0)
+        live += [reference for reference, _ in file.generate(chance.choice((0, 10)))]
+        take_census(file, live)
+        file.recheck(())
+        with suppress(DatabaseUnreadable):
+            file = opened(files, file.version)
+    for copy in files.copies:
+        copy.fails_to_read = lambda _: False
+    take_census(file, [*live, *pending])
+    assert (file.destroy(pending, 0), file.unusable_pages) == (set(), set())
+    assert all(is_in_both(files, reference) for reference in live)
+    assert not any(map(files.has_key, dropped))
+
+
+def test_files_that_cannot_be_read_at_all_are_never_overwritten():
+    files, file, live = filled()
+    image = files.image()
+    for copy in files.copies:
+        copy.bad_pages = {0, 1}
+    for _ in range(3 * CHECKS):
+        file.recheck([0, 1])
+    take_census(file, live)
+    with pytest.raises(DatabaseUnreadable):
+        KeyFile(files.copies, file.version).load(0, has_bad_sectors=True)
+    assert files.image() == image
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_page_with_bad_sectors_in_both_copies_is_rebuilt_once_the_error_has_lasted(is_running):
+    files, file, live = filled()
+    for copy in files.copies:
+        copy.bad_pages = {0}
+    for _ in range(CHECKS):
+        file.recheck([0])
+    take_census(file, live)
+    assert all(map(files.has_key, live))
+    if is_running:
+        file.recheck(())
+    else:
+        (file := KeyFile(files.copies, file.version)).load(0, has_bad_sectors=True)
+    take_census(file, live)
+    assert (file.unusable_pages, file.rebuilt_page_count) == (set(), 1)
+    assert [*filter(files.has_key, live)] == live[KEYS_PER_PAGE:]
+
+
+@pytest.mark.parametrize("copy", [0, 1])
+def test_start_repairs_a_bad_sector_unless_the_other_copy_is_outdated(copy):
+    files, file, live = filled(1)
+    file.destroy(live, 0)
+    older = files.copies[1 - copy].content.copy()
+    live = [reference for reference, _ in file.generate(1)]
+    files.copies[copy].bad_pages = {0}
+    assert opened(files, file.version).repaired_page_count == 1
+    files.copies[copy].bad_pages, files.copies[1 - copy].content = {0}, older
+    with pytest.raises(DatabaseUnreadable):
+        opened(files, file.version)
+    assert all(map(files.has_key, live))

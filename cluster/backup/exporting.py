@@ -54,8 +54,10 @@ _ROW_NUMBER_FIELD: Final = "index"
 _CSV_COLUMNS: Final = (
     *DOCUMENT_FIELDS,
     *("tenant", "expires_at_ms", "original_ttl_seconds", "encoding"),
-    *("subject_hashes", "subject_key_id"),
+    *("subject_hashes", "subject_key_id", "attributes"),
 )
+#: The columns whose cells are JSON.
+_CSV_JSON_COLUMNS: Final = ("subject_hashes", "attributes")
 
 
 class ExportFormat(StrEnum):
@@ -251,8 +253,9 @@ def _create_stream_writer(
             return False
         if "\0" in str(fields["idempotency_key"]):
             return False
-        if hashes := fields.get("subject_hashes"):
-            fields["subject_hashes"] = msgspec.json.encode(hashes).decode()
+        for name in _CSV_JSON_COLUMNS:
+            if name in fields:
+                fields[name] = msgspec.json.encode(fields[name]).decode()
         fields = protect_row(fields) if for_excel else fields
         rows.writerow([fields.get(name, "") for name in _CSV_COLUMNS])
         return True
@@ -265,6 +268,8 @@ def _write_text_file(directory: Path, origin: Origin, line: BackupLine) -> bool:
     if not _is_plain_text(line) or content.startswith(_BYTE_ORDER_MARK):
         return False
     if line.expires_at_ms or origin.tenant_of(line) or has_subjects(line):
+        return False
+    if decode_attributes(line.attributes).client_attributes != NO_ATTRIBUTES:
         return False
     with _create_private_file(directory / f"{line.id}.txt") as file:
         file.write(content)
@@ -310,11 +315,9 @@ def _valid_ttl_s(seconds: int) -> int:
 
 
 def _is_plain_text(line: BackupLine) -> bool:
-    """Return whether a document is non-blank plain text without attributes.
+    """Return whether a document is non-blank plain text.
 
-    Only such documents can be exported as CSV or as text files without loss.
+    Only such content can be exported as CSV or as text files without loss.
     """
-    if line.encoding or decode_attributes(line.attributes).client_attributes != NO_ATTRIBUTES:
-        return False
     content = line.content or ""
-    return bool(content.strip()) and "\0" not in content
+    return not line.encoding and bool(content.strip()) and "\0" not in content

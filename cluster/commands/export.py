@@ -134,7 +134,7 @@ def export(
     """Export documents to files.
 
     The formats are JSON lines, CSV, and one text file per document. JSON lines and CSV keep keys,
-    tenants, subjects and expiry times. Deleted and expired documents are not exported.
+    attributes, tenants, subjects and expiry times. Deleted and expired documents are not exported.
     """
     export_format = file_format or _export_format_from_file_extension(target)
     if with_ids and export_format is not ExportFormat.JSONL:
@@ -204,8 +204,8 @@ def _warn_of_losses(counts: _ExportCounts, export_format: ExportFormat) -> None:
     if counts.left_out:
         print_stderr(
             f"stele: left out {format_count(counts.left_out, 'document')} that {export_format} "
-            f"cannot hold: {'a tenant, subjects, a TTL, ' if is_text else ''}blank or binary "
-            "content, or unsupported characters or attributes. Use --format jsonl to export all."
+            f"cannot hold: {'attributes, a tenant, subjects, a TTL, ' if is_text else ''}blank or "
+            "binary content, or unsupported characters. Use --format jsonl to export all."
         )
     if counts.keys_lost:
         cause = (

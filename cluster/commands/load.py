@@ -267,8 +267,8 @@ def load(
 
     A JSON file holds an array of objects, or one object per line. Each object has the field
     "content", and optionally "idempotency_key" (or "key"), "ttl_seconds" (or "ttl"),
-    "expires_at_ms", "tenant", "subjects", "encoding" and "media_type". A CSV or TSV file has
-    columns with these names. In a file for the Unix program fortune, documents are separated by
+    "expires_at_ms", "tenant", "subjects", "encoding", "media_type" and "home". A CSV or TSV file
+    has columns with these names. In a file for the Unix program fortune, documents are separated by
     lines that contain only %.
 
     With --by-name, each file is one document that you can fetch by its name. With --format text or
@@ -303,6 +303,7 @@ def load(
         now_ms(),
         _parse_subject_options(subjects or ()),
         None if not tenant and _is_without_tenants(call) else tenant or "",
+        call.var.settings().region_names if call.var.has_cluster() else (),
     )
     _check_options_have_effect(input_options, by_name=by_name, with_ids=with_ids)
     with translate_keyboard_interrupt("nothing was stored"), ExitStack() as opened:

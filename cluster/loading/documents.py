@@ -16,7 +16,7 @@ Rules
 import base64
 import hashlib
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, ClassVar, Final, NamedTuple
 
 import msgspec
@@ -118,9 +118,10 @@ class Document(msgspec.Struct, frozen=True):
     def media_type(self) -> str | None:
         return (self.attributes or {}).get("media_type")
 
-    @property
-    def home(self) -> str | None:
-        return (self.attributes or {}).get("home")
+    def differing_attributes(self, stored: Mapping[str, Any]) -> list[str]:
+        """Return the names of the attributes in which a stored document differs from this one."""
+        own = self.attributes or {}
+        return [name for name in {**own, **stored} if own.get(name) != stored.get(name)]
 
     @property
     def content_as_bytes(self) -> bytes:

@@ -16,6 +16,8 @@ Rules
 6. A record may name its tenant. If the cluster has no tenants, ``--column`` drops that field as the
    application's own, except beside ``idempotency_key``, as in an export.
 7. ``--ignore subjects`` also drops their hashes (``cluster.loading.subjects``).
+8. Every attribute may be a field of its own. An application may have its own field ``home``, so
+   with ``--column`` that field is used only if it names a region of the cluster.
 """
 
 import ast
@@ -88,6 +90,8 @@ class FieldOptions(NamedTuple):
     ttl_start_ms: int | None = None
     #: The tenant of the records that name none. None if the cluster is known to have no tenants.
     default_tenant: str | None = ""
+    #: The cluster's regions, if they are known.
+    regions: Collection[str] = ()
 
 
 class Record(NamedTuple):
@@ -108,9 +112,14 @@ class _InvalidRecordError(Exception):
 _KEY_NAMES: Final = ("idempotency_key", "key")
 _TTL_NAMES: Final = ("ttl_seconds", "ttl")
 _ENCODING_NAMES: Final = ("encoding", "content_encoding")
-_MEDIA_TYPE_NAMES: Final = ("media_type", "attributes.media_type", "content_type", "mime_type")
+#: The fields that may hold each attribute. pandas writes nested fields with a dot.
+_NAMES_BY_ATTRIBUTE: Final = {
+    name: (name, f"attributes.{name}", *(("content_type", "mime_type") * (name == "media_type")))
+    for name in Attributes.__struct_fields__
+}
 _KNOWN_NAMES: Final = (
-    *(*_KEY_NAMES, *_TTL_NAMES, *_ENCODING_NAMES, *_MEDIA_TYPE_NAMES),
+    *(*_KEY_NAMES, *_TTL_NAMES, *_ENCODING_NAMES),
+    *(name for names in _NAMES_BY_ATTRIBUTE.values() for name in names),
     *("attributes", "tenant", "expires_at_ms", "original_ttl_seconds", *SUBJECT_FIELDS),
 )
 #: The values of a record's encoding field, without case and punctuation.
@@ -146,6 +155,10 @@ _MISSPELLING_SIMILARITY_MIN: Final = 0.85
 #: Values that mean "off" or "never", in lower case. A field with such a value changes nothing.
 _NEUTRAL_VALUES: Final = ("false", "f", "no", "none", "0", "0.0", "-1", "-1.0", "utf-8", "utf8")
 _MEDIA_TYPE_START_PATTERN: Final = re.compile(r"(?i)(?:application|audio|font|image|text|video)/")
+#: Finds an attribute in text that was meant to be an object.
+_ATTRIBUTE_IN_TEXT_PATTERN: Final = re.compile(
+    rf"""media_type|["'](?:{"|".join(_NAMES_BY_ATTRIBUTE)})["']\s*:"""
+)
 _ENCODED_CONTENT_NAME_PATTERN: Final = re.compile(r"(?i)base_?64|b64|(?<![a-z])hex(?![a-z])")
 #: Redis reports the TTL of a key that never expires as -1.
 _NO_EXPIRY_VALUES: Final = ("-1", "-1.0")
@@ -161,6 +174,7 @@ _NOT_ALPHANUMERIC_PATTERN: Final = re.compile(r"[\W_]+")
 _SUBJECTS_ADVICE: Final = (
     "if it names the people whose erasure must cover the document, rename it to subjects"
 )
+_HOME_ADVICE: Final = "if it names the document's home region, rename it to attributes.home"
 _PANDAS_ADVICE: Final = (
     "the object is a whole table, as pandas writes it by default; write one object per row, with "
     'to_json(orient="records", lines=True)'
@@ -216,8 +230,8 @@ def unknown_fields_message(names: Sequence[str], noun: str) -> str:
             )
     return (
         f"unknown {noun} {format_value(names[0])}: only content, key, ttl_seconds, expires_at_ms, "
-        "tenant, subjects, encoding and media_type can be stored; pass --column content to ignore "
-        f"unknown {noun}s"
+        f"tenant, subjects, encoding, {' and '.join(_NAMES_BY_ATTRIBUTE)} can be stored; pass "
+        f"--column content to ignore unknown {noun}s"
     )
 
 
@@ -256,6 +270,8 @@ class RecordReader:
                 is_ignored = canonical_name(name) in self._ignored_names
                 if not is_ignored and meaning_suggested_by_name(name) == "subjects":
                     warning += f"; {_SUBJECTS_ADVICE}"
+                if not is_ignored and canonical_name(name) == "home":
+                    warning += f"; {_HOME_ADVICE}"
                 yield SkippedInput(record.position, warning)
         yield item
 
@@ -381,20 +397,26 @@ class RecordReader:
             if isinstance(given, dict):
                 del fields[name]
                 for inner, inner_value in given.items():
+                    if canonical_name(str(inner)) in self._ignored_names:
+                        continue
                     # Null values are kept, because they are part of the derived key.
-                    if inner in Attributes.__struct_fields__ or not self._options.content_field:
+                    if inner in _NAMES_BY_ATTRIBUTE or not self._options.content_field:
                         attributes[str(inner)] = inner_value
                     elif not is_absent(inner_value):
                         fields[f"attributes.{inner}"] = inner_value
-            elif "media_type" in str(value):
+            elif _ATTRIBUTE_IN_TEXT_PATTERN.search(str(value)):
                 raise _InvalidRecordError(
                     f"{name} is {format_value(value)}; it must be an object such as "
                     '{"media_type": "image/png"}'
                 )
-        name = _find_field(fields, _MEDIA_TYPE_NAMES)
-        # Applications also use these names for categories such as "photo".
-        if name and "/" in str(fields[name]) and not attributes.get("media_type"):
-            attributes["media_type"] = fields.pop(name)
+        for attribute, names in _NAMES_BY_ATTRIBUTE.items():
+            name = _find_field(fields, names)
+            if (
+                name
+                and not attributes.get(attribute)
+                and self._holds(attribute, name, fields[name])
+            ):
+                attributes[attribute] = fields.pop(name)
         if attributes:
             try:
                 msgspec.json.decode(json.dumps(attributes, default=lambda _: []), type=Attributes)
@@ -404,6 +426,15 @@ class RecordReader:
                     'media_type, with a value such as "image/png", and home, with a region\'s name'
                 ) from error
         return attributes
+
+    def _holds(self, attribute: str, name: str, value: object) -> bool:
+        """Return whether a field holds an attribute, rather than an application's own value."""
+        if attribute == "media_type":
+            # Applications also use these names for categories such as "photo".
+            return "/" in str(value)
+        if canonical_name(name) == "home" and self._options.content_field:
+            return value in self._options.regions
+        return True
 
     def _check_unknown_fields(
         self, fields: Mapping[str, object], found: Mapping[str, object]

@@ -86,6 +86,8 @@ class InputOptions(msgspec.Struct, frozen=True):
     subjects: tuple[str, ...] = ()
     #: The tenant of the records that name none. None if the cluster is known to have no tenants.
     default_tenant: str | None = ""
+    #: The cluster's regions, if they are known.
+    regions: tuple[str, ...] = ()
 
     @property
     def field_options(self) -> FieldOptions:
@@ -95,6 +97,7 @@ class InputOptions(msgspec.Struct, frozen=True):
             self.content_encoding,
             self.ttl_start_ms,
             self.default_tenant,
+            self.regions,
         )
 
 

@@ -388,7 +388,7 @@ class Loader:
             incomplete = _first_live(found, forms(document.key_of_incomplete_copy))
             if incomplete and not _first_live(found, forms(key)):
                 reason = (
-                    "an earlier load stored this content without its key, TTL, media type or "
+                    "an earlier load stored this content without its key, TTL, attributes or "
                     f"subjects; delete that document with `stele rm {incomplete.id}`. To keep "
                     "both, load the output of --dry-run"
                 )
@@ -462,10 +462,8 @@ class Loader:
         if isinstance(result, stele.Document):
             if result.data != document.content_as_bytes:
                 problem = "the content differs"
-            elif result.media_type != document.media_type:
-                problem = "the media type differs"
-            elif result.home != document.home:
-                problem = "the home differs"
+            elif differing := document.differing_attributes(result.attributes):
+                problem = f"the {differing[0].replace('_', ' ')} differs"
             else:
                 self.verified_count += 1
                 return
@@ -536,8 +534,10 @@ def _is_stored_as(document: Document, stored: stele.Document) -> bool:
         has_same_expiry = document.expires_at_ms is None and document.ttl_seconds is None
     else:
         has_same_expiry = document.expires_at_ms == round(1000 * stored.delete_at.timestamp())
-    has_same_type = document.has_guessed_media_type or stored.media_type == document.media_type
-    has_same_attributes = has_same_type and stored.home == document.home
+    differing = document.differing_attributes(stored.attributes)
+    has_same_attributes = not differing or (
+        document.has_guessed_media_type and differing == ["media_type"]
+    )
     return has_same_expiry and has_same_attributes and stored.data == document.content_as_bytes
 
 

@@ -6,6 +6,7 @@ import os
 import time
 from datetime import UTC, datetime
 
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -22,6 +23,7 @@ from cluster.loading.files import InputFile, parse_input_files
 from cluster.loading.formats import InputOptions
 from docservice.client import Client, Deleted, InvalidDocument, NewDocument
 from kvnode.config.template import render_cluster_file
+from kvnode.model.attributes import Attributes, StoredAttributes, encode_attributes
 from kvnode.state.registry import ClusterRegistry
 from kvnode.views.backup import BackupClusterInfo, RestoreResult
 from kvnode.views.nodes import Quota
@@ -66,6 +68,57 @@ def test_each_tenant_gets_its_own_keys(export, target, name, options):
     assert {row.get("tenant", ""): row["id"] for row in loaded["stored"]} == {
         tenant: target.get("k", tenant).id for tenant in tenants
     }
+
+
+#: A value for every attribute, from the examples of the API's schema.
+ATTRIBUTES = {
+    name: schema["anyOf"][0]["examples"][0]
+    for name, schema in msgspec.json.schema(Attributes)["$defs"]["Attributes"]["properties"].items()
+}
+
+
+def line_with(attributes, key):
+    stored = StoredAttributes(key=key, tenant="", **attributes)
+    return replace(line("text", key), attributes=encode_attributes(stored))
+
+
+@pytest.mark.parametrize("file_format", ExportFormat)
+@pytest.mark.parametrize("options", [(), ("--column", "content")])
+def test_every_attribute_survives_an_export_or_is_reported(export, target, file_format, options):
+    by_key = {"all": ATTRIBUTES} | {name: {name: value} for name, value in ATTRIBUTES.items()}
+    lines = [line_with(attributes, key) for key, attributes in by_key.items()]
+    if file_format is ExportFormat.TEXT:
+        _, exported, warning = export(*lines, options=("--format", "text"), exit_code=1)
+        assert (exported["left_out"], "attributes" in warning) == (len(lines), True)
+        return
+    for number, extra in enumerate([(), ("--excel",)][: 1 + (file_format is ExportFormat.CSV)]):
+        file, *_ = export(*lines, name=f"{number}.{file_format}", options=extra)
+        assert target.load(file, *options)["read_back"] == len(lines)
+        assert {key: target.get(key).attributes for key in by_key} == by_key
+
+
+@pytest.mark.parametrize("prefix", ["", "attributes."])
+@pytest.mark.parametrize("name", ATTRIBUTES)
+def test_every_attribute_may_be_a_column_or_a_field(target, tmp_path, prefix, name):
+    value = ATTRIBUTES[name]
+    (tmp_path / "a.csv").write_text(f"key,content,{prefix}{name}\nrow,x,{value}\nnone,x,\n")
+    write_lines(tmp_path / "a.jsonl", {"key": "object", "content": "x", prefix + name: value})
+    target.load(tmp_path / "a.csv", tmp_path / "a.jsonl")
+    found = [target.get(key).attributes for key in ("row", "object", "none")]
+    assert found == [{name: value}, {name: value}, {}]
+
+
+@pytest.mark.parametrize("name", ATTRIBUTES)
+def test_ignore_drops_an_attribute_of_an_export(export, target, name):
+    target.load(export(line_with(ATTRIBUTES, "k"))[0], "--ignore", name)
+    assert target.get("k").attributes.keys() == ATTRIBUTES.keys() - {name}
+
+
+def test_home_column_of_an_application_is_dropped_unless_it_names_a_region(target, tmp_path):
+    (tmp_path / "cluster.toml").write_text(render_cluster_file(SETTINGS))
+    (tmp_path / "a.csv").write_text("key,body,home\ncity,x,london\npath,x,/home/ann\nregion,x,a\n")
+    target.load(tmp_path / "a.csv", "--column", "body", "--cluster", tmp_path)
+    assert [target.get(key).home for key in ("city", "path", "region")] == [None, None, "a"]
 
 
 def test_every_document_is_grouped_with_its_tenant_in_a_large_input(monkeypatch):

@@ -13,6 +13,7 @@ from docservice.standin_control import Controls
 from kvnode.errors import StoreError, Unavailable, WriteTimeout
 from kvnode.model.record import Record
 from kvnode.model.subject_lookup import Coverage, SubjectCandidates, SubjectQuery
+from kvnode.runtime.waits import ClientWait
 from kvnode.store import (
     BatchWriteFunction,
     DocumentStore,
@@ -81,11 +82,12 @@ class FailingStore:
         options: WriteOptions,
         deadline_s: float,
         done: ResultCallback[WriteResultOrError],
+        wait: ClientWait | None = None,
     ) -> None:
         if self._controls.fault == "unavailable":
             done(Unavailable(_UNAVAILABLE_MESSAGE))
         else:
-            self._store.delete(document_id, record, options, deadline_s, done)
+            self._store.delete(document_id, record, options, deadline_s, done, wait)
 
     def take(
         self,
@@ -93,13 +95,14 @@ class FailingStore:
         record: Record,
         deadline_s: float,
         done: ResultCallback[TakeResult | StoreError],
+        wait: ClientWait | None = None,
     ) -> None:
         if self._controls.fault == "unavailable":
             done(Unavailable(_UNAVAILABLE_MESSAGE))
         elif self._controls.fault == "take-outcome-unknown":
-            self._store.take(document_id, record, deadline_s, partial(_report_timeout, done))
+            self._store.take(document_id, record, deadline_s, partial(_report_timeout, done), wait)
         else:
-            self._store.take(document_id, record, deadline_s, done)
+            self._store.take(document_id, record, deadline_s, done, wait)
 
     async def find_subject(self, query: SubjectQuery, deadline_s: float) -> SubjectCandidates:
         _raise_if_unavailable(self._controls)

@@ -3,6 +3,7 @@
     replica.py         the entry point for every read and change of a record
     partition_states.py  decides whether a partition may be written, read, or vote
     records.py         records on disk             hashtree.py   a Merkle tree for each partition
+    leaf_store.py      stores the trees' leaves, and drops their digests of erased content
     lifecycle.py       decides when records expire and tombstones are purged
     id_filter.py       proves without a disk read that a new id is absent
     scrub_state.py     the scrub's checkpoint, and the leaves and buckets that it must check early

@@ -7,7 +7,7 @@ Rules
 2. Hints, read repair and anti-entropy deliver the same two bodies repeatedly. They count as one
    conflict for as long as its row exists. Only the newest STORED_CONFLICTS_MAX rows are kept.
 3. A short body could be guessed from its fingerprint (hash). Fingerprints are therefore never
-   logged, and are erased from the rows like deleted content. The rest of the row stays.
+   logged, and are erased from the rows after a while, or by a take. The rest of the row stays.
 """
 
 from collections.abc import Callable
@@ -83,6 +83,8 @@ class IdempotencyConflictLog:
         #: The conflicts by row number, oldest first.
         self._conflicts_by_row_number: dict[int, IdempotencyConflict] = {}
         self._deduplication_keys: dict[tuple[bytes, int, int], None] = {}
+        #: The documents whose conflicts may have fingerprints.
+        self.fingerprinted_ids: set[bytes] = set()
         self._next_row_number = 0
         self.detected_count = 0
 
@@ -95,6 +97,7 @@ class IdempotencyConflictLog:
             is_erased = value == _encode_conflict_row(number, without_fingerprints(conflict))
             self._add(number, without_fingerprints(conflict) if is_erased else conflict)
             self._next_row_number = number + 1
+        self._index_fingerprints()
 
     def record(self, document_id: bytes, kept: Create, lost: Create) -> IdempotencyConflict | None:
         """Record a conflict between two creates of one document, of which ``kept`` has won.
@@ -124,6 +127,7 @@ class IdempotencyConflictLog:
                 self._conflicts_by_row_number.pop(oldest).deduplication_key, None
             )
             self._engine.delete(idempotency_conflict_key(oldest))
+        self._index_fingerprints()
         return conflict
 
     def erase_fingerprints(self, is_due: Callable[[IdempotencyConflict], bool]) -> int:
@@ -139,7 +143,13 @@ class IdempotencyConflictLog:
                 idempotency_conflict_key(number), _encode_conflict_row(number, conflict)
             )
             self._erasure_marks.note_dropped_content(conflict.met_at_ms)
+        if due:
+            self._index_fingerprints()
         return len(due)
+
+    def _index_fingerprints(self) -> None:
+        conflicts = self._conflicts_by_row_number.values()
+        self.fingerprinted_ids = {each.document_id for each in conflicts if each.kept_fingerprint}
 
     def replace_lost_row(self, key: bytes) -> None:
         """Write a row whose key is lost again from memory, or delete it if it was never loaded."""

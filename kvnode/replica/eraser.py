@@ -16,7 +16,6 @@ from kvnode.model.record import Record, Tombstone
 from kvnode.replica.erasure_marks import OLD_DIGESTS
 from kvnode.replica.lost_rows import handle_reported_rows
 from kvnode.replica.replica import Replica
-from kvnode.storage.keys import MERKLE_LEAF_SNAPSHOT_PREFIX
 from kvnode.storage.sealing.engine import SealingEngine
 from kvnode.topology.ids import partition_of
 
@@ -79,11 +78,10 @@ class Eraser:
 
         Raises DiskErasureFailed. The caller must finish clearing the mark OLD_DIGESTS.
         """
-        marks = self._replica.erasure_marks
         await self._drop_unsearchable_rows()
-        if marks.is_marked(OLD_DIGESTS) or marks.is_marked(MERKLE_LEAF_SNAPSHOT_PREFIX):
-            self._replica.records.delete_old_merkle_digests()
-        marks.start_clearing([OLD_DIGESTS])
+        self._replica.erasure_marks.start_clearing([OLD_DIGESTS])
+        while self._replica.records.drop_old_digests():
+            await self._engine.destroy_dropped_keys()
         await self._engine.destroy_dropped_keys()
 
     async def _drop_unsearchable_rows(self) -> None:

@@ -16,7 +16,8 @@ Rules
    deadline. A mark of that age already makes a pass due, and a pass clears all marks.
 3. The stored Merkle trees keep old digests in live rows. One may cover just a dropped record, so
    someone could check guesses of the content against it. Dropping a record's content therefore
-   marks OLD_DIGESTS, which is cleared by deleting those rows.
+   marks OLD_DIGESTS. Those rows are dropped about a second later, and again by each start until a
+   pass has cleared the mark.
 4. A mark is removed only by work that started after the slot's last deletion.
 5. Earlier releases set no marks, so every slot is marked if the node last ran such a release. To
    detect that, this module stores the node's start count at each start, and checks that the

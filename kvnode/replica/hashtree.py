@@ -1,10 +1,10 @@
 """Merkle trees, which anti-entropy uses to find where two replicas differ.
 
 Each partition has one tree. ``MerkleForest`` holds a node's trees in memory, and
-``MerkleLeafStore`` stores their leaves on disk.
+``kvnode.replica.leaf_store`` stores their leaves on disk.
 
-Rules for the trees
--------------------
+Rules
+-----
 1. A record's digest is a hash of its id and its header. The header includes the record's state and
    its content's checksum. A leaf is the XOR of its records' digests. Adding and removing a record
    are therefore the same operation, and equal sets of records have equal leaves.
@@ -18,18 +18,6 @@ Rules for the trees
 4. Leaves are updated lazily, once per write batch or when they are read. ``pop_changed_digests``
    returns each changed leaf and bucket once, to be stored in the same batch as the records.
 
-Rules for storing the leaves
-----------------------------
-5. Each batch writes all its changed leaves as one row of a circular log. Records in one batch
-   rarely share a leaf, so one row per leaf would double the rows written, and cost a tenth of a
-   create's CPU time. Batches that change leaves are numbered, and batch n writes the row (*slot*) n
-   modulo LEAF_CHANGE_LOG_SLOTS. Slots are normally overwritten. They are deleted only when their
-   digests could reveal erased content.
-6. A batch writes a snapshot of all leaves instead of a log row in two cases: its slot holds changes
-   that the last snapshot lacks, or the log holds as many changes as there are leaves. The snapshot
-   is split into chunks, and each chunk carries the batch's number.
-7. To restore the leaves, read the snapshot, then apply the changes of later batches in order.
-
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.7 (Merkle trees, there without XOR); Bellare
 and Micciancio, "A New Paradigm for Collision-Free Hashing", EUROCRYPT 1997 (XOR of hashes).
 """
@@ -40,7 +28,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from functools import reduce
 from hashlib import blake2b
-from itertools import groupby, starmap
+from itertools import groupby
 from operator import xor
 from typing import Final
 
@@ -55,15 +43,7 @@ from kvnode.model.codec import (
     RecordLifetime,
 )
 from kvnode.native import core
-from kvnode.storage.commit import Engine
-from kvnode.storage.keys import (
-    MERKLE_LEAF_COUNT,
-    TimeBucket,
-    merkle_leaf_change_key,
-    merkle_leaf_snapshot_key,
-    parse_bucket_key,
-)
-from kvnode.storage.rows import FixedSizeRowStruct
+from kvnode.storage.keys import MERKLE_LEAF_COUNT, TimeBucket, parse_bucket_key
 
 #: The number of children of an inner node.
 FANOUT: Final = 16
@@ -400,96 +380,3 @@ def digests_from_bytes(packed: bytes) -> list[int]:
             f"the packed digests have {len(packed)} bytes, which is not a multiple of 8"
         )
     return list(struct.unpack(f">{len(packed) // DIGEST_BYTES}Q", packed))
-
-
-#: The number of slots in the circular log of leaf changes (rule 5).
-LEAF_CHANGE_LOG_SLOTS: Final = 4096
-#: The number of leaves in each row of a snapshot.
-_LEAVES_PER_SNAPSHOT_CHUNK: Final = 4096
-_BATCH_NUMBER_ROW: Final = FixedSizeRowStruct(">Q")
-_SNAPSHOT_CHUNK_ROW: Final = FixedSizeRowStruct(f">{1 + _LEAVES_PER_SNAPSHOT_CHUNK}Q")
-_LEAF_CHANGE_ROW: Final = FixedSizeRowStruct(">HQ")
-
-
-class MerkleLeafStore:
-    """Persists the leaves of a node's Merkle trees as a snapshot plus a log of later changes."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
-        #: The number of the last batch that changed leaves.
-        self._last_batch_number = 0
-        #: The number of the last batch that wrote a snapshot.
-        self._snapshot_batch_number = 0
-        self._changes_since_snapshot = 0
-        self._used_log_slots: dict[int, None] = {}
-        #: Whether the next batch must leave no old digest, in the snapshot or in a slot.
-        self.must_delete_history = False
-        #: Whether it must write a snapshot even if the stored one is current.
-        self.must_write_snapshot = False
-
-    def load_from_disk(
-        self, forest: MerkleForest, chunks: Iterable[bytes], changes: Iterable[bytes]
-    ) -> None:
-        """Load the stored leaves into an empty forest.
-
-        Args:
-            chunks: The values under MERKLE_LEAF_SNAPSHOT_PREFIX, in key order.
-            changes: The values under MERKLE_LEAF_CHANGES_PREFIX.
-
-        Raises:
-            CorruptBlock: A value is malformed.
-        """
-        first = 0
-        for chunk in chunks:
-            self._last_batch_number, *digests = _SNAPSHOT_CHUNK_ROW.unpack(chunk)
-            self._snapshot_batch_number = self._last_batch_number
-            for digest in digests:
-                if digest:
-                    forest.set_leaf_digest(first, digest)
-                first += 1
-        for number, change in sorted(
-            (_BATCH_NUMBER_ROW.unpack_from(row)[0], row) for row in changes
-        ):
-            self._used_log_slots[number % LEAF_CHANGE_LOG_SLOTS] = None
-            if number <= self._snapshot_batch_number:
-                continue
-            for tail, digest in _LEAF_CHANGE_ROW.iter_unpack(change[_BATCH_NUMBER_ROW.size :]):
-                forest.set_leaf_digest(tail, digest)
-                self._changes_since_snapshot += 1
-            self._last_batch_number = number
-
-    def put(self, forest: MerkleForest, changed: list[tuple[int, int]]) -> None:
-        """Add the changed Merkle leaves to the batch that is about to be committed."""
-        has_history = self.must_delete_history and bool(changed or self._used_log_slots)
-        must_replace_all = has_history or self.must_write_snapshot
-        self.must_delete_history = self.must_write_snapshot = False
-        if not (changed or must_replace_all):
-            return
-        self._last_batch_number += 1
-        self._changes_since_snapshot += len(changed)
-        if must_replace_all:
-            self._write_snapshot(forest)
-            for slot in self._used_log_slots:
-                self._engine.delete(merkle_leaf_change_key(slot))
-            self._used_log_slots = {}
-            return
-        if (
-            self._last_batch_number - self._snapshot_batch_number >= LEAF_CHANGE_LOG_SLOTS
-            or self._changes_since_snapshot >= MERKLE_LEAF_COUNT
-        ):
-            self._write_snapshot(forest)
-            return
-        number = self._last_batch_number
-        packed = b"".join(starmap(_LEAF_CHANGE_ROW.pack, changed))
-        self._used_log_slots[number % LEAF_CHANGE_LOG_SLOTS] = None
-        self._engine.put(
-            merkle_leaf_change_key(number % LEAF_CHANGE_LOG_SLOTS),
-            _BATCH_NUMBER_ROW.pack(number) + packed,
-        )
-
-    def _write_snapshot(self, forest: MerkleForest) -> None:
-        self._snapshot_batch_number, self._changes_since_snapshot = self._last_batch_number, 0
-        number = _BATCH_NUMBER_ROW.pack(self._last_batch_number)
-        for chunk, first in enumerate(range(0, MERKLE_LEAF_COUNT, _LEAVES_PER_SNAPSHOT_CHUNK)):
-            packed = forest.pack_leaf_digests(first, _LEAVES_PER_SNAPSHOT_CHUNK)
-            self._engine.put(merkle_leaf_snapshot_key(chunk), number + packed)

@@ -34,15 +34,10 @@ from kvnode.model.codec import (
 )
 from kvnode.native import core
 from kvnode.replica.due_buckets import DueBuckets
-from kvnode.replica.erasure_marks import ErasureMarks
-from kvnode.replica.hashtree import (
-    LeafRange,
-    MerkleForest,
-    MerkleLeafStore,
-    digest_of,
-    leaf_number_of,
-)
+from kvnode.replica.erasure_marks import OLD_DIGESTS, ErasureMarks
+from kvnode.replica.hashtree import LeafRange, MerkleForest, digest_of, leaf_number_of
 from kvnode.replica.id_filter import IdFilter
+from kvnode.replica.leaf_store import MerkleLeafStore
 from kvnode.replica.scrub_state import ScrubState
 from kvnode.replica.subject_index import SubjectIndex
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, is_last_page
@@ -113,6 +108,8 @@ class RecordStore:
         #: How many ids ``_id_filter`` has kept although their records were removed.
         self._stale_id_count = 0
         self._leaf_log = MerkleLeafStore(engine)
+        #: Called when ``drop_old_digests`` has new work.
+        self.on_old_digests: Callable[[], None] = lambda: None
         #: The number of records that the current batch changes.
         self._changed_record_count = 0
         engine.set_before_commit_hook(self._write_digests_and_totals)
@@ -273,9 +270,10 @@ class RecordStore:
             return False
         self.forest.set_leaf_digest(tail, digest)
         self.forest.mark_leaf_changed(tail)
-        self._changed_record_count += 1
-        # A batch is committed only if it contains a change.
-        self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
+        # The wrong digest may cover a record that is gone.
+        self._erasure_marks.note_dropped_content()
+        self.note_dropped_from_leaf(tail)
+        self._store_digests()
         return True
 
     def correct_bucket_digest(self, bucket: TimeBucket, digest: int) -> bool:
@@ -288,8 +286,7 @@ class RecordStore:
         if not change or not self._engine.is_range_durable(prefix, prefix_end_key(prefix)):
             return False
         self.forest.xor_into_bucket_digest(bucket, change)
-        self._changed_record_count += 1
-        self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
+        self._store_digests()
         return True
 
     def remove(self, document_id: bytes, encoded: bytes) -> None:
@@ -301,6 +298,8 @@ class RecordStore:
         self._remove_from_indexes(document_id, encoded, lifetime)
         self.subjects.update(document_id, encoded, None)
         self._engine.delete(record_key(document_id))
+        if lifetime.family is not EXPIRING and has_create(encoded):
+            self.note_dropped_from_leaf(leaf_number_of(document_id))
         if lifetime.family is LASTING:
             self._erasure_marks.note_dropped_content()
         elif has_create(encoded):
@@ -330,19 +329,28 @@ class RecordStore:
 
     def _mark_corrupt_record(self, document_id: bytes) -> None:
         self._erasure_marks.note_dropped_content()
+        self.note_dropped_from_leaf(leaf_number_of(document_id))
         # The engine judges by the header whether a record has content, and that may be corrupt.
         self._erasure_marks.mark_row(record_key(document_id))
 
-    def delete_old_merkle_digests(self) -> None:
-        """Delete the old Merkle leaf digests from disk, as they could reveal erased content.
+    def note_dropped_from_leaf(self, tail: int) -> None:
+        """Record that content was dropped which the earlier digests of a Merkle leaf may cover.
 
-        Someone could check guesses of the content against an old digest (see rule 3 in
-        ``kvnode.replica.erasure_marks``).
+        That is the content of any document without a TTL. A bucket needs no such note, because its
+        only row is replaced in the batch that changes it.
         """
-        self._leaf_log.must_delete_history = True
-        self._changed_record_count += 1
-        # A batch is committed only if it contains a change.
-        self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
+        self._leaf_log.note_dropped_content(tail)
+        self.on_old_digests()
+
+    def drop_old_digests(self) -> bool:
+        """Drop the rows whose digests could confirm a guess of content that has been dropped.
+
+        Returns whether more remain for a later batch.
+        """
+        if not self._leaf_log.has_old_digests:
+            return False
+        self._store_digests()
+        return self._leaf_log.drop_old_digests(self.forest)
 
     def replace_lost_digests(self, key: bytes) -> None:
         """Write a row of the Merkle trees or of the totals again, from memory."""
@@ -352,7 +360,7 @@ class RecordStore:
                 self._engine.put(key, digest.to_bytes(8, "big"))
         else:
             self._leaf_log.must_write_snapshot = True
-            self.delete_old_merkle_digests()
+            self._store_digests()
 
     def delete_expiry_entry(self, document_id: bytes, bucket: TimeBucket) -> None:
         """Delete an expiry index entry whose record has moved to another bucket or is gone."""
@@ -541,6 +549,9 @@ class RecordStore:
             self._leaf_log.load_from_disk(self.forest, chunks, changes)
         except CorruptBlock:
             return False
+        # Release 0.4 has only the second mark.
+        if any(map(self._erasure_marks.is_marked, (OLD_DIGESTS, MERKLE_LEAF_SNAPSHOT_PREFIX))):
+            self._leaf_log.note_drops_in_any_leaf()
         # Without one chunk, the later ones are loaded into the wrong leaves.
         return not lost_chunks and bool(self.forest.total_digest == total)
 
@@ -579,9 +590,7 @@ class RecordStore:
                 self.subjects.update(document_id, None, encoded)
             yield
         self._id_filter = IdFilter(newest_ms)
-        self._changed_record_count += 1
-        # A batch is committed only if it contains a change.
-        self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
+        self._store_digests()
 
     def _clear_expiry_index(self) -> Iterator[None]:
         """Delete the expiry index, except the entries of corrupt records.
@@ -667,6 +676,12 @@ class RecordStore:
             return False
         self._id_scan_position = page[-1][0] + b"\x00"
         return True
+
+    def _store_digests(self) -> None:
+        """Have the next batch store the changed digests, even if it changes no record."""
+        self._changed_record_count += 1
+        # A batch is committed only if it contains a change.
+        self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
 
     def _write_digests_and_totals(self) -> int:
         changed, self._changed_record_count = self._changed_record_count, 0

@@ -36,6 +36,7 @@ from kvnode.services.removal.deleted_content_eraser import DeletedContentEraser
 from kvnode.services.removal.disk_erasure import DiskErasureService
 from kvnode.services.removal.erased_copy_cleaner import ErasedCopyCleaner
 from kvnode.services.removal.handlers import LocalErasure
+from kvnode.services.removal.old_digests import OldDigestEraser
 from kvnode.services.removal.purge import TombstonePurger
 from kvnode.services.removal.stale_copies import StaleCopyResolver
 from kvnode.services.removal.sweep import Sweep
@@ -216,6 +217,7 @@ class BackgroundServices(ServiceBase):
             self.erasure,
             *self.local_erasure.services(),
             self.departure,
+            OldDigestEraser(self._context),
         ]
         return [*local, *(cross_region if self.shipping_by_region else ()), *erasing]
 

@@ -14,6 +14,7 @@ from kvnode.replica.quarantine import QuarantineState
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of, record_key
 from tests.simulation.atlas import readable
 from tests.simulation.checker.checks import Violation, judge_converged
+from tests.simulation.erasure_marks import revealing_leaves
 from tests.simulation.invariants import describe
 from tests.simulation.key_faults import PUT_ASIDE
 from tests.simulation.ports import START_MS
@@ -174,7 +175,7 @@ def _judge(cluster):
 
 
 def wrong_books(cluster):
-    """Nodes whose counts or hash trees don't match their disk."""
+    """Nodes whose counts or hash trees don't match their disk, now or in a stored old digest."""
     found = []
     for machine in cluster.nodes.values():
         records = machine.serving.replica.records
@@ -187,6 +188,8 @@ def wrong_books(cluster):
         ):
             wrong = differing(rebuilt, records.forest)
             found.append(f"{machine.name}'s trees are wrong, in partitions {wrong}")
+        if leaves := revealing_leaves(machine.disk):
+            found.append(f"I39: {machine.name} has digests of erased content in leaves {leaves}")
     return found
 
 

@@ -1,4 +1,4 @@
-"""Finds the rows whose content a commit drops without arranging for its erasure.
+"""Finds dropped content whose erasure nothing has arranged, and the digests that outlive it.
 
 LevelDB keeps a dropped value in its files. So the commit must list the value's key for destruction,
 or mark its range for a rewrite. A hash of the content counts as content, because guesses can be
@@ -8,18 +8,23 @@ A range that is marked already needs no second mark. So a missing mark shows onl
 pass has cleared the range, and some histories have a short erasure deadline (``conditions``).
 """
 
+import struct
 from bisect import bisect_left
+from collections import defaultdict
 from types import SimpleNamespace
 
 from kvnode.errors import CorruptRecord, UnsupportedFormat
-from kvnode.model.codec import decode
+from kvnode.model.codec import decode, encode
+from kvnode.model.record import Record
 from kvnode.replica.conflicts import _CONFLICT_ROW, IdempotencyConflict
 from kvnode.replica.erasure_marks import OLD_DIGESTS, ErasureMarks
+from kvnode.replica.hashtree import digest_of, leaf_number_of
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.outbox import ENTRY_ROW
 from kvnode.replica.quarantine import _QUARANTINE_ROW_HEADER
 from kvnode.replica.votes import decode_vote
 from kvnode.storage import keys
+from tests.simulation.atlas import readable
 
 
 def unmarked_drops(disk, changes, partitions):
@@ -52,6 +57,28 @@ def unmarked_drops(disk, changes, partitions):
         return is_row_erased and (key[:1] != keys.RECORD_PREFIX or OLD_DIGESTS in marks)
 
     return [key for key in dropped if not will_be_erased(key)]
+
+
+def revealing_leaves(disk):
+    """Return the Merkle leaves with a stored digest that covers content which is not on the disk.
+
+    Such a digest is no XOR of the leaf's documents, as they were before any delete.
+    """
+    harmless, unknown, stored = defaultdict(lambda: {0}), set(), []
+    for key, value in disk.values.items():
+        if key.startswith(keys.MERKLE_LEAF_CHANGES_PREFIX):
+            stored += struct.iter_unpack(">HQ", value[8:])
+        elif key.startswith(keys.MERKLE_LEAF_SNAPSHOT_PREFIX):
+            stored += enumerate(struct.unpack(">4096Q", value[8:]), key[1] * 4096)
+        elif key.startswith(keys.RECORD_PREFIX):
+            document_id = keys.document_id_of(key)
+            leaf, record = leaf_number_of(document_id), readable(document_id, value)
+            if record is None or len(harmless[leaf]) > 1000:
+                unknown.add(leaf)
+            elif record.create is not None:
+                digest = digest_of(document_id, encode(document_id, Record(record.create)))
+                harmless[leaf] |= {other ^ digest for other in harmless[leaf]}
+    return {leaf for leaf, digest in stored if digest and digest not in harmless[leaf]} - unknown
 
 
 def _marked_ranges(disk, changes):

@@ -29,6 +29,7 @@ from tests.simulation.forwarding import not_forwarding
 from tests.simulation.run import simulated
 from tests.simulation.support.erasure import (
     DEADLINE_S,
+    digests,
     erasing,
     erasing_delete,
     keep_old_values,
@@ -42,6 +43,69 @@ from tests.support.replicas import format5_vote_rows
 
 def overdue_s(cluster):
     return max(machine.serving.background.erasure_overdue_s for machine in cluster.alive())
+
+
+#: The default deadline, so that no erasure pass helps.
+WITHOUT_PASSES = erasing(erasure_deadline_s=86_400.0)
+#: A take's digests are dropped after about a second, and their keys destroyed after another.
+SOON_S = 3.0
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+@pytest.mark.parametrize("has_snapshot", [False, True])
+@simulated(WITHOUT_PASSES)
+async def test_no_digest_confirms_a_guess_of_a_secret_soon_after_its_take(
+    cluster, key, has_snapshot
+):
+    keep_old_values(cluster)
+    await asyncio.sleep(SOON_S)
+    created = await cluster.create("a1", "493817", key=key, write=3)
+    for machine in cluster.nodes.values():
+        machine.serving.replica.records._leaf_log.must_write_snapshot = has_snapshot
+    other = await cluster.create("a1", "another", write=3)
+    assert (("a2", "l") in digests(cluster.alive(), created)) == has_snapshot
+    assert ("a2", "m") in digests(cluster.alive(), created)
+    await cluster.take("a1", created.document_id)
+    await asyncio.sleep(SOON_S)
+    assert digests(cluster.alive(), created) == []
+    assert digests(cluster.alive(), other)
+
+
+@simulated(WITHOUT_PASSES)
+async def test_digest_is_erased_after_a_crash_right_after_the_take(cluster):
+    keep_old_values(cluster)
+    created = await cluster.create("a1", "493817", write=3)
+    await cluster.take("a1", created.document_id)
+    await asyncio.sleep(0.1)
+    cluster.kill("a2")
+    assert ("a2", "m") in digests([cluster.nodes["a2"]], created)
+    await cluster.restart("a2")
+    await asyncio.sleep(1 + SOON_S)
+    assert digests(cluster.alive(), created) == []
+
+
+@simulated(WITHOUT_PASSES)
+async def test_take_erases_the_hint_that_another_replica_holds(cluster):
+    keep_old_values(cluster)
+    await cluster.lose("a3")
+    created = await cluster.create("a1", "493817", write=2)
+    await cluster.until(lambda: ("a1", "h") in traces(cluster.alive(), created), 5.0, "no hint")
+    await cluster.take("a2", created.document_id)
+    await asyncio.sleep(SOON_S)
+    assert traces(cluster.alive(), created) == []
+
+
+@simulated(WITHOUT_PASSES)
+async def test_take_erases_the_fingerprints_of_its_keys_conflict(cluster):
+    keep_old_values(cluster)
+    cluster.cut_off("a1")
+    created = [await cluster.create(via, f"body via {via}", key="key") for via in ("a1", "a2")]
+    await cluster.heal()
+    await converge(cluster)
+    assert "c" in dict.fromkeys(prefix for _, prefix in traces(cluster.alive(), created[0]))
+    await cluster.take("a2", created[0].document_id)
+    await asyncio.sleep(SOON_S)
+    assert [traces(cluster.alive(), each) for each in created] == [[], []]
 
 
 async def with_copies_pending(cluster, **options):

@@ -75,7 +75,7 @@ PURE = """
     kvnode.security.identity kvnode.security.tokens kvnode.capacity.capacity kvnode.rpc.frames
     kvnode.storage.rows kvnode.storage.keys kvnode.replica.hashtree kvnode.replica.lifecycle
     kvnode.replica.hints kvnode.replica.outbox kvnode.replica.quarantine kvnode.replica.records
-    kvnode.state.registry kvnode.state.registry_kinds
+    kvnode.replica.leaf_store kvnode.state.registry kvnode.state.registry_kinds
     kvnode.coordinator.quorum kvnode.coordinator.placement
     kvnode.clocks kvnode.coordinator.clock_checks
     kvnode.services.removal.cutoff kvnode.services.removal.document_plan

@@ -10,8 +10,9 @@
     erased_copy_cleaner.py      drops erased and expired content from hints, the outbox and the
                                 quarantine
     undelivered.py              finds overdue erasures that other nodes have not received
-    disk_erasure.py             erases old digests, and rewrites the files of dropped rows that
-                                were not sealed, before the deadline
+    old_digests.py              drops the stored Merkle digests of erased content
+    disk_erasure.py             rewrites the files of dropped rows that were not sealed, before the
+                                deadline
 
 Erasure with a receipt, for ``stele erase`` and for applications:
 

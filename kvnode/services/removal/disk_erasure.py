@@ -2,8 +2,9 @@
 
 The key of a dropped row is destroyed within a second (``kvnode.storage.sealing``). What remains is
 *marked* (``kvnode.replica.erasure_marks``): old Merkle digests, and the key ranges of dropped rows
-that no key protected. A *pass* deletes the digests, waits for the keys, and then rewrites the files
-of any marked ranges. After a pass, nothing that was dropped before it can be read from the disk.
+that no key protected. A *pass* drops the digests that ``old_digests`` has not dropped yet, waits
+for the keys, and then rewrites the files of any marked ranges. After a pass, nothing that was
+dropped before it can be read from the disk.
 
 Rules
 -----

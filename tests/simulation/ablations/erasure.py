@@ -1,4 +1,4 @@
-"""Ablations for erasure: each removes one call that marks the old Merkle digests for deletion.
+"""Ablations for erasure: each leaves a hash or a copy of dropped content on the disk.
 
 An earlier mark hides a missing one. So the random histories here run with their conditions, which
 may include a short erasure deadline. ``sealing`` has the ablations for the rows themselves.
@@ -8,6 +8,7 @@ import sys
 from functools import partial
 
 from kvnode.replica.erasure_marks import ErasureMarks
+from kvnode.replica.leaf_store import MerkleLeafStore
 from kvnode.replica.records import RecordStore
 from kvnode.replica.replica import Replica
 from tests.simulation.ablations import ablation, collect_tests, played
@@ -50,3 +51,27 @@ def record_without_a_ttl_not_marked(patch):
 @_unmarked(partial(test_erasure.test_corrupt_record_is_erased_when_it_expires, 0))
 def corrupt_record_not_marked(patch):
     _skip_marks(patch, RecordStore._mark_corrupt_record)
+
+
+@ablation("I39: .* has digests of erased content", played("keys"))
+def old_digests_kept(patch):
+    patch.setattr(MerkleLeafStore, "note_dropped_content", lambda *_: None)
+
+
+@ablation(
+    "'a2', 'm'", partial(test_erasure.test_digest_is_erased_after_a_crash_right_after_the_take, 0)
+)
+def old_digests_forgotten_by_a_crash(patch):
+    patch.setattr(MerkleLeafStore, "note_drops_in_any_leaf", lambda _: None)
+
+
+@ablation(
+    "'a1', 'h'", partial(test_erasure.test_take_erases_the_hint_that_another_replica_holds, 0)
+)
+def hint_outlives_a_take(patch):
+    patch.setattr(Replica, "_erase_local_copies", lambda *_: None)
+
+
+@ablation("'c'", partial(test_erasure.test_take_erases_the_fingerprints_of_its_keys_conflict, 0))
+def fingerprint_outlives_a_take(patch):
+    patch.setattr(Replica, "_erase_local_copies", lambda *_: None)

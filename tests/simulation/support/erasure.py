@@ -6,6 +6,9 @@ from msgspec.structs import replace
 
 from docservice.consistency import Quorums
 from docservice.deletes import Deletion
+from kvnode.model.codec import encode
+from kvnode.model.record import Record
+from kvnode.replica.hashtree import digest_of
 from kvnode.store import ReadOptions
 from kvnode.topology.settings import AntiEntropySettings, LifecycleSettings
 from tests.simulation.checker.history import Kind
@@ -37,6 +40,10 @@ def traces(machines, created):
     create = created.stored_document
     needles = [create.content, hashlib.sha256(create.content).digest()]
     needles += [create.fingerprint[:8]] * any(create.fingerprint)
+    return _find(machines, needles)
+
+
+def _find(machines, needles):
     return sorted(
         {
             (machine.name, key[:1].decode())
@@ -45,6 +52,12 @@ def traces(machines, created):
             if any(needle in value for value in old for needle in needles)
         }
     )
+
+
+def digests(machines, created):
+    """(node, key prefix) of each value with the Merkle digest that a document had while live."""
+    encoded = encode(created.document_id, Record(created.stored_document))
+    return _find(machines, [digest_of(created.document_id, encoded).to_bytes(8)])
 
 
 def _as_lists(values):

@@ -1,9 +1,8 @@
-"""A node's Merkle trees, checked against their records, and the persistence of their leaves."""
+"""A node's Merkle trees, checked against their records."""
 
 from array import array
 from functools import reduce
 from operator import xor
-from typing import cast
 from unittest.mock import patch
 
 import pytest
@@ -17,17 +16,13 @@ from kvnode.replica.hashtree import (
     FANOUT,
     LeafRange,
     MerkleForest,
-    MerkleLeafStore,
     digest_of,
     digests_from_bytes,
     digests_to_bytes,
     leaf_number_of,
 )
-from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
-    MERKLE_LEAF_CHANGES_PREFIX,
     MERKLE_LEAF_COUNT,
-    MERKLE_LEAF_SNAPSHOT_PREFIX,
     TimeBucket,
 )
 from tests.support.records import creates, tombstones
@@ -190,70 +185,6 @@ def test_wrong_number_of_child_digests_is_rejected():
     forest = MerkleForest(PARTITIONS, BUCKET_MS)
     with pytest.raises(ValueError, match="shorter"):
         forest.differing_children(forest.leaf_range_of_partition(0), [0] * (FANOUT - 1))
-
-
-_SLOTS = 4
-_tails = st.sampled_from([0, 1, 4095, 4096, MERKLE_LEAF_COUNT - 1])
-_batches = st.lists(st.dictionaries(_tails, st.integers(0, (1 << 64) - 1), min_size=1))
-
-
-class Rows(dict[bytes, bytes]):
-    def put(self, key, value):
-        self[key] = value
-
-    def restored(self):
-        forest, log = MerkleForest(1, 1000), MerkleLeafStore(cast("Engine", self))
-        ordered = sorted(self.items())
-        log.load_from_disk(
-            forest,
-            [value for key, value in ordered if key.startswith(MERKLE_LEAF_SNAPSHOT_PREFIX)],
-            [value for key, value in ordered if key.startswith(MERKLE_LEAF_CHANGES_PREFIX)],
-        )
-        assert forest.pop_changed_digests() == ([], []), "what was read is not stored again"
-        return forest, log
-
-
-@pytest.mark.slow
-@settings(max_examples=30)
-@given(lives=st.lists(_batches, min_size=1, max_size=4))
-def test_merkle_leaves_survive_any_sequence_of_writes_and_restarts(lives):
-    """Change log slots are reused, even across restarts, and an old change must never win."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(hashtree, "LEAF_CHANGE_LOG_SLOTS", _SLOTS)
-        rows, model = Rows(), dict[int, int]()
-        for batches in lives:
-            forest, log = rows.restored()
-            for batch in batches:
-                for tail, digest in batch.items():
-                    forest.set_leaf_digest(tail, digest)
-                model.update(batch)
-                log.put(forest, list(batch.items()))
-            assert len(rows) <= _SLOTS + 16
-            found, _ = rows.restored()
-            assert {tail: found.digest_of_leaf_range(LeafRange(tail, 1)) for tail in model} == model
-            assert found.root_digest(0, 0, 0) == found.total_digest == forest.total_digest
-
-
-@pytest.mark.parametrize("restarts", [False, True])
-@pytest.mark.parametrize(("slots", "counts"), [(3, (1, 1)), (9, (2047, 2048))])
-def test_merkle_leaves_are_saved_as_a_snapshot_when_their_change_log_grows_too_large(
-    slots, counts, restarts, monkeypatch
-):
-    """Startup replays the whole log, which must not take longer than loading the leaves."""
-    monkeypatch.setattr(hashtree, "LEAF_CHANGE_LOG_SLOTS", slots)
-    monkeypatch.setattr(hashtree, "MERKLE_LEAF_COUNT", 4096)
-    rows, written = Rows(), []
-    forest, log = rows.restored()
-    for changes in (*counts, 1) * 2:
-        before = dict(rows)
-        log.put(forest, [(tail, 1) for tail in range(changes)])
-        written += {key[:1] for key in rows if rows[key] != before.get(key)}
-        if restarts:
-            forest, log = rows.restored()
-    assert (
-        written
-        == [MERKLE_LEAF_CHANGES_PREFIX, MERKLE_LEAF_CHANGES_PREFIX, MERKLE_LEAF_SNAPSHOT_PREFIX] * 2
-    )
 
 
 @given(

@@ -26,10 +26,10 @@ from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Status, Tombst
 from kvnode.replica.hashtree import (
     LeafRange,
     MerkleForest,
-    MerkleLeafStore,
     digest_of,
     leaf_number_of,
 )
+from kvnode.replica.leaf_store import MerkleLeafStore
 from kvnode.replica.lifecycle import ExpiryAndPurgePolicy, PurgeState
 from kvnode.replica.replica import Replica
 from kvnode.rpc.response_types import FetchResult

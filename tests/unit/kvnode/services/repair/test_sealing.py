@@ -4,7 +4,7 @@ import pytest
 
 from kvnode.model.codec import encode
 from kvnode.services.repair import sealing
-from kvnode.storage.keys import record_key
+from kvnode.storage.keys import merkle_leaf_snapshot_key, record_key
 from kvnode.storage.sealing.values import SEALED_PREFIXES
 from kvnode.topology.ids import uuid7
 from tests.support.erasure import NOW_MS, Node
@@ -104,7 +104,7 @@ async def test_rows_that_a_full_disk_left_unsealed_are_sealed_later():
 @pytest.mark.parametrize("restarts", [True, False])
 async def test_derived_row_without_a_key_is_rebuilt(prefix, restarts):
     node = await node_with_documents(is_sealing=True)
-    node.replica.records.delete_old_merkle_digests()
+    node.replica.records.replace_lost_digests(merkle_leaf_snapshot_key(0))
     await node.engine.wait_until_durable()
     await node.merge(document(BOB).create)
     assert await node.check_sealing()

@@ -105,7 +105,7 @@ def _list_facts(receipt: Receipt, has_tenants: bool) -> Iterator[tuple[str, str]
         yield "unattributed", f"{count:,} (these name no tenant, and are not erased)"
     yield "cluster", receipt.cluster
     if receipt.erased_at_ms:
-        is_erased = any(target.result == "erased" for target in receipt.targets)
+        is_erased = any(_format_result(target, receipt) == "erased" for target in receipt.targets)
         yield "erased at" if is_erased else "requested at", format_iso_time(receipt.erased_at_ms)
         yield "requested by", receipt.requested_by
     if not receipt.dry_run:
@@ -132,6 +132,9 @@ def _format_result(target: Target, receipt: Receipt) -> str:
         return "failed"
     if receipt.dry_run and target.result == "erased":
         return "would be erased"
+    has_failed = any(node.state == "failed" and not node.is_dropped for node in receipt.nodes)
+    if target.result == "erased" and target.remaining and has_failed:
+        return "not all erased"
     return (target.result or "unknown").replace("_", " ")
 
 

@@ -318,10 +318,16 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     requested_at: _UtcTimestampString
     documents: Annotated[int, Meta(description="The documents that were found so far.")]
-    unreadable: Annotated[bool, Meta(description="Every node has dropped the documents.")]
+    unreadable: Annotated[
+        bool,
+        Meta(description="No read can return a document that was acknowledged before the request."),
+    ]
     complete: Annotated[
         bool,
-        Meta(description="No node's files reveal the documents. Backups are not covered."),
+        Meta(
+            description="No node's files reveal the documents that are dated up to the erasure. "
+            "Backups are not covered."
+        ),
     ]
     remaining: Annotated[
         int | None,

@@ -12,6 +12,7 @@ Rules
 """
 
 import hashlib
+from enum import IntEnum
 from typing import Annotated, Final
 
 import msgspec
@@ -36,6 +37,17 @@ TenantName = Annotated[str, Meta(max_length=128)]
 UnixTimeMs = Annotated[int, Meta(ge=0, le=NO_CUTOFF_MS)]
 
 
+class Coverage(IntEnum):
+    """Whether an order covers all documents from before its request. The numbers are stored."""
+
+    #: Some rows were not searched, so a spared document may be an earlier one from a fast clock.
+    UNKNOWN = 0
+    #: All rows were searched, and the cutoff includes every document that was found.
+    TOTAL = 1
+    #: The search has found a document that is dated after the cutoff.
+    PARTIAL = 2
+
+
 class ErasureOrder(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """An order as it is stored and sent. Its fields are part of the database format."""
 
@@ -53,6 +65,8 @@ class ErasureOrder(msgspec.Struct, frozen=True, gc=False, array_like=True):
     found_count: Annotated[int, Meta(ge=0)] = 0
     #: Whether that search found an earlier order for the same subject or tenant.
     has_predecessor: bool = False
+    #: Release 0.5 omits and ignores this.
+    coverage: Coverage = Coverage.UNKNOWN
 
     def for_subject(self, subject_hash: bytes) -> "ErasureOrder":
         """Return this order, limited to one subject of its tenant."""

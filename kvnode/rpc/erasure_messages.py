@@ -17,6 +17,15 @@ FOUND_IDS_MAX: Final = 10_000
 #: The limit on the copies that ``stele recover`` has created of one document, directly or not.
 RECOVERED_COPIES_MAX: Final = 12
 
+#: The values of ``error_message`` with which a node may still serve one of an order's documents.
+#: Release 0.5 sends the same texts with ``is_dropped``, so they must not change.
+UNREADABLE_ROWS: Final = "part of its database is unreadable; `stele doctor` shows the repair"
+REBUILDING: Final = "it is rebuilding or handing over a partition with such a document"
+MISDATED: Final = (
+    "a wrong clock has dated one of the documents in the future; erase it by its id, "
+    "which a dry run lists, and then repeat this erasure"
+)
+
 _SubjectHash = Annotated[bytes, Meta(min_length=SUBJECT_HASH_BYTES, max_length=SUBJECT_HASH_BYTES)]
 _OrderIds = Annotated[list[RawErasureId], Meta(max_length=ORDERS_PER_MESSAGE_MAX)]
 
@@ -80,6 +89,17 @@ class NodeProgress(DocumentProgress):
     def is_clean(self) -> bool:
         """Whether the node's database has no file with the content."""
         return self.ended_at_ms is not None and not self.error_message
+
+    @property
+    def has_kept_document(self) -> bool:
+        """Whether the node has met a row that it could not drop, and that it may still serve."""
+        return self.error_message in (UNREADABLE_ROWS, REBUILDING, MISDATED)
+
+    @property
+    def has_dropped_what_it_can(self) -> bool:
+        """Whether the node has searched its rows for an order, whatever it had to keep."""
+        is_blocked = self.error_message in (UNREADABLE_ROWS, REBUILDING)
+        return self.is_dropped or is_blocked or self.spared_counts is not None
 
     def failed(self, message: str, now_ms: int) -> "NodeProgress":
         return msgspec.structs.replace(self, ended_at_ms=now_ms, error_message=message)

@@ -117,10 +117,14 @@ class NodeErasureReceipt(msgspec.Struct):
     old_database_directories: list[str] = msgspec.field(default_factory=list, name="set_aside")
     #: Why the state is "failed", "unreachable" or "interrupted", or what delays a "running" node.
     reason: str = ""
-    #: Whether the content can no longer be read from the node.
+    #: Whether the covered content can no longer be read from the node.
     is_dropped: bool = False
     #: How much of the current step is done, from 0 to 1. The steps are dropping and erasing.
     progress: float = 0.0
+    #: Whether the node may have a subject's document that is dated after the cutoff, although it
+    #: was created before the request. That is possible only if the first search was incomplete, or
+    #: has found such a document.
+    may_have_earlier_document: bool = False
 
 
 class UnwipedNode(msgspec.Struct):

@@ -336,7 +336,9 @@ class Erasers(Trouble):
                     state = await self._ask_eraser(
                         "subject_erasure", erasure.tenant, state.erasure_id
                     )
-                erasure.status = state
+                is_new, erasure.status = state is not erasure.status, state
+                if state and is_new and state.dropped_node_count == state.node_count:
+                    self.receipts.unreadable(erasure)
                 if state and state.remaining_count == 0:
                     self.receipts.found_nothing(erasure, erasure.documents)
             if state is None and erasure.order_id:

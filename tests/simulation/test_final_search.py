@@ -1,13 +1,16 @@
 """No clock certifies a receipt, and no receipt rests on old or missing evidence."""
 
 import asyncio
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
+from msgspec.structs import replace
 
 from kvnode.admin import health
 from kvnode.admin.recovery import recover_deleted_document
-from kvnode.errors import AdminRequestRefused, Unavailable
+from kvnode.errors import AdminRequestRefused, CorruptRecord, Unavailable
+from kvnode.model.erasure_order import Coverage
+from kvnode.rpc.erasure_messages import NodeProgress
 from kvnode.rpc.operations import Op
 from kvnode.services.removal.order_execution import OrderExecutor
 from kvnode.services.service import RunOutcome
@@ -297,6 +300,91 @@ async def test_application_repeats_an_erasure_that_a_future_date_has_failed(clus
     failed = start(cluster, "application", "a1")
     await asyncio.sleep(25)
     assert (failed.status.is_complete, failed.status.remaining_count) == (False, 1)
+    assert failed.status.dropped_node_count == 0
     await complete(cluster, repeat := start(cluster, "application", "a1"))
     assert repeat.remaining == 0
     await cluster.erasers.finish()
+
+
+async def create_while_all_clocks_are_fast(cluster, ahead_s):
+    await asyncio.sleep(6)
+    jump(cluster, ahead_s)
+    await asyncio.sleep(3)
+    await create(cluster, "a1", "misdated", write=3)
+    jump(cluster, -ahead_s)
+    await asyncio.sleep(3)
+
+
+async def poll(cluster, erasure):
+    return await erasure_orders.as_application(
+        cluster, "a2", "subject_erasure", "shop", erasure.order_id
+    )
+
+
+def like_release_0_5(executor):
+    """Make a node report as release 0.5 does, which knows no coverage."""
+    original = executor.poll
+
+    def report(order_id):
+        progress: NodeProgress = original(order_id)
+        order = progress.order and replace(progress.order, coverage=Coverage.UNKNOWN)
+        return replace(progress, is_dropped=progress.has_dropped_what_it_can, order=order)
+
+    executor.poll = report
+
+
+@pytest.mark.parametrize("older", [(), ("a1", "a2", "a3")])
+@with_erasers()
+async def test_document_from_a_corrected_clock_is_not_reported_as_unreadable(cluster, older):
+    for name in older:
+        like_release_0_5(cluster.nodes[name].serving.background.local_erasure.executor)
+    await create_while_all_clocks_are_fast(cluster, 120)
+    erasure = start(cluster, "application", "a1")
+    await cluster.until(lambda: erasure.order_id, 10.0, "no response")
+    for state in (erasure.status, await poll(cluster, erasure)):
+        assert (state.dropped_node_count, state.remaining_count) == (0, 1), "I44"
+    for machine in cluster.alive() if not older else ():
+        progress = machine.serving.background.local_erasure.executor.poll(erasure.order_id)
+        assert not progress.is_dropped, "a coordinator of release 0.5 would report it"
+
+
+@with_erasers()
+async def test_order_fails_if_only_its_search_shows_that_a_document_is_misdated(cluster):
+    """The date is just beyond the latest cutoff, and within the tolerance of the faster nodes."""
+    await create_while_all_clocks_are_fast(cluster, 9.0)
+    jump(cluster, 2.0, "a2", "a3")
+    erasure = start(cluster, "application", "a1")
+    await cluster.until(lambda: erasure.order_id, 10.0, "no response")
+    await asyncio.sleep(3)
+    assert (await poll(cluster, erasure)).confirmed_node_count == 0, "I43"
+
+
+@with_erasers(regions="ab", erasure_deadline_s=4.0)
+async def test_misdated_document_of_an_unsearched_region_is_not_reported_as_unreadable(cluster):
+    erasure, _ = await erase_while_b_has_a_misdated_document(cluster, "application")
+    await cluster.heal()
+    await complete(cluster, erasure)
+    assert erasure.status.dropped_node_count < erasure.status.node_count, "I44"
+    await complete(cluster, again := start(cluster, "application", "a1"))
+    assert again.status.dropped_node_count == again.status.node_count
+
+
+@with_erasers(erasure_deadline_s=4.0)
+async def test_erasure_stays_unreadable_when_its_subject_returns(cluster):
+    await create(cluster, "a1", "earlier", write=3)
+    await complete(cluster, erasure := start(cluster, "application", "a1"))
+    await create(cluster, "a1", "later", write=3)
+    state = await poll(cluster, erasure)
+    assert (state.dropped_node_count, state.remaining_count) == (3, 1)
+
+
+@with_erasers(erasure_deadline_s=4.0)
+async def test_record_that_an_order_fails_to_read_is_not_reported_as_unreadable(cluster):
+    await create(cluster, "a1", "earlier", write=3)
+    executor = cluster.nodes["a3"].serving.background.local_erasure.executor
+    with patch.object(executor, "_is_covered", side_effect=CorruptRecord("a read has failed")):
+        erasure = start(cluster, "application", "a1")
+        await cluster.until(lambda: erasure.order_id, 1.0, "no response")
+        assert erasure.status.dropped_node_count == 2, "I44"
+    await complete(cluster, erasure)
+    assert erasure.status.dropped_node_count == 3

@@ -293,11 +293,11 @@ function showErasure(response) {
   erasureId = erasure.id;
   element("progress").hidden = false;
   showBody(JSON.stringify(erasure, null, 2));
-  const state = erasure.complete
-    ? "They can no longer be read from the files of any node."
-    : erasure.unreadable
-      ? "No request can read them, and they are erased from the files next."
-      : "Some nodes have yet to drop them.";
+  const state = !erasure.unreadable
+    ? "Some nodes have yet to drop them. If this lasts while all nodes are up, erase them again."
+    : erasure.complete
+      ? "They can no longer be read from the files of any node."
+      : "No request can read them, and they are erased from the files next.";
   const remaining = `Remaining in a final search: ${erasure.remaining ?? "unknown"}.`;
   showStatus(`Documents to erase: ${erasure.documents}. ${state} ${remaining} Keep the receipt.`);
 }

@@ -11,11 +11,13 @@ Rules
    a response from every region.
 """
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import msgspec
 
 from kvnode.clocks.states import ClockState
+from kvnode.model.erasure_order import Coverage
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.erasure_messages import SearchRequest, SearchResult
 from kvnode.topology.ids import NodeId
@@ -44,6 +46,15 @@ class Search(msgspec.Struct):
         return [node for node, result in self.results.items() if isinstance(result, RpcFailure)]
 
     @property
+    def possible_holders(self) -> list[NodeId]:
+        """The nodes that have found a document, or could not search all their rows."""
+        return [
+            node
+            for node, result in self.results.items()
+            if isinstance(result, RpcFailure) or result.ids or result.unchecked_reason
+        ]
+
+    @property
     def clock_spread_ms(self) -> int:
         """The difference between the fastest and the slowest clock of the responding nodes."""
         times_ms = [result.now_ms for result in self.responses]
@@ -58,6 +69,26 @@ class Search(msgspec.Struct):
     @property
     def has_certainly_no_documents(self) -> bool:
         return self.is_complete and not self.ids
+
+    def add_round(self, results: Mapping[NodeId, SearchResult | RpcFailure]) -> None:
+        """Take the results of a repetition, and keep the documents that only this search found."""
+        for node, result in results.items():
+            first, self.results[node] = self.results.get(node), result
+            if isinstance(first, SearchResult) and isinstance(result, SearchResult):
+                self.results[node] = msgspec.structs.replace(
+                    result,
+                    ids=sorted({*first.ids, *result.ids}),
+                    newest_created_at_ms=max(
+                        first.newest_created_at_ms, result.newest_created_at_ms
+                    ),
+                )
+
+    def coverage_of(self, cutoff_ms: int) -> Coverage:
+        """Return what this search proves about an order with that cutoff."""
+        if any(result.newest_created_at_ms > cutoff_ms for result in self.responses):
+            return Coverage.PARTIAL
+        is_total = self.is_complete and self.request.created_until_ms is None
+        return Coverage.TOTAL if is_total else Coverage.UNKNOWN
 
 
 class CoordinatorClock(NamedTuple):

@@ -5,7 +5,7 @@ It keeps no state between requests, so any node can serve the next poll.
 Rules for starting an order
 ---------------------------
 1. All nodes are searched first. If all respond and none knows the subject, nothing is stored. A
-   search that finds nothing is repeated, because a hint may move between two nodes during one. A
+   complete search is repeated, because a hint may move between two nodes during one round. A
    region that is declared gone counts as unresponsive until its disks are wiped.
 2. The search and the clocks decide the cutoff (``kvnode.services.removal.cutoff``). A node that
    lacks the order may have a slower clock, so the request waits until the cutoff has passed by a
@@ -24,10 +24,13 @@ Rules for the final search
    report of an order includes a search without a cutoff, again in two rounds.
 7. That search reads rows, not files. It proves that nothing remains only if no node has met a
    spared document since its rewrite was requested (``kvnode.services.removal.order_execution``).
+8. Unless the first search has proven that the cutoff covers every earlier document, a spared one
+   may be from before the request. A node that has one then does not count as having dropped the
+   documents, although it confirms the order.
 
 Rule for polls
 --------------
-8. An election can copy a vote from a node that a poll reads late to a node that it has read early,
+9. An election can copy a vote from a node that a poll reads late to a node that it has read early,
    which withdraws that node's confirmation. So an order is complete only if two rounds in a row
    return the same confirmations.
 """
@@ -93,6 +96,14 @@ class FinalSearch(NamedTuple):
     remaining_count: int | None = None
     #: Whether the count will be known once some nodes have rewritten their files again (rule 7).
     is_pending: bool = False
+    #: The nodes that have any of the documents. None if that is unknown.
+    holders: Collection[NodeId] | None = None
+
+    def may_have_spared(self, node: NodeId, outcome: NodeProgress | RpcFailure) -> bool:
+        """Return whether a node may have a document after the cutoff, given its report."""
+        if self.holders is not None:
+            return node in self.holders
+        return isinstance(outcome, RpcFailure) or outcome.spared_counts != []
 
 
 class ErasureCoordinator(ServiceBase):
@@ -156,8 +167,8 @@ class ErasureCoordinator(ServiceBase):
             raise wrong_clock_error(guard)
         query = partial(self.query_all, Op.SEARCH_SUBJECT, request, timeout_s)
         search = Search(request, await query() | self._unsearched_nodes())
-        if search.has_certainly_no_documents:
-            search.results = await query() | self._unsearched_nodes()
+        if search.is_complete:
+            search.add_round(await query() | self._unsearched_nodes())
         return search
 
     def _unsearched_nodes(self) -> dict[NodeId, RpcFailure]:
@@ -171,7 +182,9 @@ class ErasureCoordinator(ServiceBase):
     ) -> FinalSearch:
         """Count a subject's documents of any date, given a poll of its order (rules 6 and 7)."""
         reports = [outcome for outcome in outcomes.values() if isinstance(outcome, NodeProgress)]
-        is_ready = all(report.is_dropped and report.can_search_orders for report in reports)
+        is_ready = all(
+            report.has_dropped_what_it_can and report.can_search_orders for report in reports
+        )
         if not is_ready or len(reports) < len(outcomes) or self._unsearched_nodes():
             return FinalSearch()
         unlimited = msgspec.structs.replace(order, created_until_ms=NO_CUTOFF_MS)
@@ -183,12 +196,14 @@ class ErasureCoordinator(ServiceBase):
             if search.unresponsive_nodes:
                 return FinalSearch()
             if search.ids:
-                return FinalSearch(len(search.ids))
+                return FinalSearch(len(search.ids), holders=search.possible_holders)
             if any(result.unchecked_reason for result in search.responses):
                 return FinalSearch()
         if all(report.spared_counts == [] for report in reports):
-            return FinalSearch(0)
-        return FinalSearch(is_pending=all(report.can_count_spared for report in reports))
+            return FinalSearch(0, holders=())
+        return FinalSearch(
+            is_pending=all(report.can_count_spared for report in reports), holders=()
+        )
 
     async def search_order(self, order: ErasureOrder, timeout_s: float) -> Search:
         """Search all nodes for the documents that a subject's order covers. Raises StoreError."""
@@ -259,6 +274,7 @@ class ErasureCoordinator(ServiceBase):
             is_urgent,
             found_count=len(search.ids),
             has_predecessor=bool(search.earlier_order_ids),
+            coverage=search.coverage_of(cutoff),
         )
         return order if request.subject_hash is None else order.for_subject(request.subject_hash)
 
@@ -310,7 +326,7 @@ class ErasureCoordinator(ServiceBase):
     async def poll(
         self, query: ProgressQuery, timeout_s: float, skipped: Collection[NodeId] = ()
     ) -> dict[NodeId, NodeProgress | RpcFailure]:
-        """Collect the nodes' reports. If all confirm an order, they did so at once (rule 8)."""
+        """Collect the nodes' reports. If all confirm an order, they did so at once (rule 9)."""
         peers, deadline_s = {*skipped} - {self._node}, self._clock.monotonic_s() + timeout_s
         collect = partial(self.query_all, Op.ERASURE_PROGRESS, query)
         first = await collect(timeout_s, peers)
@@ -376,7 +392,10 @@ class ErasureCoordinator(ServiceBase):
         status.erased_at_ms, status.created_until_ms = order.requested_at_ms, order.created_until_ms
         if order.subject_prefix:
             final = await self.search_finally(order, outcomes, timeout_s)
-            status.remaining, status.is_remaining_pending = final
+            status.remaining, status.is_remaining_pending = final.remaining_count, final.is_pending
+            if not summary.has_total_coverage:
+                for receipt, (node, outcome) in zip(receipts, outcomes.items(), strict=True):
+                    receipt.may_have_earlier_document = final.may_have_spared(node, outcome)
             # During the search, a region may return or a disk be replaced.
             status.unwiped_nodes = max(unwiped, self._list_unwiped_nodes(), key=len)
         elif not (summary.is_dry_run or self.unwiped_gone_nodes()):
@@ -409,7 +428,7 @@ class ErasureCoordinator(ServiceBase):
             outcomes = await self.poll(query, timeout_s, search.unresponsive_nodes)
             delay_s = min(2 * delay_s, _POLL_DELAY_MAX_S)
             if timeout_s < _POLL_DELAY_MAX_S or all(
-                isinstance(outcome, RpcFailure) or outcome.is_dropped
+                isinstance(outcome, RpcFailure) or outcome.has_dropped_what_it_can
                 for outcome in outcomes.values()
             ):
                 erasure = await self._summarize(order, outcomes, deadline_s)
@@ -474,7 +493,7 @@ class ErasureCoordinator(ServiceBase):
             order.requested_at_ms,
             verdict.subjects[0].document_count,
             len(verdict.nodes),
-            sum(node.is_dropped for node in verdict.nodes),
+            sum(node.is_dropped and not node.may_have_earlier_document for node in verdict.nodes),
             sum(node.state == "confirmed" for node in verdict.nodes),
             len(verdict.unwiped_nodes),
             order,

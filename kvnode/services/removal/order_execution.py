@@ -15,7 +15,8 @@ Rules
    tombstone for it could erase the key's current document, so the order waits for the rebuild.
 4. A record that cannot be read may be covered. The order fails until it has been repaired.
 5. A document of the subject or tenant that is dated in the future was created before the order, but
-   is not covered. The order then fails permanently. It counts all other documents that it spares.
+   is not covered. The order then fails permanently, as it does if its own search has found a
+   document after the cutoff. It counts all other documents that it spares.
 6. The log of key conflicts has hashes of documents that no record shows any more. They all go.
 7. Only a confirmation is durable. After a restart, any other order starts again.
 8. A spared document may be dropped after the rewrite, which leaves its content in the files. So if
@@ -35,7 +36,7 @@ import msgspec
 from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.model.attributes import decode_attributes
 from kvnode.model.codec import decode, decode_without_verifying
-from kvnode.model.erasure_order import ErasureOrder
+from kvnode.model.erasure_order import Coverage, ErasureOrder
 from kvnode.model.record import Create
 from kvnode.replica.copies import (
     PendingDocumentCopy,
@@ -43,7 +44,7 @@ from kvnode.replica.copies import (
     pages_of_subject_copies,
 )
 from kvnode.replica.erasure_orders import OrderState
-from kvnode.rpc.erasure_messages import NodeProgress
+from kvnode.rpc.erasure_messages import MISDATED, REBUILDING, UNREADABLE_ROWS, NodeProgress
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.removal.rewrites import PendingRewrite, UrgentRewriter
 from kvnode.services.service import RunOutcome, Sleeper, run_slices
@@ -58,8 +59,6 @@ _RECHECK_INTERVAL_S: Final = 1.0
 _RETRY_DELAY_TO_DURATION_RATIO: Final = 4
 _DRY_RUNS_MAX: Final = 4
 _ROUNDS_MIN: Final = 2
-_UNREADABLE: Final = "part of its database is unreadable; `stele doctor` shows the repair"
-_REBUILDING: Final = "it is rebuilding or handing over a partition with such a document"
 _VOTING: Final = "a create of such a document has yet to finish, which needs a majority of replicas"
 
 
@@ -101,7 +100,7 @@ class _Job(msgspec.Struct, eq=False):
     #: The partitions whose records remain to be searched.
     partitions: Collection[int]
     is_dry_run: bool = False
-    #: Whether the records have been searched once, so that none of them is served any more.
+    #: Whether the records have been searched once, and dropped unless there is an obstacle.
     is_dropped: bool = False
     #: Why some partitions remain, or why the copies must be searched again.
     obstacle: str = ""
@@ -193,11 +192,15 @@ class OrderExecutor(ServiceBase):
         elif job is not None:
             remaining = len(job.partitions) / self._rings.partitions
             progress.fraction_done = 0.0 if progress.is_dropped else 1 - remaining
-            if job.obstacle in (_REBUILDING, _VOTING):
+            if job.obstacle in (REBUILDING, _VOTING):
                 progress.error_message = job.obstacle
             else:
                 failure = failure or job.obstacle
-        return progress.failed(failure, self._clock.now_ms()) if failure else progress
+        if failure:
+            progress = progress.failed(failure, self._clock.now_ms())
+        # A coordinator of release 0.5 looks at nothing else.
+        progress.is_dropped &= not progress.has_kept_document
+        return progress
 
     async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
         self._confirm_rewritten_orders()
@@ -249,7 +252,7 @@ class OrderExecutor(ServiceBase):
 
     def _queue_next_step(self, job: _Job) -> None:
         order = job.state.order
-        is_indexed = bool(order.subject_prefix) and job.obstacle != _UNREADABLE
+        is_indexed = bool(order.subject_prefix) and job.obstacle != UNREADABLE_ROWS
         if not job.partitions:
             step = self._erase_copies(job)
         else:
@@ -286,7 +289,7 @@ class OrderExecutor(ServiceBase):
         for obstacle in search:
             obstacles.add(obstacle)
             yield
-        job.obstacle = _UNREADABLE if _UNREADABLE in obstacles else max(obstacles)
+        job.obstacle = UNREADABLE_ROWS if UNREADABLE_ROWS in obstacles else max(obstacles)
         if job.partitions or not job.state.order.subject_prefix:
             self._report_dropped(job)
         if job.is_dry_run:
@@ -317,7 +320,7 @@ class OrderExecutor(ServiceBase):
         if gaps:
             # The retry scans all records.
             remaining = set(range(partitions))
-            yield _UNREADABLE
+            yield UNREADABLE_ROWS
         job.partitions = remaining
 
     def _scan_partitions(self, job: _Job) -> Iterator[str]:
@@ -335,7 +338,9 @@ class OrderExecutor(ServiceBase):
             ):
                 obstacles = [self._erase_record(job, *pair) for pair in page]
                 obstacle = (
-                    _UNREADABLE if gaps or _UNREADABLE in obstacles else max(["", *obstacles])
+                    UNREADABLE_ROWS
+                    if gaps or UNREADABLE_ROWS in obstacles
+                    else max(["", *obstacles])
                 )
                 is_finished &= not obstacle
                 yield obstacle
@@ -361,10 +366,10 @@ class OrderExecutor(ServiceBase):
                 record = decode_without_verifying(stored)
                 may_be_stale = replica.erasure_filter.may_predate_key_reuse(document_id, record)
                 if may_be_stale and not replica.states.may_read(partition):
-                    return _REBUILDING
+                    return REBUILDING
                 self._context.eraser.erase_covered_record(document_id, record)
         except StoreError:
-            return _UNREADABLE
+            return UNREADABLE_ROWS
         counted = 0 if order.subject_prefix else partition
         state.erased_counts[counted] = state.erased_counts.get(counted, 0) + 1
         self._add_location(job, "record")
@@ -396,11 +401,9 @@ class OrderExecutor(ServiceBase):
         counts[counted] = counts.get(counted, 0) + 1
         earliest_creation_ms = create.created_at_ms - self._replica.lifecycle.clock_skew_max_ms
         is_in_future = earliest_creation_ms > self._node_state.clock_guard.now_ms()
-        if is_in_future and (job.is_dry_run or state.confirmed_at_ms is None):
-            state.failure = (
-                "a wrong clock has dated one of the documents in the future; erase it by its id, "
-                "which a dry run lists, and then repeat this erasure"
-            )
+        is_misdated = is_in_future or state.order.coverage is Coverage.PARTIAL
+        if is_misdated and (job.is_dry_run or state.confirmed_at_ms is None):
+            state.failure = MISDATED
 
     def _add_location(self, job: _Job, location: str) -> None:
         if location not in job.state.locations:

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from kvnode.model.erasure_order import ErasureOrder
+from kvnode.model.erasure_order import Coverage, ErasureOrder
 from kvnode.rpc.erasure_messages import NodeProgress
 from kvnode.views.erasure import ErasureResult, NodeErasureReceipt
 from kvnode.views.formatting import format_iso_time
@@ -19,7 +19,7 @@ def progress_to_receipt(progress: NodeProgress, node: str, region: str) -> NodeE
         removed_from=progress.locations_with_content,
         rewritten_bytes=progress.rewritten_bytes,
         reason=progress.error_message,
-        is_dropped=progress.is_dropped,
+        is_dropped=progress.is_dropped and not progress.has_kept_document,
         progress=progress.fraction_done,
     )
     if progress.ended_at_ms is not None and not progress.error_message:
@@ -39,6 +39,8 @@ class OrderSummary(msgspec.Struct):
     unattributed_count: int
     #: The documents that were dated after the cutoff. None unless every node has counted them.
     spared_count: int | None
+    #: Whether any copy of the order has ``Coverage.TOTAL``, which a node of release 0.5 drops.
+    has_total_coverage: bool
 
 
 def summarize_order(outcomes: Iterable[object]) -> OrderSummary:
@@ -54,6 +56,7 @@ def summarize_order(outcomes: Iterable[object]) -> OrderSummary:
         _count_without_replicas(report.erased_counts for report in reports) or int(has_copies),
         _count_without_replicas(report.unattributed_counts for report in reports),
         _count_without_replicas(spared) if len(spared) == len(outcomes) else None,
+        any(report.order and report.order.coverage is Coverage.TOTAL for report in reports),
     )
 
 

@@ -4,7 +4,9 @@ from functools import partial
 from unittest import mock
 
 from kvnode.admin import erasure_routes, recovery
+from kvnode.model.erasure_order import Coverage
 from kvnode.replica.erasure_orders import ErasureOrders
+from kvnode.rpc.erasure_messages import NodeProgress
 from kvnode.services.removal import erasure_coordinator
 from kvnode.services.removal.cutoff import Search
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator, FinalSearch
@@ -117,3 +119,30 @@ async def replay_stores_a_blind_tombstone(original, *arguments, **options):
 )
 async def id_of_a_copy_depends_on_its_date(node, tenant, document_id, record):
     return recovery._id_of_copy(node, tenant, document_id, record.created_at_ms)
+
+
+@instead(
+    Search,
+    "coverage_of",
+    "I44",
+    partial(tests.test_misdated_document_of_an_unsearched_region_is_not_reported_as_unreadable, 0),
+)
+def every_search_counts_as_total(*_):
+    return Coverage.TOTAL
+
+
+@instead(
+    Search,
+    "coverage_of",
+    "I43",
+    partial(tests.test_order_fails_if_only_its_search_shows_that_a_document_is_misdated, 0),
+)
+def order_forgets_what_its_search_has_spared(*_):
+    return Coverage.UNKNOWN
+
+
+@ablation(
+    "I44", partial(tests.test_record_that_an_order_fails_to_read_is_not_reported_as_unreadable, 0)
+)
+def node_that_keeps_a_document_counts_as_dropped(patch):
+    patch.setattr(NodeProgress, "has_kept_document", False)

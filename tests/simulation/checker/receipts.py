@@ -10,7 +10,8 @@ I43  From the moment when a receipt is complete, no disk holds a document that i
      subject's hash is stored nowhere but in documents. With ``remaining: 0``, that holds for any
      clocks.
 I44  If an erasure reports that it certainly found nothing, or that nothing remains, no row
-     has a document that it covers.
+     has a document that it covers. If it is ``unreadable``, no record, hint or queued write has
+     one, whatever the clocks show.
 I45  An erasure removes no other document. Each document that it may remove gets an *implied delete*
      with an unknown outcome, and all other checks then apply. Neither an order nor a repeated
      erasure of a key removes a document that was sent after the first response.
@@ -28,7 +29,7 @@ import msgspec
 
 from kvnode.model.erasure_order import ErasureOrder
 from kvnode.model.record import Create, Tombstone
-from kvnode.storage.keys import ERASURE_ORDER_PREFIX
+from kvnode.storage.keys import ERASURE_ORDER_PREFIX, HINT_PREFIX, OUTBOX_PREFIX, RECORD_PREFIX
 from kvnode.store import WriteOptions
 from kvnode.topology.ids import DocumentId
 from tests.simulation.checker.generations import is_expiry, names
@@ -39,6 +40,8 @@ from tests.simulation.erasure_marks import CONTENT_PREFIXES
 _TRACE_BYTES = 8
 #: Only the leaves of the Merkle trees are larger.
 _ROW_BYTES_MAX = 2048
+#: The rows that a read returns, or that become such a row.
+_SERVED = RECORD_PREFIX, HINT_PREFIX, OUTBOX_PREFIX
 _EVERYWHERE = WriteOptions(3, sloppy=False, quorum_in_each_region=True)
 
 
@@ -293,11 +296,27 @@ class ReceiptWatch:
         for _, what, document in self.copies(documents, in_files=False):
             self._violated("I44", f"{what}, but nothing was found", document, erasure)
 
-    def copies(self, documents, *, in_files):
-        """Yield the node, a description and the document for each copy of the documents."""
+    def unreadable(self, erasure):
+        """Check the claim that no read can return any of an erasure's documents (I44)."""
+        self.met["documents reported as unreadable"] += len(erasure.documents)
+        nodes = self._cluster.nodes
+        states = [one.node.state.region_states for one in self._cluster.alive() if one.node]
+        for name, what, document in self.copies(erasure.documents, in_files=False, kinds=_SERVED):
+            is_gone = any(state.is_gone(nodes[name].region) for state in states)
+            if not self._cluster.watch.exempt(document.document_id, gone_region=is_gone):
+                self._violated("I44", f"{what}, although it is unreadable", document, erasure)
+
+    def copies(self, documents, *, in_files, kinds=(b"",)):
+        """Yield the node, a description and the document for each copy of the documents.
+
+        Args:
+            kinds: The prefixes of the rows to search. By default, all rows are searched.
+        """
         for name, machine in self._cluster.nodes.items():
             rows = _rows(machine.disk, in_files=in_files)
-            rows = [row for row in rows if len(row[1]) <= _ROW_BYTES_MAX]
+            rows = [
+                row for row in rows if len(row[1]) <= _ROW_BYTES_MAX and row[0].startswith(kinds)
+            ]
             joined = b"".join(value for _, value in rows)
             for document in documents:
                 # A fingerprint alone is no document, so a search can't be expected to find it.

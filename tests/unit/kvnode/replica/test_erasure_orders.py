@@ -3,11 +3,12 @@
 from itertools import permutations, product
 from random import Random
 
+import msgspec
 import pytest
 
 from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.model.codec import decode, encode
-from kvnode.model.erasure_order import ErasureOrder
+from kvnode.model.erasure_order import Coverage, ErasureOrder
 from kvnode.model.record import Create, Record
 from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX
@@ -120,3 +121,10 @@ async def test_expiry_of_an_old_order_does_not_visit_the_others():
     orders.states |= dict.fromkeys([*orders.states][1:])
     orders.expire([order_at(1).id])
     assert len(orders.added_after(0, 100)) == 48
+
+
+def test_order_without_a_coverage_proves_nothing_and_further_fields_are_ignored():
+    """Release 0.5 sends one field less, and must read the orders of this release."""
+    fields = [bytes(16), "shop", 1, 2, True, b"abc", bytes(16), 3, False]
+    assert msgspec.convert(fields, ErasureOrder).coverage is Coverage.UNKNOWN
+    assert msgspec.convert([*fields, 1, "later"], ErasureOrder).coverage is Coverage.TOTAL

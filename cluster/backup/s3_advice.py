@@ -5,6 +5,8 @@ from typing import Final
 
 from botocore import exceptions
 
+from docservice.client.certificates import explain_certificate_error
+
 #: Amazon S3 rejects a request whose timestamp differs from its own time by more than this.
 _CLOCK_SKEW_MAX_S: Final = 15 * 60
 _CLOCK_ADVICE: Final = "correct the clock of this machine or of the storage server"
@@ -62,5 +64,12 @@ def advice_for_response(error: exceptions.ClientError, now_s: float) -> str:
 
 def advice_for_exception(error: Exception) -> str:
     """Return the remedy for a failure of boto3 that has no error response."""
+    cause: BaseException | None = error if isinstance(error, exceptions.SSLError) else None
+    while cause is not None:
+        # The errors of verification, in ssl and in urllib3, are the only ValueErrors in the chain.
+        if isinstance(cause, ValueError):
+            problem = explain_certificate_error(cause, "set AWS_CA_BUNDLE to its CA's file")
+            return f"the certificate {problem}"
+        cause = cause.__cause__ or cause.__context__
     matching = (advice for kinds, advice in _ADVICE_BY_EXCEPTION if isinstance(error, kinds))
     return next(matching, "check the URL and AWS_ENDPOINT_URL")

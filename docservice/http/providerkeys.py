@@ -24,6 +24,7 @@ from typing import Final
 import aiohttp
 import msgspec
 
+from docservice.client.certificates import explain_certificate_error
 from kvnode.runtime.log import Log
 from kvnode.security.provider import IdentityProvider, UnusableKeySet
 from kvnode.topology.settings import AuthSettings
@@ -38,9 +39,7 @@ KEY_SET_BYTES_MAX: Final = 256 * 1024
 #: The file in a node's data directory that caches the most recently fetched signing keys.
 CACHE_FILE: Final = "provider-keys.json"
 _HTTP_OK: Final = 200
-_UNKNOWN_CA_MESSAGE: Final = (
-    "its certificate is from an unknown authority; set SSL_CERT_FILE to the authority's certificate"
-)
+_UNKNOWN_CA_ADVICE: Final = "set SSL_CERT_FILE to the authority's certificate"
 
 #: Returns the provider's key set (JWKS). Raises OSError, TimeoutError or aiohttp's errors.
 KeySetFetcher = Callable[[], Awaitable[bytes]]
@@ -206,7 +205,9 @@ class _KeyRefresher:
 
 def _failure_reason(error: Exception) -> str:
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
-        return _UNKNOWN_CA_MESSAGE
+        problem = explain_certificate_error(error.certificate_error, _UNKNOWN_CA_ADVICE)
+        # The host may be a proxy.
+        return f"the certificate of {error.host} {problem}"
     if isinstance(error, TimeoutError):
         return f"no response within {FETCH_TIMEOUT_S:g} s"
     return str(error) or type(error).__name__

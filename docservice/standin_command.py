@@ -37,6 +37,13 @@ def _build_parser() -> ArgumentParser:
     parser.add_argument(
         "--reuse-deleted-keys", action="store_true", help="Let a put set a deleted key again."
     )
+    parser.add_argument(
+        "--regions",
+        type=lambda names: names.split(","),
+        action="extend",
+        metavar="NAMES",
+        help="The cluster's regions, such as a,b. Other homes are rejected (default: any home).",
+    )
     return parser
 
 

@@ -35,6 +35,35 @@ def control(url, body, method="POST", content_type="application/json"):
         return response.status, response.read().decode()
 
 
+def test_home_must_be_one_of_the_given_regions(client):
+    assert client.get(client.create("any", home="mars").id).home == "mars"
+    with stele.testing.server(regions=["eu", "us"]) as url, stele.Client(url) as regional:
+        for home in "eu", "us", None:
+            regional.put("secret", key=f"at {home}", home=home)
+            assert regional.take(key=f"at {home}").home == home
+        for write in regional.create, regional.put:
+            with pytest.raises(stele.ProblemError, match="name one of: eu, us"):
+                write("secret", key="far", home="mars")
+
+
+@pytest.mark.parametrize("regions", ["eu", [], ["EU"], [""], [1], 2])
+def test_invalid_regions_are_rejected(regions):
+    with pytest.raises(ValueError, match="'regions' is"), stele.testing.server(regions=regions):
+        pass
+
+
+@pytest.mark.slow
+def test_command_takes_regions():
+    command = [*COMMAND, "--regions", "eu,us"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        try:
+            url = json.loads(process.stdout.readline())["url"]
+            with stele.Client(url) as client, pytest.raises(stele.ProblemError, match="eu, us"):
+                client.create("secret", home="mars")
+        finally:
+            process.terminate()
+
+
 CALLS = {
     "create": lambda client: client.create("new", subjects=["ann"]),
     "create with a key": lambda client: client.create("new", key="new", subjects=["ann"]),

@@ -7,6 +7,8 @@ import stele
 from fastapi import Body, FastAPI
 from fastapi.responses import PlainTextResponse
 
+MAY_BE_LOST = "This secret may be lost. Ask for a new one."
+
 
 def service(url: str = "http://127.0.0.1:8080") -> FastAPI:
     app, store = FastAPI(), stele.Client(url)
@@ -23,9 +25,12 @@ def service(url: str = "http://127.0.0.1:8080") -> FastAPI:
     def reveal(key: str) -> PlainTextResponse:
         try:
             return PlainTextResponse(store.take(key=key).data)
-        except (stele.Deleted, stele.NotFound):
+        except (stele.Deleted, stele.NotFound) as error:
+            if isinstance(error, stele.Deleted) and error.outcome == "applied":
+                # A proxy has resent the take, and dropped the first response.
+                return PlainTextResponse(MAY_BE_LOST, 504)
             return PlainTextResponse("This secret was already read, or has expired.", 410)
         except stele.TakeOutcomeUnknown:
-            return PlainTextResponse("This secret may be lost. Ask for a new one.", 504)
+            return PlainTextResponse(MAY_BE_LOST, 504)
 
     return app

@@ -82,7 +82,17 @@ const EXPLANATIONS: Record<State, string> = {
   expired: "The secret has expired, and nobody has read it.",
   unknown: "It is not known whether somebody has read the secret.",
 };
-const SHARE_FORM = `<form method="post">
+// A browser abandons a form's response when the form is sent again, so a double click would take a
+// secret and show only the second response. The script prevents that. Without scripts, each
+// response gets its own tab.
+const FORM = `<form method="post" target="_blank">`;
+const SUBMIT_ONCE = `<script>for (const form of document.forms) {
+  const button = form.querySelector("button");
+  form.target = "";
+  form.addEventListener("submit", () => { button.disabled = true; });
+  addEventListener("pageshow", () => { button.disabled = false; });
+}</script>`;
+const SHARE_FORM = `${FORM}
   <label>Secret <textarea name="secret" rows="4" required></textarea></label>
   <label>Expires after (seconds)
     <input name="ttl" type="number" min="1" max="${TTL_SECONDS_MAX}" value="${DAY_S}" required></label>
@@ -93,7 +103,7 @@ const STYLE = `body { font: 1rem/1.5 system-ui; max-width: 36rem; margin: 3rem a
   pre { white-space: pre-wrap; overflow-wrap: anywhere; background: #f2f2f2; padding: 0.8rem }`;
 
 const escapeHtml = (text: string) => text.replace(/[&<>"]/g, (sign) => `&#${sign.charCodeAt(0)};`);
-const button = (label: string) => `<form method="post"><button>${label}</button></form>`;
+const button = (label: string) => `${FORM}<button>${label}</button></form>`;
 const message = (status: number, text: string): Page => ({ status, body: `<p>${text}</p>` });
 const showStatus = (sender: string): Page => ({ status: 303, body: "", location: `/status/${sender}` });
 
@@ -125,8 +135,10 @@ async function submit(request: IncomingMessage): Promise<Page> {
 
 async function route(request: IncomingMessage): Promise<Page> {
   const isPost = request.method === "POST";
-  if (request.url === "/") return isPost ? submit(request) : { status: 200, body: SHARE_FORM };
-  const [, kind, token] = /^\/(status|secret)\/([0-9a-f]{64})$/.exec(request.url ?? "") ?? [];
+  // Mail and chat programs add parameters to links.
+  const [path = ""] = (request.url ?? "").split("?");
+  if (path === "/") return isPost ? submit(request) : { status: 200, body: SHARE_FORM };
+  const [, kind, token] = /^\/(status|secret)\/([0-9a-f]{64})\/?$/.exec(path) ?? [];
   if (!token) return message(404, "There is no such page.");
   if (kind === "status") {
     if (!isPost) return statusPage(token);
@@ -164,7 +176,7 @@ const server = createServer(async (request, response) => {
   const footer = body === SHARE_FORM ? "" : `<footer><a href="/">Share a new secret</a></footer>`;
   response.end(`<!doctype html><html lang="en"><meta name="viewport" content="width=device-width">
     <title>One-time secret</title><style>${STYLE}</style><h1>One-time secret</h1>
-    ${body}${footer}`);
+    ${body}${footer}${SUBMIT_ONCE}`);
 });
 server.listen(Number(PORT), "127.0.0.1", () => {
   console.log(`http://127.0.0.1:${(server.address() as AddressInfo).port}`);

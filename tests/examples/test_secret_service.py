@@ -33,6 +33,11 @@ def test_only_one_of_eight_concurrent_readers_gets_the_secret(browser):
     assert [response.text for response in responses].count("hunter2") == 1
 
 
+def test_parameter_that_a_chat_program_adds_is_ignored(browser):
+    link = browser.post("/", content="hunter2").text
+    assert browser.post(f"{link}?fbclid=abc").text == "hunter2"
+
+
 def test_an_expired_secret_looks_like_an_unknown_link(url, browser):
     link = browser.post("/", content="hunter2").text
     url.advance(86_400)

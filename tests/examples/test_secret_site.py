@@ -136,3 +136,46 @@ def test_site_reports_a_lost_take_and_rejects_invalid_input(page, store, site):
     assert page.goto(reader.replace("/secret/", "/status/")).status == 410
     for secret, ttl, status in (("", 5, 400), ("a", 0.5, 400), ("a" * 3000, 5, 413)):
         assert page.request.post(site, form={"secret": secret, "ttl": ttl}).status == status
+
+
+@pytest.mark.needs("chromium")
+def test_double_click_sends_a_form_once(page):
+    def double_click():
+        """Return how often the form was sent. The browser merges clicks within one task."""
+        return page.evaluate("""() => {
+            let sent = 0;
+            document.forms[0].addEventListener("submit", () => sent++);
+            for (const _ of [1, 2]) document.querySelector("button").click();
+            return sent;
+        }""")
+
+    page.get_by_label("Secret").fill("hunter2")
+    assert double_click() == 1
+    page.wait_for_url("**/status/*")
+    page.goto(link_for_reader(page))
+    assert double_click() == 1
+    expect(page.locator("#secret")).to_have_text("hunter2")
+
+
+@pytest.mark.needs("chromium")
+def test_without_scripts_a_second_click_does_not_replace_the_secret(page):
+    share(page)
+    with page.context.browser.new_context(java_script_enabled=False) as context:
+        reader, tabs = context.new_page(), []
+        reader.goto(link_for_reader(page))
+        for text in "hunter2", "no longer valid":
+            with context.expect_page() as opened:
+                reader.get_by_role("button", name="Reveal").click()
+            tabs.append(opened.value)
+            expect(tabs[-1].locator("body")).to_contain_text(text)
+        expect(tabs[0].locator("#secret")).to_have_text("hunter2")
+
+
+@pytest.mark.needs("chromium")
+@pytest.mark.parametrize("suffix", ["?fbclid=abc", "/?utm_source=mail#top"])
+def test_links_work_with_added_parameters(page, site, suffix):
+    sender, reader = share(page), link_for_reader(page)
+    reveal(page, reader + suffix)
+    expect(page.locator("#secret")).to_have_text("hunter2")
+    assert state(page, sender + suffix) == "read"
+    assert page.goto(site + suffix).ok

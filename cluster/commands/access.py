@@ -28,6 +28,7 @@ from cluster.commands.options import (
     TenantOption,
 )
 from cluster.errors import EXIT_DEGRADED, EXIT_UNREACHABLE, EXIT_USAGE, CommandError, UsageError
+from cluster.terminal import print_stderr
 from docservice.client import Options, Retrying
 from docservice.client.errors import Outcome
 from docservice.client.sync import BlockingCore
@@ -108,7 +109,7 @@ class DocumentInvocation(Invocation):
                 "-c",
                 "--consistency",
                 help="How many replicas must respond: one, two, quorum or all (default: as "
-                "configured in the cluster).",
+                "configured in the cluster). A take always needs a majority.",
             ),
         ] = None,
         tenant: TenantOption = "",
@@ -122,7 +123,7 @@ class DocumentInvocation(Invocation):
         ] = 10.0,
     ) -> None:
         super().__init__(var, output)
-        self._consistency = parse_consistency(consistency)
+        self.consistency = parse_consistency(consistency)
         self.tenant, self._retry_for_s = tenant, max(retry_for_s, _RETRY_DURATION_MIN_S)
 
     @cached_property
@@ -141,7 +142,7 @@ class DocumentInvocation(Invocation):
         with closing(BlockingCore(by_region, **options)) as client:
 
             def send(operation: Operation) -> tuple[str, Answer]:
-                response = client.send(single_request(operation, self._consistency))
+                response = client.send(single_request(operation, self.consistency))
                 return nodes[response.server], response
 
             yield send
@@ -183,3 +184,20 @@ def parse_consistency(consistency: str | None, *, sloppy: bool | None = None) ->
         return stele.How(cast("stele.Consistency | None", consistency), sloppy)
     except ValueError as error:
         raise UsageError(f"--{error}.") from None
+
+
+def check_level_of_majority(how: stele.How, action: str) -> None:
+    """Check ``--consistency`` for an action that always needs a majority. Raises UsageError.
+
+    A lower level gets only a warning, because the result is at least as safe as requested.
+    """
+    level, reason = how.consistency, f"{action} always needs a majority of the replicas"
+    if level == "all":
+        raise UsageError(f"--consistency all cannot be applied: {reason}. Omit --consistency.")
+    if level in ("one", "two"):
+        warn_of_unused_option(f"--consistency {level}", reason)
+
+
+def warn_of_unused_option(option: str, reason: str) -> None:
+    """Report an option that has no effect. Scripts may pass it, so it is not an error."""
+    print_stderr(f"stele: {option} has no effect, because {reason}. Omit it.")

@@ -13,7 +13,11 @@ import msgspec
 import typer
 
 import docservice.client as stele
-from cluster.commands.access import DocumentInvocation, explain_client_errors
+from cluster.commands.access import (
+    DocumentInvocation,
+    check_level_of_majority,
+    explain_client_errors,
+)
 from cluster.commands.selection import (
     DocumentIdArgument,
     DocumentKeyOption,
@@ -65,6 +69,7 @@ def take(
     the document's fields.
     """
     check_id_or_key(document, key)
+    check_level_of_majority(call.consistency, "a take")
     try:
         streams.check_stdout_is_writable()
     except OSError as error:

@@ -22,7 +22,13 @@ import msgspec
 import typer
 
 from cluster.backup.exporting import read_exported_lines
-from cluster.commands.access import client_options, find_usable_nodes, parse_consistency
+from cluster.commands.access import (
+    check_level_of_majority,
+    client_options,
+    find_usable_nodes,
+    parse_consistency,
+    warn_of_unused_option,
+)
 from cluster.commands.backup import now_ms
 from cluster.commands.export import parse_time_ms
 from cluster.commands.options import EncodingOption, Invocation, path
@@ -306,6 +312,9 @@ def load(
         call.var.settings().region_names if call.var.has_cluster() else (),
     )
     _check_options_have_effect(input_options, by_name=by_name, with_ids=with_ids)
+    _warn_of_unused_options(input_options, with_ids=with_ids)
+    if with_ids:
+        check_level_of_majority(parse_consistency(consistency), "a load with ids")
     with translate_keyboard_interrupt("nothing was stored"), ExitStack() as opened:
         sources = (
             find_named_files(files, prefix, with_hidden=hidden)
@@ -315,6 +324,8 @@ def load(
         for source in sources:
             opened.callback(source.close)
         scan = InputFileScanner(sources, input_options, print_stderr)
+        if with_ids and max_bytes:
+            _check_sizes_with_ids(sources, max_bytes)
         if with_ids and dry_run:
             code = _dry_run_with_ids(call, sources)
         elif with_ids:
@@ -489,6 +500,41 @@ def _check_options_have_effect(options: InputOptions, *, by_name: bool, with_ids
     if options.attributes:
         is_whole_file = by_name or file_format in (InputFormat.TEXT, InputFormat.BINARY)
         _check_media_type(options.attributes, is_whole_file=is_whole_file)
+
+
+def _warn_of_unused_options(options: InputOptions, *, with_ids: bool) -> None:
+    """Report the options for parsing that do not apply to the chosen format."""
+    file_format = options.file_format
+    is_json = file_format in (InputFormat.JSON, InputFormat.JSONL)
+    unused: dict[str, object] = {"--separator": options.column_separator}
+    if with_ids:
+        reason = "--with-ids reads only the JSON of an export"
+        unused |= {
+            "--format": file_format and not is_json,
+            "--encoding": options.encoding,
+            "--column": options.content_column,
+        }
+    elif file_format in _FORMATS_WITHOUT_FIELDS or is_json:
+        reason = f"--format {file_format} has no columns"
+        unused["--column"] = options.content_column and not is_json
+    else:
+        return
+    for name, value in unused.items():
+        if value:
+            warn_of_unused_option(name, reason)
+
+
+def _check_sizes_with_ids(sources: list[InputFile], max_bytes: int) -> None:
+    """Raise UsageError if an export with ids has a document above ``--max-bytes``."""
+    try:
+        for line in read_exported_lines(sources):
+            if (size := len(line.content_bytes)) > max_bytes:
+                raise UsageError(
+                    f"nothing was stored, because document {line.id} has {size:,} bytes, but "
+                    f"--max-bytes is {max_bytes:,}. Raise --max-bytes, or remove the document."
+                )
+    except UnreadableFileError as error:
+        raise UsageError(f"{error}.") from error
 
 
 def _reject_options(mode: str, options: Mapping[str, object]) -> None:

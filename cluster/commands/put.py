@@ -13,7 +13,7 @@ import typer
 
 import docservice.client as stele
 from cluster.admin.cluster import Cluster
-from cluster.commands.access import DocumentInvocation, explain_client_errors
+from cluster.commands.access import DocumentInvocation, explain_client_errors, warn_of_unused_option
 from cluster.commands.documents import describe_acks, parse_acks
 from cluster.commands.options import EncodingOption, path
 from cluster.commands.selection import decode_as_utf_8, decode_key_as_utf_8
@@ -133,6 +133,8 @@ def put(
     is_put = reuse or create_only
     if is_put and not key:
         raise UsageError(f"{'--reuse' if reuse else '--create-only'} needs a key. Add --key KEY.")
+    if key == "":
+        warn_of_unused_option("--key", "it is empty, so the document gets a random key")
     key = key or secrets.token_hex(_RANDOM_KEY_BYTES)
     if binary and encoding:
         raise UsageError(
@@ -164,7 +166,7 @@ def put(
     call.write(created | {"key": key, "acks": acks, "replayed": replayed}, created["id"])
     if not call.is_json:
         print_stderr(
-            "the key already has this content, and keeps its TTL and media type"
+            "the key already has this content, and keeps its TTL and attributes"
             if is_unchanged
             else f"created by {node}: {describe_acks(response)}"
         )

@@ -345,3 +345,28 @@ def test_excel_cells_stay_text_and_load_unchanged(export, target):
     assert {cell for row in rows for cell in row[:2]} == {"plain", *(f"'{text}" for text in texts)}
     target.load(file)
     assert [*map(target.content, texts)] == texts
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "message"),
+    [
+        ("--with-ids --format jsonl --consistency quorum --max-bytes 4", 0, ""),
+        ("--with-ids --consistency one", 0, "--consistency one has no effect"),
+        ("--with-ids --consistency all", 2, "--consistency all cannot be applied"),
+        ("--with-ids --consistency most", 2, "must be one of"),
+        ("--with-ids --max-bytes 3", 2, "has 4 bytes"),
+        *(
+            (f"--with-ids {name} {value}", 0, f"{name} has no effect")
+            for name, value in map(
+                str.split, ["--format csv", "--encoding cp1252", "--column a", "--separator ;"]
+            )
+        ),
+        ("--format lines --column a", 0, "--column has no effect"),
+        ("--format text --separator ;", 0, "--separator has no effect"),
+    ],
+)
+def test_option_without_an_effect_is_reported(capsys, export, tmp_path, options, code, message):
+    file, *_ = export(line("text"), options=["--with-ids"])
+    arguments = str(file), "--dry-run", "--cluster", str(tmp_path), *options.split()
+    _, printed = stele(capsys, "load", *arguments, exit_code=code)
+    assert message in " ".join(printed.split()) if message else "no effect" not in printed

@@ -248,10 +248,8 @@ def _create_stream_writer(
     rows.writerow(_CSV_COLUMNS)
 
     def write_row(line: BackupLine) -> bool:
-        fields, content = _to_importable_json(line, now_ms, origin), line.content or ""
-        if not _is_plain_text(line) or (content[0] == " " and content.lstrip().startswith('"')):
-            return False
-        if "\0" in str(fields["idempotency_key"]):
+        fields = _to_importable_json(line, now_ms, origin)
+        if not _is_plain_text(line) or "\0" in str(fields["idempotency_key"]):
             return False
         for name in _CSV_JSON_COLUMNS:
             if name in fields:

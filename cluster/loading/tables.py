@@ -206,7 +206,7 @@ def read_table(
         if not any(cell and cell.strip() for cell in row.cells):
             continue
         position = FilePosition(file, row.line_number)
-        if reason := _find_row_error(row.cells, header, is_escaped=is_escaped):
+        if reason := _find_row_error(row, header, is_escaped=is_escaped):
             yield RejectedInput(position, reason)
             continue
         if not is_index_reported and any(row.cells[:index_columns]):
@@ -310,8 +310,9 @@ def _split_escaped_rows(
         yield _Row(number, line, cells)
 
 
-def _find_row_error(cells: Sequence[str | None], header: Header, *, is_escaped: bool) -> str:
+def _find_row_error(row: _Row, header: Header, *, is_escaped: bool) -> str:
     """Return the reason why a row does not fit the header, or "" if it does."""
+    cells = row.cells
     names, extra_cells = header.column_names, cells[len(header.column_names) :]
     if any(extra_cells) or (extra_cells and names[-1] == header.content_column):
         return _too_many_cells_message(len(cells), len(names), header.separator)
@@ -336,7 +337,10 @@ def _find_row_error(cells: Sequence[str | None], header: Header, *, is_escaped: 
             "blank content"
         )
     if not is_escaped and content[0] == " " and content.lstrip().startswith('"'):
-        return "there is a space before the opening quote of the content; remove it"
+        # If the cell itself was quoted, the space and the quote are part of the content.
+        quoted = '"{}"'.format(content.replace('"', '""'))
+        if quoted.encode(errors="surrogateescape") not in row.source:
+            return "there is a space before the opening quote of the content; remove it"
     return ""
 
 

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -55,6 +55,17 @@ def test_files_hold_any_key_or_leave_the_document_out(
             for item in parse_input_files([InputFile(path)], InputOptions())
         ]
         assert found == [(content, key, tenant, expires_at_ms)] * is_written
+
+
+@settings(max_examples=100, deadline=None)
+@given(content=st.text("a ,\"'\r\n\t\\", max_size=8).filter(str.strip), for_excel=st.booleans())
+@example(content=' "Yow!"\n  -- Zippy', for_excel=False)
+def test_csv_holds_any_text(tmp_path_factory, content, for_excel):
+    path = tmp_path_factory.getbasetemp() / "any-text.csv"
+    with open_export(path, ExportFormat.CSV, 1, for_excel=for_excel) as write:
+        assert write(line(content, "k"))
+    [loaded] = parse_input_files([InputFile(path)], InputOptions())
+    assert loaded.content == content
 
 
 @pytest.mark.parametrize("name", ["all.jsonl", "all.csv"])

@@ -246,12 +246,14 @@ def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator
 
 
 def _old_database_findings(var: ClusterDirectory, node: str) -> Iterator[Finding]:
-    from kvnode.storage.places import places_outside_database  # noqa: PLC0415 (slow to import)
+    from kvnode.storage import places  # noqa: PLC0415 (slow to import)
 
     # The node's own finding explains a directory that is missing or unreadable.
     with suppress(OSError):
-        if places := places_outside_database(var.node_directory(node)):
-            yield make_finding("aside", node, directory=list(map(str, places)))
+        found = map(str, places.places_outside_database(var.node_directory(node)))
+        # The node reports the other places itself.
+        if databases := list(filter(places.is_old_database, found)):
+            yield make_finding("aside", node, directory=databases)
 
 
 def explain_stuck_startup(cluster: Cluster) -> str:

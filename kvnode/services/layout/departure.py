@@ -21,6 +21,7 @@ from typing import Final
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome, wake
 from kvnode.storage.commit import DiskErasureFailed
+from kvnode.storage.places import is_old_database
 from kvnode.topology.layout import RebalancePhase
 from kvnode.views.formatting import format_count, format_list
 
@@ -116,8 +117,9 @@ class Departure(ServiceBase):
         if count := self._replica.records.count:
             remains.append(f"it could not hand over {format_count(count, 'record')}")
         try:
-            if directories := self._context.eraser.old_database_directories():
-                remains.append(f"an old database is in {format_list(directories)}")
+            if places := self._context.eraser.old_database_directories():
+                kind = "an old database" if all(map(is_old_database, places)) else "unknown data"
+                remains.append(f"{kind} is in {format_list(places)}")
         except OSError as error:
             remains.append(str(error))
         return ", and ".join(remains)

@@ -1,11 +1,20 @@
 """One module knows every place where a node's content can be, other than its live database."""
 
 import ast
+import errno
+import os
+from unittest.mock import patch
 
 import pytest
 
 from cluster.directory import ClusterDirectory
-from kvnode.storage.places import SetAside, places_outside_database
+from kvnode.storage.places import (
+    PLACES_NAMED_MAX,
+    SetAside,
+    name_remaining,
+    places_outside_database,
+    unjudged_system_directories,
+)
 from tests.support.project import ROOT
 
 #: The code that works in nodes' directories.
@@ -75,3 +84,62 @@ def test_of_the_file_systems_own_entries_only_lost_files_are_a_place(tmp_path):
     assert places_outside_database(tmp_path) == []
     (tmp_path / "lost+found" / "#1234").touch()
     assert places_outside_database(tmp_path) == [tmp_path / "lost+found"]
+
+
+@pytest.mark.parametrize(
+    "name", ["KEYS.0.bak", "KEYS.2", "a1.tar", "core.4711", "000005.ldb~", ".nfs0001", "@eaDir"]
+)
+def test_any_other_file_is_a_place_unless_it_is_empty(tmp_path, name):
+    for own in ("KEYS.0", "KEYS.1", "CURRENT", "LOG", "LOG.old", "ballast", "MANIFEST-000002"):
+        (tmp_path / own).write_text("data")
+    (tmp_path / name).touch()
+    assert places_outside_database(tmp_path) == []
+    (tmp_path / name).write_text("data")
+    assert places_outside_database(tmp_path) == [tmp_path / name]
+
+
+@pytest.mark.parametrize("name", ["link", "000005.ldb", "LOG", ".snapshot"])
+@pytest.mark.parametrize("target", ["nowhere", ".", "KEYS.0", None])
+def test_link_is_a_place_wherever_it_leads(tmp_path, name, target):
+    (tmp_path / "KEYS.0").touch()
+    (tmp_path / "KEYS.1").symlink_to("elsewhere")
+    (tmp_path / name).symlink_to(target or name)
+    assert name_remaining(places_outside_database(tmp_path)) == [str(tmp_path / name)]
+
+
+def test_entry_that_cannot_be_examined_stays_named(tmp_path):
+    (tmp_path / "lost+found").mkdir()
+    failure = OSError(errno.EIO, "failed")
+    with patch("kvnode.storage.places._has_entries", side_effect=failure):
+        places = places_outside_database(tmp_path)
+    with patch("pathlib.Path.lstat", side_effect=failure):
+        assert name_remaining(places) == [str(tmp_path / "lost+found")]
+
+
+def test_places_are_named_a_few_at_a_time_and_in_valid_unicode(tmp_path):
+    for number in range(PLACES_NAMED_MAX):
+        (tmp_path / f"copy-{number}").write_text("data")
+    (tmp_path / os.fsdecode(b"z\xff")).write_text("data")
+    places = places_outside_database(tmp_path)
+    assert len(name_remaining(places)) == PLACES_NAMED_MAX
+    for place in places[:-1]:
+        place.unlink()
+    assert name_remaining(places) == [f"{tmp_path}/z\\xff"]
+
+
+def test_file_systems_own_directory_is_unjudged_unless_it_is_known_to_be_empty(tmp_path):
+    for name in ("lost+found", ".snapshot"):
+        (tmp_path / name).mkdir()
+    assert unjudged_system_directories(tmp_path) == []
+    (tmp_path / ".snapshot" / "hourly").mkdir()
+    assert unjudged_system_directories(tmp_path) == [tmp_path / ".snapshot"]
+    scandir = os.scandir
+
+    def as_another_user(path):
+        if os.fspath(path).endswith("lost+found"):
+            raise PermissionError
+        return scandir(path)
+
+    with patch("os.scandir", as_another_user):
+        assert tmp_path / "lost+found" in unjudged_system_directories(tmp_path)
+        assert places_outside_database(tmp_path) == []

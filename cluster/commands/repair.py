@@ -2,7 +2,7 @@
 
 import getpass
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -24,11 +24,16 @@ from cluster.commands.status import print_start_or_stop_result
 from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.local import launch, processes
 from cluster.local.startup import StartingProcess, initialise_nodes, wait_until_ready
+from cluster.local.survey import explain_stuck_startup
 from cluster.terminal import print_stderr
 from kvnode.views import routes
 from kvnode.views.findings import Finding, describe_finding, group_findings, make_finding
 from kvnode.views.formatting import format_count, format_list
 from kvnode.views.nodes import AdminJobProgress
+from kvnode.views.pasting import advice_to_take_back
+
+#: After a recovery, how long nodes may make no progress before their reason is looked for.
+_FIRST_WAIT_S: Final = 5.0
 
 
 def replace(
@@ -234,8 +239,9 @@ def recover(
     specifies how long that content is kept. Reusing a key erases its deleted document.
 
     Without an ID or --key, the command recovers whole databases instead, and then starts the
-    cluster. You need this only after a power cut under an older release, which could mistake a
-    database for corrupt and replace it with an empty one.
+    cluster. You need this if all replicas have set their databases aside: after they started on
+    file-by-file copies of running nodes, or after a power cut under an older release. If the nodes
+    then wait for each other, continue with `stele trust`.
     """
     if document is None and key is None:
         _recover_databases(call)
@@ -263,8 +269,8 @@ def _recover_databases(call: Invocation) -> None:
     """
     var, console, settings = call.var, call.console, call.cluster.file
     var.require_local_cluster(
-        "To recover a document, pass its id or --key. To recover a node's database, stop the node, "
-        "and run `python -m kvnode.storage` with --take-back on its host."
+        "To recover a document, pass its id or --key. To recover a node's database, "
+        f"{advice_to_take_back('NODE', '/var/lib/stele/NODE')}."
     )
     recoverable = {
         node.id: directories
@@ -291,8 +297,13 @@ def _recover_databases(call: Invocation) -> None:
             if not processes.find(var, name)
         ]
         with launch.start_with_rollback(var, stopped, console) as starting:
-            unready = wait_until_ready(
-                starting, launch.NO_PROGRESS_TIMEOUT_S, console, extend_on_progress=True
-            )
-    report_readiness(call, unready, "the cluster is ready")
+            # The nodes keep running if they wait for each other, because `stele trust` needs that.
+            for timeout_s in (_FIRST_WAIT_S, launch.NO_PROGRESS_TIMEOUT_S):
+                unready = wait_until_ready(starting, timeout_s, console, extend_on_progress=True)
+                if obstacle := explain_stuck_startup(call.cluster) if unready else "":
+                    break
+    if obstacle:
+        call.report(obstacle)
+    else:
+        report_readiness(call, unready, "the cluster is ready")
     print_start_or_stop_result(call, is_unfinished=bool(unready))

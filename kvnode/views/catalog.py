@@ -10,7 +10,7 @@ and run ``make reference`` to update docs/troubleshooting.md.
 from collections.abc import Mapping
 from typing import Final, Literal
 
-from kvnode.views.pasting import copy_node_file_command, ssh_command
+from kvnode.views.pasting import advice_for_copied_database, copy_node_file_command, ssh_command
 from kvnode.views.rejections import advice_for_rejection
 from kvnode.views.templates import (
     FindingType,
@@ -44,6 +44,7 @@ FindingCode = Literal[
     "token-expiring", "rotation-unfinished", "rotation-lagging", "rotation-missed",
     "clock-unconfirmed", "region-blocks-takes", "keys-broken", "keys-lost", "keys-repaired",
     "keys-unusable", "unsealed", "sealing", "sealing-rewrite",
+    "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files",
 ]  # fmt: skip
 
 #: How to replace an operator file that is beside ca.key, or that is somewhere else.
@@ -536,9 +537,16 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "keep the other replicas up until it is rebuilt, and copy or restore a data "
                 "directory only as a whole"
             ),
+            advice_by_kind={
+                "mismatch": lambda v: (
+                    "keep the other replicas up until it is rebuilt; "
+                    + advice_for_copied_database(v["node"], f"/var/lib/stele/{v['node']}")
+                ),
+            },
             cause=(
                 "KEYS.0 and KEYS.1 were removed or destroyed, or are from another time than the "
-                "rest of the data directory. The node has set its old database aside."
+                "rest of the data directory. The node has set its old database aside. See "
+                "[copying a node's directory](recovery.md#copying-a-nodes-directory)."
             ),
             degrades_cluster=False,
         ),
@@ -724,6 +732,50 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             cause="Nodes keep each erasure of a subject, and limit their number for each tenant.",
             degrades_cluster=False,
         ),
+        "stray-files": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: f"has entries that erasure cannot reach: {format_values(v['file'])}",
+            advice="move them out of its data directory; until then, receipts are incomplete",
+            cause=(
+                "The data directory has files that are not the node's, which may be copies of its "
+                "data. The node looks for them when it starts, and during each erasure."
+            ),
+        ),
+        "disk-keeps-keys": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: f"may keep erased keys on its device: {format_values(v['why'])}",
+            advice=(
+                "if erasure must hold against someone who reads the device, move its data to XFS, "
+                "or to ext4 without data=journal, and wipe the former disk"
+            ),
+            cause=(
+                "The file system does not overwrite a sealing key in place, or keeps a copy. See "
+                "[erasure and the disk](deploy.md#erasure-and-the-disk)."
+            ),
+        ),
+        "no-discard": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"leaves deleted files on its device: {format_values(v['why'])} is mounted without "
+                "discard"
+            ),
+            advice="in production, add the mount option discard",
+            cause=(
+                "Freed blocks keep old databases, and rows that were not sealed. Sealed rows stay "
+                "unreadable."
+            ),
+        ),
+        "disk-unchecked": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"cannot check whether its disk keeps erased keys: {format_values(v['why'])}"
+            ),
+            advice="check that the storage overwrites files in place, and takes no snapshots",
+            cause=(
+                "The data is on an overlay, a network share or an unknown file system, the node "
+                "cannot read /proc or /sys, or its directory has snapshots or a recycle bin."
+            ),
+        ),
         "unwiped": FindingType(
             Severity.WARNING,
             symptom=lambda v: f"had a disk that erasure cannot reach ({format_values(v['why'])})",
@@ -886,7 +938,11 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "choose the node with the most complete data: `stele trust "
                 f"{format_values(v['fullest'])}`"
             ),
-            cause="Every replica has lost its data, or cannot confirm that its data is current.",
+            cause=(
+                "Every replica has lost its data, or cannot confirm that its data is current. If "
+                "the nodes have set their databases aside, "
+                "[recover those](recovery.md#copying-a-nodes-directory) first."
+            ),
             symptom_is_about_node_group=True,
         ),
         "settings": FindingType(
@@ -1247,7 +1303,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice=(
                 "run `stele recover` to restore that database, which may hold the only copy of "
-                "some documents"
+                "some documents; it then shows whether a node must be trusted"
             ),
             cause=(
                 "Its key files did not match its tables, or an older release mistook an unfinished "

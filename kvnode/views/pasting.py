@@ -235,3 +235,22 @@ def _ssh_or_kubectl_command(verb: str, host: str) -> str:
         return f"kubectl --namespace {pod['namespace']} delete {objects}"
     action = "logs --tail=20" if verb == "logs" else "delete pod"
     return f"kubectl --namespace {pod['namespace']} {action} {pod['name']}"
+
+
+def advice_to_take_back(node: str, directory: str) -> str:
+    """Return how to merge a node's old database into its current one, on the node's host."""
+    return (
+        "stop the node, run `runuser -u stele -- /opt/stele/bin/python -m kvnode.storage "
+        f"--take-back --cluster-file {DEFAULT_NODE_FILE_PATH} --node {node} --directory "
+        f"{shlex.quote(directory)}` on its host, and start it"
+    )
+
+
+def advice_for_copied_database(node: str, directory: str) -> str:
+    """Return what to do after a node has set aside a database with mismatched key files."""
+    return (
+        "if no other replica has the data, as after copying all running nodes, recover the old "
+        "database first: run `stele recover` in a local cluster; otherwise "
+        f"{advice_to_take_back(node, directory)}; once that is done for all such nodes, run "
+        "`stele trust --yes NODE` for the one with the most complete data"
+    )

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from docservice.client.arguments import without_password, wrong
+from docservice.client.certificates import explain_certificate_error
 from docservice.client.errors import NoAnswer, Untrusted
 
 if TYPE_CHECKING:
@@ -80,11 +81,9 @@ class CaFile:
 
 def untrusted_certificate_error(url: str, error: BaseException) -> Untrusted:
     """Return the error for a certificate that failed verification."""
-    reason = getattr(error, "verify_message", "") or error
+    problem = explain_certificate_error(error, "pass the cluster's CA certificate as ca=")
     return Untrusted(
-        f"the certificate of {without_password(url)} is not trusted: {reason}; pass the cluster's "
-        "CA certificate as ca=, and use a host name that the server's certificate lists",
-        "not_applied",
+        f"the certificate of {without_password(url)} is not trusted: it {problem}", "not_applied"
     )
 
 

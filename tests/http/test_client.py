@@ -425,9 +425,9 @@ async def test_no_request_is_sent_to_an_untrusted_server(ca):
         over_tls(authority()) as (_, foreign),
         over_tls(signer(ca)) as (served, good),
     ):
-        for server, reason in ((expired, "expired"), (foreign, "unable to get|self.signed")):
+        for server, reason in ((expired, "expired; renew"), (foreign, "authority.*as ca=")):
             async with AsyncClient(server, token=token(*Scope), ca=ca, deadline_s=600.0) as client:
-                with pytest.raises(Untrusted, match=rf"({reason}).*as ca=") as caught:
+                with pytest.raises(Untrusted, match=reason) as caught:
                     await client.create("text")
                 assert caught.value.outcome == "not_applied"
         urls = [expired, foreign, good]

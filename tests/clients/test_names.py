@@ -13,6 +13,7 @@ RELEASED = set(Path(__file__).with_name("released_names.txt").read_text().splitl
 
 def test_every_released_name_and_parameter_still_exists():
     assert {"stele.Client", "Session.has_room_for", "Client.get(key=)"} <= RELEASED
+    assert {"Client.put(home=)", "Deleted.code = deleted"} <= RELEASED
     assert sorted(RELEASED - public_names()) == []
 
 

@@ -16,7 +16,7 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.needs("node"),
 ]
-RELEASES = {"0.2": "823ab657", "0.3": "398e5d28", "0.4": "f115b4ac"}
+RELEASES = {"0.2": "823ab657", "0.3": "398e5d28", "0.4": "f115b4ac", "0.5": "9f7d4212"}
 
 PYTHON = """
 import asyncio, inspect, os, sys

@@ -289,7 +289,7 @@ mutants: $(INSTALLED_DEV) ## List code mutations that no test detects: make muta
 	  $(if $(BUDGET),--budget $(BUDGET)) $(if $(ONLY),--only "$(ONLY)")
 
 .PHONY: reference
-reference: $(INSTALLED) ## Regenerate docs/reference and docs/troubleshooting.md
+reference: $(INSTALLED) ## Regenerate docs/reference, docs/troubleshooting.md and stele.cjs
 	@$(BIN)/python -m scripts.reference
 
 .PHONY: screenshot

@@ -59,6 +59,13 @@ export interface DeleteOptions extends ConsistencyOptions {
   receipts?: string[] | undefined;
 }
 
+export interface GetManyOptions extends ConsistencyOptions {
+  /** How many bulk requests may be in flight. The default is 4. */
+  concurrency?: number | undefined;
+  /** Called after each bulk request, with the number of its documents. */
+  progress?: ((count: number) => void) | undefined;
+}
+
 export interface SubjectDocumentsOptions extends AbortOptions {
   /** Return one page of at most this many documents (1 to 500), instead of all pages. */
   limit?: number | undefined;
@@ -102,16 +109,25 @@ export interface CreatedDocument extends DocumentMetadata {
   replayed: boolean;
 }
 
-/** A document with its content. The name `Document` belongs to the DOM. */
-export interface SteleDocument extends DocumentMetadata {
+/** The fields of the HTTP API. Every copy of a document has them, so use this type for props. */
+export interface PlainDocument extends DocumentMetadata {
   /** The text, or base64 if `encoding` is set. */
   content: string;
   encoding?: "base64";
   attributes?: Attributes;
-  /** The content as bytes, whatever its encoding. */
-  readonly data: Uint8Array;
-  readonly mediaType: string | null;
 }
+
+// TypeScript knows that spreading an object drops an accessor only if a class declares it.
+declare class DocumentAccessors {
+  /** The content as bytes, whatever its encoding. A copy of the document lacks this. */
+  // This is Uint8Array<ArrayBuffer>, in a form that TypeScript before 5.7 accepts too.
+  get data(): ReturnType<Uint8Array["slice"]>;
+  /** Short for `attributes.media_type`. A copy of the document lacks this. */
+  get mediaType(): string | null;
+}
+
+/** A document with its content. The name `Document` belongs to the DOM. */
+export interface SteleDocument extends PlainDocument, DocumentAccessors {}
 
 export interface SubjectDocument extends SteleDocument {
   key: string | null;
@@ -263,6 +279,12 @@ export class Stele {
 
   /** Read a document. Throws "not-found", or "deleted" if it has ended. */
   get(name: DocumentName, options?: ConsistencyOptions): Promise<SteleDocument>;
+
+  /** Read any number of documents. The result has a document or an error for each, in order. */
+  getMany(
+    names: Iterable<DocumentName>,
+    options?: GetManyOptions,
+  ): Promise<(SteleDocument | SteleError)[]>;
 
   /** Check that a document exists, without fetching its content. Throws as `get` does. */
   head(name: DocumentName, options?: ConsistencyOptions): Promise<DocumentVersion>;

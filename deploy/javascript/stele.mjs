@@ -1,5 +1,6 @@
 // A Stele client for Node 20 or newer, and for browsers. Install it as the package stele-client
 // (docs/javascript.md), or copy this file into a project. stele.d.mts has its types.
+// `make reference` derives the CommonJS files, stele.cjs and stele.d.cts, from these two.
 //
 //     import { Stele } from "stele-client"; // or "./stele.mjs"
 //     const stele = new Stele("http://127.0.0.1:8080", { token: process.env.TOKEN });
@@ -14,7 +15,7 @@
 //     const { unreadable } = await stele.eraseSubject("user:42"); // all of that user's documents
 //
 // It follows the rules of the Python client. A wrong type or an unknown option throws a TypeError,
-// and nothing is sent. Every other failure throws a SteleError. Retries are safe, because every
+// and nothing is sent. A failed request throws a SteleError. Retries are safe, because every
 // create has an idempotency key, and every delete is limited to one generation of its key. They
 // stop at the deadline. A put, a take or a subject's erasure is retried only if it was not applied.
 //
@@ -27,13 +28,20 @@ const CONTENT_BYTES_MAX = 1_000_000;
 const OLD_CONTENT_BYTES_MAX = 2048;
 // JSON escapes can make text six times as long. Beyond this size, base64 is always shorter.
 const ESCAPED_BYTES_MAX = Math.floor((CONTENT_BYTES_MAX * 4) / 3) + 4;
-// The errors that describe the replicas of one request, and not the server that reports them.
+// The errors that may describe the replicas of one request, and not the server that reports them.
 const CODES_OF_ONE_REQUEST = [
-  ...["unavailable", "session-unreachable", "corrupt-record", "unsupported-format"],
-  ...["read-timeout", "write-timeout"],
+  "unavailable",
+  "session-unreachable",
+  "corrupt-record",
+  "unsupported-format",
 ];
 // When the Retry-After of an error expires. An error's own fields are those of the API.
 const RETRY_AFTER = new WeakMap();
+// Marks the errors of every copy of this module.
+const IS_STELE_ERROR = Symbol.for("stele-client.SteleError");
+const ERASE_SUBJECT_PATH = "/subjects/erase";
+// The most documents that getMany reads in one request.
+const BULK_OPERATIONS = 200;
 // Below nginx's default limit of 1 MiB. A larger operation is sent alone.
 const BULK_BYTES_MAX = 1_000_000;
 const KEY_BYTES_MAX = 255;
@@ -69,6 +77,10 @@ const LOST_RACE_CODES = ["deleted", "key-reused", "precondition-failed"];
 const ENDINGS = ["taken", "deleted", "erased", "expired"];
 // By this header, a server recognises a put or a take that the browser or a proxy has resent.
 const NONCE_HEADER = "Request-Nonce";
+// By this header, the client recognises its own request among those that Node reports.
+const ATTEMPT_HEADER = "Request-Attempt";
+// A redirect would turn a POST into a GET, and a cache could return a deleted document.
+const FETCH_OPTIONS = { redirect: "manual", cache: "no-store" };
 
 const BACKOFF_MS_MIN = 50;
 const BACKOFF_MS_MAX = 2000;
@@ -80,6 +92,11 @@ const BUDGET_MAX = 20;
 const SERVER_SHARE = 0.9;
 // A bulk attempt gets one single-request timeout for every this many operations.
 const OPERATIONS_PER_TRY = 200;
+// How long an unresponsive server is used only if there is no other. Each failure doubles it.
+const SUSPECT_MS_MIN = 500;
+const SUSPECT_MS_MAX = 30_000;
+// For this long after a response, a server is not probed. Node keeps an idle connection as long.
+const PROBE_AFTER_MS = 4000;
 const TOKEN_RENEWAL_MS = 1000;
 // How long a server's partitions are cached, and how long a failed server is not routed to.
 const ROUTING_MS = 60_000;
@@ -103,6 +120,16 @@ export class SteleError extends Error {
       this.endedAt = ended_at ?? null;
     }
     this.name = "SteleError";
+  }
+
+  get [IS_STELE_ERROR]() {
+    return true;
+  }
+
+  /** A bundler, or `require` beside `import`, can load several copies of this class. */
+  static [Symbol.hasInstance](value) {
+    if (this !== SteleError) return super[Symbol.hasInstance](value);
+    return value?.[IS_STELE_ERROR] === true;
   }
 }
 
@@ -193,8 +220,6 @@ export class Stele {
       ["key", "ttlSeconds", "mediaType", "home", "subjects", "createOnly", ...CALL_OPTIONS],
     );
     const call = this.#newCall(options);
-    // If the first attempt's document was taken meanwhile, a repeat would bring it back.
-    call.tryTimeoutMs = TIMER_MS_MAX;
     // The caller may change its array between attempts.
     const bytes = new Uint8Array(bytesOf(content));
     const headers = putHeaders(ttlSeconds, mediaType, home, subjects, createOnly);
@@ -202,6 +227,7 @@ export class Stele {
     const operation = { op: "put", key: checkKey(key, "invalid-id") };
     checkContentSize(bytes);
     const put = { method: "PUT", headers, bytes, operation, operations: [operation] };
+    // If the first attempt's document was taken meanwhile, a repeat would bring it back.
     const send = (target) => this.#store(call, { ...put, ...target, isSentOnce: true });
     const encoded = encodeURIComponent(key);
     // Proxies rewrite paths, but leave query strings alone.
@@ -236,6 +262,41 @@ export class Stele {
   }
 
   /**
+   * Read any number of documents, and return a document or a SteleError for each name, in order. Up
+   * to `concurrency` bulk requests (default 4) are in flight, each with its own deadline. After
+   * each one, `progress` is called with the number of its documents.
+   */
+  async getMany(names, options = {}) {
+    const allowed = ["concurrency", "progress", ...CALL_OPTIONS];
+    const { concurrency = 4, progress } = checkFields(options, "options", allowed);
+    if (!Number.isInteger(concurrency) || concurrency < 1) {
+      throw wrongType(concurrency, "concurrency", "a whole number above 0");
+    }
+    if (progress != null && typeof progress !== "function") {
+      throw wrongType(progress, "progress", "a function");
+    }
+    if (typeof names === "string" || !names?.[Symbol.iterator]) {
+      throw wrongType(names, "names", "an array or another iterable");
+    }
+    // The options are checked even if there are no names.
+    this.#newCall(options);
+    const batches = this.#session.splitByTokens(Array.from(names, getOperation), BULK_OPERATIONS);
+    const results = [];
+    let next = 0;
+    const readBatches = async () => {
+      while (next < batches.length) {
+        const number = next++;
+        results[number] = await this.#runBulk(this.#newCall(options), batches[number], false);
+        progress?.(batches[number].length);
+      }
+    };
+    const readers = Array.from({ length: Math.min(concurrency, batches.length) }, readBatches);
+    // After an exception, no further request starts.
+    await Promise.all(readers).finally(() => (next = batches.length));
+    return results.flat().map(({ document, problem }) => document ?? new SteleError(problem));
+  }
+
+  /**
    * Check that a document exists, without fetching its content. The result has its `id`, its
    * `checksum` and any `generation`. The errors are those of `get`.
    */
@@ -259,14 +320,13 @@ export class Stele {
    */
   async take(name, options = {}) {
     const call = this.#newCall(checkFields(options, "options", ["signal"]));
-    // Giving up on a take that was sent loses the document, so it gets all the remaining time.
-    call.tryTimeoutMs = TIMER_MS_MAX;
     const operation = namedOperation("take", name, "invalid-query");
     const { path, ...request } = requestFor(operation);
     // A server requires this type from browsers, so that other origins need a preflight.
     const headers = { "Content-Type": "application/json", [NONCE_HEADER]: randomKey() };
     const take = { method: "POST", path: `${path}/take`, headers, accepts: isDocument };
-    const response = await this.#request(call, { ...request, ...take, isTake: true });
+    const flags = { isTake: true, isSentOnce: true };
+    const response = await this.#request(call, { ...request, ...take, ...flags });
     this.#session.record([[operation, response.value.id]], response);
     return withAccessors(response.value);
   }
@@ -335,11 +395,10 @@ export class Stele {
   async eraseSubject(subject, options = {}) {
     const call = this.#newCall(checkFields(options, "options", ["missingOk", "signal"]));
     const { missingOk } = checkFlag("missingOk", options.missingOk);
-    // A stalled attempt could run after a retry has succeeded, and erase later documents.
-    call.tryTimeoutMs = TIMER_MS_MAX;
     const body = { subject: checkText(subject, "subject") };
-    const request = { method: "POST", path: "/subjects/erase", body, accepts: isErasure };
+    const request = { method: "POST", path: ERASE_SUBJECT_PATH, body, accepts: isErasure };
     try {
+      // A stalled attempt could run after a retry has succeeded, and erase later documents.
       return (await this.#request(call, { ...request, isSentOnce: true })).value;
     } catch (error) {
       if (missingOk && error?.code === "not-found") return null;
@@ -463,18 +522,22 @@ export class Stele {
     this.#budget = Math.min(this.#budget + BUDGET_SHARE, BUDGET_MAX);
     const untrusted = new Set();
     const kind = kindOf(request, call);
-    let maybeApplied = false,
+    // For each server that has failed this request: how often, and when its Retry-After expires.
+    const failures = new Map();
+    let server = this.#ownerOf(request, kind) ?? this.#nextServer(kind),
+      maybeApplied = false,
       pinned,
       previous;
     for (let retry = 0; ; retry++) {
-      const server = pinned ?? ((!retry && this.#ownerOf(request, kind)) || this.#nextServer(kind));
-      const { retryAfter } = server[kind];
-      const waitMs = retryAfter - performance.now();
-      if (waitMs > 0 && retryAfter < call.deadline) await sleep(waitMs, call.signal);
+      const waitMs = server.retryAfter - performance.now();
+      if (waitMs > 0 && server.retryAfter < call.deadline) await sleep(waitMs, call.signal);
       try {
-        return { ...(await this.#attempt(server, call, request)), maybeApplied };
+        const response = await this.#attempt(server, call, request);
+        this.#recordHandled(server, kind, failures);
+        return { ...response, maybeApplied };
       } catch (failure) {
         if (!(failure instanceof SteleError)) throw failure;
+        if (isConclusive(failure, false)) this.#recordHandled(server, kind, failures);
         if (request.isTake && mayHaveTaken(failure)) throw takeOutcomeUnknown(failure);
         if (request.isSentOnce && failure.outcome !== "not_applied") throw failure;
         maybeApplied ||= failure.outcome === "unknown";
@@ -488,16 +551,43 @@ export class Stele {
         if (isFinal) throw error;
         // Another region may lack the key's history, acknowledge the write, and then lose it.
         if (failure.same_region) pinned = server;
-        for (const each of kindsAffectedBy(failure, kind)) {
-          server[each].failedAt = performance.now();
-          this.#order[each] = [...this.#order[each].filter((other) => other !== server), server];
-        }
-        const notBefore = pinned
-          ? Math.max(pinned[kind].retryAfter, RETRY_AFTER.get(failure) ?? 0)
-          : this.#nextServer(kind)[kind].retryAfter;
-        if (!(await this.#backOff(call, retry, notBefore))) throw error;
+        const count = (failures.get(server)?.count ?? 0) + 1;
+        failures.set(server, { count, retryAfter: RETRY_AFTER.get(failure) ?? -Infinity });
+        const next = () => pinned ?? this.#nextServer(kind, failures);
+        // A request that was never sent has added no load.
+        const isFree = UNSENT.has(failure) && !failures.has(next());
+        if (!(await this.#backOff(call, retry, readyAt(next(), failures), isFree))) throw error;
+        server = next();
       }
     }
+  }
+
+  /**
+   * Record that a server has handled a request. An error such as "unavailable" may be about one
+   * key, another region or the server, and does not say which. So it counts against a server only
+   * now, and a server that has been working is demoted only the second time in a row.
+   */
+  #recordHandled(server, kind, failures) {
+    for (const other of failures.keys()) {
+      if (other !== server && !other[kind].isWorking) this.#demote(other, [kind]);
+      other[kind].isWorking = false;
+    }
+    server[kind].isWorking = true;
+  }
+
+  /** Make a server the last choice for these kinds of request. */
+  #demote(server, kinds = ["stores", "others"]) {
+    for (const kind of kinds) {
+      server[kind].failedAt = performance.now();
+      this.#order[kind] = [...this.#order[kind].filter((other) => other !== server), server];
+    }
+  }
+
+  #suspect(server) {
+    const suspectMs = Math.min(SUSPECT_MS_MIN * 2 ** server.unanswered++, SUSPECT_MS_MAX);
+    server.suspectUntil = performance.now() + suspectMs;
+    server.respondedAt = -Infinity;
+    this.#demote(server);
   }
 
   /**
@@ -513,28 +603,32 @@ export class Stele {
     const preferred = this.#nextServer(kind);
     const setsChosenKey = method === "PUT" || Boolean(headers?.Prefer);
     return this.#order[kind].find(
-      ({ routing, region, [kind]: { retryAfter, failedAt } }) =>
+      ({ routing, region, retryAfter, [kind]: { failedAt } }) =>
         (region === preferred.region || !(region || setsChosenKey)) &&
         now >= Math.max(retryAfter, failedAt + ROUTING_MS) &&
         (!routing || now >= routing.expiresAt || routing.owns(tail)),
     );
   }
 
-  /** Return the first server without a Retry-After in effect, or the one that is ready first. */
-  #nextServer(kind) {
+  /**
+   * Return the first server that is not suspect, has no Retry-After in effect or is ready first,
+   * and has failed this request least often, in that order of importance.
+   */
+  #nextServer(kind, failures = undefined) {
     const now = performance.now();
-    const readyAt = (server) => Math.max(server[kind].retryAfter, now);
-    return this.#order[kind].reduce((best, server) =>
-      readyAt(server) < readyAt(best) ? server : best,
-    );
+    const compare = (a, b) =>
+      (a.suspectUntil > now) - (b.suspectUntil > now) ||
+      Math.max(readyAt(a, failures), now) - Math.max(readyAt(b, failures), now) ||
+      (failures?.get(a)?.count ?? 0) - (failures?.get(b)?.count ?? 0);
+    return this.#order[kind].reduce((best, server) => (compare(server, best) < 0 ? server : best));
   }
 
   /** Back off before a retry, with full jitter. Returns false if time or budget is used up. */
-  async #backOff(call, retry, notBefore) {
+  async #backOff(call, retry, notBefore, isFree = false) {
     const backoffMs = Math.random() * Math.min(BACKOFF_MS_MIN * 2 ** retry, BACKOFF_MS_MAX);
     const until = Math.max(performance.now() + backoffMs, notBefore);
-    if (until >= call.deadline || this.#budget < 1) return false;
-    this.#budget -= 1;
+    if (until >= call.deadline || (this.#budget < 1 && !isFree)) return false;
+    if (!isFree) this.#budget -= 1;
     await sleep(until - performance.now(), call.signal);
     return true;
   }
@@ -562,7 +656,12 @@ export class Stele {
   }
 
   async #send(server, call, request, authorization, sessionTokens) {
-    const timeoutMs = Math.max(1, Math.min(call.tryTimeoutMs, call.deadline - performance.now()));
+    if (request.isSentOnce && this.#needsProbe(server)) {
+      await this.#probe(server, call, authorization);
+    }
+    const connectMs = attemptMs(call);
+    // An attempt that cannot be repeated gets all the remaining time, once it has a connection.
+    const timeoutMs = request.isSentOnce ? attemptMs(call, TIMER_MS_MAX) : connectMs;
     const headers = { Accept: "application/json", ...request.headers };
     headers["Stele-Timeout-Ms"] = `${Math.max(1, Math.floor(timeoutMs * SERVER_SHARE))}`;
     if (request.body) headers["Content-Type"] = "application/json";
@@ -571,25 +670,24 @@ export class Stele {
     const query = [...(request.query ?? []), ...call.query].join("&");
     const url = `${server.url}${request.path}${query && "?"}${query}`;
     const body = request.bytes ?? JSON.stringify(request.body);
-    // A redirect would turn a POST into a GET, and a cache could return a deleted document.
-    const init = { method: request.method, headers, body, redirect: "manual", cache: "no-store" };
-    let response, text;
-    try {
-      await withTimeout(timeoutMs, call.signal, async (signal) => {
-        response = await fetch(url, { ...init, signal });
-        text = await response.text();
-      });
-    } catch (failure) {
-      call.signal?.throwIfAborted();
-      throw networkError(server, failure);
+    const init = { ...FETCH_OPTIONS, method: request.method, headers, body };
+    const limits = { connectMs, timeoutMs, signal: call.signal };
+    const { response, text, failure } = await exchange(server, url, init, limits);
+    if (failure) {
+      this.#suspect(server);
+      throw failure;
     }
     server.region = response.headers.get("Stele-Region") ?? server.region;
     const routing = Routing.parse(response.headers.get("Stele-Routing"));
     if (routing && this.#servers.length > 1) this.#routing = server.routing = routing;
     const result = { value: parseJson(text), headers: response.headers, sessionTokens };
     const isSuccess = response.ok || response.status === 304;
-    if (isSuccess && request.accepts(result.value, response)) return result;
-    let error = responseError(server, response, result.value);
+    const isAccepted = isSuccess && request.accepts(result.value, response);
+    let error = isAccepted ? undefined : responseError(server, response, result.value);
+    // With this code, a proxy has responded in place of the server.
+    if (error?.code === "no-response") this.#suspect(server);
+    else Object.assign(server, { unanswered: 0, suspectUntil: 0, respondedAt: performance.now() });
+    if (!error) return result;
     if (result.value?.code === "body-too-large" && request.accepts === isCreated) {
       // The server stops reading a create that is far beyond its content limit.
       error = rejection("content-too-large", "it exceeds documents.content_bytes_max");
@@ -602,14 +700,144 @@ export class Stele {
     }
     // Stele never sends a date in Retry-After, so a date counts as no pause.
     const waitMs = 1000 * Number(response.headers.get("Retry-After"));
-    if (Number.isFinite(waitMs)) {
+    if (Number.isFinite(waitMs) && waitMs > 0) {
       const until = performance.now() + waitMs;
       RETRY_AFTER.set(error, until);
-      for (const kind of kindsAffectedBy(error, kindOf(request, call)))
-        server[kind].retryAfter = Math.max(server[kind].retryAfter, until);
+      if (!mayConcernOneRequest(error, request)) {
+        server.retryAfter = Math.max(server.retryAfter, until);
+        this.#demote(server);
+      }
     }
     throw error;
   }
+
+  /** Whether only a probe would let a request fail over, in case the server is down. */
+  #needsProbe(server) {
+    const isIdle = performance.now() > server.respondedAt + PROBE_AFTER_MS;
+    return isIdle && this.#servers.length > 1 && !Delivery.isObservable();
+  }
+
+  /**
+   * Check that a server responds at all. It rejects this read without a key at once. A page such as
+   * /docs would not do, because a proxy may forward only the API, or add CORS headers only to it.
+   */
+  async #probe(server, call, authorization) {
+    const init = { ...FETCH_OPTIONS, headers: authorization && { Authorization: authorization } };
+    const limits = { timeoutMs: attemptMs(call), signal: call.signal };
+    const { failure } = await exchange(server, `${server.url}/documents`, init, limits);
+    if (!failure) return;
+    this.#suspect(server);
+    throw unsent(failure);
+  }
+}
+
+/**
+ * Observes whether Node's fetch has started to write a request. Its errors cannot tell: a timeout
+ * or a reset looks the same before and after that. Other runtimes offer no way to find out.
+ */
+class Delivery {
+  // The observed requests by their ATTEMPT_HEADER.
+  static #observed = new Map();
+  static #count = 0;
+  static #channels;
+  static #listeners = {
+    "undici:request:create": ({ request }) => Delivery.#of(request)?.#requests.push(request),
+    "undici:client:sendHeaders": ({ request }) => {
+      const delivery = Delivery.#of(request);
+      if (delivery) delivery.#isWritten = true;
+    },
+  };
+  // The time separates the copies of this module. Next.js forbids random numbers in a prerender.
+  #id = `${performance.now()}-${Delivery.#count++}`;
+  // undici's own requests. A wrapper of fetch may send none, or several.
+  #requests = [];
+  #isWritten = false;
+
+  static isObservable() {
+    if (!Delivery.#channels) {
+      // An import of a Node module would break this file in browsers and bundlers.
+      const { process } = globalThis;
+      const { undici, bun, deno } = process?.versions ?? {};
+      const isNode = undici && !bun && !deno;
+      const node = isNode && process.getBuiltinModule?.("node:diagnostics_channel");
+      const listeners = node ? Object.entries(Delivery.#listeners) : [];
+      Delivery.#channels = listeners.map(([name, listener]) => [node.channel(name), listener]);
+    }
+    return Delivery.#channels.length > 0;
+  }
+
+  // This runs for every request of the process, and an exception here would end the process.
+  static #of({ headers }) {
+    if (!Array.isArray(headers)) return undefined;
+    const at = headers.findIndex((name) => name?.toLowerCase?.() === ATTEMPT_HEADER.toLowerCase());
+    return at < 0 ? undefined : Delivery.#observed.get(headers[at + 1]);
+  }
+
+  /** Start observing. Returns the headers to add to the request. */
+  start() {
+    if (!Delivery.isObservable()) return {};
+    if (!Delivery.#observed.size) {
+      for (const [channel, listener] of Delivery.#channels) channel.subscribe(listener);
+    }
+    Delivery.#observed.set(this.#id, this);
+    return { [ATTEMPT_HEADER]: this.#id };
+  }
+
+  stop() {
+    if (!Delivery.#observed.delete(this.#id) || Delivery.#observed.size) return;
+    for (const [channel, listener] of Delivery.#channels) channel.unsubscribe(listener);
+  }
+
+  /** Whether the request has reached Node's HTTP client. */
+  get isSeen() {
+    return this.#requests.length > 0;
+  }
+
+  /** Whether it is certain that no byte of the request has been written so far. */
+  get isUnwritten() {
+    // undici 6 reports no headers of HTTP/2. But a request has `abort` once it has a connection.
+    return this.isSeen && !this.#isWritten && this.#requests.every(({ abort }) => abort === null);
+  }
+}
+
+/**
+ * Send one request. Returns its `response` and `text`, or the `failure` of the network. Any other
+ * exception passes unchanged, because frameworks such as Next.js throw their signals from fetch.
+ */
+async function exchange(server, url, init, { timeoutMs, connectMs = timeoutMs, signal }) {
+  const delivery = new Delivery();
+  const headers = { ...init.headers, ...delivery.start() };
+  let fetching, response, cancelTimer;
+  try {
+    return await withTimeout(timeoutMs, signal, async (attemptSignal, abort) => {
+      if (connectMs < timeoutMs) {
+        const giveUp = () => abort(new Timeout(`no connection within ${Math.round(connectMs)} ms`));
+        cancelTimer = startTimer(connectMs, () => delivery.isUnwritten && giveUp());
+      }
+      response = await (fetching = fetch(url, { ...init, headers, signal: attemptSignal }));
+      return { response, text: await response.text() };
+    });
+  } catch (cause) {
+    signal?.throwIfAborted();
+    if (!response && !delivery.isSeen && !isNetworkFailure(cause)) throw cause;
+    // A wrapper of fetch that drops the signal would still send the request, once it can connect.
+    const isUnsent = delivery.isSeen
+      ? delivery.isUnwritten && (await hasRejected(fetching)) && delivery.isUnwritten
+      : !response && isConnectFailure(cause.cause);
+    const failure = networkError(server, cause);
+    return { failure: isUnsent ? unsent(failure) : failure };
+  } finally {
+    cancelTimer?.();
+    delivery.stop();
+  }
+}
+
+function hasRejected(promise) {
+  const rejected = Promise.resolve(promise).then(
+    () => false,
+    () => true,
+  );
+  return Promise.race([rejected, sleep(1).then(() => false)]);
 }
 
 /** Stores the session tokens of the most recently used documents, for read-your-writes. */
@@ -630,6 +858,24 @@ class Session {
     return [...new Set(newestFirst)]
       .slice(0, Session.TOKENS_MAX)
       .filter((token) => (charsLeft -= token.length + 1) >= 0);
+  }
+
+  /** Split operations into batches of at most `countMax`, whose tokens all fit into one request. */
+  splitByTokens(operations, countMax) {
+    const batches = [];
+    let tokens = new Set();
+    for (const operation of operations) {
+      const own = operation instanceof SteleError ? [] : this.tokensFor([operation]);
+      for (const token of own) tokens.add(token);
+      const isTooLong = own.length && [...tokens].join().length >= Session.HEADER_CHARS_MAX;
+      const isFull = (batches.at(-1)?.length ?? countMax) === countMax;
+      if (isFull || isTooLong || tokens.size > Session.TOKENS_MAX) {
+        batches.push([]);
+        tokens = new Set(own);
+      }
+      batches.at(-1).push(operation);
+    }
+    return batches;
   }
 
   /** Store a response's token for `documents`, which are [operation, optional id] pairs. */
@@ -908,8 +1154,10 @@ function parseServer(given) {
     const basicAuth =
       username || password ? `Basic ${btoa(unescape(`${username}:${password}`))}` : undefined;
     const url = origin + pathname.replace(/\/+$/, "").replace(/\/documents$/, "");
-    const healthy = { retryAfter: -Infinity, failedAt: -Infinity };
-    return { url, basicAuth, stores: { ...healthy }, others: { ...healthy } };
+    const health = { retryAfter: 0, unanswered: 0, suspectUntil: 0, respondedAt: -Infinity };
+    const stores = { isWorking: false, failedAt: -Infinity };
+    // Other requests may depend on another region, so even their first rejection is excused.
+    return { url, basicAuth, ...health, stores, others: { ...stores, isWorking: true } };
   } catch {
     throw invalid;
   }
@@ -1047,6 +1295,16 @@ function namedOperation(op, name, keyCode) {
   throw rejection("invalid-id", `${JSON.stringify(id.slice(0, 80))} is not a UUID`);
 }
 
+/** Check a name of getMany. If a server would reject it, return that SteleError. */
+function getOperation(name, index) {
+  try {
+    return namedOperation("get", name, "invalid-query");
+  } catch (error) {
+    if (error instanceof SteleError) return error;
+    throw new TypeError(`names[${index}]: ${error.message}`);
+  }
+}
+
 /** Check an operation. If a server would reject one of its values, return that SteleError. */
 function bulkOperation(given, index) {
   try {
@@ -1109,10 +1367,15 @@ function kindOf({ method, path, headers }, { consistency }) {
   return (isPut || isCreate) && consistency !== "each_quorum" ? "stores" : "others";
 }
 
-/** Return the kinds of request that should avoid a server, after it has failed one of `kind`. */
-function kindsAffectedBy({ code, same_region }, kind) {
-  if (same_region) return [];
-  return kind === "others" && CODES_OF_ONE_REQUEST.includes(code) ? [kind] : ["stores", "others"];
+/** Whether the server that has sent an error may be able to serve other requests. */
+function mayConcernOneRequest({ code }, { path }) {
+  // Erasures have a limit of their own.
+  return code === "overloaded" ? path === ERASE_SUBJECT_PATH : CODES_OF_ONE_REQUEST.includes(code);
+}
+
+/** Return when Retry-After allows a server's next attempt of a request with these failures. */
+function readyAt(server, failures) {
+  return Math.max(server.retryAfter, failures?.get(server)?.retryAfter ?? 0);
 }
 
 function requestFor(operation) {
@@ -1152,7 +1415,10 @@ function isErasure(value) {
   return typeof value?.id === "string" && flags.every((flag) => typeof flag === "boolean");
 }
 
-/** Add `data` and `mediaType`. They are not enumerable, so the document's JSON stays the API's. */
+/**
+ * Add `data` and `mediaType`. They are not enumerable, so the document's JSON stays the API's, and
+ * a copy that leaves out `content` does not reveal it through `data`.
+ */
 function withAccessors(document) {
   let data;
   const decode = () => (document.encoding === "base64" ? fromBase64 : bytesOf)(document.content);
@@ -1195,9 +1461,15 @@ const REJECTIONS = {
   "invalid-document": [422, "The body has invalid fields"],
 };
 const PROXY_CODES = { 401: "unauthorized", 403: "scope-missing", 413: "body-too-large" };
-// Node's codes for failures before anything was sent. Browsers do not reveal the cause.
-const NOT_CONNECTED = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT)$/;
-const BAD_CERTIFICATE = /CERT|^UNABLE_TO_VERIFY_LEAF_SIGNATURE$/;
+// Node's codes for a certificate that it has rejected. A server's own alerts start with ERR_SSL.
+const BAD_CERTIFICATE = /^(?!ERR_SSL_).*CERT|^UNABLE_TO_VERIFY_LEAF_SIGNATURE$/;
+const CERTIFICATE_REMEDIES = {
+  CERT_HAS_EXPIRED: "renew it or its CA's certificate, or correct this machine's clock",
+  CERT_NOT_YET_VALID: "correct the clock of this machine or of the one that issued it",
+  ERR_TLS_CERT_ALTNAME_INVALID: "use a host name that the certificate lists",
+};
+// The errors of attempts that have sent nothing.
+const UNSENT = new WeakSet();
 
 /** Build the error that a server would return, for a request that never reached one. */
 function rejection(code, detail, title = REJECTIONS[code][1]) {
@@ -1205,16 +1477,39 @@ function rejection(code, detail, title = REJECTIONS[code][1]) {
   return new SteleError({ code, status, title, detail, outcome: "not_applied" });
 }
 
+/** Whether an exception of fetch reports a failure of the network. */
+function isNetworkFailure(error) {
+  // The standard prescribes a TypeError. The other names come from timeouts in wrappers of fetch.
+  if (["TypeError", "AbortError", "TimeoutError"].includes(error?.name)) return true;
+  // Bun and node-fetch set errno, and Cloudflare Workers set retryable.
+  return error instanceof Timeout || error?.errno !== undefined || error?.retryable === true;
+}
+
+/** Whether the cause of a failed fetch in Node proves that there was no connection. */
+function isConnectFailure(cause) {
+  // Node has tried each address of a name.
+  if (cause?.errors?.length) return cause.errors.every(isConnectFailure);
+  // A code such as EHOSTUNREACH can also end a connection that has carried the request.
+  if (cause?.syscall) return ["connect", "getaddrinfo"].includes(cause.syscall);
+  const isCode = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT)$/.test(cause?.code);
+  return isCode || BAD_CERTIFICATE.test(cause?.code) || cause?.message === "bad port";
+}
+
 function networkError(server, cause) {
-  const code = String(cause.cause?.code),
-    reason = cause.cause?.message || cause.message;
+  const reason = cause.cause?.message || cause.cause?.code || cause.message;
+  const code = cause.cause?.code ?? cause.code;
   if (BAD_CERTIFICATE.test(code)) {
-    const detail = `${server.url}: ${reason}; set NODE_EXTRA_CA_CERTS to the cluster's ca.crt`;
+    const remedy = CERTIFICATE_REMEDIES[code] ?? "set NODE_EXTRA_CA_CERTS to the cluster's ca.crt";
+    const detail = `${server.url}: ${reason}; ${remedy}`;
     const untrusted = { code: "untrusted", title: "The certificate is not trusted", detail };
-    return new SteleError({ ...untrusted, retryable: true, outcome: "not_applied" }, { cause });
+    return new SteleError({ ...untrusted, retryable: true }, { cause });
   }
-  const outcome = NOT_CONNECTED.test(code) ? "not_applied" : "unknown";
-  return new SteleError({ ...NO_RESPONSE, detail: `${server.url}: ${reason}`, outcome }, { cause });
+  return new SteleError({ ...NO_RESPONSE, detail: `${server.url}: ${reason}` }, { cause });
+}
+
+function unsent(error) {
+  UNSENT.add(error);
+  return Object.assign(error, { outcome: "not_applied" });
 }
 
 function responseError(server, { ok, status, headers, type }, value) {
@@ -1274,7 +1569,14 @@ function isConclusive(problem, isWrite) {
 
 class Timeout extends Error {}
 
-/** Run `task(signal)`. Reject when `ms` have passed or `outer` aborts, and abort the task then. */
+function attemptMs({ deadline, tryTimeoutMs }, limitMs = tryTimeoutMs) {
+  return Math.max(1, Math.min(limitMs, deadline - performance.now()));
+}
+
+/**
+ * Run `task(signal, abort)`. Reject when `ms` have passed, `outer` aborts or the task calls
+ * `abort`, and abort the task's signal then.
+ */
 async function withTimeout(ms, outer, task) {
   outer?.throwIfAborted();
   const controller = new AbortController();
@@ -1288,7 +1590,7 @@ async function withTimeout(ms, outer, task) {
   );
   outer?.addEventListener("abort", forward);
   try {
-    return await Promise.race([aborted, task(controller.signal)]);
+    return await Promise.race([aborted, task(controller.signal, abort)]);
   } finally {
     cancelTimer();
     outer?.removeEventListener("abort", forward);

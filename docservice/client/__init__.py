@@ -12,6 +12,8 @@ The client depends on msgspec, and ``AsyncClient`` also on aiohttp. It imports n
     responses.py   parses HTTP responses            threads.py     locking and background calls
     binary.py      binary documents as JSON         redaction.py   keeps secrets out of ``repr``
     tokens.py      bearer tokens on asyncio         worker.py      the deprecated ``Worker``
+    version.py     the result of ``head``           schemas.py     results in pydantic models
+    certificates.py  why a certificate was rejected
 """
 
 from typing import TYPE_CHECKING
@@ -32,6 +34,7 @@ from docservice.client.model import (
 from docservice.client.retrying import Retrying
 from docservice.client.session import Session
 from docservice.client.sync import Client
+from docservice.client.version import DocumentVersion
 
 if TYPE_CHECKING:
     from docservice.client.aio import AsyncClient
@@ -52,6 +55,7 @@ __all__ = [
     "Consistency",
     "CreatedDocument",
     "Document",
+    "DocumentVersion",
     "Erasure",
     "How",
     "NewDocument",

@@ -64,9 +64,17 @@ from docservice.client.model import (
     NewDocument,
     SubjectDocuments,
 )
-from docservice.client.retrying import Budget, Endpoint, Endpoints, Retrying, forbids_failover
+from docservice.client.retrying import (
+    Budget,
+    Endpoint,
+    Endpoints,
+    Retrying,
+    forbids_failover,
+    may_concern_one_request,
+)
 from docservice.client.routing import Routing, parse_routing
 from docservice.client.session import BULK_KNOWN, Session
+from docservice.client.version import DocumentVersion
 from docservice.client.wire import Answer, Operation, Request, Result
 
 if TYPE_CHECKING:
@@ -321,6 +329,22 @@ class ClientCore(ABC):
         return cast(
             "Document", await self._run_single_operation(wire.about("get", document_id, key), how)
         )
+
+    async def head(
+        self,
+        document_id: str | UUID | None = None,
+        *,
+        key: str | None = None,
+        how: How | None = None,
+    ) -> DocumentVersion:
+        """Check that a document exists, without fetching its content.
+
+        Raises:
+            NotFound, Deleted: The document does not exist, or no longer exists.
+            SteleError: Any other error of ``docservice.client.errors``.
+        """
+        operation = wire.about("head", document_id, key)
+        return cast("DocumentVersion", await self._run_single_operation(operation, how))
 
     async def delete(
         self,
@@ -654,6 +678,7 @@ class ClientCore(ABC):
             headers["Authorization"] = await self._token_source.header(deadline_s - self._now())
         self._retry_budget.earn()
         tried: list[Endpoint] = []
+        rejections: dict[Endpoint, float] = {}
         maybe_applied = False
         untrusted = 0
         previous: SteleError | None = None
@@ -661,7 +686,7 @@ class ClientCore(ABC):
         pinned: Endpoint | None = None
         for retry in count():
             endpoint, ready_in_s = self._endpoints.choose(
-                self._now(), tried, id_low_bits, stores=stores, pinned=pinned
+                self._now(), tried, id_low_bits, stores=stores, pinned=pinned, rejections=rejections
             )
             if ready_in_s and self._now() + ready_in_s < deadline_s:
                 await self._sleep(ready_in_s)
@@ -669,16 +694,16 @@ class ClientCore(ABC):
                 response = await self._send_with_token_renewal(
                     transport, endpoint, request, headers, deadline_s
                 )
-                return replace(response, maybe_applied=True) if maybe_applied else response
             except SteleError as failure:
-                if not request.is_idempotent and failure.outcome != "not_applied":
-                    if request.is_take:
-                        raise TakeOutcomeUnknown(failure) from failure
-                    raise
+                if failure.is_judged and not failure.is_transient:
+                    self._endpoints.handled(endpoint, rejections, self._now(), stores=stores)
+                if request.is_take and failure.outcome != "not_applied":
+                    raise TakeOutcomeUnknown(failure) from failure
+                is_unsent = isinstance(failure, NoAnswer) and failure.outcome == "not_applied"
                 maybe_applied = maybe_applied or failure.outcome == "unknown"
                 untrusted += isinstance(failure, Untrusted)
-                if not failure.is_transient or untrusted == len(self._endpoints):
-                    is_write = request.method != "GET"
+                is_write = request.method != "GET"
+                if not _may_retry(request, failure) or untrusted == len(self._endpoints):
                     if maybe_applied and _leaves_outcome_open(failure, is_write=is_write):
                         # Only an earlier attempt may have taken effect.
                         failure.outcome = "unknown"
@@ -687,20 +712,25 @@ class ClientCore(ABC):
                 cut_short = isinstance(failure, NoAnswer) and self._now() >= deadline_s
                 error = previous if previous is not None and cut_short else failure
                 previous = error
-                if maybe_applied:
-                    # An earlier attempt may have taken effect although it failed.
-                    error.outcome = "unknown"
+                # An earlier attempt may have taken effect although it failed.
+                error.outcome = "unknown" if maybe_applied else error.outcome
                 # The other servers of this region would return the same error.
                 is_shared = isinstance(error, SessionUnreachable)
                 tried += self._endpoints.in_region(endpoint.region) if is_shared else [endpoint]
                 pinned = endpoint if forbids_failover(failure) else pinned
-                _, ready_in_s = self._endpoints.choose(
-                    self._now(), tried, stores=stores, pinned=pinned
+                if not isinstance(failure, NoAnswer):
+                    rejections[endpoint] = self._now() + failure.retry_after_s
+                following, ready_in_s = self._endpoints.choose(
+                    self._now(), tried, stores=stores, pinned=pinned, rejections=rejections
                 )
-                if pinned is not None:
-                    ready_in_s = max(ready_in_s, failure.retry_after_s)
-                if not await self._back_off(retry, deadline_s, failure, ready_in_s):
+                is_free = is_unsent and following not in tried
+                if not await self._back_off(
+                    retry, deadline_s, failure, ready_in_s, is_free=is_free
+                ):
                     raise error from failure.__cause__
+            else:
+                self._endpoints.handled(endpoint, rejections, self._now(), stores=stores)
+                return replace(response, maybe_applied=True) if maybe_applied else response
         raise AssertionError("unreachable: the retry loop returns or raises")
 
     def _routing_key(self, request: Request) -> int | None:
@@ -715,11 +745,17 @@ class ClientCore(ABC):
         return None if request.document_id is None else int(request.document_id[-4:], 16)
 
     async def _back_off(
-        self, retry: int, deadline_s: float, reason: object, ready_in_s: float = 0.0
+        self,
+        retry: int,
+        deadline_s: float,
+        reason: object,
+        ready_in_s: float = 0.0,
+        *,
+        is_free: bool = False,
     ) -> bool:
         """Sleep before a retry. Returns False if the deadline or the retry budget forbids one."""
         wait_s = max(self._retrying.backoff_s(retry, self._random.random()), ready_in_s)
-        if self._now() + wait_s >= deadline_s or not self._retry_budget.spend():
+        if self._now() + wait_s >= deadline_s or not self._retry_budget.spend(is_free=is_free):
             return False
         _log.debug("retrying a request in %.3f s: %s", wait_s, reason)
         await self._sleep(wait_s)
@@ -796,27 +832,35 @@ class ClientCore(ABC):
                 timeout_s = max(started_s + timeout_s - self._now(), 0.001)
                 response = await transport.send(endpoint.url, request, headers, timeout_s)
         except NoAnswer as failure:
-            if self._endpoints.failed(endpoint, self._now()):
-                _log.warning("avoiding a server until it responds again: %s", failure)
+            self._suspect(endpoint, failure)
             raise
-        self._endpoints.answered(endpoint, self._now() - started_s)
         response = replace(response, server=endpoint.url, brought=headers.get("Stele-Session", ""))
         if "stele-routing" in response.headers and len(self._endpoints) > 1:
-            routing = parse_routing(response.headers["stele-routing"])
-            if routing is not None:
-                self._routing = routing
-                endpoint.cache_routing(routing, self._now())
-        if response.status < 300:
+            self._cache_routing(endpoint, response.headers["stele-routing"])
+        error = None if wire.is_success(response, request) else wire.error_in(response, request)
+        if isinstance(error, NoAnswer):
+            # A proxy has responded in place of the server.
+            self._suspect(endpoint, error)
+        else:
+            self._endpoints.answered(endpoint, self._now() - started_s)
+        if error is None:
             return response
-        error = wire.error_in(response, request)
         if isinstance(error, NotFound) and len(request.document_ids) == 1:
             error = self._reject_stale_read(error, *request.document_ids)
         if wire.shows(error):
             self._update_session(request.document_ids, response)
-        self._endpoints.rejected(
-            endpoint, error, self._now(), stores=wire.is_regional_store(request)
-        )
+        if not may_concern_one_request(error, request):
+            self._endpoints.rests(endpoint, self._now() + error.retry_after_s)
         raise error
+
+    def _cache_routing(self, endpoint: Endpoint, header: str) -> None:
+        if (routing := parse_routing(header)) is not None:
+            self._routing = routing
+            endpoint.cache_routing(routing, self._now())
+
+    def _suspect(self, endpoint: Endpoint, failure: NoAnswer) -> None:
+        if self._endpoints.failed(endpoint, self._now()):
+            _log.warning("avoiding a server until it responds again: %s", failure)
 
     def _reread_ca_file(self, transport: Transport, rejection: Untrusted) -> "SSLContext | None":
         """Make a transport trust the CA file's present content, and return its TLS context."""
@@ -874,13 +918,18 @@ class ClientCore(ABC):
         A result is stale if the session has already seen a newer state of the document.
         """
         session = self._session.get()
-        if session is None or not isinstance(result, (Document, NotFound)):
+        if session is None or not isinstance(result, (Document, DocumentVersion, NotFound)):
             return result
-        exists = isinstance(result, Document)
-        generation = result.generation if isinstance(result, Document) else 0
+        exists = not isinstance(result, NotFound)
+        generation = 0 if isinstance(result, NotFound) else result.generation
         if not session.is_older(document_id, self._now(), exists=exists, generation=generation):
             return result
         return wire.newer_than(result)
+
+
+def _may_retry(request: Request, failure: SteleError) -> bool:
+    """Whether another attempt of a failed request is safe, and may succeed."""
+    return failure.is_transient and (request.is_idempotent or failure.outcome == "not_applied")
 
 
 def _mark_unknown_outcomes(results: list[Result], maybe_applied: Mapping[int, bool]) -> None:

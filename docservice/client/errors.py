@@ -323,7 +323,9 @@ class SteleError(Exception):
         By default, unpickling calls ``__init__`` with the message. That would fail, and a process
         pool would then wait for the result forever.
         """
-        return _new_error_without_init, (type(self), self.args), self.__dict__
+        # A copy normally has no cause. One of another class is left out, as it may not pickle.
+        cause = {"__cause__": self.__cause__} if isinstance(self.__cause__, SteleError) else {}
+        return _new_error_without_init, (type(self), self.args), self.__dict__ | cause
 
 
 def _new_error_without_init(kind: type[SteleError], args: tuple[object, ...]) -> SteleError:

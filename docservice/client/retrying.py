@@ -8,20 +8,26 @@ Rules
    applied. All attempts of a request share one deadline.
 2. Backoff is exponential with full jitter, so clients that failed together do not retry together.
 3. The retry budget allows one retry for every ten requests. A failing cluster therefore gets 10 %
-   more requests instead of several times as many.
+   more requests instead of several times as many. A request that was never sent has added no load,
+   so its failover to a server that it has not tried is free.
 4. An unresponsive server is marked as suspect, and is used only if there is no other. The mark is
    cleared when the server responds, or after a delay that doubles with each failure.
 5. While a server's Retry-After is in effect, the client uses the other servers. If all the other
    servers are suspect, it waits until the Retry-After expires instead, because trying servers that
-   are probably down would waste the retry budget.
+   are probably down would waste the retry budget. A Retry-After applies to other requests only if
+   its error is about the server's load.
 6. Among the healthy servers of the nearest region, the document's replicas are preferred
    (``docservice.client.routing``). The client picks two candidates at random, and uses the one with
    the lower latency. This spreads the load, and sends few requests to a slow server.
 7. A region that lacks a key's history would acknowledge a put or a create, and later lose it. So
    after an error with ``same_region``, all retries go to the server that sent it, and other
    requests do not avoid that server.
-8. For the same reason, puts and creates do not avoid a server because it lacked the replicas for
-   another kind of request. A take, for example, fails while any region is unreachable.
+8. An error such as ``unavailable`` may be about one key, another region or the server, and does not
+   say which. So it counts against a server only once another server has handled the same request.
+   A server that has been working is demoted when that happens twice in a row. Requests prefer other
+   servers to a demoted one, but never wait for it.
+9. Puts and creates are judged apart from other requests, so that a take that fails does not move
+   them to another region (rule 7).
 
 Sources: Brooker, "Exponential backoff and jitter", 2015; Beyer et al., "Site Reliability
 Engineering", chapter 21; Mitzenmacher, "The power of two choices in randomized load balancing",
@@ -30,19 +36,23 @@ Engineering", chapter 21; Mitzenmacher, "The power of two choices in randomized 
 
 from collections.abc import Mapping, Sequence
 from random import Random
+from types import MappingProxyType
 from typing import Final
 
 import msgspec
 
 from docservice.client import arguments
-from docservice.client.errors import ProblemError, SteleError, Unavailable
+from docservice.client.errors import Overloaded, ProblemError, SteleError, Unavailable
 from docservice.client.routing import Routing
 from docservice.client.threads import STATE_LOCK
+from docservice.client.wire import ERASE_SUBJECT_PATH, Request
 
 #: How long a server is avoided after its first failure to respond. Each further failure doubles it.
 SUSPECT_S_MIN: Final = 0.5
 #: The longest time for which an unresponsive server is avoided.
 SUSPECT_S_MAX: Final = 30.0
+#: How long a server is demoted, unless its Retry-After is longer.
+DEMOTION_S_MIN: Final = 1.0
 #: The limit on the exponent of a backoff. Every delay has reached its maximum after this many
 #: doublings, and a much larger exponent would overflow a float.
 _BACKOFF_DOUBLINGS_MAX: Final = 64
@@ -51,7 +61,7 @@ _LATENCY_EWMA_WEIGHT: Final = 0.2
 #: How long a server's partitions are cached. The cache must expire, because a node that gains
 #: partitions does not announce them.
 ROUTING_CACHE_TTL_S: Final = 60.0
-#: The errors that describe the replicas of one request, and not the server that reports them.
+#: The errors that may describe the replicas of one request, and not the server that reports them.
 _CODES_OF_ONE_REQUEST: Final = frozenset(
     {"unavailable", "session-unreachable", "corrupt-record", "unsupported-format"}
 )
@@ -60,6 +70,14 @@ _CODES_OF_ONE_REQUEST: Final = frozenset(
 def forbids_failover(error: SteleError) -> bool:
     """Whether another region could acknowledge the rejected write, and then lose it (rule 7)."""
     return isinstance(error, Unavailable) and error.problem.same_region
+
+
+def may_concern_one_request(error: SteleError, request: Request) -> bool:
+    """Whether the server that has sent an error may be able to serve other requests (rule 8)."""
+    if isinstance(error, Overloaded):
+        # Erasures have a limit of their own.
+        return request.target == ERASE_SUBJECT_PATH
+    return isinstance(error, ProblemError) and error.code in _CODES_OF_ONE_REQUEST
 
 
 class Retrying(msgspec.Struct, frozen=True, kw_only=True):
@@ -110,14 +128,25 @@ class Budget:
                 earned = self._retries_left + self._retrying.budget_share
                 self._retries_left = min(earned, self._retrying.budget_max)
 
-    def spend(self) -> bool:
-        """Deduct one retry from the retry budget. Returns False if the budget is exhausted."""
+    def spend(self, *, is_free: bool = False) -> bool:
+        """Deduct one retry from the retry budget. Returns False if the budget is exhausted.
+
+        A free retry costs nothing, and is denied only if the settings allow no retries at all.
+        """
         with STATE_LOCK:
-            if self._retries_left < 1.0:
+            if (self._retrying.budget_max if is_free else self._retries_left) < 1.0:
                 return False
-            self._retries_left -= 1.0
+            self._retries_left -= 0.0 if is_free else 1.0
             self.spent_count += 1
             return True
+
+
+class Standing(msgspec.Struct):
+    """How well a server has handled one kind of request (rules 8 and 9)."""
+
+    #: Whether the server is excused the next time that only another server handles a request.
+    is_working: bool
+    demoted_until_s: float = 0.0
 
 
 class Endpoint(msgspec.Struct, eq=False):
@@ -131,10 +160,12 @@ class Endpoint(msgspec.Struct, eq=False):
     failures: int = 0
     #: Until this time the server is avoided, because it did not respond.
     suspect_until_s: float = 0.0
-    #: When the server's latest Retry-After expires.
+    #: When the server's latest Retry-After for all requests expires.
     rests_until_s: float = 0.0
-    #: When the latest Retry-After that applies to puts and creates expires (rule 8).
-    stores_rest_until_s: float = 0.0
+    #: The standing for puts and creates that need only the server's own region.
+    for_stores: Standing = msgspec.field(default_factory=lambda: Standing(is_working=False))
+    #: Other requests may depend on another region, so even their first rejection is excused.
+    for_others: Standing = msgspec.field(default_factory=lambda: Standing(is_working=True))
     #: The moving average of the server's response times, or 0 before its first response.
     latency_s: float = 0.0
     #: The partitions that the server owns, cached from its latest Stele-Routing header.
@@ -142,9 +173,13 @@ class Endpoint(msgspec.Struct, eq=False):
     #: When the cached list of the server's partitions (``routing``) expires.
     routing_expires_at_s: float = 0.0
 
-    def ready_at_s(self, *, stores: bool) -> float:
-        """Return when Retry-After expires, for puts and creates or for the other requests."""
-        return self.stores_rest_until_s if stores else self.rests_until_s
+    def standing(self, *, stores: bool) -> Standing:
+        """Return the server's standing for puts and creates, or for the other requests."""
+        return self.for_stores if stores else self.for_others
+
+    def ready_at_s(self, rejections: "Rejections") -> float:
+        """Return when Retry-After allows the next attempt of a request with these rejections."""
+        return max(self.rests_until_s, rejections.get(self, 0.0))
 
     def cache_routing(self, routing: Routing, now_s: float) -> None:
         """Cache the list of partitions that this server owns, as reported in its response."""
@@ -160,6 +195,10 @@ class Endpoint(msgspec.Struct, eq=False):
             or now_s >= self.routing_expires_at_s
             or self.routing.owns(id_low_bits)
         )
+
+
+#: The servers that have rejected a request, and when their Retry-After for it expires.
+Rejections = Mapping[Endpoint, float]
 
 
 class Endpoints:
@@ -186,7 +225,7 @@ class Endpoints:
         self._nearest_endpoints = [
             e for e in self._all_endpoints if e.distance == self._all_endpoints[0].distance
         ]
-        #: The time after which no server is suspect and no Retry-After is in effect.
+        #: The time after which no server is suspect or demoted, and no Retry-After is in effect.
         self._all_available_at_s = 0.0
 
     def __len__(self) -> int:
@@ -200,6 +239,7 @@ class Endpoints:
         *,
         stores: bool = False,
         pinned: Endpoint | None = None,
+        rejections: Rejections = MappingProxyType({}),
     ) -> tuple[Endpoint, float]:
         """Choose the server for the next attempt. Returns (server, seconds to wait first).
 
@@ -209,12 +249,15 @@ class Endpoints:
             id_low_bits: The last 16 bits of the document's id, if they are known.
             stores: Whether the request is a put or a create that needs only one region.
             pinned: The server that has forbidden this request's failover, if any.
+            rejections: The servers among ``tried`` that have responded with a transient error.
         """
         best = self._nearest_endpoints
         if tried or pinned or now_s < self._all_available_at_s:
-            best = [pinned] if pinned else self._best_ranked_endpoints(now_s, tried, stores=stores)
-            first_ready = min(best, key=lambda endpoint: endpoint.ready_at_s(stores=stores))
-            if (ready_at_s := first_ready.ready_at_s(stores=stores)) > now_s:
+            best = (
+                [pinned] if pinned else self._best_ranked(now_s, tried, rejections, stores=stores)
+            )
+            first_ready = min(best, key=lambda endpoint: endpoint.ready_at_s(rejections))
+            if (ready_at_s := first_ready.ready_at_s(rejections)) > now_s:
                 return first_ready, ready_at_s - now_s
         if id_low_bits is not None:
             best = [
@@ -228,14 +271,15 @@ class Endpoints:
         second = best[index - 1 - int(self._random.random() * (len(best) - 1))]
         return (first if first.latency_s <= second.latency_s else second), 0.0
 
-    def _best_ranked_endpoints(
-        self, now_s: float, tried: Sequence[Endpoint], *, stores: bool
+    def _best_ranked(
+        self, now_s: float, tried: Sequence[Endpoint], rejections: Rejections, *, stores: bool
     ) -> list[Endpoint]:
         ranks = [
             (
                 e.suspect_until_s > now_s,
-                e.ready_at_s(stores=stores) > now_s,
+                e.ready_at_s(rejections) > now_s,
                 tried.count(e),
+                e.standing(stores=stores).demoted_until_s > now_s,
                 e.distance,
             )
             for e in self._all_endpoints
@@ -269,22 +313,24 @@ class Endpoints:
         self._all_available_at_s = max(self._all_available_at_s, endpoint.suspect_until_s)
         return endpoint.failures == 1
 
-    def rejected(
-        self, endpoint: Endpoint, error: SteleError, now_s: float, *, stores: bool
+    def handled(
+        self, endpoint: Endpoint, rejections: Rejections, now_s: float, *, stores: bool
     ) -> None:
-        """Apply the Retry-After of a server's error to the requests that it concerns.
+        """Record that a server has handled a request, which counts against those that rejected it.
 
         Args:
-            stores: Whether the rejected request was a put or a create that needs only one region.
+            stores: Whether the request was a put or a create that needs only one region.
         """
-        if forbids_failover(error):
-            return
-        is_specific = isinstance(error, ProblemError) and error.code in _CODES_OF_ONE_REQUEST
-        self.rests(endpoint, now_s + error.retry_after_s, stores=stores or not is_specific)
+        for other, retry_at_s in rejections.items():
+            standing = other.standing(stores=stores)
+            if not standing.is_working and other is not endpoint:
+                standing.demoted_until_s = until_s = max(retry_at_s, now_s + DEMOTION_S_MIN)
+                self._all_available_at_s = max(self._all_available_at_s, until_s)
+            standing.is_working = False
+        standing = endpoint.standing(stores=stores)
+        standing.is_working, standing.demoted_until_s = True, 0.0
 
-    def rests(self, endpoint: Endpoint, until_s: float, *, stores: bool = True) -> None:
-        """Avoid a server until ``until_s``; with ``stores``, also for puts and creates."""
-        if stores:
-            endpoint.stores_rest_until_s = max(endpoint.stores_rest_until_s, until_s)
+    def rests(self, endpoint: Endpoint, until_s: float) -> None:
+        """Send a server no request until ``until_s``, as its Retry-After demands."""
         endpoint.rests_until_s = max(endpoint.rests_until_s, until_s)
         self._all_available_at_s = max(self._all_available_at_s, until_s)

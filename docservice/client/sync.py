@@ -208,6 +208,7 @@ class Client:
     create = _as_blocking_method(ClientCore.create)
     put = _as_blocking_method(ClientCore.put)
     get = _as_blocking_method(ClientCore.get)
+    head = _as_blocking_method(ClientCore.head)
     delete = _as_blocking_method(ClientCore.delete)
     take = _as_blocking_method(ClientCore.take)
     get_subject_documents = _as_blocking_method(ClientCore.get_subject_documents)

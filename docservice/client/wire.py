@@ -1,7 +1,7 @@
 """Builds operations from the caller's arguments, encodes requests and decodes responses.
 
-An operation is one create, put, get, delete or take (read and erase). It is a dict in the format of
-the bulk API, which has no puts and takes.
+An operation is one create, put, get, head, delete or take (read and erase). It is a dict in the
+format of the bulk API, which has only creates, gets and deletes.
 
 In a bulk call, an item that a server would reject, such as an invalid key, is not sent. Its result
 is the error that the server would have returned. An item of the wrong type raises TypeError
@@ -64,13 +64,14 @@ from docservice.client.model import (
 )
 from docservice.client.redaction import Redacted, ShownFields
 from docservice.client.session import Session, name_of
+from docservice.client.version import DocumentVersion
 
 T = TypeVar("T")
 R = TypeVar("R")
 
 #: The result of an operation in a bulk request.
 #: A string is the receipt of an erasing delete.
-Result = CreatedDocument | Document | str | None | SteleError
+Result = CreatedDocument | Document | DocumentVersion | str | None | SteleError
 #: An operation of a bulk request, as the API takes it.
 Operation = dict[str, Any]
 
@@ -84,6 +85,7 @@ BULK_REQUEST_BYTES_MAX: Final = 1_000_000
 #: Text whose JSON encoding is longer than this is sent as base64, because JSON escapes can make
 #: text six times as long. The value is the base64 size of the largest possible content.
 _BASE64_THRESHOLD_BYTES: Final = arguments.CONTENT_BYTES_MAX * 4 // 3 + 4
+ERASE_SUBJECT_PATH: Final = "/subjects/erase"
 _RANDOM_IDEMPOTENCY_KEY_BYTES: Final = 16
 _REQUEST_NONCE_BYTES: Final = 16
 _UUID_PATTERN = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
@@ -95,6 +97,8 @@ _OLDER_SERVER_DETAIL: Final = (
 )
 _PROBLEM_MEDIA_TYPE: Final = "application/problem+json"
 _CHECKSUM_PATTERN = re.compile(r"[0-9a-f]{64}")
+#: Matches a checksum and any generation. A proxy that compresses may add to either end of the tag.
+_ETAG_PATTERN = re.compile(r'"([0-9a-f]{64})(?:-([0-9]{1,20}))?')
 _ERASURE_ID_PATTERN = re.compile(r"[0-9a-f]{32}")
 _JSON_HEADERS: Final = {"Content-Type": "application/json"}
 #: Every delete is limited to one generation of its key, so that no attempt can remove the next
@@ -337,7 +341,7 @@ def with_erase_flag(operation: Operation, erase: object) -> Operation:
 
 
 def about(name: str, document_id: object, key: object = None) -> Operation:
-    """Build a get, delete or take operation for the document with this id or key.
+    """Build a get, head, delete or take operation for the document with this id or key.
 
     ``name`` is the operation's name. An id must be a UUID: it becomes part of the URL, where dots
     and slashes could change the path. Raises ProblemError, TypeError, ValueError.
@@ -519,6 +523,9 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
     headers = {"If-Match": if_match} if if_match is not None else {}
     if name == "delete":
         headers[_GENERATION_HEADER] = _UNKNOWN_GENERATION
+    if name == "head":
+        # This GET has no content either. Unlike those of a HEAD, its errors have a body.
+        name, headers = "get", {"If-None-Match": "*"}
     if name == "take":
         # A take has no consistency level: it always needs a majority.
         path, how, headers = f"{path}/take", How(), _with_new_nonce(_JSON_HEADERS)
@@ -630,7 +637,7 @@ def erase_subject_request(subject: object) -> Request:
     """Encode the request that erases a subject. Raises TypeError."""
     return Request(
         method="POST",
-        target="/subjects/erase",
+        target=ERASE_SUBJECT_PATH,
         body=msgspec.json.encode({"subject": arguments.text(subject, "subject")}),
         headers=_JSON_HEADERS,
         # A stalled attempt could run after a retry has succeeded, and erase later documents.
@@ -674,6 +681,12 @@ def _session_lookup_key(operation: Operation) -> str:
     return operation.get("id") or (name_of(operation["key"]) if "key" in operation else "")
 
 
+def is_success(answer: Answer, request: Request) -> bool:
+    """Whether a response has the status of a result, as opposed to an error."""
+    is_head = request.method == "GET" and "If-None-Match" in request.headers
+    return answer.status < 300 or (is_head and answer.status == 304)
+
+
 def result_in(answer: Answer, operation: Operation) -> tuple[Result, str]:
     """Decode the response to a single request. Returns the result and the document's id."""
     if operation["op"] == "delete":
@@ -681,9 +694,14 @@ def result_in(answer: Answer, operation: Operation) -> tuple[Result, str]:
             raise _non_stele_response_error(
                 answer, f"a delete returned status {answer.status} and not 204"
             )
-        # This is the id of a document that was named by its key.
-        located = answer.headers.get("content-location", "").rpartition("/")[2]
-        return answer.headers.get("stele-receipt"), located or _session_lookup_key(operation)
+        return answer.headers.get("stele-receipt"), _id_in(answer) or _session_lookup_key(operation)
+    if operation["op"] == "head":
+        tag = _ETAG_PATTERN.search(answer.headers.get("etag", ""))
+        document_id = operation.get("id") or _id_in(answer)
+        if not (tag and document_id and "stele-acks" in answer.headers):
+            raise _non_stele_response_error(answer, "it lacks the headers of a document")
+        version = DocumentVersion(id=document_id, checksum=tag[1], generation=int(tag[2] or 0))
+        return version, document_id
     if operation["op"] not in ("create", "put"):
         try:
             found = _decode_body(answer, _DocumentBody).to_document()
@@ -697,6 +715,11 @@ def result_in(answer: Answer, operation: Operation) -> tuple[Result, str]:
     if answer.headers.get("idempotency-replayed") == "true":
         created = msgspec.structs.replace(created, replayed=True)
     return created, created.id
+
+
+def _id_in(answer: Answer) -> str:
+    """Return the id of a document that was named by its key, or an empty string."""
+    return answer.headers.get("content-location", "").rpartition("/")[2]
 
 
 def results_in(answer: Answer, operations: Sequence[Operation]) -> list[tuple[Result, str]]:
@@ -754,13 +777,13 @@ def error_in(answer: Answer, request: Request | None = None) -> SteleError:
     return error
 
 
-def newer_than(result: Document | NotFound) -> SteleError:
+def newer_than(result: Document | DocumentVersion | NotFound) -> SteleError:
     """Build the error to report instead of ``result``, a read that the session shows is stale.
 
     If the read returned a document that the session knows is deleted, the error is Deleted. If the
     read did not find a document that the session knows exists, it is SessionUnreachable.
     """
-    if isinstance(result, Document):
+    if not isinstance(result, NotFound):
         return refusal(Deleted, "an earlier response in this session has shown that")
     return refusal(
         SessionUnreachable,

@@ -19,24 +19,30 @@ const showAccessors = (_, value) =>
     ? { ...value, data: Buffer.from(value.data).toString("hex"), media_type: value.mediaType }
     : value;
 
+function describe(error) {
+  // fetch reports network failures as a TypeError with a cause.
+  const isArgument = error instanceof TypeError && !error.cause;
+  const code = error instanceof SteleError ? error.code : isArgument ? "argument" : error.name;
+  return {
+    error: {
+      code: code ?? null,
+      outcome: error.outcome ?? null,
+      message: error.message,
+      ended_by: error.endedBy ?? null,
+      ended_at: error.endedAt ?? null,
+    },
+  };
+}
+
 let client;
 async function run([method, ...args]) {
   try {
     if (method === "new") return { value: ((client = new Stele(...args)), null) };
-    return { value: (await client[method](...args)) ?? null };
+    const value = (await client[method](...args)) ?? null;
+    if (method !== "getMany") return { value };
+    return { each: value.map((item) => (item instanceof Error ? describe(item) : { value: item })) };
   } catch (error) {
-    // fetch reports network failures as a TypeError with a cause.
-    const isArgument = error instanceof TypeError && !error.cause;
-    const code = error instanceof SteleError ? error.code : isArgument ? "argument" : error.name;
-    return {
-      error: {
-        code: code ?? null,
-        outcome: error.outcome ?? null,
-        message: error.message,
-        ended_by: error.endedBy ?? null,
-        ended_at: error.endedAt ?? null,
-      },
-    };
+    return describe(error);
   }
 }
 

@@ -47,6 +47,10 @@ class Driver:
         options |= {"deadline_s": deadline_s, "try_timeout_s": try_timeout_s}
         return self.concurrently(("new", urls, options))[0]
 
+    def connect_in_order(self, *urls, **options):
+        """Replace the client by one that prefers each server to the following ones."""
+        return self.connect({f"r{number}": [url] for number, url in enumerate(urls)}, **options)
+
     def create(self, content, **options):
         return self.concurrently(("create", content, options))[0]
 
@@ -55,6 +59,9 @@ class Driver:
 
     def get(self, name, **options):
         return self.concurrently(("get", name, options))[0]
+
+    def head(self, name, **options):
+        return self.concurrently(("head", name, options))[0]
 
     def delete(self, name, **options):
         return self.concurrently(("delete", name, options))[0]
@@ -74,8 +81,8 @@ class Driver:
     def create_many(self, documents):
         return self.concurrently(("create_many", documents, {}))[0]
 
-    def get_many(self, ids):
-        return self.concurrently(("get_many", ids, {}))[0]
+    def get_many(self, ids, **options):
+        return self.concurrently(("get_many", ids, options))[0]
 
     def delete_many(self, ids, **options):
         return self.concurrently(("delete_many", ids, options))[0]
@@ -129,7 +136,7 @@ class PythonDriver(Driver):
             return self._client.create_many([stele.NewDocument(**fields) for fields in argument])
         if method in ("get_keys", "delete_keys"):
             return getattr(self._client, method.replace("keys", "many"))(keys=argument)
-        if method not in ("get", "delete", "take"):
+        if method not in ("get", "head", "delete", "take"):
             return getattr(self._client, method)(argument, **options)
         name = {"document_id" if field == "id" else field: v for field, v in argument.items()}
         return getattr(self._client, method)(**name, **options)
@@ -185,6 +192,9 @@ def _plain(result):
         return [_plain(item) for item in result]
     if isinstance(result, stele.Document):
         return msgspec.to_builtins(result) | {"data": result.data, "media_type": result.media_type}
+    if isinstance(result, stele.DocumentVersion):
+        # JavaScript follows the HTTP API, which leaves out generation 0.
+        return {field: value for field, value in msgspec.to_builtins(result).items() if value}
     if not isinstance(result, stele.SteleError):
         return msgspec.to_builtins(result)
     codes = {
@@ -210,6 +220,9 @@ class JavaScriptDriver(Driver):
             self._process.kill()
             self._process.communicate()
             self._process = None
+
+    def connect_in_order(self, *urls, **options):
+        return self.connect(list(urls), **options)
 
     def concurrently(self, *calls):
         return self.run(*(_javascript_call(*call) for call in calls))
@@ -249,8 +262,10 @@ def _javascript_call(method, argument, options):
     for name, value in options.items():
         is_duration = name.endswith("_s") and type(value) in (int, float)
         renamed[_JAVASCRIPT_NAMES.get(name, name)] = 1000 * value if is_duration else value
-    if method in ("get_many", "delete_many"):
-        return ["bulk", [{"op": method[:-5], "id": id_, **options} for id_ in argument]]
+    if method == "get_many":
+        return ["getMany", [{"id": id_} for id_ in argument], renamed]
+    if method == "delete_many":
+        return ["bulk", [{"op": "delete", "id": id_, **options} for id_ in argument]]
     if method in ("get_keys", "delete_keys"):
         return ["bulk", [{"op": method[:-5], "key": key} for key in argument]]
     if method != "create_many":
@@ -282,6 +297,8 @@ def _encoded(value):
 def _decoded(result):
     if "error" in result:
         return Failure(**result["error"])
+    if "each" in result:
+        return [_decoded(item) for item in result["each"]]
     if not isinstance(result["value"], list):
         return _with_bytes(result["value"])
     return [_bulk_result(item) for item in result["value"]]

@@ -3,11 +3,12 @@
 import asyncio
 import ssl
 import time
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 
 import aiohttp
 import boto3
 import pytest
+import stele
 import structlog
 from botocore.config import Config
 from botocore.exceptions import SSLError
@@ -16,6 +17,7 @@ from cluster.backup.s3_advice import advice_for_exception
 from docservice.http import providerkeys
 from kvnode.security.authority import new_certificate_authority
 from kvnode.topology.settings import AuthSettings
+from tests.clients.drivers import JavaScriptDriver, failure
 
 DAY_S = 86_400
 CLUSTER_ID = "0" * 32
@@ -73,3 +75,28 @@ async def test_backup_storage(tmp_path, problem):
     advice = advice_for_exception(raised.value)
     assert problem in advice
     assert ("AWS_CA_BUNDLE" in advice) == ("authority" in problem)
+
+
+@pytest.mark.parametrize("problem", CASES)
+async def test_python_clients(tmp_path, problem):
+    async with failing_server(tmp_path, problem) as (url, ca):
+        with stele.Client(url, ca=ca) as blocking:
+            async with stele.AsyncClient(url, ca=ca) as client:
+                for call in client.get(key="k"), asyncio.to_thread(blocking.get, key="k"):
+                    with pytest.raises(stele.Untrusted, match=problem) as raised:
+                        await call
+                    assert ("ca=" in str(raised.value)) == ("authority" in problem)
+
+
+@pytest.mark.needs("node")
+@pytest.mark.parametrize(
+    ("problem", "remedy"),
+    [*zip(CASES, ("renew it", "the one that issued", "host name", "NODE_EXTRA_CA"), strict=True)],
+)
+async def test_javascript_client(tmp_path, monkeypatch, problem, remedy):
+    async with failing_server(tmp_path, problem) as (url, ca):
+        monkeypatch.setenv("NODE_EXTRA_CA_CERTS", str(ca))
+        with closing(JavaScriptDriver()) as node:
+            node.connect(url)
+            error = await asyncio.to_thread(node.take, {"key": "k"})
+    assert (failure(error), remedy in error.message) == (("untrusted", "not_applied"), True)

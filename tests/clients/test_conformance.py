@@ -9,6 +9,7 @@ from datetime import date, datetime
 from hashlib import sha256
 from math import inf, nan
 from types import SimpleNamespace
+from unittest.mock import patch
 from urllib.parse import unquote
 from uuid import UUID
 
@@ -16,6 +17,7 @@ import msgspec
 import pytest
 import stele.testing
 
+from docservice.client import retrying
 from docservice.client.errors import CATALOGUE
 from docservice.http.routing import RoutingHints
 from kvnode.topology.ids import id_from_idempotency_key
@@ -143,7 +145,7 @@ def test_create_is_not_sent_if_an_option_is_unknown_or_has_the_wrong_type(client
     assert proxy.requests == []
 
 
-@pytest.mark.parametrize("method", ["get", "delete", "take"])
+@pytest.mark.parametrize("method", ["get", "head", "delete", "take"])
 def test_invalid_id_key_or_option_sends_no_request(client, proxy, method):
     """Regression: stele.mjs deleted the key "null" for ``{key: null}``."""
     call = getattr(client, method)
@@ -366,8 +368,7 @@ def test_client_fails_over_to_another_server(driver, new_proxy, closed_port):
 def regions(driver, new_proxy):
     """The servers of the client's own region and of another one."""
     own, other = new_proxy(), new_proxy()
-    is_list = isinstance(driver, JavaScriptDriver)
-    driver.connect([own.url, other.url] if is_list else {"a": [own.url], "b": [other.url]})
+    driver.connect_in_order(own.url, other.url)
     return own, other
 
 
@@ -409,6 +410,79 @@ def test_puts_fail_over_from_a_region_that_cannot_serve_them(driver, regions, ke
     own.otherwise = problem(code, {"Retry-After": "3600"})
     assert all(driver.put("text", key=key)["id"] for _ in range(2))
     assert (len(own.requests), len(other.requests)) == (1, 2)
+
+
+#: Each is rejected because of its key, or of a limit that other requests do not have.
+REJECTED_ALONE = {
+    "take": (lambda client: client.take({"key": "forged"}), "unavailable"),
+    "create": (lambda client: client.create("text", key="forged"), "unavailable"),
+    "session": (lambda client: client.get({"key": "forged"}), "session-unreachable"),
+    "corrupt": (lambda client: client.get({"key": "forged"}), "corrupt-record"),
+    "erasure": (lambda client: client.erase_subject("forged"), "overloaded"),
+}
+
+
+def rejecting_forged(code):
+    def behaviour(request):
+        is_forged = "forged" in f"{request.target}{request.headers}{request.body}"
+        return problem(code, {"Retry-After": "3600"}) if is_forged else request.forward()
+
+    return behaviour
+
+
+@pytest.mark.parametrize(("call", "code"), REJECTED_ALONE.values(), ids=REJECTED_ALONE)
+def test_error_about_one_request_does_not_move_other_requests(driver, regions, call, code):
+    own, other = regions
+    own.otherwise = other.otherwise = rejecting_forged(code)
+    for _ in range(3):
+        assert call(driver).code == code
+    other.requests.clear()
+    assert driver.take({"id": driver.create("code")["id"]})["content"] == "code"
+    assert (len(own.requests), len(other.requests)) == (3 + 2, 0)
+
+
+@pytest.mark.parametrize(("call", "code"), REJECTED_ALONE.values(), ids=REJECTED_ALONE)
+def test_error_about_one_request_does_not_delay_other_requests(driver, proxy, call, code):
+    """The Retry-After ends after the first call's deadline, but before that of the next call."""
+    driver.connect(proxy.url, deadline_s=45)
+    proxy.script.append(problem(code, {"Retry-After": "45"}))
+    assert call(driver).code == code
+    assert driver.take({"id": driver.create("code")["id"]})["content"] == "code"
+    assert proxy.requests[-1].received_s - proxy.requests[0].received_s < PATIENCE_S
+
+
+def test_key_that_only_another_region_serves_does_not_move_other_takes(driver, regions):
+    own, other = regions
+    own.otherwise = rejecting_forged("unavailable")
+    for _ in range(3):
+        assert driver.take({"key": "forged"}).code == driver.take({"id": ID}).code == "not-found"
+    assert (len(own.requests), len(other.requests)) == (6, 3)
+
+
+@pytest.mark.parametrize("code", ["unavailable", "read-timeout", "internal"])
+def test_server_is_avoided_once_another_has_twice_served_what_it_rejects(driver, regions, code):
+    own, other = regions
+    own.otherwise = problem(code, {"Retry-After": "3600"} if code == "unavailable" else {})
+    with patch.object(retrying, "DEMOTION_S_MIN", 3600.0):
+        assert {driver.get({"id": ID}).code for _ in range(5)} == {"not-found"}
+    assert (len(own.requests), len(other.requests)) == (2, 5)
+    # It remains the last resort, and is not waited for.
+    own.otherwise, other.otherwise = Request.forward, problem("unavailable")
+    assert driver.get({"id": ID}).code == "not-found"
+
+
+def test_take_avoids_a_proxy_that_has_lost_its_server(driver, regions):
+    own, _ = regions
+    own.otherwise = page(502)
+    with patch.object(retrying, "SUSPECT_S_MIN", PATIENCE_S):
+        codes = [driver.take({"id": ID}).code for _ in range(2)]
+    assert codes == ["take-outcome-unknown", "not-found"]
+
+
+def test_unsent_requests_fail_over_beyond_the_retry_budget(driver, proxy, closed_port):
+    driver.connect_in_order(closed_port, proxy.url)
+    results = driver.concurrently(*[("take", {"id": ID}, {})] * 60)
+    assert {result.code for result in results} == {"not-found"}
 
 
 def test_routing_does_not_send_a_put_to_a_replica_in_another_region(driver, regions):
@@ -636,6 +710,27 @@ def test_reads_that_do_not_fit_a_bulk_response_are_resent_without_using_the_retr
     proxy.script += [fail_operations(None, *["response-full"] * left) for left in range(29, 0, -1)]
     assert [document["content"] for document in client.get_many(ids)] == texts
     assert len(proxy.requests) == 1 + 30
+
+
+def test_get_many_returns_a_document_or_an_error_for_any_number_of_names(driver, proxy):
+    driver.connect(proxy.url)
+    ids = [item["id"] for item in driver.create_many([{"content": text} for text in "ab"])]
+    assert driver.delete({"id": ids[1]}) is None
+    results = driver.get_many([*ids, ID, "invalid"] * 300, concurrency=2)
+    shown = [item.code if isinstance(item, Failure) else item["data"] for item in results]
+    assert shown == [b"a", "deleted", "not-found", "invalid-id"] * 300
+    assert (results[1].ended_by, len(proxy.requests)) == ("deleted", 2 + 6)
+    assert driver.get_many([]) == []
+    assert driver.get_many([ID, 17]).code == driver.get_many([], concurrency=0).code == "argument"
+    proxy.otherwise = problem("scope-missing")
+    assert [item.code for item in driver.get_many(ids)] == ["scope-missing"] * 2
+
+
+def test_get_many_sends_the_session_token_of_every_document(client, proxy):
+    ids = [client.create("text")["id"] for _ in range(40)]
+    proxy.requests.clear()
+    assert [document["id"] for document in client.get_many(ids)] == ids
+    assert len(set(",".join(proxy.header_values("stele-session")).split(","))) == 40
 
 
 def test_bulk_read_retries_are_limited_if_every_item_fails_with_response_full(driver, proxy):

@@ -1,6 +1,11 @@
 """The npm package installs from its tarball, and its types describe the code and the API."""
 
 import json
+import os
+import socket
+import subprocess
+from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 import stele
@@ -11,9 +16,12 @@ from docservice.http import bodies, subject_documents
 from docservice.http.problems import Problem
 from kvnode.model.attributes import Attributes
 from scripts.package import run
+from scripts.reference import commonjs
+from tests.clients.network import url_of
 from tests.support.npm import PACKAGE, compile_errors, install_packed_client, link_types_of_node
 from tests.support.pages import examples_of, matches_output
 from tests.support.project import ROOT
+from tests.support.tools import require
 
 pytestmark = [pytest.mark.needs("node"), pytest.mark.needs("npm"), pytest.mark.xdist_group("npm")]
 
@@ -55,6 +63,7 @@ await call("create", new Uint8Array([255]), { mediaType: "image/png", ttlSeconds
 for (let generation = 0; generation < 2; generation++) {
   await call("put", "text", { key, subjects });
   for (const method of ["head", "get"]) await call(method, { key });
+  await call("getMany", new Set([{ key }]));
   await call("getSubjectDocuments", "ann");
   await call("take", { key });
 }
@@ -81,7 +90,79 @@ MISTAKES = (
     '(await client.eraseSubject("ann", { missingOk: true })).receipt',
     '(await client.head({ key: "k" })).content',
     '(error: S.SteleError) => error.code === "not_found"',
+    '(await client.getMany([{ key: "k" }]))[0].content',
+    '({ ...(await client.get({ key: "k" })) }).data',
+    '({ ...(await client.getSubjectDocuments("ann")).documents[0] }).mediaType',
 )
+#: Valid as CommonJS and as an ES module. It passes a document's bytes to the web's APIs.
+TYPESCRIPT = """
+import { type PlainDocument, Stele, SteleError } from "stele-client";
+
+async function main(url: string) {
+  const client = new Stele(url), iv = new Uint8Array(12), aes = { name: "AES-GCM", iv };
+  const sized = { ...aes, length: 128 };
+  const key = await crypto.subtle.generateKey(sized, false, ["encrypt", "decrypt"]);
+  const created = await client.create(await crypto.subtle.encrypt(aes, key, new Uint8Array([7])));
+  const document = await client.take(created), { data } = document;
+  const copy: PlainDocument = { ...document };
+  const [again] = await client.getMany([copy]);
+  console.log(
+    new Uint8Array(await crypto.subtle.decrypt(aes, key, data))[0],
+    (await new Response(data).arrayBuffer()).byteLength,
+    new Blob([data]).size,
+    again instanceof SteleError ? again.endedBy : again.content,
+  );
+}
+main("URL");
+"""
+JEST = """
+const { Stele, SteleError } = require("stele-client");
+
+test("takes a document once", async () => {
+  const client = new Stele("URL", { tryTimeoutMs: 30000, deadlineMs: 30000 });
+  const created = await client.create(Buffer.from([255]), { attributes: { media_type: "a/b" } });
+  expect((await client.take(created)).data).toEqual(new Uint8Array([255]));
+  await expect(client.take(created)).rejects.toBeInstanceOf(SteleError);
+}, 60000);
+
+test("fails over, although Node's errors come from another realm", async () => {
+  const client = new Stele(["REFUSING", "URL"], { tryTimeoutMs: 30000, deadlineMs: 30000 });
+  await expect(client.take({ key: "unused" })).rejects.toMatchObject({ code: "not-found" });
+}, 60000);
+"""
+#: The page and the route handler get separate copies of the module, and share one client.
+NEXT_SITE = {
+    "store.js": """
+import { Stele } from "stele-client";
+export const store = (globalThis.store ??= new Stele("URL", { tryTimeoutMs: 30000 }));
+""",
+    "app/layout.js": "export default ({ children }) => <html><body>{children}</body></html>;",
+    "app/notice.js": """
+"use client";
+export const Notice = ({ document, data }) =>
+  <p>{`${document.content} has ${data.length} bytes`}</p>;
+""",
+    "app/page.js": """
+import { store } from "../store.js";
+import { Notice } from "./notice.js";
+export default async function Page() {
+  const document = await store.get({ key: "notice" });
+  return <Notice document={{ ...document }} data={document.data} />;
+}
+""",
+    "app/take/route.js": """
+import { SteleError } from "stele-client";
+import { store } from "../../store.js";
+export async function POST() {
+  try {
+    return new Response((await store.take({ key: "notice" })).data);
+  } catch (error) {
+    if (!(error instanceof SteleError)) throw error;
+    return new Response(error.code);
+  }
+}
+""",
+}
 
 
 @pytest.fixture(scope="module")
@@ -114,8 +195,67 @@ def test_package_has_the_version_of_stele_and_only_the_client(project):
         "package.json",
         "stele.mjs",
         "stele.d.mts",
+        "stele.cjs",
+        "stele.d.cts",
     }
     assert (installed / "stele.mjs").read_bytes() == (PACKAGE / "stele.mjs").read_bytes()
+
+
+def test_commonjs_files_are_up_to_date():
+    for file, text in commonjs.files().items():
+        assert file.read_text() == text, "run `make reference`"
+
+
+@pytest.mark.needs("tsc")
+@pytest.mark.parametrize(
+    ("suffix", "module"), [("cts", "node16"), ("ts", "commonjs"), ("mts", "nodenext")]
+)
+def test_strict_typescript_compiles_and_runs(project, url, suffix, module):
+    (project / f"use.{suffix}").write_text(TYPESCRIPT.replace("URL", url))
+    assert compile_errors(project, "--target", "es2022", "--module", module, f"use.{suffix}") == ""
+    assert run(["node", f"use.{suffix.replace('ts', 'js')}"], project) == "7 17 17 taken\n"
+
+
+def test_jest_loads_the_package_with_its_default_configuration(project, url, tmp_path):
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        test = JEST.replace("URL", url).replace("REFUSING", url_of(reserved))
+        (project / "client.test.js").write_text(test)
+        report = run([require("jest"), "--json", f"--cacheDirectory={tmp_path}"], project)
+    assert json.loads(report)["numPassedTests"] == 2
+
+
+@pytest.mark.long
+def test_next_builds_and_serves_a_page_and_a_route_handler(url, tmp_path, monkeypatch):
+    program = Path(require("next")).resolve()
+    modules = program.parents[3]
+    install_packed_client(tmp_path)
+    for name in ("next", "react", "react-dom"):
+        (tmp_path / "node_modules" / name).symlink_to(modules / name)
+    # The bundler follows no link that leaves its root.
+    root = os.path.commonpath([modules, tmp_path])
+    config = json.dumps({"turbopack": {"root": root}, "experimental": {"cpus": 1}})
+    for name, text in (NEXT_SITE | {"next.config.mjs": f"export default {config};"}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text.replace("URL", url))
+    monkeypatch.setenv("NEXT_TELEMETRY_DISABLED", "1")
+    # The document does not exist yet, so the build passes only if it leaves the page dynamic.
+    run([program, "build"], tmp_path)
+    with stele.Client(url) as client:
+        client.create("hello", key="notice")
+    command = [program, "start", "--hostname", "127.0.0.1", "--port", "0"]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            site = next(word for line in server.stdout for word in line.split() if "://" in word)
+
+            def fetch(path, body=None):
+                with urlopen(site + path, body, timeout=120) as response:
+                    return response.read().decode()
+
+            assert "<p>hello has 5 bytes</p>" in fetch("/")
+            assert [fetch("/take", b"") for _ in range(2)] == ["hello", "deleted"]
+        finally:
+            server.kill()
 
 
 @pytest.mark.needs("tsc")

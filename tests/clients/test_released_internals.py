@@ -5,10 +5,12 @@ import subprocess
 import sys
 import threading
 from contextlib import asynccontextmanager, nullcontext
+from random import Random
 
 import pytest
 
 from docservice.client import NoAnswer, Unauthorized, wire
+from docservice.client.retrying import Budget, Endpoints, Retrying
 from docservice.client.sync import Worker
 from docservice.client.tokens import Tokens
 from docservice.client.transport import trust_from
@@ -75,3 +77,7 @@ def test_internal_helpers_keep_the_signatures_of_the_last_release():
     assert asyncio.run(Tokens(lambda: "abc").header(10)) == "Bearer abc"
     assert isinstance(wire.error_in(wire.Answer(401, {}, b"")), Unauthorized)
     assert trust_from(None) is None
+    assert Budget(Retrying()).spend()
+    endpoints = Endpoints({"a": ["http://a"]}, None, Random(0))
+    endpoints.rests(endpoints.choose(0.0)[0], 2.0)
+    assert endpoints.choose(0.5, (), None, stores=True, pinned=None)[1] == 1.5

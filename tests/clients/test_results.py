@@ -40,7 +40,7 @@ def results():
             for options in {}, {"media_type": "x/y", "ttl_seconds": 600}:
                 found.append(client.put(content, key=key, subjects=["ann"], **options))
                 page = client.get_subject_documents("ann")
-                found += [page, *page.documents, client.take(key=key)]
+                found += [page, *page.documents, client.head(key=key), client.take(key=key)]
         found.append(client.get(client.create(SECRET, media_type="x/y", subjects=["ann"]).id))
         found.append(client.erase_subject("ann"))
     return found

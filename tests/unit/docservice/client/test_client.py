@@ -5,9 +5,11 @@ The tests run in virtual time against scripted servers.
 
 import asyncio
 import contextlib
+import copy
 import dataclasses
 import json
 import pickle
+import threading
 from functools import partial
 from itertools import cycle
 from random import Random
@@ -36,11 +38,11 @@ from docservice.client.errors import (
     Deleted,
     NotFound,
     Overloaded,
-    Problem,
     ProblemError,
     ReadTimeout,
     SessionUnreachable,
     SteleError,
+    TakeOutcomeUnknown,
     Unavailable,
     Untrusted,
     error_of,
@@ -101,12 +103,19 @@ def test_each_problem_code_maps_to_its_exception_and_retry_policy(code):
 
 
 @pytest.mark.parametrize(
-    "error", [error_of(Problem(code="deleted", status=410)), NoAnswer("late", "not_applied")]
+    "duplicate", [copy.copy, copy.deepcopy, lambda error: pickle.loads(pickle.dumps(error))]
 )
-def test_errors_can_be_pickled(error):
-    error.retry_after_s = 2.0
-    other = pickle.loads(pickle.dumps(error))
-    assert (type(other), str(other), vars(other)) == (type(error), str(error), vars(error))
+def test_errors_can_be_pickled_and_copied(duplicate):
+    lost = NoAnswer("late", "unknown")
+    lost.__cause__ = OSError(threading.Lock())
+    taken = TakeOutcomeUnknown(lost)
+    taken.__cause__ = lost
+    others = Untrusted("expired", "not_applied"), NotStele("a page"), lost, taken
+    for error in (*map(error_of, CATALOGUE.values()), *others):
+        error.retry_after_s = 2.0
+        other = duplicate(error)
+        assert (type(other), str(other), vars(other)) == (type(error), str(error), vars(error))
+    assert (type(other.__cause__), other.__cause__.outcome) == (NoAnswer, "unknown")
 
 
 class Keeping:

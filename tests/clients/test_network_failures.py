@@ -1,0 +1,37 @@
+"""Every call of every client follows the manual's table of network failures."""
+
+import re
+
+import pytest
+import stele
+
+from tests.clients.network import SENT_ONCE, observe
+from tests.support.project import ROOT
+
+SECTION = (ROOT / "docs/client.md").read_text().partition("## Failover\n")[2].partition("\n## ")[0]
+HEADING, *ROWS = re.findall(r"^\| (.+) \| (.+) \| (.+) \| (.+) \|$", SECTION, re.MULTILINE)
+METHODS = {name for name in vars(stele.Client) if name[0] != "_"} - {
+    *("close", "retry_count", "session")
+}
+
+
+def test_table_has_each_kind_of_failure_and_names_the_calls_that_are_sent_once():
+    assert len(ROWS) == 9
+    assert tuple(re.findall(r"`(\w+)`", HEADING[2])) == SENT_ONCE
+
+
+@pytest.mark.parametrize(("failure", "sent", "once", "others"), ROWS, ids=[row[0] for row in ROWS])
+def test_call_fails_over_exactly_if_that_is_safe(driver, failure, sent, once, others):
+    def expected(method):
+        fails_over = {"fail over": True, "outcome unknown": False}[
+            once if method in SENT_ONCE else others
+        ]
+        code = "take-outcome-unknown" if method == "take" else "no-response"
+        return {
+            "alone": "unknown" if sent == "yes" else "not_applied",
+            "error": None if fails_over else [code, "unknown"],
+            "failed over": fails_over,
+            "avoided": True,
+        }
+
+    assert observe(driver, failure, sent == "yes") == {name: expected(name) for name in METHODS}

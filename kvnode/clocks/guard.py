@@ -15,9 +15,13 @@ Rules
    Otherwise a bad time server in one of two regions would stop both.
 2. A cluster's first steady time is its wall clock, once no member has one. If only most nodes of a
    region are known to have none, their disks may have been wiped during a jump. They *presume* the
-   time and serve requests, but remove nothing until all members respond or the longest wait ends.
+   time and serve requests, but prove nothing until all members respond or the longest wait ends.
+   That wait continues after a restart.
 3. Only downtime excuses a jump. It is no excuse if the steady time is exact, or if some process
    with this wall time *witnessed* the step. That knowledge is saved, and passed on.
+4. A presumed time is good enough for the documents that are dated after its start. Either the same
+   clocks have dated them, or the clocks have been ahead for as long as their jump, which confirms
+   any jump. Only older documents need the wait of rule 2.
 """
 
 from collections.abc import Callable
@@ -69,6 +73,10 @@ class ClockGuard:
         self.new_peers: set[NodeId] = set()
         #: The elapsed time at which this clock first agreed with its peers'.
         self._first_agreed_with_peers_ms: int | None = None
+        #: The steady time at which this disk first presumed the time, or 0 (rule 4).
+        self._presumed_since_ms = 0
+        #: The part of the longest wait that earlier processes have served (rule 2).
+        self._waited_before_start_ms = 0
         #: Called when ``is_wrong`` has changed.
         self.on_is_wrong_change: Callable[[], None] = lambda: None
 
@@ -112,6 +120,14 @@ class ClockGuard:
         wall_ms = min(self.wall_ms(), self.now_ms())
         return 0 if self.is_wrong or not self.is_proven else wall_ms - max(0, self.jump_ms)
 
+    def earliest_possible_now_for(self, created_at_ms: int) -> int:
+        """Like ``earliest_possible_now_ms``, but only for a document with that date (rule 4)."""
+        is_own = 0 < self._presumed_since_ms <= created_at_ms + self.tolerance_ms
+        if not (is_own and self.certainty is Certainty.PRESUMED):
+            return self.earliest_possible_now_ms()
+        wall_ms = min(self.wall_ms(), self.now_ms())
+        return 0 if self.is_wrong else wall_ms - max(0, self.jump_ms)
+
     def is_in_future(self, time_ms: int) -> bool:
         """Return whether ``time_ms`` is certainly in the future, which needs ``is_reliable``."""
         return time_ms > self.now_ms() + self.tolerance_ms and self.is_reliable
@@ -143,7 +159,7 @@ class ClockGuard:
         """The time left until the wall clock is accepted as correct, if no peer confirms it."""
         left_ms = self._jump.ms_until_confirmed(self._jump_wait_max_ms) if self.jump_ms else 0
         if not self.is_proven:
-            left_ms = max(left_ms, self._jump_wait_max_ms - max(0, self._agreed_for_ms))
+            left_ms = max(left_ms, self._jump_wait_max_ms - self._unproven_waited_ms)
         return left_ms / 1000
 
     @property
@@ -187,12 +203,18 @@ class ClockGuard:
         self._expire_skew_measurements()
         self._update_state()
         # After the longest wait, the other nodes have confirmed any jump that this one has missed.
-        wait_ms = EXACT_AFTER_MS if self.is_proven else self._jump_wait_max_ms
-        if (
-            not (self.is_settled or self.is_wrong or self.jump_ms)
-            and self._agreed_for_ms >= wait_ms
-        ):
+        if self.is_settled or self.is_wrong or not self.has_agreed_with_peers:
+            return
+        if self.is_proven:
+            has_waited = self._agreed_for_ms >= EXACT_AFTER_MS
+        else:
+            has_waited = self._unproven_waited_ms >= self._jump_wait_max_ms
+        if has_waited and not self.jump_ms:
             self._set_steady_time(Certainty.EXACT, 0)
+        elif has_waited and self.jump_ms > 0 and not self.is_proven:
+            # A cluster that is often down always has some downtime left to confirm.
+            self.certainty = Certainty.LOWER_BOUND
+            self._update_state()
 
     def record_peer_time(self, peer: NodeId, sent_ms: int, theirs_ms: int) -> None:
         """Record the wall time ``theirs_ms`` that a peer has just returned.
@@ -264,6 +286,8 @@ class ClockGuard:
             jump.confirmation_waited_ms,
             self.is_jump_witnessed,
             is_unproven=not self.is_proven,
+            presumed_since_ms=self._presumed_since_ms,
+            unproven_waited_ms=self._unproven_waited_ms,
         )
 
     def restore_saved_state(self, saved: SavedClockState) -> None:
@@ -273,6 +297,8 @@ class ClockGuard:
         is_corrected = saved.jump_awaiting_confirmation_ms < 0 <= self._jump.size_ms
         self.is_jump_witnessed = saved.is_jump_witnessed and not is_corrected
         self.certainty = Certainty.UNKNOWN if saved.is_unproven else Certainty.LOWER_BOUND
+        self._presumed_since_ms = saved.presumed_since_ms
+        self._waited_before_start_ms = saved.unproven_waited_ms
         self._update_state()
 
     def _elapsed_ms(self) -> int:
@@ -283,6 +309,10 @@ class ClockGuard:
         """The time since this clock first agreed with its peers'; negative if it never has."""
         since_ms = self._first_agreed_with_peers_ms
         return -1 if since_ms is None else self._checked_elapsed_ms - since_ms
+
+    @property
+    def _unproven_waited_ms(self) -> int:
+        return self._waited_before_start_ms + max(0, self._agreed_for_ms)
 
     def _set_steady_time(self, certainty: Certainty, jump_ms: int) -> None:
         self.certainty = certainty
@@ -307,6 +337,9 @@ class ClockGuard:
     def _update_state(self) -> None:
         size_ms = self._jump.size_ms
         self.jump_ms = size_ms if abs(size_ms) > self.tolerance_ms else 0
+        if self.certainty is Certainty.PRESUMED and not self._presumed_since_ms:
+            # Of the wall clock and the steady time, the later one spares more documents.
+            self._presumed_since_ms = self._checked_wall_ms - min(0, size_ms)
         is_unexcused = self.is_jump_witnessed or self.certainty is Certainty.EXACT
         self.is_jump_witnessed = is_unexcused and bool(self.jump_ms)
         disagreeing = len(self.disagreeing_peers) if self.skewed_peers else 0

@@ -83,6 +83,10 @@ class SavedClockState(msgspec.Struct, frozen=True):
     is_jump_witnessed: bool = False
     #: Whether the steady time was unknown or presumed.
     is_unproven: bool = False
+    #: If so, the steady time at which it was first presumed, or 0.
+    presumed_since_ms: int = 0
+    #: If so, how long it has waited for a better one while its peers agreed with its clock.
+    unproven_waited_ms: int = 0
 
     def jump_at_start(self, wall_ms: int, tolerance_ms: int) -> ClockJump:
         """Return the jump of a process that starts at ``wall_ms``. Downtime counts as a jump."""

@@ -394,6 +394,14 @@ class ExpiryAndPurgePolicy:
         """Return a time that every node's clock has passed."""
         return self._clock_guard.earliest_possible_now_ms() - self.clock_skew_max_ms
 
+    def first_retained_ttl_bucket_for(self, created_at_ms: int) -> int:
+        """Like ``first_retained_ttl_bucket``, for a stored document with that date.
+
+        The two differ while the time is presumed (``kvnode.clocks.guard``, rule 4).
+        """
+        passed_ms = self._clock_guard.earliest_possible_now_for(created_at_ms)
+        return time_bucket_of(passed_ms - self.clock_skew_max_ms, self.bucket_ms)
+
     def is_future_bucket(self, bucket: int) -> bool:
         """Return whether a time bucket is so far ahead that no correct clock has reached it."""
         return self._clock_guard.is_in_future(

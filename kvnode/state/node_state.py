@@ -19,6 +19,9 @@ from kvnode.topology.layout import Layout
 
 #: The state that detects clock jumps across restarts (``ClockGuard.state_to_save``).
 _CLOCK_CHECKPOINT_ROW: Final = FixedSizeRowStruct(">qqQ")
+#: The wait of a new disk. It has its own row, because release 0.5 requires the size of the other.
+_NEW_DISK_WAIT_KEY: Final = CLOCK_JUMPED_KEY + b"?"
+_NEW_DISK_WAIT_ROW: Final = FixedSizeRowStruct(">qQ")
 #: The values of ``CLOCK_JUMPED_KEY``.
 _JUMP_SEEN: Final = b""
 _JUMP_UNKNOWN: Final = b"?"
@@ -57,22 +60,24 @@ class NodeState:
         if checkpoint is not None:
             trusted_ms, jump_ms, waited_ms = _CLOCK_CHECKPOINT_ROW.unpack(checkpoint)
             self._stored_jump_mark = mark = self._engine.get(CLOCK_JUMPED_KEY)
+            flags = mark == _JUMP_SEEN, mark == _JUMP_UNKNOWN
+            row = self._engine.get(_NEW_DISK_WAIT_KEY) if mark == _JUMP_UNKNOWN else None
+            wait = () if row is None else _NEW_DISK_WAIT_ROW.unpack(row)
             self.clock_guard.restore_saved_state(
-                SavedClockState(
-                    trusted_ms, jump_ms, waited_ms, mark == _JUMP_SEEN, mark == _JUMP_UNKNOWN
-                )
+                SavedClockState(trusted_ms, jump_ms, waited_ms, *flags, *wait)
             )
         self.incarnations.load_from_disk()
         self.region_states.load_from_disk()
 
-    def store_clock_checkpoint(self, *, disk_low: bool) -> bool:
-        """Save the state that detects clock jumps across restarts. Returns False if skipped."""
-        # The remaining space is reserved for deletes. An older checkpoint only delays removals.
-        if disk_low:
-            return False
-        *times_ms, has_jumped, is_unknown = msgspec.structs.astuple(
+    def store_clock_checkpoint(self) -> None:
+        """Save the state that detects clock jumps across restarts, in the current batch."""
+        *times_ms, has_jumped, is_unknown, since_ms, waited_ms = msgspec.structs.astuple(
             self.clock_guard.state_to_save()
         )
+        if is_unknown:
+            self._engine.put(_NEW_DISK_WAIT_KEY, _NEW_DISK_WAIT_ROW.pack(since_ms, waited_ms))
+        elif self._stored_jump_mark == _JUMP_UNKNOWN:
+            self._engine.delete(_NEW_DISK_WAIT_KEY)
         self._engine.put(CLOCK_CHECKPOINT_KEY, _CLOCK_CHECKPOINT_ROW.pack(*times_ms))
         mark = _JUMP_UNKNOWN if is_unknown else _JUMP_SEEN if has_jumped else None
         if mark != self._stored_jump_mark:
@@ -81,7 +86,6 @@ class NodeState:
             else:
                 self._engine.put(CLOCK_JUMPED_KEY, mark)
             self._stored_jump_mark = mark
-        return True
 
     def put_layout(self, layout: Layout) -> None:
         """Store a region's layout in the current batch."""

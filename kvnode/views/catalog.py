@@ -419,11 +419,15 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
         "clock-unconfirmed": FindingType(
             Severity.NOTE,
             symptom=lambda v: (
-                "has a new disk, and no node with an older disk has confirmed its clock: expired "
-                f"documents stay on disk for up to {format_durations(v['left_s'])}"
+                "has a new disk, and no node with an older disk has confirmed its clock: deleted "
+                "documents, and expired ones that are older than its disk, stay on disk for up to "
+                f"{format_durations(v['left_s'])}"
             ),
             advice="start any nodes that are down, or run `stele clocks --confirm`",
-            cause="The cluster is new and a node has not started yet, or most disks were replaced.",
+            cause=(
+                "The cluster is new and a node has not started yet, or most disks were replaced. "
+                "The wait continues after a restart. Takes and erasures do not wait."
+            ),
         ),
         "downtime": FindingType(
             Severity.NOTE,

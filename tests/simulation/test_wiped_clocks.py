@@ -6,10 +6,13 @@ import pytest
 
 from kvnode.clocks.guard import EXACT_AFTER_MS
 from kvnode.errors import Unavailable
+from kvnode.model.codec import encode
 from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
 from tests.simulation.run import simulated
+from tests.simulation.support import erasure_orders
+from tests.simulation.support.erasure import erasing, keep_old_values
 from tests.simulation.support.lifecycle import ending, holders
-from tests.simulation.support.nodes import guard_of
+from tests.simulation.support.nodes import guard_of, on
 from tests.simulation.support.receipts import complete, create, start, with_erasers
 
 _WAIT_S = EXACT_AFTER_MS / 1000 + 2
@@ -136,3 +139,59 @@ async def test_new_cluster_with_an_unstarted_node_accepts_ttls_and_erasures(clus
     await complete(cluster, erasure)
     await asyncio.sleep(NOTICED_S)
     assert all(guard_of(cluster, name).is_proven for name in cluster.nodes)
+
+
+async def start_new_cluster_without_a3(cluster):
+    cluster.wipe(*cluster.nodes)
+    for name in ("a1", "a2"):
+        cluster.nodes[name].start()
+    await asyncio.sleep(_WAIT_S)
+
+
+@simulated(ending(retention_s=600.0))
+async def test_wait_of_new_disks_continues_after_a_restart(cluster):
+    await start_new_cluster_without_a3(cluster)
+    await asyncio.sleep(30)
+    left_s = guard_of(cluster, "a1").seconds_until_confirmed
+    cluster.kill("a1", "a2")
+    for name in ("a1", "a2"):
+        cluster.nodes[name].start()
+    await asyncio.sleep(_WAIT_S)
+    assert 0 < guard_of(cluster, "a1").seconds_until_confirmed < left_s, "the wait starts again"
+    cluster.nodes["a3"].start()
+
+
+@simulated(erasing(erasure_deadline_s=16.0, tombstone_retention_s=600.0))
+async def test_new_cluster_with_an_unstarted_node_removes_its_own_expired_documents(cluster):
+    await start_new_cluster_without_a3(cluster)
+    keep_old_values(cluster)
+    await cluster.create("a1", "a brief secret", ttl_s=2, write=2)
+    await asyncio.sleep(1)
+    assert erasure_orders.holders(cluster, b"a brief secret") == ["a1", "a2"]
+    await asyncio.sleep(15)
+    assert not guard_of(cluster, "a1").is_proven
+    assert not erasure_orders.holders(cluster, b"a brief secret"), "the expired document is kept"
+    cluster.nodes["a3"].start()
+
+
+@simulated(ending(partitions=1, retention_s=600.0))
+async def test_presumed_time_removes_no_document_from_before_its_start(cluster):
+    cluster.watch.judge_by_true_time()
+    await asyncio.sleep(_WAIT_S)
+    document_id = (await cluster.create("a1", "for an hour", ttl_s=3600, write=3)).document_id
+    encoded = encode(document_id, cluster.nodes["a3"].stored(document_id))
+    cluster.wipe("a1", "a2")
+    cluster.cut_off("a3")
+    jump(cluster, 5 * HOUR_S)
+    for name in ("a1", "a2"):
+        cluster.nodes[name].start()
+    await asyncio.sleep(_WAIT_S)
+
+    async def deliver(node):
+        """A hint may arrive before the response to a clock probe."""
+        node.replica.merge_verified(document_id, encoded, vouched=True)
+
+    await on(cluster, "a1", deliver)
+    await asyncio.sleep(_WAIT_S)
+    assert "a1" in holders(cluster, document_id), "a live document is removed"
+    jump(cluster, -5 * HOUR_S)

@@ -13,7 +13,8 @@ Rules
 2. On a new connection, the node probes the peer's clock before it requests a lease
    (``kvnode.services.membership.lease_manager``). So a node that starts with a wrong clock detects
    this before it serves any partition.
-3. The steady time is stored regularly, and at once when it is proven or a jump is witnessed.
+3. The steady time is stored regularly, and at once when it is proven or a jump is witnessed. It
+   is stored more often while removal waits for it, so that restarts lose little of that wait.
 4. The timestamps that record the progress of tombstone purges and cross-region replication normally
    only increase. If they were stored while a clock was ahead, they would stay in the future after
    that clock is corrected. So the node moves them back as soon as its clock agrees with its peers'
@@ -124,7 +125,8 @@ class ClockSkewMonitor(ServiceBase):
                 f"can't confirm the time on {self._node}: {before.problem}; correct the clock first"
             )
         self._clock_guard.accept_current_time()
-        if self._node_state.store_clock_checkpoint(disk_low=self._replica.disk_low):
+        if not self._disk.out_of_space:
+            self._node_state.store_clock_checkpoint()
             await self._disk.wait_until_durable()
         if before.jump_s:
             self._log.warning("clock.confirmed", jump_s=before.jump_s)
@@ -210,12 +212,17 @@ class ClockSkewMonitor(ServiceBase):
     def _store_clock_checkpoint_if_due(self) -> None:
         guard, now_s = self._clock_guard, self._clock.monotonic_s()
         flags = guard.is_jump_witnessed, guard.is_proven
+        is_waiting = bool(guard.jump_ms) or not guard.is_proven
+        interval_s = self._checkpoint_interval_s
+        if self._replica.disk_low:
+            # The remaining space is reserved for deletes, but the end of a wait frees more of it.
+            if self._disk.out_of_space or not is_waiting:
+                return
+        elif is_waiting:
+            interval_s = _CHECKPOINT_INTERVAL_MIN_S
         # A change is stored at once, because after a crash a jump would look like downtime.
-        is_due = (
-            flags != self._stored_flags
-            or now_s >= self._checkpoint_stored_at_s + self._checkpoint_interval_s
-        )
-        if is_due and self._node_state.store_clock_checkpoint(disk_low=self._replica.disk_low):
+        if flags != self._stored_flags or now_s >= self._checkpoint_stored_at_s + interval_s:
+            self._node_state.store_clock_checkpoint()
             self._checkpoint_stored_at_s, self._stored_flags = now_s, flags
 
     def _rewind_future_timestamps(self) -> None:

@@ -2,6 +2,7 @@
 
 from functools import partial
 
+import msgspec
 from msgspec.structs import replace
 
 from kvnode import client
@@ -265,3 +266,23 @@ def orders_dated_by_a_restarted_majority(patch):
     """The running node's steady time and the spread of the clocks each prevent the order."""
     patch.setattr(guard, "is_better", lambda ours, *_: ours is Certainty.UNKNOWN)
     patch.setattr(Search, "clock_spread_ms", property(lambda _: 0))
+
+
+@instead(
+    ClockGuard,
+    "earliest_possible_now_for",
+    "a live document is removed|I5: ",
+    partial(test_wiped_clocks.test_presumed_time_removes_no_document_from_before_its_start, 0),
+)
+def presumed_time_applies_to_every_document(self, original, _):
+    return original(self, self.now_ms())
+
+
+@instead(
+    ClockGuard,
+    "restore_saved_state",
+    "the wait starts again",
+    partial(test_wiped_clocks.test_wait_of_new_disks_continues_after_a_restart, 0),
+)
+def wait_of_a_new_disk_is_not_saved(self, original, saved):
+    original(self, msgspec.structs.replace(saved, unproven_waited_ms=0))

@@ -11,7 +11,7 @@ from kvnode.clocks.guard import (
 )
 from kvnode.clocks.states import ClockState
 from kvnode.clocks.steady import Certainty
-from tests.support.guarded_clock import Machine
+from tests.support.guarded_clock import START_MS, Machine
 
 HOUR_MS = 3_600_000
 TOLERANCE_MS = 5_000
@@ -287,3 +287,38 @@ def test_node_of_release_0_4_counts_as_new_unless_its_clock_may_be_wrong(
     machine.restart(wiped=True)
     machine.probe(None, is_witnessed, ahead_ms=ahead_ms)
     assert bool(machine.guard.new_peers) == is_new
+
+
+def presume(machine):
+    machine.hear(0)
+    machine.run(PRESUMED_AFTER_MS)
+    machine.guard.record_new_cluster(has_all_members=False)
+
+
+@pytest.mark.parametrize("down_ms", [0, 30_000])
+def test_wait_of_a_new_disk_ends_although_its_node_keeps_restarting(down_ms):
+    machine, _ = new_pair(tombstone_retention_s=60)
+    for left_s in range(60, 0, -10):
+        assert (machine.guard.is_proven, machine.guard.earliest_possible_now_ms()) == (False, 0)
+        assert down_ms or machine.guard.seconds_until_confirmed == left_s
+        presume(machine)
+        machine.run(10_000 - PRESUMED_AFTER_MS)
+        machine.restart(down_ms)
+    assert START_MS < machine.guard.earliest_possible_now_ms() <= machine.true_ms
+
+
+@given(st.integers(0, 10**8), st.integers(0, 30), st.booleans())
+def test_presumed_time_applies_only_to_later_documents_and_ignores_jumps(jump_ms, run_s, restarts):
+    machine, _ = new_pair()
+    assert machine.guard.earliest_possible_now_for(machine.true_ms) == 0
+    presume(machine)
+    since_ms = machine.true_ms
+    machine.run(1000 * run_s)
+    if restarts:
+        machine.restart()
+        presume(machine)
+    machine.ahead_ms = jump_ms
+    machine.hear(jump_ms)
+    passed_ms = machine.guard.earliest_possible_now_for(since_ms)
+    assert machine.true_ms <= passed_ms <= machine.true_ms + TOLERANCE_MS
+    assert machine.guard.earliest_possible_now_for(since_ms - TOLERANCE_MS - 1) == 0

@@ -17,6 +17,8 @@ SUITES = ("tests/clients", "tests/examples", "tests/unit/docservice/client")
 OUTDATED = (
     # The package has CommonJS files too.
     "tests/clients/test_npm_package.py::test_package_has_the_version_of_stele_and_only_the_client",
+    # Binary content is a subclass of bytes, and this compares the exact type.
+    "tests/clients/test_binary.py::test_content_stays_bytes_in_a_document_and_its_copies",
 )
 
 

@@ -586,6 +586,14 @@ class Stele {
     }
   }
 
+  /** Suspect a server that has not responded within `timeoutMs`, and return its `failure`. */
+  #blame(server, call, timeoutMs, failure) {
+    // A healthy server can miss the last moment of a deadline that others have used up.
+    const fairMs = Math.min(this.#tryTimeoutMs, this.#deadlineMs) / 2;
+    if (timeoutMs >= fairMs || performance.now() < call.deadline) this.#suspect(server);
+    return failure;
+  }
+
   #suspect(server) {
     const suspectMs = Math.min(SUSPECT_MS_MIN * 2 ** server.unanswered++, SUSPECT_MS_MAX);
     server.suspectUntil = performance.now() + suspectMs;
@@ -676,10 +684,7 @@ class Stele {
     const init = { ...FETCH_OPTIONS, method: request.method, headers, body };
     const limits = { connectMs, timeoutMs, signal: call.signal };
     const { response, text, failure } = await exchange(server, url, init, limits);
-    if (failure) {
-      this.#suspect(server);
-      throw failure;
-    }
+    if (failure) throw this.#blame(server, call, connectMs, failure);
     server.region = response.headers.get("Stele-Region") ?? server.region;
     const routing = Routing.parse(response.headers.get("Stele-Routing"));
     if (routing && this.#servers.length > 1) this.#routing = server.routing = routing;
@@ -728,9 +733,7 @@ class Stele {
     const init = { ...FETCH_OPTIONS, headers: authorization && { Authorization: authorization } };
     const limits = { timeoutMs: attemptMs(call), signal: call.signal };
     const { failure } = await exchange(server, `${server.url}/documents`, init, limits);
-    if (!failure) return;
-    this.#suspect(server);
-    throw unsent(failure);
+    if (failure) throw this.#blame(server, call, limits.timeoutMs, unsent(failure));
   }
 }
 

@@ -821,18 +821,15 @@ class ClientCore(ABC):
         if self._region is not None:
             headers["Stele-Region"] = endpoint.region
         headers["Stele-Timeout-Ms"] = str(max(int(timeout_s * _SERVER_TIMEOUT_FRACTION * 1000), 1))
-        tls_context = transport.tls_context if self._ca_file is not None else None
         try:
-            try:
-                response = await transport.send(endpoint.url, request, headers, timeout_s)
-            except Untrusted as rejection:
-                if self._reread_ca_file(transport, rejection) is tls_context:
-                    raise
-                # The handshake failed before anything was sent, so even a take can be repeated.
-                timeout_s = max(started_s + timeout_s - self._now(), 0.001)
-                response = await transport.send(endpoint.url, request, headers, timeout_s)
+            response = await self._send_with_ca_reread(
+                transport, endpoint.url, request, headers, timeout_s
+            )
         except NoAnswer as failure:
-            self._suspect(endpoint, failure)
+            # A healthy server can miss the last moment of a deadline that others have used up.
+            fair_s = min(self._retrying.try_timeout_s, self._deadline_s) / 2
+            if left_s >= fair_s or self._now() < deadline_s:
+                self._suspect(endpoint, failure)
             raise
         response = replace(response, server=endpoint.url, brought=headers.get("Stele-Session", ""))
         if "stele-routing" in response.headers and len(self._endpoints) > 1:
@@ -862,15 +859,29 @@ class ClientCore(ABC):
         if self._endpoints.failed(endpoint, self._now()):
             _log.warning("avoiding a server until it responds again: %s", failure)
 
-    def _reread_ca_file(self, transport: Transport, rejection: Untrusted) -> "SSLContext | None":
-        """Make a transport trust the CA file's present content, and return its TLS context."""
+    async def _send_with_ca_reread(
+        self,
+        transport: Transport,
+        url: str,
+        request: Request,
+        headers: Mapping[str, str],
+        timeout_s: float,
+    ) -> Answer:
+        """Send a request, and again if a changed CA file may trust the server. Raises NoAnswer."""
         if self._ca_file is None:
-            return None
+            return await transport.send(url, request, headers, timeout_s)
+        tls_context, until_s = transport.tls_context, self._now() + timeout_s
         try:
-            transport.tls_context = self._ca_file.reread()
-        except (OSError, ValueError) as error:
-            raise rejection from error
-        return transport.tls_context
+            return await transport.send(url, request, headers, timeout_s)
+        except Untrusted as rejection:
+            try:
+                transport.tls_context = self._ca_file.reread()
+            except (OSError, ValueError) as error:
+                raise rejection from error
+            if transport.tls_context is tls_context:
+                raise
+        # The handshake failed before anything was sent, so even a take can be repeated.
+        return await transport.send(url, request, headers, max(until_s - self._now(), 0.001))
 
     def _build_headers(self, request: Request) -> dict[str, str]:
         headers = {"Accept": "application/json", **request.headers}

@@ -12,6 +12,7 @@ from tests.clients.drivers import PATIENCE_S, needs_node
 from tests.clients.network import full_listener, url_of
 from tests.clients.proxy import Proxy
 from tests.support.project import ROOT
+from tests.support.trusted import credentials
 
 pytestmark = needs_node
 
@@ -183,3 +184,51 @@ for (const wrong of [key, { key }, null]) await assert.rejects(client.getMany(wr
 """
     run(program, proxy.url)
     assert len(proxy.requests) == 3 + 1
+
+
+def test_server_is_not_blamed_for_an_attempt_that_the_deadline_has_cut_short(proxy):
+    program = """
+let now = 1000, stalls = true;
+performance.now = () => now;
+const asked = [], headers = { "Content-Type": "application/problem+json" };
+Math.random = () => 0;
+globalThis.fetch = async (url, init) => {
+  asked.push(urls.findIndex((server) => url.startsWith(server)));
+  if (!stalls) return send(url.replace("/first", ""), init);
+  if (asked.length === 2) return new Promise(() => setTimeout(() => (now += 5)));
+  now += 29995;
+  return Response.json({ code: "read-timeout", retryable: true }, { status: 504, headers });
+};
+const client = new Stele(urls, patient);
+await assert.rejects(client.get({ key }), { code: "read-timeout" });
+stalls = false;
+await assert.rejects(client.get({ key }), { code: "not-found" });
+// The first server now fails, and the second must be the next choice.
+globalThis.fetch = async (url) => {
+  asked.push(urls.findIndex((server) => url.startsWith(server)));
+  throw asked.length === 4 ? new TypeError("failed") : "stop";
+};
+await client.get({ key }).catch(() => {});
+assert.deepEqual(asked, [0, 1, 0, 0, 1]);
+"""
+    run(program, *(f"{proxy.url}{path}" for path in ("/first", "/second", "/third")))
+
+
+def test_take_over_http2_counts_as_sent(tmp_path):
+    """Node 20 does not report the headers of such a request."""
+    program = """
+const { createSecureServer } = await import("node:http2");
+const pem = (await import("node:fs")).readFileSync(urls[0]);
+const server = createSecureServer({ key: pem, cert: pem }, (request) => request.stream.close(2));
+await once(server.listen(0, "127.0.0.1"), "listening");
+new Headers();
+const symbol = Symbol.for("undici.globalDispatcher.1"), connect = { rejectUnauthorized: false };
+if (parseInt(process.versions.undici) < 8) {
+  globalThis[symbol] = new globalThis[symbol].constructor({ allowH2: true, connect });
+} else process.env.NODE_TLS_REJECT_UNAUTHORIZED = "0";
+const client = new Stele(`https://127.0.0.1:${server.address().port}`, patient);
+await assert.rejects(client.take({ key }), { code: "take-outcome-unknown" });
+"""
+    own = credentials("a1")
+    (tmp_path / "server.pem").write_text(own.key + own.certificate)
+    run(program, tmp_path / "server.pem")

@@ -37,6 +37,8 @@ export async function use(url, token, deadlineMs) {
   await stele.delete({ id });
   const failed = await stele.get({ key }).catch((error) => error.code);
   const wrong = await stele.get(id).catch((error) => error.message);
+  // A browser hides why the handshake with the first server fails, so a take must probe it.
+  await new Stele([url.replace("http", "https"), url], { token }).take({ id: made.id });
   return [again.id === id, read.id === id, read.content, made.status, got.status, failed, wrong];
 }
 """

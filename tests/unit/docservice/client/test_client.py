@@ -357,6 +357,21 @@ def test_client_waits_for_a_busy_server_rather_than_retrying_a_dead_one():
     assert servers.asked.count(A) <= 3
 
 
+def test_server_is_not_blamed_for_an_attempt_that_the_deadline_has_cut_short():
+    late = problem("unavailable", retry_after="9.9")
+    servers = Servers(
+        a=in_turn(late, silent(), found()), b=always(problem("unavailable", retry_after="60"))
+    )
+
+    async def twice(client):
+        with pytest.raises(SteleError):
+            await client.get(ID)
+        await client.get(ID)
+
+    play(servers, twice, AsyncClient({"near": [A], "far": [B]}))
+    assert servers.asked == [A, B, A, A]
+
+
 def test_client_tries_servers_in_the_same_region_before_it_fails_over_to_another_region():
     """Servers in the same region are tried first, whatever the error was."""
     servers = Servers(a=always(problem("unavailable")), b=always(found()), c=always(found()))

@@ -44,30 +44,40 @@ from kvnode.runtime.log import Log
 from kvnode.runtime.streams import protect_standard_streams
 from kvnode.runtime.system import SystemClock
 from kvnode.storage.commit import WRITE_BUFFER_BYTES
-from kvnode.storage.database import error_message_of, is_corruption, is_disk_full_error
-from kvnode.storage.disk import DiskGuard
+from kvnode.storage.database import (
+    error_message_of,
+    file_with_io_error,
+    is_corruption,
+    is_disk_full_error,
+)
+from kvnode.storage.disk import DiskGuard, exists
 from kvnode.storage.identity import DatabaseIdentity, decode_identity, write_format_version
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.storage.leveldb import ClosedWhileDiskFull, LevelDBEngine
 from kvnode.storage.migration import read_identity
 from kvnode.storage.recovery.mapped import (
+    IO_ERROR_MESSAGE,
     SIGBUS_MESSAGE,
-    describe_unreadable_table,
+    describe_truncated_table,
     last_fatal_signal,
     record_fatal_signals,
+    request_table_check,
 )
 from kvnode.storage.recovery.replacement import (
+    CORRUPTION_MARKER_NAME,
     has_unrecovered_old_database,
     mark_corrupt,
     replace_if_corrupt,
     truncate_torn_writes,
 )
+from kvnode.storage.recovery.unreadable import open_when_readable
 from kvnode.storage.sealing.page_files import MISMATCH_MARKER_NAME
 from kvnode.topology.formats import OLDEST_SERVED_FORMAT
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import NodeSettings, StorageSettings
 from kvnode.views import routes
 from kvnode.views.nodes import DrainState
+from kvnode.views.pasting import advice_for_copied_database
 
 
 def _parse_arguments(argv: list[str]) -> argparse.Namespace:
@@ -99,6 +109,7 @@ def _open_storage_engine(
     disk: DiskGuard,
     log: Log,
     write_buffer_bytes: int = WRITE_BUFFER_BYTES,
+    bad_pages: frozenset[int] = frozenset(),
 ) -> LevelDBEngine:
     """Open the node's database, or replace it with an empty one if it is corrupt.
 
@@ -114,10 +125,11 @@ def _open_storage_engine(
         try:
             if is_corruption(error):
                 _restart_with_new_database(directory, error_message_of(error), log)
+            elif file_with_io_error(error):
+                # LevelDB reports a compaction's failed read as the error of the next write.
+                request_table_check(directory)
         except OSError as reason:
-            detail = (
-                f"the database is corrupt, but the corruption marker cannot be written: {reason}"
-            )
+            detail = f"the database may be corrupt, but no marker can be written: {reason}"
             log.error("database.unmarked", detail=detail)
         finally:
             detail = f"exiting because a write failed: {error_message_of(error)}"
@@ -150,6 +162,8 @@ def _open_storage_engine(
             release_space=release_ballast,
             on_out_of_space_changed=on_disk_full_changed,
             write_buffer_bytes=write_buffer_bytes,
+            bad_pages=bad_pages,
+            now_s=SystemClock().monotonic_with_suspend_s,
         )
 
     _check_sstables_after_crash(directory, log)
@@ -193,30 +207,34 @@ def _recover_database(
         log.warning("database.mended", detail=detail)
     replaced = replace_if_corrupt(directory, identity, SystemClock().wall_ms())
     if replaced is not None:
+        aside = directory / replaced.old_database_directory
         detail = (
-            "the database was corrupt and has been moved to "
-            f"{directory / replaced.old_database_directory}; this node starts with an empty one "
-            "and is rebuilt from its peers; remove the old one once all nodes are healthy"
+            f"the database was corrupt and has been moved to {aside}; this node starts with an "
+            "empty one and is rebuilt from its peers; remove the old one once all nodes are healthy"
         )
+        if (aside / MISMATCH_MARKER_NAME).exists():
+            detail += f"; {advice_for_copied_database(identity.node, str(directory.absolute()))}"
         log.error("database.replaced", reason=replaced.reason, detail=detail)
 
 
 def _check_sstables_after_crash(directory: Path, log: Log) -> None:
     """Log a crash of the previous process, and check LevelDB's table files if it was a SIGBUS.
 
-    SIGBUS can mean that a disk read failed. An unreadable table marks the database as corrupt.
+    SIGBUS can mean that a disk read failed. A truncated table marks the database as corrupt.
     Raises CannotStart.
     """
-    if not directory.is_dir():
-        # There is no database, which ``LevelDBEngine`` will report.
-        return
     try:
-        if fault := last_fatal_signal(directory):
+        if not exists(directory):
+            # There is no database, which ``LevelDBEngine`` will report.
+            return
+        if (fault := last_fatal_signal(directory)) not in ("", IO_ERROR_MESSAGE):
             detail = f"the previous process was killed by a signal: {fault}"
             if fault == SIGBUS_MESSAGE:
                 detail += "; a disk read may have failed, so all tables are being checked"
             log.error("node.crashed", detail=detail)
-        if fault == SIGBUS_MESSAGE and (corruption := describe_unreadable_table(directory)):
+        is_marked = exists(directory / CORRUPTION_MARKER_NAME)
+        must_check = fault in (SIGBUS_MESSAGE, IO_ERROR_MESSAGE) and not is_marked
+        if must_check and (corruption := describe_truncated_table(directory)):
             mark_corrupt(directory, corruption)
         record_fatal_signals(directory)
     except OSError as error:
@@ -241,6 +259,9 @@ async def _start_node(node: Node, directory: Path, log: Log) -> None:
     try:
         await node.start()
     except ReadFailed as error:
+        # Without that check, a bad sector in a table would fail every start.
+        with suppress(OSError):
+            request_table_check(directory)
         raise DatabaseUnreadable(str(error)) from error
     except CorruptBlock as error:
         try:
@@ -279,14 +300,13 @@ async def _open_served_database(
     # Opening a database for writing changes its files, so the format is checked first if possible.
     if settings.initial_format < OLDEST_SERVED_FORMAT:
         # Opening the engine recovers a database that is unreadable, or reports the cause.
-        with suppress(CannotStart):
+        with suppress(CannotStart, OSError):
             found = read_identity(directory)
     if found is not None and found.format_version < OLDEST_SERVED_FORMAT:
         await _require_served_format(process, own, listen, found)
     identity = DatabaseIdentity.new(settings, own.id)
-    engine = _open_storage_engine(
-        directory, identity, settings.storage, disk, log, process.write_buffer_bytes
-    )
+    arguments = directory, identity, settings.storage, disk, log, process.write_buffer_bytes
+    engine = await open_when_readable(partial(_open_storage_engine, *arguments), log)
     try:
         stored = decode_identity(engine.get(IDENTITY_KEY))
         if stored.format_version < OLDEST_SERVED_FORMAT:

@@ -52,7 +52,7 @@ from kvnode.admin.operators import (
 )
 from kvnode.admin.reports import installed_version
 from kvnode.admin.traces import TraceEndpoints, parse_document_id_or_raise
-from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, Unavailable
+from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, ReadFailed, Unavailable
 from kvnode.native import NO_CORE_WARNING
 from kvnode.security.hosts import AllowedHosts
 from kvnode.security.listener import TLS_REQUIRED_RESPONSE, TlsServer
@@ -257,9 +257,10 @@ class AdminListener:
                     421, f"The request is for another cluster. This is cluster {own_id}."
                 )
             return await handler(request)
-        except (MalformedAdminRequest, AdminRequestRefused, Unavailable) as error:
+        except (MalformedAdminRequest, AdminRequestRefused, Unavailable, ReadFailed) as error:
             status = 400 if isinstance(error, MalformedAdminRequest) else 409
-            return _error_response(503 if isinstance(error, Unavailable) else status, str(error))
+            is_transient = isinstance(error, Unavailable | ReadFailed)
+            return _error_response(503 if is_transient else status, str(error))
         except RecursionError:
             return _error_response(400, "the body is nested too deeply")
         except (web.HTTPNotFound, web.HTTPMethodNotAllowed) as error:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final, Literal, NamedTuple
 
-from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.errors import CorruptRecord, ReadFailed, UnsupportedFormat
 from kvnode.model.codec import decode, encode
 from kvnode.model.record import Record, Tombstone, merge
 from kvnode.replica.hints import decode_hint
@@ -80,7 +80,9 @@ def _copy_in_hint(
             replica.hints.remove_hint(target, document_id, value, "superseded")
         else:
             erased = encode(document_id, Record(tombstone=tombstone))
-            replica.hints.store_hint(target, document_id, erased, lambda _: None, capped=False)
+            hints = replica.hints
+            if not hints.store_hint(target, document_id, erased, lambda _: None, capped=False):
+                raise ReadFailed(f"a hint for {target} cannot be read, so it was not erased")
 
     return PendingDocumentCopy("hint", document_id, decode_hint(value)[1], drop)
 

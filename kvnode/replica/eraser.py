@@ -10,12 +10,13 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from kvnode.errors import CorruptRecord
+from kvnode.errors import CorruptRecord, ReadFailed
 from kvnode.model.codec import encode, lifetime_of
 from kvnode.model.record import Record, Tombstone
 from kvnode.replica.erasure_marks import OLD_DIGESTS
 from kvnode.replica.lost_rows import handle_reported_rows
 from kvnode.replica.replica import Replica
+from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.sealing.engine import SealingEngine
 from kvnode.topology.ids import partition_of
 
@@ -37,7 +38,7 @@ class Eraser:
 
         Returns the kinds of rows that held the content or a hash of it: any of "record", "vote" and
         "conflict". The caller must erase the copies in hints, the outbox and the quarantine
-        (``kvnode.replica.copies``). Raises UnsupportedFormat.
+        (``kvnode.replica.copies``). Raises UnsupportedFormat or ReadFailed.
         """
         replica = self._replica
         encoded = encode(document_id, Record(tombstone=tombstone))
@@ -45,11 +46,16 @@ class Eraser:
         had_vote = replica.format5_votes.delete_vote(
             document_id, replica.lifecycle.earliest_key_reuse_time_ms(lifetime_of(encoded))
         )
+        if not had_vote:
+            # This raises ReadFailed if the vote was kept only because it could not be read.
+            replica.format5_votes.has_vote(document_id)
         if document_id in replica.votes.open:
-            replica.votes.drop_if_covered(document_id, encoded)
+            replica.votes.read_and_drop_if_covered(document_id, encoded)
             had_vote |= document_id not in replica.votes.open
         try:
             had_content = replica.erase_stored_record(document_id, tombstone)
+        except ReadFailed:
+            raise
         except CorruptRecord:
             had_content = True
             if not is_owner:
@@ -91,7 +97,10 @@ class Eraser:
         """
         outbox = self._replica.outbox
         while self._engine.lost_rows or outbox.has_entries_to_delete:
-            handle_reported_rows(self._replica)
+            try:
+                handle_reported_rows(self._replica)
+            except ReadFailed as error:
+                raise DiskErasureFailed(str(error)) from error
             outbox.delete_acknowledged_entries()
             await self._engine.destroy_dropped_keys()
             await asyncio.sleep(0)

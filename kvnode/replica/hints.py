@@ -31,14 +31,13 @@ Rules for removing hints
 """
 
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Final, Literal
 
 import msgspec
 
 from kvnode.capacity.capacity import SMALL_BYTES_MAX
-from kvnode.errors import CorruptRecord, LostKey, UnsupportedFormat
+from kvnode.errors import CorruptRecord, LostKey, ReadFailed, UnsupportedFormat
 from kvnode.model.codec import decode, encode
 from kvnode.model.record import merge, merge_oldest_first
 from kvnode.replica.copy_index import CopyIndex
@@ -250,7 +249,7 @@ class Hints:
             if self._engine.get_including_uncommitted(key) != value:
                 return False
         except CorruptRecord:
-            # The current value is unreadable. ``page_for_target`` will count it as lost.
+            # ``page_for_target`` will return the hint again, or count it as lost.
             return False
         self._engine.delete(key)
         self._adjust_target_stats(target, -1, -len(value))
@@ -318,13 +317,17 @@ class Hints:
     def hints_of_document(self, document_id: bytes) -> list[tuple[NodeId, bytes]]:
         """Return each target with its encoded hint for a document, even one that is not durable.
 
-        An unreadable hint is left out. ``page_for_target`` counts it as lost.
+        A corrupt hint is left out. ``page_for_target`` counts it as lost. Raises ReadFailed.
         """
         hints = []
         for target, _ in self.target_nodes_with_stats():
-            with suppress(CorruptRecord):
+            try:
                 if value := self._engine.get_including_uncommitted(hint_key(target, document_id)):
                     hints.append((target, value))
+            except ReadFailed:
+                raise
+            except CorruptRecord:
+                continue
         return hints
 
     def merge_hints_for_document(self, document_id: bytes, held_after_ms: int) -> bytes | None:

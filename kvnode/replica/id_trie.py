@@ -14,7 +14,7 @@ from collections.abc import Callable
 from itertools import groupby
 from typing import Final
 
-from kvnode.errors import CorruptBlock
+from kvnode.errors import CorruptBlock, ReadFailed
 from kvnode.runtime.ports import is_last_page
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import prefix_end_key
@@ -27,10 +27,10 @@ _ROWS_PER_PAGE: Final = 72
 
 
 class IdTrie:
-    """The set under one key prefix.
+    """The set under one key prefix. A call that raises ReadFailed has changed nothing.
 
     Args:
-        on_lost_row: Called with the key of an unreadable row, which then counts as empty.
+        on_lost_row: Called with the key of a corrupt row, which then counts as empty.
     """
 
     def __init__(self, engine: Engine, root: bytes, on_lost_row: Callable[[bytes], None]) -> None:
@@ -88,6 +88,8 @@ class IdTrie:
         while True:
             try:
                 value = self._engine.get_including_uncommitted(key) or b""
+            except ReadFailed:
+                raise
             except CorruptBlock:
                 self._on_lost_row(key)
                 value = b""

@@ -37,7 +37,14 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvnode.clocks.guard import ClockGuard
-from kvnode.errors import CannotStart, CorruptBlock, CorruptRecord, StoreError, UnsupportedFormat
+from kvnode.errors import (
+    CannotStart,
+    CorruptBlock,
+    CorruptRecord,
+    ReadFailed,
+    StoreError,
+    UnsupportedFormat,
+)
 from kvnode.model.codec import verify
 from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.replica.hints import Hints, decode_hint, encode_hint
@@ -48,7 +55,7 @@ from kvnode.runtime.system import SystemClock
 from kvnode.state.cluster_state import load_layouts_from_disk
 from kvnode.state.node_state import NodeState
 from kvnode.storage.database import error_message_of
-from kvnode.storage.disk import sync_directory
+from kvnode.storage.disk import exists, sync_directory
 from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.storage.keys import (
     ACCESS_CONTROL_PREFIX,
@@ -99,9 +106,9 @@ def find_recoverable_databases(directory: Path, *, synced: bool) -> Sequence[Pat
     """
     found = []
     for aside in SetAside.DAMAGED.find(directory):
-        if (aside / "CURRENT").is_file() and not (aside / RECOVERED_MARKER_NAME).exists():
+        if exists(aside / "CURRENT") and not exists(aside / RECOVERED_MARKER_NAME):
             inspection = find_corruption_and_torn_writes(aside, synced=synced)
-            is_readable = inspection.torn_writes or (aside / MISMATCH_MARKER_NAME).exists()
+            is_readable = inspection.torn_writes or exists(aside / MISMATCH_MARKER_NAME)
             if inspection.corruption_message is None and is_readable:
                 found.append(aside)
     return found
@@ -166,7 +173,7 @@ async def _open_and_merge_databases(
         new, before = engines
         try:
             clock = ClockGuard(SystemClock(), settings.lifecycle)
-            is_complete = not (old / MISMATCH_MARKER_NAME).exists()
+            is_complete = not exists(old / MISMATCH_MARKER_NAME)
             await merge_databases(before, new, settings, own, clock, is_complete=is_complete)
         except asyncio.CancelledError as error:
             raise CannotStart(
@@ -268,7 +275,7 @@ async def _merge_records(
             while new.is_overloaded():
                 await replica.disk.wait_until_durable()
             replica.merge_verified(document_id, encoded, vouched=not purged)
-        except UnsupportedFormat as error:
+        except (UnsupportedFormat, ReadFailed) as error:
             raise CannotStart(f"cannot recover the old database: {error}") from error
         except StoreError:
             # The record is corrupt, or has been quarantined.

@@ -35,7 +35,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.errors import CorruptRecord
+from kvnode.errors import CorruptRecord, ReadFailed
 from kvnode.replica.copy_index import ANY_SUBJECT, subject_prefixes
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, Clock, CorruptionTolerantScanResult
 from kvnode.storage.commit import Engine
@@ -373,12 +373,14 @@ class Outbox:
     def _oldest_unsent_ms(self, region: str) -> int:
         """Return the time of the oldest entry that a region has not acknowledged.
 
-        Returns the current time if there is no such entry, and 0 if its timestamp is unreliable.
+        Returns the current time if there is no such entry, and 0 if its timestamp is unknown.
         """
         sequence = self.cursors[region].sequence + 1
         if sequence <= self.last_sequence:
             try:
                 value = self._engine.get_including_uncommitted(outbox_key(sequence))
+            except ReadFailed:
+                return 0
             except CorruptRecord:
                 value = None
             if value is not None:

@@ -19,7 +19,14 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import Final
 
-from kvnode.errors import CannotStart, CorruptBlock, CorruptRecord, LostKey, UnsupportedFormat
+from kvnode.errors import (
+    CannotStart,
+    CorruptBlock,
+    CorruptRecord,
+    LostKey,
+    ReadFailed,
+    UnsupportedFormat,
+)
 from kvnode.model.attributes import subjects_in
 from kvnode.model.codec import (
     DELETED,
@@ -216,8 +223,10 @@ class RecordStore:
         """Store a record.
 
         ``before`` must be the document's current record, as returned by
-        ``get_including_uncommitted``, or None if there is none.
+        ``get_including_uncommitted``, or None if there is none. Raises ReadFailed, and then stores
+        nothing.
         """
+        self.subjects.update(document_id, before, encoded)
         self._changed_record_count += 1
         if before is None:
             self._engine.note_absent([record_key(document_id)])
@@ -226,7 +235,6 @@ class RecordStore:
         else:
             self._remove_from_indexes(document_id, before, lifetime_of(before))
         self._add_to_indexes(document_id, encoded, lifetime)
-        self.subjects.update(document_id, before, encoded)
         self._engine.put(record_key(document_id), encoded)
 
     def replace_corrupt(self, document_id: bytes, encoded: bytes) -> None:
@@ -236,12 +244,13 @@ class RecordStore:
         the copy belongs in the same time bucket, it is most likely the same record, and the trees
         are still correct. The background scrub checks that soon.
         """
+        previous = self.find_bucket_in_expiry_index(document_id)
+        self.subjects.update(document_id, None, encoded)
         self._changed_record_count += 1
         self._mark_corrupt_record(document_id)
         lifetime = lifetime_of(encoded)
         lasting = lifetime.family is LASTING
         bucket = None if lasting else self.forest.bucket_of(document_id, lifetime)
-        previous = self.find_bucket_in_expiry_index(document_id)
         for segment in (leaf_number_of(document_id), previous, bucket):
             if segment is not None:
                 self.scrub_state.suspect_durably(segment)
@@ -252,7 +261,6 @@ class RecordStore:
         elif bucket is not None:
             # The copy may have a different deletion time.
             self._add_expiry_entry(document_id, lifetime)
-        self.subjects.update(document_id, None, encoded)
         self._engine.put(record_key(document_id), encoded)
 
     def correct_leaf_digest(self, tail: int, digest: int) -> bool:
@@ -291,12 +299,12 @@ class RecordStore:
 
     def remove(self, document_id: bytes, encoded: bytes) -> None:
         """Delete a record that has expired, was purged, or was moved to the quarantine."""
+        self.subjects.update(document_id, encoded, None)
         self._changed_record_count += 1
         self.count -= 1
         self._stale_id_count += 1
         lifetime = lifetime_of(encoded)
         self._remove_from_indexes(document_id, encoded, lifetime)
-        self.subjects.update(document_id, encoded, None)
         self._engine.delete(record_key(document_id))
         if lifetime.family is not EXPIRING and has_create(encoded):
             self.note_dropped_from_leaf(leaf_number_of(document_id))
@@ -412,7 +420,7 @@ class RecordStore:
     ) -> list[tuple[DocumentId, bytes]]:
         """Return a page of the durable records under a Merkle tree node, after the id ``after``.
 
-        Records are in key order, and unreadable ones are skipped. A page is also limited in bytes,
+        Records are in key order, and corrupt blocks are skipped. A page is also limited in bytes,
         so a short page need not be the last: check with ``is_last_page``, or read until a page is
         empty.
         """
@@ -454,15 +462,15 @@ class RecordStore:
         for family in (EXPIRING, DELETED):
             for number, _ in self.forest.bucket_numbers_and_digests(family, partition, 0):
                 bucket = TimeBucket(family, partition, number)
-                # An unreadable entry counts as missing.
-                with contextlib.suppress(CorruptRecord):
-                    if (
-                        self._engine.get_including_uncommitted(
-                            expiry_index_key(bucket, document_id)
-                        )
-                        is not None
-                    ):
+                key = expiry_index_key(bucket, document_id)
+                try:
+                    if self._engine.get_including_uncommitted(key) is not None:
                         return bucket
+                except ReadFailed:
+                    raise
+                except CorruptRecord:
+                    # A corrupt entry counts as missing.
+                    continue
         return None
 
     def first_page_of_partition(self, partition: int, limit: int) -> list[tuple[DocumentId, bytes]]:

@@ -18,6 +18,7 @@ Rules
 from collections.abc import Iterator
 from typing import Final
 
+from kvnode.errors import ReadFailed
 from kvnode.model.attributes import subjects_in
 from kvnode.model.codec import attributes_of
 from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
@@ -60,14 +61,25 @@ class SubjectIndex:
             self.check_for_plain_rows()
 
     def update(self, document_id: bytes, before: bytes | None, after: bytes | None) -> None:
-        """Follow the change of a verified record. None stands for no record."""
+        """Follow the change of a verified record. None stands for no record.
+
+        Raises ReadFailed, in which case the record must stay as it is.
+        """
         old = () if before is None else subjects_in(attributes_of(before))
         new = () if after is None else subjects_in(attributes_of(after))
-        if old != new:
+        if old == new:
+            return
+        removed = []
+        try:
             for subject_hash in old:
-                self.remove(subject_hash[:SUBJECT_PREFIX_BYTES], document_id)
+                self.remove(prefix := subject_hash[:SUBJECT_PREFIX_BYTES], document_id)
+                removed.append(prefix)
             for subject_hash in new:
                 self._add(subject_hash[:SUBJECT_PREFIX_BYTES], document_id)
+        except ReadFailed:
+            for prefix in removed:
+                self._mark_incomplete(prefix)
+            raise
 
     def _add(self, prefix: bytes, document_id: bytes) -> None:
         if self._engine.is_sealing:
@@ -113,11 +125,13 @@ class SubjectIndex:
     # Lost rows (rule 5) ---------------------------------------------------------------------
 
     def drop_lost_row(self, key: bytes) -> None:
-        prefix = key[_PREFIX_IN_KEY]
-        self._engine.delete(key)
         # Nothing could reach the rows below it, or erase their entries.
-        for below, _ in scan_prefix_skipping_corruption(self._engine, key):
-            self._engine.delete(below)
+        below = [row for row, _ in scan_prefix_skipping_corruption(self._engine, key)]
+        for row in (key, *below):
+            self._engine.delete(row)
+        self._mark_incomplete(key[_PREFIX_IN_KEY])
+
+    def _mark_incomplete(self, prefix: bytes) -> None:
         self._engine.put(INCOMPLETE_SUBJECT_PREFIX + prefix, b"")
         self.incomplete.add(prefix)
         self._rebuilding.discard(prefix)

@@ -9,8 +9,8 @@ Rules for votes
 2. A vote is deleted in the batch that stores a record which covers it
    (``kvnode.model.generations``). From then on the record speaks for the vote, so a key without an
    election in flight has no vote.
-3. A replica that cannot read a vote has lost data, and goes on probation
-   (``kvnode.replica.probation``).
+3. A replica whose vote is corrupt has lost data, and goes on probation
+   (``kvnode.replica.probation``). After a read error the vote stays, and the request fails.
 
 Rules for promises
 ------------------
@@ -23,6 +23,7 @@ Rules for promises
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import repeat
 from math import inf
@@ -31,7 +32,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.errors import CorruptRecord, Overloaded
+from kvnode.errors import CorruptRecord, Overloaded, ReadFailed
 from kvnode.model.codec import decode, decode_without_verifying, encode, header_of
 from kvnode.model.generations import Proposal
 from kvnode.runtime.ports import Clock
@@ -204,24 +205,35 @@ class KeyVotes:
         return headers
 
     def get(self, document_id: bytes) -> Vote | None:
-        """Return a key's vote, durable or not. An unreadable vote is dropped (rule 3)."""
+        """Return a key's vote, durable or not. Drops a corrupt vote, and raises ReadFailed."""
         if document_id not in self.open:
             return None
         try:
             row = self._engine.get_including_uncommitted(key_vote_key(document_id))
             return decode_vote(document_id, row or b"")
+        except ReadFailed:
+            raise
         except CorruptRecord:
             self.drop_lost_row(key_vote_key(document_id))
             return None
 
     def drop_lost_row(self, key: bytes) -> None:
-        """Delete a vote that cannot be read (rule 3)."""
+        """Delete a corrupt vote (rule 3)."""
         self.open.pop(document_id := document_id_of(key), None)
         self._engine.delete(key)
         self._on_lost(document_id)
 
     def drop_if_covered(self, document_id: bytes, encoded: bytes) -> None:
-        """Delete a key's vote if it is covered by a verified record that this replica received."""
+        """Delete a key's vote if it is covered by a verified record that this replica received.
+
+        After a read error the vote stays open, until the election that settles it.
+        """
+        if document_id in self.open:
+            with suppress(ReadFailed):
+                self.read_and_drop_if_covered(document_id, encoded)
+
+    def read_and_drop_if_covered(self, document_id: bytes, encoded: bytes) -> None:
+        """Like ``drop_if_covered``, but raise ReadFailed."""
         vote = self.open.get(document_id)
         if vote is None:
             return

@@ -3,7 +3,8 @@
 The runner repeatedly calls each service's ``run_once``, which does a small amount of work. That
 method returns a ``RunOutcome``, or a future to wait for before the next call. A service is stopped
 only between calls. An exception in a service stops the entire node, because a bug must not leave a
-node half running.
+node half running. Only ``ReadFailed`` does not: the call is repeated after a pause, so a service
+must not advance its position before a read has succeeded.
 
 The runner reports two measurements to the throttle (``kvnode.services.background_throttle``). One
 is how long each call occupied the event loop, excluding waits for a disk or a peer. The other is
@@ -13,20 +14,26 @@ how late each pause ended, which shows how busy the event loop is.
 import asyncio
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from functools import partial
+from math import inf
 from typing import Any, Final
 
 import msgspec
 
+from kvnode.errors import ReadFailed
 from kvnode.rpc.timers import TimerCoalescer
 from kvnode.runtime.ports import Clock, Entropy
 from kvnode.services.background_throttle import BackgroundThrottle
 from kvnode.services.service import RunOutcome, Service, wake
+from kvnode.storage.read_errors import RECHECK_INTERVAL_S
 
 #: The random variation of a pause, as a fraction of the service's interval.
 _JITTER_FRACTION: Final = 0.1
 #: The pause after a service has exhausted its byte budget. It is shorter than the budget's burst,
 #: so the token bucket does not overflow during the pause.
 _THROTTLED_PAUSE_S: Final = 0.1
+#: The longest interval before a service's first run. Otherwise a node that restarts more often than
+#: a long interval would never run the service, and so never remove expired documents.
+_FIRST_INTERVAL_MAX_S: Final = 60.0
 
 
 class PeriodicService(msgspec.Struct):
@@ -109,10 +116,10 @@ class Runner:
     async def _run_service(self, service: Service, background_throttle: BackgroundThrottle) -> None:
         """Run one service, with jitter so that nodes don't all work at the same moment."""
         work: RunOutcome | asyncio.Future[None] = RunOutcome.IDLE
-        required_pause_s = 0.0
+        required_pause_s, interval_max_s = 0.0, _FIRST_INTERVAL_MAX_S
         while work is not RunOutcome.FINISHED:
             pause_s = required_pause_s
-            interval_s = service.interval_s
+            interval_s, interval_max_s = min(service.interval_s, interval_max_s), inf
             if isinstance(work, asyncio.Future):
                 await self._wait_until_woken(work)
                 if self.is_stopping:
@@ -137,7 +144,12 @@ class Runner:
             delay_s = max(0.0, self._clock.monotonic_s() - due_s)
             background_throttle.adjust_speed_to_event_loop_lag(delay_s)
             timed_run = _TimedRun(service.run_once(), self._clock)
-            work = await timed_run
+            try:
+                work = await timed_run
+            except* ReadFailed:
+                # The engine reports the error to the log and to `stele doctor`.
+                await self._pause(service, RECHECK_INTERVAL_S)
+                work = RunOutcome.THROTTLED
             more = work is RunOutcome.BUSY or work is RunOutcome.THROTTLED
             required_pause_s = background_throttle.required_pause_s(
                 service.name, timed_run.event_loop_busy_s, more=more

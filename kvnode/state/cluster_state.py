@@ -49,6 +49,7 @@ Rule for the data format
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from enum import IntEnum
+from functools import cached_property, partial
 from typing import Final, NamedTuple
 
 from kvnode.errors import CorruptBlock, UpgradeNotFinalized
@@ -59,6 +60,7 @@ from kvnode.storage.identity import read_format_version, write_format_version
 from kvnode.storage.keys import (
     FILE_IDENTITY_KEY,
     LAYOUT_PREFIX,
+    OWN_INCARNATION_PREFIX,
     PEER_INCARNATION_PREFIX,
     REGION_STATE_PREFIX,
     node_or_region_in_key,
@@ -100,6 +102,22 @@ class Incarnations:
         #: The incarnation number at which the copy was detected. A peer that knows an earlier one
         #: knew the files before they were copied.
         self._incarnation_at_copy_detection = 0
+        #: The keys of the rows that have no durable version yet.
+        self._new_keys: set[bytes] = set()
+
+    @cached_property
+    def _rows(self) -> dict[bytes, bytes]:
+        """The rows, durable or not. The start reads them, so a read error fails no handshake."""
+        prefixes = FILE_IDENTITY_KEY, OWN_INCARNATION_PREFIX, PEER_INCARNATION_PREFIX
+        return {key: row for prefix in prefixes for key, row in scan_prefix(self._engine, prefix)}
+
+    def _put(self, key: bytes, row: bytes) -> None:
+        if key not in self._rows:
+            self._new_keys.add(key)
+        self._rows[key] = row
+        self._engine.put(key, row)
+        if key in self._new_keys:
+            self._engine.call_when_durable(partial(self._new_keys.discard, key), deferrable=True)
 
     def detect_copied_disk(self, file_identity: bytes, now_ms: int, incarnation: int) -> bool:
         """Mark this disk as possibly stale if its files were copied since the last start.
@@ -107,7 +125,7 @@ class Incarnations:
         ``file_identity`` is a value that changes when the files are copied (see
         ``kvnode.storage.disk``). Call this once, at start-up. Returns whether they were copied.
         """
-        row = self._engine.get_including_uncommitted(FILE_IDENTITY_KEY)
+        row = self._rows.get(FILE_IDENTITY_KEY)
         if row is not None:
             self.copy_detected_ms, self._incarnation_at_copy_detection = (
                 _COPIED_DISK_STATE_ROW.unpack_from(row)
@@ -119,7 +137,7 @@ class Incarnations:
             self.copy_detected_ms = now_ms
         elif not file_identity:
             return False
-        self._engine.put(
+        self._put(
             FILE_IDENTITY_KEY,
             _COPIED_DISK_STATE_ROW.pack(self.copy_detected_ms, self._incarnation_at_copy_detection)
             + file_identity,
@@ -149,10 +167,10 @@ class Incarnations:
 
         Call this once the disk is known to be current, or its missing data has been identified.
         """
-        row = self._engine.get_including_uncommitted(FILE_IDENTITY_KEY)
+        row = self._rows.get(FILE_IDENTITY_KEY)
         if self.copy_detected_ms and row is not None:
             self.copy_detected_ms = 0
-            self._engine.put(
+            self._put(
                 FILE_IDENTITY_KEY,
                 bytes(_COPIED_DISK_STATE_ROW.size) + row[_COPIED_DISK_STATE_ROW.size :],
             )
@@ -175,8 +193,8 @@ class Incarnations:
     def when_peer_start_is_durable(self, peer: NodeId, done: Callable[[], None]) -> None:
         """Call ``done`` when a peer's newest incarnation is durable, even on a full disk."""
         key = peer_incarnation_key(peer)
-        row, note = self._engine.get_including_uncommitted(key), None
-        if row is not None and row != self._engine.get(key):
+        row, note = self._rows.get(key), None
+        if row is not None and not self._engine.is_range_durable(key, key + b"\x00"):
             note = DiskFullNote(
                 _PEER_START_NOTE_KIND,
                 _INCARNATION_ROW.pack(*decode_incarnations(row)[-1]) + peer.encode(),
@@ -217,14 +235,15 @@ class Incarnations:
         if peers is None:
             peers = [
                 node_or_region_in_key(key)
-                for key, _ in scan_prefix(self._engine, PEER_INCARNATION_PREFIX)
+                for key in self._rows
+                if key.startswith(PEER_INCARNATION_PREFIX) and key not in self._new_keys
             ]
         stored = [(node, self._stored_incarnations(node)) for node in sorted(peers)]
         found = [(node, incarnations[-1]) for node, incarnations in stored if incarnations]
         return [entry for entry in found if entry[0] != listener or not self.copy_detected_ms]
 
     def has_own_incarnation(self, incarnation: Incarnation) -> bool:
-        return self._engine.get_including_uncommitted(own_incarnation_key(*incarnation)) is not None
+        return own_incarnation_key(*incarnation) in self._rows
 
     def record_own_incarnation(self, incarnation: Incarnation) -> None:
         """Record a start (incarnation) of this node.
@@ -232,7 +251,7 @@ class Incarnations:
         If the start reveals that this disk is stale, the caller must take the partitions out of
         service (fence them) in the same write batch.
         """
-        self._engine.put(own_incarnation_key(*incarnation), b"")
+        self._put(own_incarnation_key(*incarnation), b"")
 
     def _stored_incarnations(self, peer: NodeId) -> list[Incarnation]:
         """Return the stored starts (incarnations) of a peer.
@@ -240,11 +259,11 @@ class Incarnations:
         The first is normally the last start that the peer reported itself. A newer one that was
         learned through gossip may follow.
         """
-        row = self._engine.get_including_uncommitted(peer_incarnation_key(peer))
+        row = self._rows.get(peer_incarnation_key(peer))
         return decode_incarnations(row) if row is not None else []
 
     def _store_peer_incarnations(self, peer: NodeId, incarnations: Sequence[Incarnation]) -> None:
-        self._engine.put(
+        self._put(
             peer_incarnation_key(peer),
             b"".join(_INCARNATION_ROW.pack(*incarnation) for incarnation in incarnations),
         )

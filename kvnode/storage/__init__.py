@@ -7,7 +7,10 @@
     backlog.py     how long large writes should wait while compaction is behind
     tables.py      lists LevelDB's files, to verify that erasure has rewritten them
     places.py      the places beside the database that may hold content
+    strays.py      the files that are named like LevelDB's, but that it does not know
+    mounts.py      whether the file system keeps the keys that erasure has overwritten
     database.py    creates and opens databases
+    read_errors.py when a failed read counts as corruption
     recovery/      handles corrupt files, and writes torn by a power cut
     identity.py    a database's cluster, node and start count
     migration.py   raises the format of a stopped cluster's databases

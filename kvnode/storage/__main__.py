@@ -1,7 +1,9 @@
 """Create empty databases for nodes, or migrate those of an earlier release.
 
 After a power cut, an older release could mistake a node's database for corrupt and replace it with
-an empty one. --find-aside lists such databases, and --take-back recovers them.
+an empty one. A node also does that if its key files and its tables are from different moments, as
+in a file-by-file copy of a running node. --find-aside lists such databases, and --take-back
+recovers them.
 """
 
 # This is a separate command because it needs only a small part of a node, and a new cluster creates
@@ -53,16 +55,16 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
         const=_list_recoverable_databases,
         dest="act",
         help="Do not create a database. Instead, print a JSON list of the intact databases that "
-        "Stele 0.1.0 mistook for corrupt after a power cut. --take-back can recover them.",
+        "the node has moved to damaged-*. --take-back can recover them.",
     )
     mode.add_argument(
         "--take-back",
         action="store_const",
         const=_recover_databases,
         dest="act",
-        help="Recover data after a power cut under release 0.1.0, which could move an intact "
-        "database to damaged-*. That data is merged into the current database. The node must be "
-        "stopped.",
+        help="Merge the intact databases in damaged-* into the current one. Stop the node first, "
+        "and run this as the owner of its files. Then start it, and run `stele trust` if "
+        "`stele doctor` suggests that.",
     )
     mode.add_argument(
         "--migrate",

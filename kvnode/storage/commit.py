@@ -47,6 +47,7 @@ from typing import Final, Protocol, TypeVar
 
 from kvnode.errors import CorruptBlock, Overloaded
 from kvnode.runtime.ports import CorruptionTolerantScanResult
+from kvnode.storage.mounts import MediumRisk
 from kvnode.storage.notes import DiskFullNote
 
 #: New values by key. None deletes the key.
@@ -192,6 +193,8 @@ class Engine(ABC):
 
         The scan ends early after ``limit`` pairs, or once the values add up to ``bytes_max``. The
         caller can then continue after the last key.
+
+        Raises ReadFailed: a row that the disk fails to read is never skipped.
         """
 
     @abstractmethod
@@ -234,10 +237,14 @@ class Engine(ABC):
         return call()
 
     def old_database_directories(self) -> list[str]:
-        """Return the directories that hold old databases of this node, such as corrupt ones.
+        """Return the old databases and stray files in this node's directory.
 
-        Erasing a document does not remove it from these directories. Raises OSError.
+        Erasing a document does not remove it from these places. Raises OSError.
         """
+        return []
+
+    def medium_risks(self) -> list[MediumRisk]:
+        """Return the ways in which the file system may keep what was erased from the files."""
         return []
 
     def prepare_to_close(self) -> None:  # noqa: B027 - most engines have nothing to do

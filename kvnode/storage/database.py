@@ -26,11 +26,10 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from kvnode.errors import CannotStart, DatabaseCorrupt
+from kvnode.errors import CannotStart, DatabaseCorrupt, DatabaseUnreadable
 from kvnode.native import core, leveldb
 from kvnode.storage.commit import WRITE_BUFFER_BYTES, KeyValueChanges
-from kvnode.storage.disk import DISK_FULL_ERRNOS, has_free_space
-from kvnode.storage.recovery.mapped import has_io_error_on_read
+from kvnode.storage.disk import DISK_FULL_ERRNOS, exists, files_like, has_free_space
 from kvnode.storage.recovery.powercut import find_corruption_and_torn_writes
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES
 
@@ -101,7 +100,7 @@ def open_database(
         )
         raise CannotStart(msg)
     try:
-        if not (directory / "CURRENT").is_file():
+        if not exists(directory / "CURRENT"):
             corruption: str | None = "its CURRENT file is missing"
         else:
             with lock_database(directory):
@@ -113,7 +112,7 @@ def open_database(
             return _open(directory, write_buffer_bytes, create_if_missing=False)
     except (leveldb.Error, OSError) as error:
         msg = f"LevelDB cannot open {directory}: {error_message_of(error)}"
-        raise (DatabaseCorrupt if is_corruption(error) else CannotStart)(msg) from error
+        raise _start_error(error, msg) from error
     msg = f"the database in {directory} is corrupt: {corruption}"
     raise DatabaseCorrupt(msg)
 
@@ -124,7 +123,7 @@ def can_open_read_only() -> bool:
 
 def fsync_write_ahead_logs(directory: Path) -> None:
     """Fsync LevelDB's logs, so that a power cut loses no batch that has been written."""
-    for log in directory.glob("*.log"):
+    for log in files_like(directory, "*.log"):
         # LevelDB removes a log only after it has synced the table that replaces it.
         with suppress(FileNotFoundError), log.open("rb") as opened:
             os.fsync(opened.fileno())
@@ -136,7 +135,7 @@ def has_space_to_open(directory: Path) -> bool:
     On opening, LevelDB copies its logs to tables, and its MANIFEST to a new file.
     """
     copied_bytes = 0
-    for path in (*directory.glob("*.log"), *directory.glob("MANIFEST-*")):
+    for path in files_like(directory, "*.log", "MANIFEST-*"):
         # If the database is still open, LevelDB may be removing a log.
         with suppress(FileNotFoundError):
             copied_bytes += path.stat().st_size
@@ -212,7 +211,7 @@ def check_key_readable(directory: Path, key: bytes) -> None:
             database.get(key, verify_checksums=True)
         except leveldb.Error as error:
             msg = f"LevelDB cannot read {directory}: {error_message_of(error)}"
-            raise (DatabaseCorrupt if is_corruption(error) else CannotStart)(msg) from error
+            raise _start_error(error, msg) from error
 
 
 def is_corruption(error: BaseException) -> bool:
@@ -222,15 +221,20 @@ def is_corruption(error: BaseException) -> bool:
     later writes with that error.
     """
     # EINVAL: a corrupt offset in a table may point past its end.
-    if isinstance(error, leveldb.CorruptionError) or _has_errno(error, errno.EINVAL):
-        return True
-    # An I/O error may be transient, so read the file once more.
-    match = (
-        _IO_ERROR_PATTERN.fullmatch(error_message_of(error))
-        if isinstance(error, leveldb.IOError)
-        else None
-    )
-    return match is not None and Path(match[1]).exists() and has_io_error_on_read(Path(match[1]))
+    return isinstance(error, leveldb.CorruptionError) or _has_errno(error, errno.EINVAL)
+
+
+def file_with_io_error(error: BaseException) -> Path | None:
+    """Return the file for which LevelDB reports EIO, or None for any other error."""
+    is_io_error = isinstance(error, leveldb.IOError)
+    match = _IO_ERROR_PATTERN.fullmatch(error_message_of(error)) if is_io_error else None
+    return Path(match[1]) if match else None
+
+
+def _start_error(error: BaseException, message: str) -> CannotStart:
+    if file := file_with_io_error(error):
+        return DatabaseUnreadable(message, file=str(file))
+    return (DatabaseCorrupt if is_corruption(error) else CannotStart)(message)
 
 
 def is_disk_full_error(error: BaseException) -> bool:
@@ -243,7 +247,11 @@ def is_disk_full_error(error: BaseException) -> bool:
 
 
 def _has_database(directory: Path) -> bool:
-    return any(next(directory.glob(files), None) for files in _DATABASE_FILE_PATTERNS)
+    """Raises CannotStart."""
+    try:
+        return bool(files_like(directory, *_DATABASE_FILE_PATTERNS))
+    except OSError as error:
+        raise CannotStart(f"cannot list the files in {directory}: {error}") from error
 
 
 def _has_errno(error: BaseException, number: int) -> bool:

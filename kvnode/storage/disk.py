@@ -25,6 +25,7 @@ import errno
 import os
 import struct
 import tempfile
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
@@ -175,6 +176,27 @@ def lock_file_inode_and_birth_time(directory: Path) -> bytes:
         raise OSError(number, os.strerror(number), str(path))
     mask, inode, born_s, born_ns = _STATX_FIELDS.unpack_from(buffer.raw)
     return struct.pack(">QqI", inode, born_s, born_ns) if mask & _STATX_BTIME else b""
+
+
+def exists(path: Path) -> bool:
+    """Return whether a file exists. Raises OSError, which ``Path.exists`` hides in Python 3.14."""
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
+
+
+def files_like(directory: Path, *patterns: str) -> list[Path]:
+    """Return a directory's entries that match a pattern, sorted; none if it does not exist.
+
+    Raises OSError, where ``Path.glob`` would return too few.
+    """
+    try:
+        paths = sorted(directory.iterdir())
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    return [path for path in paths if any(fnmatchcase(path.name, one) for one in patterns)]
 
 
 def sync_directory(directory: Path) -> None:

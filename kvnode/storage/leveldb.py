@@ -28,9 +28,10 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from kvnode.errors import CannotStart, CorruptBlock
+from kvnode.errors import CannotStart, CorruptBlock, ReadFailed
 from kvnode.native import core, leveldb
 from kvnode.runtime.ports import CorruptionTolerantScanResult
+from kvnode.runtime.system import SystemClock
 from kvnode.storage import writer
 from kvnode.storage.backlog import CompactionBacklog
 from kvnode.storage.commit import (
@@ -41,18 +42,28 @@ from kvnode.storage.commit import (
 )
 from kvnode.storage.database import (
     can_open_read_only,
+    error_message_of,
+    file_with_io_error,
     fsync_write_ahead_logs,
     has_space_to_open,
+    is_corruption,
     is_disk_full_error,
     open_database,
 )
 from kvnode.storage.disk import sync_directory
+from kvnode.storage.mounts import MediumRisk, inspect_mount
 from kvnode.storage.notes import DiskFullNote, read_disk_full_notes, write_disk_full_note
-from kvnode.storage.places import places_outside_database, still_exists
+from kvnode.storage.places import (
+    name_remaining,
+    places_outside_database,
+    unjudged_system_directories,
+)
 from kvnode.storage.recovery.logcheck import Table
 from kvnode.storage.recovery.replacement import truncate_torn_writes
+from kvnode.storage.recovery.unreadable import UnreadableTables
 from kvnode.storage.sealing.engine import SealingEngine
 from kvnode.storage.sealing.page_files import DiskPageFile, has_key_files, open_key_files
+from kvnode.storage.strays import StrayFinder
 from kvnode.storage.tables import (
     file_numbers,
     manifest_and_info_log_bytes,
@@ -67,6 +78,8 @@ SPACE_CHECK_INTERVAL_S: Final = 1.0
 #: much more. That takes about 100 GB of compactions.
 REOPEN_SLACK_BYTES: Final = 8 * 1024 * 1024
 REOPEN_CHECK_INTERVAL_S: Final = 10.0
+#: Health checks ask for the mount's options, which a remount can change.
+_MEDIUM_CHECK_INTERVAL_S: Final = 5.0
 #: The tables in level 0 are counted whenever this much has been committed.
 _BACKLOG_CHECK_BYTES: Final = 256 * 1024
 #: Parameters of mallopt(3).
@@ -95,6 +108,7 @@ class LevelDBEngine(SealingEngine):
         on_out_of_space_changed: Called with each new value of ``out_of_space``. Without this
             callback, the engine fails on a full disk instead of waiting for space.
         only_to_read: Accept key files that do not match the tables. Nothing may be written.
+        bad_pages: See ``KeyFile.load``.
 
     Raises:
         DatabaseCorrupt, CannotStart: See ``kvnode.storage.database.open_database``. The same
@@ -112,8 +126,11 @@ class LevelDBEngine(SealingEngine):
         on_out_of_space_changed: Callable[[bool], None] | None = None,
         write_buffer_bytes: int = WRITE_BUFFER_BYTES,
         only_to_read: bool = False,
+        bad_pages: frozenset[int] = frozenset(),
+        now_s: Callable[[], float] | None = None,
     ) -> None:
-        super().__init__(loop, failed)
+        super().__init__(loop, failed, now_s or SystemClock().monotonic_with_suspend_s)
+        self._unreadable_tables = UnreadableTables(self.run_in_background)
         self._directory = directory
         self._write_buffer_bytes = write_buffer_bytes
         self._backlog = CompactionBacklog(write_buffer_bytes)
@@ -150,13 +167,17 @@ class LevelDBEngine(SealingEngine):
         self._last_compaction_task: Future[Any] | None = None
         #: The result of the last search for places outside the database, or why it failed.
         self._places: list[Path] | OSError = _places_or_error(directory)
+        flush = partial(self._compact_range, _KEY_AFTER_ALL_OTHERS, _KEY_AFTER_ALL_OTHERS)
+        self._strays = StrayFinder(directory, self.run_key_file_io, flush)
+        self._medium_risks: list[MediumRisk] = []
+        self._medium_checked_at_s = -inf
         self._reopen_timer: asyncio.TimerHandle | None = None
         #: The size of the MANIFEST and LOG at which plyvel's database is reopened; 0 if unknown.
         self._reopen_at_bytes = 0
         # A compaction can take minutes, and keys must not wait for it.
         self._key_file_executor = ThreadPoolExecutor(1, thread_name_prefix="key-files")
         try:
-            self._load_keys(only_to_read=only_to_read)
+            self._load_keys(only_to_read=only_to_read, bad_pages=bad_pages)
         except CannotStart:
             self._close_files()
             raise
@@ -180,12 +201,27 @@ class LevelDBEngine(SealingEngine):
         return open_database(self._directory, write_buffer_bytes=self._write_buffer_bytes)
 
     def get_stored(self, key: bytes) -> bytes | None:
-        """Return the durable value. Raises CorruptBlock when a block fails its checksum."""
+        """Return the durable value. Raises CorruptBlock or ReadFailed."""
         try:
             return self._database.get(key, verify_checksums=True)  # type: ignore[no-any-return]
         except leveldb.Error as error:
+            self._require_corruption(error)
             msg = f"LevelDB cannot read a key: {error}"
             raise CorruptBlock(msg) from error
+
+    def _require_corruption(self, error: BaseException) -> None:
+        """Raise ReadFailed if the error of a read may pass, such as EIO or EMFILE."""
+        table = file_with_io_error(error)
+        if is_corruption(error) or table in self._unreadable_tables.bad:
+            return
+        if table is not None:
+            self._unreadable_tables.note_error(table)
+        detail = f"LevelDB cannot read its files ({error_message_of(error)}): check the disk"
+        raise ReadFailed(detail) from error
+
+    @property
+    def has_read_errors(self) -> bool:
+        return super().has_read_errors or bool(self._unreadable_tables.checks)
 
     def scan_stored(
         self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf
@@ -206,6 +242,8 @@ class LevelDBEngine(SealingEngine):
                 start += b"\x00"
                 try:
                     value = self.get_stored(after)
+                except ReadFailed:
+                    raise
                 except CorruptBlock:
                     after = start
                 else:
@@ -249,7 +287,8 @@ class LevelDBEngine(SealingEngine):
                 if len(pairs) == limit or bytes_max <= 0:
                     break
                 iterator.next()
-        except leveldb.Error:
+        except leveldb.Error as error:
+            self._require_corruption(error)
             if pairs:
                 start = max(start, pairs[-1][0] + b"\x00")
             return start, min(iterator.key(), stop) if iterator.valid() else stop
@@ -408,13 +447,28 @@ class LevelDBEngine(SealingEngine):
         if self._is_closing:
             raise DiskErasureFailed("the erasure cannot be confirmed, because the node is stopping")
         # An operator may have copied the files meanwhile, with these keys.
-        self._places = await self.run_key_file_io(partial(_places_or_error, self._directory))
+        places = await self.run_key_file_io(partial(_places_or_error, self._directory))
+        try:
+            if isinstance(places, list):
+                places = [*dict.fromkeys([*places, *await self._strays.find()])]
+        except OSError as error:
+            places = error.with_traceback(None)
+        self._places = places
 
     def old_database_directories(self) -> list[str]:
         # Each erasure searches for them.
         if isinstance(self._places, OSError):
             raise OSError(f"cannot search {self._directory} for old databases: {self._places}")
-        return [str(place) for place in self._places if still_exists(place)]
+        return name_remaining(self._places)
+
+    def medium_risks(self) -> list[MediumRisk]:
+        if self._loop.time() >= self._medium_checked_at_s + _MEDIUM_CHECK_INTERVAL_S:
+            self._medium_checked_at_s = self._loop.time()
+            self._medium_risks = inspect_mount(self._directory) + [
+                MediumRisk("disk-unchecked", f"the file system may keep old files in {name}")
+                for name in name_remaining(unjudged_system_directories(self._directory))
+            ]
+        return self._medium_risks
 
     def _estimate_compacted_bytes(self, before_bytes: int, start: bytes, stop: bytes) -> int:
         # LevelDB's statistics are in MiB, and the range may be smaller than that.
@@ -442,6 +496,7 @@ class LevelDBEngine(SealingEngine):
                 timer.cancel()
         if self.key_ring is not None:
             self.key_ring.stop()
+        self._unreadable_tables.stop()
         self._key_file_executor.shutdown()
         while self._key_files:
             self._key_files.pop().close()

@@ -30,6 +30,7 @@ from kvnode.storage.database import (
     error_message_of,
     open_database,
 )
+from kvnode.storage.disk import exists
 from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.storage.recovery.replacement import CORRUPTION_MARKER_NAME, truncate_torn_writes
@@ -76,7 +77,7 @@ def read_identity(directory: Path) -> DatabaseIdentity:
 
     With the native core, no file changes. Otherwise LevelDB rewrites its log, but no row changes.
     """
-    if (directory / CORRUPTION_MARKER_NAME).exists():
+    if exists(directory / CORRUPTION_MARKER_NAME):
         raise CannotStart(f"the database in {directory} is marked as corrupt")
     with closing(open_database(directory, read_only=can_open_read_only())) as database:
         try:

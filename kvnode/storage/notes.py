@@ -12,7 +12,7 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
-from kvnode.storage.disk import sync_directory
+from kvnode.storage.disk import exists, sync_directory
 
 
 class DiskFullNote(NamedTuple):
@@ -30,7 +30,7 @@ def write_disk_full_note(directory: Path, note: DiskFullNote) -> bool:
 
     Returns False if the same note was already saved. Raises OSError.
     """
-    is_new = not note.path(directory).exists()
+    is_new = not exists(note.path(directory))
     note.path(directory).touch()
     sync_directory(directory)
     return is_new

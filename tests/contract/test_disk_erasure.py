@@ -8,6 +8,7 @@ import os
 import shutil
 import threading
 from contextlib import closing
+from pathlib import Path
 from random import Random
 from unittest.mock import Mock, patch
 
@@ -276,3 +277,31 @@ def test_rewriting_a_range_keeps_its_sealed_rows_readable(bench):
     bench.run(bench.engine.destroy_dropped_keys())
     bench.reopen()
     assert (holders(bench), bench.engine.get(b"hint")) == ([], b"sealed")
+
+
+def search_for_places(bench):
+    bench.run(bench.engine.destroy_dropped_keys())
+    return [Path(place).name for place in bench.engine.old_database_directories()]
+
+
+@pytest.mark.parametrize("name", ["999999.log", "MANIFEST-999999", "KEYS.0.bak"])
+def test_engine_names_a_stray_file_that_leveldb_would_keep(bench, name):
+    replace_secret(bench)
+    assert search_for_places(bench) == []
+    (bench.directory / name).write_bytes(SECRET)
+    assert search_for_places(bench) == [name]
+    (bench.directory / name).unlink()
+    assert search_for_places(bench) == []
+
+
+def test_erasure_leaves_no_old_table_that_was_copied_back(bench):
+    replace_secret(bench)
+    bench.reopen()
+    assert search_for_places(bench) == []
+    tables = {path: path.read_bytes() for path in bench.directory.glob("*.ldb")}
+    bench.run(bench.engine.erase_deleted_from_disk(b"", b"\xff"))
+    assert not holders(bench)
+    for path, content in tables.items():
+        path.write_bytes(content)
+    assert holders(bench)
+    assert (search_for_places(bench), holders(bench)) == ([], [])

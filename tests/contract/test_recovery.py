@@ -5,19 +5,20 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.__main__ import _start_node
-from kvnode.errors import CannotStart, CorruptBlock
+from kvnode.__main__ import _open_storage_engine, _start_node
+from kvnode.errors import CannotStart, CorruptBlock, DatabaseUnreadable, ReadFailed
 from kvnode.native import leveldb
-from kvnode.storage import database
+from kvnode.storage import database, read_errors
 from kvnode.storage.database import (
     create_database,
     is_corruption,
@@ -32,15 +33,19 @@ from kvnode.storage.identity import (
 )
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
 from kvnode.storage.leveldb import LevelDBEngine
-from kvnode.storage.recovery import replacement
+from kvnode.storage.recovery import replacement, unreadable
 from kvnode.storage.recovery.mapped import (
     SIGBUS_MESSAGE,
-    describe_unreadable_table,
+    describe_truncated_table,
     has_io_error_on_read,
     last_fatal_signal,
+    request_table_check,
 )
 from kvnode.storage.recovery.replacement import mark_corrupt, replace_if_corrupt
+from kvnode.storage.recovery.unreadable import open_when_readable
+from kvnode.topology.settings import StorageSettings
 from tests.contract.databases import NOW_MS, OWN, build
+from tests.support.owners import virtually
 from tests.support.torn import files_of, found_at_start, memory_directory, rows_in
 
 
@@ -361,13 +366,13 @@ for number in range(300):
 def test_crash_by_sigbus_is_recorded_and_the_truncated_table_file_is_identified(tmp_path):
     """Otherwise every start would crash the same way, and no log would say why."""
     build(tmp_path, [300, 1], 1)
-    assert (last_fatal_signal(tmp_path), describe_unreadable_table(tmp_path)) == ("", None)
+    assert (last_fatal_signal(tmp_path), describe_truncated_table(tmp_path)) == ("", None)
 
     done = subprocess.run([sys.executable, "-c", READS_WHAT_IS_GONE, str(tmp_path)], check=False)
 
     assert done.returncode == -signal.SIGBUS
     assert last_fatal_signal(tmp_path) == SIGBUS_MESSAGE
-    damage = describe_unreadable_table(tmp_path)
+    damage = describe_truncated_table(tmp_path)
     assert damage is not None
     assert damage.endswith("is truncated")
 
@@ -384,7 +389,7 @@ def test_sigsegv_is_recorded_as_a_crash_cause_but_sigkill_is_not(tmp_path):
         assert last_fatal_signal(tmp_path) == noted
 
 
-def test_io_error_counts_as_corruption_only_if_rereading_the_table_file_also_fails(tmp_path):
+def test_io_error_is_no_corruption_even_if_rereading_the_table_file_also_fails(tmp_path):
     """A loose cable may have caused the error, on all nodes of a shelf at once."""
     build(tmp_path, [300, 1], 1)
     table = next(tmp_path.glob("*.ldb"))
@@ -394,12 +399,103 @@ def test_io_error_counts_as_corruption_only_if_rereading_the_table_file_also_fai
 
     table.unlink()
     table.symlink_to(UNREADABLE)
-    assert is_corruption(error)
-    assert describe_unreadable_table(tmp_path) == f"{table.name} can't be read: Input/output error"
+    assert not is_corruption(error)
+    with pytest.raises(DatabaseUnreadable, match=f"{table.name} can't be read: Input/output error"):
+        describe_truncated_table(tmp_path)
 
 
 def test_partially_written_table_is_not_corruption(tmp_path):
     """Compactions do most of the reading, so the signal often arrives with a table half written."""
     build(tmp_path, [300, 1], 1)
     (tmp_path / "000099.ldb").write_bytes(bytes(5000))
-    assert describe_unreadable_table(tmp_path) is None
+    assert describe_truncated_table(tmp_path) is None
+
+
+# Read errors
+
+
+@contextmanager
+def unreadable_file(path):
+    kept = path.rename(path.parent.with_name("kept"))
+    path.symlink_to(UNREADABLE)
+    yield
+    kept.replace(path)
+
+
+def start(directory, bad_pages=frozenset()):
+    with patch("kvnode.__main__.record_fatal_signals"):
+        return _open_storage_engine(
+            directory, OWN, StorageSettings(), Mock(), Mock(), bad_pages=bad_pages
+        )
+
+
+@pytest.mark.parametrize("pattern", ["CURRENT", "MANIFEST-*", "*.ldb", "FAULT"])
+async def test_start_that_cannot_read_a_file_changes_nothing(tmp_path, pattern):
+    """The previous process has died of the same error."""
+    held = build(directory := tmp_path / "a1", [300, 5], 1)
+    request_table_check(directory)
+    before = files_of(directory)
+    with unreadable_file(next(directory.glob(pattern))), pytest.raises(CannotStart, match="Input/"):
+        start(directory)
+    assert files_of(directory) == before
+    engine = start(directory)
+    assert all(engine.get(key) == value for key, value in held.items())
+    await engine.close()
+
+
+def test_start_that_meets_a_read_error_in_a_row_keeps_the_database(tmp_path):
+    async def fail():
+        raise ReadFailed("no path")
+
+    with pytest.raises(DatabaseUnreadable, match="no path"):
+        asyncio.run(_start_node(SimpleNamespace(start=fail), tmp_path, Mock()))
+    assert not (tmp_path / replacement.CORRUPTION_MARKER_NAME).exists()
+
+
+@pytest.mark.parametrize("is_lasting", [False, True])
+@virtually
+async def test_start_waits_for_a_table_and_replaces_the_database_only_for_a_bad_sector(
+    tmp_path, is_lasting
+):
+    build(directory := tmp_path / "a1", [300, 5], 1)
+    request_table_check(directory)
+
+    def check(_):
+        with patch("kvnode.__main__.LevelDBEngine"):
+            start(directory)
+
+    with unreadable_file(next(directory.glob("*.ldb"))):
+        opening = asyncio.create_task(open_when_readable(check, Mock()))
+        await asyncio.sleep(read_errors.BAD_SECTOR_AFTER_S + (10 if is_lasting else -10))
+        assert opening.done() == is_lasting
+    await opening
+    assert bool([*directory.glob("damaged-*")]) == is_lasting
+
+
+@pytest.mark.parametrize("reason", ["Input/output error", "Too many open files"])
+async def test_failed_read_of_a_table_is_neither_corruption_nor_a_gap(tmp_path, reason):
+    build(tmp_path, [5], 1)
+    engine = LevelDBEngine(tmp_path, asyncio.get_running_loop(), fsync="os", failed=Mock())
+    error = leveldb.IOError(f"IO error: {tmp_path}/000005.ldb: {reason}".encode())
+    failing = Mock(**{"get.side_effect": error})
+    failing.raw_iterator.return_value.seek.side_effect = error
+    with patch.object(engine, "_database", failing):
+        for read in (partial(engine.get, b"r"), partial(engine.scan_stored, b"r", b"s", 1)):
+            with pytest.raises(ReadFailed, match=reason):
+                read()
+    await engine.close()
+
+
+@virtually
+async def test_table_of_an_open_database_counts_as_bad_only_if_its_error_lasts(tmp_path):
+    async def run(call):
+        return call()
+
+    build(directory := tmp_path / "a1", [300, 5], 1)
+    tables, table = unreadable.UnreadableTables(run), next(directory.glob("*.ldb"))
+    for lasts_s, bad in ((-10, set()), (-10, set()), (10, {table})):
+        with unreadable_file(table):
+            tables.note_error(table)
+            await asyncio.sleep(read_errors.BAD_SECTOR_AFTER_S + lasts_s)
+        await asyncio.sleep(5)
+        assert (tables.bad, tables.checks) == (bad, {})

@@ -16,7 +16,7 @@ from cluster.backup.nodes import NodeFailed
 from cluster.backup.storage import BackupError
 from cluster.erasure import driver
 from kvnode.admin.reports import report_backup_info
-from kvnode.errors import AdminRequestRefused, StoreError
+from kvnode.errors import AdminRequestRefused, ReadFailed, StoreError
 from kvnode.views.backup import with_common_time
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import ignore_late_answer
@@ -125,5 +125,5 @@ class SimNodes:
             raise NodeFailed(self.errors_by_node[node])
         try:
             return task.result()
-        except ValueError as error:
+        except (ValueError, ReadFailed) as error:
             raise NodeFailed(str(error)) from error

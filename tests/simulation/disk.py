@@ -89,6 +89,11 @@ class SimDisk(MemoryDisk):
         stored, self.values[key] = self.stored(key), _flipped(self.values[key], -1)
         self.sealed[key] = self.values[key], stored
 
+    def lose_with_bad_page(self, key):
+        """Let a row's key be overwritten, because its page will never be read again."""
+        self._rows_by_key.pop(self.key_of(key))
+        self.note_key_lost(key)
+
     def forget_rows(self):
         """Show the checks an empty disk."""
         MemoryDisk.replace(self, {})

@@ -44,6 +44,7 @@ from tests.simulation.operators import Backups, SettingsChanges
 from tests.simulation.plan import Plan
 from tests.simulation.programs import Programs
 from tests.simulation.progress import probe
+from tests.simulation.read_errors import ReadErrors
 from tests.simulation.returning import Returns
 from tests.simulation.run import simulate
 from tests.simulation.strikes import OldDisks, Strikes, Words
@@ -123,6 +124,7 @@ def _faults(cluster, plan, chance):
     kinds = {
         "clocks": ClockFaults,
         "broken_link": BrokenLink,
+        "read_errors": ReadErrors,
         "region_faults": RegionNemesis,
         "failover": Failover,
         "interruptions": InterruptedElections,

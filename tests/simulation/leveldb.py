@@ -16,6 +16,7 @@ Rules
    make room, open the database again, and repeat the batch.
 6. The engine reads real key files. Its writes also go to ``key_files``, which checks them, and
    decides what a crash or a fault leaves. That is then copied to the real files.
+7. The engine gets LevelDB's own error for a read that fails. The checks of the disk bypass that.
 """
 
 import errno
@@ -35,6 +36,7 @@ from kvnode.native import leveldb
 from kvnode.storage.database import create_database, open_database
 from kvnode.storage.identity import decode_identity, decode_replaced_database_marker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
+from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.recovery.replacement import mark_corrupt
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES, open_key_files
 from tests.simulation import cluster
@@ -82,7 +84,7 @@ class LevelDBDisk(SimDisk):
     def opened(self, engine):
         """Check that a start has found all that was durable (rule 3)."""
         self.engine, self._synced = engine, None
-        found = rows_in(engine._database)
+        found = rows_in(engine._database.real)
         found.pop(PADDING_KEY, None)
         if self.is_damaged and REPLACED_DATABASE_MARKER_KEY not in found:
             # The node is about to notice.
@@ -136,7 +138,7 @@ class LevelDBDisk(SimDisk):
             if sync:
                 self._synced = None
             self._commit(changes, stored)
-            if any(self.engine._database.get(key) != value for key, value in stored.items()):
+            if any(self.engine._database.real.get(key) != value for key, value in stored.items()):
                 self.losses.append(f"LevelDB on {self.name} does not return what was written")
         if self.failing is not None:
             raise self._error(errno.EIO)
@@ -268,6 +270,10 @@ class _MirroredFile:
     def __getattr__(self, name):
         return getattr(self._real, name)
 
+    def read(self, offset, size):
+        self._mirror.check_readable(offset)
+        return self._real.read(offset, size)
+
     def write(self, offset, page):
         self._mirror.write(offset, page)
         self._real.write(offset, page)
@@ -281,6 +287,48 @@ class _MirroredFile:
         self._real.truncate(size)
 
 
+class _FailingDatabase:
+    """An open database whose reads fail while its disk says so (rule 7)."""
+
+    def __init__(self, real, disk):
+        self.real, self._disk = real, disk
+
+    def __getattr__(self, name):
+        return getattr(self.real, name)
+
+    def check_readable(self, key):
+        if self._disk.fails_to_read(key):
+            table = self._disk.directory / "000001.ldb"
+            raise leveldb.IOError(f"IO error: {table}: {os.strerror(errno.EIO)}".encode())
+
+    def get(self, key, **options):
+        self.check_readable(key)
+        return self.real.get(key, **options)
+
+    def raw_iterator(self, **options):
+        return _FailingIterator(self.real.raw_iterator(**options), self)
+
+    def unseal(self, key, stored):
+        """Leave it to Python, whose reads of the key files can be made to fail."""
+
+
+class _FailingIterator:
+    def __init__(self, real, database):
+        self._real, self._database = real, database
+
+    def __getattr__(self, name):
+        return getattr(self._real, name)
+
+    def seek(self, key):
+        self._real.seek(key)
+        self._database.check_readable(key)
+
+    def next(self):
+        self._real.next()
+        if self._real.valid():
+            self._database.check_readable(self._real.key())
+
+
 class LevelDBMachine(NodeMachine):
     """A machine whose node runs on LevelDB."""
 
@@ -288,7 +336,7 @@ class LevelDBMachine(NodeMachine):
         super().__init__(*arguments)
         self._fullness = self.loop.stream(f"full disk/{self.name}")
 
-    def _open_engine(self, log):
+    def _open_engine(self, log, bad_pages):
         disk = self.mounted
         disk.stop_key_file_work(self._key_file_chance)
         disk.close()
@@ -298,12 +346,18 @@ class LevelDBMachine(NodeMachine):
             "kvnode.__main__", record_fatal_signals=lambda _: None, SystemClock=lambda: self.clock
         ):
             engine = _open_storage_engine(
-                disk.directory, decode_identity(self._identity), self.settings.storage, disk, log
+                disk.directory,
+                decode_identity(self._identity),
+                self.settings.storage,
+                disk,
+                log,
+                bad_pages=bad_pages,
             )
         engine._on_failure = self._engine_failed
         engine._writer = _Writer(self, engine)
         engine._compaction_executor = _AtOnce()
         engine.run_key_file_io = KeyFileQueue(engine, disk, self.loop, self._key_latency_s).run
+        engine._strays._run = engine.run_key_file_io
         if self.on_next_start and (replaced := self.events("database.replaced")[replaced_count:]):
             self.put_aside.append(replaced[0].fields["reason"])
             self._report_start(is_put_aside=True)
@@ -377,14 +431,26 @@ def on_leveldb(*, full_one_in=40):
     def losses():
         return "\n".join(loss for disk in disks for loss in disk.losses)
 
+    def disk_at(directory):
+        return next(disk for disk in disks if disk.directory == directory)
+
     def mirrored_key_files(directory):
-        return next(disk for disk in disks if disk.directory == directory).open_key_files()
+        return disk_at(directory).open_key_files()
+
+    def open_for_the_core_too(engine, original=LevelDBEngine._open_database, **options):
+        original(engine, **options)
+        engine.native_database = engine.native_database and engine._database.real
+
+    def failing_database(directory, **options):
+        return _FailingDatabase(open_database(directory, **options), disk_at(directory))
 
     with (
         memory_directory() as root,
         patch.multiple(LevelDBMachine, create=True, new_disk=new_disk, full_one_in=full_one_in),
         patch.object(cluster, "NodeMachine", LevelDBMachine),
         patch("kvnode.storage.leveldb.open_key_files", mirrored_key_files),
+        patch("kvnode.storage.leveldb.open_database", failing_database),
+        patch.object(LevelDBEngine, "_open_database", open_for_the_core_too),
     ):
         try:
             yield

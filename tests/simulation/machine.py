@@ -24,12 +24,13 @@ from kvnode.capacity.capacity import Capacity
 from kvnode.client import ClusterClient
 from kvnode.clocks.guard import ClockGuard
 from kvnode.config.running import RunningSettings
-from kvnode.errors import CannotStart, CorruptBlock, DatabaseCorrupt
+from kvnode.errors import CannotStart, CorruptBlock, DatabaseCorrupt, ReadFailed
 from kvnode.model.codec import decode
 from kvnode.node import Node
 from kvnode.security.identity import CERTIFICATE_BACKDATING_S, CertificateSubject, subject_uri
 from kvnode.storage.identity import DatabaseIdentity, ReplacedDatabaseMarker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY, record_key
+from kvnode.storage.recovery.unreadable import open_when_readable
 from kvnode.topology.ids import NodeId
 from tests.simulation.disk import SimDisk, SimSpace
 from tests.simulation.ports import SimClock, SimEntropy
@@ -44,6 +45,7 @@ WALL_AHEAD_S = 2.0
 DRIFT = 0.000_5
 #: When a node stops, HTTP requests in flight get the same grace period as in ``kvnode.__main__``.
 _DRAIN_S = 5.0
+_RESTART_DELAY_S = 0.5
 
 
 class LogLine(msgspec.Struct, frozen=True):
@@ -218,7 +220,7 @@ class NodeMachine(Machine):
         self.node = None
         log = self._new_log()
         try:
-            self.engine = self._open_engine(log)
+            self.engine = await open_when_readable(partial(self._open_engine, log), log)
             self._report_start(is_put_aside=False)
             node = Node(
                 self.settings,
@@ -237,6 +239,10 @@ class NodeMachine(Machine):
             # A node serves its peers before its start has finished, so it is watched from here on.
             node._build_components = partial(self._build_components, node)
             await node.start()
+        except ReadFailed:
+            # The process exits, and its supervisor starts it again.
+            await self._restart_after_read_error()
+            return
         except (CorruptBlock, DatabaseCorrupt) as error:
             self.exit()
             self._start_anew(str(error))
@@ -284,7 +290,7 @@ class NodeMachine(Machine):
             capacity=node.capacity,
         )
 
-    def _open_engine(self, _):
+    def _open_engine(self, _, bad_pages):
         """Open what is on the disk. Raises CannotStart."""
         return MemoryEngine(
             self.mounted,
@@ -293,6 +299,8 @@ class NodeMachine(Machine):
             failed=self._engine_failed,
             chance=self._key_file_chance,
             key_latency_s=self._key_latency_s,
+            now_s=self.clock.monotonic_with_suspend_s,
+            bad_pages=bad_pages,
         )
 
     def _latency_s(self):
@@ -319,6 +327,12 @@ class NodeMachine(Machine):
         self._report_start(is_put_aside=True)
         replaced = ReplacedDatabaseMarker(0, reason, "damaged")
         self.mounted.replace(self.empty | {REPLACED_DATABASE_MARKER_KEY: replaced.encode()})
+        self.start()
+
+    async def _restart_after_read_error(self):
+        self.engine.has_failed = True
+        await asyncio.sleep(_RESTART_DELAY_S)
+        self.exit()
         self.start()
 
     def _report_start(self, *, is_put_aside):

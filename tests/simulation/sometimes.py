@@ -46,6 +46,7 @@ _FAULTS = {
     "link cut": "cut ",
     "link flapped": " flaps",
     "connection reset": "reset ",
+    "reads failed": "reads work again",
     "disk slowed": "a slow disk",
     "reader slowed": "reads slowly",
     "wall clock moved": "jumps",

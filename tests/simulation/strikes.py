@@ -184,6 +184,10 @@ class Strikes(Trouble):
             self._cluster.in_repair[one] = None
         await asyncio.sleep(_SWAPPED_S)
         for one in (name, other):
+            is_starting = not nodes[one].process.dead and nodes[one].node is None
+            if is_starting and "read_errors" in self._cluster.features:
+                # It has not been able to read the disk yet.
+                self._cluster.kill(one)
             assert nodes[one].process.dead, f"{one} has started with a disk that is not its own"
             nodes[one].mounted = nodes[one].disk
             self._bring_up(one)

@@ -59,6 +59,7 @@ SHARES = {
     "disks": 0.25,
     "absences": 0.15,
     "key_files": 0.7,
+    "read_errors": 0.2,
     "clocks": 0.2,
     "returns": 0.05,
     "region_faults": 0.5,
@@ -77,7 +78,7 @@ _LASTING = {"disks", "gone", "clocks", "returns", "layouts", "copies", "purges",
 #: The features that each feature switches off.
 _EXCLUDED = {
     # Hints repair everything only if no process dies, and every write comes from a client.
-    "hints_alone": {*_LASTING, "erasures", "backups", "settings"},
+    "hints_alone": {*_LASTING, "erasures", "backups", "settings", "read_errors"},
     # The check of a former host's writes needs every present disk, and fixed owners.
     "returns": _LASTING - {"returns"} | {"settings"},
     # Only one layout change runs at a time, and it needs every region.

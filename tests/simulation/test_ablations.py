@@ -26,6 +26,7 @@ from tests.simulation.ablations import (
     layouts,
     leveldb,
     lifetimes,
+    read_errors,
     receipts,
     regions,
     repeats,
@@ -43,7 +44,7 @@ REGISTERED = (
     *(applications, backups, client_deletes, clocks, copies, crashes, erasing_generations),
     *(erasure, exports, failback, final_search, fixes, formats, homes, keys, layouts, leveldb),
     *(lifetimes, receipts, regions, requests, reuse, sessions, stale_reads, subject_api, takes),
-    *(repeats, sealing),
+    *(read_errors, repeats, sealing),
 )
 # In an order that doesn't depend on who imports them.
 ABLATIONS.sort(key=lambda one: (one.patch.__module__, one.patch.__name__))

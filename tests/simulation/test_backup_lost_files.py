@@ -1,11 +1,15 @@
 """A run fails if the backup has lost a file, and deletes nothing that could repair the backup."""
 
+import errno
 import re
+from contextlib import suppress
+from functools import partial
+from itertools import count
 
 import pytest
 
 from cluster.backup.reading import open_backup
-from cluster.backup.storage import BackupError
+from cluster.backup.storage import BackupError, DirectoryStorage
 from cluster.backup.taking import take_backup
 from tests.simulation.commands import SimNodes
 from tests.simulation.run import simulated
@@ -72,3 +76,28 @@ async def test_bucket_keeps_the_previous_version_of_a_needed_file(cluster, monke
         bucket.put_object(key, intact)
     await assert_continues(cluster, storage_in(monkeypatch, bucket))
     assert b"mistake" not in bucket.bodies()
+
+
+@simulated()
+async def test_file_that_cannot_be_read_is_not_taken_for_missing(cluster, tmp_path):
+    """Each run fails at a later read of the backup, until one has no read left to fail at."""
+    await two_layers(cluster, tmp_path)
+    for reads in count():
+        left = [reads]
+
+        def failing(original, *arguments, left=left):
+            left[0] -= 1
+            if left[0] < 0:
+                raise OSError(errno.EIO, "Input/output error")
+            return original(*arguments)
+
+        with pytest.MonkeyPatch.context() as patch, suppress(BackupError, OSError):
+            for name in ("open", "read_at", "top_level_names", "layer_file_sizes"):
+                method = partial(failing, getattr(DirectoryStorage, name))
+                patch.setattr(DirectoryStorage, name, lambda *given, method=method: method(*given))
+            await backed_up(cluster, tmp_path)
+        assert len([*open_backup(tmp_path).newest_records()]) == 2
+        if left[0] >= 0:
+            break
+    assert reads > 3
+    await assert_continues(cluster, tmp_path)

@@ -10,6 +10,7 @@ import pytest
 
 from kvnode.errors import Unavailable
 from kvnode.storage.keys import record_key
+from kvnode.storage.leveldb import LevelDBEngine
 from tests.simulation import conditions
 from tests.simulation.convergence import level
 from tests.simulation.histories import random_history
@@ -59,9 +60,11 @@ def test_simulation_gives_the_same_result_on_leveldb_and_in_memory(monkeypatch):
     monkeypatch.setattr(Nemesis, "_power_off", Nemesis._kill)
     # LevelDB's engine has more callbacks, which would change a random order of the others.
     monkeypatch.setattr(SimLoop, "_place_of_next", lambda _: 0)
-    in_memory = digest(random_history("histories", 1, settings=0))
+    # The native core's quorum reads send other messages, and need LevelDB.
+    monkeypatch.setattr(LevelDBEngine, "native_database", property(lambda _: None, lambda *_: None))
+    in_memory = digest(random_history("histories", 1, settings=0, read_errors=0))
     with on_leveldb(full_one_in=None):
-        assert digest(random_history("histories", 1, settings=0)) == in_memory
+        assert digest(random_history("histories", 1, settings=0, read_errors=0)) == in_memory
 
 
 @on_leveldb(full_one_in=4)

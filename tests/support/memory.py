@@ -16,7 +16,7 @@ from itertools import islice
 from math import inf
 from random import Random
 
-from kvnode.errors import CorruptBlock
+from kvnode.errors import CorruptBlock, ReadFailed
 from kvnode.runtime.ports import CorruptionTolerantScanResult
 from kvnode.storage.keys import KEY_RING_PREFIX, SEALING_PROGRESS_KEY
 from kvnode.storage.sealing.engine import SealingEngine
@@ -52,6 +52,8 @@ class MemoryDisk:
         self.sorted_keys: list[bytes] = []
         #: Keys that can't be read until they are written again, as in a damaged block of a table.
         self.damaged: set[bytes] = set()
+        #: Returns whether reading the row with this key fails now, as in a table after EIO.
+        self.fails_to_read = lambda key: False
         #: By key, the deleted and replaced values that LevelDB would still have in its files, as
         #: far as they can be opened. A test that looks at them starts with an empty dict.
         self.old_values: dict[bytes, list[bytes]] | None = None
@@ -252,20 +254,27 @@ class MemoryEngine(SealingEngine):
         failed,
         chance=None,
         key_latency_s=None,
+        now_s=None,
+        bad_pages=frozenset(),
     ):
-        super().__init__(loop, failed)
+        super().__init__(loop, failed, now_s or loop.time)
         self._disk = disk
         self._commit_latency_s = commit_latency_s
         self._key_file_queue = KeyFileQueue(self, disk, loop, key_latency_s or commit_latency_s)
         disk.engine = self
         disk.stop_key_file_work(chance or Random(0))
-        self._load_keys()
+        self._load_keys(bad_pages=bad_pages)
         disk.forget_unreadable_old_values()
 
     def is_all_durable(self):
         return not (self._pending or self.batch_in_flight)
 
+    def _check_readable(self, key):
+        if self._disk.fails_to_read(key):
+            raise ReadFailed(f"the disk fails to read {key.hex()}")
+
     def get_stored(self, key):
+        self._check_readable(key)
         if key in self._disk.damaged:
             raise CorruptBlock(f"the value of {key.hex()} is damaged")
         return self._disk.stored(key)
@@ -273,9 +282,11 @@ class MemoryEngine(SealingEngine):
     def scan_stored(self, start, stop, limit, bytes_max=inf):
         pairs: list[tuple[bytes, bytes]] = []
         gaps: list[tuple[bytes, bytes]] = []
+        self._check_readable(start)
         for key in self._keys(start, stop):
             if len(pairs) == limit or bytes_max <= 0:
                 break
+            self._check_readable(key)
             if key in self._disk.damaged:
                 gaps.append((key, key + b"\x00"))
             else:

@@ -12,13 +12,13 @@ Rules
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from kvnode.errors import AdminRequestRefused, CorruptRecord, MalformedAdminRequest
+from kvnode.errors import AdminRequestRefused, CorruptRecord, MalformedAdminRequest, ReadFailed
 from kvnode.model.codec import (
     NEWEST_RECORD_VERSION,
     OLDEST_RECORD_VERSION,
@@ -250,18 +250,14 @@ class BackupReader(ServiceBase):
     def _local_copies(self, partition: int, document_id: DocumentId) -> list[bytes]:
         """Return this node's intact copies of a document: its stored record, then any hint."""
         replica, copies = self._replica, []
-        # A corrupt copy is skipped, because other replicas have the record.
-        with contextlib.suppress(CorruptRecord):
-            if (
-                replica.states.may_read(partition)
-                and (found := replica.get(document_id)) is not None
-            ):
-                copies.append(found[1])
-        with contextlib.suppress(CorruptRecord):
-            if replica.states.is_trusted(partition) and (
-                hint := replica.record_from_hints(partition, document_id)
-            ):
-                copies.append(hint)
+        if replica.states.may_read(partition):
+            with _skipping_corrupt_copy():
+                if (found := replica.get(document_id)) is not None:
+                    copies.append(found[1])
+        if replica.states.is_trusted(partition):
+            with _skipping_corrupt_copy():
+                if hint := replica.record_from_hints(partition, document_id):
+                    copies.append(hint)
         return copies
 
     def _count_ids_that_fit_in_page(self, ids: Sequence[DocumentId]) -> int:
@@ -383,3 +379,14 @@ def _reject_outdated_backup_client(response: BackupPage, record_version: int) ->
             "this cluster has records in a newer format than this release of `stele backup` can "
             "store; upgrade the `stele` command"
         )
+
+
+@contextlib.contextmanager
+def _skipping_corrupt_copy() -> Iterator[None]:
+    """Skip a corrupt copy, because other replicas have the record. A read error fails the page."""
+    try:
+        yield
+    except ReadFailed:
+        raise
+    except CorruptRecord:
+        return

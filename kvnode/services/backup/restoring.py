@@ -40,6 +40,7 @@ from kvnode.errors import (
     CorruptRecord,
     MalformedAdminRequest,
     Overloaded,
+    ReadFailed,
     StaleCopy,
     StoreError,
     UpgradeNotFinalized,
@@ -185,10 +186,14 @@ class Restorer(ServiceBase):
         replica, lifecycle = self._replica, self._replica.lifecycle
         partition = partition_of(document_id, self._rings.partitions)
         backed_up, before = decode_without_verifying(encoded), None
-        # A corrupt record is replaced.
-        with suppress(CorruptRecord):
+        try:
             if (stored := replica.records.get_including_uncommitted(document_id)) is not None:
                 before = decode(document_id, stored)
+        except ReadFailed:
+            raise
+        except CorruptRecord:
+            # A corrupt record is replaced.
+            before = None
         if before is not None and _is_later_document(
             before, backed_up, lifecycle.clock_skew_max_ms
         ):

@@ -40,7 +40,7 @@ from collections.abc import Callable, Mapping
 from itertools import filterfalse
 from typing import Final
 
-from kvnode.errors import AdminRequestRefused
+from kvnode.errors import AdminRequestRefused, ReadFailed
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.dispatch import route_with_sender
 from kvnode.rpc.operations import Op
@@ -177,7 +177,12 @@ class GoneRegionTracker(ServiceBase):
         for region in filterfalse(is_return_counter, changed):
             if region == self._region_states.own_region:
                 self._fence_all_partitions()
-                self._drop_undelivered_writes()
+                try:
+                    self._drop_undelivered_writes()
+                except ReadFailed as error:
+                    # The state must not be stored with those hints. The next start learns it again.
+                    self._replica.sealing.fail(error)
+                    return
             elif region not in self._rings.by_region:
                 continue
             elif self._region_states.is_gone(region):
@@ -200,8 +205,12 @@ class GoneRegionTracker(ServiceBase):
             after = b""
             while page := hints.page_for_target(target, after, _HINTS_PER_PAGE):
                 for document_id, hint in page:
-                    if is_derived_from_key(document_id):
-                        hints.remove_hint(target, document_id, hint, "expired")
+                    if (
+                        is_derived_from_key(document_id)
+                        and not hints.remove_hint(target, document_id, hint, "expired")
+                        and (target, hint) in hints.hints_of_document(document_id)
+                    ):
+                        raise ReadFailed(f"a hint for {target} cannot be read")
                 after = page[-1][0]
 
     def _send_region_states(self, only: NodeId | None = None) -> None:

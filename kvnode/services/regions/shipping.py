@@ -40,6 +40,7 @@ import msgspec
 from kvnode.errors import (
     CorruptRecord,
     DiskLow,
+    ReadFailed,
     Unavailable,
     UnsupportedFormat,
     UpgradeNotFinalized,
@@ -220,7 +221,7 @@ class CrossRegionShipper(OutboxReader):
             yield batch
 
     def _read_record_of_outbox_entry(self, entry: OutboxEntry) -> bytes | None:
-        """Return an outbox entry's record, or None if it has expired or can't be read.
+        """Return an outbox entry's record, or None if it has expired or is corrupt.
 
         If the record may still exist, a repair with the target region is scheduled to deliver it.
         """
@@ -231,6 +232,8 @@ class CrossRegionShipper(OutboxReader):
                 verify(entry.document_id, record)
                 return record
             has_expired = self._states.may_read(partition)
+        except ReadFailed:
+            raise
         except CorruptRecord:
             has_expired = False
         except UnsupportedFormat:

@@ -30,7 +30,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.errors import CorruptRecord, ReadFailed, UnsupportedFormat
 from kvnode.model.codec import decode
 from kvnode.model.record import merge
 from kvnode.replica.hints import HintRemovalReason, decode_hint
@@ -125,7 +125,10 @@ class Handoff(ServiceBase):
         """Deliver as many hints as possible within a timeout. The rest stay on disk."""
         self._flush_deadline_s = self._clock.monotonic_s() + timeout_s
         while self._clock.monotonic_s() < self._flush_deadline_s:
-            work = await self.run_once()
+            try:
+                work = await self.run_once()
+            except ReadFailed:
+                break
             if work is RunOutcome.IDLE:
                 return
             if work is RunOutcome.THROTTLED:
@@ -201,13 +204,13 @@ class Handoff(ServiceBase):
         """
         state, hints, now_ms = self._target_states[target], self._hints, self._clock.now_ms()
         certainly_passed_ms = self._node_state.clock_guard.earliest_possible_now_ms()
+        found = hints.page_for_target(target, state.resume_after_id, HINTS_PER_BATCH)
         if not state.resume_after_id:
             state.must_rescan_all_hints = False
             hints.start_expiry_scan(target, now_ms)
         batch: list[_HintDelivery] = []
         dropped: Counter[HintRemovalReason] = Counter()
         kept_count = 0
-        found = hints.page_for_target(target, state.resume_after_id, HINTS_PER_BATCH)
         for document_id, encoded_hint in found:
             if size_bytes <= 0:
                 break

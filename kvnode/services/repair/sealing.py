@@ -18,6 +18,7 @@ Rules
    every row. Anything less could overlook the row that needs a key.
 4. Sealing writes each row again, so it pauses while the disk is low on space.
 5. A lost row that a read has met is handled at once, because a pass may take hours.
+6. The service also renews the spare keys, and logs read errors, so it never sleeps for long.
 """
 
 import asyncio
@@ -41,7 +42,7 @@ from kvnode.storage.keys import (
 )
 from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.storage.sealing.key_file import KeyCensus
-from kvnode.storage.sealing.key_ring import KeyRing
+from kvnode.storage.sealing.key_ring import SPARE_RENEWAL_INTERVAL_S, KeyRing
 
 _ROWS_PER_RUN: Final = 256
 #: The pause after the first pass that leaves a problem, and while the disk is low on space.
@@ -60,6 +61,7 @@ class SealingStatus(msgspec.Struct, frozen=True):
     #: The rows that were written without a key on a full disk, until a pass has sealed them.
     unsealed_row_count: int = 0
     broken_page_count: int = 0
+    has_read_errors: bool = False
     #: The totals since the process started.
     lost_key_count: int = 0
     repaired_page_count: int = 0
@@ -102,6 +104,7 @@ class SealingCheck(ServiceBase):
         self._start_rewrite = start_rewrite
         self._rewrite: PendingRewrite | None = None
         self._is_first_run = True
+        self._had_read_errors = False
         self._sleeper = Sleeper()
         self._engine.on_check_needed = self._sleeper.wake
         stored = self._engine.get(SEALING_PROGRESS_KEY) or _PROGRESS_ROW.pack(0)
@@ -144,6 +147,7 @@ class SealingCheck(ServiceBase):
             unsealed_row_count=unsealed_count,
             lost_key_count=len(engine.missing_keys),
             broken_page_count=len(file.broken_pages) if file else 0,
+            has_read_errors=engine.has_read_errors,
             repaired_page_count=file.corrupt_copy_count if file else 0,
         )
 
@@ -152,9 +156,11 @@ class SealingCheck(ServiceBase):
             self._is_first_run = False
             self._resume_rewrite()
         self._node_state.format.start_sealing_if_allowed()
+        self._log_read_errors()
         key_ring = self._engine.key_ring
         if key_ring is None:
-            return self._sleeper.sleep(self._settings.antientropy.interval_s)
+            return self._sleeper.sleep(SPARE_RENEWAL_INTERVAL_S)
+        key_ring.renew_spares()
         if self._engine.lost_rows and not self._disk.out_of_space:
             if count := handle_reported_rows(self._replica):
                 self._log.error("sealing.keys_lost", rows=count)
@@ -165,7 +171,7 @@ class SealingCheck(ServiceBase):
         if self._disk.out_of_space or (self._replica.disk_low and not self._ended_ms):
             return self._sleeper.sleep(_RETRY_INTERVAL_S)
         if self._pass is None and (wait_s := self._time_until_next_pass_s(key_ring)) > 0:
-            return self._sleeper.sleep(wait_s)
+            return self._sleeper.sleep(min(wait_s, SPARE_RENEWAL_INTERVAL_S))
         if not self._background_throttle.allowed_bytes(self.name, self._clock.monotonic_s()):
             return RunOutcome.THROTTLED
         try:
@@ -178,6 +184,16 @@ class SealingCheck(ServiceBase):
             self._pass, self._not_before_s = None, self._clock.monotonic_s() + _RETRY_INTERVAL_S
         await self._disk.wait_until_durable()
         return RunOutcome.BUSY
+
+    def _log_read_errors(self) -> None:
+        if self._engine.has_read_errors == self._had_read_errors:
+            return
+        self._had_read_errors = self._engine.has_read_errors
+        if self._had_read_errors:
+            detail = "the disk fails to read the database; nothing is discarded, and it is retried"
+            self._log.error("disk.read_failed", detail=detail)
+        else:
+            self._log.info("disk.read_errors_ended")
 
     def _resume_rewrite(self) -> None:
         marks = self._replica.erasure_marks
@@ -238,7 +254,10 @@ class SealingCheck(ServiceBase):
                 self._save_progress(0, start)
             if rows.visited_count:
                 return
+        rebuilt_before = state.key_ring.file.rebuilt_page_count
         await state.key_ring.finish_census(state.census if state.is_complete else None)
+        if count := state.key_ring.file.rebuilt_page_count - rebuilt_before:
+            self._log.error("sealing.pages_rebuilt", pages=count, rows_without_key=state.lost_count)
         self._subjects.start_rebuild()
         state.reindexed_until = b"" if self._subjects.incomplete else None
         self._step = self._rebuild_index
@@ -252,7 +271,6 @@ class SealingCheck(ServiceBase):
         records = self._replica.records
         everything = LeafRange(0, MERKLE_LEAF_COUNT)
         page = records.records_in_leaf_range(everything, state.reindexed_until, _ROWS_PER_RUN)
-        state.reindexed_until = page[-1][0] if page else None
         for document_id, _ in page:
             try:
                 if (current := records.get_including_uncommitted(document_id)) is not None:
@@ -260,6 +278,7 @@ class SealingCheck(ServiceBase):
                     self._subjects.reindex(document_id, current)
             except (CorruptRecord, UnsupportedFormat):
                 state.has_unreadable_records = True
+        state.reindexed_until = page[-1][0] if page else None
 
     def _finish_pass(self, state: _Pass) -> None:
         self._pass, self.lost_row_count = None, state.lost_count

@@ -27,7 +27,7 @@ from typing import Final
 
 from msgspec import UNSET
 
-from kvnode.errors import CorruptRecord
+from kvnode.errors import CorruptRecord, ReadFailed
 from kvnode.model.codec import (
     DELETED,
     EXPIRING,
@@ -232,9 +232,11 @@ class MerkleTreeReader:
         return found, len(rows), None if is_last_page(rows, limit) else rows[-1][0]
 
     def _read_record_or_empty(self, document_id: bytes) -> bytes:
-        """Return a document's durable record, or empty bytes if it is missing or unreadable."""
+        """Return a document's durable record, or empty bytes if it is missing or corrupt."""
         try:
             return self._records.get_durable(document_id) or b""
+        except ReadFailed:
+            raise
         except CorruptRecord:
             return b""
 

@@ -3,6 +3,7 @@
     logcheck.py      finds corruption that LevelDB overlooks, and the start of a torn batch
     powercut.py      truncates torn writes
     mapped.py        checks all tables after a crash with SIGBUS
+    unreadable.py    waits for read errors to pass, at a start and in an open database
     replacement.py   moves a corrupt database to a subdirectory, and creates an empty one
 
 Invariant: only unacknowledged writes are truncated, and no file is ever deleted.

@@ -28,11 +28,13 @@ Source: LevelDB 1.23, db/db_impl.cc (Open, MakeRoomForWrite, Write), db/version_
 """
 
 import os
+import re
 from collections.abc import Sequence
 from io import BytesIO
 from pathlib import Path
 from typing import NamedTuple
 
+from kvnode.storage.disk import exists, files_like
 from kvnode.storage.recovery.logcheck import (
     FilesListedInManifest,
     InvalidBatch,
@@ -126,12 +128,12 @@ def table_files_in_manifest(directory: Path) -> Sequence[Path]:
 
     The directory may hold further tables that were being written when the process died.
     """
-    manifest = current_manifest(directory) if (directory / "CURRENT").is_file() else None
+    manifest = current_manifest(directory) if exists(directory / "CURRENT") else None
     tables = parse_manifest(manifest.read_bytes()) if manifest is not None else None
     live = tables.tables if tables is not None else {}
     return [
         table
-        for table in sorted(directory.glob("*.ldb"))
+        for table in files_like(directory, "*.ldb")
         if table.stem.isdecimal() and int(table.stem) in live
     ]
 
@@ -153,18 +155,17 @@ def _continues_in_next_log(log: Path, later: Sequence[Path]) -> bool:
 def current_manifest(directory: Path) -> Path | None:
     """Return the manifest that ``CURRENT`` refers to; None if there is no such file."""
     name = (directory / "CURRENT").read_bytes().decode(errors="replace")
-    known = name.startswith("MANIFEST-") and name.endswith("\n")
-    manifest = directory / name.rstrip("\n")
-    return manifest if known and "/" not in name and manifest.is_file() else None
+    known = re.fullmatch(r"MANIFEST-[0-9]{1,20}\n", name)
+    return manifest if known and exists(manifest := directory / name.rstrip()) else None
 
 
 def _describe_missing_file(directory: Path, tables: FilesListedInManifest) -> str | None:
     """Describe the first missing file that the manifest lists. Returns None if all exist."""
     log = f"{tables.oldest_unflushed_log_number:06d}.log"
-    if tables.oldest_unflushed_log_number and not (directory / log).exists():
+    if tables.oldest_unflushed_log_number and not exists(directory / log):
         return f"the log {log}"
     for table in sorted(tables.tables):
-        if not any((directory / f"{table:06d}{end}").exists() for end in (".ldb", ".sst")):
+        if not any(exists(directory / f"{table:06d}{end}") for end in (".ldb", ".sst")):
             return f"the table {table:06d}.ldb"
     return None
 
@@ -174,7 +175,8 @@ def _unflushed_logs(directory: Path, first: int) -> Sequence[Path]:
 
     These logs hold the writes that have not been flushed to tables yet.
     """
-    numbered = {int(log.stem): log for log in directory.glob("*.log") if log.stem.isdecimal()}
+    logs = files_like(directory, "*.log")
+    numbered = {int(log.stem): log for log in logs if log.stem.isdecimal()}
     later = [numbered[number] for number in sorted(numbered) if number >= first]
     while later and not later[-1].stat().st_size:
         later.pop()

@@ -25,6 +25,7 @@ from kvnode.storage.database import check_key_readable, create_database, lock_da
 from kvnode.storage.disk import (
     BALLAST_FILE_NAME,
     SYSTEM_FILE_NAMES,
+    exists,
     sync_directory,
     write_synced,
 )
@@ -56,15 +57,15 @@ def replace_if_corrupt(
     Raises CannotStart if there is no space for a new database, or if the old one cannot be opened
     for a reason other than corruption (see rule 1 in the module docstring).
     """
-    if any(
-        SetAside.RECOVERY_COPY.path(directory, f".{state}").exists()
-        for state in ("complete", "moving-in")
-    ):
-        raise CannotStart(
-            f"an earlier release was interrupted while recovering the database in {directory}: "
-            "start the node with that release once to finish the recovery"
-        )
     try:
+        if any(
+            exists(SetAside.RECOVERY_COPY.path(directory, f".{state}"))
+            for state in ("complete", "moving-in")
+        ):
+            raise CannotStart(
+                f"an earlier release was interrupted while recovering the database in {directory}: "
+                "start the node with that release once to finish the recovery"
+            )
         reason = _find_corruption(directory)
         return (
             _replace_database(directory, identity, now_ms, reason) if reason is not None else None
@@ -76,9 +77,9 @@ def replace_if_corrupt(
 
 def truncate_torn_writes(directory: Path, *, synced: bool) -> Sequence[TornWrite]:
     """Truncate writes that a crash left incomplete, and list them. Raises CannotStart."""
-    if not (directory / "CURRENT").exists() or (directory / CORRUPTION_MARKER_NAME).exists():
-        return ()
     try:
+        if not exists(directory / "CURRENT") or exists(directory / CORRUPTION_MARKER_NAME):
+            return ()
         with lock_database(directory):
             return truncate_torn_batches(directory, synced=synced)
     except OSError as error:
@@ -98,13 +99,13 @@ def has_unrecovered_old_database(directory: Path) -> bool:
     An old database is one that was moved to a subdirectory because it seemed corrupt.
     """
     return any(
-        not (aside / RECOVERED_MARKER_NAME).exists() for aside in SetAside.DAMAGED.find(directory)
+        not exists(aside / RECOVERED_MARKER_NAME) for aside in SetAside.DAMAGED.find(directory)
     )
 
 
 def _find_corruption(directory: Path) -> str | None:
     mark = directory / CORRUPTION_MARKER_NAME
-    if mark.exists():
+    if exists(mark):
         return mark.read_text(encoding="utf-8", errors="replace")
     try:
         check_key_readable(directory, IDENTITY_KEY)
@@ -137,7 +138,7 @@ def unused_path_for_old_database(directory: Path, now_ms: int) -> Path:
     time = f"{now:%Y%m%dT%H%M%SZ}"
     suffixes = chain([time], (f"{time}-{number}" for number in count(2)))
     paths = (SetAside.DAMAGED.path(directory, suffix) for suffix in suffixes)
-    return next(path for path in paths if not path.exists())
+    return next(path for path in paths if not exists(path))
 
 
 def database_files(directory: Path) -> Iterator[Path]:

@@ -6,6 +6,7 @@ small keys can be overwritten in place, at a cost that does not depend on the si
     values.py      which rows are sealed, and the format of a sealed value
     key_file.py    the two copies of the keys, and how they are overwritten safely
     page_files.py  the real files behind those copies
+    spares.py      the queue of spare keys, with their ages
     key_ring.py    the spare keys and the dropped keys, kept in step with the database
     engine.py      the layer that seals and opens rows, above LevelDB or the simulation's engine
 

@@ -81,12 +81,19 @@ class SealingEngine(Engine):
     """An engine whose rows can be erased without rewriting its files.
 
     A subclass stores the bytes, and must call ``_load_keys`` once its database is open.
+
+    Args:
+        now_s: The clock by which spare keys age. It must count the time of a suspend.
     """
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, failed: Callable[[BaseException], None]
+        self,
+        loop: asyncio.AbstractEventLoop,
+        failed: Callable[[BaseException], None],
+        now_s: Callable[[], float],
     ) -> None:
         super().__init__(loop, failed)
+        self.now_s = now_s
         #: None until sealing has started.
         self.key_ring: KeyRing | None = None
         #: The keys of a database that is only read, whatever state they are in.
@@ -149,7 +156,9 @@ class SealingEngine(Engine):
     def is_sealing(self) -> bool:
         return self.key_ring is not None
 
-    def _load_keys(self, *, only_to_read: bool = False, has_bad_sectors: bool = False) -> None:
+    def _load_keys(
+        self, *, only_to_read: bool = False, bad_pages: frozenset[int] = frozenset()
+    ) -> None:
         """Load the keys of a database that has any. Raises DatabaseCorrupt or CannotStart.
 
         With ``only_to_read``, the key files are neither checked nor changed.
@@ -159,7 +168,7 @@ class SealingEngine(Engine):
                 self._unchecked_keys = KeyFile(self._open_key_files(), KeyFileVersion(b""))
             elif self.get_stored(KEY_RING_PREFIX) is not None:
                 files = self._open_key_files()
-                self.key_ring = KeyRing(self, self._loop, files, has_bad_sectors=has_bad_sectors)
+                self.key_ring = KeyRing(self, self._loop, files, bad_pages=bad_pages)
             elif self._has_key_files() and has_destroyed_keys(self._open_key_files()):
                 raise KeyFilesMismatch("its key files are newer than its tables")
         except ReadFailed as error:
@@ -193,6 +202,11 @@ class SealingEngine(Engine):
             await self.key_ring.close()
 
     # Reading.
+
+    @property
+    def has_read_errors(self) -> bool:
+        """Whether a read has failed, and has not worked since."""
+        return self.key_ring is not None and self.key_ring.has_read_errors
 
     def get(self, key: bytes) -> bytes | None:
         stored = self.get_stored(key)
@@ -255,7 +269,8 @@ class SealingEngine(Engine):
             try:
                 stored = self.get_stored(key)
             except CorruptBlock:
-                # Each kind of row has its own handling of unreadable blocks.
+                # Each kind of row has its own handling of corrupt blocks. After a read error, the
+                # next read or the next pass reports the row again.
                 continue
             if stored and is_sealed(key, stored) and self._is_lost(key, stored):
                 yield key
@@ -293,7 +308,7 @@ class SealingEngine(Engine):
                 stored_bytes += len(stored)
                 try:
                     value = self._open(key, stored) if is_sealed(key, stored) else stored
-                except CorruptBlock:
+                except LostKey:
                     gaps.append((key, key + b"\x00"))
                 else:
                     value_bytes += len(value)

@@ -138,12 +138,12 @@ class KeyFile:
         number, index = divmod(slot, KEYS_PER_PAGE)
         return self._read(copy, number, index * KEY_BYTES, KEY_BYTES)
 
-    def load(self, dropped_before: int, *, has_bad_sectors: bool = False) -> None:
+    def load(self, dropped_before: int, *, bad_pages: frozenset[int] = frozenset()) -> None:
         """Check that the files belong to the database's state, and make both copies equal.
 
         Args:
             dropped_before: The number of the next batch that drops keys, according to the database.
-            has_bad_sectors: Whether the same read errors have lasted long enough for rule 6.
+            bad_pages: The pages whose read errors have lasted long enough for rule 6.
 
         Raises:
             DatabaseUnreadable: Too little can be read to decide. Nothing was changed.
@@ -154,7 +154,7 @@ class KeyFile:
         stored_count = max(file.size() for file in self._files) // PAGE_BYTES
         if count and not stored_count:
             raise DatabaseCorrupt("its key files are missing")
-        stale = self._read_all_pages(stored_count, has_bad_sectors=has_bad_sectors)
+        stale = self._read_all_pages(stored_count, bad_pages)
         if count and len(self.broken_pages) == count and not self._has_file_id():
             raise DatabaseCorrupt("its key files are corrupt, or belong to another database")
         if stored_count < count:
@@ -172,7 +172,7 @@ class KeyFile:
             file.sync()
         self.repair(stale)
 
-    def _read_all_pages(self, stored_count: int, *, has_bad_sectors: bool) -> list[int]:
+    def _read_all_pages(self, stored_count: int, bad_pages: frozenset[int]) -> list[int]:
         """Read the files at a start, and return the pages that have a stale copy.
 
         Raises DatabaseUnreadable.
@@ -202,8 +202,8 @@ class KeyFile:
             if latest[1 - copy] < self.version.generation:
                 unknown |= failing[copy]
         if unknown:
-            if not (has_bad_sectors and self._reads_other_pages(frozenset(unknown), stored_count)):
-                raise _unreadable(min(unknown), len(unknown))
+            if not (unknown <= bad_pages and self._reads_other_pages(bad_pages, stored_count)):
+                raise _unreadable(unknown)
             self._bad_pages = self.unreadable_pages
             for number in self._bad_pages:
                 self._read_page(number)
@@ -478,13 +478,14 @@ def has_destroyed_keys(files: Sequence[PageFile]) -> bool:
         if any(_TRAILER.unpack_from(page, _KEYS.size)[-1] for page in valid):
             return True
         if None in copies and not valid:
-            raise _unreadable(number, 1)
+            raise _unreadable({number})
     return False
 
 
-def _unreadable(first: int, count: int) -> DatabaseUnreadable:
+def _unreadable(pages: set[int]) -> DatabaseUnreadable:
     return DatabaseUnreadable(
-        f"the disk cannot read the key files (first page: {first}, pages: {count})"
+        f"the disk fails to read {len(pages)} of the pages of the key files: check the disk",
+        pages=frozenset(pages),
     )
 
 

@@ -15,6 +15,8 @@ Rules
 4. A full disk or a lack of file descriptors postpones work on the key file. Any other error stops
    the node, as it does for a batch (``kvnode.storage.commit``, rule 6).
 5. A key in a broken or unreadable page cannot be destroyed yet. It stays listed until it can.
+6. A copy of the key files has the spare keys too, and opens whatever they seal later. So no spare
+   key is used after SPARE_AGE_MAX_S. ``renew_spares`` replaces it earlier, so that no batch waits.
 """
 
 import asyncio
@@ -38,6 +40,7 @@ from kvnode.storage.sealing.key_file import (
     KeyFileVersion,
     PageFile,
 )
+from kvnode.storage.sealing.spares import Spares
 from kvnode.storage.sealing.values import (
     REFERENCE_BYTES,
     KeyReference,
@@ -52,6 +55,9 @@ DESTRUCTION_INTERVAL_S: Final = 1.0
 _REFILL_INTERVAL_S: Final = 0.5
 _SPARE_KEYS_MIN: Final = 128
 _SPARE_KEYS_MAX: Final = 32_768
+SPARE_AGE_MAX_S: Final = 50.0
+#: How often ``renew_spares`` should be called.
+SPARE_RENEWAL_INTERVAL_S: Final = 5.0
 _PAGES_PER_CHECK: Final = 64
 _POSTPONING_ERRNOS: Final = {*DISK_FULL_ERRNOS, errno.EMFILE, errno.ENFILE}
 _STATE_ROW: Final = FixedSizeRowStruct(">8sQQQ")
@@ -66,6 +72,9 @@ class _Destruction(NamedTuple):
 
 class KeyRingHost(Protocol):
     """What a ``KeyRing`` needs from its engine."""
+
+    @property
+    def now_s(self) -> Callable[[], float]: ...
 
     def get_stored(self, key: bytes) -> bytes | None: ...
     def run_key_file_io(self, call: Callable[[], _T]) -> "asyncio.Future[_T]": ...
@@ -90,7 +99,7 @@ class KeyRing:
         loop: asyncio.AbstractEventLoop,
         files: Sequence[PageFile],
         *,
-        has_bad_sectors: bool = False,
+        bad_pages: frozenset[int] = frozenset(),
     ) -> None:
         self._host, self._loop = host, loop
         #: The state row, as of the last batch.
@@ -109,7 +118,8 @@ class KeyRing:
         #: The dropped keys in broken or unreadable pages (rule 5).
         self._postponed: set[KeyReference] = set()
         self.file = KeyFile(files, KeyFileVersion(file_id, generation, page_count))
-        self._broken_pages: frozenset[int] = frozenset()
+        #: The broken pages, and all unusable ones, after the last work on the files.
+        self._broken_pages = self._unusable_pages = frozenset[int]()
         #: The pages in which the read of a key has failed since the last check.
         self._suspect_pages: set[int] = set()
         #: Stays set until the check that it starts has finished.
@@ -125,14 +135,15 @@ class KeyRing:
         #: How many keys were found without a row, and destroyed.
         self.unused_key_count = 0
         try:
-            self.file.load(self._dropped_before, has_bad_sectors=has_bad_sectors)
+            self.file.load(self._dropped_before, bad_pages=bad_pages)
             self._postponed = self.file.destroy(_references_in(self._dropped), self._dropped_before)
             self._note_destroyed(self._dropped_before)
         except OSError as error:
             if error.errno not in DISK_FULL_ERRNOS:
                 raise
         self._destroy_soon()
-        self._spares: list[SpareKey] = self.file.generate(self._spare_target)[::-1]
+        self._spares = Spares()
+        self._spares.add(host.now_s(), self.file.generate(self._spare_target))
         self._recheck_soon()
 
     @property
@@ -159,7 +170,9 @@ class KeyRing:
 
     def call_with_spares(self, count: int, done: Callable[[], None]) -> None:
         """Call ``done`` as soon as there are ``count`` spare keys, or the disk is full."""
-        if len(self._spares) >= count:
+        if count:
+            self._retire_spares(SPARE_AGE_MAX_S)
+        if self._spares.count >= count:
             done()
         else:
             self._waiting = count, done
@@ -167,10 +180,8 @@ class KeyRing:
 
     def take_spares(self, count: int) -> list[SpareKey]:
         """Return ``count`` keys, or fewer if the disk is full."""
-        spares = self._spares
-        taken = spares[max(0, len(spares) - count) :]
-        del spares[len(spares) - len(taken) :]
-        if count and 2 * len(spares) < self._spare_target:
+        taken = self._spares.take(count)
+        if count and 2 * self._spares.count < self._spare_target:
             self._refill()
         return taken
 
@@ -195,6 +206,15 @@ class KeyRing:
             self._dropped_in_flight = b""
             self._destroy_soon()
 
+    def renew_spares(self) -> None:
+        """Replace the spare keys that are about to become too old (rule 6)."""
+        self._retire_spares(SPARE_AGE_MAX_S - 2 * SPARE_RENEWAL_INTERVAL_S)
+
+    def _retire_spares(self, age_s: float) -> None:
+        self._spares.retire_older_than(self._host.now_s() - age_s)
+        if self._spares.retired and not self._is_closed:
+            self._refill()
+
     def _refill(self) -> None:
         if self._is_refilling:
             return
@@ -204,19 +224,34 @@ class KeyRing:
         elif now_s - self._refilled_at_s > 8 * _REFILL_INTERVAL_S:
             self._spare_target = max(self._spare_target // 2, _SPARE_KEYS_MIN)
         self._refilled_at_s = now_s
-        count = self._spare_target + (self._waiting[0] if self._waiting else 0) - len(self._spares)
-        refill = self._run(partial(self.file.generate, count))
-        refill.add_done_callback(partial(self._refilled, count))
+        count = self._spare_target + (self._waiting[0] if self._waiting else 0) - self._spares.count
+        retired = self._spares.take_retired()
 
-    def _refilled(self, count: int, refill: "asyncio.Future[list[SpareKey]]") -> None:
+        def replace() -> list[SpareKey]:
+            try:
+                # On a full disk, the new keys need these slots.
+                self.file.destroy(retired, 0)
+            except OSError as error:
+                # They have sealed nothing, so they can wait for a census.
+                if error.errno not in DISK_FULL_ERRNOS:
+                    raise
+            return self.file.generate(count)
+
+        # The age counts from before the work, because a pause may follow it.
+        self._run(replace).add_done_callback(partial(self._refilled, count, self._host.now_s()))
+
+    def _refilled(
+        self, count: int, started_s: float, refill: "asyncio.Future[list[SpareKey]]"
+    ) -> None:
         self._is_refilling = False
         if refill.exception() is not None:
             return
-        # The oldest keys are used first, so that a page's keys seal values of about the same age.
-        self._spares[:0] = refill.result()[::-1]
+        self._spares.add(started_s, refill.result())
         if self._waiting is not None:
             (wanted, done), self._waiting = self._waiting, None
-            self.call_with_spares(wanted if len(refill.result()) >= count else 0, done)
+            self._spares.retire_older_than(self._host.now_s() - SPARE_AGE_MAX_S)
+            is_full = len(refill.result()) < count and not self._spares.retired
+            self.call_with_spares(0 if is_full else wanted, done)
 
     # Destruction --------------------------------------------------------------------------
 
@@ -239,8 +274,8 @@ class KeyRing:
         """Destroy the dropped keys and the spare ones."""
         # This lets a running refill finish.
         await asyncio.wait([self._run(lambda: None)])
-        spares, self._spares = [reference for reference, _ in self._spares], []
-        await asyncio.wait([self._destroy(spares)])
+        self._spares.retire_older_than(inf)
+        await asyncio.wait([self._destroy(self._spares.take_retired())])
 
     def stop(self) -> None:
         """Start no more work on the files, which are about to be closed."""
@@ -319,7 +354,7 @@ class KeyRing:
     async def start_census(self) -> KeyCensus:
         """Return a census of the spare keys. Add the rows once the batch in flight is durable."""
         census = await asyncio.shield(self._run(self.file.start_census))
-        for reference, _ in self._spares:
+        for reference in self._spares.references():
             census.add(reference)
         return census
 
@@ -352,11 +387,12 @@ class KeyRing:
         error = future.exception()
         if error and not (isinstance(error, OSError) and error.errno in _POSTPONING_ERRNOS):
             self._host.fail(error)
-        elif (broken := self.file.broken_pages) != self._broken_pages:
+            return
+        if (unusable := self.file.unusable_pages) != self._unusable_pages:
+            self._unusable_pages = unusable
+            self._spares.retire_pages(unusable)
+        if (broken := self.file.broken_pages) != self._broken_pages:
             self._broken_pages = broken
-            self._spares = [
-                spare for spare in self._spares if slot_of(spare[0]) // KEYS_PER_PAGE not in broken
-            ]
             if broken:
                 self._host.note_lost_keys()
 

@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from kvnode.storage.disk import sync_directory
+from kvnode.storage.disk import exists, sync_directory
 
 KEY_FILE_NAMES: Final = ("KEYS.0", "KEYS.1")
 #: Marks a database that was replaced because of KeyFilesMismatch, so ``stele recover`` offers it.
@@ -48,7 +48,7 @@ class DiskPageFile:
 
 
 def has_key_files(directory: Path) -> bool:
-    return any((directory / name).exists() for name in KEY_FILE_NAMES)
+    return any(exists(directory / name) for name in KEY_FILE_NAMES)
 
 
 def open_key_files(directory: Path) -> list[DiskPageFile]:
@@ -73,7 +73,7 @@ def _unshare(path: Path) -> None:
     """
     copy = path.with_name(f"{path.name}.copy")
     copy.unlink(missing_ok=True)
-    if path.exists() and path.stat().st_nlink > 1:
+    if exists(path) and path.stat().st_nlink > 1:
         shutil.copy(path, copy)
         with copy.open("rb") as opened:
             os.fsync(opened.fileno())

@@ -1,10 +1,12 @@
 """The auditor, on files that the real engine has written."""
 
+import errno
 import os
 import re
 import shutil
 import tracemalloc
 from contextlib import closing
+from itertools import count
 from pathlib import Path
 from random import Random
 
@@ -155,3 +157,26 @@ def test_memory_does_not_grow_with_the_files(node):
         assert tracemalloc.get_traced_memory()[1] < 12 << 20
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_read_error_at_any_moment_is_a_gap_and_never_a_clean_result(node, monkeypatch, is_flushed):
+    if is_flushed:
+        flush(node)
+    pread, left = os.pread, 0
+
+    def failing(*arguments):
+        nonlocal left
+        left -= 1
+        if left == 0:
+            raise OSError(errno.EIO, "Input/output error")
+        return pread(*arguments)
+
+    monkeypatch.setattr(os, "pread", failing)
+    for number in count(1):
+        left = number
+        result = audit(node, lambda piece: [True] * (SECRET in piece), len(SECRET))
+        if left > 0:
+            break
+        assert "Input/output error" in result.not_checked.values()
+    assert number > 10

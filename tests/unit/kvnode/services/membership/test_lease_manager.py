@@ -17,7 +17,7 @@ from kvnode.services.membership.lease_manager import (
     LeaseManager,
     lease_expiry_s,
 )
-from kvnode.state.cluster_state import Incarnation, Incarnations
+from kvnode.state.cluster_state import Incarnation
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from tests.support.context import context_of
@@ -54,7 +54,7 @@ class Node:
             partitions=PARTITIONS,
             owned=lambda one: A1 in self.rings.owners(one),
         )
-        self.incarnations = Incarnations(engine)
+        self.incarnations = node_state_of(self.replica).incarnations
         self.incarnations.record_own_incarnation(OWN)
         self.up = set()
         self.sent = []

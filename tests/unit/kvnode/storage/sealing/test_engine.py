@@ -3,7 +3,7 @@
 import asyncio
 import errno
 from random import Random
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from hypothesis import given, settings
@@ -13,10 +13,14 @@ from kvnode.errors import CorruptBlock, DatabaseCorrupt, LostKey, ReadFailed
 from kvnode.runtime.ports import is_last_page
 from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, KeyCensus
-from kvnode.storage.sealing.key_ring import DESTRUCTION_INTERVAL_S
+from kvnode.storage.sealing.key_ring import (
+    DESTRUCTION_INTERVAL_S,
+    SPARE_AGE_MAX_S,
+    SPARE_RENEWAL_INTERVAL_S,
+)
 from kvnode.storage.sealing.page_files import open_key_files
 from tests.support.handcranked import HandCrankedLoop
-from tests.support.key_files import MemoryPageFile, lose_key
+from tests.support.key_files import MemoryKeyFiles, MemoryPageFile, lose_key
 from tests.support.memory import MemoryDisk
 from tests.support.replicas import memory_engine
 
@@ -187,3 +191,40 @@ async def test_row_is_not_lost_while_its_key_files_merely_report_errors():
         assert not engine.seal_and_check(b"h", 10, KeyCensus(frozenset())).lost
     assert (type(raised.value), engine.lost_rows) == (ReadFailed, {})
     assert engine.get(b"h") == b"the only copy"
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_copy_of_the_key_files_opens_no_row_that_is_written_a_minute_later(seed):
+    """Whatever the phase, also after a pause or a crash, and on a full disk."""
+    chance, disk, loop = Random(seed), MemoryDisk(), HandCrankedLoop()
+    engine, copies = sealing_engine(loop, disk), []
+    disk.key_files.is_full = seed % 2
+    for number in range(30):
+        (copy := MemoryKeyFiles()).restore(disk.key_files.image())
+        copies.append((loop.now_s, copy))
+        if chance.random() < 0.5:
+            engine.key_ring.renew_spares()
+            loop.run_until(loop.now_s + chance.choice((0.0, 0.1)))
+        # Nothing runs meanwhile, as in a pause.
+        loop.now_s += chance.choice((1, 9, 25, 49, 51, 3600))
+        if chance.random() < 0.1 and not disk.key_files.is_full:
+            engine = sealing_engine(loop, disk)
+        written_s, key = loop.now_s, b"h%d" % number
+        engine.put(key, b"a secret")
+        loop.run_until(loop.now_s + 0.02)
+        assert disk.key_of(key), "the row is unsealed, or still waits"
+        old = [copy for copied_s, copy in copies if written_s - copied_s > SPARE_AGE_MAX_S]
+        assert not any(copy.has_key(disk.key_of(key)) for copy in old), "an old copy opens the row"
+
+
+def test_idle_engine_renews_its_spare_keys_in_place_so_that_no_batch_waits():
+    disk, loop = MemoryDisk(), HandCrankedLoop()
+    engine = sealing_engine(loop, disk)
+    ring, written_before = engine.key_ring, engine.key_ring.file.written_bytes
+    for _ in range(round(3600 / SPARE_RENEWAL_INTERVAL_S)):
+        ring.renew_spares()
+        loop.run_until(loop.now_s + SPARE_RENEWAL_INTERVAL_S)
+        ring.call_with_spares(1, done := Mock())
+        done.assert_called_once()
+    assert ring.file.version.page_count == 1
+    assert ring.file.written_bytes - written_before < 1_500_000

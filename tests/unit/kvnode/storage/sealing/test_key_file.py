@@ -217,7 +217,7 @@ def test_files_that_cannot_be_read_at_all_are_never_overwritten():
         file.recheck([0, 1])
     take_census(file, live)
     with pytest.raises(DatabaseUnreadable):
-        KeyFile(files.copies, file.version).load(0, has_bad_sectors=True)
+        KeyFile(files.copies, file.version).load(0, bad_pages=frozenset({0, 1}))
     assert files.image() == image
 
 
@@ -233,7 +233,7 @@ def test_page_with_bad_sectors_in_both_copies_is_rebuilt_once_the_error_has_last
     if is_running:
         file.recheck(())
     else:
-        (file := KeyFile(files.copies, file.version)).load(0, has_bad_sectors=True)
+        (file := KeyFile(files.copies, file.version)).load(0, bad_pages=frozenset({0}))
     take_census(file, live)
     assert (file.unusable_pages, file.rebuilt_page_count) == (set(), 1)
     assert [*filter(files.has_key, live)] == live[KEYS_PER_PAGE:]

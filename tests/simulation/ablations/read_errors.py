@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from kvnode.errors import ReadFailed
+from kvnode.errors import DatabaseCorrupt, DatabaseUnreadable, ReadFailed
 from kvnode.replica import replica, votes
 from kvnode.runtime.ports import CorruptionTolerantScanResult
 from kvnode.storage.leveldb import LevelDBEngine
@@ -46,9 +46,19 @@ def unreadable_page_counts_as_broken_in_random_histories(patch):
     _read_as_empty(patch)
 
 
-@ablation("a database is set aside", _errors("leveldb", "the tables", "always", 1, True))
-def start_takes_a_read_error_for_corruption(patch):
-    patch.setattr(LevelDBEngine, "_require_corruption", lambda *_: None)
+@instead(
+    KeyFile,
+    "load",
+    "a database is set aside",
+    _errors("memory", "both key files", "always", 1, True),
+)
+def start_takes_a_read_error_for_corruption(self, original, *arguments, **options):
+    try:
+        original(self, *arguments, **options)
+    except DatabaseUnreadable as error:
+        # The new database has no key files yet, so its start succeeds.
+        if self.version.page_count:
+            raise DatabaseCorrupt(str(error)) from error
 
 
 @instead(

@@ -17,6 +17,8 @@ Rules
    expired document, so its condition gets no checksum, and cannot confirm a guess of the content.
 3. A delete by id first checks the document's tenant (``docservice.tenant_check``).
 4. Every acknowledged delete is logged (``docservice.events``).
+5. A late delete of a key could remove the key's next value, so it is rejected
+   (``kvnode.runtime.waits``). Any other id names only one document, and is deleted however late.
 """
 
 from collections.abc import Callable
@@ -55,6 +57,7 @@ from kvnode.model.generations import may_have_successor
 from kvnode.model.record import Create, Record, Tombstone, supersedes
 from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.runtime.ports import Clock
+from kvnode.runtime.waits import ClientWait
 from kvnode.runtime.work import await_callback_result, start_and_report
 from kvnode.store import LocalReplica, ReadOptions, ResultCallback, WriteResult
 from kvnode.topology.ids import DocumentId, creation_time_ms, is_derived_from_key
@@ -88,6 +91,8 @@ class Deletion(msgspec.Struct, frozen=True):
     by_key: bool = False
     #: A key's record that the request has already read. The delete names it if no read succeeds.
     last_read: Record | None = None
+    #: Once this is over, the delete of a key stores nothing (rule 5).
+    wait: ClientWait | None = None
 
 
 class Deletes:
@@ -245,8 +250,9 @@ class Deletes:
         """Store the tombstone. ``is_confirmed`` is false if ``found`` may not be the latest."""
         record = self._new_tombstone(wanted, found)
         on_stored = partial(self._on_stored, wanted, found, is_confirmed, record, done)
+        wait = wanted.wait if is_derived_from_key(wanted.document_id) else None
         self._store.delete(
-            wanted.document_id, record, wanted.quorums.write, wanted.deadline_s, on_stored
+            wanted.document_id, record, wanted.quorums.write, wanted.deadline_s, on_stored, wait
         )
 
     def _on_stored(

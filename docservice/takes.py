@@ -33,6 +33,7 @@ from kvnode.model.endings import Cause, Ending, new_ending
 from kvnode.model.record import Create, Record, Tombstone
 from kvnode.model.repeats import find_trace
 from kvnode.runtime.ports import Clock
+from kvnode.runtime.waits import ClientWait
 from kvnode.runtime.work import await_callback_result, start_and_report
 from kvnode.store import (
     LocalReplica,
@@ -59,6 +60,8 @@ class Taking(msgspec.Struct, frozen=True):
     tag: bytes = b""
     #: ERASED for a delete that needs one winner, and never passes the content on.
     cause: Cause = Cause.TAKEN
+    #: Once this is over, the take erases nothing.
+    wait: ClientWait | None = None
 
 
 class Takes:
@@ -151,7 +154,7 @@ class Takes:
         purge_at_ms = now_ms + self._tombstone_retention_ms
         erasure = Record(None, Tombstone(now_ms, purge_at_ms, True, ending=ending))
         on_taken = partial(self._on_taken, wanted, entry, done)
-        self._store.take(wanted.document_id, erasure, wanted.deadline_s, on_taken)
+        self._store.take(wanted.document_id, erasure, wanted.deadline_s, on_taken, wanted.wait)
 
     def _on_taken(
         self,

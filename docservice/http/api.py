@@ -279,7 +279,14 @@ class DocumentApi:
             partial(request_log_fields, headers, None),
         )
         bulk = BulkRequestState(
-            caller, session, quorums, deadline_s, headers, get_log_fields, exchange.reserve_memory
+            caller,
+            session,
+            quorums,
+            deadline_s,
+            headers,
+            get_log_fields,
+            exchange.reserve_memory,
+            exchange.client_wait(effective_timeout_ms / 1000),
         )
         reply = self.replies.json_response(await self._bulk_runner.run(operations, bulk), session)
         reply.used_native_core = (

@@ -58,6 +58,7 @@ from docservice.reads import PendingRead
 from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.errors import ShortOfMemory, StoreError
+from kvnode.runtime.waits import ClientWait
 from kvnode.runtime.work import run_concurrently
 from kvnode.security.tokens import Scope
 from kvnode.store import BATCH_RECORDS_MAX
@@ -102,6 +103,7 @@ class BulkRequestState(msgspec.Struct):
     get_log_fields: GetLogFields
     #: Reserves memory for a document in the response. If it returns False, that get fails.
     reserve_memory: Callable[[int], bool]
+    wait: ClientWait
     has_errors: bool = False
     is_short_of_memory: bool = False
     #: The size of the documents in the results so far.
@@ -198,6 +200,7 @@ class BulkRunner:
             generation=first.generation
             if isinstance(first.generation, int)
             else parse_generation(request.headers),
+            wait=request.wait,
         )
         stored = await documents.delete(wanted)
         id_text = format_document_id(document_id) if first.key else UNSET

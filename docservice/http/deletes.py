@@ -114,9 +114,9 @@ class DeleteApi:
             if headers or query:
                 query = INPUTS[route, request.method].check(headers, query)
             if request.method == "DELETE":
-                wanted = self._parse_delete(call, session, path, query)
+                wanted = self._parse_delete(exchange, call, session, path, query)
             else:
-                wanted = self._parse_take(call, session, path, query)
+                wanted = self._parse_take(exchange, call, session, path, query)
         except Exception as error:  # noqa: BLE001 (every exception becomes a response)
             call.on_result(error)
             return
@@ -126,7 +126,7 @@ class DeleteApi:
             documents.start_take(wanted, call.on_result)
 
     def _parse_delete(
-        self, call: "_RequestState", session: Session, path: str, query: str
+        self, exchange: HttpExchange, call: "_RequestState", session: Session, path: str, query: str
     ) -> Deletion:
         headers, by_key = call.request.headers, call.route is DOCUMENTS_ROUTE
         if by_key:
@@ -151,9 +151,12 @@ class DeleteApi:
             erase,
             generation,
             by_key,
+            wait=exchange.client_wait(timeout_ms / 1000),
         )
 
-    def _parse_take(self, call: "_RequestState", session: Session, path: str, query: str) -> Taking:
+    def _parse_take(
+        self, exchange: HttpExchange, call: "_RequestState", session: Session, path: str, query: str
+    ) -> Taking:
         headers, caller, by_key = call.request.headers, call.caller, call.route is TAKE_BY_KEY_ROUTE
         self._service.require_scope(caller, Scope.READ)
         self._service.require_scope(caller, Scope.DELETE)
@@ -172,7 +175,10 @@ class DeleteApi:
             require_json_accepted(headers)
             timeout_ms = parse_timeout_ms(headers, timeout_ms)
         deadline_s = self._now_s() + timeout_ms / 1000
-        return Taking(call.document_id, deadline_s, session, call.log_fields, by_key, tag)
+        wait = exchange.client_wait(timeout_ms / 1000)
+        return Taking(
+            call.document_id, deadline_s, session, call.log_fields, by_key, tag, wait=wait
+        )
 
 
 class _RequestState(msgspec.Struct):

@@ -98,7 +98,7 @@ class ObjectApi:
         if request.method == "PUT":
             return await self._put(exchange, caller, session, key, quorums)
         if request.method == "DELETE":
-            reply = await self._delete(request.headers, keys, session, key, quorums, erase)
+            reply = await self._delete(exchange, keys, session, key, quorums, erase)
         else:
             reply = await self._get(request, keys, session, key, quorums)
         return self._replies.add_content_location(reply, keys.id_of_key(key))
@@ -190,18 +190,20 @@ class ObjectApi:
 
     async def _delete(
         self,
-        headers: Headers,
+        exchange: HttpExchange,
         keys: KeyService,
         session: Session,
         key: str,
         quorums: KeyQuorums,
         erase: bool,
     ) -> Reply:
+        headers = exchange.request.headers
         request_id, condition = self._replies.new_request_id(), parse_delete_condition(headers)
-        deadline_s = self._now_s() + self._request_timeout_s(headers)
+        timeout_s = self._request_timeout_s(headers)
+        deadline_s, wait = self._now_s() + timeout_s, exchange.client_wait(timeout_s)
         get_log_fields = partial(request_log_fields, headers, request_id)
         stored = await keys.delete(
-            key, quorums, deadline_s, session, condition, get_log_fields, erase=erase
+            key, quorums, deadline_s, session, condition, get_log_fields, erase=erase, wait=wait
         )
         return self._replies.deleted_response(stored, session, request_id)
 

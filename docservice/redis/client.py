@@ -21,6 +21,7 @@ from docservice.redis.replies import (
     unsupported_feature_error,
 )
 from docservice.service import Service
+from kvnode.runtime.waits import ClientWait
 from kvnode.runtime.work import next_iteration
 
 #: The release of Redis whose replies the supported commands follow. Clients choose commands by it.
@@ -43,6 +44,8 @@ class Client(msgspec.Struct, eq=False):
     address: Callable[[], str]
     #: Reserves memory until the running command has replied. Returns False if there is none.
     reserve_memory: Callable[[int], bool]
+    #: Returns the wait for the command that is being started, given its timeout.
+    new_wait: Callable[[float], ClientWait]
     is_authenticated: bool
     #: The bearer token that the client sent as its password.
     token: str = ""

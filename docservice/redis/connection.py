@@ -17,7 +17,8 @@ Rules
    timeouts.
 5. Before the server closes a connection, it replies to the commands that it has received. It then
    discards input until the client closes too (``kvnode.capacity.sockets``).
-6. A command that has started is finished even if its client disconnects.
+6. A command that has started is finished even if its client disconnects. GETDEL and DEL then erase
+   nothing, unless they have passed their point of no return (``kvnode.runtime.waits``).
 """
 
 import asyncio
@@ -44,6 +45,7 @@ from kvnode.capacity.listener import ClientListener, ConnectionAdmission
 from kvnode.capacity.sockets import ClientSocket
 from kvnode.errors import ShortOfMemory
 from kvnode.model.record import size_limit_remedy
+from kvnode.runtime.waits import ClientWait
 from kvnode.runtime.work import SuspendedCoroutine, start
 
 BUFFERED_INPUT_BYTES_MAX: Final = 64 * 1024
@@ -91,6 +93,7 @@ class Connection(ClientSocket):
             client_id,
             self._client_address,
             self._reserve_memory,
+            self.client_wait,
             not dispatcher.needs_token,
             next_turn=listener.scheduler.next_turn,
         )
@@ -107,8 +110,10 @@ class Connection(ClientSocket):
         #: Whether ``_process_commands`` is running, and whether it is scheduled to run again.
         self._is_processing = self._is_processing_scheduled = False
         self._is_reading_paused = False
-        #: Whether further input is ignored, and whether the client has closed its side.
-        self._is_closing = self._has_eof = False
+        #: Whether further input is ignored.
+        self._is_closing = False
+        #: Whether reading has been paused since the last read, so the next input may be old.
+        self._has_held_back_input = False
         #: The error that follows all other replies, before the connection is closed.
         self._closing_error_reply = b""
         #: The times from which the timeouts are measured, by the listener's clock (``now_s``). A
@@ -155,6 +160,10 @@ class Connection(ClientSocket):
         listener = self._listener
         if listener.closes_after_response:
             listener.record_client_during_drain(self._client_address())
+        if self._has_held_back_input:
+            self._has_held_back_input = False
+        elif not (self._input_memory.size or self._blocked_command):
+            self._pauses_before_input_s = self._pauses.settled_s
         is_busy = (
             self._reply_slots
             or self._input_memory.size
@@ -499,6 +508,7 @@ class Connection(ClientSocket):
         if pauses != self._is_reading_paused and not transport.is_closing() and not self._has_eof:
             self._is_reading_paused = pauses
             if pauses:
+                self._has_held_back_input = True
                 transport.pause_reading()
             else:
                 transport.resume_reading()
@@ -525,7 +535,7 @@ class Connection(ClientSocket):
         if not self._reply_slots:
             self._listener.remove_connection(self)
             # The client's callbacks refer to this connection, and would form a reference cycle.
-            self._client = Client(self._client.id, str, bool, is_authenticated=False)
+            self._client = Client(self._client.id, str, bool, _no_wait, is_authenticated=False)
 
     def _client_address(self) -> str:
         peer = self.transport.get_extra_info("peername") if self.transport is not None else None
@@ -536,6 +546,11 @@ def _key_if_single_key_command(command: Command, arguments: list[bytes]) -> byte
     """Return the key of a command, or None if it does not have exactly one."""
     has_several = isinstance(command, KeyCommand) and command.takes_many_keys and len(arguments) > 2
     return None if has_several or len(arguments) < 2 else arguments[1]
+
+
+def _no_wait(timeout_s: float) -> ClientWait:
+    """Return the wait of a client that has disconnected."""
+    return ClientWait(float, 0.0, timeout_s, lambda: True)
 
 
 def _has_timed_out(since_s: float | None, duration_s: float, now_s: float) -> bool:

@@ -10,6 +10,7 @@ Rules
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import aclosing
+from functools import partial
 from typing import Any, Final
 
 from docservice.creation import NewDocument
@@ -36,6 +37,7 @@ from kvnode.errors import IdempotencyKeyReused, ShortOfMemory, StoreError
 from kvnode.model.endings import Cause
 from kvnode.model.record import NEVER_EXPIRES_MS
 from kvnode.runtime.ports import Clock
+from kvnode.runtime.waits import ClientWait
 from kvnode.runtime.work import next_iteration, run_concurrently
 from kvnode.topology.settings import ClusterSettings
 
@@ -210,14 +212,16 @@ class KeyCommands:
 
     def getdel(self, client: Client, keys: KeyService, arguments: list[bytes]) -> ReplyOrCoroutine:
         key = to_idempotency_key(arguments[1])
+        take = partial(_read_and_erase, client.new_wait(self._timeout_s))
         return self._fetch_and_encode_value(
-            _read_and_erase, keys, key, NULL_REPLY_BY_PROTOCOL[client.resp_version]
+            take, keys, key, NULL_REPLY_BY_PROTOCOL[client.resp_version]
         )
 
     async def delete(self, client: Client, keys: KeyService, arguments: list[bytes]) -> bytes:
         """Run DEL or UNLINK."""
         count, names = 0, list(dict.fromkeys(arguments[1:]))
-        async with aclosing(self._fetch_in_batches(client, _erase_unread, keys, names)) as batches:
+        erase = partial(_erase_unread, client.new_wait(self._timeout_s))
+        async with aclosing(self._fetch_in_batches(client, erase, keys, names)) as batches:
             async for batch in batches:
                 count += sum(isinstance(result, FoundDocument) for result in batch)
                 if errors := [result for result in batch if isinstance(result, Exception)]:
@@ -280,17 +284,21 @@ def _raise_if_error(result: FoundDocument | Exception | None) -> FoundDocument |
 
 
 async def _read_and_erase(
-    keys: KeyService, key: str, deadline_s: float, cause: Cause = Cause.TAKEN
+    wait: ClientWait, keys: KeyService, key: str, deadline_s: float, cause: Cause = Cause.TAKEN
 ) -> FoundDocument | None:
     try:
-        return await keys.take(key, deadline_s, Session(), _redis_protocol_log_fields, cause=cause)
+        return await keys.take(
+            key, deadline_s, Session(), _redis_protocol_log_fields, cause=cause, wait=wait
+        )
     except KeyNotFound:
         return None
 
 
-async def _erase_unread(keys: KeyService, key: str, deadline_s: float) -> FoundDocument | None:
+async def _erase_unread(
+    wait: ClientWait, keys: KeyService, key: str, deadline_s: float
+) -> FoundDocument | None:
     """Take a key for DEL. Its client gets only a count, so the cause must not suggest a read."""
-    return await _read_and_erase(keys, key, deadline_s, Cause.ERASED)
+    return await _read_and_erase(wait, keys, key, deadline_s, Cause.ERASED)
 
 
 def _error_for_multi_key_delete(errors: list[Exception], deleted: int) -> Exception:

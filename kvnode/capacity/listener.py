@@ -29,6 +29,7 @@ from kvnode.capacity.heap import HeapTrimmer
 from kvnode.capacity.scheduler import RequestScheduler
 from kvnode.runtime.log import Log, LogRateLimiter
 from kvnode.runtime.ports import Clock
+from kvnode.runtime.waits import PauseMeter
 from kvnode.security.listener import TlsServer, enable_tcp_keepalive
 from kvnode.topology.settings import HttpSettings
 
@@ -39,6 +40,8 @@ MEMORY_CHECK_INTERVAL_S: Final = 1.0
 #: Deadlines are checked at least this many times during the shortest timeout. A connection
 #: therefore exceeds its timeout by at most a quarter.
 _DEADLINE_CHECKS_PER_TIMEOUT: Final = 4
+#: If the listener has not run for this long, its timer is so late that the process was paused.
+_PAUSE_MIN_S: Final = DEADLINE_CHECK_INTERVAL_S + 0.15
 _LISTEN_BACKLOG: Final = 1024
 #: From linux/tcp.h. Pythons that were built with old kernel headers, such as conda's, lack it.
 TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
@@ -146,6 +149,11 @@ class ClientListener:
 
     def __init__(self, http: HttpSettings, capacity: Capacity, clock: Clock, log: Log) -> None:
         self.clock, self.monotonic_s = clock, clock.monotonic_s
+        self.monotonic_with_suspend_s = clock.monotonic_with_suspend_s
+        #: When this process was last seen running, by the latter clock.
+        self._running_at_s = clock.monotonic_with_suspend_s()
+        # A listener has up to two ports, for HTTP and for Redis.
+        self.pauses = PauseMeter(asyncio.get_running_loop(), 2 * _LISTEN_BACKLOG)
         #: All connections in order of arrival. Each is removed once it is closed and its work is
         #: done.
         self.connections: dict[ClientConnection, None] = {}
@@ -305,11 +313,23 @@ class ClientListener:
         ):
             self._all_connections_closed.set_result(None)
 
+    def check_for_pause(self) -> float:
+        """Record any pause since the last call, and return ``monotonic_with_suspend_s``.
+
+        Connections call this too, because after a pause their input may come before the timer.
+        """
+        now_s = self.monotonic_with_suspend_s()
+        if now_s - self._running_at_s >= _PAUSE_MIN_S:
+            self.pauses.add_pause(now_s - self._running_at_s)
+        self._running_at_s = now_s
+        return now_s
+
     # The coarse clock
 
     def run_periodic_checks(self) -> None:
         """Refresh the cached time ``now_s``, and check every connection's deadline."""
         self.now_s = self.clock.monotonic_s()
+        self.check_for_pause()
         if self.now_s - self._last_memory_check_s >= MEMORY_CHECK_INTERVAL_S:
             self._last_memory_check_s = self.now_s
             self.capacity.measure_memory()

@@ -10,15 +10,21 @@ Rules
    would reset the connection, and the client could lose the last response.
 3. Most clients send a whole request before they read. If a request is rejected while it is still
    arriving, the rest is therefore discarded too, within limits of time and bytes.
+4. A client that has closed its side of the connection has left, as far as a take or a delete is
+   concerned (``kvnode.runtime.waits``). But tools such as ``nc -N`` connect, send and half-close at
+   once, and then read the response. So this applies only after the first HALF_CLOSE_GRACE_S.
 """
 
 import asyncio
+import select
+import sys
 from math import inf
 from typing import Final, cast
 
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.capacity.listener import EVICT_AFTER_IDLE_S, ClientListener
 from kvnode.capacity.output import SendQueue
+from kvnode.runtime.waits import ClientWait
 
 #: A lingering close ends after this long without input, unless a request is still arriving.
 LINGERING_CLOSE_S: Final = 1.0
@@ -28,10 +34,31 @@ DISCARDED_BYTES_MAX: Final = 256 * 1024 * 1024
 UNREAD_TIMEOUT_WHILE_EXHAUSTED_S: Final = 1.0
 #: The TLS buffers for messages up to this size are part of the uncounted cost of a connection.
 UNCOUNTED_TLS_MESSAGE_BYTES: Final = 16 * 1024
+#: How long after it has connected a client that has half-closed still counts as waiting (rule 4).
+HALF_CLOSE_GRACE_S: Final = 0.25
+#: A busy connection's socket is polled at most this often, to save its requests the system call.
+_POLL_INTERVAL_S: Final = 0.01
 #: The TLS buffers for a read: the socket's, the decryption's, and the latter's spare capacity.
 _TLS_BYTES_PER_READ_BYTE: Final = 3
 #: The size to which the encryption's buffer grows for a large response.
 _TLS_OUTPUT_BUFFER_BYTES: Final = 64 * 1024
+
+
+def has_peer_closed(transport: asyncio.BaseTransport) -> bool:
+    """Return whether the other side has closed or reset a connection, even behind unread input.
+
+    The event loop reports that only after it has delivered the input, which may be too late.
+    """
+    if transport.is_closing():
+        return True
+    stream = transport.get_extra_info("socket")
+    # On other systems only ``stele.testing`` runs.
+    if stream is None or sys.platform != "linux":
+        return False
+    poller = select.poll()
+    # Errors and resets are always reported (poll(2)).
+    poller.register(stream.fileno(), select.POLLRDHUP)
+    return bool(poller.poll(0))
 
 
 class ClientSocket(asyncio.Protocol):
@@ -43,10 +70,15 @@ class ClientSocket(asyncio.Protocol):
         "_counted_read_bytes",
         "_discarded_bytes",
         "_expects_more_input",
+        "_has_eof",
         "_last_discarded_at_s",
         "_lingering_since_s",
         "_output",
+        "_pauses",
+        "_pauses_before_input_s",
+        "_poll_from_s",
         "_tls_memory",
+        "_trusts_half_close_until_s",
         "_uses_tls",
         "_write_blocked_since_s",
         "loop",
@@ -70,6 +102,15 @@ class ClientSocket(asyncio.Protocol):
         self._last_discarded_at_s = 0.0
         self._discarded_bytes = 0
         self._expects_more_input = False
+        #: Whether the client has closed its side.
+        self._has_eof = False
+        self._pauses = listener.pauses
+        #: ``PauseMeter.settled_s`` when the oldest input that is still being served was read.
+        self._pauses_before_input_s = listener.pauses.settled_s
+        #: Both are readings of ``Clock.monotonic_with_suspend_s``.
+        self._trusts_half_close_until_s = self._earliest_arrival_s() + HALF_CLOSE_GRACE_S
+        self._poll_from_s = self._trusts_half_close_until_s
+        listener.pauses.add_connection()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport. Both asyncio and uvloop have already set TCP_NODELAY on it."""
@@ -85,6 +126,34 @@ class ClientSocket(asyncio.Protocol):
         self.transport = None
         self._output.connection_lost()
         self._tls_memory.force(0)
+
+    # Whether the client still waits
+
+    def client_wait(self, timeout_s: float) -> ClientWait:
+        """Return the client's wait for the response to the request that is being started."""
+        now_s = self._client_listener.monotonic_with_suspend_s
+        return ClientWait(now_s, self._earliest_arrival_s(), timeout_s, self._has_left)
+
+    def _earliest_arrival_s(self) -> float:
+        """Return the present time, less the pauses that the current input may have waited through.
+
+        The time behind earlier requests does not count, because a pipeline may be of any length.
+        """
+        now_s = self._client_listener.check_for_pause()
+        return now_s - self._pauses.waited_s(self._pauses_before_input_s)
+
+    def _has_left(self) -> bool:
+        """Return whether the client may no longer be there to read a response (rule 4)."""
+        transport = self.transport
+        if transport is None or transport.is_closing():
+            return True
+        now_s = self._client_listener.monotonic_with_suspend_s()
+        if now_s < self._poll_from_s:
+            return self._has_eof and now_s >= self._trusts_half_close_until_s
+        if self._has_eof or has_peer_closed(transport):
+            return True
+        self._poll_from_s = now_s + _POLL_INTERVAL_S
+        return False
 
     # Flow control callbacks
 

@@ -25,6 +25,7 @@
     subject_lookup.py  collects the ids of a subject's documents from all nodes
     regions.py         requests that involve other regions
     clock_checks.py    restricts requests while this node's clock may be wrong
+    remote_waits.py    whether the sender of a take, a delete or a reservation still waits
     handlers.py        RPC handlers for document services and other regions
 
 A write is acknowledged only once it is on disk on as many distinct nodes as the request required.

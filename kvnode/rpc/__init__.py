@@ -11,6 +11,7 @@
     liveness.py     heartbeats and probes that detect an unresponsive peer
     timers.py       a shared timer for request deadlines, and timer coalescing
     requests.py     sends a request to one node, to all nodes, or to each in turn
+    abandoning.py   withdraws a take or a delete whose client has left
     failures.py     converts an error response into a StoreError
     peer_batches.py combines the records of many writes into one request per peer
     merges.py       sends records to replicas in such batches

@@ -48,6 +48,8 @@ _VOTE_MERGE_FEATURE: Final = "vote-merge"
 _FETCH_CAVEAT_FEATURE: Final = "fetch-caveat"
 #: The feature of processes that accept the operations and fields that release 0.4 has added.
 RELEASE_0_4_FEATURE: Final = "0.4"
+#: The feature of processes that know the operation ABANDON.
+ABANDON_FEATURE: Final = "abandon"
 #: The optional protocol features that this release supports.
 SUPPORTED_PROTOCOL_FEATURES: Final = (
     "access",
@@ -56,6 +58,7 @@ SUPPORTED_PROTOCOL_FEATURES: Final = (
     _VOTE_MERGE_FEATURE,
     _FETCH_CAVEAT_FEATURE,
     RELEASE_0_4_FEATURE,
+    ABANDON_FEATURE,
 )
 NONCE_BYTES: Final = 16
 #: The prefix of every document service's name. It is not valid in a node id.
@@ -80,7 +83,7 @@ _FEATURE_BITS: Final = {
     )
 }
 #: The features that HELLO lists also without TLS, which every release from 0.3 accepts.
-_FEATURES_WITHOUT_BIT: Final = frozenset({"format7"})
+_FEATURES_WITHOUT_BIT: Final = frozenset({"format7", ABANDON_FEATURE})
 _NAME_BYTES_MAX: Final = 64
 _RELEASE_VERSION_LENGTH_MAX: Final = 32
 #: The positions of these HELLO fields are fixed across protocol versions, so that a version

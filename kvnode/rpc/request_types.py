@@ -164,7 +164,7 @@ class ConsumeAll(FieldStruct):
 
 
 class RecordRequest(FieldStruct):
-    """TAKE, WRITE_HERE and ERASE, which need only a record."""
+    """TAKE, ABANDON, WRITE_HERE and ERASE, which need only a record."""
 
     document_id: RawDocumentId
     record: bytes

@@ -29,6 +29,9 @@ ERASE_WITHIN_TIMEOUT: Final = 0.8
 #: loop polls its sockets between any two, and needs a few polls to accept and read a connection.
 _QUIET_CHECKS: Final = 10
 _CHECK_INTERVAL_S: Final = 0.001
+#: A pause counts for at most this long after its end. A busy pipeline may never run empty, which
+#: would otherwise be the only sign that its older requests have been served.
+_PAUSE_COUNTS_FOR_S: Final = 5.0
 
 
 class ClientWait(msgspec.Struct, frozen=True):
@@ -60,11 +63,15 @@ class ClientWait(msgspec.Struct, frozen=True):
             )
         return None
 
+    def require_waiting(self) -> None:
+        """Raise the request's error if the wait is over."""
+        if (rejection := self.rejection()) is not None:
+            # Raising the variable itself would put it into a reference cycle with this frame.
+            raise Unavailable(rejection.detail)
+
 
 class PauseMeter:
     """Adds up a process's pauses, to tell how long input may have waited in them (rule 3).
-
-    Input may have waited for ``total_s``, less the value that ``settled_s`` had when it was read.
 
     Args:
         backlog: The most connections that can wait to be accepted.
@@ -74,15 +81,21 @@ class PauseMeter:
         self._loop, self._backlog = loop, backlog
         #: The checks must not inherit the trace of the request that has noticed the pause.
         self._context = copy_context()
-        #: The length of all pauses so far, and of those whose input has been read.
-        self.total_s = self.settled_s = 0.0
+        #: The length of all pauses so far, and of those that no longer count.
+        self._total_s = self._expired_s = 0.0
+        #: The length of the pauses whose input has been read.
+        self.settled_s = 0.0
         self._checks_left = self._connections_left = 0
+
+    def waited_s(self, settled_s: float) -> float:
+        """Return how long input may have waited, given the value of ``settled_s`` at its read."""
+        return self._total_s - max(settled_s, self._expired_s)
 
     def add_pause(self, paused_s: float) -> None:
         """Record a pause that has just ended."""
         if not self._checks_left:
             self._loop.call_later(_CHECK_INTERVAL_S, self._check, context=self._context)
-        self.total_s += paused_s
+        self._total_s += paused_s
         self._checks_left, self._connections_left = _QUIET_CHECKS, self._backlog
 
     def add_connection(self) -> None:
@@ -96,4 +109,10 @@ class PauseMeter:
         if self._checks_left:
             self._loop.call_later(_CHECK_INTERVAL_S, self._check, context=self._context)
         else:
-            self.settled_s = self.total_s
+            self.settled_s = self._total_s
+            self._loop.call_later(
+                _PAUSE_COUNTS_FOR_S, self._expire, self._total_s, context=self._context
+            )
+
+    def _expire(self, total_s: float) -> None:
+        self._expired_s = total_s

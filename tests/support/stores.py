@@ -64,20 +64,22 @@ class MemoryStore(standin.MemoryStore):
         fetched = await super().read(document_id, options, deadline_s)
         return replace(fetched, response_count=fetched.response_count + self.more)
 
-    def delete(self, document_id, record, options, deadline_s, done):
+    def delete(self, document_id, record, options, deadline_s, done, wait=None):
         assert record.create is None
         self.writes.append(("delete", document_id, deadline_s))
         delete = partial(super().delete, document_id, record, options, deadline_s)
-        start_and_report(self._after_gate(options, delete), done)
+        start_and_report(self._after_gate(options, delete, wait), done)
 
-    def take(self, document_id, record, deadline_s, done):
+    def take(self, document_id, record, deadline_s, done, wait=None):
         self.writes.append(("take", document_id, deadline_s))
         options = WriteOptions(self.copies // 2 + 1, sloppy=False, quorum_in_each_region=True)
         take = partial(super().take, document_id, record, deadline_s)
-        start_and_report(self._after_gate(options, take), done)
+        start_and_report(self._after_gate(options, take, wait), done)
 
-    async def _after_gate(self, options, call):
+    async def _after_gate(self, options, call, wait):
         await self._reached(options)
+        if wait is not None:
+            wait.require_waiting()
         return await await_callback_result(call)
 
     def _merge(self, document_id, record, options):

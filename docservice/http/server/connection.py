@@ -176,6 +176,7 @@ class Connection(FlowControl):
             parsed = parse_head(data, 0)
             if parsed is not None:
                 request, surplus, missing = parsed
+                self._pauses_before_input_s = self._pauses.settled_s
                 if not surplus and not missing:
                     self._start_request(request, False)
                     return
@@ -202,6 +203,8 @@ class Connection(FlowControl):
     def _parse_and_enqueue(self, data: bytes, first: NativeParseResult | None) -> None:
         parser, queue = self._parser, self._request_queue
         arriving, rejection = self._arriving_body, None
+        if data and parser.is_between_requests and not queue and self._phase is not _SERVING:
+            self._pauses_before_input_s = self._pauses.settled_s
         try:
             parser.feed(data, first)
         except RequestRefused as error:
@@ -224,7 +227,7 @@ class Connection(FlowControl):
         Returns True to keep the connection open until the pending responses are sent. A TLS
         connection cannot stay half-open, so for TLS the result is always False.
         """
-        self._is_closing = self._skip_linger = True
+        self._is_closing = self._skip_linger = self._has_eof = True
         if self._arriving_body is not None and not self._arriving_body.is_complete:
             self._arriving_body.fail(ClientGone())
         has_pending_responses = bool(self._request_queue) or self._phase in {_SERVING, _WRITING}

@@ -5,6 +5,8 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
+from kvnode.runtime.waits import ClientWait
+
 #: The header fields that the application reads, by lower-case name. Other fields are dropped.
 Headers = dict[str, str]
 #: Separates the values of a field that was sent more than once. No value can contain it.
@@ -106,6 +108,9 @@ class HttpExchange(Protocol):
 
     def reserve_memory(self, size: int) -> bool:
         """Reserve memory for the response. Returns False if none is left or the client is gone."""
+
+    def client_wait(self, timeout_s: float) -> ClientWait:
+        """Return the client's wait for the response, which a take or a delete needs."""
 
 
 R = TypeVar("R", bound=Response)

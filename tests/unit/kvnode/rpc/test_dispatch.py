@@ -140,7 +140,7 @@ class StubCoordinator:
     def queue_create(self, _, encoded, options, deadline_s, done):
         self.delete(_, decode_without_verifying(encoded), options, deadline_s, done)
 
-    def delete(self, _, record, options, __, done):
+    def delete(self, _, record, options, __, done, wait=None):
         try:
             self._fail(options)
         except StoreError as error:
@@ -152,7 +152,7 @@ class StubCoordinator:
         self._fail(options)
         return ReadResult(RECORD, 1, 1, 3)
 
-    def take(self, _, record, __, done):
+    def take(self, _, record, __, done, wait=None):
         done(TakeResult(RECORD.create, record, 2, 2, 3))
 
     async def store_from_other_region(self, *_, count_quarantined):
@@ -310,6 +310,7 @@ RECORDED = {
     Op.ACCEPT: ([ID, 1, (9).to_bytes(8, "big") + bytes(9) + ENCODED], [True]),
     Op.ACCEPT_FIRST: ([1, 9, [ID, ENCODED]], [[]]),
     Op.VOTES: ([[0], b""], [[], []]),
+    Op.ABANDON: ([ID, TOMBSTONE], []),
     Op.RESERVE: ([ID, bytes(16), 1, None], [0, None]),
     Op.CONSUME: ([ID, bytes(16), ERASURE], [False]),
     Op.RESERVE_ALL: ([bytes(16), 1, [ID, b"header"]], [[]]),

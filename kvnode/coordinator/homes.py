@@ -14,16 +14,22 @@ Rules
 4. A take that needs every region overlaps with any home's majority, so it is always safe. Release
    0.4 takes every document that way, but ignores rule 2. So homes decide alone only from the
    cluster format ``READMISSION_FORMAT`` on, which excludes that release.
+5. A key's tombstone also removes a value that another region accepts before the tombstone arrives.
+   So the take of a key sends its tombstone to the replicas outside the home too, and waits for them
+   as for any slow replica (``CoordinatorContext.straggler_deadline_s``). They have no vote, and the
+   take succeeds without them.
 """
 
 from msgspec.structs import replace
 
 from kvnode.coordinator.context import CoordinatorContext
+from kvnode.coordinator.voters import electorate_of
 from kvnode.errors import RejectedByRegion
 from kvnode.model.attributes import Home, home_in, with_home_state
 from kvnode.model.record import Record
 from kvnode.state.cluster_state import RegionStates
 from kvnode.topology.formats import READMISSION_FORMAT
+from kvnode.topology.ids import NodeId, is_derived_from_key
 
 
 def home_of(record: Record | None) -> Home | None:
@@ -48,6 +54,14 @@ def with_current_home_state(record: Record, states: RegionStates) -> Record:
 def is_lost(home: Home | None, states: RegionStates) -> bool:
     """Return whether a home was declared gone after its document was created (rule 2)."""
     return home is not None and states.state_counter_of(home.region) > home.state
+
+
+def replicas_to_notify(context: CoordinatorContext, document_id: bytes, home: str) -> list[NodeId]:
+    """Return the replicas outside a document's home that its take must wait for (rule 5)."""
+    if not is_derived_from_key(document_id):
+        return []
+    regions = electorate_of(context, document_id, is_global=True).regions
+    return [node for group in regions if group.region != home for node in group.voters]
 
 
 def deciding_region(home: Home | None, context: CoordinatorContext) -> str | None:

@@ -144,6 +144,8 @@ def _defaults_section(settings: ClusterSettings, secure: LoadBalancerTlsFiles | 
         "http-reuse always",
         "# A request can be retried only if HAProxy has buffered all of it.",
         "option http-buffer-request",
+        "# A node must learn that a client has left, or it would erase a document for nobody.",
+        "option abortonclose",
         "# Nodes trust this header from the addresses in http.trusted_proxies.",
         "option forwardfor",
         "# Retries go to another node. For a request that is not repeatable, only the",
@@ -256,6 +258,7 @@ def _relay_section(settings: ClusterSettings, listener: LoadBalancerListener) ->
         "http-reuse never",
         "option http-server-close",
         "retry-on conn-failure",
+        _error_response(policy.CLIENT_CLOSED_ERROR),
         f"timeout server {_format_ms(policy.response_timeout_s(settings) + connecting_s)}",
         f"server self {_relay_address(settings, listener)} send-proxy-v2 no-check no-ssl",
     ]
@@ -350,6 +353,7 @@ def _backend_lines(settings: ClusterSettings, region: str) -> list[str]:
         "# Not leastconn: a node whose connections break would always have the fewest.",
         "balance roundrobin",
         "option allbackups",
+        _error_response(policy.CLIENT_CLOSED_ERROR),
         f"http-request disable-l7-retry unless {_IS_REPEATABLE_ACL}",
         f"http-request set-timeout server {_format_ms(ATTEMPT_TIMEOUT_S)}"
         f" if {_IS_REPEATABLE_ACL} !{{ req.body_size gt {RETRIED_BODY_BYTES_MAX} }}",

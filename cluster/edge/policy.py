@@ -24,7 +24,9 @@ Rules for retries and timeouts
    would acknowledge a write and then lose it: Envoy does not retry it (``NO_ENVOY_RETRY_HEADER``),
    and HAProxy retries only within a region as long as that has a node.
 4. Retries are limited to a share of the traffic, so that they don't overload a struggling cluster.
-5. Nodes enforce deadlines. The load balancer times out later than any node does.
+5. Nodes enforce deadlines. The load balancer times out later than any node does. If a client closes
+   its connection, so does the load balancer, and the node erases nothing
+   (``kvnode.runtime.waits``).
 
 Rules for errors and security
 -----------------------------
@@ -219,6 +221,13 @@ NODE_CONNECTION_LOST_ERROR: Final = _build_error_body("node-lost", _UNKNOWN_WRIT
 RESPONSE_TIMEOUT_ERROR: Final = _build_error_body("no-answer", _UNKNOWN_WRITE_OUTCOME_MESSAGE)
 MALFORMED_REQUEST_ERROR: Final = _build_error_body(
     "malformed-request", "The request is not valid HTTP/1.1 (RFC 9112). Nothing was done."
+)
+#: Replaces MALFORMED_REQUEST_ERROR in HAProxy once a request may have reached a node.
+CLIENT_CLOSED_ERROR: Final = _build_error_body(
+    "malformed-request",
+    "The client closed its side of the connection before the response, or sent an invalid body. "
+    "A write may or may not have been applied. Keep the connection open until the response.",
+    "unknown",
 )
 REQUEST_TIMEOUT_ERROR: Final = _build_error_body(
     "request-timeout", "The headers or the body did not arrive in time. Nothing was done."

@@ -53,6 +53,8 @@ class FakeNode:
         self.hosts = set()
         #: The X-Forwarded-For headers of the latest request.
         self.forwarded_for = []
+        #: The socket of the latest request.
+        self.latest_connection = None
         self.released = threading.Event()
         #: All connections that were ever accepted.
         self.connections = []
@@ -117,6 +119,7 @@ def _handler(node):
                 self.say(200 if node.ready or serves else 503, degraded=not node.ready)
                 return
             node.forwarded_for = self.headers.get_all("X-Forwarded-For")
+            node.latest_connection = self.connection
             node.received[self.command, IDEMPOTENCY_KEY_HEADER in self.headers] += 1
             if node.behaviour in {"hangs", "waits"}:
                 node.released.wait(_HANGS_S)

@@ -1,5 +1,6 @@
 """The load balancer never repeats a request that would then fail because of its first attempt."""
 
+import select
 import shutil
 import socket
 import subprocess
@@ -11,7 +12,7 @@ import msgspec
 import pytest
 
 from cluster.edge import envoy
-from cluster.edge.haproxy import RETRIED_BODY_BYTES_MAX, haproxy_configuration
+from cluster.edge.haproxy import ATTEMPT_TIMEOUT_S, RETRIED_BODY_BYTES_MAX, haproxy_configuration
 from cluster.edge.policy import READY_PATH, RETRIES_MAX
 from kvnode.model.record import CONTENT_BYTES_MAX
 from kvnode.topology.settings import DocumentSettings
@@ -128,6 +129,33 @@ def test_client_gets_an_error_on_a_reused_connection_too(balancer, node, sent):
                 assert response.status in expected
                 assert response.read()
     assert node.received.total() == 2
+
+
+@pytest.mark.parametrize(
+    "sent", [("POST", "/documents/take?key=k", {}), DELETE_OBJECT, ("DELETE", KEYED, GENERATION)]
+)
+def test_node_learns_that_the_client_has_left(balancer, node, sent):
+    """Otherwise a slow node would erase a document for nobody."""
+    node.behaviour, edge = "waits", balancer.settings.edge
+    with closing(HTTPConnection(edge.host, edge.port, timeout=30)) as client:
+        client.request(sent[0], sent[1], headers=sent[2])
+        wait_until(node.received.total)
+        poller = select.poll()
+        poller.register(node.latest_connection, select.POLLRDHUP)
+        assert not poller.poll(0)
+    # HAProxy gives up on a repeatable request by itself, but only after this time.
+    assert poller.poll(900 * ATTEMPT_TIMEOUT_S)
+
+
+@pytest.mark.parametrize("path", ["/documents", "/documents/x/take"])
+def test_half_closed_client_is_not_told_that_a_sent_request_was_not_applied(balancer, node, path):
+    node.behaviour, edge = "waits", balancer.settings.edge
+    with socket.create_connection((edge.host, edge.port), timeout=30) as client:
+        client.sendall(f"POST {path} HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n".encode())
+        wait_until(node.received.total)
+        client.shutdown(socket.SHUT_WR)
+        response = client.recv(10_000)
+    assert not response or b'"outcome":"unknown"' in response
 
 
 @pytest.mark.parametrize("path", ["/documents", "/documents/x/take"])

@@ -34,6 +34,12 @@ EXEMPTIONS: Final = {
         "A region that has received neither the document nor the delete accepts a `PUT`, and the "
         "delete then removes that document too.",
     ),
+    "unnoticed_delay": Exemption(
+        "a take or a delete starts late, after a delay in the network or a very short pause",
+        "consistency.md",
+        "A node cannot see how long a request has been in the network, and does not notice a "
+        "pause of less than 0.6 s.",
+    ),
     "weak_write": Exemption(
         "a value loses to a later generation of its key while no majority has it",
         "consistency.md",

@@ -9,10 +9,12 @@ must not matter either whether a body arrives with its head, or a peer confirms 
 import json
 import re
 from contextlib import AsyncExitStack, nullcontext
+from math import inf
 from random import Random
 
 import pytest
 
+from kvnode.capacity import sockets
 from kvnode.security.tokens import Scope
 from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import HttpSettings, TraceSettings
@@ -191,7 +193,11 @@ async def exchange(served, data, number, *, late_body=False):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_secure", [False, True])
 @pytest.mark.parametrize("seed", range(2))
-async def test_responses_do_not_depend_on_earlier_requests_or_on_the_native_core(seed, is_secure):
+async def test_responses_do_not_depend_on_earlier_requests_or_on_the_native_core(
+    seed, is_secure, monkeypatch
+):
+    # Each request is half-closed, and a busy machine may need any time to serve it.
+    monkeypatch.setattr(sockets, "HALF_CLOSE_GRACE_S", inf)
     clients, statuses = Clients(Random(seed), is_secure), set()
     async with AsyncExitStack() as stack:
         native = await start(stack, is_secure, has_core=True)

@@ -22,6 +22,7 @@ from docservice.tenants import DEFAULT_TENANT
 from kvnode.errors import StoreError, Unavailable, WriteTimeout
 from kvnode.model.attributes import Attributes
 from kvnode.model.repeats import tag_of_take
+from kvnode.runtime.waits import ClientWait
 from kvnode.runtime.work import await_callback_result
 from kvnode.store import ReadOptions, WriteOptions, fit_quorum
 from kvnode.topology.ids import id_from_idempotency_key
@@ -120,18 +121,19 @@ class Clients:
             nearest = ReadOptions(1, options.sloppy, options.quorum_in_each_region)
             quorums = Quorums(nearest, options)
             return documents.delete(
-                Deletion(self._visible(document_id), quorums, *how, erase=erase)
+                Deletion(self._visible(document_id), quorums, *how, erase=erase, wait=wait)
             )
 
+        wait = self._wait(via, how)
         return await self._request(call, Kind.DELETE, via, document_id, write, erases=erase, **how)
 
     async def take(self, via, document_id, **how):
         """Take a document. That needs a majority of the owners in each region, or in its home."""
 
         def call(documents, _, *how):
-            return documents.take(Taking(self._visible(document_id), *how, tag=tag))
+            return documents.take(Taking(self._visible(document_id), *how, tag=tag, wait=wait))
 
-        tag = _tag_in(how)
+        tag, wait = _tag_in(how), self._wait(via, how)
         how |= {"sloppy": False, "each_region": True, "erases": True}
         return await self._request(call, Kind.TAKE, via, document_id, MAJORITY, **how)
 
@@ -162,8 +164,9 @@ class Clients:
             return create is not None and create.content.decode() == if_match
 
         def call(keys, *how):
-            return keys.delete(key, quorums, *how, if_match and matches, erase=erase)
+            return keys.delete(key, quorums, *how, if_match and matches, erase=erase, wait=wait)
 
+        wait = self._wait(via, how)
         how |= {"erases": erase, "if_match": if_match}
         number = len(self.history)
         try:
@@ -177,11 +180,16 @@ class Clients:
 
     async def take_key(self, via, key, **how):
         def call(keys, *how):
-            return keys.take(key, *how, tag=tag)
+            return keys.take(key, *how, tag=tag, wait=wait)
 
-        tag = _tag_in(how)
+        tag, wait = _tag_in(how), self._wait(via, how)
         options = WriteOptions(MAJORITY, sloppy=False, quorum_in_each_region=True)
         return await self._request_by_key(call, Kind.TAKE, via, key, options, erases=True, **how)
+
+    def _wait(self, via, how):
+        """Return the wait of a request that arrives now, and whose client stays to its deadline."""
+        now_s = self.machines[via].clock.monotonic_with_suspend_s
+        return ClientWait(now_s, now_s(), how.get("timeout_s", TIMEOUT_S), lambda: False)
 
     def disturb(self, name):
         """Mark all requests in flight at a machine as disturbed by a fault."""

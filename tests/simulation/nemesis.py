@@ -15,6 +15,7 @@ import asyncio
 from tests.simulation.machine import COMMIT_LATENCY_S, WALL_AHEAD_S
 from tests.simulation.plan import Trouble
 from tests.simulation.processes import ProcessState
+from tests.simulation.stalls import LEAD_S, StalledRequests
 
 _QUIET_S = (0.1, 2.0)
 _LASTS_S = (0.05, 8.0)
@@ -49,6 +50,7 @@ class Nemesis(Trouble):
         self._happens = True
         #: A random stream of its own, so that the draws of other faults stay the same.
         self._reaches = cluster.loop.stream(f"power cuts/{self.line}")
+        self._stalled = StalledRequests(cluster, self.line)
         self._faults = [
             self._kill,
             self._power_off,
@@ -83,6 +85,9 @@ class Nemesis(Trouble):
             fault = self._chance.choice(self._faults)
             self._happens = self._line.admits(fault.__name__, self._cluster.loop.time())
             await fault()
+
+    async def end(self):
+        await self._stalled.finish()
 
     async def _due(self):
         await asyncio.sleep(self._chance.uniform(*_QUIET_S))
@@ -165,6 +170,9 @@ class Nemesis(Trouble):
 
     async def _pause(self):
         name = self._any()
+        if self._happens:
+            self._stalled.send(name)
+        await asyncio.sleep(LEAD_S)
         process = self._cluster.machines[name].process
         if process.running:
             if self._happens:

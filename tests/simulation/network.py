@@ -68,6 +68,8 @@ class SimNetwork:
         self.damaged_count = self.broken_off_count = self.full_window_count = 0
         #: When bytes were last changed.
         self.damaged_s = -inf
+        #: The times of each machine's slow reads.
+        self._read_slowly_s = {}
         self._loop = loop
         self._processes = processes
         self._random = random
@@ -126,6 +128,18 @@ class SimNetwork:
     def half_open(self):
         """Return the connection ends that have not noticed that their other end is gone."""
         return [transport for transport in self._open if transport.half_open]
+
+    def longest_delay_s(self, source, target, from_s, until_s):
+        """Return the longest time that the network has held back bytes sent during a period."""
+        delays_s = [
+            min(until_s, sent.arrived_s) - sent.at_s
+            for sent in self.sent
+            if from_s <= sent.at_s <= until_s and sent.arrived_s is not None
+            if (sent.flow.source, sent.flow.target) == (source, target)
+        ]
+        slow_reads_s = self._read_slowly_s.get(target, ())
+        delays_s += [at_s - from_s for at_s in slow_reads_s if from_s <= at_s <= until_s]
+        return max(delays_s, default=0.0)
 
     def process_killed(self, process):
         """Close the sockets of a killed process, as the kernel does: peers get resets."""
@@ -253,6 +267,7 @@ class SimNetwork:
         """How many of the arrived bytes a read returns, at least 1."""
         slow = self.slow_readers.get(process)
         if slow is not None:
+            self._read_slowly_s.setdefault(process, []).append(self._loop.time())
             return min(slow[0], arrived_bytes)
         if arrived_bytes > 1 and self._random.randrange(_SHORT_READ_ONE_IN) == 0:
             return self._random.randrange(1, arrived_bytes)

@@ -28,7 +28,7 @@ from kvnode.store import ReadOptions, ReadResult, WriteOptions, WriteResult
 from kvnode.topology.ids import DocumentId, creation_time_ms, format_document_id
 from tests.simulation.checker.checks import Violation
 from tests.simulation.checker.history import Kind, Operation
-from tests.simulation.clients import id_of_key
+from tests.simulation.clients import MAJORITY, id_of_key
 from tests.simulation.loop import TEST
 from tests.simulation.plan import Trouble
 from tests.simulation.ports import START_MS
@@ -41,7 +41,7 @@ _DEADLINES_S = (0.5, 3.0)
 _BULK_MAX = 7
 _KNOWN_MAX = 30
 _LEVELS = {"one": 1, "quorum": 2, "all": 3}
-_MIX = {Kind.CREATE: 4, Kind.READ: 3, Kind.DELETE: 1}
+_MIX = {Kind.CREATE: 4, Kind.READ: 3, Kind.DELETE: 1, Kind.TAKE: 1}
 #: How many creates at a strong level have a key that others use, and how long it is used.
 _KEYED = 0.3
 _KEY_LASTS_S = 4.0
@@ -131,12 +131,12 @@ class Programs(Trouble):
                 network.heal(*link)
 
     async def _call(self, client, deadline_s):
-        """Create, read or delete: one document in a call of its own, or several in bulk."""
+        """Create, read, delete or take one document, or except for takes several in bulk."""
         chance = self._chance
         (what,) = chance.choices(list(_MIX), list(_MIX.values()))
         level = chance.choice(list(_LEVELS))
         how = How(level, sloppy=chance.random() < 0.5)
-        in_bulk = chance.random() < 0.5
+        in_bulk = chance.random() < 0.5 and what is not Kind.TAKE
         count = chance.randint(1, _BULK_MAX) if in_bulk else 1
         if what is Kind.CREATE:
             documents = [self._new(keyed=level != "one") for _ in range(count)]
@@ -174,10 +174,13 @@ class Programs(Trouble):
         level = _LEVELS[how.consistency or "one"]
         options_of = ReadOptions if kind is Kind.READ else WriteOptions
         options, now_s = options_of(level, sloppy=bool(how.sloppy)), self._cluster.now_s()
+        if kind is Kind.TAKE:
+            options = WriteOptions(MAJORITY, sloppy=False, quorum_in_each_region=True)
         number = len(self._cluster.history) + 1
         operation = Operation(
             number, kind, TEST, options, now_s, now_s + deadline_s, may_be_retried=True
         )
+        operation.erases = kind is Kind.TAKE
         self._cluster.history.append(operation)
         return operation
 
@@ -185,12 +188,26 @@ class Programs(Trouble):
         for operation, result in zip(operations, results, strict=True):
             operation.answered_s = self._cluster.now_s()
             operation.answer = _answer(operation, result)
+            if operation.won:
+                operation.answer = self._with_stored_document(operation)
             if isinstance(result, CreatedDocument):
                 document_id = DocumentId(UUID(result.id).bytes)
                 assert operation.document_id in (None, document_id)
                 operation.document_id = document_id
             if operation.acknowledged:
                 self._cluster.watch.acknowledged(operation)
+
+    def _with_stored_document(self, take):
+        """Return a take's result with the fields that HTTP omits, which the checks of keys need."""
+        shown = take.answer.stored_document
+        stored = self._cluster.watch.stored_s[take.document_id]
+        create = next(
+            part
+            for part in stored
+            if isinstance(part, Create)
+            and (part.content, part.created_at_ms) == (shown.content, shown.created_at_ms)
+        )
+        return FoundDocument(create, take.answer.read_result)
 
     def _doubled(self):
         """Creates that have made more than one document; see rule 4."""
@@ -211,6 +228,8 @@ async def _created(client, documents, how, *, in_bulk):
 
 async def _asked(client, what, ids, how, *, in_bulk):
     texts = [format_document_id(document_id) for document_id in ids]
+    if what is Kind.TAKE:
+        return [await _result(client.take(texts[0]))]
     if in_bulk:
         many = client.get_many if what is Kind.READ else client.delete_many
         return await many(texts, how=how, concurrency=_BULK_MAX)
@@ -258,14 +277,14 @@ def _refusal(operation, error):
         "acked": (problem and problem.acks) or 0,
         "required": (problem and problem.required) or 0,
     }
-    if operation.kind is Kind.CREATE and error.outcome == "unknown":
+    if operation.kind in (Kind.CREATE, Kind.TAKE) and error.outcome != "not_applied":
         # A retry may have lost the key to the first attempt's document.
         return WriteTimeout(str(error), **acks)
     if isinstance(error, errors.NotFound):
         return DocumentNotFound(**acks)
     if isinstance(error, errors.Deleted):
         gone = DocumentDeleted(**acks)
-        return gone if operation.kind is Kind.READ else IdempotencyKeyDeleted(str(error))
+        return IdempotencyKeyDeleted(str(error)) if operation.kind is Kind.CREATE else gone
     if isinstance(error, errors.KeyReused):
         return IdempotencyKeyReused(str(error))
     assert error.is_transient, f"{operation}: {error!r}"

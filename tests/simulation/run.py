@@ -16,6 +16,7 @@ from kvnode.topology.ids import DocumentId
 from tests.simulation import commands
 from tests.simulation.checker import history
 from tests.simulation.checker.checks import Violation, judge
+from tests.simulation.checker.waits import judge_waits, recording_decisions
 from tests.simulation.cluster import SimCluster, settings_of
 from tests.simulation.conditions import USUAL, in_force
 from tests.simulation.erasers import Erasers
@@ -98,11 +99,19 @@ def simulate(scenario, seed, settings=None, *, order=Order.PROCESSES, conditions
         await cluster.start()
         await scenario(cluster)
 
-    with commands.in_virtual_time(loop), contextlib.closing(loop), in_force(conditions):
+    with (
+        commands.in_virtual_time(loop),
+        contextlib.closing(loop),
+        in_force(conditions),
+        recording_decisions(loop.time) as decisions,
+    ):
         try:
             loop.run(main())
             name_the_unnamed(cluster)
             cluster.watch.violations += judge(cluster.operations(), cluster.watch)
+            cluster.watch.violations += judge_waits(
+                cluster.history, decisions, loop.network, cluster.watch.exempt
+            )
             _raise_first(cluster)
         except BaseException as error:
             for note in [f"conditions: {conditions}", *report(cluster, error)]:

@@ -37,6 +37,7 @@ from tests.simulation.ablations import (
     stale_reads,
     subject_api,
     takes,
+    waits,
 )
 
 #: The modules that register ablations when they are imported.
@@ -45,6 +46,7 @@ REGISTERED = (
     *(erasure, exports, failback, final_search, fixes, formats, homes, keys, layouts, leveldb),
     *(lifetimes, receipts, regions, requests, reuse, sessions, stale_reads, subject_api, takes),
     *(read_errors, repeats, sealing),
+    waits,
 )
 # In an order that doesn't depend on who imports them.
 ABLATIONS.sort(key=lambda one: (one.patch.__module__, one.patch.__name__))

@@ -1,23 +1,26 @@
 """A document's home alone decides its take, and a returning region votes only once rebuilt."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
+from msgspec.structs import replace
 
-from docservice.keys import KeyNotFound, object_quorums
+from docservice.keys import KeyNotFound, object_quorums, redis_quorums
 from docservice.outcomes import DocumentDeleted, UnknownHome
 from kvnode.coordinator.fast_take import FastTakes
-from kvnode.errors import IdempotencyKeyReused, RejectedByRegion, Unavailable
+from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, RejectedByRegion, Unavailable
 from kvnode.model.endings import Cause
 from kvnode.state.cluster_state import ReturnStage
 from kvnode.topology.formats import READMISSION_FORMAT
 from kvnode.topology.settings import RegionSettings
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import DOCS, settings_of
+from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import level
-from tests.simulation.run import simulated
+from tests.simulation.run import each_seed, simulate, simulated
 from tests.simulation.strikes import say
-from tests.simulation.support.region_loss import heard, returned
+from tests.simulation.support.region_loss import heard, returned, why_unready
 from tests.simulation.support.regions import A, B
 from tests.simulation.support.takes import secret, take
 
@@ -52,8 +55,7 @@ async def test_take_at_home_makes_no_round_trip_to_another_region(cluster, is_fa
     for link in _links(cluster, "a", "b"):
         cluster.loop.network.latency_s[link] = (_ONE_WAY_S, _ONE_WAY_S)
     with pytest.MonkeyPatch.context() as patch:
-        if not is_fast:
-            patch.setattr(FastTakes, "applies", lambda _: False)
+        _set_path(patch, is_fast=is_fast)
         for via in cluster.machines:
             home = cluster.machines[via].region
             for _ in range(4):
@@ -181,6 +183,56 @@ async def test_cluster_that_may_have_nodes_of_the_previous_release_needs_every_r
         assert not _states(cluster, "a1").returning_regions
 
 
+# The next value of a key that was taken at home
+
+
+def _set_path(patch, *, is_fast):
+    if not is_fast:
+        patch.setattr(FastTakes, "applies", lambda _: False)
+
+
+@pytest.mark.parametrize("is_fast", [True, False])
+@pytest.mark.parametrize("reuses", [False, True])
+@each_seed(1)
+def test_put_in_another_region_follows_a_take_at_home(seed, reuses, is_fast):
+    """Region b gets nothing from the outbox. The checker rejects the loss of a second value."""
+
+    async def scenario(cluster):
+        objects, redis = object_quorums(cluster.settings), redis_quorums(cluster.settings)
+        for number, taker in enumerate([*cluster.machines] * 3):
+            key, via = f"key {number}", B[number % 3]
+            await cluster.put("a1", key, f"{key}, first", objects, home="a")
+            await cluster.take_key(taker, key)
+            protocol = number // len(cluster.machines)
+            with suppress(IdempotencyKeyDeleted):
+                if protocol == 2:
+                    await cluster.create(via, f"{key}, second", key=key)
+                else:
+                    await cluster.put(via, key, f"{key}, second", (objects, redis)[protocol])
+            assert cluster.history[-1].acknowledged or not reuses or protocol == 2, "not reused"
+        await level(cluster)
+
+    settings = replace(WIDE, regions=replace(_BETWEEN, ship_interval_s=10))
+    with pytest.MonkeyPatch.context() as patch:
+        _set_path(patch, is_fast=is_fast)
+        simulate(scenario, seed, settings, conditions=Conditions(reuses_deleted_keys=reuses))
+
+
+@pytest.mark.parametrize("is_fast", [True, False])
+@pytest.mark.parametrize(("fault", "most_s"), [("pause", 0.7), ("cut_off", 0.7), ("kill", 0.05)])
+@simulated(TWO)
+async def test_take_of_a_key_at_home_waits_only_briefly_for_a_failed_region(
+    cluster, fault, most_s, is_fast
+):
+    first, second = [await secret(cluster, key=key, home="a") for key in ("first", "second")]
+    getattr(cluster, fault)(*(["b"] if fault == "cut_off" else B))
+    with pytest.MonkeyPatch.context() as patch:
+        _set_path(patch, is_fast=is_fast)
+        assert await _seconds_to_take(cluster, "a1", first) < most_s
+        await asyncio.sleep(5.0)
+        assert await _seconds_to_take(cluster, "a1", second) < 0.05
+
+
 # A region that is declared back
 
 
@@ -208,12 +260,15 @@ async def test_others_serve_throughout_the_return_of_a_region(cluster):
     await _use_every_region(cluster, "a1")
     for name in B:
         cluster.nodes[name].start()
-    back, stages = asyncio.ensure_future(returned(cluster, B)), set()
-    while not back.done():
+    # The outboxes are seldom empty during these requests, so the replicas converge afterwards.
+    serving = cluster.until_none(lambda: [name for name in B if why_unready(cluster, name)], 60)
+    back, stages = asyncio.ensure_future(serving), set()
+    while not back.done() or (not back.exception() and ReturnStage.SERVING not in stages):
         stages.add(_states(cluster, "a2").return_stage_of("b"))
         await _use_every_region(cluster, A[len(cluster.history) % 3])
         await asyncio.sleep(0.3)
     await back
+    await returned(cluster, B)
     assert stages == set(ReturnStage)
     await cluster.lose(*B)
     assert await take(cluster, "a1", await secret(cluster)) == "unavailable", "b has no vote"

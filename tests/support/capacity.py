@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 from kvnode.capacity import capacity
 from kvnode.capacity.capacity import Capacity, MemoryReservation
+from kvnode.runtime.waits import PauseMeter
 from kvnode.topology.settings import HttpSettings
 
 
@@ -12,7 +13,7 @@ def new_capacity():
 
 
 #: Stands in for the listener of a connection that is never opened.
-LISTENER = SimpleNamespace(capacity=new_capacity())
+LISTENER = SimpleNamespace(pauses=PauseMeter(None), check_for_pause=float, capacity=new_capacity())
 
 
 def use_up_memory(capacity, fraction=3 / 4):

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from kvnode.coordinator import coordinator, homes, take
+from kvnode.coordinator import coordinator, fast_take, homes, take
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.fast_take import FastTakes, _Batch
 from kvnode.coordinator.take import _TakeAttempt
@@ -104,6 +104,32 @@ async def take_at_home_contacts_every_region(self, document_id, deadline_s):
 def take_never_leaves_the_likely_home(self):
     """A take fails if its coordinator has mistaken the home."""
     return False
+
+
+def _notify_nobody(patch, *modules):
+    for module in modules:
+        patch.setattr(module, "replicas_to_notify", lambda *_: [])
+
+
+_PUT_AFTER_TAKE = partial(tests.test_put_in_another_region_follows_a_take_at_home, 0, reuses=False)
+
+
+@ablation("I1: lost", partial(_PUT_AFTER_TAKE, is_fast=True))
+def batch_at_home_leaves_other_regions_to_the_outbox(patch):
+    """Another region accepts a key's next value, which the earlier take then removes."""
+    _notify_nobody(patch, fast_take)
+
+
+@ablation("I1: lost", partial(_PUT_AFTER_TAKE, is_fast=False))
+def ordinary_take_at_home_leaves_other_regions_to_the_outbox(patch):
+    """Another region accepts a key's next value after a take that was not batched."""
+    _notify_nobody(patch, take)
+
+
+@ablation("I1: ", played("homes", transient=0))
+def put_after_take_at_home_is_lost_in_random_histories(patch):
+    """No take at home waits for the other regions."""
+    _notify_nobody(patch, fast_take, take)
 
 
 @ablation("too few replicas|can be reached", _RETURN)

@@ -24,6 +24,7 @@ I34  At most one take returns a document. A take that won counts as a delete at 
 I13, I14  What sessions promise: ``sessions``.
 I37, I38  Rejections are true: ``outcomes``.
 I70 to I73  Causes are true, and repeats are recognised: ``endings``.
+I80  Nothing starts to erase after its client's deadline: ``waits``.
 I27  A machine that runs undisturbed answers by the deadline, whatever happens to the others.
 
 And once every fault is over and all replicas were repaired:

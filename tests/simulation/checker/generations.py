@@ -32,6 +32,7 @@ from docservice.keys import KeyNotFound, UnchangedPutResult
 from docservice.outcomes import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
 from kvnode.model.record import Create, Tombstone, TombstoneMark
+from kvnode.rpc.liveness import PROBE_TIMEOUT_S
 from tests.simulation.checker.history import Kind, Violation
 from tests.simulation.checker.outcomes import may_lose_late
 
@@ -266,7 +267,8 @@ class _Key:
         def follows_in_healthy_region(op):
             is_healthy = (op.answered_s or inf) < self.first_fault_s
             is_after = delete.acknowledged and op.follows(delete)
-            return is_healthy and is_after and not self._are_apart(op, delete)
+            has_reached = _has_reached_all_regions(delete) or not self._are_apart(op, delete)
+            return is_healthy and is_after and has_reached
 
         return all(
             follows_in_healthy_region(op) or self._must_find(op, has_it) for op in document.origins
@@ -513,6 +515,12 @@ class _Key:
 def _is_later(record, part):
     """Whether a record is of a later generation than a create or a tombstone, since one purge."""
     return record.generation > part.generation and record.created_at_ms >= part.created_at_ms
+
+
+def _has_reached_all_regions(delete):
+    """Whether a take has won, and has responded too soon to have given up on a slow region."""
+    patience_s = min(PROBE_TIMEOUT_S, (delete.deadline_s - delete.invoked_s) / 3)
+    return delete.won and delete.answered_s - delete.invoked_s < patience_s
 
 
 def _may_remove(delete, document):

@@ -177,16 +177,37 @@ class EachRegion(Workload):
 
 
 class Takers(Workload):
-    """A client that takes most documents, and tries again after a region may have been lost."""
+    """A client that takes most documents, and tries again after a region may have been lost.
+
+    It also takes keys, and at once sets them again through any machine.
+    """
 
     stream = "takers"
     clients = 1
 
     def __init__(self, cluster):
-        super().__init__(cluster, {"create": 4, "ending": 1, "takers": 3, "late takers": 3})
+        super().__init__(
+            cluster, {"create": 4, "ending": 1, "takers": 3, "late takers": 3, "set again": 2}
+        )
 
     def vary(self):
         """Keep the mix, because a second winner needs all of its kinds."""
+
+    async def _call(self, kind):
+        if kind != "set again":
+            await super()._call(kind)
+            return
+        cluster, name = self._cluster, self._new_content("")
+        key = cluster.labels.key(name)
+        first, taker, second = self._chance.choices(cluster.entrances, k=3)
+
+        def put(via, content):
+            quorums = object_quorums(cluster.machines[via].settings_in_effect)
+            return cluster.put(via, key, f"{key}, {content}", quorums)
+
+        await put(first, "first value")
+        await cluster.take_key(taker, key)
+        await put(second, "second value")
 
     def _new_content(self, mark):
         return f"{super()._new_content(mark)} to take"

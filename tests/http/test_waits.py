@@ -1,0 +1,167 @@
+"""A take, or the delete of a key, erases nothing once its client has left or waited too long."""
+
+import asyncio
+import json
+import socket
+from math import inf
+
+import pytest
+
+from kvnode.capacity import sockets
+from tests.http.connections import until_arrived, until_no_connection
+from tests.support.http import PATIENCE_S, request
+
+pytestmark = pytest.mark.usefixtures("is_encrypted")
+in_plain_text = pytest.mark.parametrize("is_encrypted", ["plain"], indirect=True)
+
+TAKE = request("POST", "/documents/take?key=k")
+_BULK = b'{"operations": [{"op": "delete", "key": "k"}]}'
+ERASING = {
+    "take": TAKE,
+    "delete": request("DELETE", "/documents?key=k"),
+    "erase": request("DELETE", "/documents?key=k&erase=true"),
+    "object": request("DELETE", "/objects/k"),
+    "bulk": request("POST", "/documents/_bulk", _BULK),
+}
+each_request = pytest.mark.parametrize("erasing", ERASING.values(), ids=ERASING)
+PING = request("GET", "/documents?key=other")
+
+
+@pytest.fixture(autouse=True)
+async def _secret(is_encrypted, served):
+    assert (await served.call("PUT", "/objects/k", b"secret")).status == 201
+
+
+def pause(served, seconds):
+    """Let time pass while the event loop runs nothing, not even the listener's timer."""
+    served.clock.ahead_s += seconds
+
+
+async def is_intact(served):
+    return (await served.call("GET", "/objects/k")).status == 200
+
+
+def status_of(response):
+    """Return the status of a request, or of the only operation of a bulk request."""
+    if b'"results"' in response.body:
+        return json.loads(response.body)["results"][0]["status"]
+    return response.status
+
+
+async def until_pause_is_settled(served):
+    pauses = served.listener.pauses
+    async with asyncio.timeout(PATIENCE_S):
+        while pauses.waited_s(pauses.settled_s):  # noqa: ASYNC110 (nothing announces it)
+            await asyncio.sleep(0)
+
+
+@each_request
+async def test_request_that_waited_through_a_pause_is_rejected_and_can_be_retried(served, erasing):
+    async with await served.connect() as wire:
+        await wire.ask(PING)
+        wire.send(erasing)
+        pause(served, 20)
+        response = await wire.receive()
+        assert status_of(response) == 503
+        assert b'"not_applied"' in response.body
+        assert await is_intact(served)
+        await until_pause_is_settled(served)
+        assert status_of(await wire.ask(erasing)) in {200, 204}
+    assert not await is_intact(served)
+
+
+async def test_pause_counts_against_the_requests_own_timeout(served):
+    async with await served.connect() as wire:
+        await wire.ask(PING)
+        wire.send(request("POST", "/documents/take?key=k", Stele_Timeout_Ms="500") + TAKE)
+        pause(served, 0.5)
+        assert [(await wire.receive()).status for _ in range(2)] == [503, 200]
+
+
+async def test_pause_counts_for_a_request_behind_another(served):
+    async with await served.connect() as wire:
+        served.store.gate, arrived = asyncio.Event(), served.store.arrived
+        wire.send(PING + TAKE)
+        await until_arrived(served, arrived + 1)
+        served.let_pass(20)
+        await until_pause_is_settled(served)
+        served.store.gate.set()
+        assert [(await wire.receive()).status for _ in range(2)] == [404, 503]
+
+
+async def test_pause_counts_while_the_body_arrives(served):
+    async with await served.connect() as wire:
+        head = request("POST", "/documents/_bulk", _BULK, Expect="100-continue")
+        wire.send(head.removesuffix(_BULK))
+        await wire.continues()
+        pause(served, 4.5)
+        assert status_of(await wire.ask(_BULK)) == 503
+
+
+@in_plain_text
+async def test_pause_counts_for_all_connections_in_the_backlog(served):
+    """The event loop of production accepts only one connection in each iteration."""
+    streams = [connect_at_once(served) for _ in range(100)]
+    for stream in streams:
+        stream.sendall(TAKE)
+    pause(served, 20)
+    loop = asyncio.get_running_loop()
+    for stream in streams:
+        with stream:
+            stream.setblocking(False)
+            assert await loop.sock_recv(stream, 12) == b"HTTP/1.1 503"
+
+
+def connect_at_once(served):
+    """Connect without running the event loop."""
+    return socket.create_connection(("127.0.0.1", served.port))
+
+
+async def test_late_delete_of_an_id_without_a_key_is_applied(served):
+    """That id has no next value, and its client wants the document gone."""
+    created = await served.call("POST", "/documents", b'{"content": "text"}')
+    async with await served.connect() as wire:
+        await wire.ask(PING)
+        wire.send(request("DELETE", created.headers["location"]))
+        pause(served, 20)
+        assert (await wire.receive()).status == 204
+
+
+@each_request
+@pytest.mark.parametrize("resets", [False, True])
+async def test_request_erases_nothing_once_its_client_has_left(served, erasing, resets):
+    served.store.gate, arrived = asyncio.Event(), served.store.arrived
+    async with await served.connect() as wire:
+        wire.send(erasing)
+        await until_arrived(served, arrived + 1)
+        served.let_pass(sockets.HALF_CLOSE_GRACE_S)
+        if resets:
+            wire.abort()
+    served.store.gate.set()
+    await until_no_connection(served)
+    assert await is_intact(served)
+
+
+@in_plain_text
+async def test_close_is_noticed_before_the_event_loop_reports_it(served):
+    """The pause is within the timeout, and the store needs no iteration of the loop."""
+    with connect_at_once(served) as stream:
+        stream.sendall(TAKE)
+        stream.shutdown(socket.SHUT_WR)
+        pause(served, 1)
+        stream.setblocking(False)
+        response = await asyncio.get_running_loop().sock_recv(stream, 10_000)
+    assert response.startswith(b"HTTP/1.1 503")
+    assert b'"not_applied"' in response
+    assert b"keep the connection open" in response
+    assert await is_intact(served)
+
+
+@in_plain_text
+async def test_client_that_half_closes_at_once_gets_its_document(served, monkeypatch):
+    # A busy machine may need any time for this.
+    monkeypatch.setattr(sockets, "HALF_CLOSE_GRACE_S", inf)
+    async with await served.connect() as wire:
+        wire.send(TAKE)
+        wire.half_close()
+        assert (await wire.receive()).status == 200

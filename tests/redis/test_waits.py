@@ -1,0 +1,75 @@
+"""GETDEL and DEL erase nothing once their client has left or waited too long."""
+
+import asyncio
+
+import pytest
+
+from docservice.redis.connection import BUFFERED_INPUT_BYTES_MAX
+from tests.redis.support import OK, PONG, bulk, command, serving, until
+
+each_command = pytest.mark.parametrize(
+    "words", [["GETDEL", "k"], ["DEL", "k"], ["UNLINK", "other", "k"]], ids=str
+)
+
+
+@pytest.fixture
+async def served(is_encrypted):
+    async with serving() as running:
+        assert await running.call("SET", "k", "v") == OK
+        yield running
+
+
+async def until_pause_is_settled(served):
+    pauses = served.http.listener.pauses
+    await until(lambda: not pauses.waited_s(pauses.settled_s))
+
+
+@each_command
+async def test_command_that_waited_through_a_pause_can_be_retried(served, words):
+    async with await served.connect() as wire:
+        assert await wire.call("PING") == PONG
+        wire.send(command(*words))
+        served.http.clock.ahead_s += 20
+        assert (await wire.reply()).startswith(b"-TRYAGAIN")
+        await until_pause_is_settled(served)
+        assert await wire.call(*words) in {bulk("v"), b":1\r\n"}
+
+
+@pytest.mark.parametrize("count", [1, BUFFERED_INPUT_BYTES_MAX // 10], ids=["parsed", "unread"])
+async def test_pause_counts_for_the_end_of_a_pipeline(served, count):
+    store = served.http.store
+    async with await served.connect() as wire:
+        store.gate, arrived = asyncio.Event(), store.arrived
+        wire.send(command("GET", "k") * count + command("GETDEL", "k"))
+        await until(lambda: store.arrived > arrived)
+        served.http.let_pass(4.5)
+        await until_pause_is_settled(served)
+        store.gate.set()
+        assert {await wire.reply() for _ in range(count)} == {bulk("v")}
+        assert (await wire.reply()).startswith(b"-TRYAGAIN")
+
+
+async def test_time_behind_earlier_commands_does_not_count(served):
+    """A pipeline may take much longer than one command's timeout."""
+    store = served.http.store
+    async with await served.connect() as wire:
+        store.gate, arrived = asyncio.Event(), store.arrived
+        wire.send(command("GET", "k") + command("GETDEL", "k"))
+        await until(lambda: store.arrived > arrived)
+        for _ in range(100):
+            served.http.let_pass(0.1)
+        store.gate.set()
+        assert [await wire.reply(), await wire.reply()] == [bulk("v")] * 2
+
+
+@each_command
+async def test_command_erases_nothing_once_its_client_has_left(served, words):
+    store = served.http.store
+    async with await served.connect() as wire:
+        store.gate, arrived = asyncio.Event(), store.arrived
+        wire.send(command(*words))
+        await until(lambda: store.arrived > arrived)
+        served.http.let_pass(0.3)
+    store.gate.set()
+    await until(lambda: not served.http.listener.connections)
+    assert await served.call("GET", "k") == bulk("v")

@@ -1,0 +1,95 @@
+"""Checks that no take, and no delete of a key, starts to erase after its client's deadline.
+
+A disk cannot show that, because a tombstone that was decided in time must spread however late it
+arrives. So the run records when a coordinator starts to write each client's tombstone.
+
+Rules
+-----
+I80  That write starts by the deadline of a request for the document through the same machine.
+"""
+
+from contextlib import contextmanager
+
+import msgspec
+import pytest
+
+from docservice.tenants import TenantStore
+from kvnode.coordinator.write import Write
+from kvnode.model.codec import has_tombstone
+from kvnode.replica.pauses import PAUSE_MIN_S
+from kvnode.topology.ids import is_derived_from_key
+from tests.simulation.checker.history import Kind, Violation
+from tests.simulation.loop import TEST
+from tests.simulation.processes import current_process
+
+
+class Decision(msgspec.Struct, frozen=True):
+    """The moment at which a coordinator has started to write a client's tombstone."""
+
+    at_s: float
+    document_id: bytes
+    kind: Kind
+    #: The machine whose document service has built the tombstone, and the node that writes it.
+    via: str
+    coordinator: str
+
+
+@contextmanager
+def recording_decisions(now_s):
+    """Yield a list that collects the decisions of all coordinators, whatever their safeguards."""
+    decisions, senders = [], {}
+
+    def recorded(kind, send):
+        def record_and_send(store, document_id, record, *how):
+            name = store.to_stored_document_id(document_id), record.tombstone.deleted_at_ms
+            senders[name] = kind, current_process().name
+            send(store, document_id, record, *how)
+
+        return record_and_send
+
+    def start(write, **how):
+        # A repeated put writes its key's record again, even if that is a tombstone.
+        is_copy = write.from_replica or write.options.has_idempotency_key
+        if not is_copy and has_tombstone(write.records.flat[1]):
+            for document_id, record in write.records:
+                if sender := senders.get((document_id, record.tombstone.deleted_at_ms)):
+                    decisions.append(Decision(now_s(), document_id, *sender, write.context.node))
+        start_write(write, **how)
+
+    start_write = Write.start
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(TenantStore, "take", recorded(Kind.TAKE, TenantStore.take))
+        patch.setattr(TenantStore, "delete", recorded(Kind.DELETE, TenantStore.delete))
+        patch.setattr(Write, "start", start)
+        yield decisions
+
+
+def judge_waits(history, decisions, network, exempt):
+    """Yield a violation for each decision that came after its client's deadline."""
+    requests = {}
+    for op in history:
+        requests.setdefault((op.document_id, op.kind), []).append(op)
+    for decision in decisions:
+        document_id = decision.document_id
+        if decision.kind is Kind.DELETE and not is_derived_from_key(document_id):
+            continue
+        # A program's request may have reached any machine. A test may have cleared the history.
+        causes = [
+            op
+            for op in requests.get((document_id, decision.kind), ())
+            if op.via in (decision.via, TEST) and op.invoked_s <= decision.at_s
+        ]
+        if not causes or any(decision.at_s <= op.deadline_s for op in causes):
+            continue
+        is_unnoticed = any(_may_seem_recent(op, decision, network) for op in causes)
+        if not exempt(document_id, unnoticed_delay=is_unnoticed):
+            what = f"{decision.coordinator} starts to erase at {decision.at_s:.4f} s: {causes[-1]}"
+            yield Violation("I80", f"after its deadline, {what}", document_id)
+
+
+def _may_seem_recent(op, decision, network):
+    """Whether the network, or a pause that is too short to notice, explains a late decision."""
+    if op.via == decision.coordinator:
+        return False
+    delay_s = network.longest_delay_s(op.via, decision.coordinator, op.invoked_s, decision.at_s)
+    return decision.at_s <= op.deadline_s + delay_s + PAUSE_MIN_S

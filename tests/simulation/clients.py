@@ -294,7 +294,15 @@ class Clients:
         if operation.is_by_level:
             # As from a document service that has never learned of more than one copy.
             options = msgspec.structs.replace(options, quorum=1, level=_LEVELS[options.quorum])
-        task = self.loop.spawn(process, call(documents, options, deadline_s, seen))
+
+        async def serve_after_pause():
+            # As in the listeners, only the client's wait knows how long the request has waited.
+            return await call(documents, options, machine.clock.monotonic_s() + timeout_s, seen)
+
+        has_wait = operation.kind in (Kind.TAKE, Kind.DELETE)
+        is_late = has_wait and not process.running
+        serving = serve_after_pause() if is_late else call(documents, options, deadline_s, seen)
+        task = self.loop.spawn(process, serving)
         await asyncio.wait(
             [task, machine.gone],
             timeout=timeout_s + PATIENCE_S,

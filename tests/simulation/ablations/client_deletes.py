@@ -2,7 +2,10 @@
 
 from functools import partial
 
+import pytest
+
 from docservice import deletes
+from kvnode.runtime.waits import ClientWait
 from tests.simulation.ablations import collect_tests, instead
 
 tests = collect_tests("tests/simulation/test_client_deletes.py")
@@ -12,7 +15,14 @@ _LATE = partial(tests.test_attempt_that_waited_on_a_paused_node_spares_the_next_
 _ISOLATED = partial(tests.test_isolated_node_does_not_report_its_outdated_generation, 0)
 
 
-@instead(deletes, "require_generation", "was deleted", _LATE)
+def _late_without_waits():
+    """A node also rejects a delete whose client has left, which would hide the missing check."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ClientWait, "rejection", lambda _: None)
+        _LATE()
+
+
+@instead(deletes, "require_generation", "was deleted", _late_without_waits)
 def deletes_need_no_generation(*_, **__):
     """A delete of an unknown generation removes whichever document it finds."""
 

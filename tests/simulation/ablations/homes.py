@@ -111,22 +111,23 @@ def _notify_nobody(patch, *modules):
         patch.setattr(module, "replicas_to_notify", lambda *_: [])
 
 
+_SECOND_IS_LOST = "lost: .*, second"
 _PUT_AFTER_TAKE = partial(tests.test_put_in_another_region_follows_a_take_at_home, 0, reuses=False)
 
 
-@ablation("I1: lost", partial(_PUT_AFTER_TAKE, is_fast=True))
+@ablation(_SECOND_IS_LOST, partial(_PUT_AFTER_TAKE, is_fast=True))
 def batch_at_home_leaves_other_regions_to_the_outbox(patch):
     """Another region accepts a key's next value, which the earlier take then removes."""
     _notify_nobody(patch, fast_take)
 
 
-@ablation("I1: lost", partial(_PUT_AFTER_TAKE, is_fast=False))
+@ablation(_SECOND_IS_LOST, partial(_PUT_AFTER_TAKE, is_fast=False))
 def ordinary_take_at_home_leaves_other_regions_to_the_outbox(patch):
     """Another region accepts a key's next value after a take that was not batched."""
     _notify_nobody(patch, take)
 
 
-@ablation("I1: ", played("homes", transient=0))
+@ablation(_SECOND_IS_LOST, played("homes", transient=0))
 def put_after_take_at_home_is_lost_in_random_histories(patch):
     """No take at home waits for the other regions."""
     _notify_nobody(patch, fast_take, take)

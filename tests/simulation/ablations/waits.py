@@ -18,12 +18,14 @@ _FORWARDED = tests.test_forwarded_request_in_a_paused_node_erases_nothing
 _WITH_RESERVATIONS = tests.test_take_that_is_paused_with_its_reservations_needs_time_to_finish
 
 
-@instead(ClientWait, "rejection", f"{_LATE}.* delete via", played("histories"))
+@instead(
+    ClientWait, "rejection", f"{_LATE}.* delete via", played("histories", documents=0, sessions=1)
+)
 def late_deletes_in_random_histories(self):
     """A delete of a key is stored however long it has waited."""
 
 
-@ablation(f"{_LATE}.* take via", played("histories", programs=1))
+@ablation(f"{_LATE}.* take via", played("histories", documents=0, sessions=1))
 def deadlines_start_afresh_in_random_histories(patch):
     """A node that resumes gives each request in its sockets a new deadline."""
     patch.setattr(ClientWait, "rejection", lambda _: None)

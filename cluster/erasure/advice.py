@@ -122,15 +122,20 @@ def _describe_remaining(receipt: "Receipt") -> Iterator[str]:
 
 
 def _describe_nodes(nodes: Sequence[NodeErasureReceipt], dry_run: bool) -> Iterator[str]:
+    from kvnode.storage.places import is_old_database  # noqa: PLC0415 (slow to import)
+
     for state in _UNFINISHED_STATES:
         reasons = ((node.node, node.reason) for node in nodes if node.state == state)
         for reason, names in _group(reasons).items():
             yield _describe_unfinished(state, names, reason, dry_run)
     if not dry_run:
+        for caveat, names in _group((n.node, text) for n in nodes for text in n.caveats).items():
+            yield f"The device of {format_list(names)} may still have the content: {caveat}."
         for node in nodes:
             for path in node.old_database_directories:
+                kind = "an old database" if is_old_database(path) else "an unknown entry"
                 yield (
-                    f"{node.node} has an old database, {path}, that may contain the content. "
+                    f"{node.node} has {kind}, {path}, that may contain the content. "
                     "Remove it when you no longer need it."
                 )
 

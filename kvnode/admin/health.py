@@ -17,6 +17,7 @@ from kvnode.node import PEER_CONNECT_GRACE_S, Node
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.rejections import ConnectionRejection
 from kvnode.state.cluster_state import ReturnStage
+from kvnode.storage.places import is_old_database
 from kvnode.topology.ids import NodeId
 from kvnode.views.catalog import FindingCode
 from kvnode.views.doctor import DISCONNECT_WARNING_AFTER_S, LAYOUT_STUCK_AFTER_S
@@ -71,6 +72,8 @@ _INFORMATIONAL_CHECKS: Final = frozenset(
         "probation",
         "erasure",
         "unwiped",
+        "medium",
+        "strays",
         "settings",
     }
 )
@@ -244,6 +247,10 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
         "probation": list(_probation_findings(node)),
         "erasure": list(_erasure_findings(node)),
         "unwiped": list(_unwiped_disk_findings(node)),
+        "medium": [
+            make_finding(risk.code, own, why=risk.reason) for risk in replica.sealing.medium_risks()
+        ],
+        "strays": list(_stray_file_findings(node)),
         "settings": list(unapplied_settings_findings(own, node.config)),
     }
 
@@ -432,7 +439,22 @@ def _key_file_findings(node: Node) -> Iterator[Finding]:
         yield make_finding("keys-repaired", own, count=status.repaired_page_count)
     # The reason is stored as text, by the start that found the files unusable.
     if node.database_replaced_reason.startswith("its key files"):
-        yield make_finding("keys-unusable", own, why=node.database_replaced_reason)
+        values = FindingValues(why=node.database_replaced_reason)
+        if node.database_replaced_reason.endswith("than its tables"):
+            values["kind"] = "mismatch"
+        yield make_finding("keys-unusable", own, **values)
+
+
+def _stray_file_findings(node: Node) -> Iterator[Finding]:
+    """Report the entries of the data directory that are neither the node's nor old databases."""
+    own = node.own_settings.id
+    try:
+        places = node.replica.sealing.old_database_directories()
+    except OSError as error:
+        yield make_finding("disk-unchecked", own, why=str(error))
+        return
+    if strays := [place for place in places if not is_old_database(place)]:
+        yield make_finding("stray-files", own, file=strays)
 
 
 def _sealing_findings(node: Node) -> Iterator[Finding]:

@@ -84,6 +84,8 @@ class NodeProgress(DocumentProgress):
     can_count_spared: bool = False
     #: None until the order has searched all rows.
     spared_counts: list[tuple[int, int]] | None = None
+    #: What a confirmation does not cover. None before it, and from release 0.5.
+    caveats: list[str] | None = None
 
     @property
     def is_clean(self) -> bool:

@@ -16,7 +16,7 @@ import os
 import re
 from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, get_args
 
 _EXT4_DRIVER: Final = ("ext2", "ext3", "ext4")
 _COPY_ON_WRITE: Final = ("btrfs", "zfs", "bcachefs")
@@ -25,12 +25,15 @@ _IN_MEMORY: Final = ("tmpfs", "ramfs")
 #: In a line of the mount table, the number of fields before the optional ones.
 _LEADING_FIELD_COUNT: Final = 6
 
+#: The code of the finding that reports a risk.
+MediumRiskCode = Literal["disk-keeps-keys", "no-discard", "disk-unchecked"]
+MEDIUM_RISK_CODES: Final = frozenset(get_args(MediumRiskCode))
+
 
 class MediumRisk(NamedTuple):
     """A way in which erased data may stay on a node's disk."""
 
-    #: The code of the finding that reports it.
-    code: Literal["disk-keeps-keys", "no-discard", "disk-unchecked"]
+    code: MediumRiskCode
     reason: str
 
 

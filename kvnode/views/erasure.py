@@ -113,7 +113,7 @@ class NodeErasureReceipt(msgspec.Struct):
     removed_from: list[str] = []
     #: What the node has written meanwhile to destroy keys, and to rewrite tables.
     rewritten_bytes: int = 0
-    #: Directories of databases that the node no longer uses. An erasure does not cover them.
+    #: Old databases and stray files in the node's directory. An erasure does not cover them.
     old_database_directories: list[str] = msgspec.field(default_factory=list, name="set_aside")
     #: Why the state is "failed", "unreachable" or "interrupted", or what delays a "running" node.
     reason: str = ""
@@ -125,6 +125,8 @@ class NodeErasureReceipt(msgspec.Struct):
     #: was created before the request. That is possible only if the first search was incomplete, or
     #: has found such a document.
     may_have_earlier_document: bool = False
+    #: Why the node's device may keep what was erased from its files. This affects no state.
+    caveats: list[str] = []
 
 
 class UnwipedNode(msgspec.Struct):

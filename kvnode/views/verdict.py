@@ -375,6 +375,7 @@ def combine_node_reports(
                 is_dropped=all(report.is_dropped for report in reports),
                 may_have_earlier_document=any(item.may_have_earlier_document for item in reports),
                 old_database_directories=_union(item.old_database_directories for item in reports),
+                caveats=_union(report.caveats for report in reports),
                 removed_from=_union(report.removed_from for report in work),
                 rewritten_bytes=max(report.rewritten_bytes for report in work),
             )

@@ -22,6 +22,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from kvnode.storage.mounts import MEDIUM_RISK_CODES
 from scripts.hosts import stolen
 from scripts.hosts.deployment import Hosts, run_on_hosts, target_at
 from scripts.hosts.network import Network
@@ -41,8 +42,8 @@ _THIEF: Final = "thief"
 _ERASURE_DEADLINE_S: Final = 30
 _LARGE_TEXT: Final = "0123456789" * 2_000
 _TIMEOUT_S: Final = 120.0
-#: These findings depend on the speed of the machine that runs all hosts.
-_LOAD_FINDINGS: Final = frozenset({"lag", "commits", "erasure-overdue"})
+#: These findings depend on the speed and the disk of the machine that runs all hosts.
+_LOAD_FINDINGS: Final = frozenset({"lag", "commits", "erasure-overdue"}) | MEDIUM_RISK_CODES
 _RUNBOOK_HEADING: Final = "## After the loss of all disks"
 _SUBJECT: Final = "user:42"
 _SSH_START_PATTERN: Final = re.compile(r"ssh root@(\S+) systemctl start stele")

@@ -29,6 +29,7 @@ from kvnode.config.writing import write_credentials_file
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.security.authority import CERTIFICATE_VALIDITY_DAYS, CertificateAuthority
 from kvnode.storage.keys import RECORD_PREFIX, quarantine_key, record_key
+from kvnode.storage.mounts import MEDIUM_RISK_CODES
 from kvnode.topology.ids import parse_document_id
 from scripts.stage.cluster import ClusterError, wait_until
 from tests.cluster.hosts import WITHIN_S, Hosts
@@ -36,8 +37,8 @@ from tests.contract.databases import opened_rows, put_sealed
 from tests.support.clusters import QUICK, Cluster, typed
 
 pytestmark = pytest.mark.cluster
-#: These depend on the speed of the machine.
-LOAD_FINDINGS = {"lag", "commits"}
+#: These depend on the speed and the disk of the machine.
+LOAD_FINDINGS = {"lag", "commits", *MEDIUM_RISK_CODES}
 
 
 class Operator:

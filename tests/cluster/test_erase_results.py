@@ -11,7 +11,7 @@ import pytest
 from cluster.admin import api
 from docservice.client import Client
 from kvnode.security.tokens import Scope
-from scripts.stage.cluster import call
+from scripts.stage.cluster import call, wait_until
 from tests.cluster.hosts import PLACES, Hosts
 
 pytestmark = pytest.mark.cluster
@@ -155,3 +155,16 @@ def assert_tenant_is_erased_only_after_confirmation(hosts):
         assert receipt["complete"] == (option == "--yes")
     assert "not found" in hosts.stele("erase", "--all", "--tenant", "Bank", "--yes", exit_code=1)
     assert hosts.stele("get", document, "--tenant", "shop") == "text"
+
+
+def test_receipt_names_a_copy_of_a_key_file_and_the_file_systems_snapshots(make_cluster):
+    cluster = make_cluster()
+    cluster.up()
+    document, directory = create(cluster), cluster.var.node_directory("a1")
+    (directory / "keys.bak").write_bytes((directory / "KEYS.0").read_bytes())
+    (directory / ".snapshot" / "hourly").mkdir(parents=True)
+    assert "keys.bak, that may contain" in cluster.stele("erase", document, exit_code=1).stdout
+    assert "keys.bak" in cluster.stele("doctor", exit_code=None).stdout
+    (directory / "keys.bak").unlink()
+    # The node looks at its file system only every few seconds.
+    wait_until(lambda: "may keep old files in" in cluster.stele("erase", document).stdout)

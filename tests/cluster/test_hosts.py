@@ -15,6 +15,7 @@ from playwright.sync_api import expect
 from cluster.admin import api
 from cluster.backup.reading import open_backup, unpack_tar_backup
 from kvnode.security.tokens import Scope
+from kvnode.storage.mounts import MEDIUM_RISK_CODES
 from scripts.browser import chromium, open_page
 from scripts.stage.cluster import complete_lines, wait_until
 from tests.cluster.hosts import PLACES, WITHIN_S, Hosts, ask, start_document_service
@@ -39,8 +40,14 @@ def test_commands_work_against_a_remote_cluster(hosts):
     assert hosts.stele("get", document) == "hello"
     assert '"deleted": true' in hosts.stele("rm", document, "-o", "json")
     assert "https://127.0.1.1:" in hosts.stele("status")
+
+    def is_healthy():
+        findings = json.loads(hosts.stele("doctor", "-o", "json", exit_code=None))["findings"]
+        return {finding["code"] for finding in findings} <= MEDIUM_RISK_CODES
+
     # A busy node may be reported for a moment.
-    wait_until(lambda: hosts.stele("doctor", exit_code=None) == "nothing needs to be done\n")
+    wait_until(is_healthy)
+    assert hosts.stele("doctor").endswith("nothing needs to be done\n")
     for command in ("ring", "hints", "traces", "layout", "top --once", "events --no-follow"):
         hosts.stele(*command.split())
 

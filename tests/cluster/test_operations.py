@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from kvnode.storage.mounts import MEDIUM_RISK_CODES
 from scripts.stage.cluster import call, wait_until
 
 pytestmark = pytest.mark.cluster
@@ -27,11 +28,11 @@ def cluster(shared):
 
 
 def doctor(cluster):
-    """Run ``stele doctor``, and return its findings."""
+    """Run ``stele doctor``, and return its findings, except those about this machine's disk."""
     done = cluster.stele("doctor", "-o", "json", exit_code=None)
     findings: list[dict[str, str]] = json.loads(done.stdout)["findings"]
     assert done.returncode == any(one["severity"] != "note" for one in findings)
-    return findings
+    return [one for one in findings if one["code"] not in MEDIUM_RISK_CODES]
 
 
 def found(cluster, severities):

@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from cluster.local.balancer import find_envoy
+from kvnode.storage.mounts import MEDIUM_RISK_CODES
 from scripts.stage.cluster import call, wait_until
 from tests.support.clusters import QUICK, Cluster
 
@@ -53,7 +54,8 @@ def test_drained_node_is_removed_from_the_load_balancer_until_it_is_undrained(si
     assert "a1 drained" in single.stele("drain", "a1").stdout
     assert call("GET", f"{single.edge_url}{path}").status == 503
     assert call("GET", f"{single.http_url('a1')}{path}").status == 200
-    (warning,) = json.loads(single.stele("doctor", "-o", "json", exit_code=1).stdout)["findings"]
+    findings = json.loads(single.stele("doctor", "-o", "json", exit_code=1).stdout)["findings"]
+    (warning,) = (one for one in findings if one["code"] not in MEDIUM_RISK_CODES)
     assert "an operator has drained it" in warning["what"]
     assert "stele stop a1" in warning["do"]
     assert "a1 ready again" in single.stele("drain", "a1", "--back").stdout

@@ -1,6 +1,7 @@
 """Converts the nodes' reports on an erasure into the lines and totals of a receipt."""
 
 from collections.abc import Iterable
+from typing import Final
 
 import msgspec
 
@@ -8,6 +9,8 @@ from kvnode.model.erasure_order import Coverage, ErasureOrder
 from kvnode.rpc.erasure_messages import NodeProgress
 from kvnode.views.erasure import ErasureResult, NodeErasureReceipt
 from kvnode.views.formatting import format_iso_time
+
+_UNCHECKED: Final = "its file system and any stray files were not checked"
 
 
 def progress_to_receipt(progress: NodeProgress, node: str, region: str) -> NodeErasureReceipt:
@@ -26,6 +29,7 @@ def progress_to_receipt(progress: NodeProgress, node: str, region: str) -> NodeE
         receipt.state = "partial" if progress.old_database_directories else "confirmed"
         receipt.completed_at = format_iso_time(progress.ended_at_ms)
         receipt.old_database_directories = progress.old_database_directories
+        receipt.caveats = [_UNCHECKED] if progress.caveats is None else progress.caveats
     return receipt
 
 

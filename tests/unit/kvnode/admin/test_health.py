@@ -23,6 +23,7 @@ from kvnode.replica.quarantine import QuarantineState
 from kvnode.security import listener
 from kvnode.security.authority import CERTIFICATE_VALIDITY_DAYS
 from kvnode.services.repair.sealing import SealingStatus
+from kvnode.storage.mounts import MediumRisk
 from kvnode.topology.settings import ClusterSettings, HttpSettings, NodeSettings
 from kvnode.views.catalog import FINDING_TYPES_BY_CATEGORY, FINDING_TYPES_BY_CODE, FindingCode
 from kvnode.views.expiry import CertificateWarning, certificate_findings
@@ -84,6 +85,7 @@ def node():
             disk_low=False,
             disk=Fake(average_commit_duration_s=lambda: 0.1),
             conflicts=[],
+            sealing=Fake(medium_risks=list, old_database_directories=list),
             erasure_orders=Fake(created_until_ms=-1, fullest_tenant=lambda: ("", 0, 10)),
             quarantine=Fake(counts=dict.fromkeys(QuarantineState, 0), corrupt_orphan_ids=set()),
             hints=Fake(pending_repairs=list),
@@ -124,6 +126,18 @@ def test_healthy_node_has_no_findings():
     ("changes", "code", "severity", "values"),
     [
         ({"replica.disk_low": True}, "disk", "critical", {}),
+        (
+            {"replica.sealing.medium_risks": lambda: [MediumRisk("disk-keeps-keys", "x")]},
+            *("disk-keeps-keys", "note", {"why": "x"}),
+        ),
+        (
+            {"replica.sealing.old_database_directories": lambda: ["/d/damaged-1", "/d/core"]},
+            *("stray-files", "note", {"file": ["/d/core"]}),
+        ),
+        (
+            {"database_replaced_reason": (NEWER := "its key files are newer than its tables")},
+            *("keys-unusable", "warning", {"why": NEWER, "kind": "mismatch"}),
+        ),
         (sealing(progress=0.0), "sealing", "note", {"progress": 0.0}),
         (sealing(rewrite_progress=0.5), "sealing-rewrite", "note", {"progress": 0.5}),
         (sealing(progress=0.0, unsealed_row_count=2), "unsealed", "warning", {"count": 2}),

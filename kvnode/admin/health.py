@@ -431,6 +431,8 @@ def _corruption_findings(node: Node) -> Iterator[Finding]:
 def _key_file_findings(node: Node) -> Iterator[Finding]:
     """Report the damage to the key files, whether it is repaired or not."""
     own, status = node.own_settings.id, node.background.sealing.status()
+    if status.has_read_errors:
+        yield make_finding("disk-unreadable", own)
     if status.broken_page_count:
         yield make_finding("keys-broken", own, count=status.broken_page_count)
     if status.lost_key_count:

@@ -29,7 +29,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from kvnode.storage.disk import BALLAST_FILE_NAME, SYSTEM_FILE_NAMES
+from kvnode.storage.disk import BALLAST_FILE_NAME, SYSTEM_FILE_NAMES, files_like
 from kvnode.storage.recovery.mapped import FATAL_SIGNAL_FILE_NAME
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES
 
@@ -60,7 +60,7 @@ class SetAside(Enum):
 
     def find(self, directory: Path) -> list[Path]:
         """Return the databases of this kind in a node's directory, oldest first."""
-        return sorted(directory.glob(f"{self.value}*"))
+        return files_like(directory, f"{self.value}*")
 
 
 def is_set_aside(path: Path) -> bool:

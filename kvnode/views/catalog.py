@@ -44,7 +44,7 @@ FindingCode = Literal[
     "token-expiring", "rotation-unfinished", "rotation-lagging", "rotation-missed",
     "clock-unconfirmed", "region-blocks-takes", "keys-broken", "keys-lost", "keys-repaired",
     "keys-unusable", "unsealed", "sealing", "sealing-rewrite",
-    "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files",
+    "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files", "disk-unreadable",
 ]  # fmt: skip
 
 #: How to replace an operator file that is beside ca.key, or that is somewhere else.
@@ -494,6 +494,16 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "documents or never received them, and the node cannot tell which."
             ),
             degrades_cluster=False,
+        ),
+        "disk-unreadable": FindingType(
+            Severity.WARNING,
+            symptom="cannot read part of its database, and cannot confirm erasures",
+            advice="check the disk and its connection; the node continues once the reads work",
+            cause=(
+                "The disk reports errors for the key files or a table. The node discards nothing, "
+                "and tries again every second. It repairs a place as corrupt only after ten "
+                "minutes in which the disk reads everything else."
+            ),
         ),
         "keys-broken": FindingType(
             Severity.WARNING,

@@ -33,7 +33,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
+from kvnode.errors import CorruptRecord, ReadFailed, StoreError, UnsupportedFormat
 from kvnode.model.attributes import decode_attributes
 from kvnode.model.codec import decode, decode_without_verifying
 from kvnode.model.erasure_order import Coverage, ErasureOrder
@@ -254,7 +254,7 @@ class OrderExecutor(ServiceBase):
         order = job.state.order
         is_indexed = bool(order.subject_prefix) and job.obstacle != UNREADABLE_ROWS
         if not job.partitions:
-            step = self._erase_copies(job)
+            step = self._erase_copies_or_retry(job)
         else:
             search = self._search_index if is_indexed else self._scan_partitions
             step = self._erase_records(job, search(job))
@@ -286,9 +286,12 @@ class OrderExecutor(ServiceBase):
     def _erase_records(self, job: _Job, search: Iterator[str]) -> Iterator[None]:
         """Run a search, which yields an obstacle or "" for each slice, and queue the next step."""
         started_s, obstacles = self._clock.monotonic_s(), {""}
-        for obstacle in search:
-            obstacles.add(obstacle)
-            yield
+        try:
+            for obstacle in search:
+                obstacles.add(obstacle)
+                yield
+        except ReadFailed:
+            obstacles.add(UNREADABLE_ROWS)
         job.obstacle = UNREADABLE_ROWS if UNREADABLE_ROWS in obstacles else max(obstacles)
         if job.partitions or not job.state.order.subject_prefix:
             self._report_dropped(job)
@@ -413,6 +416,14 @@ class OrderExecutor(ServiceBase):
                 self._orders.save(job.state)
 
     # Copies and files ---------------------------------------------------------------------
+
+    def _erase_copies_or_retry(self, job: _Job) -> Iterator[None]:
+        try:
+            yield from self._erase_copies(job)
+        except ReadFailed:
+            job.obstacle = UNREADABLE_ROWS
+            self._retry_later(job)
+            self._report_dropped(job)
 
     def _erase_copies(self, job: _Job) -> Iterator[None]:
         """Drop the copies that an order covers. If none is left, start the rewrite.

@@ -270,7 +270,8 @@ def _recover_databases(call: Invocation) -> None:
     var, console, settings = call.var, call.console, call.cluster.file
     var.require_local_cluster(
         "To recover a document, pass its id or --key. To recover a node's database, "
-        f"{advice_to_take_back('NODE', '/var/lib/stele/NODE')}."
+        f"{advice_to_take_back('NODE', '/var/lib/stele/NODE')}. Then run `stele trust` if "
+        "`stele doctor` suggests it."
     )
     recoverable = {
         node.id: directories

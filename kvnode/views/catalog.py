@@ -10,7 +10,7 @@ and run ``make reference`` to update docs/troubleshooting.md.
 from collections.abc import Mapping
 from typing import Final, Literal
 
-from kvnode.views.pasting import advice_for_copied_database, copy_node_file_command, ssh_command
+from kvnode.views.pasting import copy_node_file_command, ssh_command
 from kvnode.views.rejections import advice_for_rejection
 from kvnode.views.templates import (
     FindingType,
@@ -552,9 +552,10 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "directory only as a whole"
             ),
             advice_by_kind={
-                "mismatch": lambda v: (
-                    "keep the other replicas up until it is rebuilt; "
-                    + advice_for_copied_database(v["node"], f"/var/lib/stele/{v['node']}")
+                "mismatch": (
+                    "keep the other replicas up until it is rebuilt; if none has the data, as "
+                    "after copying all running nodes, run `stele recover`, which also gives the "
+                    "steps for a host, and only then `stele trust --yes NODE`"
                 ),
             },
             cause=(

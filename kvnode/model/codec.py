@@ -395,6 +395,14 @@ _FLAGS_OFFSET: Final = 5
 assert _FLAGS_OFFSET + _FLAGS_AND_TIMESTAMPS_STRUCT.size == HEADER_BYTES
 
 
+def creation_and_expiry_in(header: bytes) -> tuple[int, int]:
+    """Return ``created_at_ms`` and ``expires_at_ms`` from the header of a live document."""
+    _, created_at_ms, expires_at_ms, _, _ = _FLAGS_AND_TIMESTAMPS_STRUCT.unpack_from(
+        header, _FLAGS_OFFSET
+    )
+    return created_at_ms, expires_at_ms
+
+
 class LifetimeFamily(IntEnum):
     """Whether a record is permanent, has a TTL, or is deleted. The numbers are stored on disk."""
 

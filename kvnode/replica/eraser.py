@@ -50,7 +50,7 @@ class Eraser:
             # This raises ReadFailed if the vote was kept only because it could not be read.
             replica.format5_votes.has_vote(document_id)
         if document_id in replica.votes.open:
-            replica.votes.read_and_drop_if_covered(document_id, encoded)
+            replica.votes.drop_if_covered(document_id, encoded)
             had_vote |= document_id not in replica.votes.open
         try:
             had_content = replica.erase_stored_record(document_id, tombstone)

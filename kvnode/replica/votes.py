@@ -22,8 +22,8 @@ Rules for promises
    floors. Safety does not depend on the clock.
 """
 
+import struct
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import repeat
 from math import inf
@@ -33,8 +33,16 @@ from typing import Final
 import msgspec
 
 from kvnode.errors import CorruptRecord, Overloaded, ReadFailed
-from kvnode.model.codec import decode, decode_without_verifying, encode, header_of
+from kvnode.model.codec import (
+    creation_and_expiry_in,
+    decode,
+    decode_without_verifying,
+    encode,
+    generation_of,
+    header_of,
+)
 from kvnode.model.generations import Proposal
+from kvnode.model.record import Create
 from kvnode.runtime.ports import Clock
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
@@ -95,6 +103,19 @@ class _OpenVote(msgspec.Struct, frozen=True, gc=False):
     header: bytes
     #: Since when the key has had some vote, as a reading of ``Clock.monotonic_s``.
     since_s: float
+    generation: int = 0
+    predecessor_ends_at_ms: int = 0
+
+    @classmethod
+    def of_row(cls, row: bytes, since_s: float) -> "_OpenVote":
+        record = row[_VOTE_ROW_HEADER.size :]
+        ends_at_ms = _VOTE_ROW_HEADER.unpack_from(row)[2]
+        return cls(header_of(record), since_s, generation_of(record), ends_at_ms)
+
+    def proposal_without_content(self) -> Proposal:
+        """Return enough of the proposal to decide whether a record covers it."""
+        create = Create(b"", *creation_and_expiry_in(self.header), b"", generation=self.generation)
+        return Proposal(create, self.predecessor_ends_at_ms or inf)
 
 
 class Promises:
@@ -169,8 +190,12 @@ class KeyVotes:
     def load_from_disk(self) -> None:
         gaps: list[tuple[bytes, bytes]] = []
         for key, row in scan_prefix_skipping_corruption(self._engine, KEY_VOTE_PREFIX, gaps):
-            header = header_of(row[_VOTE_ROW_HEADER.size :])
-            self.open[document_id_of(key)] = _OpenVote(header, self._now_s())
+            try:
+                vote = _OpenVote.of_row(row, self._now_s())
+            except (CorruptRecord, IndexError, struct.error):
+                # ``get`` drops the truncated row.
+                vote = _OpenVote(b"", self._now_s())
+            self.open[document_id_of(key)] = vote
         if gaps:
             self._on_lost(None)
 
@@ -184,12 +209,11 @@ class KeyVotes:
 
     def put(self, document_id: bytes, encoded_vote: bytes) -> bytes:
         """Store a verified vote in the current batch, and return the header of its record."""
-        header = header_of(encoded_vote[_VOTE_ROW_HEADER.size :])
         replaced = self.open.get(document_id)
         since_s = self._now_s() if replaced is None else replaced.since_s
-        self.open[document_id] = _OpenVote(header, since_s)
+        self.open[document_id] = vote = _OpenVote.of_row(encoded_vote, since_s)
         self._engine.put(key_vote_key(document_id), encoded_vote)
-        return header
+        return vote.header
 
     def put_first(self, ballot: int, pairs: Sequence[tuple[bytes, bytes]]) -> list[bytes]:
         """Store votes for the verified first documents of keys that have no vote.
@@ -224,24 +248,23 @@ class KeyVotes:
         self._on_lost(document_id)
 
     def drop_if_covered(self, document_id: bytes, encoded: bytes) -> None:
-        """Delete a key's vote if it is covered by a verified record that this replica received.
-
-        After a read error the vote stays open, until the election that settles it.
-        """
-        if document_id in self.open:
-            with suppress(ReadFailed):
-                self.read_and_drop_if_covered(document_id, encoded)
-
-    def read_and_drop_if_covered(self, document_id: bytes, encoded: bytes) -> None:
-        """Like ``drop_if_covered``, but raise ReadFailed."""
+        """Delete a key's vote if it is covered by a verified record that this replica received."""
         vote = self.open.get(document_id)
         if vote is None:
             return
         if vote.header == header_of(encoded) or (
-            (stored := self.get(document_id)) is not None
-            and stored.proposal.is_covered_by(decode_without_verifying(encoded))
+            (proposal := self._proposal_of(document_id, vote)) is not None
+            and proposal.is_covered_by(decode_without_verifying(encoded))
         ):
             self.drop(document_id)
+
+    def _proposal_of(self, document_id: bytes, vote: _OpenVote) -> Proposal | None:
+        try:
+            stored = self.get(document_id)
+        except ReadFailed:
+            # The record is already in the batch, and rule 2 must hold.
+            return vote.proposal_without_content() if vote.header else None
+        return None if stored is None else stored.proposal
 
     def drop(self, document_id: bytes) -> None:
         del self.open[document_id]

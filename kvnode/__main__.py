@@ -232,6 +232,9 @@ def _check_sstables_after_crash(directory: Path, log: Log) -> None:
             if fault == SIGBUS_MESSAGE:
                 detail += "; a disk read may have failed, so all tables are being checked"
             log.error("node.crashed", detail=detail)
+        if fault == SIGBUS_MESSAGE:
+            # The check may be repeated, but the crash is logged once.
+            request_table_check(directory)
         is_marked = exists(directory / CORRUPTION_MARKER_NAME)
         must_check = fault in (SIGBUS_MESSAGE, IO_ERROR_MESSAGE) and not is_marked
         if must_check and (corruption := describe_truncated_table(directory)):

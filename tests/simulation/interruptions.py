@@ -34,9 +34,8 @@ class InterruptedElections(Failover):
 
     def _has_vote_for_reuse(self, names):
         return any(
-            (vote := votes.get(document_id)) and vote.proposal.create.generation
+            vote.generation
             for machine in self._cluster.alive()
             if machine.name in names and machine.node is not None
-            for votes in [machine.serving.replica.votes]
-            for document_id in list(votes.open)
+            for vote in machine.serving.replica.votes.open.values()
         )

@@ -35,6 +35,7 @@ from kvnode.errors import DatabaseCorrupt, DatabaseUnreadable, KeyFilesMismatch
 from kvnode.storage.disk import DISK_FULL_ERRNOS
 from kvnode.storage.read_errors import is_bad_sector
 from kvnode.storage.sealing.values import KEY_BYTES, KeyReference, SpareKey, reference_to, slot_of
+from kvnode.views.formatting import format_count
 
 PAGE_BYTES: Final = 4096
 KEYS_PER_PAGE: Final = 254
@@ -484,7 +485,7 @@ def has_destroyed_keys(files: Sequence[PageFile]) -> bool:
 
 def _unreadable(pages: set[int]) -> DatabaseUnreadable:
     return DatabaseUnreadable(
-        f"the disk fails to read {len(pages)} of the pages of the key files: check the disk",
+        f"the disk fails to read {format_count(len(pages), 'page')} of keys: check the disk",
         pages=frozenset(pages),
     )
 

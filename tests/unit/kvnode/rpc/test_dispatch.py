@@ -358,7 +358,7 @@ RECORDED = {
     Op.ERASE_PAGE: ([ID, 0, [[ID, ERASURE]]], []),
     Op.ERASURE_PROGRESS: (
         [ID, None],
-        [None, "", [], 0, [], False, False, 0.0, None, [], [], False, True, True, None],
+        [None, "", [], 0, [], False, False, 0.0, None, [], [], False, True, True, None, None],
     ),
     Op.SEARCH_SUBJECT: (["shop", ID, None], [NOW_MS, None, [], 0, ""]),
     Op.SEARCH_ORDER: ([ID, "shop", 1, 2, True, b"abc", ID, 0, False, 0], [NOW_MS, None, [], 0, ""]),

@@ -155,6 +155,20 @@ async def test_unreadable_vote_is_kept(cluster):
     assert votes.get(document_id), "a read error drops a vote"
 
 
+@simulated()
+async def test_erasing_delete_succeeds_although_its_hint_and_vote_are_unreadable(cluster):
+    """The record is stored by then, so an error would falsely report that nothing was applied."""
+    await cluster.lose("a3")
+    created, machine = await cluster.create("a1", "hinted", key="a key"), cluster.nodes["a1"]
+    votes, document_id = machine.serving.replica.votes, created.document_id
+    await cluster.until(lambda: cluster.hints_of("a1", "a3", document_id), 5.0, "no hint")
+    votes.put_first(1, [(document_id, encode(document_id, Record(created.stored_document)))])
+    await cluster.until(lambda: key_vote_key(document_id) in machine.disk.values, 1.0, "no vote")
+    machine.disk.fails_to_read = lambda key: key[:1] in (b"h", b"V")
+    await cluster.delete("a1", document_id, write=2, erase=True)
+    assert document_id not in votes.open
+
+
 #: Little else happens, so that ten minutes pass quickly.
 QUIET = settings_of(
     2,

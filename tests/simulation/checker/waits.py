@@ -1,7 +1,7 @@
 """Checks that no take, and no delete of a key, starts to erase after its client's deadline.
 
 A disk cannot show that, because a tombstone that was decided in time must spread however late it
-arrives. So the run records when a coordinator starts to write each client's tombstone.
+arrives. So the run records when a coordinator first starts to write each client's tombstone.
 
 Rules
 -----
@@ -28,32 +28,34 @@ class Decision(msgspec.Struct, frozen=True):
 
     at_s: float
     document_id: bytes
-    kind: Kind
-    #: The machine whose document service has built the tombstone, and the node that writes it.
-    via: str
+    #: The kind and the machine of each request that has built it. Equal clocks can make it several.
+    senders: frozenset[tuple[Kind, str]]
+    #: The node that writes it.
     coordinator: str
 
 
 @contextmanager
 def recording_decisions(now_s):
     """Yield a list that collects the decisions of all coordinators, whatever their safeguards."""
-    decisions, senders = [], {}
+    decisions, senders, decided = [], {}, set()
 
     def recorded(kind, send):
         def record_and_send(store, document_id, record, *how):
             name = store.to_stored_document_id(document_id), record.tombstone.deleted_at_ms
-            senders[name] = kind, current_process().name
+            senders.setdefault(name, set()).add((kind, current_process().name))
             send(store, document_id, record, *how)
 
         return record_and_send
 
     def start(write, **how):
-        # A repeated put writes its key's record again, even if that is a tombstone.
-        is_copy = write.from_replica or write.options.has_idempotency_key
-        if not is_copy and has_tombstone(write.records.flat[1]):
+        if not write.from_replica and has_tombstone(write.records.flat[1]):
             for document_id, record in write.records:
-                if sender := senders.get((document_id, record.tombstone.deleted_at_ms)):
-                    decisions.append(Decision(now_s(), document_id, *sender, write.context.node))
+                name = document_id, record.tombstone and record.tombstone.deleted_at_ms
+                # Later writes, such as that of a repeated put, only spread the tombstone.
+                if name in senders and name not in decided:
+                    decided.add(name)
+                    built_by = frozenset(senders[name])
+                    decisions.append(Decision(now_s(), document_id, built_by, write.context.node))
         start_write(write, **how)
 
     start_write = Write.start
@@ -68,16 +70,17 @@ def judge_waits(history, decisions, network, exempt):
     """Yield a violation for each decision that came after its client's deadline."""
     requests = {}
     for op in history:
-        requests.setdefault((op.document_id, op.kind), []).append(op)
+        requests.setdefault(op.document_id, []).append(op)
     for decision in decisions:
-        document_id = decision.document_id
-        if decision.kind is Kind.DELETE and not is_derived_from_key(document_id):
+        document_id, kinds = decision.document_id, {kind for kind, _ in decision.senders}
+        if Kind.DELETE in kinds and not is_derived_from_key(document_id):
             continue
         # A program's request may have reached any machine. A test may have cleared the history.
         causes = [
             op
-            for op in requests.get((document_id, decision.kind), ())
-            if op.via in (decision.via, TEST) and op.invoked_s <= decision.at_s
+            for op in requests.get(document_id, ())
+            if op.kind in kinds and op.invoked_s <= decision.at_s
+            if op.via == TEST or (op.kind, op.via) in decision.senders
         ]
         if not causes or any(decision.at_s <= op.deadline_s for op in causes):
             continue

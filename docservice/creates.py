@@ -86,7 +86,7 @@ class Creates:
         self._now_ms, self._entropy = clock.now_ms, entropy
         self._partitions = settings.replication.partitions
         self._content_bytes_max = settings.documents.content_bytes_max
-        #: Empty in the in-memory server for tests, which accepts any home.
+        #: May be empty in the in-memory server for tests, which then accepts any home.
         self._regions = settings.region_names
         self._build_records = select_record_builder()
         self._loss_check = LossCheck(store, settings, clock)

@@ -5,6 +5,8 @@ Rules
 1. The subject is in the body, because proxies log paths and query strings.
 2. Both requests need the scope ``delete``, and neither has a consistency level.
 3. An erasure can't be undone, so the whole request is validated first.
+4. A late erasure would remove documents that were created after its client has left, so it is
+   rejected like a late take (``kvnode.runtime.waits``).
 """
 
 import re
@@ -61,7 +63,9 @@ class ErasureApi:
             caller.quota_account.charge(len(body))
         verify_digests(headers, body)
         subject = self._body_reader.decode_subject(body)
-        erasure = await caller.subject_service.erase(subject, self._now_s() + timeout_s)
+        wait = exchange.client_wait(timeout_s)
+        wait.require_waiting()
+        erasure = await caller.subject_service.erase(subject, self._now_s() + wait.remaining_s())
         receipt = caller.subject_service.receipt_for(erasure)
         return self._replies.erasure_response(erasure, receipt, session, is_new=True)
 

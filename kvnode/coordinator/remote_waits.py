@@ -50,7 +50,7 @@ class RemoteWaits:
     ) -> ClientWait:
         """Return the sender's wait for a take or a delete that has just been read."""
         # In this order, a pause between the two steps can only make the request older.
-        since_s = self._now_s() - self._waited_s()
+        since_s = self._now_s() - self.waited_s()
         has_left = partial(self._has_left, connection, _identity_of(request))
         return ClientWait(self._now_s, since_s, timeout_s, has_left)
 
@@ -78,11 +78,12 @@ class RemoteWaits:
         timeout_s: float,
         fields: Fields,
     ) -> None:
-        if (waited_s := self._waited_s()) > timeout_s:
+        if (waited_s := self.waited_s()) > timeout_s:
             raise Unavailable(f"the reservation may have waited in a pause of {waited_s:.1f} s")
         reserve(connection, request_id, timeout_s, fields)
 
-    def _waited_s(self) -> float:
+    def waited_s(self) -> float:
+        """Return how long a request that has just been read may have waited in pauses."""
         self._check_for_pause()
         return self._pauses.waited_s(self._pauses.settled_s)
 

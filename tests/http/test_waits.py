@@ -70,6 +70,21 @@ async def test_request_that_waited_through_a_pause_is_rejected_and_can_be_retrie
     assert not await is_intact(served)
 
 
+async def test_late_erasure_of_a_subject_spares_the_documents_that_came_since(served):
+    erase = request("POST", "/subjects/erase", b'{"subject": "ann"}')
+    created = await served.call("POST", "/documents", b'{"content": "new", "subjects": ["ann"]}')
+    async with await served.connect() as wire:
+        await wire.ask(PING)
+        wire.send(erase)
+        pause(served, 60)
+        response = await wire.receive()
+        assert (response.status, response.problem.outcome) == (503, "not_applied")
+        read = await served.call("GET", f"/documents/{json.loads(created.body)['id']}")
+        assert read.status == 200
+        await until_pause_is_settled(served)
+        assert json.loads((await wire.ask(erase)).body)["documents"] == 1
+
+
 async def test_pause_counts_against_the_requests_own_timeout(served):
     async with await served.connect() as wire:
         await wire.ask(PING)

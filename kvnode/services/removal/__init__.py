@@ -2,6 +2,7 @@
 
     purge.py                    the protocol by which all nodes agree that tombstones may be removed
     sweep.py                    removes expired records and purged tombstones
+    presumed_expiry.py          removes a new cluster's own expired records until its time is proven
     compaction.py               returns the space of removed records to the file system
     verification.py             checks that a sample of removed documents is gone from every replica
     stale_copies.py             resolves copies that arrive after their document may have been

@@ -44,6 +44,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from kvnode.coordinator.clock_checks import wrong_clock_error
+from kvnode.coordinator.remote_waits import RemoteWaits
 from kvnode.errors import StoreError, Unavailable, WriteTimeout
 from kvnode.model.erasure_order import (
     CUTOFF_WAIT_MS_MAX,
@@ -457,8 +458,12 @@ class ErasureCoordinator(ServiceBase):
 
     def handlers(self, tasks: RequestTasks) -> Mapping[int, Handler]:
         """Return the handlers for the requests of separate document services."""
+        waits = RemoteWaits(self._clock, self._replica.states.pauses)
 
         def erase(request: SubjectRequest, deadline_s: float) -> Awaitable[SubjectErasure | None]:
+            deadline_s -= waits.waited_s()
+            if self._clock.monotonic_s() >= deadline_s:
+                raise Unavailable("the request has waited through a pause, so nothing was erased")
             return self.erase_subject(request.tenant, request.hash_or_id, deadline_s)
 
         def poll(request: SubjectRequest, deadline_s: float) -> Awaitable[SubjectErasure | None]:

@@ -77,7 +77,7 @@ async def erase_page(cluster, via, page, documents, **options):
     return response.documents
 
 
-async def via_service(cluster, method, argument, *, is_traced=False):
+async def via_service(cluster, method, argument, *, is_traced=False, timeout_s=5):
     service, node = cluster.docs, cluster.nodes["a2"].serving
     raw = node.subject_hasher("").hash(argument) if isinstance(argument, str) else argument
 
@@ -85,6 +85,7 @@ async def via_service(cluster, method, argument, *, is_traced=False):
         clock = service._client.clock_guard
         tracer = Tracer("docs", cluster.settings.trace, clock, node.tracer.entropy)
         with use_span(tracer.begin_span("", "server") if is_traced else None):
-            return await getattr(service._client, method)("", raw, service.clock.monotonic_s() + 5)
+            deadline_s = service.clock.monotonic_s() + timeout_s
+            return await getattr(service._client, method)("", raw, deadline_s)
 
     return await cluster.loop.spawn(service.process, call())

@@ -243,7 +243,10 @@ class Incarnations:
         return [entry for entry in found if entry[0] != listener or not self.copy_detected_ms]
 
     def has_own_incarnation(self, incarnation: Incarnation) -> bool:
-        return own_incarnation_key(*incarnation) in self._rows
+        """Return whether this disk has had a start. Raises ReadFailed."""
+        key = own_incarnation_key(*incarnation)
+        # ``kvnode.storage.identity`` writes such rows too, so only the database shows an absence.
+        return key in self._rows or self._engine.get_including_uncommitted(key) is not None
 
     def record_own_incarnation(self, incarnation: Incarnation) -> None:
         """Record a start (incarnation) of this node.

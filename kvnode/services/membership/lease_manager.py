@@ -79,6 +79,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
+from kvnode.errors import ReadFailed
 from kvnode.rpc.connection import Handler, Responder, RpcFailure
 from kvnode.rpc.dispatch import route_with_sender
 from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Op
@@ -348,15 +349,13 @@ class LeaseManager(ServiceBase):
                 )
         peer_incarnations = list(map(Incarnation._make, outcome.unknown_incarnations))
         if peer_incarnations:
-            if any(node == self._node for node, _ in other_incarnations):
-                self._node_state.incarnations.verify_disk_against_peer(peer_incarnations)
-            unknown = [
-                incarnation
-                for incarnation in peer_incarnations
-                if not self._node_state.incarnations.has_own_incarnation(incarnation)
-            ]
-            if unknown:
-                self._fence_stale_disk(peer, unknown)
+            is_told = any(node == self._node for node, _ in other_incarnations)
+            try:
+                self._check_own_disk(peer, peer_incarnations, may_verify=is_told)
+            except ReadFailed as error:
+                # The disk may be stale, and half fenced. The next start asks the peer again.
+                self._replica.sealing.fail(error)
+                return
             self._send_checkin(peer, peer_incarnations)
             return
         self._peers_awaiting_checkin.pop(peer, None)
@@ -366,6 +365,14 @@ class LeaseManager(ServiceBase):
         for partition in self._same_region_replicas:
             if peer in self._replicas_in_all_regions[partition]:
                 self._renew_lease(partition)
+
+    def _check_own_disk(self, peer: NodeId, starts: list[Incarnation], *, may_verify: bool) -> None:
+        """Fence this disk if it lacks one of the starts that a peer knows. Raises ReadFailed."""
+        incarnations = self._node_state.incarnations
+        if may_verify:
+            incarnations.verify_disk_against_peer(starts)
+        if unknown := [start for start in starts if not incarnations.has_own_incarnation(start)]:
+            self._fence_stale_disk(peer, unknown)
 
     def _renew_lease(self, partition: PartitionId) -> None:
         """Extend this node's lease on a partition, using the other replicas' confirmations.

@@ -59,9 +59,9 @@ class Eraser:
         except CorruptRecord:
             had_content = True
             if not is_owner:
-                replica.records.remove_corrupt(
-                    document_id, replica.records.find_bucket_in_expiry_index(document_id)
-                )
+                bucket = replica.records.find_bucket_in_expiry_index(document_id)
+                replica.records.remove_corrupt(document_id, bucket)
+                replica.records.mask_digest(document_id, bucket)
         if is_owner:
             replica.merge_verified(document_id, encoded, vouched=True)
         conflicts = replica.conflicts.erase_fingerprints(

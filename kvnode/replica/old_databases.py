@@ -51,7 +51,7 @@ from kvnode.replica.hints import Hints, decode_hint, encode_hint
 from kvnode.replica.lifecycle import PurgeState, decode_purge_state
 from kvnode.replica.quarantine import decode_quarantine_row
 from kvnode.replica.replica import Replica
-from kvnode.runtime.system import SystemClock
+from kvnode.runtime.system import SystemClock, SystemEntropy
 from kvnode.state.cluster_state import load_layouts_from_disk
 from kvnode.state.node_state import NodeState
 from kvnode.storage.database import error_message_of
@@ -202,7 +202,9 @@ async def merge_databases(
     changed = rings.layout_versions != versions or new.get(state_key) != old.get(state_key)
     regions = rings.other_regions(own.node_id)
     node_state = NodeState(new, clock, region=own.region, regions=regions)
-    replica = Replica(new, clock, settings, node_state, lambda _: True, regions=regions)
+    replica = Replica(
+        new, clock, SystemEntropy(), settings, node_state, lambda _: True, regions=regions
+    )
     # Otherwise the old database's records that need its format would be rejected.
     node_state.format.upgrade_to(known.format_version)
     node_state.load_from_disk()

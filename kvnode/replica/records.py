@@ -42,12 +42,12 @@ from kvnode.model.codec import (
 from kvnode.native import core
 from kvnode.replica.due_buckets import DueBuckets
 from kvnode.replica.erasure_marks import OLD_DIGESTS, ErasureMarks
-from kvnode.replica.hashtree import LeafRange, MerkleForest, digest_of, leaf_number_of
+from kvnode.replica.hashtree import DIGEST_BYTES, LeafRange, MerkleForest, digest_of, leaf_number_of
 from kvnode.replica.id_filter import IdFilter
 from kvnode.replica.leaf_store import MerkleLeafStore
 from kvnode.replica.scrub_state import ScrubState
 from kvnode.replica.subject_index import SubjectIndex
-from kvnode.runtime.ports import SCAN_PAGE_BYTES, is_last_page
+from kvnode.runtime.ports import SCAN_PAGE_BYTES, Entropy, is_last_page
 from kvnode.storage.keys import (
     BUCKET_DIGEST_PREFIX,
     EXPIRY_INDEX_PREFIX,
@@ -90,10 +90,16 @@ class RecordStore:
     """
 
     def __init__(
-        self, engine: SealingEngine, erasure_marks: ErasureMarks, partitions: int, bucket_ms: int
+        self,
+        engine: SealingEngine,
+        erasure_marks: ErasureMarks,
+        entropy: Entropy,
+        partitions: int,
+        bucket_ms: int,
     ) -> None:
         self._engine = engine
         self._erasure_marks = erasure_marks
+        self._entropy = entropy
         self.forest = MerkleForest(partitions, bucket_ms)
         self.subjects = SubjectIndex(engine, erasure_marks)
         self.due_buckets = DueBuckets(engine)
@@ -261,7 +267,23 @@ class RecordStore:
         elif bucket is not None:
             # The copy may have a different deletion time.
             self._add_expiry_entry(document_id, lifetime)
+        if not has_create(encoded):
+            self.mask_digest(document_id, previous)
         self._engine.put(record_key(document_id), encoded)
+
+    def mask_digest(self, document_id: bytes, bucket: TimeBucket | None) -> None:
+        """Add a random number to the bucket, or else the leaf, of a corrupt record that is erased.
+
+        The record's digest stays there until the scrub has run, and a receipt does not wait for
+        that. The mask keeps the digest from confirming guesses of the content meanwhile.
+        """
+        forest, mask = self.forest, int.from_bytes(self._entropy.random_bytes(DIGEST_BYTES))
+        if bucket is not None:
+            forest.xor_into_bucket_digest(bucket, mask)
+            return
+        tail = leaf_number_of(document_id)
+        forest.set_leaf_digest(tail, forest.digest_of_leaf_range(LeafRange(tail, 1)) ^ mask)
+        forest.mark_leaf_changed(tail)
 
     def correct_leaf_digest(self, tail: int, digest: int) -> bool:
         """Set a Merkle leaf's digest to ``digest``, and return whether that changed it.

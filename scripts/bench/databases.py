@@ -23,7 +23,7 @@ from kvnode.clocks.guard import ClockGuard
 from kvnode.model.codec import encode
 from kvnode.model.record import Create, Record
 from kvnode.replica.replica import Replica
-from kvnode.runtime.system import SystemClock
+from kvnode.runtime.system import SystemClock, SystemEntropy
 from kvnode.state.node_state import NodeState
 from kvnode.storage.database import create_database
 from kvnode.storage.leveldb import LevelDBEngine
@@ -123,7 +123,9 @@ def _open_replica(directory: Path, *, fsync: str) -> tuple[LevelDBEngine, Replic
     clock = ClockGuard(SystemClock(), settings.lifecycle)
     node_state = NodeState(engine, clock, region="", regions=())
     node_state.load_from_disk()
-    replica = Replica(engine, clock, settings, node_state, lambda _: True, regions=())
+    replica = Replica(
+        engine, clock, SystemEntropy(), settings, node_state, lambda _: True, regions=()
+    )
     assert replica.load_from_disk(), "the saved Merkle trees must match the records"
     return engine, replica
 

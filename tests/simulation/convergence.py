@@ -60,7 +60,9 @@ async def converge(cluster):
                     await cluster.read(owner, document_id)
     await settle(cluster)
     # A late erasure may be followed by a create, which must not be judged while it is in flight.
-    await cluster.until_none(lambda: wrong_books(cluster) or differences(cluster), _LEVEL_S)
+    await cluster.until_none(
+        lambda: wrong_books(cluster) or old_digests(cluster) or differences(cluster), _LEVEL_S
+    )
     _judge(cluster)
 
 
@@ -121,7 +123,9 @@ async def level(cluster):
     def missing():
         undecided = fenced(cluster) + hints(cluster) + stale(cluster) + unshipped(cluster)
         corrupt = damage(cluster) + lost_keys(cluster)
-        return undecided + corrupt + unlevel(cluster) or wrong_books(cluster)
+        return (
+            undecided + corrupt + unlevel(cluster) or wrong_books(cluster) or old_digests(cluster)
+        )
 
     await cluster.until_none(missing, _LEVEL_S, _LOOK_S)
     _judge(cluster)
@@ -175,7 +179,7 @@ def _judge(cluster):
 
 
 def wrong_books(cluster):
-    """Nodes whose counts or hash trees don't match their disk, now or in a stored old digest."""
+    """Nodes whose counts or hash trees don't match their disk."""
     found = []
     for machine in cluster.nodes.values():
         records = machine.serving.replica.records
@@ -188,9 +192,16 @@ def wrong_books(cluster):
         ):
             wrong = differing(rebuilt, records.forest)
             found.append(f"{machine.name}'s trees are wrong, in partitions {wrong}")
-        if leaves := revealing_leaves(machine.disk):
-            found.append(f"I39: {machine.name} has digests of erased content in leaves {leaves}")
     return found
+
+
+def old_digests(cluster):
+    """Nodes that store a Merkle digest of content which they have dropped."""
+    return [
+        f"I39: {machine.name} has digests of erased content in leaves {leaves}"
+        for machine in cluster.nodes.values()
+        if (leaves := revealing_leaves(machine.disk))
+    ]
 
 
 def damage(cluster):

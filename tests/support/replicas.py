@@ -1,6 +1,7 @@
 """Builds a replica over any engine, with defaults for whatever a test does not specify."""
 
 import asyncio
+from random import Random
 from types import SimpleNamespace
 
 from kvnode.clocks.guard import ClockGuard
@@ -43,7 +44,11 @@ def new_replica(
     node_state.load_from_disk()
     if not guard.is_proven:
         guard.accept_current_time()
-    return Replica(engine, guard, settings, node_state, owned, regions=regions)
+    return Replica(engine, guard, seeded_entropy(), settings, node_state, owned, regions=regions)
+
+
+def seeded_entropy():
+    return SimpleNamespace(random_bytes=Random(0).randbytes)
 
 
 def node_state_of(replica):

@@ -20,7 +20,7 @@ from kvnode.model.codec import encode, lifetime_of
 from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.replica.records import RecordStore
-from kvnode.runtime.system import SystemClock
+from kvnode.runtime.system import SystemClock, SystemEntropy
 from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.topology.ids import id_from_idempotency_key, uuid7
 from scripts.bench.ageing import hook
@@ -101,7 +101,9 @@ class AgedCluster(Stele):
         engine.stop_throttling_compactions()
         clock = ClockGuard(SystemClock(), lifecycle)
         marks = ErasureMarks(engine, clock, partitions, lifecycle.erasure_deadline_s)
-        store = RecordStore(engine, marks, partitions, round(lifecycle.purge_bucket_s * 1000))
+        store = RecordStore(
+            engine, marks, SystemEntropy(), partitions, round(lifecycle.purge_bucket_s * 1000)
+        )
         store.load_from_disk()
         for number, (document_id, record) in enumerate(records, 1):
             encoded = encode(document_id, record)

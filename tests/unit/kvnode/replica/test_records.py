@@ -27,7 +27,7 @@ from kvnode.storage.keys import (
 from kvnode.topology.ids import DocumentId, partition_of, uuid7
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
-from tests.support.replicas import erasure_marks_of, memory_engine
+from tests.support.replicas import erasure_marks_of, memory_engine, seeded_entropy
 
 PARTITIONS = 2
 BUCKET_MS = 10
@@ -38,7 +38,7 @@ STEPS = 120
 
 class Store:
     def __init__(self, random):
-        self.random = random
+        self.random, self.entropy = random, seeded_entropy()
         self.disk = MemoryDisk()
         self.held = {}
         minted = [
@@ -52,7 +52,7 @@ class Store:
         self.loop = HandCrankedLoop()
         self.engine = memory_engine(self.loop, self.disk)
         self.records = RecordStore(
-            self.engine, erasure_marks_of(self.engine), PARTITIONS, BUCKET_MS
+            self.engine, erasure_marks_of(self.engine), self.entropy, PARTITIONS, BUCKET_MS
         )
         assert self.records.load_from_disk(), "the hash trees belong to the records"
 
@@ -293,7 +293,7 @@ def test_tree_rebuild_skips_corrupt_records():
         assert len(store.engine._pending) <= 1, "it waits in time if the disk is slow"
         store.loop.run_all()
         interrupted = RecordStore(
-            store.engine, erasure_marks_of(store.engine), PARTITIONS, BUCKET_MS
+            store.engine, erasure_marks_of(store.engine), store.entropy, PARTITIONS, BUCKET_MS
         )
         assert not interrupted.load_from_disk(), "the next start begins again"
         store.engine.set_before_commit_hook(store.records._write_digests_and_totals)

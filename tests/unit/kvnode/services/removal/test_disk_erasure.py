@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from kvnode.errors import Overloaded
 from kvnode.model.codec import encode
@@ -42,6 +43,24 @@ async def test_erasure_removes_the_digest_of_the_erased_record_from_the_merkle_t
     await node.work()
     assert [node.holds(digest) for digest in digests] == ["", ""]
     node.start(3)
+
+
+@pytest.mark.parametrize("is_owner", [True, False])
+@pytest.mark.parametrize("kind", ["lasting", "expiring", "deleted"])
+async def test_erasure_of_a_corrupt_record_hides_its_digest_before_the_scrub_runs(kind, is_owner):
+    """The node can no longer compute the digest, but someone who guesses the content can."""
+    create = replace(SECRET, expires_at_ms=NOW_MS + 1000 * DAY_S) if kind == "expiring" else SECRET
+    tombstone = Tombstone(NOW_MS, ERASED.purge_at_ms) if kind == "deleted" else None
+    digest = digest_of(ID, encode(ID, Record(create, tombstone)))
+    node = Node()
+    await node.merge(create, tombstone)
+    assert node.holds(digest.to_bytes(8))
+    node.disk.values[record_key(ID)] += b"!"
+    node.is_owner = is_owner
+    assert (await node.erase_now()).error_message == ""
+    known = [0, digest_of(ID, b""), digest_of(ID, encode(ID, Record(tombstone=ERASED)))]
+    sums = {(digest ^ one ^ other).to_bytes(8) for one in known for other in known}
+    assert not any(map(node.holds, sums))
 
 
 async def test_retrying_a_create_after_erasure_leaves_no_hash_of_the_content_on_disk(new_node):

@@ -17,6 +17,7 @@ Rules
 6. The engine reads real key files. Its writes also go to ``key_files``, which checks them, and
    decides what a crash or a fault leaves. That is then copied to the real files.
 7. The engine gets LevelDB's own error for a read that fails. The checks of the disk bypass that.
+   A start gets EIO when it reads one of the other files, which it checks before LevelDB opens them.
 """
 
 import errno
@@ -37,11 +38,13 @@ from kvnode.storage.database import create_database, open_database
 from kvnode.storage.identity import decode_identity, decode_replaced_database_marker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
 from kvnode.storage.leveldb import LevelDBEngine
+from kvnode.storage.recovery.mapped import FATAL_SIGNAL_FILE_NAME
 from kvnode.storage.recovery.replacement import mark_corrupt
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES, open_key_files
 from tests.simulation import cluster
 from tests.simulation.disk import SimDisk
 from tests.simulation.machine import NodeMachine
+from tests.simulation.read_errors import START_FILES
 from tests.support.memory import KeyFileQueue
 from tests.support.torn import (
     PADDING_KEY,
@@ -70,6 +73,8 @@ class LevelDBDisk(SimDisk):
     def __init__(self, directory, name, on_commit):
         super().__init__(name, on_commit)
         self.directory = directory
+        #: Returns whether reads fail for one of the START_FILES.
+        self.fails_to_read_file = lambda _: False
         #: How often a write found no space.
         self.full_count = 0
         #: The engine whose last write found no space, and that batch.
@@ -97,6 +102,17 @@ class LevelDBDisk(SimDisk):
 
     def _stored_rows(self):
         return {key: self.stored(key) for key in (*self.values, *self.ring_rows)}
+
+    def failing_file_reads(self):
+        """Return a context in which some of the START_FILES cannot be read (rule 7)."""
+        failing, original = [*filter(self.fails_to_read_file, START_FILES)], Path.open
+
+        def open_file(path, mode="r", *arguments, **options):
+            if "r" in mode and path.parent == self.directory and any(map(path.match, failing)):
+                raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
+            return original(path, mode, *arguments, **options)
+
+        return patch.object(Path, "open", open_file)
 
     def open_key_files(self):
         return list(map(_MirroredFile, open_key_files(self.directory), self.key_files.copies))
@@ -342,8 +358,13 @@ class LevelDBMachine(NodeMachine):
         disk.close()
         replaced_count = len(self.events("database.replaced"))
         # The fault handler belongs to the whole interpreter.
-        with patch.multiple(
-            "kvnode.__main__", record_fatal_signals=lambda _: None, SystemClock=lambda: self.clock
+        with (
+            patch.multiple(
+                "kvnode.__main__",
+                record_fatal_signals=_clear_fault_file,
+                SystemClock=lambda: self.clock,
+            ),
+            disk.failing_file_reads(),
         ):
             engine = _open_storage_engine(
                 disk.directory,
@@ -382,6 +403,10 @@ class LevelDBMachine(NodeMachine):
         self.mounted.is_damaged = True
         mark_corrupt(self.mounted.directory, reason)
         self.start()
+
+
+def _clear_fault_file(directory):
+    (directory / FATAL_SIGNAL_FILE_NAME).write_bytes(b"")
 
 
 class _Writer:

@@ -10,6 +10,8 @@ Rules
 """
 
 import asyncio
+import errno
+import os
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -248,6 +250,9 @@ class NodeMachine(Machine):
             self._start_anew(str(error))
             return
         except CannotStart as error:
+            if os.strerror(errno.EIO) in str(error):
+                await self._restart_after_read_error()
+                return
             self.refusals.append(str(error))
             self.exit()
             return
@@ -330,7 +335,8 @@ class NodeMachine(Machine):
         self.start()
 
     async def _restart_after_read_error(self):
-        self.engine.has_failed = True
+        if self.engine is not None:
+            self.engine.has_failed = True
         await asyncio.sleep(_RESTART_DELAY_S)
         self.exit()
         self.start()

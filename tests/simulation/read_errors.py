@@ -1,7 +1,8 @@
 """Read errors that pass: of either key file, of both, of the tables, or of everything.
 
 No byte is damaged, so they excuse no loss, even if they strike all replicas at once. A start that
-meets them waits, or exits and is started again.
+meets them waits, or exits and is started again. On LevelDB, "everything" includes the files that
+only a start reads.
 """
 
 import asyncio
@@ -10,6 +11,8 @@ from random import Random
 from tests.simulation.plan import Trouble
 
 PLACES = ("KEYS.0", "KEYS.1", "both key files", "the tables", "every file")
+#: The files that only a start reads, as patterns of their names. Disks in memory have none.
+START_FILES = ("CURRENT", "MANIFEST-*", "*.log", "FAULT")
 #: Which reads fail: all, those of fixed pages and rows, or any read by chance.
 PATTERNS = ("always", "in places", "often", "rarely")
 _QUIET_S = (0.1, 2.0)
@@ -30,9 +33,12 @@ def fail_reads(disk, place, pattern, chance):
             file.fails_to_read = fails
     if place in ("the tables", "every file"):
         disk.fails_to_read = fails
+    if place in (*START_FILES, "every file"):
+        disk.fails_to_read_file = lambda file: place in (file, "every file") and fails(file)
 
 
 def mend_reads(disk):
+    disk.fails_to_read_file = lambda _: False
     for files in (disk, *disk.key_files.copies):
         files.fails_to_read = lambda _: False
 

@@ -19,7 +19,7 @@ from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import level, sealed
 from tests.simulation.histories import random_history, recovered
 from tests.simulation.leveldb import on_leveldb
-from tests.simulation.read_errors import fail_reads, mend_reads
+from tests.simulation.read_errors import START_FILES, fail_reads, mend_reads
 from tests.simulation.run import each_seed, simulate, simulated
 from tests.simulation.support.erasure import keep_old_values, traces
 from tests.simulation.support.receipts import complete, create, start, with_erasers
@@ -97,6 +97,28 @@ def test_read_errors_on_all_nodes_change_no_row(engine, place, pattern, copies, 
     settings = settings_of(copies, regions="ab", partitions=4, copies=copies, antientropy=CHECKING)
     with on_leveldb(full_one_in=None) if engine == "leveldb" else nullcontext():
         simulate(scenario, 0, settings)
+
+
+@pytest.mark.parametrize("file", START_FILES)
+def test_starts_that_cannot_read_a_file_after_a_power_cut_lose_nothing(file):
+    async def scenario(cluster):
+        created = [await cluster.create("a1", f"document {number}", write=3) for number in range(3)]
+        for machine in cluster.nodes.values():
+            cluster.kill(machine.name)
+            fail_reads(machine.disk, file, "always", Random(0))
+            machine.start()
+        await asyncio.sleep(2.0)
+        for machine in cluster.nodes.values():
+            assert machine.node is None, "a node has started"
+            assert not machine.put_aside, "a database is set aside"
+            mend_reads(machine.disk)
+        await recovered(cluster)
+        for machine in cluster.nodes.values():
+            assert not machine.events("database.replaced"), "a database is set aside"
+            assert all(machine.stored(one.document_id) for one in created)
+
+    with on_leveldb(full_one_in=None):
+        simulate(scenario, 0, settings_of(partitions=4))
 
 
 @simulated(settings_of(antientropy=CHECKING))

@@ -159,8 +159,10 @@ def test_node_with_a_full_disk_rejects_creates_but_deletes_and_erases_until_spac
         assert call("GET", f"{url}/{document_id}").status == 410
     erased, content = documents.popitem()
     assert search(others.parent, traces := traces_of(content.encode()))
-    # The receipt is not complete, because a3 runs on a copy of its first directory.
-    assert {node["state"] for node in erase(small, erased, exit_code=1)["nodes"]} == {"confirmed"}
+    # The file that fills the disk is all that a3 cannot vouch for.
+    *confirmed, full = erase(small, erased, exit_code=1)["nodes"]
+    assert {node["state"] for node in confirmed} == {"confirmed"}
+    assert (full["state"], full["set_aside"]) == ("partial", [str(others)])
     assert search(others.parent, traces) == []
     check_readable(small, documents)
     others.unlink()

@@ -72,7 +72,7 @@ def test_a_backup_is_restored_from_a_directory_and_from_a_pipe(cluster, tmp_path
     table = cluster.stele("export", "-", "--format", "csv", "--since", "2999-01-01").stdout
     assert table == (
         '"content","idempotency_key","ttl_seconds","tenant","expires_at_ms",'
-        '"original_ttl_seconds","encoding","subject_hashes","subject_key_id"\n'
+        '"original_ttl_seconds","encoding","subject_hashes","subject_key_id","attributes"\n'
     )
 
 

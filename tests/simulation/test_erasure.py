@@ -238,16 +238,17 @@ async def test_oldest_conflict_is_erased_when_the_log_overflows(cluster):
         machine.serving.replica.conflicts._rows_max = 1
     disks = [machine.disk for machine in cluster.nodes.values()]
     for number in range(2):
+        await converge(cluster)
         cluster.cut_off("a1")
         for via in ("a1", "a2"):
             await cluster.create(via, f"body {number} via {via}", key=f"key {number}")
         await cluster.heal()
-        await converge(cluster)
 
     def with_evicted_row():
         return [disk.name for disk in disks if idempotency_conflict_key(0) in disk.old_values]
 
-    assert with_evicted_row()
+    await cluster.until(with_evicted_row, DEADLINE_S, "no conflict is evicted")
+    await converge(cluster)
     await cluster.until_none(with_evicted_row, DEADLINE_S)
 
 

@@ -42,7 +42,7 @@ def listener_ignores_pauses(self):
     return self.monotonic_with_suspend_s()
 
 
-@instead(RemoteWaits, "_waited_s", "destroyed", first_failing(partial(_FORWARDED, kind=Kind.TAKE)))
+@instead(RemoteWaits, "waited_s", "destroyed", first_failing(partial(_FORWARDED, kind=Kind.TAKE)))
 def forwarded_take_ignores_pauses(self):
     """A forwarded take's timeout starts when it is read from its socket."""
     return 0.0

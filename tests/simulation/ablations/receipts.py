@@ -183,7 +183,8 @@ def order_leaves_hints_and_outbox(*_):
     "_erased_by_order",
     r"== \[|in \(\[\]",
     first_failing(
-        test_erasure_orders.test_only_copy_on_a_node_that_was_down_never_reaches_a_node_that_has_confirmed
+        test_erasure_orders.test_only_copy_on_a_node_that_was_down_never_reaches_a_node_that_has_confirmed,
+        seeds=30,
     ),
 )
 def covered_record_that_arrives_later_is_stored(*_):

@@ -215,7 +215,7 @@ _BACK = test_region_loss.test_lost_region_is_fully_rebuilt_when_it_returns
 _OLD_HINT = test_lifecycle.test_isolated_node_does_not_serve_an_old_hint_of_a_purged_document
 
 
-@ablation("I22.*know nothing", partial(_CALM, 0))
+@ablation("I22.*know nothing", partial(_CALM, 1))
 def purged_before_all_know_region_is_gone(patch):
     """A purge skips a region that was declared gone before all nodes have learned that."""
     patch.setattr(GoneRegionTracker, "_send_region_states", lambda self, only=None: None)

@@ -26,11 +26,13 @@ class Release(NamedTuple):
     accepts_handshake: bool = True
 
 
+#: The last release of an earlier cluster format.
 LAST_RELEASE: Final = Release("f115b4ac", (0, 4), format=6)
 #: The releases whose data this tree opens, by commit.
 RELEASES: Final = {
     release.commit: release
     for release in (
+        Release("9f7d4212", (0, 5), format=7),
         LAST_RELEASE,
         Release("398e5d28", (0, 3), format=6),
         Release("823ab657", (0, 2), format=5),

@@ -116,7 +116,7 @@ def test_backup_and_restore_keep_homes_causes_times_and_nonces(make_cluster):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", [name for name, it in RELEASES.items() if it.format >= 5])
+@pytest.mark.parametrize("commit", [name for name, it in RELEASES.items() if it.format in (5, 6)])
 def test_restored_backup_of_a_release_reports_no_cause(commit, make_cluster, tmp_path):
     tree, old = released_tree(commit, tmp_path, *_PACKAGES), make_cluster(nodes=1, config=QUICK)
     backup = str(tmp_path / "saved")

@@ -27,6 +27,8 @@ from tests.support.trusted import contexts
 
 #: The timeout that a test waits for. It doubles if a busy machine could not even connect in time.
 _TIMEOUT_S = 0.15
+#: A healthy server that misses the timeout is rightly avoided too. So these are tried in turn.
+_TIMEOUTS_S = (_TIMEOUT_S, 1.0, 4.0)
 SENT_ONCE = ("put", "take", "erase_subject")
 _UNSHARE = ["unshare", "--map-root-user", "--net"]
 
@@ -112,8 +114,7 @@ def _observe_here(driver, failure, is_sent):
         healthy = stack.enter_context(closing(Proxy(api)))
         url, received = _failing_server(failure, api, stack)
 
-        def run(method, *urls, has_deadline):
-            timeout_s = _TIMEOUT_S
+        def run(method, *urls, timeout_s, has_deadline):
             while True:
                 deadline_s = timeout_s if has_deadline else PATIENCE_S
                 driver.connect_in_order(*urls, try_timeout_s=timeout_s, deadline_s=deadline_s)
@@ -124,21 +125,26 @@ def _observe_here(driver, failure, is_sent):
                     return _error_in(result)
                 timeout_s *= 2
 
-        observed = {}
-        for method in new_calls(api):
-            alone = run(method, url, has_deadline=True)
+        def observe_failover(method, timeout_s):
             # These calls wait for a response until their deadline.
             waits = failure == "no response to the request" and method in SENT_ONCE
-            error = run(method, url, healthy.url, has_deadline=waits)
-            observed[method] = {
-                "alone": alone.outcome,
-                "error": error and [error.code, error.outcome],
-                "failed over": bool(healthy.requests),
-            }
-            before = len(received)
+            error = run(method, url, healthy.url, timeout_s=timeout_s, has_deadline=waits)
+            has_failed_over, before = bool(healthy.requests), len(received)
             following = _error_in(driver.concurrently((method, *new_calls(api)[method]))[0])
-            # A short deadline may not suffice, even for the healthy server.
-            observed[method]["avoided"] = len(received) == before and (waits or not following)
+            return {
+                "error": error and [error.code, error.outcome],
+                "failed over": has_failed_over,
+                # A short deadline may not suffice, even for the healthy server.
+                "avoided": len(received) == before and (waits or not following),
+            }
+
+        observed = {}
+        for method in new_calls(api):
+            alone = run(method, url, timeout_s=_TIMEOUT_S, has_deadline=True)
+            for timeout_s in _TIMEOUTS_S:
+                observed[method] = {"alone": alone.outcome} | observe_failover(method, timeout_s)
+                if observed[method]["avoided"]:
+                    break
         return observed
 
 

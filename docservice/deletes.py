@@ -9,7 +9,8 @@ Rules
 1. A delete writes a tombstone even for an unknown id, because the create may still be in flight.
    The exception is an id whose timestamp is in the future: it gets a tombstone only if some node
    may have a record for it. The delete of a key reads first, to name the generation that it
-   deletes. That takes a majority only if the key may have been reused.
+   deletes. One replica is enough if it has a live document that nothing can have replaced. In any
+   other case the delete needs a majority, or stores nothing (``docservice.generations``).
 2. A conditional delete first reads from a majority of the replicas, at any consistency level,
    because a delete is irreversible. One replica is not enough: it may lack the document, or hold a
    version that loses to a concurrent create with the same key. Repeating a successful conditional
@@ -31,10 +32,15 @@ import msgspec
 from docservice.consistency import Quorums, at_least_majority
 from docservice.events import DocumentEventLogger, GetLogFields
 from docservice.generations import (
+    FROM_SESSION,
     UNKNOWN_GENERATION,
+    Target,
     WantedGeneration,
+    WantedTime,
+    find_target,
+    may_delete_unconfirmed,
     require_generation,
-    require_latest_deleted,
+    takes_time_from_session,
 )
 from docservice.outcomes import (
     ConditionFailed,
@@ -44,16 +50,15 @@ from docservice.outcomes import (
     SessionUnreachable,
 )
 from docservice.reads import Reads
-from docservice.session import Session
+from docservice.session import Session, SessionEntry
 from docservice.session_loss import LossCheck
 from docservice.session_rules import SessionRules
 from docservice.tenant_check import belongs_to_other_tenant, is_own_document
 from docservice.tenants import TenantStore
-from kvnode.errors import ReadTimeout, Unavailable
+from kvnode.errors import ReadTimeout, Unavailable, WriteTimeout
 from kvnode.model.codec import decode_without_verifying
 from kvnode.model.endings import Cause, new_ending
 from kvnode.model.erasure_receipt import DocumentClaim, ReceiptSigner
-from kvnode.model.generations import may_have_successor
 from kvnode.model.record import Create, Record, Tombstone, supersedes
 from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.runtime.ports import Clock
@@ -65,6 +70,10 @@ from kvnode.topology.settings import ClusterSettings
 
 #: The values of ``Deletion.generation`` that allow the delete of a first document.
 _FIRST_GENERATION: Final = (None, 0, UNKNOWN_GENERATION)
+_NEEDS_MAJORITY: Final = (
+    "only a majority of the replicas can tell which document the key has, so nothing was deleted: "
+    "retry"
+)
 #: Aliases, because looking up an enum member is ten times slower in Python 3.11.
 _DELETED: Final = Cause.DELETED
 _ERASED: Final = Cause.ERASED
@@ -89,10 +98,10 @@ class Deletion(msgspec.Struct, frozen=True):
     generation: WantedGeneration = None
     #: Whether the id comes from ``id_of_key``, and not from the client.
     by_key: bool = False
-    #: A key's record that the request has already read. The delete names it if no read succeeds.
-    last_read: Record | None = None
     #: Once this is over, the delete of a key stores nothing (rule 5).
     wait: ClientWait | None = None
+    #: With a number in ``generation``, tells that document from a later one with the same number.
+    created_at_ms: WantedTime = None
 
 
 class Deletes:
@@ -184,7 +193,9 @@ class Deletes:
         entry = wanted.session.get_document_entry(wanted.document_id)
         return (
             wanted.generation in ((None, generation) if generation else _FIRST_GENERATION)
+            and wanted.created_at_ms in (None, FROM_SESSION, live.create.created_at_ms)
             and (entry is None or entry.generation <= generation)
+            and not self._is_gone_for_session(wanted, entry, live)
             and not self._reuses_deleted_keys
             and self._local_replica.has_no_successor(live)
         )
@@ -195,24 +206,34 @@ class Deletes:
             self._store, self._clock, document_id, deadline_s
         )
         has_generations, found, is_confirmed = is_derived_from_key(document_id), None, True
-        is_live, generation = False, wanted.generation
+        is_live, generation, session = False, wanted.generation, wanted.session
+        entry = session.get_document_entry(document_id)
         if wanted.condition is not None:
             strict = self._strict_majority(quorums.read)
             found, is_live = await self._read_before_delete(
-                document_id, strict, deadline_s, wanted.session
+                document_id, strict, deadline_s, session
             )
         elif has_generations:
             found, is_confirmed = await self._find_generation_to_delete(wanted)
-        latest = found.generation if found is not None else 0
         frees_key = has_generations and self._reuses_deleted_keys
-        require_generation(generation, latest, frees_key=frees_key, is_confirmed=is_confirmed)
+        gone_until_ms = await self._time_if_gone(wanted, entry, found) if has_generations else None
+        if gone_until_ms is None:
+            latest = found.generation if found is not None else 0
+            require_generation(generation, latest, frees_key=frees_key, is_confirmed=is_confirmed)
         if wanted.condition is not None:
             _check_delete_condition(wanted.condition, found, is_live=is_live)
-        if found is not None and isinstance(generation, int) and generation < latest:
-            stored = WriteResult(found, 0, quorums.write.quorum, self._copies, 0)
-            # The response to the first attempt may have been lost, along with its receipt.
-            has_receipt = wanted.erase and not is_foreign
-            return self._with_receipt(stored, document_id, generation) if has_receipt else stored
+        if gone_until_ms is not None:
+            assert isinstance(generation, int)
+            record = found or self._new_tombstone(wanted, None)
+            stored = WriteResult(record, 0, quorums.write.quorum, self._copies, 0)
+            if wanted.erase and not is_foreign:
+                # The response to the first attempt may have been lost, along with its receipt.
+                return self._with_receipt(stored, document_id, generation, gone_until_ms)
+            return stored
+        if not is_confirmed and not may_delete_unconfirmed(
+            generation, found, self._now_ms() + self._clock_skew_ms, frees_key=frees_key
+        ):
+            raise Unavailable(_NEEDS_MAJORITY)
         if is_foreign or (
             not has_generations and await self._is_unused_future_dated_id(document_id, deadline_s)
         ):
@@ -222,6 +243,68 @@ class Deletes:
             return stored
         self._require_time_left(deadline_s)
         return await await_callback_result(partial(self._write, wanted, found, is_confirmed))
+
+    async def _time_if_gone(
+        self, wanted: Deletion, entry: SessionEntry | None, found: Record | None
+    ) -> int | None:
+        """Return None unless the document that a key's delete is limited to is gone already.
+
+        Otherwise return a time by which it was created, and which spares the key's later documents
+        if a receipt is replayed. Raises ConditionFailed or Unavailable.
+        """
+        generation, created_at_ms, now_ms = wanted.generation, wanted.created_at_ms, self._now_ms()
+        if not isinstance(generation, int):
+            return None
+        if not isinstance(created_at_ms, int):
+            if found is None:
+                return None
+            if entry is not None and self._is_gone_for_session(wanted, entry, found):
+                # The client has not seen the later document, so a repeat must spare it too.
+                wanted.session.drop_entry(wanted.document_id)
+                wanted.session.add_entry(wanted.document_id, entry)
+                return entry.created_at_ms or entry.id_reuse_cutoff_ms
+            return max(now_ms, found.created_at_ms) if generation < found.generation else None
+        target_in = partial(find_target, generation, created_at_ms, now_ms=now_ms)
+        target = target_in(found)
+        if target is Target.OUTRACED:
+            raise ConditionFailed(
+                "the key has an earlier document of that generation, which was not deleted: read "
+                "the key again"
+            )
+        if target is Target.MISSING:
+            await self._require_missing(wanted, lambda record: target_in(record) is Target.MISSING)
+        # A receipt cannot name a time outside of this range.
+        return None if target is Target.FOUND else min(max(created_at_ms, 0), now_ms)
+
+    def _is_gone_for_session(
+        self, wanted: Deletion, entry: SessionEntry | None, found: Record
+    ) -> bool:
+        """Return whether the generations have restarted since the session saw the wanted one."""
+        generation = wanted.generation
+        return (
+            entry is not None
+            and isinstance(generation, int)
+            and entry.generation == generation
+            and entry.ended_before(found.created_at_ms)
+            and takes_time_from_session(
+                generation, wanted.created_at_ms, frees_key=self._reuses_deleted_keys
+            )
+        )
+
+    async def _require_missing(
+        self, wanted: Deletion, is_missing: Callable[[Record | None], bool]
+    ) -> None:
+        """Raise Unavailable unless no node has a document. No tombstone can name only that one."""
+        self._require_time_left(wanted.deadline_s)
+        with suppress(Unavailable):
+            if await self._loss_check.confirm_lack(
+                wanted.document_id, is_missing, wanted.deadline_s
+            ):
+                return
+        raise Unavailable(
+            "the replicas that responded lack the document with that creation time, but another "
+            "node may have it, so nothing was deleted: retry"
+        )
 
     def _require_time_left(self, deadline_s: float) -> None:
         """Raise ReadTimeout after the deadline. Each further step could end a timer's tick late."""
@@ -283,14 +366,21 @@ class Deletes:
         """Check a stored delete, add it to its session, and log it. Raises WriteTimeout."""
         document_id = wanted.document_id
         is_replaced = stored.record is not record and supersedes(stored.record, record)
-        if not (is_confirmed or isinstance(wanted.generation, int)):
-            is_final = partial(self._has_no_successor, found)
-            require_latest_deleted(stored, is_replaced=is_replaced, is_final=is_final)
         if is_replaced:
+            if not (is_confirmed or isinstance(wanted.generation, int)):
+                raise WriteTimeout(
+                    "the key has a later document than the replicas that responded in time knew "
+                    "of, and that one was not deleted",
+                    acked=stored.acked,
+                    required=stored.required,
+                )
             stored = msgspec.structs.replace(stored, record=record)
         wanted.session.add_entry(document_id, self._sessions.entry_for_deletion(stored.record))
         if wanted.erase:
-            stored = self._with_receipt(stored, document_id, found.generation if found else 0)
+            # A fast clock may have dated the document after this moment.
+            until_ms = max(self._now_ms(), stored.record.created_at_ms)
+            generation = found.generation if found else 0
+            stored = self._with_receipt(stored, document_id, generation, until_ms)
         self._log(wanted, stored)
         return stored
 
@@ -304,23 +394,9 @@ class Deletes:
                 erased=wanted.erase,
             )
 
-    def _has_no_successor(self, found: Record | None) -> bool:
-        # A tombstone alone proves nothing: a delete that had found no document may have left it.
-        return (
-            found is not None
-            and found.create is not None
-            and not may_have_successor(
-                Record(found.create),
-                self._now_ms() + self._clock_skew_ms,
-                reuses_deleted_keys=self._reuses_deleted_keys,
-            )
-        )
-
     def _with_receipt(
-        self, stored: WriteResult, document_id: DocumentId, generation: int
+        self, stored: WriteResult, document_id: DocumentId, generation: int, until_ms: int
     ) -> EraseResult:
-        # A fast clock may have dated the document after this moment.
-        until_ms = max(self._clock.now_ms(), stored.record.created_at_ms)
         named = generation if is_derived_from_key(document_id) else None
         receipt = self._receipt_signer.sign(
             DocumentClaim(self._store.tenant, until_ms, document_id, named)
@@ -355,7 +431,8 @@ class Deletes:
     async def _find_generation_to_delete(self, wanted: Deletion) -> tuple[Record | None, bool]:
         """Return a key's record, and whether a majority has confirmed that it is the latest.
 
-        A delete at a low or sloppy quorum must work without a majority, so this does too.
+        A delete at a low or sloppy quorum may work without a majority, so this does too. Raises
+        Unavailable if not even one replica can be read.
         """
         document_id, quorums, session = wanted.document_id, wanted.quorums, wanted.session
         now_s, deadline_s = self._clock.monotonic_s, wanted.deadline_s
@@ -363,13 +440,14 @@ class Deletes:
         for options in (strict, ReadOptions(1, sloppy=True)):
             self._require_time_left(deadline_s)
             until_s = now_s() + (attempt_deadline_s(now_s(), deadline_s) - now_s()) / 2
-            with suppress(Unavailable):
+            try:
                 found, _ = await self._read_before_delete(document_id, options, until_s, session)
+            except Unavailable as error:
+                if isinstance(error, SessionUnreachable) and options is not strict:
+                    raise
+            else:
                 return found, options is strict
-        entry = session.get_document_entry(document_id)
-        if entry is not None and entry.is_newer_than(self._new_tombstone(wanted, wanted.last_read)):
-            raise SessionUnreachable("no replica that has the key's document can be reached")
-        return wanted.last_read, False
+        raise Unavailable(_NEEDS_MAJORITY)
 
     async def _read_before_delete(
         self, document_id: DocumentId, options: ReadOptions, deadline_s: float, session: Session

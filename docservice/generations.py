@@ -12,20 +12,40 @@ Rules
 3. Otherwise the delete changes nothing, and its error has the generation to send. If the delete
    could free the key, a retry could not tell whether its first attempt had led to the generation
    that it finds.
-4. Any other delete promises that the key has no document left. A minority of the replicas may lack
-   the latest generation. So if no majority has responded, the delete's outcome is unknown, unless
-   it has found a document that nothing can have replaced yet.
+4. Generations restart at 0 once a key's record is gone. So a delete of one generation also compares
+   the creation time, and writes nothing if the key has another document.
+5. A request without that time may leave it to its session. The clients of release 0.5 cannot ask
+   for that, so it is the default, unless the generation may come from the error of rule 3. The
+   client then means the key's present document, whatever its session has seen.
+6. A minority of the replicas may lack the key's latest document. A delete that has read no majority
+   therefore stores nothing, unless its tombstone cannot miss or remove such a document.
 """
 
-from collections.abc import Callable
+from enum import Enum, auto
 from typing import Final, Literal
 
-from kvnode.errors import StoreError, Unavailable, WriteTimeout
-from kvnode.store import WriteResult
+from kvnode.errors import StoreError, Unavailable
+from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Status, supersedes
 
 UNKNOWN_GENERATION: Final = "unknown"
+FROM_SESSION: Final = "session"
 #: The generation that a delete is limited to. None deletes whichever the key has.
 WantedGeneration = int | Literal["unknown"] | None
+#: When the document of that generation was created, in milliseconds since 1970.
+WantedTime = int | Literal["session"] | None
+
+
+class Target(Enum):
+    """What a key's record shows of the document that a delete is limited to."""
+
+    #: The record has the document, or a tombstone that covers it.
+    FOUND = auto()
+    #: The key has moved on, so nothing is left to delete.
+    GONE = auto()
+    #: The document has either not arrived yet, or left no record.
+    MISSING = auto()
+    #: The document has lost to an earlier rival, which is still live.
+    OUTRACED = auto()
 
 
 class GenerationRequired(StoreError):
@@ -60,29 +80,33 @@ def require_generation(
         )
 
 
-def require_latest_deleted(
-    stored: WriteResult, *, is_replaced: bool, is_final: Callable[[], bool]
-) -> None:
-    """Raise WriteTimeout if a delete that has read no majority may have missed a later generation.
+def find_target(generation: int, created_at_ms: int, found: Record | None, now_ms: int) -> Target:
+    """Compare a key's record with the document that a delete is limited to (rules 1 and 4)."""
+    wanted = Record(Create(b"", created_at_ms, NEVER_EXPIRES_MS, b"", generation=generation))
+    if found is None or supersedes(wanted, found):
+        return Target.MISSING
+    if found.generation != generation:
+        return Target.GONE
+    if found.create is None or found.create.created_at_ms == created_at_ms:
+        return Target.FOUND
+    is_live_rival = found.created_at_ms < created_at_ms and found.status(now_ms) is Status.ACTIVE
+    return Target.OUTRACED if is_live_rival else Target.GONE
 
-    Args:
-        is_replaced: Whether a replica has responded with a later document than the deleted one.
-        is_final: Returns whether the delete has read a document that cannot have a successor yet.
+
+def takes_time_from_session(generation: int, time: WantedTime, *, frees_key: bool) -> bool:
+    """Return whether a session's entry tells which document a generation means (rule 5)."""
+    return time == FROM_SESSION or (time is None and not (generation or frees_key))
+
+
+def may_delete_unconfirmed(
+    wanted: WantedGeneration, found: Record | None, latest_now_ms: int, *, frees_key: bool
+) -> bool:
+    """Return whether a delete may store its tombstone without having read a majority (rule 6).
+
+    ``latest_now_ms`` is the latest time that any node's clock may show.
     """
-    if is_replaced:
-        why = (
-            "the key has a later document than the replicas that responded in time knew of, and "
-            "that one was not deleted"
-        )
-    elif not (_is_on_majority(stored) or is_final()):
-        why = (
-            "the delete was stored, but only a majority of the replicas can confirm that the key "
-            "has no later document: repeat the delete"
-        )
-    else:
-        return
-    raise WriteTimeout(why, acked=stored.acked, required=stored.required)
-
-
-def _is_on_majority(stored: WriteResult) -> bool:
-    return stored.acked - stored.hints > stored.copies // 2
+    # The other replicas may have started again at generation 0, which the tombstone would remove.
+    if found is None or found.ends_at_ms <= latest_now_ms:
+        return False
+    has_no_successor = found.status(latest_now_ms) is Status.ACTIVE and not frees_key
+    return has_no_successor or isinstance(wanted, int)

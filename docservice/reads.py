@@ -17,8 +17,8 @@ Rules
 2. A client with a session never gets an older state than it has already received. If the session
    lists the document as deleted, the service reads replicas only to learn the cause, and also
    responds without them. If the session lists the document as live and the first replicas lack it,
-   more replicas are read. If a key may have been reused, neither a session nor a single replica
-   proves that it has no value. The exception is a state that the cluster has lost
+   more replicas are read. Neither a session nor a single replica proves that a key has no value,
+   because it may have been reused. The exception is a state that the cluster has lost
    (``docservice.session_loss``).
 3. A document that names another tenant counts as absent (``docservice.tenants``).
 """
@@ -43,7 +43,6 @@ from kvnode import native
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.errors import ReadTimeout, StoreError, Unavailable
 from kvnode.model.codec import HEADER_BYTES, encode
-from kvnode.model.generations import may_have_successor
 from kvnode.model.record import (
     Create,
     Record,
@@ -111,8 +110,6 @@ class Reads:
         self._clock, self._now_s, self._now_ms = clock, clock.monotonic_s, clock.now_ms
         self._copies = settings.replication.copies
         self._loss_check = LossCheck(store, settings, clock)
-        self._reuses_deleted_keys = settings.documents.reuse_deleted_keys
-        self._clock_skew_ms = int(settings.lifecycle.clock_skew_max_s * 1000)
         #: The latency histograms by quorum. The store counts only full reads.
         self._histograms = None if counts is None else counts.local_quorum_histograms["read"]
         self._read_live: Any = None
@@ -300,10 +297,5 @@ class Reads:
             return False
         now_ms, create = self._now_ms(), record.create
         has_seen_end = entry is not None and create is not None and entry.saw_deletion_of(create)
-        return (
-            (has_seen_end or record.status(now_ms) is not Status.ACTIVE)
-            and is_derived_from_key(document_id)
-            and may_have_successor(
-                record, now_ms + self._clock_skew_ms, reuses_deleted_keys=self._reuses_deleted_keys
-            )
-        )
+        is_dead = has_seen_end or record.status(now_ms) is not Status.ACTIVE
+        return is_dead and is_derived_from_key(document_id)

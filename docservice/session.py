@@ -107,6 +107,10 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
             self.created_at_ms, self.checksum_prefix, self.region, self.generation
         )
 
+    def ended_before(self, created_at_ms: int) -> bool:
+        """Return whether a document of this time has started the key's generations again."""
+        return created_at_ms > max(self.id_reuse_cutoff_ms, self.created_at_ms)
+
     def is_newer_than(self, record: Record | None) -> bool:
         """Return whether a replica's ``record`` is stale compared with what the client has seen.
 
@@ -200,7 +204,7 @@ def entry_for_deleted_document(
 def merge_entries(a: SessionEntry, b: SessionEntry) -> SessionEntry:
     """Merge two session entries for the same document. The result is independent of their order."""
     for entry, other in ((a, b), (b, a)):
-        if entry.created_at_ms > max(other.id_reuse_cutoff_ms, other.created_at_ms):
+        if other.ended_before(entry.created_at_ms):
             # The key was reused after the other document was purged; see rule 3.
             return entry
     if a.position != b.position:

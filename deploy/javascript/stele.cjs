@@ -338,12 +338,15 @@ class Stele {
    * Delete a document permanently. Deleting a key that was never used succeeds too, and blocks that
    * key for 30 days. With `ifMatch`, a checksum or "*", only an existing document is deleted.
    * With `erase`, the content is dropped too, so that it cannot be recovered. With `generation`, a
-   * later document of the key stays. A call deletes at most one document, even if it is retried.
+   * later document of the key stays. Generations can restart, so also pass the document's
+   * `created_at` as `createdAt`. A call deletes at most one document, even if it is retried.
    * An erasing delete appends its receipt, for `stele restore --replay`, to the array `receipts`.
    */
   async delete(name, options = {}) {
-    const allowed = ["ifMatch", "erase", "generation", "receipts", ...CALL_OPTIONS];
-    const { ifMatch, erase, generation, receipts } = checkFields(options, "options", allowed);
+    const allowed = ["ifMatch", "erase", "generation", "createdAt", "receipts", ...CALL_OPTIONS];
+    const given = checkFields(options, "options", allowed);
+    const { ifMatch, erase, generation, createdAt, receipts } = given;
+    const { created_at = "session" } = checkCreatedAt(createdAt, "createdAt", generation);
     if (receipts != null && !(erase && Array.isArray(receipts))) {
       throw new TypeError("receipts must be an array, and needs erase: true");
     }
@@ -353,6 +356,7 @@ class Stele {
     const accepts = (_, reply) => reply.status === 204 || reply.headers.has("Stele-Acks");
     const send = (limit) => {
       const headers = { "Stele-Generation": `${limit ?? UNKNOWN_GENERATION}` };
+      if (generation != null) headers["Document-Created-At"] = created_at;
       if (ifMatch != null) headers["If-Match"] = entityTag(ifMatch, limit);
       return this.#request(call, { ...requestFor(operation), headers, accepts });
     };
@@ -1141,6 +1145,13 @@ function checkGeneration(generation) {
   throw new TypeError("generation must be a whole number, as in document.generation");
 }
 
+function checkCreatedAt(value, name, generation) {
+  if (value == null) return {};
+  if (generation == null) throw new TypeError(`${name} needs generation: document.generation ?? 0`);
+  if (/^\d{4}-[\dTZ:.+-]+$/.test(checkText(value, name))) return { created_at: value };
+  throw new TypeError(`${name} must be a time, as in document.created_at`);
+}
+
 function entityTag(ifMatch, generation) {
   const checksum = checkText(ifMatch, "ifMatch").replace(/^"|"$/g, "").toLowerCase();
   if (ifMatch === "*") return ifMatch;
@@ -1329,9 +1340,14 @@ function bulkOperation(given, index) {
     }
     if (given?.op !== "get" && given?.op !== "delete")
       throw new TypeError('op must be "create", "get" or "delete"');
-    const fields = ["op", "id", "key", ...(given.op === "delete" ? ["erase", "generation"] : [])];
-    const { op, erase, generation, ...name } = checkFields(given, `a ${given.op}`, fields);
-    const options = { ...checkFlag("erase", erase), ...checkGeneration(generation) };
+    const ofDelete = given.op === "delete" ? ["erase", "generation", "created_at"] : [];
+    const fields = checkFields(given, `a ${given.op}`, ["op", "id", "key", ...ofDelete]);
+    const { op, erase, generation, created_at, ...name } = fields;
+    const options = {
+      ...checkFlag("erase", erase),
+      ...checkGeneration(generation),
+      ...checkCreatedAt(created_at, "created_at", generation),
+    };
     return { ...options, ...namedOperation(op, name, "invalid-document") };
   } catch (error) {
     if (error instanceof SteleError) return error;

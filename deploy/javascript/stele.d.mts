@@ -55,6 +55,8 @@ export interface DeleteOptions extends ConsistencyOptions {
   erase?: boolean | undefined;
   /** Delete only this generation of the key. */
   generation?: number | undefined;
+  /** With `generation`, that document's `created_at`. By default it is taken from the session. */
+  createdAt?: string | undefined;
   /** With `erase`, the receipt is appended to this array. */
   receipts?: string[] | undefined;
 }
@@ -183,6 +185,7 @@ export type BulkDelete = IdOrKey & {
   op: "delete";
   erase?: boolean | undefined;
   generation?: number | undefined;
+  created_at?: string | undefined;
 };
 export type BulkOperation = BulkCreate | BulkGet | BulkDelete;
 

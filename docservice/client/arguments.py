@@ -14,7 +14,7 @@ Rules
 
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
-from datetime import date, time, timedelta
+from datetime import date, datetime, time, timedelta
 from enum import Enum
 from math import isfinite, isnan
 from numbers import Real
@@ -174,6 +174,13 @@ def whole(value: object, name: str, low: int | None = None) -> int:
     if low is not None and integer < low:
         raise ValueError(f"{name} is {integer}, but must be at least {low}")
     return integer
+
+
+def timestamp(value: datetime, name: str) -> str:
+    """Validate that the argument ``name`` is a time with a time zone, and format it as RFC 3339."""
+    if instance(value, name, datetime).utcoffset() is None:
+        raise ValueError(f"{name} has no time zone; pass it as in document.{name}")
+    return value.isoformat(timespec="milliseconds")
 
 
 def number(value: object, name: str, *, zero: bool = False) -> float:

@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from contextlib import contextmanager
 from contextvars import ContextVar
 from copy import copy
+from datetime import datetime
 from itertools import chain, count
 from math import inf
 from pathlib import Path
@@ -355,6 +356,7 @@ class ClientCore(ABC):
         if_match: str | None = None,
         erase: bool = False,
         generation: int | None = None,
+        created_at: datetime | None = None,
         receipts: list[str] | None = None,
     ) -> None:
         """Delete a document. This succeeds even if it is unknown or deleted already.
@@ -375,6 +377,9 @@ class ClientCore(ABC):
                 document that is already deleted.
             generation: The ``generation`` of a document that was read. If its key has a later
                 document by now, that document stays.
+            created_at: With ``generation``, the ``created_at`` of that document. Generations
+                restart once a key's record is gone, so only both together identify a document. By
+                default, the server takes the time from this client's session.
             receipts: With ``erase``, a list to which the receipt is appended. Keep the receipt
                 outside the cluster, so that ``stele restore --replay`` can repeat the erasure.
 
@@ -385,6 +390,10 @@ class ClientCore(ABC):
         operation = wire.with_erase_flag(wire.about("delete", document_id, key), erase)
         if generation is not None:
             operation["generation"] = arguments.whole(generation, "generation", low=0)
+        if created_at is not None:
+            if generation is None:
+                raise ValueError("created_at needs generation; pass document.generation too")
+            operation["created_at"] = arguments.timestamp(created_at, "created_at")
         receipts = arguments.receipt_list(receipts, erase)
         result = await self._run_single_operation(operation, how, wire.etag_in(if_match))
         if isinstance(result, str):

@@ -105,6 +105,7 @@ _JSON_HEADERS: Final = {"Content-Type": "application/json"}
 #: one. A server requests the number if it needs it (``docservice.generations``).
 _GENERATION_HEADER: Final = "Stele-Generation"
 _UNKNOWN_GENERATION: Final = "unknown"
+_CREATED_AT_HEADER: Final = "Document-Created-At"
 _PROXY_REJECTION_MESSAGE: Final = "a proxy in front of the server rejected the request"
 #: The errors for statuses from a proxy, which come without a problem body.
 _PROXY_ERRORS_BY_HTTP_STATUS: Final[Mapping[int, tuple[type[ProblemError], str]]] = {
@@ -523,6 +524,8 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
     headers = {"If-Match": if_match} if if_match is not None else {}
     if name == "delete":
         headers[_GENERATION_HEADER] = _UNKNOWN_GENERATION
+        if "generation" in operation:
+            headers[_CREATED_AT_HEADER] = operation.get("created_at", "session")
     if name == "head":
         # This GET has no content either. Unlike those of a HEAD, its errors have a body.
         name, headers = "get", {"If-None-Match": "*"}

@@ -23,6 +23,7 @@ Rules
 import json
 from binascii import a2b_base64, b2a_base64
 from collections.abc import Callable, Sequence
+from datetime import datetime
 from functools import lru_cache, partial
 from typing import Annotated, Any, Final, Literal, TypeVar
 
@@ -40,7 +41,7 @@ from docservice.creation import NewDocument
 from docservice.http import diagnostics
 from docservice.http.problems import Problem, quote_safely, rejection_with_advice
 from docservice.http.server.messages import RequestRefused
-from docservice.http.times import format_time
+from docservice.http.times import Timestamp, format_time
 from docservice.subjects import SUBJECT_RULE, SubjectService
 from kvnode import native
 from kvnode.model.attributes import NO_ATTRIBUTES, Attributes, client_attributes_json
@@ -140,6 +141,9 @@ _Generation = Annotated[
     int,
     Meta(ge=0, description="How many documents its key had before. Responses omit a 0."),
 ]
+_CreatedAt = Annotated[
+    Timestamp, Meta(description="With generation, the created_at of the document to delete.")
+]
 _DocumentIdString = Annotated[str, Meta(extra_json_schema={"format": "uuid"})]
 _LookupKey = Annotated[
     str,
@@ -198,6 +202,12 @@ class DeleteOperation(_IdOrKeyOperation, frozen=True, tag="delete"):
 
     erase: _EraseFlag | UnsetType | None = UNSET
     generation: _Generation | UnsetType | None = UNSET
+    created_at: _CreatedAt | UnsetType | None = UNSET
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.created_at and not isinstance(self.generation, int):
+            raise ValueError("Expected the field 'generation' together with 'created_at'")
 
 
 Operation = CreateOperation | GetOperation | DeleteOperation
@@ -664,6 +674,8 @@ def _expected_json_string_count(
     values = msgspec.structs.astuple(operation)
     types = [*map(type, values)]
     count = _STRINGS_IN_OP_FIELD + len(types) - types.count(UnsetType) + types.count(str)
+    if type(operation) is DeleteOperation:
+        count += types.count(datetime)
     if list in types:
         count += sum(len(value) for value in values if type(value) is list)
     if Attributes in types:

@@ -53,6 +53,7 @@ from docservice.http.headers import (
 from docservice.http.problems import quote_safely, rejection_with_advice
 from docservice.http.replies import ReplyWriter
 from docservice.http.server.messages import Headers, RequestRefused
+from docservice.http.times import to_wall_ms
 from docservice.outcomes import DocumentDeleted, DocumentNotFound, EraseResult, FoundDocument
 from docservice.reads import PendingRead
 from docservice.service import Caller, Service
@@ -201,6 +202,7 @@ class BulkRunner:
             if isinstance(first.generation, int)
             else parse_generation(request.headers),
             wait=request.wait,
+            created_at_ms=to_wall_ms(first.created_at) if first.created_at else None,
         )
         stored = await documents.delete(wanted)
         id_text = format_document_id(document_id) if first.key else UNSET

@@ -34,7 +34,7 @@ _PREFLIGHT_HEADER_LINES: Final = (
     "Access-Control-Allow-Headers: Authorization, Content-Digest, Content-MD5, Content-Type, "
     "Digest, Idempotency-Key, If-Match, If-None-Match, If-Range, Prefer, Range, Repr-Digest, "
     "Stele-Generation, Stele-Home, Stele-Session, Stele-Subject, Stele-Timeout-Ms, Stele-TTL, "
-    "Request-Nonce, traceparent, *\r\n"
+    "Document-Created-At, Request-Nonce, traceparent, *\r\n"
     "Access-Control-Max-Age: 7200\r\n"
 )
 

@@ -19,6 +19,7 @@ from docservice.http.headers import (
     SESSION_HEADER,
     extract_erase_parameter,
     extract_key_parameter,
+    parse_created_at,
     parse_generation,
     parse_request_nonce,
     parse_session,
@@ -135,10 +136,11 @@ class DeleteApi:
         else:
             call.document_id = require_document_id(path[ID_OFFSET_IN_PATH:])
         erase, quorums = self._parse_options(query)
-        timeout_ms, condition, generation = self._timeout_ms_max, None, None
+        timeout_ms, condition, generation, created_at_ms = self._timeout_ms_max, None, None, None
         if headers:
             timeout_ms = parse_timeout_ms(headers, timeout_ms)
             condition, generation = parse_delete_condition(headers), parse_generation(headers)
+            created_at_ms = parse_created_at(headers, generation)
         call.request_id = self.replies.new_request_id()
         deadline_s = self._now_s() + timeout_ms / 1000
         return Deletion(
@@ -151,7 +153,8 @@ class DeleteApi:
             erase,
             generation,
             by_key,
-            wait=exchange.client_wait(timeout_ms / 1000),
+            exchange.client_wait(timeout_ms / 1000),
+            created_at_ms,
         )
 
     def _parse_take(

@@ -20,6 +20,7 @@ import msgspec
 
 from docservice.client.arguments import EXPIRES_AT_MS_MAX, KEY_RULE, TTL_SECONDS_MAX, is_key
 from docservice.http.problems import quote_safely
+from docservice.http.times import Timestamp
 from kvnode.model.attributes import Attributes
 
 #: Takes a field's value as JSON. Returns what is wrong with it, or an empty string.
@@ -43,6 +44,7 @@ _POSITIVE_INTEGER_PATTERN: Final = re.compile(rb"[1-9][0-9]{0,14}")
 #: quotation mark after the name would be escaped there.
 _FIELD_NAME_PATTERN: Final = re.compile(
     rb'"(operations|op|content|encoding|attributes|ttl_seconds|idempotency_key|id|key|erase'
+    rb"|generation|created_at"
     rb'|expires_at_ms|reuse_expired_key|subjects|subject_hashes|subject_key_id)"\s*:'
 )
 
@@ -97,6 +99,8 @@ def explain_invalid_operation(part: bytes) -> str:
         return f"op {problem}."
     op = _decode_json_string(fields["op"])
     checks = {"op": _check_operation_name, **_FIELD_CHECKS_BY_OPERATION[op]}
+    if op == "delete" and fields.get("generation", _JSON_NULL) == _JSON_NULL:
+        checks["created_at"] = lambda _: "needs generation too, which is 0 for a first document"
     if op == "create":
         return _explain_invalid_object(part, checks, "content")
     return (
@@ -199,6 +203,18 @@ def _check_operation_name(value: bytes) -> str:
     )
 
 
+def _check_generation(value: bytes) -> str:
+    return "" if value.isdigit() else f"is {_describe_value(value)}; it must be a whole number"
+
+
+def _check_time(value: bytes) -> str:
+    try:
+        msgspec.json.decode(value, type=Timestamp)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return f"is {_describe_value(value)}; it must be a time such as 2030-01-31T12:00:00.000Z"
+    return ""
+
+
 def _json_type_name(value: bytes) -> str:
     return _JSON_TYPE_BY_FIRST_BYTE.get(value[:1], "a number")
 
@@ -243,5 +259,10 @@ _FIELD_CHECKS_BY_OPERATION: Final[Mapping[str, Mapping[str, _FieldCheck]]] = {
         "subject_key_id": _check_string,
     },
     "get": _ID_OR_KEY_CHECKS,
-    "delete": {**_ID_OR_KEY_CHECKS, "erase": _check_boolean},
+    "delete": {
+        **_ID_OR_KEY_CHECKS,
+        "erase": _check_boolean,
+        "generation": _check_generation,
+        "created_at": _check_time,
+    },
 }

@@ -26,12 +26,15 @@ from functools import lru_cache
 from typing import Final, NamedTuple, TypeVar, get_args
 from urllib.parse import unquote_to_bytes
 
+import msgspec
+
 from docservice.client.arguments import KEY_LENGTH_MAX, KEY_RULE, TTL_SECONDS_MAX, is_header, is_key
 from docservice.client.model import Consistency
 from docservice.consistency import RequestedConsistency
-from docservice.generations import UNKNOWN_GENERATION, WantedGeneration
+from docservice.generations import FROM_SESSION, UNKNOWN_GENERATION, WantedGeneration, WantedTime
 from docservice.http.problems import quote_safely, rejection_with_advice
 from docservice.http.server.messages import REPEATED_HEADER_SEPARATOR, Headers, RequestRefused
+from docservice.http.times import Timestamp, to_wall_ms
 from docservice.session import TOKENS_PER_REQUEST_MAX, InvalidToken, Session, SessionTokenCodec
 from kvnode.topology.settings import Quorum
 from kvnode.tracing import CURRENT_SPAN, TRACE_ID_BYTES
@@ -61,6 +64,8 @@ REQUEST_NONCE: Final = "request-nonce"
 CORS_REQUEST_METHOD: Final = "access-control-request-method"
 SESSION_HEADER: Final = "stele-session"
 GENERATION_HEADER: Final = "stele-generation"
+#: Its name has no prefix, because release 0.5 rejects a write with an unknown Stele-* header.
+CREATED_AT_HEADER: Final = "document-created-at"
 HOME_HEADER: Final = "stele-home"
 #: The load balancer routes by this header, and passes it on.
 REGION_HEADER: Final = "stele-region"
@@ -75,7 +80,7 @@ HEADER_NAMES: Final = (
     *(IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, ORIGIN, PREFER),
     *(CORS_REQUEST_METHOD, SESSION_HEADER, TIMEOUT_HEADER, TRACEPARENT, CONTENT_RANGE, TTL_HEADER),
     *(CONTENT_DIGEST, CONTENT_MD5, REPR_DIGEST, RANGE, IF_RANGE, REFERER, GENERATION_HEADER),
-    *(SUBJECT_HEADER, HOME_HEADER, REGION_HEADER, DIGEST, REQUEST_NONCE),
+    *(SUBJECT_HEADER, HOME_HEADER, REGION_HEADER, DIGEST, REQUEST_NONCE, CREATED_AT_HEADER),
 )
 #: The parser also keeps the headers whose names start like this, so that ``inputs`` finds mistakes.
 HEADER_PREFIXES: Final = ("stele", "x-stele")
@@ -234,6 +239,29 @@ def parse_generation(headers: Headers) -> WantedGeneration:
             f"{UNKNOWN_GENERATION}",
         )
     return int(value)
+
+
+def parse_created_at(headers: Headers, generation: WantedGeneration) -> WantedTime:
+    """Return the time in the Document-Created-At header, if any. Raises RequestRefused."""
+    if CREATED_AT_HEADER not in headers:
+        return None
+    value = _require_single_header_value(headers, CREATED_AT_HEADER)
+    if not isinstance(generation, int):
+        raise RequestRefused(
+            "invalid-header",
+            "Document-Created-At needs the document's generation; send that number in "
+            "Stele-Generation, or 0 if the document shows none",
+        )
+    if value == FROM_SESSION:
+        return FROM_SESSION
+    if value.isascii():
+        with suppress(msgspec.ValidationError):
+            return to_wall_ms(msgspec.convert(value, Timestamp))
+    raise RequestRefused(
+        "invalid-header",
+        f"Document-Created-At is {quote_safely(value)}; it must be the document's created_at, such "
+        f"as 2030-01-31T12:00:00.000Z, or {FROM_SESSION}",
+    )
 
 
 def parse_subjects(headers: Headers) -> list[str]:

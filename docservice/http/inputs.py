@@ -22,6 +22,7 @@ from urllib.parse import unquote_plus
 
 from docservice.http.headers import (
     CONSISTENCY_PARAMETERS,
+    CREATED_AT_HEADER,
     GENERATION_HEADER,
     HEADER_NAMES,
     HOME_HEADER,
@@ -57,6 +58,8 @@ _HEADER_ADVICE: Final = {
     "JSON create; a take finds the home in its document",
     GENERATION_HEADER: "the header Stele-Generation limits only deletes on /documents; on "
     "/objects, send the ETag in If-Match",
+    CREATED_AT_HEADER: "it limits only a single delete on /documents; a bulk delete has the field "
+    "'created_at'",
     IDEMPOTENCY_KEY: "a take can't be repeated, and a bulk request has the 'idempotency_key' field "
     "in each operation",
     REQUEST_NONCE: "it identifies only a take or a PUT; send an Idempotency-Key with a create, and "
@@ -182,6 +185,7 @@ def _intended_input(name: str) -> str:
 _QUORUMS: Final = CONSISTENCY_PARAMETERS
 _DELETE_PARAMETERS: Final = (*_QUORUMS, "erase")
 _DELETE_HEADERS: Final = (*_PRECONDITIONS, IDEMPOTENCY_KEY)
+_LIMITED_DELETE_HEADERS: Final = (*_DELETE_HEADERS, GENERATION_HEADER, CREATED_AT_HEADER)
 #: HTTP libraries add these to any POST. RFC 9110 gives If-Modified-Since no meaning there.
 _POST_HEADERS: Final = (IDEMPOTENCY_KEY, IF_MODIFIED_SINCE)
 _READS: Final = ("GET", "HEAD")
@@ -191,12 +195,8 @@ _READS: Final = ("GET", "HEAD")
 INPUTS: Final[dict[tuple[str, str], Inputs]] = {
     # A create never overwrites a document, which is what If-None-Match is meant to prevent.
     (DOCUMENTS_ROUTE, "POST"): Inputs(_QUORUMS, (*_POST_HEADERS, IF_NONE_MATCH)),
-    (DOCUMENTS_ROUTE, "DELETE"): Inputs(
-        ("key", *_DELETE_PARAMETERS), (*_DELETE_HEADERS, GENERATION_HEADER)
-    ),
-    (DOCUMENT_BY_ID_ROUTE, "DELETE"): Inputs(
-        _DELETE_PARAMETERS, (*_DELETE_HEADERS, GENERATION_HEADER)
-    ),
+    (DOCUMENTS_ROUTE, "DELETE"): Inputs(("key", *_DELETE_PARAMETERS), _LIMITED_DELETE_HEADERS),
+    (DOCUMENT_BY_ID_ROUTE, "DELETE"): Inputs(_DELETE_PARAMETERS, _LIMITED_DELETE_HEADERS),
     (BULK_ROUTE, "POST"): Inputs(_QUORUMS, (GENERATION_HEADER, IF_MODIFIED_SINCE)),
     # Load balancers would retry a take that has an idempotency key.
     (TAKE_BY_KEY_ROUTE, "POST"): Inputs(("key",), (REQUEST_NONCE,)),

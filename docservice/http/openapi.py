@@ -190,6 +190,7 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
             _header_parameter("If-None-Match", "The document must have none of these ETags."),
             _ERASE_PARAMETER,
             _GENERATION_PARAMETER,
+            _CREATED_AT_PARAMETER,
         ],
         {"204": _build_response("Deleted.", ("Stele-Receipt", *_DOCUMENT_RESPONSE_HEADERS))},
         [
@@ -627,6 +628,12 @@ _GENERATION_PARAMETER: Final = _header_parameter(
     "Stele-Generation",
     "Limits a delete to this generation of its key, so that a retry cannot delete the next one. "
     "With `unknown`, the error `generation-required` supplies the number if one is needed.",
+)
+_CREATED_AT_PARAMETER: Final = _header_parameter(
+    "Document-Created-At",
+    "With a number in Stele-Generation, the `created_at` of the document to delete, because "
+    "generations restart once a key's record is gone. With `session`, the session token supplies "
+    "the time.",
 )
 _NONCE_PARAMETER: Final = _header_parameter(
     "Request-Nonce",

@@ -7,9 +7,8 @@ Rules
 -----
 1. A live document is never replaced. A key is *reusable* once its document has expired. If the
    setting ``documents.reuse_deleted_keys`` is on, it is also reusable after a delete or a take.
-2. One replica's record of a dead document does not prove that the key has no value, unless the key
-   cannot have been reused yet. A delete that has found no document never rules that out, because
-   the document that it has missed may have had a TTL.
+2. One replica's record of a dead document never proves that the key has no value. Even if deleted
+   keys are not reused, a put that has missed the delete may have found a document expired.
 3. A record *covers* a proposal if it shows that the proposal's election is over. That is so if it
    has at least the proposal's generation, or if it was created after the end of the document that
    the proposal was to follow. In the second case, the key's generations have restarted.
@@ -48,23 +47,6 @@ def is_reusable(record: Record, now_ms: int, *, reuses_deleted_keys: bool) -> bo
     """Return whether a key with this record may get its next document (rule 1)."""
     is_dead = record.status(now_ms) is not Status.ACTIVE
     return is_dead and (reuses_deleted_keys or record.has_expired(now_ms))
-
-
-def may_have_successor(record: Record, latest_now_ms: int, *, reuses_deleted_keys: bool) -> bool:
-    """Return whether a key may have a later document than the one in ``record`` (rule 2).
-
-    ``latest_now_ms`` is the latest time that any node's clock may show.
-    """
-    if reuses_deleted_keys or record.has_expired(latest_now_ms):
-        return True
-    tombstone = record.tombstone
-    return tombstone is not None and (
-        # A put that missed the delete may have found the document expired.
-        tombstone.expiry_mark is not None
-        or tombstone.names_unknown_document
-        or NEVER_EXPIRES_MS != tombstone.expires_at_ms <= latest_now_ms
-        or latest_now_ms >= min(tombstone.purge_at_ms, record.ends_at_ms)
-    )
 
 
 def propose_successor(wanted: Create, previous: Record) -> Proposal:

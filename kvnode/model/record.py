@@ -152,13 +152,6 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
     def is_named(self) -> bool:
         return self.created_at_ms != 0
 
-    @property
-    def names_unknown_document(self) -> bool:
-        """Whether this is a key's tombstone whose delete has found no document (``naming``)."""
-        # A later delete moves ``deleted_at_ms``, but the ending keeps the time of the first.
-        first_ms = self.ending.at_ms if self.ending and self.is_named else self.deleted_at_ms
-        return self.created_at_ms in (self.deleted_at_ms, first_ms) and not self.generation
-
     def naming(self, record: "Record | None") -> "Tombstone":
         """Return this tombstone, named for exactly the document of a key's ``record``.
 

@@ -8,9 +8,9 @@ Rules
 -----
 1. A create that was already acknowledged may leave a hint on any node until its deadline. So the
    tombstones of ``stele erase`` are kept in memory for longer than any deadline.
-2. An old hint may be a stale copy of a key's purged document. A new tombstone for it could erase
-   the key's current document, so such a hint is dropped without one. Every replica gets the order
-   itself.
+2. A hint of a key's live document may be a stale copy of a purged one, or be delivered after that
+   purge. A new tombstone for it could erase the key's current document, so an order drops such a
+   hint without one. Every replica gets the order itself.
 """
 
 from collections import OrderedDict
@@ -85,7 +85,7 @@ class ErasureFilter:
             filtered = self.filter_record(document_id, record)
             if filtered is record:
                 return encoded
-            if self.may_predate_key_reuse(document_id, record):
+            if record.tombstone is None and is_derived_from_key(document_id):
                 return None
         return encoded if record.create is None else encode(document_id, filtered)
 

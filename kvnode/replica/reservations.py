@@ -7,8 +7,8 @@ tombstone with CONSUME, or gives up with RELEASE. Each replica's response to CON
 Rules
 -----
 1. A replica reserves a document for one take at a time, and only while it has no tombstone for it.
-   If the key may have been reused, the tombstone may be that of an earlier generation. The replica
-   then reserves the key, but votes only for the take of a later document.
+   A key's tombstone may be that of an earlier generation. So the replica reserves a key all the
+   same, but votes only for the take of a later document.
 2. A replica votes for a take if the take still holds its reservation when the tombstone becomes
    durable. Every later RESERVE then finds the tombstone, so a replica votes for at most one take of
    a document. It does not matter which message brought the tombstone: read repair may be faster

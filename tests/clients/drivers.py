@@ -11,7 +11,7 @@ import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from datetime import date
+from datetime import date, datetime
 from pathlib import Path
 
 import msgspec
@@ -132,6 +132,8 @@ class PythonDriver(Driver):
             options["how"] = stele.How(
                 options.pop("consistency", None), options.pop("sloppy", None)
             )
+        if str(options.get("created_at")).endswith("Z"):
+            options["created_at"] = datetime.fromisoformat(options["created_at"])
         if method == "create_many":
             return self._client.create_many([stele.NewDocument(**fields) for fields in argument])
         if method in ("get_keys", "delete_keys"):
@@ -248,6 +250,7 @@ _JAVASCRIPT_NAMES = {
     "get_subject_documents": "getSubjectDocuments",
     "missing_ok": "missingOk",
     "if_match": "ifMatch",
+    "created_at": "createdAt",
     "create_only": "createOnly",
     "media_type": "mediaType",
     "deadline_s": "deadlineMs",

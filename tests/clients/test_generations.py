@@ -1,6 +1,6 @@
 """No attempt of a client's delete removes a later generation of its key."""
 
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 import stele.testing
@@ -99,6 +99,56 @@ def test_checksum_matches_any_generation_and_a_number_matches_one(reusing, clien
     assert status(reusing, name) == 200
     assert client.delete({"key": name}, if_match=checksum) is None
     assert status(reusing, name) == 404
+
+
+#: By then, an expired first document has left no record.
+SWEPT_S = 2 * 3600
+
+
+@contextmanager
+def lock_with_a_second_holder(driver, key, reuse_deleted_keys):
+    """Yield a server whose key is in generation 0 again, and what the client read before."""
+    with stele.testing.server(reuse_deleted_keys=reuse_deleted_keys) as api:
+        driver.connect(api)
+        put(api, key, **{"Stele-TTL": "1"})
+        first = driver.get({"key": key})
+        api.advance(SWEPT_S)
+        assert "generation" not in put(api, key).json
+        yield api, first
+
+
+@pytest.mark.parametrize("reuse_deleted_keys", [False, True])
+@pytest.mark.parametrize("has_time", [False, True])
+def test_delete_of_a_generation_spares_a_later_document_with_the_same_number(
+    driver, name, has_time, reuse_deleted_keys
+):
+    with lock_with_a_second_holder(driver, name, reuse_deleted_keys) as (api, first):
+        time = {"created_at": first["created_at"]} if has_time else {}
+        for _ in range(2):
+            assert driver.delete({"key": name}, generation=0, **time) is None
+            assert status(api, name) == 200
+        second = driver.get({"key": name})
+        time = {"created_at": second["created_at"]} if has_time else {}
+        assert driver.delete({"key": name}, generation=0, **time) is None
+        assert status(api, name) == 404
+
+
+@each_delete
+@pytest.mark.parametrize("reuse_deleted_keys", [False, True])
+def test_plain_delete_removes_a_document_that_its_session_has_not_seen(
+    driver, name, delete, reuse_deleted_keys
+):
+    """The client sends the number from a 428 with its old session token, as release 0.5 does."""
+    with lock_with_a_second_holder(driver, name, reuse_deleted_keys) as (api, first):
+        assert delete(driver, name, first) is None
+        assert status(api, name) == 404
+
+
+def test_creation_time_needs_a_generation_and_must_be_a_time(reusing, client, name):
+    time = put(reusing, name).json["created_at"]
+    for options in ({"created_at": time}, {"generation": 0, "created_at": "yesterday"}):
+        assert failure(client.delete({"key": name}, **options))[0] == "argument"
+    assert status(reusing, name) == 200
 
 
 def test_session_accepts_the_next_generation_after_a_large_bulk_delete(reusing):

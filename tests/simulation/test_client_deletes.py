@@ -1,6 +1,7 @@
 """A delete of the Python client removes the key's current document, and never a later one."""
 
 import asyncio
+from datetime import UTC, datetime
 
 import pytest
 from msgspec.structs import replace
@@ -14,6 +15,7 @@ from tests.simulation.cluster import settings_of
 from tests.simulation.conditions import Conditions
 from tests.simulation.programs import Programs
 from tests.simulation.run import simulated
+from tests.simulation.support.elections import CAUGHT_UP_S
 
 SETTINGS = replace(settings_of(3), documents=DocumentSettings(reuse_deleted_keys=True))
 QUORUMS = redis_quorums(SETTINGS)
@@ -61,6 +63,35 @@ async def test_isolated_node_does_not_report_its_outdated_generation(cluster):
     await cluster.put("a1", KEY, "second", QUORUMS)
     await cluster.lose("a1", "a2")
     await cluster.restart("a3")
+    async with client_of(cluster) as client:
+        with pytest.raises(SteleError) as caught:
+            await client.delete(key=KEY, how=How("one"))
+    assert caught.value.outcome == "not_applied"
+
+
+@simulated(SETTINGS, conditions=Conditions(programs=True))
+async def test_delete_by_creation_time_fails_while_a_node_that_is_down_may_have_it(cluster):
+    cluster.cut_off("a3")
+    created = await cluster.create("a3", "only copy", key=KEY, write=1)
+    cluster.kill("a3")
+    created_at = datetime.fromtimestamp(created.stored_document.created_at_ms / 1000, UTC)
+    async with client_of(cluster) as client:
+        with pytest.raises(SteleError) as caught:
+            await client.delete(key=KEY, generation=0, created_at=created_at, how=How("one"))
+    assert caught.value.outcome == "not_applied"
+    cluster.loop.network.heal_all()
+    await cluster.restart("a3")
+
+
+@simulated(SETTINGS, conditions=Conditions(programs=True))
+async def test_last_running_replica_does_not_report_its_outdated_generation(cluster):
+    await cluster.put("a1", KEY, "first", QUORUMS)
+    await asyncio.sleep(CAUGHT_UP_S)
+    cluster.cut_off("a3")
+    await cluster.take_key("a1", KEY)
+    await cluster.put("a1", KEY, "second", QUORUMS)
+    await cluster.lose("a1", "a2")
+    cluster.loop.network.heal_all()
     async with client_of(cluster) as client:
         with pytest.raises(SteleError) as caught:
             await client.delete(key=KEY, how=How("one"))

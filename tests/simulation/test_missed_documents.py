@@ -1,7 +1,7 @@
 """Takes, deletes and reads are correct although some replicas have missed a key's document."""
 
 import asyncio
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 
 import pytest
 
@@ -10,9 +10,12 @@ from docservice.deletes import Deletes
 from docservice.keys import object_quorums
 from docservice.outcomes import DocumentDeleted, SessionUnreachable
 from kvnode.errors import Unavailable, WriteTimeout
+from kvnode.model.codec import encode
+from kvnode.model.generations import tombstone_of_expired
 from kvnode.replica.partition_states import PartitionStates
 from kvnode.rpc.operations import Op
 from kvnode.services.service import RunOutcome
+from kvnode.topology.ids import partition_of
 from kvnode.topology.settings import HintSettings
 from tests.simulation.clients import SimSession
 from tests.simulation.clocks import NOTICED_S, YEAR_S, jump
@@ -76,8 +79,8 @@ async def test_take_does_not_trust_a_delete_that_has_found_no_document(cluster):
 
 
 @simulated()
-async def test_take_finds_such_a_delete_on_replicas_that_trust_it(cluster):
-    """Replicas of release 0.4 take the tombstone for final, and grant no reservation."""
+async def test_take_finds_a_delete_on_replicas_that_trust_it(cluster):
+    """Replicas of release 0.5 take the tombstone for final, and grant no reservation."""
     key = Key(cluster)
     await cluster.delete("a1", key.id, write=3)
     for name in ("a2", "a3"):
@@ -85,8 +88,44 @@ async def test_take_finds_such_a_delete_on_replicas_that_trust_it(cluster):
     assert await key.take("a1") is None
 
 
+@pytest.mark.parametrize("via", ["a1", "a2"])
 @simulated()
-async def test_delete_of_a_key_uses_its_first_read_if_the_next_fails(cluster, monkeypatch):
+async def test_refusal_on_probation_does_not_confirm_a_delete(cluster, via):
+    """a2 may have lost the key's next document, which only a3 would then have."""
+    key = Key(cluster)
+    await cluster.delete("a1", key.id, write=3)
+    cluster.cut_off("a3")
+    partition = partition_of(key.id, cluster.ring.partitions)
+    cluster.nodes["a2"].serving.replica.states.probation.start(partition)
+    with pytest.raises(Unavailable, match="probation"):
+        await key.take(via)
+    await cluster.heal()
+
+
+@simulated()
+async def test_replica_with_only_a_losing_rival_does_not_report_the_key_as_deleted(cluster):
+    key = Key(cluster)
+    cluster.cut_off("a3")
+    await asyncio.sleep(EXPIRED_S)
+    await key.set("a1", "first", ttl_s=2)
+    await cluster.create("a3", "rival", key=key.name, write=1)
+    await asyncio.sleep(2 + EXPIRED_S)
+    assert await key.set("a1", "second") == "created"
+    await cluster.delete("a3", key.id, write=1)
+    with pytest.raises(Unavailable):
+        await key.take("a3")
+    for name in A:
+        key.lose(name, [Op.MERGE, Op.COMPARE], *A)
+    await cluster.heal()
+    await asyncio.sleep(EXPIRED_S)
+    assert cluster.nodes["a3"].stored(key.id).tombstone
+    await key.release(ops=(Op.MERGE,))
+    assert await key.get("a3", at(cluster, "one")) == "second"
+    await key.release(ops=(Op.COMPARE,))
+
+
+@simulated()
+async def test_delete_of_a_key_stores_nothing_if_its_second_read_fails(cluster, monkeypatch):
     key = Key(cluster)
     await key.set("a1", "first", ttl_s=1)
     await asyncio.sleep(EXPIRED_S)
@@ -100,7 +139,8 @@ async def test_delete_of_a_key_uses_its_first_read_if_the_next_fails(cluster, mo
 
     with monkeypatch.context() as patch:
         patch.setattr(Deletes, "start", start_without_leases)
-        await cluster.delete_key("a1", key.name, at(cluster, "quorum"), erase=True)
+        with pytest.raises(Unavailable, match="nothing was deleted"):
+            await cluster.delete_key("a1", key.name, at(cluster, "quorum"), erase=True)
     assert await key.set("a1", "second") == "created"
 
 
@@ -193,6 +233,22 @@ async def test_rebuild_removes_an_expired_generation_whose_tombstone_was_purged(
     assert not any(stale.serving.replica.quarantine.counts.values())
 
 
+def derive_tombstones_from_hints(machine):
+    """Have a node turn a hint into a tombstone where release 0.5 does, instead of dropping it."""
+    replica = machine.serving.replica
+    remove_hint = replica.hints.remove_hint
+
+    def remove_or_derive(target, document_id, value, reason):
+        if reason != "superseded":
+            return remove_hint(target, document_id, value, reason)
+        held = machine.stored(document_id)
+        if held.tombstone is None:
+            held = tombstone_of_expired(held, replica.lifecycle.retention_ms, 7)
+        return replica.hints.store_hint(target, document_id, encode(document_id, held), bool)
+
+    replica.hints.remove_hint = remove_or_derive
+
+
 @pytest.mark.parametrize("key_set", ["before", "after"])
 @pytest.mark.parametrize("kept_in", ["records", "hint"])
 @pytest.mark.parametrize("ended_by", ["expiry", "order", "late order"])
@@ -223,6 +279,7 @@ async def test_tombstone_of_a_copy_that_missed_a_purge_spares_the_next_value(
     await key.release()
     await asyncio.sleep(EXPIRED_S)
     key.control("a3")
+    derive_tombstones_from_hints(stale)
     await cluster.delete("a1", key.id, write=2)
     if ended_by != "expiry":
         # a3 is reachable just long enough to receive the order.
@@ -253,12 +310,55 @@ async def test_tombstone_of_a_copy_that_missed_a_purge_spares_the_next_value(
     assert await key.get("a1") == "third"
 
 
-@pytest.mark.parametrize(("was_set", "value"), [(False, None), (True, "next")])
+@simulated(
+    ending(partitions=1, hints=HintSettings(window_s=10), retention_s=60.0),
+    conditions=Conditions(erasure_deadline_s=8.0),
+)
+async def test_expired_hint_does_not_renew_a_tombstone_that_is_purged_but_not_swept(cluster):
+    """a3 misses the delete and the purge. A tombstone from its hint would outlast a2's."""
+
+    async def sweep_nothing():
+        return RunOutcome.IDLE
+
+    key, stale = Key(cluster), cluster.nodes["a3"]
+    await key.set("a1", "first", ttl_s=1)
+    await asyncio.sleep(2)
+    key.lose("a3", [Op.MERGE], "a2")
+    await key.set("a3", "second", ttl_s=45)
+    await asyncio.sleep(STEP_S)
+    cluster.cut_off("a3")
+    # After a restart a3 has no lease, and so keeps even an expired hint.
+    cluster.kill("a3")
+    stale.start()
+    await key.release()
+    await asyncio.sleep(EXPIRED_S)
+    await cluster.delete("a1", key.id, write=2)
+    sweep = cluster.nodes["a2"].serving.background.sweep
+    sweep.run_once = sweep_nothing
+    await cluster.until(lambda: holders(cluster, key.id) == ["a2", "a3"], 90.0, "no purge")
+    key.control("a3")
+    key.lose("a3", [Op.MERGE], "a1", "a2")
+    cluster.loop.network.heal_all()
+    await cluster.until(lambda: stale.events("node.rebuilt"), 20.0, "not rebuilt")
+    await asyncio.sleep(20)
+    for name in A:
+        key.lose(name, [Op.COMPARE], *A)
+    await key.release(ops=(Op.MERGE,))
+    await cluster.until(lambda: not cluster.hints_of("a3", "a2", key.id), 30.0, "no handoff")
+    del sweep.run_once
+    await asyncio.sleep(EXPIRED_S)
+    cluster.cut_off("a2")
+    await asyncio.sleep(EXPIRED_S)
+    assert await key.set("a1", "third") == "created"
+    await key.release(ops=(Op.COMPARE,))
+    await cluster.heal()
+    await level(cluster)
+    assert await key.get("a1") == "third"
+
+
+@pytest.mark.parametrize("was_set", [False, True])
 @simulated(reusing(settings_of(3)))
-async def test_unconfirmed_delete_takes_effect_late_but_spares_a_later_generation(
-    cluster, was_set, value
-):
-    """A first document may be a resent create of the deleted one, so the tombstone removes it."""
+async def test_delete_without_a_majority_spares_the_next_value(cluster, was_set):
     key = Key(cluster)
     if was_set:
         await key.set("a1", "first")
@@ -267,19 +367,20 @@ async def test_unconfirmed_delete_takes_effect_late_but_spares_a_later_generatio
     await asyncio.sleep(EXPIRED_S)
     if was_set:
         await cluster.delete("a1", key.id, write=2)
-    with pytest.raises(WriteTimeout, match="only a majority"):
+    with pytest.raises(Unavailable, match="only a majority") as caught:
         await cluster.delete("a3", key.id, write=1)
+    assert caught.value.outcome == "not_applied"
     await asyncio.sleep(EXPIRED_S)
     assert await key.set("a1", "next") == "created"
     await cluster.heal()
     await level(cluster)
-    assert await key.get("a1") == value
+    assert await key.get("a1") == "next"
 
 
 @pytest.mark.parametrize("erase", [False, True])
 @simulated(settings_of(4))
 async def test_delete_that_finds_no_document_does_not_hide_that_a_key_has_expired(cluster, erase):
-    """a3 gets both tombstones of the key's first document, but not the next document."""
+    """a3 gets the tombstone of the key's first document, but not the next document."""
     key = Key(cluster)
     await key.set("a1", "first", ttl_s=1)
     cluster.cut_off("a4")
@@ -287,7 +388,7 @@ async def test_delete_that_finds_no_document_does_not_hide_that_a_key_has_expire
     await cluster.delete("a1", key.id, write=3, sloppy=False)
     cluster.cut_off("a3")
     await asyncio.sleep(EXPIRED_S)
-    with suppress(WriteTimeout):
+    with pytest.raises(Unavailable, match="nothing was deleted"):
         await cluster.delete("a4", key.id, erase=erase)
     assert await key.set("a1", "second") == "created"
     cluster.loop.network.heal("a3", "a4")
@@ -307,7 +408,7 @@ async def test_two_deletes_that_find_no_document_do_not_rule_out_a_later_one(clu
     await key.set("a1", "first", ttl_s=1)
     for _ in range(2):
         await asyncio.sleep(1.0)
-        with suppress(WriteTimeout):
+        with pytest.raises(Unavailable, match="nothing was deleted"):
             await cluster.delete("a3", key.id)
     assert await key.set("a1", "second") == "created"
     with pytest.raises(Unavailable):

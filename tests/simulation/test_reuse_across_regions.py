@@ -7,7 +7,7 @@ import pytest
 from docservice.consistency import DEFAULT_CONSISTENCY
 from docservice.keys import object_quorums
 from docservice.outcomes import DocumentDeleted
-from kvnode.errors import IdempotencyKeyDeleted, RejectedByRegion, Unavailable, WriteTimeout
+from kvnode.errors import IdempotencyKeyDeleted, RejectedByRegion, Unavailable
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.topology.settings import LifecycleSettings
@@ -185,7 +185,7 @@ async def test_tombstone_of_a_take_names_no_expiry(cluster, via):
 
 @simulated()
 async def test_second_take_finds_the_delete_on_replicas_that_ignore_its_mark(cluster):
-    """Replicas of release 0.3 take such a tombstone for final, and grant no reservation."""
+    """Replicas of release 0.5 may take such a tombstone for final, and grant no reservation."""
     key = Object(cluster)
     await key.set("a1", "brief", ttl_s=60)
     await key.take("a1")
@@ -266,10 +266,8 @@ async def test_delete_without_a_majority_does_not_claim_a_reused_key(cluster, ha
     cluster.cut_off(via)
     assert await key.set(others[0], "second") == "created"
     await asyncio.sleep(EXPIRED_S)
-    # The second attempt finds the first attempt's tombstone.
-    for _ in range(2):
-        with pytest.raises(WriteTimeout, match="repeat the delete"):
-            await cluster.delete(via, key.id)
+    with pytest.raises(Unavailable, match="nothing was deleted"):
+        await cluster.delete(via, key.id)
     await cluster.heal()
     await cluster.delete(via, key.id)
     with pytest.raises(DocumentDeleted):

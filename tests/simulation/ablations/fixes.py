@@ -11,12 +11,11 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 import kvnode.client
-from docservice import deletes, reads, session
+from docservice import session
 from docservice.session import SessionEntry
 from kvnode.clocks.guard import ClockGuard
 from kvnode.coordinator import forwarding, handlers
-from kvnode.model.generations import may_have_successor
-from kvnode.model.record import NEVER_EXPIRES_MS, Tombstone, TombstoneMark
+from kvnode.model.record import Tombstone, TombstoneMark
 from kvnode.replica import replica
 from kvnode.store import options_for_repeat
 from kvnode.topology.settings import LifecycleSettings
@@ -111,26 +110,17 @@ def permanent_documents_may_have_any_date(original, encoded, guard, _):
     original(encoded, guard, inf)
 
 
-@ablation(
+@instead(
+    replica.Replica,
+    "is_finally_deleted",
     "it was deleted or has expired",
     partial(test_reused_keys.test_tombstone_that_a_put_has_missed_does_not_end_a_take, 0, 1),
 )
-def tombstone_of_a_later_generation_is_final(patch):
+def tombstone_of_a_later_generation_is_final(self, original, document_id, record):
     """A replica that has a delete reports a key as deleted, although a put has reused it."""
-
-    def ignoring_the_ttl(record, now_ms, *, reuses_deleted_keys):
-        tombstone = record.tombstone
-        if tombstone is None or tombstone.expires_at_ms == NEVER_EXPIRES_MS:
-            return may_have_successor(record, now_ms, reuses_deleted_keys=reuses_deleted_keys)
-        return (
-            reuses_deleted_keys
-            or record.has_expired(now_ms)
-            or tombstone.expiry_mark is not None
-            or now_ms >= min(tombstone.purge_at_ms, record.ends_at_ms)
-        )
-
-    for module in (deletes, reads, replica):
-        patch.setattr(module, "may_have_successor", ignoring_the_ttl)
+    return original(self, document_id, record) or bool(
+        record and record.tombstone and record.generation
+    )
 
 
 @instead(

@@ -5,15 +5,21 @@ from functools import partial
 from msgspec.structs import replace
 
 import kvnode.client
-from docservice import generations
+from docservice import deletes
+from docservice.reads import Reads
 from kvnode.clocks.states import ClockState
 from kvnode.coordinator import coordinator, election, handlers
 from kvnode.coordinator.election import KeyElection
 from kvnode.coordinator.keyed import IdempotentCreates
+from kvnode.coordinator.take import _TakeAttempt
 from kvnode.coordinator.write_starter import WriteStarter
+from kvnode.model.generations import tombstone_of_expired
 from kvnode.model.record import Tombstone, TombstoneMark
 from kvnode.replica import lifecycle
 from kvnode.replica.erasure_orders import ErasureOrders
+from kvnode.replica.replica import Replica
+from kvnode.rpc.response_types import FetchResponse
+from kvnode.services.removal.erased_copy_cleaner import ErasedCopyCleaner
 from tests.simulation.ablations import ablation, collect_tests, instead, played
 
 scenarios = collect_tests("tests/simulation/test_reuse_across_regions.py")
@@ -100,7 +106,7 @@ async def reuse_hides_a_conflict(*_):
     _scenario("delete_without_a_majority_does_not_claim_a_reused_key", has_old_document=True),
 )
 def minority_confirms_a_delete(patch):
-    patch.setattr(generations, "_is_on_majority", lambda _: True)
+    patch.setattr(deletes, "may_delete_unconfirmed", lambda *_, **__: True)
 
 
 @instead(
@@ -168,3 +174,54 @@ def erasure_of_a_stale_copy_counts_as_a_delete(*_):
 )
 def expiry_of_a_stale_copy_counts_as_a_delete(_):
     return False
+
+
+_LOSING_RIVAL = partial(
+    missed.test_replica_with_only_a_losing_rival_does_not_report_the_key_as_deleted, 0
+)
+
+
+def _has_no_ttl(record):
+    return bool(record and record.tombstone and not record.tombstone.expiry_mark)
+
+
+@instead(Replica, "is_finally_deleted", "DID NOT RAISE", _LOSING_RIVAL)
+def tombstone_without_a_ttl_ends_a_take(self, _, record):
+    return _has_no_ttl(record)
+
+
+@instead(Reads, "_may_be_stale", "None == 'second'", _LOSING_RIVAL)
+def tombstone_without_a_ttl_ends_a_read(self, original, document_id, record, entry):
+    return not _has_no_ttl(record) and original(self, document_id, record, entry)
+
+
+@instead(
+    _TakeAttempt,
+    "_may_have_refused_for_tombstone",
+    "needs a majority",
+    partial(missed.test_take_finds_a_delete_on_replicas_that_trust_it, 0),
+)
+def refusals_confirm_no_delete(*_):
+    return False
+
+
+@instead(
+    _TakeAttempt,
+    "_on_fetch_response",
+    "DID NOT RAISE",
+    partial(missed.test_refusal_on_probation_does_not_confirm_a_delete, 0, "a1"),
+)
+def refusal_on_probation_confirms_a_delete(self, original, node, outcome):
+    original(self, node, FetchResponse(outcome.result, outcome.record))
+
+
+@instead(
+    ErasedCopyCleaner,
+    "_drop_if_retention_ended",
+    "None == 'third'",
+    partial(missed.test_expired_hint_does_not_renew_a_tombstone_that_is_purged_but_not_swept, 0),
+)
+def expired_hint_becomes_a_tombstone(self, original, copy, record):
+    derived = tombstone_of_expired(record, self._lifecycle.retention_ms, 7).tombstone
+    drop = copy.drop_content
+    return original(self, copy._replace(drop_content=lambda kept: drop(kept or derived)), record)

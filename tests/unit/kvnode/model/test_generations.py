@@ -12,7 +12,7 @@ from docservice.session import Session, entry_for_deleted_document, entry_for_li
 from kvnode.errors import NotPartitionOwner, Overloaded, ReplicaFenced, StaleCopy
 from kvnode.model.codec import decode, encode, required_format
 from kvnode.model.endings import Cause, Ending
-from kvnode.model.generations import may_have_successor, propose_successor, tombstone_of_expired
+from kvnode.model.generations import propose_successor, tombstone_of_expired
 from kvnode.model.record import (
     Record,
     Tombstone,
@@ -137,7 +137,7 @@ def test_only_a_delete_before_the_expiry_holds_a_key_in_any_order_with_erasures(
 
 
 @pytest.mark.parametrize("expires_at_ms", [5, 5000])
-def test_no_merge_of_tombstones_rules_out_the_successor_of_a_document_with_a_ttl(expires_at_ms):
+def test_no_merge_of_tombstones_forgets_that_a_delete_has_seen_a_ttl(expires_at_ms):
     """Each tombstone is written where the others have not arrived yet."""
     first = Record(document(1, expires_at_ms))
     writers = [
@@ -154,7 +154,8 @@ def test_no_merge_of_tombstones_rules_out_the_successor_of_a_document_with_a_ttl
         for a, b, c in permutations(records):
             merged = merge(merge(a, b), c)
             assert merged == merge(c, merge(b, a)) == merge(merged, c)
-            assert may_have_successor(merged, 6000, reuses_deleted_keys=False)
+            # Nodes of release 0.5 would trust a tombstone that had lost the mark.
+            assert merged.tombstone.expiry_mark or not {*chosen} & {*writers[:1]}
 
 
 def test_unnamed_tombstone_deletes_a_document_from_a_clock_that_was_far_ahead():

@@ -38,13 +38,16 @@ async def test_restart_loses_only_the_unreadable_order_and_revives_no_expired_on
 
 @pytest.mark.parametrize("has_key", [False, True])
 @virtually
-async def test_old_covered_copy_becomes_a_tombstone_unless_its_key_may_have_been_reused(has_key):
+@pytest.mark.parametrize("age_in_retentions", [0, 2])
+async def test_covered_copy_becomes_a_tombstone_unless_it_has_a_key(has_key, age_in_retentions):
     node, document_id = Voter(), ID if has_key else uuid7(1, bytes(10))
-    node.clock.began_ms += 2 * node.replica.lifecycle.retention_ms
+    created_ms = node.clock.wall_ms()
+    node.clock.began_ms += 1000 + age_in_retentions * node.replica.lifecycle.retention_ms
     node.restart()
-    node.replica.erasure_orders.add(order_at(2))
+    node.replica.erasure_orders.add(ErasureOrder(bytes(16), "shop", created_ms, created_ms))
     attributes = encode_attributes(StoredAttributes(tenant="shop"))
-    copy = encode(document_id, Record(Create(b"secret", 1, 0, bytes(32), bytes(16), attributes)))
+    create = Create(b"secret", created_ms, 0, bytes(32), bytes(16), attributes)
+    copy = encode(document_id, Record(create))
     filtered = node.replica.erasure_filter.filter_copy(document_id, copy)
     assert filtered is None if has_key else decode(document_id, filtered).tombstone.erased
 

@@ -112,14 +112,15 @@ async def test_erasure_of_an_earlier_generation_spares_the_copies_of_a_later_one
 
 
 @pytest.mark.parametrize("ending", ["ttl", "recovery window"])
-async def test_copy_whose_content_is_due_still_replaces_earlier_generations(ending):
+async def test_copy_whose_content_is_due_leaves_only_the_tombstone_of_a_delete(ending):
     create = document(2, NOW_MS + 1000 if ending == "ttl" else 0)
     deleted = Tombstone(NOW_MS, ERASED.purge_at_ms).naming(Record(create))
     record = Record(create, None if ending == "ttl" else deleted)
     node = await node_with_copies(record, recovery_window_s=1)
     await node.work(DAY_S)
     assert node.holds(create.content) == ""
-    assert [merge(Record(document(1)), copy).generation for copy in copies(node)] == [2, 2]
+    left = [merge(Record(document(1)), copy).generation for copy in copies(node)]
+    assert left == ([] if ending == "ttl" else [2, 2])
 
 
 @pytest.mark.parametrize("is_owner", [True, False])

@@ -5,6 +5,8 @@
     documents.py       one tenant's documents; it assembles the next four
     creates.py         reads.py        deletes.py      takes.py
     outcomes.py        their results and errors
+    secrets.py         documents that only a ticket opens, once
+    tickets.py         their tickets, handles and encryption
     keys.py            the rules for write-once keys, for /objects and Redis
     tenant_check.py    keeps a delete or a take by id away from another tenant's document
     generations.py     limits a delete to one generation of a key

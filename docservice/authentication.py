@@ -41,7 +41,8 @@ class ScopeMissing(StoreError):
     code = "scope-missing"
 
     def __init__(self, scope: Scope) -> None:
-        super().__init__(f"The token lacks the scope {scope}.")
+        alternative = ", or else both read and delete" if scope is Scope.TAKE else ""
+        super().__init__(f"The token lacks the scope {scope}{alternative}.")
         self.scope = scope
 
 
@@ -103,7 +104,7 @@ class Authenticator:
 
     def require_scope(self, grant: Grant, scope: Scope) -> None:
         """Raise ScopeMissing unless the token's permissions (``grant``) include ``scope``."""
-        if scope not in grant.scopes:
+        if not grant.permits(scope):
             self._count_rejection(_REASON_SCOPE, grant.name)
             raise ScopeMissing(scope)
 

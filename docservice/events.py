@@ -17,7 +17,7 @@ from kvnode.model.record import NEVER_EXPIRES_MS, Create
 from kvnode.runtime.log import Log, LogRateLimiter
 from kvnode.runtime.ports import Clock
 from kvnode.store import ResultWithAckCounts, WriteResult
-from kvnode.topology.ids import format_document_id
+from kvnode.topology.ids import format_document_id, is_secret_id
 
 #: Returns log fields that identify a request. It is called only if a line is written, and fields
 #: without a value are left out.
@@ -82,7 +82,8 @@ def _common_log_fields(
     get_log_fields: GetLogFields,
     unlogged: int,
 ) -> dict[str, object]:
-    optional = {**get_log_fields(), "tenant": tenant, "unlogged": unlogged}
+    is_secret = is_secret_id(document_id)
+    optional = {**get_log_fields(), "tenant": tenant, "secret": is_secret, "unlogged": unlogged}
     return {
         "document": format_document_id(document_id),
         "acks": acks.acked,

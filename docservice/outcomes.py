@@ -82,10 +82,10 @@ class ContentTooLarge(StoreError):
 
     code = "content-too-large"
 
-    def __init__(self, size: int | None, limit: int) -> None:
+    def __init__(self, size: int | None, limit: int, *, can_be_raised: bool = True) -> None:
         """Build the message. ``size`` is None if the content was not read completely."""
         found = "too large" if size is None else f"{size:,} bytes"
-        remedy = size_limit_remedy(size, limit)
+        remedy = size_limit_remedy(size, limit) if can_be_raised else ""
         super().__init__(f"content is {found}, and the limit is {limit:,} bytes{remedy}")
 
 

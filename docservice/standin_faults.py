@@ -11,7 +11,9 @@ from msgspec.structs import replace
 
 from docservice.standin_control import Controls
 from kvnode.errors import StoreError, Unavailable, WriteTimeout
+from kvnode.model.attributes import Home
 from kvnode.model.record import Record
+from kvnode.model.secrets import SecretStatus
 from kvnode.model.subject_lookup import Coverage, SubjectCandidates, SubjectQuery
 from kvnode.runtime.waits import ClientWait
 from kvnode.store import (
@@ -48,6 +50,9 @@ class FailingStore:
     @property
     def cluster_format(self) -> int:
         return self._store.cluster_format
+
+    def require_ready(self) -> None:
+        self._store.require_ready()
 
     def partition_for_new_id(self) -> int | None:
         return self._store.partition_for_new_id()
@@ -103,6 +108,24 @@ class FailingStore:
             self._store.take(document_id, record, deadline_s, partial(_report_timeout, done), wait)
         else:
             self._store.take(document_id, record, deadline_s, done, wait)
+
+    def take_secret(
+        self,
+        document_id: bytes,
+        home: Home,
+        record: Record,
+        deadline_s: float,
+        done: ResultCallback[TakeResult | StoreError],
+        wait: ClientWait | None = None,
+    ) -> None:
+        del home
+        self.take(document_id, record, deadline_s, done, wait)
+
+    async def secret_status(
+        self, document_id: bytes, home: Home, deadline_s: float
+    ) -> SecretStatus:
+        _raise_if_unavailable(self._controls)
+        return await self._store.secret_status(document_id, home, deadline_s)
 
     async def find_subject(self, query: SubjectQuery, deadline_s: float) -> SubjectCandidates:
         _raise_if_unavailable(self._controls)

@@ -10,6 +10,7 @@ Rules
    replica. The cursor carries what the earlier pages have missed.
 4. If a read fails, a lower level is tried, and the result reports that level. A document is left
    out only if its partition is reported as unsearched. Otherwise the request fails.
+5. A secret is listed without its content or its id, which stays out of the session and the cursor.
 """
 
 import struct
@@ -23,12 +24,19 @@ from docservice.outcomes import DocumentDeleted, DocumentNotFound, FoundDocument
 from docservice.session import Session
 from kvnode.errors import StoreError, Unavailable
 from kvnode.model.attributes import decode_attributes
+from kvnode.model.record import Create
 from kvnode.model.subject_lookup import Coverage, SubjectQuery
 from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.runtime.ports import Clock
 from kvnode.runtime.work import run_concurrently
 from kvnode.store import DocumentStore, ReadOptions
-from kvnode.topology.ids import DocumentId, partition_of
+from kvnode.topology.ids import (
+    DocumentId,
+    derive_tenant_id_xor_mask,
+    is_secret_id,
+    partition_of,
+    xor_id_with_tenant_mask,
+)
 
 DOCUMENTS_PER_PAGE_DEFAULT: Final = 100
 _CONCURRENT_READS_MAX: Final = 100
@@ -60,6 +68,8 @@ class SubjectPage(msgspec.Struct, frozen=True):
     unsearched_partition_count: int
     #: How many candidates were read.
     read_count: int
+    #: The waiting secrets, whose content is ciphertext.
+    secrets: list[Create]
 
 
 class _Misses(msgspec.Struct):
@@ -92,6 +102,7 @@ class SubjectReader:
         candidates = await self._store.find_subject(query, deadline_s)
         coverage, stored_ids = bytearray(candidates.coverage), candidates.stored_ids
         found: list[tuple[DocumentId, FoundDocument]] = []
+        secrets: list[Create] = []
         for start in range(0, len(stored_ids), _CONCURRENT_READS_MAX):
             batch = stored_ids[start : start + _CONCURRENT_READS_MAX]
             results = await run_concurrently(
@@ -101,7 +112,11 @@ class SubjectReader:
             for stored_id, result in zip(batch, results, strict=True):
                 if isinstance(result, StoreError):
                     raise result
-                if result is not None and _belongs_to(result, query):
+                if result is None or not _belongs_to(result, query):
+                    continue
+                if is_secret_id(stored_id):
+                    secrets.append(result.stored_document)
+                else:
                     found.append((DocumentId(documents.switch_id_mask(stored_id)), result))
         misses.any_replica |= candidates.may_be_hinted or min(coverage) < Coverage.ALL
         misses.partition_count = max(misses.partition_count, coverage.count(Coverage.PARTIAL))
@@ -110,7 +125,9 @@ class SubjectReader:
             last_id = documents.switch_id_mask(candidates.resume_after)
             cursor = _format_cursor(last_id, misses, subject_hash)
         is_complete = cursor is None and not misses.any_replica
-        return SubjectPage(found, cursor, is_complete, misses.partition_count, len(stored_ids))
+        return SubjectPage(
+            found, cursor, is_complete, misses.partition_count, len(stored_ids), secrets
+        )
 
     async def _read(
         self,
@@ -124,6 +141,7 @@ class SubjectReader:
         document_id = DocumentId(documents.switch_id_mask(stored_id))
         partition = partition_of(stored_id, len(coverage))
         searched = level = coverage[partition]
+        session = Session() if is_secret_id(stored_id) else session
         while True:
             is_last = level == Coverage.PARTIAL
             until_s = deadline_s if is_last else attempt_deadline_s(self._now_s(), deadline_s)
@@ -153,8 +171,17 @@ def _belongs_to(found: FoundDocument, query: SubjectQuery) -> bool:
     return attributes.belongs_to(query.tenant, query.subject_hash)
 
 
+def _switch_secret_mask(document_id: bytes, subject_hash: bytes) -> bytes:
+    """Hide the random bits of a secret's id for a cursor, or restore them (rule 5)."""
+    if not is_secret_id(document_id):
+        return document_id
+    return xor_id_with_tenant_mask(document_id, derive_tenant_id_xor_mask(subject_hash, "cursor"))
+
+
 def _format_cursor(last_id: bytes, misses: _Misses, subject_hash: bytes) -> str:
-    fields = _CURSOR_FIELDS.pack(last_id, misses.any_replica, misses.partition_count)
+    fields = _CURSOR_FIELDS.pack(
+        _switch_secret_mask(last_id, subject_hash), misses.any_replica, misses.partition_count
+    )
     # Another subject's cursor would skip documents, and the result would still count as complete.
     check = blake2b(fields, key=subject_hash, digest_size=_CURSOR_CHECK_BYTES)
     return fields.hex() + check.hexdigest()
@@ -165,7 +192,7 @@ def _parse_cursor(cursor: str, subject_hash: bytes) -> tuple[bytes, _Misses]:
         last_id, *missed = _CURSOR_FIELDS.unpack(bytes.fromhex(cursor)[:-_CURSOR_CHECK_BYTES])
     except (ValueError, struct.error):
         raise InvalidCursor from None
-    misses = _Misses(*missed)
+    last_id, misses = _switch_secret_mask(last_id, subject_hash), _Misses(*missed)
     if _format_cursor(last_id, misses, subject_hash) != cursor:
         raise InvalidCursor
     return last_id, misses

@@ -31,6 +31,7 @@ __all__ = [
     "ExpectationFailed",
     "GenerationRequired",
     "HeadersTooLarge",
+    "HomeUnavailable",
     "HostNotAllowed",
     "HttpVersionNotSupported",
     "Internal",
@@ -40,6 +41,7 @@ __all__ = [
     "InvalidId",
     "InvalidQuery",
     "InvalidSession",
+    "InvalidTicket",
     "KeyReused",
     "MalformedJson",
     "MalformedRequest",
@@ -67,6 +69,7 @@ __all__ = [
     "SteleError",
     "TakeOutcomeUnknown",
     "TargetTooLong",
+    "TicketExpired",
     "TooManyConnections",
     "TooManyRequests",
     "TooManyTokens",
@@ -122,7 +125,7 @@ _ERROR_CATALOGUE_TEXT: Final = """
     duplicate object keys, unpaired surrogates, NaN, Infinity, or more than 100 levels of nesting.
 400 invalid-id: The document id is not valid
     A document id is a UUID in standard form: 36 characters, hexadecimal digits in groups of
-    8-4-4-4-12, in upper or lower case, without percent-encoding.
+    8-4-4-4-12, in upper or lower case, without percent-encoding. A secret's id is rejected too.
 400 invalid-query: The query string is not valid
     GET, HEAD and DELETE of /documents need key: the Idempotency-Key or idempotency_key of a create,
     as percent-encoded UTF-8, once. Other parameters are consistency (one, two, quorum, all,
@@ -150,7 +153,7 @@ _ERROR_CATALOGUE_TEXT: Final = """
     revoked or for another cluster. Nothing was done. An operator can issue a new one with
     `stele token new`.
 403 scope-missing: The token does not permit this
-    The token is valid, but lacks a scope that the request needs: create, read, delete or
+    The token is valid, but lacks a scope that the request needs: create, read, delete, take or
     read-subjects. Nothing was done. Without authentication, a web page cannot read a subject's
     documents.
 403 host-not-allowed: The host name is not allowed
@@ -160,6 +163,9 @@ _ERROR_CATALOGUE_TEXT: Final = """
 404 not-found: There is no such document
     A majority of the document's replicas do not have it. A single lagging replica never causes
     this response. For POST /subjects/erase, every node was searched, and none knows the subject.
+404 invalid-ticket: The ticket or handle is not valid
+    It was changed, or is from another cluster or tenant, or the ticket was issued for another
+    purpose. Nothing was done, and the secret of a valid ticket is still there.
 404 no-such-erasure: There is no such erasure
     The token's tenant has no erasure with this id, as POST /subjects/erase returned it. An erasure
     is kept for at least lifecycle.tombstone_retention_s (30 days by default).
@@ -173,8 +179,8 @@ _ERROR_CATALOGUE_TEXT: Final = """
 408 request-timeout (retryable): The request did not arrive in time
     The server timed out while reading the headers or the body. Nothing was done; retry the request.
 409 upgrade-not-finalized: The cluster upgrade is not finalized
-    Erasure, subjects, read-once, binary content, attributes and content over 2,048 bytes need a
-    newer format. Nothing was written. Upgrade every node, then run `stele upgrade finalize`.
+    The request, such as the create of a secret, needs a newer cluster format. Nothing was written.
+    Upgrade every node, then run `stele upgrade finalize`.
 409 object-conflict: The key has other content, or was deleted recently
     Documents never change, so PUT /objects/KEY stores nothing if the key has other bytes, lacks one
     of the subjects, would outlive Stele-TTL, or had a document that was deleted recently. Use
@@ -187,7 +193,10 @@ _ERROR_CATALOGUE_TEXT: Final = """
     an expiry, they do so until the current lifecycle.purge_bucket_s ends (the full hour by
     default), which may be only seconds later. After that, the key is not found and can be reused.
     PUT /objects/KEY and Redis can set an expired key at once, and with documents.reuse_deleted_keys
-    a deleted key too.
+    a deleted key too. The cause of a withdrawn secret is deleted.
+410 ticket-expired: The ticket has expired
+    The ticket's time has passed, so it opens nothing. The secret's status shows whether it was
+    taken or withdrawn before.
 412 precondition-failed: A precondition of the request failed
     The condition in If-Match, If-Unmodified-Since or, on a delete, If-None-Match is false: the
     document has a different ETag or does not exist. Nothing was done.
@@ -246,6 +255,10 @@ _ERROR_CATALOGUE_TEXT: Final = """
     Fewer replicas are reachable than the request needs. Nothing was written. Retry after a moment,
     or request a lower consistency level. If the field same_region is true, do not send the request
     to another region, which could acknowledge the write and then lose it.
+503 home-unavailable (retryable): The secret's home region is unavailable
+    The secret was created in another region, and too few replicas there are reachable. Nothing was
+    done. This server can still create secrets and serve its own, so do not avoid it. Retry after a
+    moment, or create a new secret.
 503 session-unreachable (retryable): No reachable replica is up to date for this session
     The session has seen this document, but no reachable replica has received it yet. Retry after
     a moment, or omit the session token to accept an older state.
@@ -432,6 +445,9 @@ class RangeNotSatisfiable(ProblemError, code="range-not-satisfiable"): ...
 class NotFound(ProblemError, code="not-found"): ...
 
 
+class InvalidTicket(NotFound, code="invalid-ticket"): ...
+
+
 class NoSuchErasure(ProblemError, code="no-such-erasure"): ...
 
 
@@ -507,6 +523,9 @@ class NodeLost(ProblemError, code="node-lost"): ...
 
 
 class Unavailable(ProblemError, code="unavailable"): ...
+
+
+class HomeUnavailable(Unavailable, code="home-unavailable"): ...
 
 
 class TooManyConnections(ProblemError, code="too-many-connections"): ...
@@ -590,6 +609,9 @@ class Deleted(ProblemError, code="deleted"):
         return self.problem.ended_at
 
 
+class TicketExpired(Deleted, code="ticket-expired"): ...
+
+
 class SessionUnreachable(ProblemError, code="session-unreachable"):
     """No reachable replica has a document that this session has already read or written.
 
@@ -601,7 +623,9 @@ class SessionUnreachable(ProblemError, code="session-unreachable"):
 
 #: The exception class of each error code.
 PROBLEM_CLASSES: Final[Mapping[str, type[ProblemError]]] = {
-    kind.code: kind for kind in ProblemError.__subclasses__()
+    kind.code: kind
+    for general in ProblemError.__subclasses__()
+    for kind in (general, *general.__subclasses__())
 }
 
 

@@ -8,6 +8,7 @@
     creates.py         POST /documents                 erasures.py       erasing a subject
     key_hashes.py      POST /keys/hash                 inputs.py         what each route accepts
     deletes.py         deletes and takes               times.py          times in responses
+    secrets.py         the routes under /secrets       secret_bodies.py  their bodies
     subject_documents.py  POST /subjects/documents
     routing.py         tells clients which partitions this node serves
     headers.py         headers and the query string    conditions.py     preconditions

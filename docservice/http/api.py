@@ -61,6 +61,7 @@ from docservice.http.replies import (
     ERASURE_ROUTE,
     HASH_KEYS_ROUTE,
     OBJECT_ROUTE,
+    SECRET_ROUTES,
     SUBJECT_DOCUMENTS_ROUTE,
     TAKE_BY_ID_ROUTE,
     TAKE_BY_KEY_ROUTE,
@@ -68,6 +69,7 @@ from docservice.http.replies import (
     ReplyWriter,
 )
 from docservice.http.routing import RoutingHints
+from docservice.http.secrets import SecretApi
 from docservice.http.server.messages import (
     ClientGone,
     HttpExchange,
@@ -128,8 +130,7 @@ class DocumentApi:
         #: The handlers of the routes that ``respond`` does not test for itself.
         self._handlers: dict[str, _Handler] = {
             OBJECT_ROUTE: ObjectApi(service.settings, replies, clock).respond,
-            TAKE_BY_ID_ROUTE: _reject_method_of_take,
-            TAKE_BY_KEY_ROUTE: _reject_method_of_take,
+            **dict.fromkeys((TAKE_BY_ID_ROUTE, TAKE_BY_KEY_ROUTE, *SECRET_ROUTES), _require_post),
             ERASE_SUBJECT_ROUTE: erasures.erase,
             ERASURE_ROUTE: erasures.poll,
             SUBJECT_DOCUMENTS_ROUTE: SubjectDocumentsApi(
@@ -145,6 +146,9 @@ class DocumentApi:
             self.parse_quorums,
             self.timeout_ms_max,
             clock,
+        )
+        self._secret_api = SecretApi(
+            service, replies, self._body_reader, self.timeout_ms_max, clock
         )
         self._delete_api = DeleteApi(
             service, replies, self.routing_hints, self.parse_quorums, self.timeout_ms_max, clock
@@ -209,12 +213,14 @@ class DocumentApi:
     def write_handler(
         self, exchange: HttpExchange, route: str, path: str, query: str, caller: Caller
     ) -> Callable[[Callable[[Reply | None], None]], None] | None:
-        """Return a function that serves a create, delete or take. None for any other request."""
+        """Return a function that serves a write or a request about a secret; otherwise None."""
         method = exchange.request.method
         if route is DOCUMENTS_ROUTE and method == "POST":
             return partial(self._create_api.respond, exchange, caller, query)
         if (route, method) in DELETES_AND_TAKES:
             return partial(self._delete_api.respond, exchange, caller, route, path, query)
+        if route in SECRET_ROUTES and method == "POST":
+            return partial(self._secret_api.respond, exchange, caller, route, query)
         return None
 
     async def _serve_read(
@@ -298,5 +304,5 @@ class DocumentApi:
         return self._service.documents.resolve_quorums(parse_consistency(query))
 
 
-async def _reject_method_of_take(exchange: HttpExchange, *_: object) -> Reply:
+async def _require_post(exchange: HttpExchange, *_: object) -> Reply:
     raise method_not_allowed(exchange.request.method, "POST")

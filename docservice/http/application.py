@@ -25,6 +25,7 @@ from docservice.http.replies import (
     METHODS,
     OBJECT_ROUTE,
     OTHER_METHOD_LABEL,
+    SECRET_ROUTES,
     SUBJECT_DOCUMENTS_ROUTE,
     TAKE_BY_ID_ROUTE,
     TAKE_BY_KEY_ROUTE,
@@ -62,6 +63,7 @@ _DOCUMENT_ROUTES: Final = (
     DOCUMENTS_ROUTE,
     BULK_ROUTE,
     OBJECT_ROUTE,
+    *SECRET_ROUTES,
     TAKE_BY_ID_ROUTE,
     TAKE_BY_KEY_ROUTE,
     ERASE_SUBJECT_ROUTE,
@@ -69,11 +71,11 @@ _DOCUMENT_ROUTES: Final = (
     SUBJECT_DOCUMENTS_ROUTE,
     HASH_KEYS_ROUTE,
 )
-#: ``DocumentApi`` checks the scopes here: a take needs two, each bulk operation has its own, and
-#: the method of a request about a subject does not show its scope.
+#: ``DocumentApi`` checks the scopes here: each bulk operation has its own, and the method of a
+#: take, or of a request about a secret or a subject, does not show its scope.
 _ROUTES_WITH_OWN_SCOPES: Final = frozenset(
     (
-        *(BULK_ROUTE, TAKE_BY_ID_ROUTE, TAKE_BY_KEY_ROUTE),
+        *(BULK_ROUTE, TAKE_BY_ID_ROUTE, TAKE_BY_KEY_ROUTE, *SECRET_ROUTES),
         *(ERASE_SUBJECT_ROUTE, ERASURE_ROUTE, SUBJECT_DOCUMENTS_ROUTE),
     )
 )

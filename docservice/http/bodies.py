@@ -77,7 +77,7 @@ _STRINGS_IN_OP_FIELD: Final = 2
 _CONTENT_SIZE_LIMIT_DESCRIPTION: Final = (
     f"{DEFAULT_CONTENT_BYTES_MAX} bytes, unless documents.content_bytes_max allows more"
 )
-_Content = Annotated[
+Content = Annotated[
     str,
     Meta(
         description="Stored byte for byte. In UTF-8, or after base64 decoding, "
@@ -86,11 +86,11 @@ _Content = Annotated[
         extra_json_schema={"maxLength": 4 * -(-CONTENT_BYTES_MAX // 3)},
     ),
 ]
-_Encoding = Annotated[
+Encoding = Annotated[
     Literal["base64"],
     Meta(description="Set if the content is binary data in base64. Omitted for text."),
 ]
-_TtlSeconds = Annotated[
+TtlSeconds = Annotated[
     int,
     Meta(ge=1, le=TTL_SECONDS_MAX, description="TTL: seconds until the document expires."),
 ]
@@ -119,7 +119,7 @@ _ReuseFlag = Annotated[
 ]
 #: The limit is only in the schema, because ``SubjectService`` enforces it.
 _SUBJECTS_SCHEMA: Final = {"maxItems": SUBJECTS_PER_DOCUMENT_MAX}
-_Subjects = Annotated[
+Subjects = Annotated[
     list[str],
     Meta(
         description="The people whose data the document holds, such as user:42. Each has "
@@ -157,12 +157,12 @@ _LookupKey = Annotated[
 class CreateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of POST /documents."""
 
-    content: _Content
-    ttl_seconds: _TtlSeconds | UnsetType | None = UNSET
+    content: Content
+    ttl_seconds: TtlSeconds | UnsetType | None = UNSET
     idempotency_key: _IdempotencyKey | UnsetType | None = UNSET
-    encoding: _Encoding | UnsetType | None = UNSET
+    encoding: Encoding | UnsetType | None = UNSET
     attributes: Attributes | UnsetType | None = UNSET
-    subjects: _Subjects | UnsetType | None = UNSET
+    subjects: Subjects | UnsetType | None = UNSET
 
 
 class CreateOperation(CreateRequest, frozen=True, tag_field="op", tag="create"):
@@ -251,7 +251,7 @@ class KeyHashes(msgspec.Struct, frozen=True, kw_only=True):
     ]
 
 
-_UtcTimestampString = Annotated[
+UtcTimestampString = Annotated[
     str, Meta(description="UTC, with milliseconds.", extra_json_schema={"format": "date-time"})
 ]
 _ExpiryTime = Annotated[
@@ -269,10 +269,10 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 
     id: _DocumentIdString
     content: str
-    encoding: _Encoding | UnsetType = UNSET
+    encoding: Encoding | UnsetType = UNSET
     attributes: Attributes | UnsetType = UNSET
     status: Literal["ACTIVE"]
-    created_at: _UtcTimestampString
+    created_at: UtcTimestampString
     delete_at: _ExpiryTime
     checksum: _Checksum
     generation: _Generation | UnsetType = UNSET
@@ -283,10 +283,10 @@ class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     id: _DocumentIdString
     content: str | UnsetType = UNSET
-    encoding: _Encoding | UnsetType = UNSET
+    encoding: Encoding | UnsetType = UNSET
     attributes: Attributes | UnsetType = UNSET
     status: Literal["ACTIVE"]
-    created_at: _UtcTimestampString
+    created_at: UtcTimestampString
     delete_at: _ExpiryTime
     checksum: _Checksum
     generation: _Generation | UnsetType = UNSET
@@ -300,7 +300,7 @@ class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
     #: Set for a create (status 201) and for a delete by key (status 204).
     id: _DocumentIdString | UnsetType = UNSET
     #: This field and the next two are set for a create.
-    created_at: _UtcTimestampString | UnsetType = UNSET
+    created_at: UtcTimestampString | UnsetType = UNSET
     delete_at: _ExpiryTime | UnsetType = UNSET
     checksum: _Checksum | UnsetType = UNSET
     generation: _Generation | UnsetType = UNSET
@@ -326,7 +326,7 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a subject's erasure."""
 
     id: str
-    requested_at: _UtcTimestampString
+    requested_at: UtcTimestampString
     documents: Annotated[int, Meta(description="The documents that were found so far.")]
     unreadable: Annotated[
         bool,
@@ -448,7 +448,7 @@ def to_new_document(
 ) -> NewDocument:
     """Convert a decoded create into the service's ``NewDocument``. Raises RequestRefused."""
     return NewDocument(
-        _decode_base64(create.content) if create.encoding else create.content,
+        decode_base64(create.content) if create.encoding else create.content,
         create.ttl_seconds or None,
         key,
         create.attributes or NO_ATTRIBUTES,
@@ -466,7 +466,8 @@ def with_subjects(new: NewDocument, create: CreateRequest, subjects: SubjectServ
     return msgspec.structs.replace(new, subject_hashes=hashes)
 
 
-def _decode_base64(content: str) -> bytes:
+def decode_base64(content: str) -> bytes:
+    """Decode the field ``content``. Raises RequestRefused."""
     try:
         return a2b_base64(content, strict_mode=True)
     except ValueError:
@@ -526,7 +527,7 @@ class JsonBodyDecoder:
         return request.subject
 
     def decode_flat_object(self, decoder: msgspec.json.Decoder[T], body: bytes) -> T:
-        """Decode an object without nested values, whose omitted fields are UNSET.
+        """Decode an object without nested objects, whose omitted fields are UNSET.
 
         Raises RequestRefused.
         """

@@ -63,7 +63,7 @@ from kvnode.runtime.waits import ClientWait
 from kvnode.runtime.work import run_concurrently
 from kvnode.security.tokens import Scope
 from kvnode.store import BATCH_RECORDS_MAX
-from kvnode.topology.ids import DocumentId, format_document_id, parse_document_id
+from kvnode.topology.ids import DocumentId, format_document_id, is_secret_id, parse_document_id
 
 #: The limit on operations in flight, shared by all bulk requests. Without it, several large
 #: requests could keep the event loop busy for seconds while other clients wait.
@@ -398,10 +398,16 @@ def estimate_bulk_memory_bytes(length: int) -> int:
 
 
 def require_document_id(text: str) -> DocumentId:
-    """Parse an id from a client. Raises RequestRefused."""
+    """Parse an id from a client. Raises RequestRefused, also for the id of a secret."""
     document_id = parse_document_id(text)
     if document_id is None:
         raise rejection_with_advice(
             "invalid-id", f"{quote_safely(text)} is not a valid document id"
+        )
+    if is_secret_id(document_id):
+        raise RequestRefused(
+            "invalid-id",
+            f"{quote_safely(text)} is the id of a secret, not of a document. Take it with its "
+            "ticket at /secrets/take, or withdraw it with its handle at /secrets/withdraw",
         )
     return document_id

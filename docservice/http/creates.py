@@ -126,7 +126,7 @@ class CreateApi:
         if type(body) is bytes and len(body) <= SMALL_CREATE_BODY_BYTES_MAX:
             call.on_body(body)
         else:
-            exchange.read_body(self._body_bytes_max, call.on_body, _estimate_create_memory_bytes)
+            exchange.read_body(self._body_bytes_max, call.on_body, estimate_create_memory_bytes)
 
 
 class _CreateRequestState(msgspec.Struct):
@@ -249,7 +249,7 @@ def _require_matching_idempotency_keys(in_header: str | None, in_body: str) -> s
     return in_body
 
 
-def _estimate_create_memory_bytes(length: int) -> int:
+def estimate_create_memory_bytes(length: int) -> int:
     """Estimate the memory to reserve for a create whose body has ``length`` bytes.
 
     Small creates reserve none.

@@ -161,8 +161,7 @@ class DeleteApi:
         self, exchange: HttpExchange, call: "_RequestState", session: Session, path: str, query: str
     ) -> Taking:
         headers, caller, by_key = call.request.headers, call.caller, call.route is TAKE_BY_KEY_ROUTE
-        self._service.require_scope(caller, Scope.READ)
-        self._service.require_scope(caller, Scope.DELETE)
+        self._service.require_scope(caller, Scope.TAKE)
         if by_key:
             key, _ = extract_key_parameter(query)
             call.document_id = caller.document_service.id_of_key(key)

@@ -43,9 +43,13 @@ from docservice.http.replies import (
     ERASURE_ROUTE,
     HASH_KEYS_ROUTE,
     OBJECT_ROUTE,
+    SECRET_STATUS_ROUTE,
+    SECRETS_ROUTE,
     SUBJECT_DOCUMENTS_ROUTE,
     TAKE_BY_ID_ROUTE,
     TAKE_BY_KEY_ROUTE,
+    TAKE_SECRET_ROUTE,
+    WITHDRAW_SECRET_ROUTE,
 )
 from docservice.http.server.messages import Headers, RequestRefused
 
@@ -212,6 +216,10 @@ INPUTS: Final[dict[tuple[str, str], Inputs]] = {
         (*_DELETE_HEADERS, SUBJECT_HEADER, HOME_HEADER),
         guarded=(*_DELETE_PARAMETERS, "tenant", "generation"),
     ),
+    (SECRETS_ROUTE, "POST"): Inputs((), _POST_HEADERS),
+    (TAKE_SECRET_ROUTE, "POST"): Inputs((), (REQUEST_NONCE,)),
+    (SECRET_STATUS_ROUTE, "POST"): Inputs((), _POST_HEADERS),
+    (WITHDRAW_SECRET_ROUTE, "POST"): Inputs((), _POST_HEADERS),
     (ERASE_SUBJECT_ROUTE, "POST"): Inputs((), _POST_HEADERS),
     (SUBJECT_DOCUMENTS_ROUTE, "POST"): Inputs((), _POST_HEADERS),
     (HASH_KEYS_ROUTE, "POST"): Inputs((), _POST_HEADERS),

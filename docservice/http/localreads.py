@@ -56,6 +56,10 @@ from kvnode.store import LocalReplica, ReadOptions
 _READ_OPTION_HEADERS: Final = CONDITIONAL_HEADERS | {SESSION_HEADER, ACCEPT, TIMEOUT_HEADER}
 #: The exchange, route, path, query and caller, as ``DocumentApi.respond`` takes them.
 _ReadRequest = tuple[HttpExchange, str, str, str, Caller]
+#: Where a path has the variant of its id. An id that may be a secret's is left to the general path,
+#: which rejects it.
+_VARIANT_DIGIT_IN_PATH: Final = slice(30, 31)
+_VARIANT_DIGITS_OF_SECRETS: Final = frozenset("cdefCDEF")
 
 
 class LocalReadFastPath:
@@ -97,7 +101,7 @@ class LocalReadFastPath:
             DOCUMENTS_ROUTE: [],
         }
 
-    def respond(  # noqa: C901, PLR0911, PLR0912 (every call adds to the cost of a read)
+    def respond(  # noqa: C901, PLR0911, PLR0912, PLR0915 (every call slows down a read)
         self,
         exchange: HttpExchange,
         caller: Caller,
@@ -116,6 +120,8 @@ class LocalReadFastPath:
             header_suffix: The server's own header lines and the blank line, to append to the
                 response headers.
         """
+        if path[_VARIANT_DIGIT_IN_PATH] in _VARIANT_DIGITS_OF_SECRETS:
+            return None
         # Python 3.11 calls a local variable faster than an attribute.
         now_s = self._now_s
         started_s = now_s()

@@ -28,6 +28,16 @@ from docservice.http.bodies import (
     KeyHashRequest,
 )
 from docservice.http.problems import MEDIA_TYPE, SECURE_CLUSTER_ERROR_CODES, Problem
+from docservice.http.secret_bodies import (
+    CreatedSecretResponse,
+    CreateSecretRequest,
+    SecretStatusRequest,
+    SecretStatusResponse,
+    TakenSecretResponse,
+    TakeSecretRequest,
+    WithdrawalResponse,
+    WithdrawSecretRequest,
+)
 from docservice.http.subject_documents import SubjectDocuments, SubjectDocumentsRequest
 
 _JSON_MEDIA_TYPE: Final = "application/json"
@@ -58,6 +68,7 @@ _COMMON_RESPONSE_HEADERS: Final = (
     "Cache-Control",
 )
 _DOCUMENT_RESPONSE_HEADERS: Final = (*_COMMON_RESPONSE_HEADERS, "Stele-Acks")
+_TAKE_SCOPE_SENTENCE: Final = "Needs the scope take, or both read and delete."
 
 
 def openapi_json(*, secure: bool) -> bytes:
@@ -76,6 +87,8 @@ def openapi_json(*, secure: bool) -> bytes:
             SubjectDocuments,
             KeyHashRequest,
             KeyHashes,
+            *(CreateSecretRequest, CreatedSecretResponse, TakeSecretRequest, TakenSecretResponse),
+            *(SecretStatusRequest, SecretStatusResponse, WithdrawSecretRequest, WithdrawalResponse),
         ],
         ref_template="#/components/schemas/{name}",
     )
@@ -226,6 +239,7 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
     known = {"get": read, "head": head, "delete": delete}
     by_key = {method: _derive_by_key_operation(operation) for method, operation in known.items()}
     return {
+        **_build_secret_paths(common_codes),
         "/documents": {"post": create, **by_key},
         "/documents/{id}": {"parameters": [_ID_PARAMETER], **known},
         "/documents/_bulk": {"post": bulk},
@@ -248,6 +262,65 @@ def _build_paths(common_codes: Sequence[str]) -> _JsonObject:
                 has_quorum=False,
             )
         },
+    }
+
+
+def _build_secret_paths(common_codes: Sequence[str]) -> _JsonObject:
+    headers, codes = _COMMON_RESPONSE_HEADERS, [*common_codes, *_BODY_ERROR_CODES]
+    create = _build_operation(
+        "createSecret",
+        "Create a secret",
+        [*_DIGEST_PARAMETERS, _TTL_PARAMETER],
+        {"201": _build_response("Its ticket and its handle.", headers, CreatedSecretResponse)},
+        [
+            *(*codes, "write-timeout", "content-too-large", "deleted", "disk-low"),
+            *("upgrade-not-finalized", "short-of-memory"),
+        ],
+        body=CreateSecretRequest,
+        description="Stores content that only the returned ticket opens, once. The secret must "
+        "expire within the tombstone retention, 30 days by default. Needs the scope create. It is "
+        "always safe to repeat, because nobody has the first ticket.",
+        has_quorum=False,
+    )
+    codes += "invalid-ticket", "home-unavailable"
+    erasing_codes = [*codes, "write-timeout", "disk-low", "short-of-memory"]
+    take = _build_operation(
+        "takeSecret",
+        "Open a secret and erase it",
+        [*_DIGEST_PARAMETERS, _NONCE_PARAMETER],
+        {"200": _build_response("The content.", headers, TakenSecretResponse)},
+        [*erasing_codes, "deleted", "ticket-expired", "corrupt-record"],
+        body=TakeSecretRequest,
+        description=f"At most one caller gets the content. {_TAKE_SCOPE_SENTENCE} Repeat it only "
+        "if `outcome` is `not_applied`.",
+        has_quorum=False,
+    )
+    status = _build_operation(
+        "getSecretStatus",
+        "Find out what has become of a secret",
+        _DIGEST_PARAMETERS,
+        {"200": _build_response("The status.", headers, SecretStatusResponse)},
+        [*codes, "read-timeout"],
+        body=SecretStatusRequest,
+        description=f"Does not use up the secret. {_TAKE_SCOPE_SENTENCE}",
+        has_quorum=False,
+    )
+    withdraw = _build_operation(
+        "withdrawSecret",
+        "Erase a secret before it is taken",
+        _DIGEST_PARAMETERS,
+        {"200": _build_response("Whether it has won.", headers, WithdrawalResponse)},
+        [*erasing_codes, "read-timeout"],
+        body=WithdrawSecretRequest,
+        description=f"{_TAKE_SCOPE_SENTENCE} It is safe to repeat; `status` then shows whether an "
+        "earlier attempt has won.",
+        has_quorum=False,
+    )
+    return {
+        "/secrets": {"post": create},
+        "/secrets/take": {"post": take},
+        "/secrets/status": {"post": status},
+        "/secrets/withdraw": {"post": withdraw},
     }
 
 
@@ -310,7 +383,7 @@ def _build_take_endpoint_paths(common_codes: Sequence[str]) -> _JsonObject:
             *(*common_codes, "invalid-id", "read-timeout", "session-unreachable", "not-acceptable"),
             *("not-found", "deleted", "write-timeout", "disk-low", "upgrade-not-finalized"),
         ],
-        description="At most one caller gets the document. Needs the scopes read and delete. "
+        description=f"At most one caller gets the document. {_TAKE_SCOPE_SENTENCE} "
         "Repeat it only if `outcome` is `not_applied`. Web pages must send Content-Type: "
         "application/json.",
         has_quorum=False,
@@ -684,8 +757,8 @@ _BEARER_SCHEME: Final = {
     "scheme": "bearer",
     "bearerFormat": "JWT",
     "description": "A token of the cluster, or of its identity provider. It permits some of "
-    "create, read, delete and read-subjects, for the documents of one tenant. The token is also "
-    "accepted as the password of Basic authentication, with any user name.",
+    "create, read, delete, take and read-subjects, for the documents of one tenant. The token is "
+    "also accepted as the password of Basic authentication, with any user name.",
 }
 _IF_UNMODIFIED_DESCRIPTION: Final = (
     "Fail if the document was created after this HTTP date. Ignored if If-Match is present."

@@ -52,6 +52,16 @@ ERASE_SUBJECT_ROUTE: Final = "/subjects/erase"
 ERASURE_ROUTE: Final = "/subjects/erasures/{id}"
 SUBJECT_DOCUMENTS_ROUTE: Final = "/subjects/documents"
 HASH_KEYS_ROUTE: Final = "/keys/hash"
+SECRETS_ROUTE: Final = "/secrets"
+TAKE_SECRET_ROUTE: Final = "/secrets/take"  # noqa: S105 (a path)
+SECRET_STATUS_ROUTE: Final = "/secrets/status"  # noqa: S105 (a path)
+WITHDRAW_SECRET_ROUTE: Final = "/secrets/withdraw"  # noqa: S105 (a path)
+SECRET_ROUTES: Final = (
+    SECRETS_ROUTE,
+    TAKE_SECRET_ROUTE,
+    SECRET_STATUS_ROUTE,
+    WITHDRAW_SECRET_ROUTE,
+)
 ROOT_ROUTE: Final = "/"
 DOCS_ROUTE: Final = "/docs"
 OPENAPI_ROUTE: Final = "/openapi.json"
@@ -79,8 +89,9 @@ TAKE_PATH_SUFFIX: Final = "/take"
 _REQUEST_URN_PREFIX: Final = "urn:stele:request:"
 _JSON_TYPE_HEADER: Final = "Content-Type: application/json\r\n"
 _REQUEST_ID_HEADER_PREFIX: Final = "X-Request-Id: "
-#: The rarely used routes: those without parameters, and those that end with one.
+#: The other routes: those without parameters, and those that end with one.
 _FIXED_ROUTES: Final = (
+    *SECRET_ROUTES,
     *(ROOT_ROUTE, DOCS_ROUTE, OPENAPI_ROUTE),
     *(ERASE_SUBJECT_ROUTE, SUBJECT_DOCUMENTS_ROUTE, HASH_KEYS_ROUTE),
 )
@@ -282,6 +293,17 @@ class ReplyWriter:
     def json_response(self, body: bytes, session: Session) -> Reply:
         """Build a 200 response from encoded JSON, with the session's token."""
         return self.ok(body, "application/json", self._session_header(session))
+
+    def secret_response(
+        self, status: int, body: bytes, session: Session | None, request_id: str
+    ) -> Reply:
+        """Build a response about a secret from encoded JSON, with any session of the request."""
+        head = (
+            f"{self._head_prefix_by_status[status]}{request_id}\r\n{_JSON_TYPE_HEADER}"
+            f"{'' if session is None else self._session_header(session)}"
+            f"Content-Length: {len(body)}\r\n"
+        )
+        return Reply(status, head.encode(), body)
 
     def erasure_response(
         self, erasure: SubjectErasure, receipt: str | None, session: Session, *, is_new: bool

@@ -30,7 +30,9 @@ from docservice.http.headers import (
 )
 from docservice.http.problems import method_not_allowed
 from docservice.http.replies import Reply, ReplyWriter
+from docservice.http.secret_bodies import SubjectSecret
 from docservice.http.server.messages import HttpExchange, RequestRefused
+from docservice.http.times import format_time
 from docservice.service import Caller, Service
 from docservice.session import Session
 from docservice.subject_documents import DOCUMENTS_PER_PAGE_DEFAULT, SubjectPage
@@ -71,9 +73,10 @@ class SubjectDocument(Document, frozen=True, kw_only=True):
 
 
 class SubjectDocuments(msgspec.Struct, frozen=True, kw_only=True):
-    """One page of a subject's live documents, in no particular order."""
+    """One page of a subject's live documents and waiting secrets, in no particular order."""
 
     documents: list[SubjectDocument]
+    secrets: list[SubjectSecret]
     cursor: Annotated[
         str | None,
         Meta(description="Null on the last page. Any page may be short, or even empty."),
@@ -157,9 +160,18 @@ class SubjectDocumentsApi:
             as_read = self._replies.body_writer.encode_document(document_id, create)
             key = encode_json(decode_attributes(create.attributes).key)
             documents.append(msgspec.Raw(b'%b,"key":%b}' % (as_read[:-1], key)))
+        secrets = [
+            SubjectSecret(
+                purpose=decode_attributes(secret.attributes).purpose,
+                created_at=format_time(secret.created_at_ms),
+                expires_at=format_time(secret.expires_at_ms),
+            )
+            for secret in page.secrets
+        ]
         return encode_json(
             SubjectDocuments(
                 documents=documents,  # type: ignore[arg-type]
+                secrets=secrets,
                 cursor=page.cursor,
                 complete=page.is_complete,
                 unsearched_partitions=page.unsearched_partition_count,

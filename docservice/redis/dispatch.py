@@ -42,6 +42,7 @@ _COUNTER_NAME_BY_SCOPE: Final = {
     Scope.CREATE: "creates",
     Scope.READ: "reads",
     Scope.DELETE: "deletes",
+    Scope.TAKE: "deletes",
 }
 
 
@@ -66,7 +67,7 @@ class KeyCommand(msgspec.Struct, frozen=True):
     arity: range
     latency_histogram: DurationHistogram
     run: Callable[[Client, KeyService, list[bytes]], ReplyOrCoroutine | PendingRead]
-    scopes: tuple[Scope, ...]
+    scope: Scope
     takes_many_keys: bool
 
 
@@ -158,10 +159,8 @@ class Dispatcher:
         self, client: Client, command: KeyCommand, arguments: list[bytes]
     ) -> Caller:
         caller = self._service.authorize_and_charge_quota(
-            client.token, command.scopes[0], client.address
+            client.token, command.scope, client.address
         )
-        for scope in command.scopes[1:]:
-            self._service.require_scope(caller, scope)
         if caller.quota_account is not None:
             more_keys = len(arguments) - 2 if command.takes_many_keys else 0
             caller.quota_account.charge(sum(map(len, arguments)), requests=more_keys)
@@ -228,13 +227,12 @@ def _key_commands(commands: KeyCommands, metrics: RedisMetrics) -> list[Command]
         arity_min: int,
         arity_max: int,
         run: Callable[[Client, KeyService, list[bytes]], ReplyOrCoroutine | PendingRead],
-        *scopes: Scope,
+        scope: Scope,
+        *,
         takes_many_keys: bool = False,
     ) -> KeyCommand:
-        count = metrics.create_histogram(name, _COUNTER_NAME_BY_SCOPE[scopes[0]])
-        return KeyCommand(
-            name, range(arity_min, arity_max + 1), count, run, scopes, takes_many_keys
-        )
+        count = metrics.create_histogram(name, _COUNTER_NAME_BY_SCOPE[scope])
+        return KeyCommand(name, range(arity_min, arity_max + 1), count, run, scope, takes_many_keys)
 
     return [
         command("get", 2, 2, commands.get, Scope.READ),
@@ -249,7 +247,7 @@ def _key_commands(commands: KeyCommands, metrics: RedisMetrics) -> list[Command]
         command("setnx", 3, 3, commands.setnx, Scope.CREATE),
         command("setex", 4, 4, commands.setex, Scope.CREATE),
         command("psetex", 4, 4, commands.psetex, Scope.CREATE),
-        command("getdel", 2, 2, commands.getdel, Scope.DELETE, Scope.READ),
+        command("getdel", 2, 2, commands.getdel, Scope.TAKE),
         command("del", 2, _VARIADIC_ARITY_MAX, commands.delete, Scope.DELETE, takes_many_keys=True),
         command(
             "unlink", 2, _VARIADIC_ARITY_MAX, commands.delete, Scope.DELETE, takes_many_keys=True

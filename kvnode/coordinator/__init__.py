@@ -22,6 +22,7 @@
     take.py            read-once: reserves a document on its replicas, then erases it
     fast_take.py       the same for a batch of documents that no other request contests
     homes.py           the region that alone decides a document's take, if it names one
+    secret_status.py   finds out from its home what has become of a secret
     subject_lookup.py  collects the ids of a subject's documents from all nodes
     regions.py         requests that involve other regions
     clock_checks.py    restricts requests while this node's clock may be wrong

@@ -1,7 +1,8 @@
 """A document may name a *home*: the region whose majority alone decides its take.
 
 The caller names the home, and it is one of the document's attributes. If the server chose it, a
-create that is repeated in another region would have two homes, and so two winners.
+create that is repeated in another region would have two homes, and so two winners. Only a secret's
+home is the region that serves its create, because a repeated create makes another secret.
 
 Rules
 -----
@@ -18,13 +19,15 @@ Rules
    So the take of a key sends its tombstone to the replicas outside the home too, and waits for them
    as for any slow replica (``CoordinatorContext.straggler_deadline_s``). They have no vote, and the
    take succeeds without them.
+6. A secret's ticket names its home, whose majority has stored it. So its take needs no record to
+   find the voters, and contacts no other region.
 """
 
 from msgspec.structs import replace
 
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.voters import electorate_of
-from kvnode.errors import RejectedByRegion
+from kvnode.errors import HomeUnavailable, RejectedByRegion, Unavailable
 from kvnode.model.attributes import Home, home_in, with_home_state
 from kvnode.model.record import Record
 from kvnode.state.cluster_state import RegionStates
@@ -54,6 +57,12 @@ def with_current_home_state(record: Record, states: RegionStates) -> Record:
 def is_lost(home: Home | None, states: RegionStates) -> bool:
     """Return whether a home was declared gone after its document was created (rule 2)."""
     return home is not None and states.state_counter_of(home.region) > home.state
+
+
+def unavailable_error_class(home: str, context: CoordinatorContext) -> type[Unavailable]:
+    """Return the error for a secret whose home has no majority."""
+    is_here = home == context.node_state.region_states.own_region
+    return Unavailable if is_here else HomeUnavailable
 
 
 def replicas_to_notify(context: CoordinatorContext, document_id: bytes, home: str) -> list[NodeId]:

@@ -73,6 +73,8 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
     put_tag: bytes = b""
     #: The traces that the document has inherited from its key's earlier generations.
     traces: bytes = b""
+    #: What a secret is for (``docservice.secrets``). Other documents have no purpose.
+    purpose: str = ""
 
     def belongs_to(self, tenant: str, subject_hash: bytes) -> bool:
         """Return whether the document has this tenant and this subject."""

@@ -202,6 +202,10 @@ class TakeReservations:
             if not self._vote(document_id, token, tombstone)
         ]
 
+    def is_reserved(self, document_id: bytes) -> bool:
+        """Return whether some take could still get this replica's vote for a document."""
+        return self._reservation_token(document_id) is not None
+
     def release(self, document_id: bytes, token: bytes) -> None:
         if self._reservation_token(document_id) == token:
             del self._reservations[document_id]

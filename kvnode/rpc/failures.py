@@ -6,6 +6,7 @@ import msgspec
 
 from kvnode.errors import (
     DiskLow,
+    HomeUnavailable,
     IdempotencyKeyDeleted,
     IdempotencyKeyReused,
     NotActiveMember,
@@ -34,7 +35,7 @@ _MESSAGE_ONLY_ERRORS_BY_CODE: Final = {
 }
 #: Error classes that also carry acknowledgement counts, by their RPC error code.
 _QUORUM_ERRORS_BY_CODE: Final = {
-    error.code: error for error in (ReadTimeout, Unavailable, WriteTimeout)
+    error.code: error for error in (HomeUnavailable, ReadTimeout, Unavailable, WriteTimeout)
 }
 
 

@@ -83,7 +83,7 @@ _FEATURE_BITS: Final = {
     )
 }
 #: The features that HELLO lists also without TLS, which every release from 0.3 accepts.
-_FEATURES_WITHOUT_BIT: Final = frozenset({"format7", ABANDON_FEATURE})
+_FEATURES_WITHOUT_BIT: Final = frozenset({"format7", "format8", ABANDON_FEATURE})
 _NAME_BYTES_MAX: Final = 64
 _RELEASE_VERSION_LENGTH_MAX: Final = 32
 #: The positions of these HELLO fields are fixed across protocol versions, so that a version

@@ -67,6 +67,8 @@ class Scope(StrEnum):
     CREATE = "create"
     READ = "read"
     DELETE = "delete"
+    #: Takes, and the status and withdrawal of secrets. READ with DELETE includes it.
+    TAKE = "take"
     #: Reading all documents of a subject, which unlike an id can be guessed. An identity provider
     #: is unlikely to use this name for anything else.
     READ_SUBJECTS = "read-subjects"
@@ -96,6 +98,12 @@ class Grant(msgspec.Struct, frozen=True):
     holds_ca_key: bool = False
     #: Whether the client has presented a certificate, such as an operator file's, and no token.
     is_from_certificate: bool = False
+
+    def permits(self, scope: Scope) -> bool:
+        """Return whether the grant has a scope, or others that include it."""
+        return scope in self.scopes or (
+            scope is Scope.TAKE and Scope.READ in self.scopes and Scope.DELETE in self.scopes
+        )
 
 
 class TokenRejectionReason(StrEnum):

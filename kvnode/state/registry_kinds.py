@@ -25,7 +25,7 @@ SETTING_VALUE_BYTES_MAX: Final = 8192
 #: The scopes in the order of their bits. Add new ones only at the end.
 SCOPES_IN_BIT_ORDER: Final = (
     *(Scope.CREATE, Scope.READ, Scope.DELETE, Scope.OPERATE, Scope.METRICS),
-    Scope.READ_SUBJECTS,
+    *(Scope.READ_SUBJECTS, Scope.TAKE),
 )
 #: No real clock is this far ahead. An entry with a later timestamp could never be overwritten.
 _ENTRY_TIMESTAMP_MAX_S: Final = 1 << 40

@@ -22,6 +22,11 @@ Rules: tenant isolation
    tenants' documents. Only those that record their tenant are then still protected
    (``docservice.tenants``), so clients must never see stored ids.
 
+Rule: secrets
+-------------
+7. A secret's id is a UUIDv7 with both variant bits set. No mask changes them, and a tombstone keeps
+   its id, so a secret is recognised everywhere without reading it.
+
 Source: RFC 9562 (text section 4, UUIDv7 section 5.7, UUIDv8 section 5.8).
 """
 
@@ -45,6 +50,8 @@ _UUID7_TIMESTAMP_SHIFT_BITS: Final = 8 * UUID7_RANDOM_BYTES
 _TENANT_MASK_BITS: Final = 0x0FFF_3FFF_FFFF_FFFF_0000
 #: The version and the variant of a UUIDv7.
 _UUID7_VERSION_AND_VARIANT: Final = 0x7000_8000_0000_0000_0000
+#: The variant bits of a secret's id, in its ninth byte (rule 7).
+_SECRET_VARIANT: Final = 0xC0
 #: The HTTP header that identifies the cluster in admin API requests and responses.
 CLUSTER_ID_HEADER: Final = "Stele-Cluster"
 _UINT16_VALUE_COUNT: Final = 1 << 16
@@ -86,6 +93,20 @@ def uuid7(
         | tail
     )
     return DocumentId(number.to_bytes(DOCUMENT_ID_BYTES, "big"))
+
+
+def secret_id(
+    wall_ms: int, random: bytes, partition: PartitionId = PartitionId(0), partitions: int = 1
+) -> DocumentId:
+    """Build an id as ``uuid7`` does, but marked as a secret's (rule 7)."""
+    marked = bytearray(uuid7(wall_ms, random, partition, partitions))
+    marked[8] |= _SECRET_VARIANT
+    return DocumentId(bytes(marked))
+
+
+def is_secret_id(document_id: bytes) -> bool:
+    """Return whether an id, with or without a tenant's mask, is a secret's."""
+    return document_id[8] >= _SECRET_VARIANT and document_id[6] >> 4 == 7
 
 
 def creation_time_ms(document_id: bytes) -> int:

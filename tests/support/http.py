@@ -417,7 +417,7 @@ async def serving(
         # On a busy machine any request may be slow, and leave a span that nobody expects.
         trace = msgspec.structs.replace(trace or TraceSettings(), slow_ms=NEVER_SLOW_MS)
     machine, entropy, metrics = StoppedWallClock(), entropy or SystemEntropy(), CountedRequests()
-    clock = Unguarded(machine)
+    store.clock = clock = Unguarded(machine)
     calls = CoordinatorMetrics(store.copies)
     tracer = Tracer("a1", trace, clock, entropy)
     logged = LogCapture()

@@ -24,6 +24,7 @@ from kvnode.model.record import (
     Tombstone,
     VersionSeenByClient,
 )
+from kvnode.model.secrets import SecretStatus
 from kvnode.model.subject_lookup import NodeListing, SubjectCandidates
 from kvnode.replica.handlers import ReplicaHandlers
 from kvnode.replica.key_voter import KeyVoter, KeyVoterHandlers
@@ -132,6 +133,8 @@ class StubCoordinator:
                 now_ms=lambda: 1, wall_ms=self.clock.wall_ms, tolerance_ms=5000
             ),
             replica=replica,
+            rings=RINGS,
+            placement=SimpleNamespace(ring=SimpleNamespace(epoch=1)),
             reservations=TakeReservations(replica, self.clock, lambda: 1),
         )
         self.rings = RINGS
@@ -154,6 +157,12 @@ class StubCoordinator:
 
     def take(self, _, record, __, done, wait=None):
         done(TakeResult(RECORD.create, record, 2, 2, 3))
+
+    def take_secret(self, document_id, _, *rest, wait=None):
+        self.take(document_id, *rest)
+
+    async def secret_status(self, *_):
+        return SecretStatus.WAITING
 
     async def store_from_other_region(self, *_, count_quarantined):
         assert not count_quarantined
@@ -340,7 +349,10 @@ RECORDED = {
     Op.HAS_HINTS: ([[0]], [[]]),
     Op.CATCH_UP: ([], [False, [], []]),
     Op.READMISSION: ([], [0]),
-    Op.FORMAT: ([4], [7]),
+    Op.FORMAT: ([4], [8]),
+    Op.TAKE_SECRET: ([ID, ERASURE, "a", 2], [ENCODED, ERASURE, 2, 2, 3]),
+    Op.SECRET_STATUS: ([ID, "a", 2], ["waiting"]),
+    Op.REPORT_SECRET: ([ID, 1, ERASURE], [True, ERASURE, 0, False, False]),
     Op.STANDING: ([[]], []),
     Op.LAYOUT: ([VERSIONS, [], "b", 1, []], [VERSIONS, [], "a", 1, []]),
     Op.ACCESS: ([[[b"tshop", (NOW_MS // 1000).to_bytes(8, "big")]], False], []),
@@ -398,6 +410,9 @@ CHECKED = {
     Op.CREATE_ALL: {},
     Op.RESERVE_ALL: {},
     Op.CONSUME_ALL: {},
+    Op.TAKE_SECRET: {},
+    Op.SECRET_STATUS: {},
+    Op.REPORT_SECRET: {2: (type(None),)},
     Op.SEEN: {},
     Op.SILENT: {1: (bytes,)},
     Op.INSPECT: {},

@@ -1,0 +1,220 @@
+"""The cryptography of secrets: their tickets, their handles, and the encryption of their content.
+
+    ticket  := "stele_t_" base62(address, 128 random bits, MAC)
+    handle  := "stele_h_" base62(address, MAC)
+    address := version(1) id(16) expires_at_ms(6) home's state counter(4) home's name(1 to 32)
+
+All keys are derived from the cluster secret, the cluster's id and the tenant. A rotation of the
+credentials changes none of these.
+
+Rules
+-----
+1. A ticket's MAC also covers the secret's *purpose*, which the ticket does not contain. Otherwise
+   someone could store the text "ann" through one feature of an application, and present its ticket
+   to the login.
+2. The content's key is derived from the ticket's random bits, which are never stored. Each key
+   encrypts one message, so the nonce is constant.
+3. The random part of the id is a hash of the ticket's random bits. Whoever has the cluster secret
+   can compute MACs, but still cannot build a ticket that would use up a stored secret.
+4. The content is padded, so that its stored size does not confirm a guess such as "yes" or "no".
+5. Each ticket and handle has exactly one spelling, so changing any character invalidates it.
+"""
+
+import hmac
+import re
+import string
+import struct
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from kvnode.errors import CorruptRecord, StoreError
+from kvnode.model.attributes import Home
+from kvnode.topology.ids import (
+    UUID7_RANDOM_BYTES,
+    DocumentId,
+    PartitionId,
+    creation_time_ms,
+    is_secret_id,
+    secret_id,
+)
+
+TICKET_PREFIX: Final = "stele_t_"
+HANDLE_PREFIX: Final = "stele_h_"
+TICKET_RANDOM_BYTES: Final = 16
+_PADDING_BLOCK_BYTES: Final = 64
+_TAG_BYTES: Final = 16
+#: The most that encryption adds to the content.
+ENCRYPTION_OVERHEAD_BYTES_MAX: Final = _PADDING_BLOCK_BYTES + _TAG_BYTES
+
+_VERSION: Final = 1
+#: The version, the id, the expiry time in two parts, and the home's state counter.
+_ADDRESS_HEAD: Final = struct.Struct(">B16sHII")
+_MAC_BYTES: Final = 16
+_NONCE: Final = bytes(12)
+#: An id's bytes before its tail, which depends on the partition.
+_ID_BYTES_BEFORE_TAIL: Final = 14
+_REGION_NAME_PATTERN: Final = re.compile(rb"[a-z0-9][a-z0-9-]{0,31}")
+
+_DIGITS: Final = string.digits + string.ascii_uppercase + string.ascii_lowercase
+#: The limit is above the longest ticket, and keeps the cost of parsing low.
+_BASE62_PATTERN: Final = re.compile(r"[1-9A-Za-z][0-9A-Za-z]{0,159}")
+_VALUE_OF_DIGIT: Final = bytes.maketrans(_DIGITS.encode(), bytes(range(len(_DIGITS))))
+#: Converting two digits at a time halves the number of long divisions.
+_DIGIT_PAIRS: Final = [first + second for first in _DIGITS for second in _DIGITS]
+
+
+class InvalidTicket(StoreError):
+    """A ticket or a handle was not issued by this cluster, for this tenant and this purpose."""
+
+    code = "invalid-ticket"
+
+
+class SecretAddress(NamedTuple):
+    """What a handle has: enough to find a secret, but not to decrypt it."""
+
+    #: As the tenant's clients see it, without the tenant's mask.
+    document_id: DocumentId
+    expires_at_ms: int
+    home: Home
+
+
+class Ticket(NamedTuple):
+    """A valid ticket, with the purpose for which it was issued."""
+
+    address: SecretAddress
+    random: bytes
+    purpose: str
+
+
+class TicketCodec:
+    """Issues and checks the tickets and handles of one tenant, and encrypts their content."""
+
+    def __init__(self, secret: bytes, cluster_id: bytes, tenant: str) -> None:
+        def derive(label: bytes) -> bytes:
+            return hmac.digest(secret, label + cluster_id + tenant.encode(), "sha256")
+
+        self._ticket_key = derive(b"stele secret ticket ")
+        self._handle_key = derive(b"stele secret handle ")
+        self._content_key = derive(b"stele secret content ")
+
+    def format_ticket(self, ticket: Ticket) -> str:
+        fields = _pack_address(ticket.address) + ticket.random
+        return TICKET_PREFIX + _to_base62(fields + self._ticket_mac(fields, ticket.purpose))
+
+    def format_handle(self, address: SecretAddress) -> str:
+        fields = _pack_address(address)
+        return HANDLE_PREFIX + _to_base62(fields + self._handle_mac(fields))
+
+    def parse_ticket(self, text: str, purpose: str) -> Ticket:
+        """Check a ticket, without any IO. Raises InvalidTicket."""
+        raw = _from_base62(text, TICKET_PREFIX)
+        fields, mac = raw[:-_MAC_BYTES], raw[-_MAC_BYTES:]
+        if hmac.compare_digest(mac, self._ticket_mac(fields, purpose)):
+            random = fields[-TICKET_RANDOM_BYTES:]
+            address = _unpack_address(fields[:-TICKET_RANDOM_BYTES])
+            if address is not None and _is_id_of(address.document_id, random):
+                return Ticket(address, random, purpose)
+        if text.startswith(HANDLE_PREFIX):
+            raise InvalidTicket("this is a handle, which cannot open a secret; send the ticket")
+        raise InvalidTicket(
+            "this cluster has not issued that ticket for this tenant and this purpose; send it "
+            "unchanged, with the purpose of its create"
+        )
+
+    def parse_handle(self, text: str) -> SecretAddress:
+        """Check a handle, without any IO. Raises InvalidTicket."""
+        raw = _from_base62(text, HANDLE_PREFIX)
+        fields, mac = raw[:-_MAC_BYTES], raw[-_MAC_BYTES:]
+        if hmac.compare_digest(mac, self._handle_mac(fields)) and (
+            address := _unpack_address(fields)
+        ):
+            return address
+        if text.startswith(TICKET_PREFIX):
+            raise InvalidTicket("this is a ticket; send the handle that its create has returned")
+        raise InvalidTicket(
+            "this cluster has not issued that handle for this tenant; send it unchanged"
+        )
+
+    def encrypt(self, ticket: Ticket, content: bytes) -> bytes:
+        """Return the ciphertext of a secret. It does not depend on the home in the ticket."""
+        padding = b"\x80" + bytes(-(len(content) + 1) % _PADDING_BLOCK_BYTES)
+        return self._cipher(ticket).encrypt(_NONCE, content + padding, _associated_data(ticket))
+
+    def decrypt(self, ticket: Ticket, ciphertext: bytes) -> bytes:
+        """Return the content of a secret. Raises CorruptRecord."""
+        try:
+            padded = self._cipher(ticket).decrypt(_NONCE, ciphertext, _associated_data(ticket))
+        except InvalidTag:
+            raise CorruptRecord(
+                "the stored secret does not belong to its ticket, and has been erased: create it "
+                "again, and find out who can write to the nodes' databases"
+            ) from None
+        return padded.rstrip(b"\0")[:-1]
+
+    def _cipher(self, ticket: Ticket) -> AESGCM:
+        # The derived key authenticates the cluster and the tenant.
+        return AESGCM(blake2b(ticket.random, key=self._content_key, digest_size=32).digest())
+
+    def _ticket_mac(self, fields: bytes, purpose: str) -> bytes:
+        # Both parts vary in length. Without the first length, bytes could move between them.
+        signed = bytes([len(fields)]) + fields + purpose.encode()
+        return blake2b(signed, key=self._ticket_key, digest_size=_MAC_BYTES).digest()
+
+    def _handle_mac(self, fields: bytes) -> bytes:
+        return blake2b(fields, key=self._handle_key, digest_size=_MAC_BYTES).digest()
+
+
+def new_secret_id(
+    now_ms: int, ticket_random: bytes, partition: int = 0, partitions: int = 1
+) -> DocumentId:
+    """Return the id of a new secret in a partition, given its ticket's random bits (rule 3)."""
+    hashed = blake2b(ticket_random, digest_size=UUID7_RANDOM_BYTES, person=b"stele-secret-id")
+    return secret_id(now_ms, hashed.digest(), PartitionId(partition), partitions)
+
+
+def _is_id_of(document_id: bytes, ticket_random: bytes) -> bool:
+    expected = new_secret_id(creation_time_ms(document_id), ticket_random)
+    return expected[:_ID_BYTES_BEFORE_TAIL] == document_id[:_ID_BYTES_BEFORE_TAIL]
+
+
+def _associated_data(ticket: Ticket) -> bytes:
+    address = ticket.address
+    return address.document_id + address.expires_at_ms.to_bytes(8) + ticket.purpose.encode()
+
+
+def _pack_address(address: SecretAddress) -> bytes:
+    document_id, expires_at_ms, home = address
+    head = _ADDRESS_HEAD.pack(_VERSION, document_id, *divmod(expires_at_ms, 1 << 32), home.state)
+    return head + home.region.encode()
+
+
+def _unpack_address(fields: bytes) -> SecretAddress | None:
+    region = fields[_ADDRESS_HEAD.size :]
+    if not _REGION_NAME_PATTERN.fullmatch(region):
+        return None
+    version, document_id, high_ms, low_ms, state = _ADDRESS_HEAD.unpack_from(fields)
+    if version != _VERSION or not is_secret_id(document_id):
+        return None
+    return SecretAddress(document_id, high_ms << 32 | low_ms, Home(region.decode(), state))
+
+
+def _to_base62(raw: bytes) -> str:
+    """Encode bytes whose first is not zero."""
+    number, pairs = int.from_bytes(raw), []
+    while number:
+        number, pair = divmod(number, len(_DIGIT_PAIRS))
+        pairs.append(_DIGIT_PAIRS[pair])
+    return "".join(reversed(pairs)).lstrip("0")
+
+
+def _from_base62(text: str, prefix: str) -> bytes:
+    """Decode the text after a prefix. Returns b"" unless ``_to_base62`` can return that text."""
+    if not (text.startswith(prefix) and _BASE62_PATTERN.fullmatch(text, len(prefix))):
+        return b""
+    number, base = 0, len(_DIGITS)
+    for digit in text[len(prefix) :].encode().translate(_VALUE_OF_DIGIT):
+        number = number * base + digit
+    return number.to_bytes((number.bit_length() + 7) // 8)

@@ -70,7 +70,7 @@ def test_every_openapi_reference_resolves():
 def test_openapi_operations_have_unique_ids_and_error_responses():
     """Operation ids become function names in generated clients."""
     names = [operation["operationId"] for _, _, operation in operations()]
-    assert len(set(names)) == len(names) == 19
+    assert len(set(names)) == len(names) == 23
     assert {path for _, path, _ in operations()} == {
         DOCUMENTS_ROUTE,
         DOCUMENT_BY_ID_ROUTE,
@@ -82,6 +82,7 @@ def test_openapi_operations_have_unique_ids_and_error_responses():
         ERASURE_ROUTE,
         "/subjects/documents",
         "/keys/hash",
+        *("/secrets", "/secrets/take", "/secrets/status", "/secrets/withdraw"),
     }
     for _, _, operation in operations():
         assert {"400", "405", "429", "503"} <= set(operation["responses"])
@@ -93,7 +94,7 @@ def test_every_error_code_is_documented_for_some_operation():
     described = json.dumps(OPENAPI["paths"])
     assert {code for code in CATALOGUE if f"`{code}`" not in described} == {
         *("no-such-page", "not-implemented", "http-version-not-supported"),
-        *("corrupt-record", "node-lost", "no-answer"),
+        *("node-lost", "no-answer"),
     }
 
 

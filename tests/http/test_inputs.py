@@ -24,7 +24,19 @@ BODIES = {
     "/subjects/erase": {"subject": "ann"},
     "/subjects/documents": {"subject": "ann"},
     "/keys/hash": {"keys": ["old"]},
+    "/secrets": {"content": "x", "purpose": "p", "expires_at": "2026-01-01T00:30:00Z"},
 }
+
+
+async def body_for(served, route):
+    """Return the fields of a request. One about a secret first creates that secret."""
+    if not route.startswith("/secrets/"):
+        return BODIES.get(route, {})
+    made = (await served.call("POST", "/secrets", json.dumps(BODIES["/secrets"]).encode())).json(
+        dict
+    )
+    by_ticket = {"ticket": made["ticket"], "purpose": "p"}
+    return by_ticket if route == "/secrets/take" else {"handle": made["handle"]}
 
 
 @pytest.fixture(params=[nullcontext, without_core], ids=["core", "no core"])
@@ -39,11 +51,12 @@ async def send(served, write, parameter="", **headers):
     route, method = write
     served.store.records.clear()
     old = await served.call("PUT", "/objects/old", b"x", Stele_Subject="ann")
+    fields = await body_for(served, route)
     before = dict(served.store.records)
     path = route.format(id=old.json(dict)["id"], key="new" if method == "PUT" else "old")
     needs_key = write in (("/documents", "DELETE"), ("/documents/take", "POST"))
     query = "&".join(filter(None, ["key=old" * needs_key, parameter]))
-    body = None if method == "DELETE" else json.dumps(BODIES.get(route, {})).encode()
+    body = None if method == "DELETE" else json.dumps(fields).encode()
     response = await served.call(method, f"{path}?{query}".rstrip("?"), body, **headers)
     assert response.status < 300 or served.store.records == before
     return response

@@ -50,6 +50,7 @@ async def test_returns_the_live_documents_of_the_tokens_tenant():
         as_read = (await served.call("GET", "/documents?key=live", **shop)).json(dict)
         assert response.json(dict) == {
             "documents": [as_read | {"key": "live"}],
+            "secrets": [],
             "cursor": None,
             "complete": True,
             "unsearched_partitions": 0,

@@ -497,7 +497,7 @@ def test_client_parses_responses_of_other_releases():
 
 #: Response fields that may be nil.
 OPTIONAL = {Op.FETCH: [1], Op.READ: [0], Op.READ_HERE: [0], Op.TAKE: [0, 1], Op.RESERVE: [1]}
-OPTIONAL |= {Op.ERASE_SUBJECT: [7, 8]}
+OPTIONAL |= {Op.ERASE_SUBJECT: [7, 8], Op.TAKE_SECRET: [0, 1], Op.REPORT_SECRET: [1]}
 #: The types of these responses accept a later release's further fields.
 EXTENSIBLE = (Op.SUMMARY, Op.ERASE, Op.ERASURE_PROGRESS, Op.ERASE_SUBJECT)
 #: These responses may end early.

@@ -58,12 +58,6 @@ EXEMPTIONS: Final = {
         "While most clocks are wrongly ahead, a put can replace a value that has not really "
         "expired.",
     ),
-    "unread_delete": Exemption(
-        "a delete that could read neither the document nor a majority blocks an expired key",
-        "consistency.md",
-        "A delete that can read neither the document nor a majority of its replicas takes the key "
-        "for unused, even if the document has expired.",
-    ),
     "weak_loser": Exemption(
         "a create below a majority is stored before it is rejected for its key",
         "consistency.md",

@@ -21,7 +21,7 @@ commands, through ``commands.py``; ``swarm.py`` draws all that from a seed, and 
 plays it.
 
 Checks: ``invariants.py`` watches every commit, with ``atlas.py`` and ``erasure_marks.py``;
-``reachability.py`` decides whether a request could read its replicas;
+``reachability.py`` decides whether a request was cut off from its replicas;
 ``convergence.py`` waits until replicas agree, and ``progress.py`` then uses every key and document;
 ``run.py`` runs and checks a scenario, and ``messages.py`` helps to explain a failure.
 ``sometimes.py`` counts rare paths, ``ablations`` removes safeguards, and ``crash_points.py`` cuts

@@ -143,8 +143,8 @@ class DiskWatch:
         self.ahead_since_s = {}
         #: When faults started or ended, in order.
         self.faults_s = []
-        #: The deletes whose machine could read a majority of the replicas when they started.
-        self.started_unhindered = set()
+        #: The deletes whose machine was cut off from most of the replicas when they started.
+        self.started_cut_off = set()
         self.holdings = Holdings()
         #: All documents that ever had a content.
         self.ids_of = {}

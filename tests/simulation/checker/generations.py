@@ -2,7 +2,8 @@
 
 Only a request or a TTL can explain the end of a document; which record the product prefers explains
 nothing. The disks only narrow that down: a request counts from when it had stored something, so a
-delete with an unknown outcome and no tombstone explains nothing either.
+delete with an unknown outcome and no tombstone explains nothing either. Nor does a delete whose
+tombstone has been purged, or one that could reach neither a majority nor a live document.
 
 Rules
 -----
@@ -31,9 +32,9 @@ from math import inf
 from docservice.keys import KeyNotFound, UnchangedPutResult
 from docservice.outcomes import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
-from kvnode.model.record import Create, Tombstone, TombstoneMark
+from kvnode.model.record import Create, Tombstone
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S
-from tests.simulation.checker.history import Kind, Violation
+from tests.simulation.checker.history import Kind, NoAnswer, Violation
 from tests.simulation.checker.outcomes import may_lose_late
 
 #: After a restart or a jump of the clocks, nodes remove nothing for at most this long.
@@ -142,7 +143,10 @@ class _Key:
         self.tombstones = {one: at_s for one, at_s in stored.items() if isinstance(one, Tombstone)}
         self.purged_s = evidence.purged_tombstones_s.get(self.document_id, {})
         self.first_fault_s = min(evidence.faults_s, default=inf)
-        self.deletes = [op for op in operations if op.may_delete and not op.refused]
+        deletes = [op for op in operations if op.may_delete and not op.refused]
+        #: The deletes that had to be rejected, and so explain nothing.
+        self.void_deletes = [op for op in deletes if self._must_store_nothing(op, stored)]
+        self.deletes = [op for op in deletes if op not in self.void_deletes]
         self.attempts = {}
         for op in operations:
             if op.kind is Kind.CREATE:
@@ -165,11 +169,38 @@ class _Key:
     def _deletes_stored(self, document):
         """Yield each delete with each tombstone by which it may affect a document, and its time."""
         for tombstone, at_s in self.tombstones.items():
-            is_current = self.purged_s.get(tombstone, inf) > document.stored_s
+            is_current = self._tombstone_purge_s(tombstone) > document.stored_s
             if is_current and tombstone.generation >= document.generation:
                 for op in () if is_expiry(tombstone) else self.deletes:
                     if op.invoked_s <= at_s:
                         yield op, tombstone, at_s
+
+    def _tombstone_purge_s(self, tombstone):
+        """Return when a disk first purged a tombstone, or another one that outlasts it.
+
+        A merge or an erasure changes a tombstone, so a disk may never purge its first form.
+        """
+        purges_s = [
+            at_s
+            for purged, at_s in self.purged_s.items()
+            if at_s >= self.tombstones[tombstone] and purged.purge_at_ms >= tombstone.purge_at_ms
+        ]
+        return min(purges_s, default=inf)
+
+    def _must_store_nothing(self, delete, stored):
+        """Whether a delete had no majority while it ran, and the key had no live document."""
+        has_responded = not isinstance(delete.answer, NoAnswer | None)
+        evidence, until_s = self.evidence, delete.answered_s if has_responded else inf
+        started_ms = self.bounds.start_ms + 1000 * (delete.invoked_s - self.bounds.clock_error_s)
+        creates = [
+            one for one, at_s in stored.items() if isinstance(one, Create) and at_s <= until_s
+        ]
+        return (
+            delete in evidence.started_cut_off
+            and not any(delete.invoked_s < at_s < until_s for at_s in evidence.faults_s)
+            and not self.has_wrong_clock(delete)
+            and all(0 < create.expires_at_ms < started_ms for create in creates)
+        )
 
     # Verdicts -----------------------------------------------------------------------------
 
@@ -385,20 +416,6 @@ class _Key:
             [span for span in spans if delete.is_implied or span[0] == delete.via]
         )
 
-    def could_read(self, delete):
-        """Whether a delete could read from a majority of the replicas for as long as it ran.
-
-        A session may also reject the replicas' records as too old.
-        """
-        until_s, faults_s = delete.answered_s or inf, self.evidence.faults_s
-        if until_s < self.first_fault_s:
-            return True
-        return (
-            delete in self.evidence.started_unhindered
-            and not any(delete.invoked_s <= at_s <= until_s for at_s in faults_s)
-            and all(before.document_id != self.document_id for before in delete.heard_before)
-        )
-
     def has_misdated_token(self, op, earlier):
         """Whether only a session links two operations, and a wrong clock has handled its token."""
         if self._overlaps_quorum(op, earlier) or earlier not in op.heard_before:
@@ -612,36 +629,10 @@ def _rejections(key):
             # A clock that is behind takes an expired document for live, and so deletes it.
             deletes = [delete for delete in key.deletes if delete.invoked_s <= op.answered_s]
             holds_key = not key.bounds.reuses_deleted_keys
-            if not key.exempt(
-                wrong_clock=holds_key and any(map(key.is_misdated, deletes)),
-                unread_delete=holds_key and any(_may_have_read_nothing(key, d) for d in deletes),
-            ):
+            if not key.exempt(wrong_clock=holds_key and any(map(key.is_misdated, deletes))):
                 yield from key.violation("I36", f"the key is blocked: {op}")
         if isinstance(op.answer, IdempotencyKeyReused):
             yield from _lost_put(key, op)
-
-
-def _may_have_read_nothing(key, delete):
-    """Whether a delete without its replicas may have forgotten that its document had expired."""
-    expired = {t.created_at_ms for t in key.tombstones if t.expiry_mark is TombstoneMark.EXPIRED}
-
-    def is_unmarked(tombstone):
-        # The merge of an unmarked tombstone with an earlier, marked one gets this mark.
-        if tombstone.expiry_mark is TombstoneMark.EXPIRING:
-            return tombstone.created_at_ms in expired
-        return not tombstone.expiry_mark
-
-    unmarked_s = [
-        at_s
-        for tombstone, at_s in key.tombstones.items()
-        if not (tombstone.generation or tombstone.expires_at_ms) and is_unmarked(tombstone)
-    ]
-    return (
-        delete.kind is Kind.DELETE
-        and not (delete.by_key or delete.is_implied)
-        and not key.could_read(delete)
-        and any(_may_have_stored(delete, at_s) for at_s in unmarked_s)
-    )
 
 
 def _may_have_stored(delete, at_s):
@@ -650,7 +641,7 @@ def _may_have_stored(delete, at_s):
 
 
 def _overlooks_expiry(key, tombstone, stored_s):
-    """Whether a tombstone takes a key for unused, although a majority had its expired document."""
+    """Whether a tombstone takes a key for unused, which its delete had no reason to do."""
     if tombstone.created_at_ms != tombstone.deleted_at_ms or tombstone.expiry_mark:
         return False
 
@@ -658,7 +649,8 @@ def _overlooks_expiry(key, tombstone, stored_s):
         return record.tombstone is None and 0 < record.expires_at_ms <= tombstone.deleted_at_ms
 
     deletes = [op for op in key.deletes if _may_have_stored(op, stored_s)]
-    return bool(deletes) and all(
+    is_void = any(_may_have_stored(op, stored_s) for op in key.void_deletes)
+    return (is_void or bool(deletes)) and all(
         not op.is_implied
         and key.majority_has(op, has_expired)
         and key.majority_has(op, has_expired, stored_s)

@@ -11,7 +11,7 @@ from docservice.outcomes import CreateSuccess, DocumentDeleted, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, WriteTimeout
 from kvnode.model import record
 from kvnode.model.codec import encode
-from kvnode.model.record import Create, Record, Tombstone, TombstoneMark, merge
+from kvnode.model.record import Create, Record, Tombstone, merge
 from kvnode.storage.keys import record_key
 from kvnode.store import ReadOptions, ReadResult, WriteOptions, WriteResult
 from kvnode.topology.rings import build_initial_rings
@@ -90,7 +90,7 @@ def holdings_of(steps, reached, purged):
 def evidence_of(
     steps, *, reuses=True, purged=None, wrong_clocks=(), faults_s=(100,), reached=None, cut_off=()
 ):
-    """Return what the simulation would know. The machines in ``cut_off`` can read no replica."""
+    """Return what the simulation would know. The machines in ``cut_off`` reach no majority."""
     regions = {"a1": "a", "b1": "b"}
     return SimpleNamespace(
         bounds=replace(
@@ -100,7 +100,7 @@ def evidence_of(
         purged_tombstones_s={ID: purged or {}},
         wrong_clocks=wrong_clocks,
         faults_s=faults_s,
-        started_unhindered={op for op, _ in steps if op.via not in cut_off},
+        started_cut_off={op for op, _ in steps if op.via in cut_off},
         holdings=holdings_of(steps, reached or {}, purged or {}),
         replica_sets=lambda _, region, *__: [replicas_of(region)],
         level_s=inf,
@@ -282,21 +282,47 @@ def test_ttl_of_a_value_that_is_dated_ahead_counts_from_its_request(read_s, verd
 
 @pytest.mark.parametrize("is_merged", [False, True])
 @pytest.mark.parametrize(
-    ("how", "verdict"),
-    [
-        ({}, "I36"),
-        ({"faults_s": ()}, "I36"),
-        ({"cut_off": ["a1"]}, "unread_delete"),
-        ({"faults_s": [500.2]}, "unread_delete"),
-    ],
+    "how",
+    [{}, {"faults_s": ()}, {"cut_off": ["a1"]}, {"faults_s": [500.2]}],
     ids=["long after a fault", "without a fault", "cut off", "a fault starts meanwhile"],
 )
-def test_delete_blocks_an_expired_key_only_if_it_cannot_read_the_replicas(is_merged, how, verdict):
+def test_delete_never_blocks_an_expired_key(is_merged, how):
     blind = Tombstone(ms(500), ms(600)).naming(None)
     stone = replace(blind, created_at_ms=BRIEF.created_at_ms) if is_merged else blind
     op, _ = request(Kind.DELETE, 500, WriteResult(Record(tombstone=stone), 3, 3, 3, 0), quorum=3)
     steps = [put(BRIEF), (replace(op, by_key=False), stone), put(document(b"y", 505, 1), DELETED)]
-    assert verdicts(steps, reuses=False, **how) == {verdict}
+    assert verdicts(steps, reuses=False, **how) == {"I36"}
+
+
+@pytest.mark.parametrize(
+    ("before", "how", "verdict"),
+    [
+        ([], {"cut_off": ["a1"]}, {"I1"}),
+        ([put(BRIEF)], {"cut_off": ["a1"]}, {"I1"}),
+        ([], {}, set()),
+        ([], {"cut_off": ["a1"], "faults_s": [50.2]}, set()),
+        ([put(document(b"x", 0, ttl_s=55))], {"cut_off": ["a1"]}, set()),
+    ],
+    ids=["unused", "expired", "a majority", "a fault ends meanwhile", "a live document"],
+)
+def test_failed_delete_explains_a_later_loss_only_if_it_may_have_read_enough(before, how, verdict):
+    """The delete gets 504, and its tombstone stays on one replica until after the put."""
+    stone = Tombstone(ms(50), ms(150)).naming(None)
+    steps = [*before, request(Kind.DELETE, 50, UNKNOWN, stone), put(document(b"later", 70))]
+    assert verdicts(steps, Record(tombstone=stone), 80, reached={stone: 1}, **how) == verdict
+
+
+@pytest.mark.parametrize(("purged_s", "verdict"), [(115, {"I1"}), (125, {"unseen_delete"})])
+def test_delete_explains_no_loss_once_any_form_of_its_tombstone_was_purged(purged_s, verdict):
+    """A stale hint expires, and its tombstone renews the purged one on a single replica."""
+    second = document(b"y", 10, 1, ttl_s=40)
+    deleted = delete(12, second, quorum=1)
+    erased = replace(deleted[1], erased=True)
+    renewed = tombstone(second, 50, erased=True)
+    steps = [put(BRIEF), put(second), deleted, on_disk(51, erased), on_disk(52, renewed)]
+    steps.append(put(document(b"z", 120)))
+    how = {"purged": {erased: purged_s}, "reached": dict.fromkeys([deleted[1], erased, renewed], 1)}
+    assert verdicts(steps, Record(tombstone=renewed), 130, **how) == verdict
 
 
 @pytest.mark.parametrize(
@@ -372,4 +398,4 @@ def test_delete_of_a_conflicts_loser_is_delivered_only_with_its_tombstone(winner
 def test_checker_imports_only_data_types_from_the_merge_rules():
     imported = vars(generations).values()
     shared = {one for one in imported if getattr(one, "__module__", "") == record.__name__}
-    assert shared == {Create, Tombstone, TombstoneMark}
+    assert shared == {Create, Tombstone}

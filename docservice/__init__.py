@@ -17,7 +17,8 @@
     creation.py        the ids and the records of new documents
     consistency.py     how many replicas a request needs
     session.py         read-your-writes session tokens
-    session_rules.py   what a session proves about a document
+    session_judge.py   what a session's entry means for a replica's record
+    session_rules.py   writes a session's entries, and consults the judge
     session_masking.py keeps a token from revealing content
     session_loss.py    finds out whether the cluster has lost what a session has seen
     events.py          logs creates and deletes

@@ -36,6 +36,7 @@ from docservice.session import (
     Session,
     SessionEntry,
 )
+from docservice.session_judge import CHECK_LOSS, DELETED, QUORUM, WRITE
 from docservice.session_loss import LossCheck
 from docservice.session_rules import SessionRules
 from docservice.tenants import TenantStore
@@ -89,7 +90,7 @@ class Creates:
         #: May be empty in the in-memory server for tests, which then accepts any home.
         self._regions = settings.region_names
         self._build_records = select_record_builder()
-        self._loss_check = LossCheck(store, settings, clock)
+        self._loss_check = LossCheck(store, settings, sessions, clock)
 
     def create(
         self,
@@ -194,8 +195,8 @@ class Creates:
             if (
                 entry is not None
                 and entry.deleted
-                and not self._sessions.may_have_been_purged(entry)
                 and not options.reuses_key
+                and self._sessions.judge(document_id, entry, None, QUORUM) is DELETED
             ):
                 return IdempotencyKeyDeleted(self._sessions.deleted_message(document_id, entry))
         return None
@@ -225,7 +226,7 @@ class Creates:
         stored = await self._store.create(EncodedRecords(flat), options, deadline_s)
         if options.has_idempotency_key:
             stored = list(stored)
-            entries = list(map(_superseding_entry, creations, built, stored))
+            entries = list(map(self._superseding_entry, creations, built, stored))
             if any(entries):
                 stored = await run_concurrently(
                     self._fail_unless_lost(session, document_id, entry, result, deadline_s)
@@ -234,6 +235,20 @@ class Creates:
                     )
                 )
         return self._build_and_log_create_results(creations, built, stored)
+
+    def _superseding_entry(
+        self,
+        creation: _CreateBatchItem,
+        built: tuple[DocumentId, Create],
+        result: WriteResultOrError,
+    ) -> SessionEntry | None:
+        """Return the session's entry if it has a later state than a successful write (rule 4)."""
+        (_, session, _), (document_id, _) = creation, built
+        entry = session.get_document_entry(document_id)
+        if entry is None or not isinstance(result, WriteResult):
+            return None
+        verdict = self._sessions.judge(document_id, entry, result.record, WRITE)
+        return entry if verdict is CHECK_LOSS else None
 
     async def _fail_unless_lost(
         self,
@@ -289,18 +304,6 @@ class Creates:
                 ended = ended_record_of(result)
                 session.add_entry(document_id, self._sessions.entry_for_deletion(ended))
         return results
-
-
-def _superseding_entry(
-    creation: _CreateBatchItem, built: tuple[DocumentId, Create], result: WriteResultOrError
-) -> SessionEntry | None:
-    """Return the session's entry if it has a later state than a successful write (rule 4)."""
-    (_, session, _), (document_id, _) = creation, built
-    entry = session.get_document_entry(document_id)
-    if entry is None or not isinstance(result, WriteResult):
-        return None
-    create = result.record.create
-    return entry if create is not None and entry.supersedes(create) else None
 
 
 def _to_create_result(

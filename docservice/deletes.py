@@ -51,6 +51,7 @@ from docservice.outcomes import (
 )
 from docservice.reads import Reads
 from docservice.session import Session, SessionEntry
+from docservice.session_judge import SERVE, WRITE
 from docservice.session_loss import LossCheck
 from docservice.session_rules import SessionRules
 from docservice.tenant_check import belongs_to_other_tenant, is_own_document
@@ -123,7 +124,7 @@ class Deletes:
         self._receipt_signer = receipt_signer
         self._local_replica, self._events = local_replica, events
         self._copies = settings.replication.copies
-        self._loss_check = LossCheck(store, settings, clock)
+        self._loss_check = LossCheck(store, settings, sessions, clock)
         self._reuses_deleted_keys = settings.documents.reuse_deleted_keys
         self._tombstone_retention_ms = int(settings.lifecycle.tombstone_retention_s * 1000)
         self._clock_skew_ms = int(settings.lifecycle.clock_skew_max_s * 1000)
@@ -194,7 +195,10 @@ class Deletes:
         return (
             wanted.generation in ((None, generation) if generation else _FIRST_GENERATION)
             and wanted.created_at_ms in (None, FROM_SESSION, live.create.created_at_ms)
-            and (entry is None or entry.generation <= generation)
+            and (
+                entry is None
+                or self._sessions.judge(wanted.document_id, entry, live, WRITE) is SERVE
+            )
             and not self._is_gone_for_session(wanted, entry, live)
             and not self._reuses_deleted_keys
             and self._local_replica.has_no_successor(live)

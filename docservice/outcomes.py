@@ -76,6 +76,16 @@ class SessionUnreachable(Unavailable):
 
     code = "session-unreachable"
 
+    @classmethod
+    def in_transit(cls, acked: int, required: int) -> "SessionUnreachable":
+        """Return the error for replicas that have responded, but lack the session's document."""
+        return cls(
+            "the session token shows that the document was created, but no replica that "
+            "responded has received it yet",
+            acked=acked,
+            required=required,
+        )
+
 
 class ContentTooLarge(StoreError):
     """The content exceeds ``documents.content_bytes_max``."""

@@ -14,19 +14,17 @@ Rules
 -----
 1. Whether a document has expired is computed each time its record is read. A document therefore
    expires everywhere at the same instant, even if its record has not been removed yet.
-2. A client with a session never gets an older state than it has already received. If the session
-   lists the document as deleted, the service reads replicas only to learn the cause, and also
-   responds without them. If the session lists the document as live and the first replicas lack it,
-   more replicas are read. Neither a session nor a single replica proves that a key has no value,
-   because it may have been reused. The exception is a state that the cluster has lost
-   (``docservice.session_loss``).
+2. A client with a session never gets an older state than it has already received, and no single
+   replica proves that a key has no value. ``docservice.session_judge`` decides both. If the session
+   alone proves a delete, the service reads replicas only to learn the cause, and also responds
+   without them.
 3. A document that names another tenant counts as absent (``docservice.tenants``).
 """
 
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import msgspec
 
@@ -35,6 +33,17 @@ from docservice.outcomes import DocumentDeleted, DocumentNotFound, FoundDocument
 from docservice.session import (
     Session,
     SessionEntry,
+)
+from docservice.session_judge import (
+    ABSENT,
+    CHECK_LOSS,
+    DELETED,
+    MINORITY,
+    NOT_LOST,
+    QUORUM,
+    READ_MORE,
+    SERVE,
+    START,
 )
 from docservice.session_loss import LossCheck
 from docservice.session_rules import SessionRules
@@ -46,7 +55,6 @@ from kvnode.model.codec import HEADER_BYTES, encode
 from kvnode.model.record import (
     Create,
     Record,
-    Status,
 )
 from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.runtime.ports import Clock
@@ -59,7 +67,6 @@ from kvnode.store import (
 from kvnode.topology.ids import (
     DocumentId,
     PartitionId,
-    is_derived_from_key,
 )
 from kvnode.topology.settings import ClusterSettings
 from kvnode.tracing import CURRENT_SPAN
@@ -107,9 +114,9 @@ class Reads:
         local_replica: LocalReplica | None,
     ) -> None:
         self._store, self._sessions, self._local_replica = store, sessions, local_replica
-        self._clock, self._now_s, self._now_ms = clock, clock.monotonic_s, clock.now_ms
+        self._now_s, self._now_ms = clock.monotonic_s, clock.now_ms
         self._copies = settings.replication.copies
-        self._loss_check = LossCheck(store, settings, clock)
+        self._loss_check = LossCheck(store, settings, sessions, clock)
         #: The latency histograms by quorum. The store counts only full reads.
         self._histograms = None if counts is None else counts.local_quorum_histograms["read"]
         self._read_live: Any = None
@@ -190,112 +197,72 @@ class Reads:
 
         Raises DocumentNotFound, DocumentDeleted, SessionUnreachable, or an error of the store.
         """
-        entry = session.get_document_entry(document_id)
+        entry, sessions = session.get_document_entry(document_id), self._sessions
         if entry is not None:
-            await self.raise_if_finally_deleted(document_id, entry, options, deadline_s)
+            if sessions.judge(document_id, entry, None, START) is DELETED:
+                await self.raise_deleted(document_id, entry, options, deadline_s)
             options = msgspec.structs.replace(options, version_seen_by_client=entry.seen_version)
         try:
             fetched = await self._store.read(document_id, options, deadline_s)
-            is_minority = fetched.required <= fetched.copies // 2
-            if is_minority and self._may_be_stale(document_id, fetched.record, entry):
-                majority = at_least_majority(options, self._copies)
-                # The client has asked for one replica, so it does not fail for want of more. A
-                # delete that follows this read needs some of the time too.
-                until_s = attempt_deadline_s(self._clock.monotonic_s(), deadline_s)
-                with suppress(Unavailable):
-                    confirmed = await self._store.read(document_id, majority, until_s)
-                    fetched = confirmed if confirmed.record is not None else fetched
         except Unavailable as error:
             if entry is None or entry.deleted or isinstance(error, ReadTimeout):
                 raise
             counts = {"acked": error.acked, "required": error.required}
             raise SessionUnreachable(error.detail, **counts) from error
-        if entry is not None and self._may_be_lost(document_id, entry, fetched):
+        stage = MINORITY if fetched.required <= fetched.copies // 2 else QUORUM
+        verdict = sessions.judge(document_id, entry, fetched.record, stage)
+        if verdict is READ_MORE:
+            fetched = await self._read_majority(document_id, options, deadline_s) or fetched
+            verdict = sessions.judge(document_id, entry, fetched.record, QUORUM)
+        if verdict is CHECK_LOSS:
+            assert entry is not None
             left = await self._loss_check.drop_if_lost(session, document_id, entry, deadline_s)
             entry, fetched = (entry, fetched) if left is None else (None, left)
+            verdict = sessions.judge(document_id, entry, fetched.record, NOT_LOST)
         record, acked, required = fetched.record, fetched.response_count, fetched.required
-        if record is not None and self._store.names_other_tenant(record.create):
+        if verdict is ABSENT or (record and self._store.names_other_tenant(record.create)):
             raise DocumentNotFound(acked=acked, required=required)
-        if (
-            entry is not None
-            and entry.is_newer_than(record)
-            and not self._sessions.may_have_been_purged(entry)
-        ):
-            # No replica has the document, and it cannot have been purged yet, so it must still be
-            # in transit to them.
-            raise SessionUnreachable(
-                "the session token shows that the document was created, but no replica that "
-                "responded has received it yet",
-                acked=acked,
-                required=acked,
-            )
+        if verdict is SERVE:
+            assert record is not None
+            assert record.create is not None
+            sessions.record_live(session, document_id, record.create, self._now_ms())
+            return FoundDocument(record.create, fetched)
+        if verdict is READ_MORE:
+            raise SessionUnreachable.in_transit(acked, acked)
         if record is None:
-            if (
-                entry is not None
-                and entry.deleted
-                and not self._sessions.may_have_been_purged(entry)
-            ):
-                reason = self._sessions.deleted_message(document_id, entry)
-                raise DocumentDeleted(reason, acked=acked, required=required)
-            raise DocumentNotFound(acked=acked, required=required)
-        create = record.create
-        # An id without a key has no later document, whatever date a wrong clock has given this one.
-        forbidden = (
-            entry is not None
-            and create is not None
-            and (
-                entry.saw_deletion_of(create) if is_derived_from_key(document_id) else entry.deleted
-            )
-        )
-        if create is None or forbidden or record.status(self._clock.now_ms()) is not Status.ACTIVE:
-            seen = self._sessions.entry_for_deletion(record)
-            session.add_entry(document_id, seen)
-            raise self._sessions.deleted_error(document_id, seen, record, acked, required)
-        self._sessions.record_live(session, document_id, create, self._now_ms())
-        return FoundDocument(create, fetched)
+            assert entry is not None
+            reason = sessions.deleted_message(document_id, entry)
+            raise DocumentDeleted(reason, acked=acked, required=required)
+        seen = sessions.entry_for_deletion(record)
+        session.add_entry(document_id, seen)
+        raise sessions.deleted_error(document_id, seen, record, acked, required)
 
-    async def raise_if_finally_deleted(
-        self, document_id: DocumentId, entry: SessionEntry, options: ReadOptions, deadline_s: float
-    ) -> None:
-        """Raise DocumentDeleted if a session proves a delete. The replicas supply the cause."""
+    async def _read_majority(
+        self, document_id: DocumentId, options: ReadOptions, deadline_s: float
+    ) -> ReadResult | None:
+        """Return the record that a majority has, or None if it has none or cannot be read.
+
+        The client has asked for one replica, so it does not fail for want of more.
+        """
+        majority = at_least_majority(options, self._copies)
+        # A delete that follows this read needs some of the time too.
+        until_s = attempt_deadline_s(self._now_s(), deadline_s)
         try:
-            self._sessions.raise_if_finally_deleted(document_id, entry)
-        except DocumentDeleted:
-            if not self._store.has_endings:
-                raise
+            confirmed = await self._store.read(document_id, majority, until_s)
+        except Unavailable:
+            return None
+        return confirmed if confirmed.record is not None else None
+
+    async def raise_deleted(
+        self, document_id: DocumentId, entry: SessionEntry, options: ReadOptions, deadline_s: float
+    ) -> NoReturn:
+        """Raise DocumentDeleted for a delete that a session proves. Replicas supply the cause."""
+        record = None
+        if self._store.has_endings:
             until_s = attempt_deadline_s(self._now_s(), deadline_s)
-            try:
+            # The session alone decides the response, so after an error only the cause is unknown.
+            with suppress(StoreError):
                 record = (await self._store.read(document_id, options, until_s)).record
-            except StoreError:
-                # The session alone decides the response, so only the cause stays unknown.
-                record = None
-            if record is None or self._store.names_other_tenant(record.create):
-                raise
-            raise DocumentDeleted(ending=record.ending(self._now_ms())) from None
-
-    def _may_be_lost(
-        self, document_id: DocumentId, entry: SessionEntry, fetched: ReadResult
-    ) -> bool:
-        """Return whether the replicas lack a session's state, and its client would be stuck.
-
-        An id without a key is never used again, so it can stay deleted for the session.
-        """
-        if not entry.contradicts(fetched.record):
-            return False
-        if entry.deleted:
-            return is_derived_from_key(document_id)
-        return not self._sessions.may_have_been_purged(entry)
-
-    def _may_be_stale(
-        self, document_id: DocumentId, record: Record | None, entry: SessionEntry | None
-    ) -> bool:
-        """Return whether a read has found a dead document whose key may have a later one.
-
-        A document also counts as dead if only the session has seen its end.
-        """
-        if record is None:
-            return False
-        now_ms, create = self._now_ms(), record.create
-        has_seen_end = entry is not None and create is not None and entry.saw_deletion_of(create)
-        is_dead = has_seen_end or record.status(now_ms) is not Status.ACTIVE
-        return is_dead and is_derived_from_key(document_id)
+        if record is None or self._store.names_other_tenant(record.create):
+            raise DocumentDeleted(self._sessions.deleted_message(document_id, entry))
+        raise DocumentDeleted(ending=record.ending(self._now_ms()))

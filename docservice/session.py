@@ -2,6 +2,7 @@
 
 A client has *seen* a document's state if a response reported that the document is live or deleted.
 A session token lists those states, so that no node later returns an older one.
+``docservice.session_judge`` compares them with the replicas' records.
 
 The client sends the token of its last response with its next request, to any node.
 
@@ -91,7 +92,7 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
     @property
     def position(self) -> tuple[int, int]:
         """Orders the generations of a key."""
-        return _position(self.generation, self.created_at_ms)
+        return position_of(self.generation, self.created_at_ms)
 
     @property
     def observed_before_ms(self) -> int:
@@ -111,49 +112,9 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
         """Return whether a document of this time has started the key's generations again."""
         return created_at_ms > max(self.id_reuse_cutoff_ms, self.created_at_ms)
 
-    def is_newer_than(self, record: Record | None) -> bool:
-        """Return whether a replica's ``record`` is stale compared with what the client has seen.
 
-        That is the case if the client saw a live document, and the record is missing or holds a
-        superseded version of it.
-        """
-        seen_create = self.seen_version
-        return seen_create is not None and not seen_create.is_satisfied_by(record)
-
-    def may_hide_unexpired_document(self, slowest_now_ms: int) -> bool:
-        """Return whether a faster clock may have shown the client a document as expired."""
-        return self.deleted and self.observed_before_ms > slowest_now_ms
-
-    def contradicts(self, record: Record | None) -> bool:
-        """Return whether ``record`` lacks a create or a delete that the client has seen."""
-        if self.is_newer_than(record):
-            return True
-        if record is None or record.create is None or record.tombstone is not None:
-            return False
-        # An expiry is not stored, so its record looks the same to a slower clock.
-        saw_expiry = self.deleted and record.has_expired(self.observed_before_ms)
-        return self.supersedes(record.create) and not saw_expiry
-
-    def saw_deletion_of(self, create: Create) -> bool:
-        """Return whether a read must hide ``create``, because the client has seen it deleted.
-
-        A newer document that reuses the same idempotency key is not hidden.
-        """
-        return (
-            self.deleted
-            and create.created_at_ms <= self.id_reuse_cutoff_ms
-            and _position(create.generation, create.created_at_ms) <= self.position
-        )
-
-    def supersedes(self, create: Create) -> bool:
-        """Return whether the client has seen the delete of ``create``, or a later generation."""
-        return self.saw_deletion_of(create) or (
-            create.created_at_ms <= self.id_reuse_cutoff_ms
-            and _position(create.generation, create.created_at_ms) < self.position
-        )
-
-
-def _position(generation: int, created_at_ms: int) -> tuple[int, int]:
+def position_of(generation: int, created_at_ms: int) -> tuple[int, int]:
+    """Return the sort key of a generation, as far as a session token can hold it."""
     highest = VersionSeenByClient.GENERATION_MAX
     return (generation, 0) if generation < highest else (highest, created_at_ms)
 

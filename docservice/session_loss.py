@@ -17,6 +17,8 @@ Rules
 from collections.abc import Callable
 
 from docservice.session import Session, SessionEntry
+from docservice.session_judge import CHECK_LOSS, QUORUM
+from docservice.session_rules import SessionRules
 from docservice.tenants import TenantStore
 from kvnode.errors import StoreError
 from kvnode.model.record import Record
@@ -29,8 +31,10 @@ from kvnode.topology.settings import ClusterSettings
 class LossCheck:
     """Checks the session entries of one tenant's clients against the whole cluster."""
 
-    def __init__(self, store: TenantStore, settings: ClusterSettings, clock: Clock) -> None:
-        self._store, self._now_s = store, clock.monotonic_s
+    def __init__(
+        self, store: TenantStore, settings: ClusterSettings, sessions: SessionRules, clock: Clock
+    ) -> None:
+        self._store, self._sessions, self._now_s = store, sessions, clock.monotonic_s
         copies = settings.replication.copies
         self._replica_count = copies * len(settings.region_names)
         self._everywhere = ReadOptions(
@@ -44,9 +48,13 @@ class LossCheck:
 
         Returns None if the state exists, or may exist.
         """
+
+        def lacks_state(record: Record | None) -> bool:
+            return self._sessions.judge(document_id, entry, record, QUORUM) is CHECK_LOSS
+
         until_s = attempt_deadline_s(self._now_s(), deadline_s)
         try:
-            fetched = await self.confirm_lack(document_id, entry.contradicts, until_s)
+            fetched = await self.confirm_lack(document_id, lacks_state, until_s)
         except StoreError:
             # The caller fails the request with the session's own error, which names the remedy.
             return None

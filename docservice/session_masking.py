@@ -8,12 +8,10 @@ Rules
 -----
 1. The cluster's secret and the rest of the row select a permutation of the prefixes. An XOR would
    not do, because two rivals have the same rest, and one's token would then decrypt the other's.
-2. Release 0.4 accepts only rows of its own layout, and takes every prefix for a plain one. It
-   compares a prefix only if the creation times are equal, and accepts any earlier document. So a
-   masked row is dated one millisecond later. The exception is the highest generation that a row can
-   hold, where 0.4 requires the same time or a later one, and ignores the prefix.
-3. A masked row is marked by the top bit of its observation time, which 0.4 uses only to sort rows.
-   The other bits count from the year 2004, so they last until 2072.
+2. A masked row is dated one millisecond later, unless it has the highest generation that a row can
+   hold. That kept release 0.4 from comparing a masked prefix, and tokens in use still have it.
+3. A masked row is marked by the top bit of its observation time. Clients may still hold
+   unmasked rows. The other bits count from the year 2004, so they last until 2072.
 
 Sources: Naor and Reingold, "On the construction of pseudorandom permutations", 1999 (the Feistel
 network); Dietzfelbinger, "Universal hashing and k-wise independent random variables via integer

@@ -1,7 +1,7 @@
-"""``SessionRules`` records in a session what a client has seen, and decides what that proves.
+"""``SessionRules`` records in a session what a client has seen, and words the errors that follow.
 
-``docservice.session`` defines the entries and their encoding. An entry proves a delete only until
-the tombstone may have been purged, and never proves that a key has no later document.
+``docservice.session`` defines the entries and their encoding, and ``docservice.session_judge``
+decides what they prove. This class supplies the region, the settings and the time.
 """
 
 from functools import partial
@@ -14,6 +14,7 @@ from docservice.session import (
     entry_for_deleted_document,
     entry_for_live_document,
 )
+from docservice.session_judge import Stage, Verdict, judge
 from kvnode import native
 from kvnode.model.endings import UNKNOWN_ENDING, Ending
 from kvnode.model.record import (
@@ -83,12 +84,12 @@ class SessionRules:
             clock_skew_ms=self._clock_skew_ms,
         )
 
-    def raise_if_finally_deleted(self, document_id: DocumentId, entry: SessionEntry) -> None:
-        # A key may have a later document, even if deleted keys are not reused: a put that missed
-        # the delete may have found the document expired.
-        may_be_reused = is_derived_from_key(document_id)
-        if entry.deleted and not (may_be_reused or self.may_have_been_purged(entry)):
-            raise DocumentDeleted(self.deleted_message(document_id, entry))
+    def judge(
+        self, document_id: bytes, entry: SessionEntry | None, record: Record | None, stage: Stage
+    ) -> Verdict:
+        """Return the verdict on a document's record at the present time."""
+        has_key = is_derived_from_key(document_id)
+        return judge(entry, record, stage, self._now_ms(), self._clock_skew_ms, has_key=has_key)
 
     def deleted_error(
         self, document_id: DocumentId, seen: SessionEntry, record: Record, acked: int, required: int
@@ -112,7 +113,3 @@ class SessionRules:
         return deleted_or_expired_message(
             entry.id_reuse_cutoff_ms, self._now_ms(), entry.generation, ending
         )
-
-    def may_have_been_purged(self, entry: SessionEntry) -> bool:
-        """Whether the document in a session entry may have been purged from the replicas by now."""
-        return self._now_ms() > entry.id_reuse_cutoff_ms + self._clock_skew_ms

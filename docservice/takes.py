@@ -11,7 +11,8 @@ Rules
    its session may have seen that very document deleted.
 4. Every take that erases a document is logged as a delete (``docservice.events``).
 5. A repeated take learns that it has erased the document itself (``kvnode.model.repeats``).
-6. A take that finds only an older state than its session has seen fails, as a read does.
+6. A take that finds only an older state than its session has seen fails, as a read does
+   (``docservice.session_judge``).
 """
 
 from functools import partial
@@ -23,6 +24,16 @@ from docservice.events import DocumentEventLogger, GetLogFields
 from docservice.outcomes import DocumentNotFound, FoundDocument, SessionUnreachable, TakeRepeated
 from docservice.reads import Reads
 from docservice.session import Session, SessionEntry
+from docservice.session_judge import (
+    CHECK_LOSS,
+    DELETED,
+    NOT_LOST,
+    QUORUM,
+    READ_MORE,
+    SERVE,
+    START,
+    TAKEN,
+)
 from docservice.session_loss import LossCheck
 from docservice.session_rules import SessionRules
 from docservice.tenant_check import belongs_to_other_tenant, is_own_document
@@ -30,7 +41,7 @@ from docservice.tenants import TenantStore
 from kvnode.errors import WriteTimeout
 from kvnode.model.codec import decode_without_verifying
 from kvnode.model.endings import Cause, Ending, new_ending
-from kvnode.model.record import Create, Record, Tombstone
+from kvnode.model.record import Record, Tombstone
 from kvnode.model.repeats import find_trace
 from kvnode.runtime.ports import Clock
 from kvnode.runtime.waits import ClientWait
@@ -81,9 +92,8 @@ class Takes:
         self._clock, self._now_ms = clock, clock.now_ms
         self._local_replica, self._events = local_replica, events
         self._copies = settings.replication.copies
-        self._loss_check = LossCheck(store, settings, clock)
+        self._loss_check = LossCheck(store, settings, sessions, clock)
         self._tombstone_retention_ms = int(settings.lifecycle.tombstone_retention_s * 1000)
-        self._clock_skew_ms = int(settings.lifecycle.clock_skew_max_s * 1000)
 
     async def take(self, wanted: Taking) -> FoundDocument:
         """Take a document as ``start`` does, and raise its error."""
@@ -117,10 +127,10 @@ class Takes:
         self, wanted: Taking, checks_tenant: bool, done: ResultCallback[FoundDocument]
     ) -> None:
         entry = wanted.session.get_document_entry(wanted.document_id)
-        # A document that the session has seen deleted may outlive its tombstone's purge time.
-        if entry is not None and not entry.deleted and self._sessions.may_have_been_purged(entry):
-            entry = None
-        if checks_tenant or (entry is not None and entry.deleted):
+        if checks_tenant or (
+            entry is not None
+            and self._sessions.judge(wanted.document_id, entry, None, START) is not SERVE
+        ):
             start_and_report(self._read_and_take(wanted, entry, checks_tenant=checks_tenant), done)
         else:
             self._take(wanted, entry, done)
@@ -134,10 +144,12 @@ class Takes:
         ):
             raise DocumentNotFound(acked=1, required=1)
         if entry is not None:
-            majority = at_least_majority(ReadOptions(1, sloppy=False), self._copies)
-            await self._reads.raise_if_finally_deleted(document_id, entry, majority, deadline_s)
-            if entry.may_hide_unexpired_document(self._now_ms() - self._clock_skew_ms):
-                # The take would erase that document without returning it. The read raises instead.
+            verdict = self._sessions.judge(document_id, entry, None, START)
+            if verdict is DELETED:
+                majority = at_least_majority(ReadOptions(1, sloppy=False), self._copies)
+                await self._reads.raise_deleted(document_id, entry, majority, deadline_s)
+            if verdict is READ_MORE:
+                # The take could erase a document without returning it. The read raises instead.
                 options = ReadOptions(1, sloppy=False, quorum_in_each_region=True)
                 everywhere = msgspec.structs.replace(
                     at_least_majority(options, self._copies), sloppy=False
@@ -166,7 +178,9 @@ class Takes:
         if isinstance(taken, Exception):
             done(taken)
         elif (
-            entry is not None and taken.taken_document is None and entry.is_newer_than(taken.record)
+            entry is not None
+            and taken.taken_document is None
+            and self._sessions.judge(wanted.document_id, entry, taken.record, QUORUM) is CHECK_LOSS
         ):
             start_and_report(self._fail_for_missing_document(wanted, entry, taken), done)
         else:
@@ -180,18 +194,15 @@ class Takes:
     async def _fail_for_missing_document(
         self, wanted: Taking, entry: SessionEntry, taken: TakeResult
     ) -> FoundDocument:
-        """Raise the error of a take that has not found the document that its session has seen."""
+        """Raise the error of a take that has found an older state than its session has seen."""
         left = await self._loss_check.drop_if_lost(
             wanted.session, wanted.document_id, entry, wanted.deadline_s
         )
         if left is not None and left.record in (None, taken.record):
             return self._acknowledge(wanted, None, taken)
-        raise SessionUnreachable(
-            "the session token shows that the document was created, but no replica that "
-            "responded has received it yet",
-            acked=taken.acked,
-            required=taken.required,
-        )
+        if self._sessions.judge(wanted.document_id, entry, taken.record, NOT_LOST) is READ_MORE:
+            raise SessionUnreachable.in_transit(taken.acked, taken.required)
+        return self._acknowledge(wanted, entry, taken)
 
     def _acknowledge(
         self, wanted: Taking, entry: SessionEntry | None, taken: TakeResult
@@ -221,7 +232,10 @@ class Takes:
             self._events.log_delete(
                 store.tenant, document_id, stored, wanted.get_log_fields, erased=True, taken=True
             )
-        if entry is not None and self._may_have_seen_deleted(entry, document):
+        if (
+            entry is not None
+            and self._sessions.judge(document_id, entry, Record(document), TAKEN) is DELETED
+        ):
             raise WriteTimeout(
                 "this take has erased a document that the session token shows as deleted, so it "
                 "is not returned: its delete had not reached these replicas, or has been lost",
@@ -231,9 +245,3 @@ class Takes:
         return FoundDocument(
             document, ReadResult(record, acked, required, taken.copies, taken.memory)
         )
-
-    def _may_have_seen_deleted(self, entry: SessionEntry, document: Create) -> bool:
-        """Return whether a deletion in a session can be that of this very document."""
-        existed_then = document.created_at_ms <= entry.observed_before_ms + self._clock_skew_ms
-        is_named = entry.created_at_ms == document.created_at_ms
-        return entry.saw_deletion_of(document) and (existed_then or is_named)

@@ -6,8 +6,8 @@ A node that is a replica reads its own disk. Any other node queries one replica,
 Rules
 -----
 1. A replica returns a record only if it could serve a read at quorum 1 on its own.
-2. Finding nothing proves nothing: the replica may be slow, behind or of an earlier release. The
-   caller then reads from all replicas, which also reports any error.
+2. Finding nothing proves nothing: the replica may be slow or behind. The caller then
+   reads from all replicas, which also reports any error.
 """
 
 from collections.abc import Sequence
@@ -20,7 +20,6 @@ from kvnode.coordinator.waiter import CallbackWait
 from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.model.codec import has_tombstone, verify
 from kvnode.rpc.connection import RpcFailure
-from kvnode.rpc.handshake import RELEASE_0_4_FEATURE
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import FetchLive
 from kvnode.rpc.response_types import LiveRecords
@@ -54,7 +53,6 @@ class LiveLookups:
         peer = context.placement.write_plan(partition, sloppy=False).nearest_replica
         if (
             peer is None
-            or not context.peers.peer_supports_feature(peer, RELEASE_0_4_FEATURE)
             or context.replica.states.regions_to_consult()
             or CURRENT_SPAN.get() is not None
         ):

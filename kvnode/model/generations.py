@@ -61,7 +61,7 @@ def propose_successor(wanted: Create, previous: Record) -> Proposal:
 
 def may_follow_itself(wanted: Create, previous: Record, now_ms: int) -> bool:
     """Return whether ``previous`` may be ``wanted`` after its expiry, or a successor of that."""
-    has_expired = NEVER_EXPIRES_MS != wanted.expires_at_ms <= now_ms
+    has_expired = Record(wanted).has_expired(now_ms)
     return has_expired and previous.created_at_ms >= wanted.created_at_ms
 
 

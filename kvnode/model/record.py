@@ -196,7 +196,7 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
         if create is None:
             return ending
         traces = merge_traces(ending.traces, create.traces)
-        if NEVER_EXPIRES_MS != create.expires_at_ms <= ending.at_ms:
+        if _has_passed(create.expires_at_ms, ending.at_ms):
             return merge_endings(ending, Ending(Cause.EXPIRED, create.expires_at_ms, traces))
         return ending if traces is ending.traces else Ending(ending.cause, ending.at_ms, traces)
 
@@ -211,7 +211,9 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
             and record.tombstone is None
             and (live := record.create) is not None
             and live.expires_at_ms == NEVER_EXPIRES_MS
-            and 0 < live.created_at_ms < self.purge_at_ms
+            and live.created_at_ms > 0
+            # Otherwise ``naming`` must move the purge time past the creation (rule 7).
+            and live.created_at_ms < self.purge_at_ms
         ):
             # The usual case needs no mark and no later purge, which saves most of the time.
             own = self.deleted_at_ms, self.purge_at_ms, self.erased
@@ -310,11 +312,9 @@ class Record(msgspec.Struct, frozen=True, gc=False):
         """Return whether the document's TTL has passed, and no delete came before that."""
         tombstone = self.tombstone
         if tombstone is None:
-            return NEVER_EXPIRES_MS != self.expires_at_ms <= now_ms
-        return (
-            NEVER_EXPIRES_MS != self.expires_at_ms <= tombstone.deleted_at_ms
-            or tombstone.expiry_mark is TombstoneMark.EXPIRED
-        )
+            return _has_passed(self.expires_at_ms, now_ms)
+        expired_first = _has_passed(self.expires_at_ms, tombstone.deleted_at_ms)
+        return expired_first or tombstone.expiry_mark is TombstoneMark.EXPIRED
 
     def status(self, now_ms: int) -> Status:
         """Return DELETED if the record has a tombstone or its TTL has passed, else ACTIVE."""
@@ -348,7 +348,7 @@ class VersionSeenByClient(msgspec.Struct, frozen=True, gc=False):
 
     def is_satisfied_by(self, record: Record | None) -> bool:
         """Return whether ``record`` is at least as new as the version that the client has read."""
-        if record is None or record.created_at_ms < self.created_at_ms >= record.ends_at_ms:
+        if record is None or _has_restarted(record, self.created_at_ms):
             return False
         if self.generation == self.GENERATION_MAX:
             return record.created_at_ms >= self.created_at_ms
@@ -370,10 +370,20 @@ def region_name_hash(region: str) -> bytes:
 def supersedes(a: Record, b: Record) -> bool:
     """Return whether ``a`` is the record of a later document than ``b`` (rules 6 and 7)."""
     of_a, of_b = a.document, b.document
-    a_ms, b_ms = of_a.created_at_ms, of_b.created_at_ms
-    if b_ms < a_ms >= b.ends_at_ms:
+    # Most merges are of one document, and are spared the call.
+    if of_a.created_at_ms != of_b.created_at_ms and _has_restarted(b, of_a.created_at_ms):
         return True
-    return of_a.generation > of_b.generation and not a_ms < b_ms >= a.ends_at_ms
+    return of_a.generation > of_b.generation and not _has_restarted(a, of_b.created_at_ms)
+
+
+def _has_restarted(old: Record, created_at_ms: int) -> bool:
+    """Return whether a document of this time was created after the end of ``old`` (rule 7)."""
+    return created_at_ms > old.created_at_ms and created_at_ms >= old.ends_at_ms
+
+
+def _has_passed(expires_at_ms: int, now_ms: int) -> bool:
+    """Return whether a document with this expiry time has a TTL, and has reached its end."""
+    return expires_at_ms != NEVER_EXPIRES_MS and expires_at_ms <= now_ms
 
 
 def presumes_purge_of(new: Record, old: Record) -> bool:
@@ -430,10 +440,9 @@ def _merge_tombstones(a: Tombstone, b: Tombstone) -> Tombstone:
         a = msgspec.structs.replace(a, ending=ending)
     if b.erased and not a.erased:
         a = msgspec.structs.replace(a, erased=True)
-    # As of two creates, the earlier document wins.
-    if b.is_named and not (
-        a.is_named and (a.created_at_ms, a.expires_at_ms) <= (b.created_at_ms, b.expires_at_ms)
-    ):
+    # As of two creates, the earlier document wins (rule 2).
+    b_names_earlier = (b.created_at_ms, b.expires_at_ms) < (a.created_at_ms, a.expires_at_ms)
+    if b.is_named and (b_names_earlier or not a.is_named):
         a = msgspec.structs.replace(a, created_at_ms=b.created_at_ms, expires_at_ms=b.expires_at_ms)
     # The later delete holds the key, but a put that has missed it may have seen the TTL pass.
     if b.expiry_mark and not a.expiry_mark:

@@ -21,7 +21,8 @@ def would_overrule(returning: Record, stayed: Record) -> bool:
     if returning.created_at_ms >= min(_deleted_at_ms(stayed), stayed.expires_at_ms or inf):
         return False
     # A client's delete removes every earlier document of its key.
-    return not stayed.created_at_ms <= _deleted_at_ms(returning) < inf
+    deleted_at_ms = _deleted_at_ms(returning)
+    return deleted_at_ms == inf or deleted_at_ms < stayed.created_at_ms
 
 
 def _is_same_document(a: Record, b: Record) -> bool:

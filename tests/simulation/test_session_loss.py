@@ -7,11 +7,13 @@ import pytest
 from docservice.keys import KeyNotFound, object_quorums
 from docservice.outcomes import DocumentNotFound, SessionUnreachable
 from kvnode.errors import WriteTimeout
+from kvnode.rpc.operations import Op
 from tests.simulation.catching_up import caught_up
 from tests.simulation.clients import SimSession, id_of_key
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.conditions import Conditions
 from tests.simulation.run import simulated
+from tests.simulation.support.elections import Key
 
 KEY = "code/ann"
 REUSING = Conditions(reuses_deleted_keys=True)
@@ -83,9 +85,9 @@ async def test_take_that_erases_a_document_without_returning_it_has_an_unknown_o
     quorums, session = object_quorums(cluster.settings), SimSession()
     await cluster.put("a1", KEY, "deleted", quorums, session=session)
     await asyncio.sleep(1)
+    Key(cluster, KEY).lose("a1", [Op.MERGE], "a2", "a3")
+    await cluster.delete("a1", id_of_key(KEY), session=session)
     cluster.cut_off("a1")
-    with pytest.raises(WriteTimeout):
-        await cluster.delete("a1", id_of_key(KEY), session=session)
     with pytest.raises(KeyNotFound):
         await cluster.get("a1", KEY, quorums, session=session)
     await asyncio.sleep(10)

@@ -81,7 +81,7 @@ PURE = """
     kvnode.services.removal.cutoff kvnode.services.removal.document_plan
     kvnode.services.background_throttle docservice.session docservice.documents cluster.sizing
     docservice.creates docservice.reads docservice.deletes docservice.takes
-    docservice.tenant_check docservice.session_rules
+    docservice.tenant_check docservice.session_rules docservice.session_judge
     cluster.edge
 """
 #: The code that may read a wall clock directly, as modules or as functions in them.

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from docservice.session_rules import SessionRules
 from kvnode.errors import StoreError
 from kvnode.replica.partition_states import PartitionStates
 from kvnode.services.repair.antientropy import AntiEntropy
@@ -141,3 +142,20 @@ def first_failing(test, seeds=6):
             test(seed)
 
     return check
+
+
+def misjudging(caught_as, check):
+    """Register a change to the verdicts of the session's judge.
+
+    The decorated function gets the real verdict, the entry, the record and the stage.
+    """
+
+    def register(change):
+        def judge(self, original, document_id, entry, record, stage):
+            return change(original(self, document_id, entry, record, stage), entry, record, stage)
+
+        judge.__name__, judge.__doc__ = change.__name__, change.__doc__
+        judge.__module__ = change.__module__
+        return instead(SessionRules, "judge", caught_as, check)(judge)
+
+    return register

@@ -11,14 +11,13 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 import kvnode.client
-from docservice import session
-from docservice.session import SessionEntry
+from docservice import session, session_rules
+from docservice.session_judge import START
 from kvnode.clocks.guard import ClockGuard
 from kvnode.coordinator import forwarding, handlers
 from kvnode.model.record import Tombstone, TombstoneMark
 from kvnode.replica import replica
 from kvnode.store import options_for_repeat
-from kvnode.topology.settings import LifecycleSettings
 from tests.simulation.ablations import (
     ablation,
     clocks,
@@ -67,8 +66,8 @@ def erasure_of_an_expired_document_has_no_mark(patch):
 
 
 @instead(
-    SessionEntry,
-    "may_hide_unexpired_document",
+    session_rules,
+    "judge",
     "this take has erased a document",
     partial(
         test_skewed_expiry.test_take_does_not_erase_a_document_that_its_session_has_seen_expire,
@@ -77,10 +76,11 @@ def erasure_of_an_expired_document_has_no_mark(patch):
         "a2",
     ),
 )
-def take_allows_for_no_skew(self, slowest_now_ms):
+def take_allows_for_no_skew(original, entry, record, stage, now_ms, skew_ms, **options):
     """A take erases a value that it then hides, because its session has just seen it expire."""
-    now_ms = slowest_now_ms + 1000 * LifecycleSettings().clock_skew_max_s
-    return self.deleted and 1000 * self.observed_at_s > now_ms
+    # The entry counts from the start of its second, not from the end.
+    late_ms = skew_ms + 1000 if stage is START else 0
+    return original(entry, record, stage, now_ms + late_ms, skew_ms, **options)
 
 
 @ablation(

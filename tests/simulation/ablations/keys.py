@@ -9,10 +9,7 @@ from msgspec.structs import replace
 import kvnode.client
 import kvnode.replica.replica
 from docservice import keys
-from docservice.outcomes import DocumentDeleted
-from docservice.reads import Reads
-from docservice.session import SessionEntry
-from docservice.session_rules import SessionRules
+from docservice.session_judge import DELETED, MINORITY, READ_MORE, SERVE, START, WRITE
 from kvnode.coordinator import election, forwarding
 from kvnode.coordinator.ballot import Ballot
 from kvnode.coordinator.election import KeyElection
@@ -31,7 +28,7 @@ from kvnode.services.removal.purge import PurgeVoter
 from kvnode.services.repair.vote_copier import VoteCopier
 from kvnode.services.service import RunOutcome
 from kvnode.services.vote_settler import VoteSettler
-from tests.simulation.ablations import ablation, collect_tests, first_failing, instead
+from tests.simulation.ablations import ablation, collect_tests, first_failing, instead, misjudging
 from tests.simulation.cluster import DOCS
 
 scenarios = collect_tests("tests/simulation/test_key_elections.py")
@@ -311,15 +308,14 @@ def any_tombstone_ends_a_take(self, document_id, record):
     return record is not None and record.tombstone is not None
 
 
-@instead(Reads, "_may_be_stale", "None == 'third'", _MISSED)
-def one_replica_proves_that_a_key_has_no_value(*_):
-    return False
+@misjudging("None == 'third'", _MISSED)
+def one_replica_proves_that_a_key_has_no_value(verdict, _, record, stage):
+    return DELETED if verdict is READ_MORE and stage is MINORITY else verdict
 
 
-@instead(SessionRules, "raise_if_finally_deleted", "None == 'third'", _MISSED)
-def a_session_proves_that_a_key_has_no_value(self, document_id, entry):
-    if entry.deleted:
-        raise DocumentDeleted
+@misjudging("None == 'third'", _MISSED)
+def a_session_proves_that_a_key_has_no_value(verdict, entry, _, stage):
+    return DELETED if stage is START and entry.deleted else verdict
 
 
 @ablation("voted twice", partial(units.test_replica_votes_once_for_the_take_of_a_generation, False))
@@ -368,19 +364,15 @@ def rejections_do_not_name_the_deleted_document(_):
     return ()
 
 
-@instead(
-    SessionEntry,
-    "may_hide_unexpired_document",
+@misjudging(
     "has erased a document",
     _scenario("take_does_not_erase_a_document_that_a_fast_clock_has_hidden_from_it"),
 )
-def takes_erase_documents_that_they_hide(*_):
-    return False
+def takes_erase_documents_that_they_hide(verdict, _, record, stage):
+    return SERVE if verdict is READ_MORE and stage is START else verdict
 
 
-@instead(
-    SessionEntry,
-    "supersedes",
+@misjudging(
     "DID NOT RAISE",
     partial(
         test_reused_keys.test_put_is_not_acknowledged_if_its_session_shows_that_it_is_obsolete,
@@ -388,8 +380,8 @@ def takes_erase_documents_that_they_hide(*_):
         last_seen="a later generation",
     ),
 )
-def creates_ignore_their_session(*_):
-    return False
+def creates_ignore_their_session(verdict, _, record, stage):
+    return SERVE if stage is WRITE else verdict
 
 
 @instead(

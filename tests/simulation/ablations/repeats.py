@@ -3,6 +3,7 @@
 from functools import partial
 
 from docservice import creation, deletes, takes
+from docservice.outcomes import DocumentDeleted
 from docservice.reads import Reads
 from docservice.tenants import TenantStore
 from kvnode import store
@@ -49,12 +50,12 @@ def puts_are_tagged_before_finalizing(patch):
 
 @instead(
     Reads,
-    "raise_if_finally_deleted",
+    "raise_deleted",
     "UNKNOWN",
     partial(tests.test_session_that_has_seen_the_delete_still_gets_the_cause, 0),
 )
 async def a_session_responds_without_the_cause(self, document_id, entry, *_):
-    self._sessions.raise_if_finally_deleted(document_id, entry)
+    raise DocumentDeleted(self._sessions.deleted_message(document_id, entry))
 
 
 @instead(takes, "find_trace", "I72: ", played("keys"))

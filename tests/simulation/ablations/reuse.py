@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 import kvnode.client
 from docservice import deletes
-from docservice.reads import Reads
+from docservice.session_judge import DELETED, MINORITY
 from kvnode.clocks.states import ClockState
 from kvnode.coordinator import coordinator, election, handlers
 from kvnode.coordinator.election import KeyElection
@@ -20,7 +20,7 @@ from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.replica.replica import Replica
 from kvnode.rpc.response_types import FetchResponse
 from kvnode.services.removal.erased_copy_cleaner import ErasedCopyCleaner
-from tests.simulation.ablations import ablation, collect_tests, instead, played
+from tests.simulation.ablations import ablation, collect_tests, instead, misjudging, played
 
 scenarios = collect_tests("tests/simulation/test_reuse_across_regions.py")
 missed = collect_tests("tests/simulation/test_missed_documents.py")
@@ -190,9 +190,9 @@ def tombstone_without_a_ttl_ends_a_take(self, _, record):
     return _has_no_ttl(record)
 
 
-@instead(Reads, "_may_be_stale", "None == 'second'", _LOSING_RIVAL)
-def tombstone_without_a_ttl_ends_a_read(self, original, document_id, record, entry):
-    return not _has_no_ttl(record) and original(self, document_id, record, entry)
+@misjudging("None == 'second'", _LOSING_RIVAL)
+def tombstone_without_a_ttl_ends_a_read(verdict, _, record, stage):
+    return DELETED if stage is MINORITY and _has_no_ttl(record) else verdict
 
 
 @instead(

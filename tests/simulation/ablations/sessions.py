@@ -5,8 +5,8 @@ from itertools import islice
 
 from docservice.reads import Reads
 from docservice.session import Session
+from docservice.session_judge import SERVE, TAKEN
 from docservice.session_loss import LossCheck
-from docservice.takes import Takes
 from docservice.tenants import TenantStore
 from kvnode.coordinator import regions
 from kvnode.coordinator.read import Read
@@ -20,6 +20,7 @@ from tests.simulation.ablations import (
     ablation,
     collect_tests,
     instead,
+    misjudging,
     played,
     trusting_replicas,
     without_comparing,
@@ -190,15 +191,13 @@ async def hinted_state_counts_as_lost(*_):
     return False
 
 
-@instead(
-    Takes,
-    "_may_have_seen_deleted",
+@misjudging(
     "DID NOT RAISE",
     partial(
         test_session_loss.test_take_that_erases_a_document_without_returning_it_has_an_unknown_outcome,
         0,
     ),
 )
-def take_returns_what_its_session_saw_deleted(*_):
+def take_returns_what_its_session_saw_deleted(verdict, _, record, stage):
     """A take returns a document although its session has seen that document deleted."""
-    return False
+    return SERVE if stage is TAKEN else verdict

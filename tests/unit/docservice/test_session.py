@@ -25,6 +25,7 @@ from docservice.session import (
     merge_entries,
 )
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone, merge, region_name_hash
+from tests.support.sessions import hides, is_stale
 
 SECRET = bytes(range(32))
 TOKENS = SessionTokenCodec(SECRET)
@@ -118,7 +119,7 @@ def test_session_that_saw_several_versions_accepts_the_merge_of_those_versions(s
         for record in order:
             known = merge_entries(known, knowledge(record))
         assert known.deleted == (merged.tombstone is not None)
-        assert not known.is_newer_than(merged)
+        assert not is_stale(known, merged)
 
 
 @given(records, records)
@@ -126,11 +127,11 @@ def test_record_is_stale_exactly_if_the_session_has_seen_a_newer_version(seen, h
     """A read must continue only in that case. An equal or newer version ends it."""
     known = knowledge(seen)
     if known.deleted:
-        assert held.create is None or known.saw_deletion_of(held.create)
+        assert held.create is None or hides(known, held.create)
         return
-    assert known.is_newer_than(None)
+    assert is_stale(known, None)
     before = (seen.create.created_at_ms, seen.create.checksum)
-    assert known.is_newer_than(held) == (
+    assert is_stale(known, held) == (
         held.tombstone is None
         and held.create is not None
         and (held.create.created_at_ms, held.create.checksum) > before
@@ -141,9 +142,7 @@ def test_record_is_stale_exactly_if_the_session_has_seen_a_newer_version(seen, h
 def test_merged_session_entry_treats_a_record_as_stale_if_either_entry_did(bodies):
     one, other, held = [Record(created(*body)) for body in bodies]
     known = [knowledge(one), knowledge(other)]
-    assert merge_entries(*known).is_newer_than(held) == any(
-        each.is_newer_than(held) for each in known
-    )
+    assert is_stale(merge_entries(*known), held) == any(is_stale(each, held) for each in known)
 
 
 @given(st.lists(st.tuples(times, times), min_size=2, max_size=2), st.integers(0, 200))
@@ -154,9 +153,7 @@ def test_merged_session_entry_hides_a_deleted_document_if_either_entry_did(delet
         for at_ms, seen_s in deleted
     ]
     create = created(b"one", created_ms)
-    assert merge_entries(*known).saw_deletion_of(create) == any(
-        each.saw_deletion_of(create) for each in known
-    )
+    assert hides(merge_entries(*known), create) == any(hides(each, create) for each in known)
 
 
 @given(knowns, knowns)
@@ -176,7 +173,7 @@ def test_session_and_replicas_pick_the_same_winner_of_two_simultaneous_creates(c
         for record, now_ms in zip(shown_in_turn, seen_ms, strict=True):
             client.add_entry(bytes(16), knowledge(record, now_ms))
         known = client.get_document_entry(bytes(16))
-        assert [known.is_newer_than(each) for each in (one, other)] == [one != kept, other != kept]
+        assert [is_stale(known, each) for each in (one, other)] == [one != kept, other != kept]
 
 
 @pytest.mark.parametrize(("created_ms", "is_old"), [(10, True), (120, True), (121, False)])
@@ -185,7 +182,7 @@ def test_key_reused_after_a_purge_counts_as_a_new_document(created_ms, is_old):
     deletion = gone(Record(created(b"old", 10), Tombstone(20, 120)), now_ms=20)
     other = created(b"new", created_ms)
     seen = shown(other, now_ms=500)
-    assert deletion.saw_deletion_of(other) == is_old
+    assert hides(deletion, other) == is_old
     assert (
         merge_entries(deletion, seen)
         == merge_entries(seen, deletion)
@@ -203,7 +200,7 @@ def test_clock_skew_is_not_mistaken_for_key_reuse(create, ahead_ms, retention_ms
     now_ms = create.created_at_ms + ahead_ms
     record = None if told else Record(tombstone=Tombstone(now_ms, now_ms + retention_ms))
     deletion = gone(record, now_ms=now_ms)
-    assert deletion.saw_deletion_of(create)
+    assert hides(deletion, create)
     lives = [
         shown(one, now_ms=0, retention_ms=retention_ms)
         for one in (create, created(b"other", now_ms))

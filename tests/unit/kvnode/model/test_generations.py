@@ -29,6 +29,7 @@ from kvnode.storage.keys import key_vote_key
 from kvnode.topology.ids import id_from_idempotency_key, partition_of
 from tests.support.generations import ID, RETENTION_MS, Voter, deletion_of, document
 from tests.support.owners import virtually
+from tests.support.sessions import hides, is_stale
 
 TERMS = {"region": b"ab", "now_ms": 0, "retention_ms": RETENTION_MS, "clock_skew_ms": 0}
 
@@ -103,9 +104,9 @@ def test_session_rejects_earlier_documents_of_a_key_and_accepts_later_ones(histo
             for other_at, (other, *_) in enumerate(history):
                 is_restart = other_at > at and not other.generation
                 if not entry.deleted and not is_restart:
-                    assert entry.is_newer_than(other) == (other_at < at)
+                    assert is_stale(entry, other) == (other_at < at)
                 elif entry.deleted and other.create and seen.generation and not is_restart:
-                    assert entry.saw_deletion_of(other.create) == (other_at <= at)
+                    assert hides(entry, other.create) == (other_at <= at)
 
 
 def _after_many_generations(record):

@@ -41,7 +41,7 @@ def copies_of_a_later_generation_erased(*_):
     "supersedes",
     "'hqw' == ''",
     lambda: asyncio.run(
-        unit.test_copies_of_a_replaced_generation_become_tombstones_that_spare_the_next(1, False)
+        unit.test_copies_of_a_replaced_generation_leave_only_the_tombstone_of_a_delete(1, False)
     ),
 )
 def copies_of_a_replaced_generation_kept(*_):

@@ -88,7 +88,7 @@ async def test_concurrent_erase_requests_for_two_generations_both_take_effect():
 
 @pytest.mark.parametrize("is_deleted", [True, False])
 @pytest.mark.parametrize("generation", [0, 1])
-async def test_copies_of_a_replaced_generation_become_tombstones_that_spare_the_next(
+async def test_copies_of_a_replaced_generation_leave_only_the_tombstone_of_a_delete(
     generation, is_deleted
 ):
     deleted = replace(erased(generation), erased=False) if is_deleted else None
@@ -98,7 +98,7 @@ async def test_copies_of_a_replaced_generation_become_tombstones_that_spare_the_
     assert node.holds(document(generation).content) == ""
     assert [(copy.generation, copy.tombstone.erased) for copy in copies(node)] == [
         (generation, True)
-    ] * 2
+    ] * (2 if is_deleted else 0)
     assert all(merge(copy, Record(document(2))) == Record(document(2)) for copy in copies(node))
 
 

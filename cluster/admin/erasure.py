@@ -1,10 +1,5 @@
 """``ErasureClient`` looks for documents and erases them through the admin API of any node."""
 
-from typing import TypeVar
-
-import msgspec
-
-from cluster.admin.api import RequestRejected
 from cluster.admin.cluster import Cluster
 from kvnode.views import routes
 from kvnode.views.backup import BackupClusterInfo
@@ -19,9 +14,6 @@ from kvnode.views.erasure import (
     ErasureStatusRequest,
     ReplayRequest,
 )
-from kvnode.views.routes import AdminRoute
-
-_Response = TypeVar("_Response")
 
 
 class ErasureClient:
@@ -42,27 +34,16 @@ class ErasureClient:
         return self.cluster.send_to_any(routes.LOOKUP(body=selector))
 
     def erase_documents(self, request: EraseDocumentsRequest) -> ErasedDocuments:
-        return self._send(routes.ERASE_DOCUMENTS, request, "is_replay")
+        return self.cluster.send_to_any(routes.ERASE_DOCUMENTS(body=request))
 
     def order_erasure(
         self, request: EraseSubjectRequest | EraseTenantRequest | ReplayRequest
     ) -> ErasureStatus:
         if isinstance(request, ReplayRequest):
-            return self._send(routes.REPLAY_ERASURE, request, "no_wait")
+            return self.cluster.send_to_any(routes.REPLAY_ERASURE(body=request))
         is_subject = isinstance(request, EraseSubjectRequest)
         route = routes.ERASE_SUBJECT if is_subject else routes.ERASE_TENANT
-        return self._send(route, request, "no_wait")
+        return self.cluster.send_to_any(route(body=request))
 
     def poll(self, request: ErasureStatusRequest) -> ErasureStatus:
         return self.cluster.send_to_any(routes.ERASURE_STATUS(body=request))
-
-    def _send(self, route: AdminRoute[_Response], request: msgspec.Struct, flag: str) -> _Response:
-        """Send a request, and repeat it without a flag if release 0.3 has rejected that flag."""
-        try:
-            return self.cluster.send_to_any(route(body=request))
-        except RequestRejected as error:
-            if f"unknown field `{flag}`" not in str(error):
-                raise
-        return self.cluster.send_to_any(
-            route(body=msgspec.structs.replace(request, **{flag: False}))
-        )

@@ -35,7 +35,7 @@ from docservice.client.sync import BlockingCore
 from docservice.client.wire import Answer, Operation, single_request
 from kvnode.config.commands import DEFAULT_CLUSTER_DIRECTORY
 from kvnode.views import routes
-from kvnode.views.credentials import COMMAND_TOKEN_NAME, IssuedToken
+from kvnode.views.credentials import COMMAND_TOKEN_NAME
 
 #: HTTP statuses that mean that the command's arguments or input are invalid.
 _USAGE_ERROR_STATUSES: Final = (400, 413, 415, 422)
@@ -79,21 +79,8 @@ def find_usable_nodes(
     nodes = cluster.serving_nodes()
     if tls_context := api.client_tls_context(nodes[0]):
         request = routes.new_token_request(COMMAND_TOKEN_NAME, allow, tenant, _TOKEN_LIFETIME_DAYS)
-        options |= {"token": lambda: issue_token(cluster, request).token, "ca": tls_context}
+        options |= {"token": lambda: cluster.send_to_any(request).token, "ca": tls_context}
     return {api.base_url(node, node.http_port): node.id for node in nodes}, options
-
-
-def issue_token(cluster: Cluster, request: routes.Request[IssuedToken]) -> IssuedToken:
-    """Send the request for a new token. Raises CommandError."""
-    try:
-        return cluster.send_to_any(request)
-    except api.RequestRejected as error:
-        if "'read-subjects'" not in str(error):
-            raise
-        raise CommandError(
-            "a node has release 0.3.0, which cannot issue the scope read-subjects. Finish the "
-            "upgrade, and repeat the command."
-        ) from error
 
 
 class DocumentInvocation(Invocation):

@@ -120,13 +120,7 @@ class Selection:
 
 def _fetch_page(client: stele.Client, subject: str, cursor: str | None) -> stele.SubjectDocuments:
     with explain_client_errors():
-        try:
-            return client.get_subject_documents(subject, limit=IDS_PER_REQUEST_MAX, cursor=cursor)
-        except stele.NoSuchPage:
-            raise CommandError(
-                "a node has release 0.3.0, which cannot search for a subject's documents. Finish "
-                "the upgrade, or take a backup and export it with --from."
-            ) from None
+        return client.get_subject_documents(subject, limit=IDS_PER_REQUEST_MAX, cursor=cursor)
 
 
 def _stored_names(cluster: Cluster, request: StoredNamesRequest) -> StoredNames:

@@ -5,7 +5,6 @@ from typing import Annotated, TypeVar
 import typer
 from msgspec.structs import astuple
 
-from cluster.commands.access import issue_token
 from cluster.commands.options import Invocation
 from cluster.commands.tables import AutoFitTable, Printable
 from cluster.directory import ClusterDirectory
@@ -68,7 +67,7 @@ def new_token(
     if days <= 0:
         raise UsageError(f"--days {days:g} must be positive, such as --days 90.")
     _require_secure_cluster(call)
-    token = issue_token(call.cluster, routes.new_token_request(name, scopes, tenant, days))
+    token = call.cluster.send_to_any(routes.new_token_request(name, scopes, tenant, days))
     if not call.is_json:
         tenant_note = f" for tenant {tenant}" if tenant else ""
         print_stderr(f"{name} may {', '.join(scopes)}{tenant_note} until {token.expires_at}")

@@ -233,9 +233,9 @@ class ClockGuard:
         """Record a peer's reply to a clock probe that was sent at local wall time ``sent_ms``."""
         self.record_peer_time(peer, sent_ms, reply.wall_ms)
         wall_ms, tolerance_ms = self._checked_wall_ms, self.tolerance_ms
-        if reply.is_from_new_disk(is_same_time=peer not in self.disagreeing_peers):
+        certainty, steady_ms = reply.certainty, reply.steady_ms
+        if certainty < Certainty.LOWER_BOUND:
             self.new_peers.add(peer)
-        certainty, steady_ms = reply.steady_time()
         # A slow exchange, or one across a step of this clock, dates the reply too vaguely.
         if not 0 <= wall_ms - sent_ms <= tolerance_ms:
             return
@@ -272,10 +272,10 @@ class ClockGuard:
         return ClockProbeReply(
             membership_hash,
             self._checked_wall_ms,
-            self.jump_ms if self.is_proven and not self.is_wrong else None,
-            self.is_jump_witnessed,
-            self.certainty,
-            self._checked_wall_ms - self.jump_ms,
+            unused=None,
+            is_jump_witnessed=self.is_jump_witnessed,
+            certainty=self.certainty,
+            steady_ms=self._checked_wall_ms - self.jump_ms,
         )
 
     def state_to_save(self) -> SavedClockState:

@@ -1,11 +1,8 @@
 """Estimates the clock skew between this process and its peers, and defines the clock probe.
 
 A *clock probe* is a request for a peer's wall time. It is sent as the gossip request SUMMARY, with
-the constant ``CLOCK_PROBE_PAYLOAD`` as its payload. It is not a separate operation, because older
-nodes close the connection when they receive an unknown operation.
-
-Every release responds to SUMMARY with its wall time. Newer releases recognize the probe, and also
-report their steady time (``kvnode.clocks.steady``).
+the constant ``CLOCK_PROBE_PAYLOAD`` as its payload. The response to any SUMMARY has the wall
+time, and that to a probe also has the steady time (``kvnode.clocks.steady``).
 
 Source: Marzullo and Owicki, "Maintaining the Time in a Distributed System", PODC 1983.
 """
@@ -30,35 +27,12 @@ class ClockProbeReply(msgspec.Struct, frozen=True, array_like=True):
     #: The hash of the peer's membership state, which every response to SUMMARY contains.
     membership_hash: bytes
     wall_ms: int
-    #: The peer's unconfirmed jump, which release 0.4 reads. It is None if the peer cannot confirm
-    #: its own clock, and UNSET if the peer's release does not track jumps.
-    unconfirmed_clock_jump_ms: int | msgspec.UnsetType | None = msgspec.UNSET
-    #: Whether a running node saw that jump, so downtime cannot explain it.
+    #: Nothing reads this. The response to a SUMMARY that is no probe ends here.
+    unused: int | msgspec.UnsetType | None = msgspec.UNSET
+    #: Whether a running node saw the peer's unconfirmed jump, so downtime cannot explain it.
     is_jump_witnessed: bool = False
-    #: UNSET from release 0.4 and earlier.
-    certainty: Certainty | msgspec.UnsetType = msgspec.UNSET
+    certainty: Certainty = Certainty.UNKNOWN
     steady_ms: int = 0
-
-    def is_from_new_disk(self, *, is_same_time: bool) -> bool:
-        """Return whether the peer has no proven steady time."""
-        if self.certainty is not msgspec.UNSET:
-            return self.certainty < Certainty.LOWER_BOUND
-        # Release 0.4 also reports no jump size while its clock is wrong.
-        return (
-            is_same_time and self.unconfirmed_clock_jump_ms is None and not self.is_jump_witnessed
-        )
-
-    def steady_time(self) -> tuple[Certainty, int]:
-        """Return the peer's steady time. That of release 0.4 follows from its jump."""
-        jump_ms = self.unconfirmed_clock_jump_ms
-        if self.certainty is not msgspec.UNSET:
-            return self.certainty, self.steady_ms
-        if jump_ms is None:
-            return Certainty.UNKNOWN, 0
-        if jump_ms is msgspec.UNSET:
-            return Certainty.PRESUMED, self.wall_ms
-        is_exact = self.is_jump_witnessed or not jump_ms
-        return Certainty.EXACT if is_exact else Certainty.LOWER_BOUND, self.wall_ms - jump_ms
 
 
 class ClockSkewBounds(NamedTuple):

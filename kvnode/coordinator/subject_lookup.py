@@ -5,13 +5,12 @@
 Rules
 -----
 1. Every node is queried, because a write at W=1 may be on any one replica.
-2. A node that fails, or whose release lacks the operation, counts as not searched.
+2. A node that fails counts as not searched.
 3. A write may also exist only as a hint on a fallback node. If a region has such nodes, all are
    first queried for hints. A hint that is delivered after that round has been reported, and one
    that was delivered before it is in the replica's index during the second round.
 """
 
-import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Final
 
@@ -31,13 +30,10 @@ from kvnode.model.subject_lookup import (
 from kvnode.replica.subject_listing import list_subject
 from kvnode.rpc.connection import Handler, RpcFailure
 from kvnode.rpc.dispatch import RequestTasks
-from kvnode.rpc.handshake import RELEASE_0_4_FEATURE
 from kvnode.rpc.operations import Op
-from kvnode.rpc.request_types import Fetch
 from kvnode.rpc.requests import Requester
-from kvnode.rpc.schema import Operation, Request, Response
 from kvnode.runtime.work import run_concurrently
-from kvnode.topology.ids import DOCUMENT_ID_BYTES, NodeId, PartitionId
+from kvnode.topology.ids import NodeId, PartitionId
 
 #: The share of the remaining time that one round may take. The reads that follow need the rest.
 _DEADLINE_FRACTION_PER_ROUND: Final = 0.4
@@ -116,21 +112,10 @@ class SubjectLookup:
     async def _query_peer(
         self, node: NodeId, query: SubjectQuery, until_s: float
     ) -> NodeListing | None:
-        peers = self._context.peers
-        if node not in peers.usable_links:
-            # Only an open link shows a peer's release, and any request reopens an idle one.
-            await self._send(node, Op.FETCH, Fetch(bytes(DOCUMENT_ID_BYTES), None), until_s)
-        if not peers.peer_supports_feature(node, RELEASE_0_4_FEATURE):
-            return None
-        outcome = await self._send(node, Op.LIST_SUBJECT, query, until_s)
-        return None if isinstance(outcome, RpcFailure) else outcome
-
-    def _send(
-        self, node: NodeId, op: Operation[Request, Response], request: Request, until_s: float
-    ) -> "asyncio.Future[Response | RpcFailure]":
         clock = self._context.clock
-        timeout_s = until_s - clock.monotonic_s()
-        return Requester(self._context.peers, clock, timeout_s).send(node, op, request)
+        requester = Requester(self._context.peers, clock, until_s - clock.monotonic_s())
+        outcome = await requester.send(node, Op.LIST_SUBJECT, query)
+        return None if isinstance(outcome, RpcFailure) else outcome
 
     async def _list_own_documents(self, query: SubjectQuery) -> NodeListing:
         context = self._context

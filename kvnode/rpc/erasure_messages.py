@@ -78,10 +78,9 @@ class NodeProgress(DocumentProgress):
     erased_counts: list[tuple[int, int]] = []
     unattributed_counts: list[tuple[int, int]] = []
     is_dry_run: bool = False
-    #: Whether the node accepts SEARCH_ORDER. An earlier release would close the connection.
-    can_search_orders: bool = False
-    #: False from an earlier release, which does not know what an order has spared.
-    can_count_spared: bool = False
+    #: Always true, and only release 0.5 reads these two.
+    can_search_orders: bool = True
+    can_count_spared: bool = True
     #: None until the order has searched all rows.
     spared_counts: list[tuple[int, int]] | None = None
     #: What a confirmation does not cover. None before it, and from release 0.5.

@@ -1,14 +1,14 @@
 """``FormatCheck`` keeps a process of this release out of a cluster that has an older format.
 
-A running node announces its format, and its peers adopt it. A node that started in an older cluster
-would therefore finalize that cluster, which cannot be undone. The check runs before a process
-starts, unless its database or its cluster file shows that the cluster has a format that is served.
+Such a cluster runs a release that this one does not talk to, and must be migrated. The check runs
+before a process starts, unless its database or its cluster file shows that the cluster has a format
+that is served.
 
 Rules
 -----
 1. The process connects to the nodes in its file as a client, and requests their formats. Such a
    request changes nothing. One node with a served format is enough, because formats only grow.
-2. Otherwise the process fails once a node has reported an older format, and the others have
+2. Otherwise the process fails once a node has turned out to be too old, and the others have
    responded or timed out. A node whose database has been used also fails if no node responds.
 3. A document service, and a node whose database has never been used, wait for a node to respond.
 4. If all nodes are waiting with unused databases, no older cluster exists, and they start. To find
@@ -26,7 +26,7 @@ from typing import Final
 from kvnode.errors import CannotStart
 from kvnode.rpc.connection import Connection, RpcFailure
 from kvnode.rpc.frames import Message
-from kvnode.rpc.handshake import CLIENT_NAME_PREFIX
+from kvnode.rpc.handshake import CLIENT_NAME_PREFIX, OLDEST_PEER_RELEASE
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import Format
 from kvnode.rpc.requests import Requester
@@ -35,7 +35,6 @@ from kvnode.runtime.log import Log
 from kvnode.runtime.ports import Clock, Entropy
 from kvnode.security.contexts import NodeTlsContexts
 from kvnode.topology.formats import OLDEST_FORMAT, OLDEST_SERVED_FORMAT, describe_unserved_format
-from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.rejections import UNKNOWN_NODE_REASON_SUFFIX
 
@@ -43,6 +42,8 @@ from kvnode.views.rejections import UNKNOWN_NODE_REASON_SUFFIX
 RESPONSE_TIMEOUT_S: Final = 5.0
 #: What a node reports while it waits with an unused database.
 _NO_FORMAT: Final = 0
+#: What a node counts as if its release is too old to be asked.
+_UNSERVED_FORMAT: Final = OLDEST_FORMAT
 #: An older cluster responds sooner than this, and so never connects to a node that cannot serve.
 _LISTEN_AFTER_S: Final = 1.0
 _POLL_INTERVAL_S: Final = 0.1
@@ -53,6 +54,17 @@ _WAITING_MESSAGE: Final = (
     "they cannot be started, stop all nodes and run "
     "`/opt/stele/bin/stele upgrade migrate` on a node's host"
 )
+
+
+def describe_too_old_node(node: str) -> str:
+    """Return the error for a running node that this release cannot join, with the remedies."""
+    return (
+        f"{node} runs a release before {OLDEST_PEER_RELEASE}, so nothing was changed. Either "
+        f"upgrade all nodes to {OLDEST_PEER_RELEASE} first, which needs release 0.3 and `stele "
+        "upgrade finalize` if the cluster has format 4 or 5. Or stop all nodes and migrate: with "
+        "`stele down` and then `stele up` in a local cluster, or with `/opt/stele/bin/stele "
+        "upgrade migrate` on a host (see docs/upgrade.md)"
+    )
 
 
 class FormatCheck:
@@ -103,6 +115,7 @@ class FormatCheck:
         listening_since_s = inf
         async with self._client() as client, self._transport(own.id) as listener:
             while not _has_served_format(formats := await self._poll(client)):
+                formats |= dict.fromkeys(listener.too_old_nodes, _UNSERVED_FORMAT)
                 await self._fail_or_wait(formats)
                 now_s = self._clock.monotonic_s()
                 if any(formats.values()) or self._elapsed_s < _LISTEN_AFTER_S:
@@ -117,7 +130,7 @@ class FormatCheck:
     async def _fail_or_wait(self, formats: Mapping[str, int]) -> None:
         older = min((node for node in formats if formats[node] != _NO_FORMAT), default="")
         if older and self._is_poll_complete(formats):
-            raise CannotStart(describe_unserved_format(f"the running node {older}", formats[older]))
+            raise CannotStart(describe_too_old_node(older))
         if not self._has_logged_wait and self._elapsed_s > 2 * RESPONSE_TIMEOUT_S:
             self._has_logged_wait = True
             self._log.warning("upgrade.waiting", detail=_WAITING_MESSAGE)
@@ -141,11 +154,9 @@ class FormatCheck:
             yield client
 
     async def _poll(self, client: Transport) -> dict[str, int]:
-        """Return the format of each node that responds. For an older release, it is the newest."""
-        supported = client.newest_data_format_by_peer()
-        # Release 0.1 lacks the operation.
-        formats = {node: n for node, n in supported.items() if n < OLDEST_SERVED_FORMAT}
-        queried = [NodeId(node) for node in supported if node not in formats]
+        """Return the format of each node that responds."""
+        formats: dict[str, int] = dict.fromkeys(client.too_old_nodes, _UNSERVED_FORMAT)
+        queried = client.peers_with_open_connection()
         requester = Requester(client, self._clock, RESPONSE_TIMEOUT_S)
         for node, response in await requester.send_all(queried, Op.FORMAT, Format(OLDEST_FORMAT)):
             if not isinstance(response, RpcFailure):

@@ -14,9 +14,8 @@ Rules
    (``kvnode.services.layout.phases``).
 3. A rejection has an error code and a message for the operator. Both reveal only which field of
    HELLO differed.
-4. On a link without TLS, the features up to release 0.4 are flags in the nonce, after
-   NONCE_WITH_FEATURES_PREFIX, because release 0.2 rejects further fields in HELLO. TLS 1.3 uses the
-   same technique to signal a downgrade (RFC 8446, section 4.1.3). HELLO lists later features.
+4. Only neighbouring releases share a cluster. A peer's release shows in the newest cluster format
+   among its features.
 """
 
 import hashlib
@@ -35,55 +34,23 @@ from kvnode.topology.rings import LayoutVersion
 from kvnode.views.rejections import HandshakeRejection
 
 PROTOCOL_VERSION: Final = 2
-#: The protocol features that all nodes support and document services do not: liveness probes
-#: ("quiet"), closing idle links ("rest"), and combined reports of cross-region replication progress
-#: ("reports"). They keep an idle node's cost independent of the cluster size.
-NODE_ONLY_PROTOCOL_FEATURES: Final = ("quiet", "rest", "reports")
-#: Maps a feature such as "format5" to the cluster format that it advertises support for.
+#: The oldest release that may be a peer, and the newest cluster format that it supports.
+OLDEST_PEER_RELEASE: Final = "0.5"
+OLDEST_PEER_FORMAT: Final = 7
+#: Maps a feature such as "format7" to the cluster format that it advertises support for. Without
+#: the old formats, a peer that is too old would report this release as the outdated one.
 _CLUSTER_FORMAT_BY_FEATURE: Final = {
     f"format{number}": number for number in range(OLDEST_FORMAT + 1, NEWEST_FORMAT + 1)
 }
-#: Features that every peer has. They are advertised because release 0.3 looks for them.
-_VOTE_MERGE_FEATURE: Final = "vote-merge"
-_FETCH_CAVEAT_FEATURE: Final = "fetch-caveat"
-#: The feature of processes that accept the operations and fields that release 0.4 has added.
-RELEASE_0_4_FEATURE: Final = "0.4"
 #: The feature of processes that know the operation ABANDON.
 ABANDON_FEATURE: Final = "abandon"
-#: The optional protocol features that this release supports.
-SUPPORTED_PROTOCOL_FEATURES: Final = (
-    "access",
-    *NODE_ONLY_PROTOCOL_FEATURES,
-    *_CLUSTER_FORMAT_BY_FEATURE,
-    _VOTE_MERGE_FEATURE,
-    _FETCH_CAVEAT_FEATURE,
-    RELEASE_0_4_FEATURE,
-    ABANDON_FEATURE,
-)
+#: The features of a document service. Only release 0.5 looks for "0.4".
+CLIENT_FEATURES: Final = (*_CLUSTER_FORMAT_BY_FEATURE, "0.4", ABANDON_FEATURE)
+#: Release 0.5 recognises a node by the last three.
+NODE_FEATURES: Final = (*CLIENT_FEATURES, "quiet", "rest", "reports")
 NONCE_BYTES: Final = 16
 #: The prefix of every document service's name. It is not valid in a node id.
 CLIENT_NAME_PREFIX: Final = "client/"
-#: The prefix of a nonce that carries feature flags, which are in the following byte. Enough random
-#: bytes remain, because a nonce only needs to be unique.
-NONCE_WITH_FEATURES_PREFIX: Final = b"stele+"
-#: Each feature's bit in the nonce's byte of feature flags. Features that require TLS have no bit,
-#: because with TLS the features are listed in HELLO. The byte is full, so add a new feature to
-#: _FEATURES_WITHOUT_BIT.
-_FEATURE_BITS: Final = {
-    feature: 1 << index
-    for index, feature in enumerate(
-        (
-            *NODE_ONLY_PROTOCOL_FEATURES,
-            "format5",
-            _VOTE_MERGE_FEATURE,
-            "format6",
-            _FETCH_CAVEAT_FEATURE,
-            RELEASE_0_4_FEATURE,
-        )
-    )
-}
-#: The features that HELLO lists also without TLS, which every release from 0.3 accepts.
-_FEATURES_WITHOUT_BIT: Final = frozenset({"format7", "format8", ABANDON_FEATURE})
 _NAME_BYTES_MAX: Final = 64
 _RELEASE_VERSION_LENGTH_MAX: Final = 32
 #: The positions of these HELLO fields are fixed across protocol versions, so that a version
@@ -117,7 +84,7 @@ class Handshake:
 
     Args:
         name: A node id, or ``client/...`` for a document service.
-        release: This process's release. It is empty on a link without TLS (module rule 4).
+        release: This process's release. It is empty on a link without TLS.
         process: A unique id that distinguishes processes with the same name. It is empty if
             duplicates are impossible.
     """
@@ -132,7 +99,7 @@ class Handshake:
         dialer: bool,
         nonce: bytes,
         release: str = "",
-        features: Sequence[str] = SUPPORTED_PROTOCOL_FEATURES,
+        features: Sequence[str] = NODE_FEATURES,
         process: bytes = b"",
     ) -> None:
         assert len(nonce) == NONCE_BYTES
@@ -143,19 +110,17 @@ class Handshake:
         }
         self.is_dialer = dialer
         self.features = frozenset(features)
-        if not release:
-            nonce = _embed_features_in_nonce(nonce, features)
+        self._is_client = name.startswith(CLIENT_NAME_PREFIX)
         self._own_hello_fields = [
             PROTOCOL_VERSION,
             cluster_id,
             name,
             list(map(list, layouts)),
             nonce,
+            release,
+            list(features),
+            *([process] if release and process else []),
         ]
-        if release:
-            self._own_hello_fields += [release, list(features), *([process] if process else [])]
-        elif unflagged := [name for name in features if name in _FEATURES_WITHOUT_BIT]:
-            self._own_hello_fields += ["", unflagged]
         self._peer_hello_fields: list[Any] | None = None
         #: The name in the peer's HELLO, which may not be authenticated yet.
         self.claimed_name = ""
@@ -173,6 +138,11 @@ class Handshake:
             _CLUSTER_FORMAT_BY_FEATURE.get(feature, OLDEST_FORMAT)
             for feature in ("", *self.peer_features)
         )
+
+    @property
+    def is_between_nodes(self) -> bool:
+        """Whether neither end is a document service. It is known once HELLO has arrived."""
+        return not (self._is_client or self.claimed_name.startswith(CLIENT_NAME_PREFIX))
 
     def hello_fields(self) -> list[Any]:
         return self._own_hello_fields
@@ -220,7 +190,7 @@ class Handshake:
                     "different cluster files",
                 )
         self.peer_layouts = hello.layout_versions
-        self.peer_features = hello.features | _extract_features_from_nonce(hello.nonce)
+        self.peer_features = hello.features
         self.peer_process_id = hello.process_id if isinstance(hello.process_id, bytes) else b""
         self._peer_hello_fields = fields
         return self._compute_proof(self._own_hello_fields, fields, dialer=self.is_dialer)
@@ -276,29 +246,6 @@ def _printable_field(fields: Sequence[Any], index: int, length_max: int) -> str:
     """Return a HELLO field as text that is safe to log, or "" if the field is not a string."""
     text = fields[index] if len(fields) > index else ""
     return "".join(filter(str.isprintable, text[:length_max])) if isinstance(text, str) else ""
-
-
-def _embed_features_in_nonce(nonce: bytes, features: Sequence[str]) -> bytes:
-    """Encode feature flags in a handshake nonce, so that older releases do not notice them."""
-    bits = sum(_FEATURE_BITS.get(feature, 0) for feature in features)
-    return (
-        NONCE_WITH_FEATURES_PREFIX + bytes([bits]) + nonce[len(NONCE_WITH_FEATURES_PREFIX) + 1 :]
-        if bits
-        else nonce
-    )
-
-
-def _extract_features_from_nonce(nonce: bytes) -> frozenset[str]:
-    """Decode the feature flags in a handshake nonce that starts with NONCE_WITH_FEATURES_PREFIX.
-
-    An older release sends a random nonce, which has that prefix only once in 2 ** 48 times.
-    """
-    bits = (
-        nonce[len(NONCE_WITH_FEATURES_PREFIX)]
-        if nonce.startswith(NONCE_WITH_FEATURES_PREFIX)
-        else 0
-    )
-    return frozenset(feature for feature, bit in _FEATURE_BITS.items() if bits & bit)
 
 
 def describe_certificate_mismatch(

@@ -8,6 +8,7 @@ quickly.
 from math import inf
 from typing import Final, NamedTuple
 
+from kvnode.rpc.handshake import OLDEST_PEER_RELEASE
 from kvnode.runtime.log import LogRateLimiter
 from kvnode.views.rejections import HandshakeRejection
 
@@ -46,6 +47,17 @@ def outdated_peer_rejection(peer: str, supported: int, required: int) -> Connect
         f"supports only {supported}: upgrade {peer}"
     )
     return ConnectionRejection(reason, HandshakeRejection.CLUSTER_FORMAT)
+
+
+def too_old_peer_rejection(peer: str) -> ConnectionRejection:
+    """Build the rejection of a peer whose release is not a neighbour of this one."""
+    reason = (
+        f"{peer} runs a release before {OLDEST_PEER_RELEASE}: upgrade all nodes to "
+        f"{OLDEST_PEER_RELEASE} first, or stop them all and upgrade them together (see "
+        "docs/upgrade.md)"
+    )
+    # Older releases know this code, and advise an upgrade of one release at a time for it.
+    return ConnectionRejection(reason, HandshakeRejection.PROTOCOL_VERSION)
 
 
 class _TrackedRejection(NamedTuple):

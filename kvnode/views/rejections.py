@@ -1,8 +1,7 @@
 """The codes with which a peer rejects a connection, and the fix for each.
 
-Nodes send the code together with an English reason (``kvnode/rpc/PROTOCOL.md``). Release 0.1.0 has
-no codes, and recognises a rejection by the text of its reason. The texts below are therefore part
-of the protocol: nodes must keep sending and recognising them.
+Nodes send the code together with an English reason (``kvnode/rpc/PROTOCOL.md``). A failure that the
+TLS layer reports has no code, and is recognised by the text of its reason.
 """
 
 from collections.abc import Mapping
@@ -21,7 +20,7 @@ class HandshakeRejection(StrEnum):
     SECRET = auto()
     #: The two sides belong to different clusters.
     CLUSTER_ID = auto()
-    #: The two releases have no RPC protocol version in common.
+    #: The two releases are too far apart to share a cluster.
     PROTOCOL_VERSION = auto()
     #: A node's release is too old for the format that `stele upgrade finalize` has enabled.
     CLUSTER_FORMAT = auto()
@@ -47,7 +46,7 @@ class HandshakeRejection(StrEnum):
     OTHER = auto()
 
 
-#: Suffixes that identify three rejections by their English reason. Released nodes match them.
+#: Suffixes that identify three rejections by their English reason.
 UNKNOWN_NODE_REASON_SUFFIX: Final = "is no node that is known here"
 NAME_IN_USE_REASON_SUFFIX: Final = "is connected already, by another process of that name"
 HOST_REPLACED_REASON_SUFFIX: Final = "now, and the host that it was on is refused"

@@ -12,7 +12,6 @@ from typing import Annotated, Final
 
 import typer
 
-from kvnode.topology.formats import OLDEST_SERVED_FORMAT
 from scripts.command import run
 from scripts.kubernetes import advice, changes, lifecycle, loss, monitoring, recovery
 from scripts.kubernetes.release import Setup
@@ -20,9 +19,7 @@ from scripts.stage.cluster import ClusterError
 from scripts.stage.releases import LAST_RELEASE, RELEASES
 from scripts.stage.report import say
 
-_ROLLING_RELEASES: Final = [
-    commit for commit, release in RELEASES.items() if release.format >= OLDEST_SERVED_FORMAT
-]
+_ROLLING_RELEASES: Final = [LAST_RELEASE.commit]
 #: Each scenario, and the option without which it cannot run.
 _SCENARIOS: Final[dict[str, tuple[Callable[[Setup], bool], str]]] = {
     "helm": (partial(lifecycle.lifecycle, gitops=False), ""),

@@ -55,6 +55,11 @@ class MixedCluster(LocalCluster):
             self.spawn(node, release)
         self.wait_settled(TIMEOUT_S)
 
+    def restart_all(self, release: Environment) -> None:
+        """Stop all nodes, and start them with a release."""
+        self.stop(*self.nodes)
+        self.start_all(release)
+
     def spawn(self, node: str, release: Environment) -> subprocess.Popen[bytes]:
         """Start a node with a release, without waiting for it."""
         command = processes.node_command(self.var, node)

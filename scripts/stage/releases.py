@@ -22,18 +22,19 @@ class Release(NamedTuple):
     #: The format of the clusters that this release creates.
     format: int
     has_backups: bool = True
-    #: Whether its nodes accept this tree's handshake without TLS, and so can report their format.
+    #: Whether its nodes accept this tree's handshake without TLS, and so can be told apart from
+    #: nodes that are down.
     accepts_handshake: bool = True
 
 
-#: The last release of an earlier cluster format.
-LAST_RELEASE: Final = Release("f115b4ac", (0, 4), format=6)
+#: The only earlier release whose nodes share a cluster with this tree's.
+LAST_RELEASE: Final = Release("9f7d4212", (0, 5), format=7)
 #: The releases whose data this tree opens, by commit.
 RELEASES: Final = {
     release.commit: release
     for release in (
-        Release("9f7d4212", (0, 5), format=7),
         LAST_RELEASE,
+        Release("f115b4ac", (0, 4), format=6),
         Release("398e5d28", (0, 3), format=6),
         Release("823ab657", (0, 2), format=5),
         Release("8609ff15", (0, 1), format=4),

@@ -8,10 +8,9 @@ from typing import Annotated, Final
 
 import typer
 
-from kvnode.topology.formats import OLDEST_SERVED_FORMAT
 from scripts.command import run
 from scripts.stage.cluster import ClusterError
-from scripts.stage.releases import RELEASES
+from scripts.stage.releases import LAST_RELEASE, RELEASES
 from scripts.stage.report import say
 from scripts.upgrade.large import check_large_upgrade
 from scripts.upgrade.rolling import check_rolling_upgrade
@@ -24,20 +23,16 @@ _RELEASE_0_3: Final = RELEASES["398e5d28"]
 #: The last release that does not seal its rows.
 _RELEASE_0_4: Final = RELEASES["f115b4ac"]
 _SEALING: Final = "sealing"
-#: Each check gets the release that creates its cluster, and the release that then runs it.
 _CHECKS: Final[dict[str, Callable[[Path, Path, int], bool]]] = {
-    **{
-        commit: partial(check_rolling_upgrade, release, release)
-        for commit, release in RELEASES.items()
-        if release.format >= OLDEST_SERVED_FORMAT
-    },
+    LAST_RELEASE.commit: partial(check_rolling_upgrade, ()),
+    "format6": partial(check_rolling_upgrade, (_RELEASE_0_4,)),
     "twelve": partial(check_large_upgrade, _RELEASE_0_3),
-    "finalized": partial(check_rolling_upgrade, _RELEASE_0_2, _RELEASE_0_3),
+    "finalized": partial(check_rolling_upgrade, (_RELEASE_0_2, _RELEASE_0_3)),
     "unfinalized": partial(check_migration, _RELEASE_0_2, _RELEASE_0_3),
     **{
         commit: partial(check_migration, release, release)
         for commit, release in RELEASES.items()
-        if release.format < OLDEST_SERVED_FORMAT
+        if release != LAST_RELEASE
     },
 }
 _NAMES: Final = (*_CHECKS, _SEALING)

@@ -22,7 +22,7 @@ from scripts.stage.final import Files
 from scripts.stage.load import Load, running_load
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
 from scripts.stage.play import LoadMonitor
-from scripts.stage.releases import Environment, Release, install_release
+from scripts.stage.releases import LAST_RELEASE, Environment, Release, install_release
 from scripts.stage.report import say
 from scripts.stage.workload.process import Poll
 from scripts.stage.workload.target import Target
@@ -39,16 +39,17 @@ _CONFIG: Final = (
 )
 
 
-def check_large_upgrade(release: Release, directory: Path, builds: Path, _regions: int) -> bool:
+def check_large_upgrade(founder: Release, directory: Path, builds: Path, _regions: int) -> bool:
     """Return True if no retryable request and no check failed. The cluster has one region."""
-    old = install_release(release, builds)
+    first, old = install_release(founder, builds), install_release(LAST_RELEASE, builds)
     with closing(MixedCluster(directory, nodes=_NODES, regions=1, config=_CONFIG)) as cluster:
-        cluster.create(old, secure=False)
+        cluster.create(first, secure=False)
         owners = cluster.view("a1", "ring")["owners"]
+        cluster.restart_all(old)
         # Each half has two nodes of every zone.
         upgraded, others = cluster.nodes[: _NODES // 2], cluster.nodes[_NODES // 2 :]
         target = replace(
-            cluster.target(), release=release.version, consistency="quorum", pause_s=_LONG_PAUSE_S
+            cluster.target(), release=founder.version, consistency="quorum", pause_s=_LONG_PAUSE_S
         )
         with running_load(target) as load:
             send_to = partial(_send_every_kind, cluster, load, target)
@@ -71,7 +72,7 @@ def check_large_upgrade(release: Release, directory: Path, builds: Path, _region
             directories = [*map(cluster.var.node_directory, cluster.nodes)]
             files = Files(lambda: directories, _ERASURE_DEADLINE_S)
             passed = monitor.end(partial(cluster.wait_converged, TIMEOUT_S), files)
-        _check_placement_cannot_change(cluster, old)
+        _check_placement_cannot_change(cluster, first)
         return passed and not monitor.failures
 
 

@@ -1,4 +1,4 @@
-"""Checks that this tree's processes change nothing in a running cluster of an older format."""
+"""Checks that this tree's processes do not join a running cluster of an older release."""
 
 import hashlib
 import os
@@ -8,6 +8,7 @@ from pathlib import Path
 from kvnode.storage.database import can_open_read_only
 from kvnode.storage.migration import read_identity
 from kvnode.topology.formats import OLDEST_SERVED_FORMAT
+from scripts.stage.cluster import wait_until
 from scripts.stage.expect import expect
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
 from scripts.stage.releases import Environment
@@ -42,6 +43,22 @@ def check_refusals(cluster: MixedCluster, old: Environment, *, is_reachable: boo
     cluster.spawn(node, old)
     cluster.wait_settled(TIMEOUT_S)
     say("the processes of this tree and a migration were rejected")
+
+
+def check_isolation(cluster: MixedCluster, old: Environment) -> None:
+    """Start a node whose format is served among peers that are too old. Both sides must log why."""
+    first, *_, node = cluster.regions["a"]
+
+    def is_explained(name: str) -> bool:
+        return "runs a release before" in str(cluster.events(name, "peer.refused"))
+
+    cluster.stop(node)
+    cluster.spawn(node, os.environ)
+    wait_until(lambda: is_explained(node) and is_explained(first), TIMEOUT_S)
+    cluster.stop(node)
+    cluster.spawn(node, old)
+    cluster.wait_settled(TIMEOUT_S)
+    say("a node of this tree rejected its peers, and both sides logged the remedy")
 
 
 def _expect_new_processes_rejected(cluster: MixedCluster, node: str) -> None:

@@ -1,7 +1,7 @@
 """Upgrades a cluster under load, rolls it back, upgrades it again, and finalizes it."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -14,7 +14,7 @@ from scripts.stage.final import Files
 from scripts.stage.load import running_load
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
 from scripts.stage.play import LoadMonitor
-from scripts.stage.releases import Release, install_release
+from scripts.stage.releases import LAST_RELEASE, Release, install_release
 from scripts.stage.report import print_raw
 from scripts.upgrade.refusal import check_refusals
 
@@ -27,33 +27,37 @@ _TENANTS: Final = ("shop", "bank")
 
 
 def check_rolling_upgrade(
-    founder: Release, release: Release, directory: Path, builds: Path, regions: int
+    earlier: Sequence[Release], directory: Path, builds: Path, regions: int
 ) -> bool:
     """Return True if no retryable request and no check failed.
 
     Args:
-        founder: The release that creates the cluster. If it is older than ``release``, the cluster
-            is finalized under ``release``, and its files keep the older ``initial_format``.
+        earlier: The releases that run the cluster before the last release does. The first creates
+            it, and each of the others finalizes it. The last release leaves it unfinalized.
     """
-    old = install_release(release, builds)
+    old, releases = install_release(LAST_RELEASE, builds), earlier or [LAST_RELEASE]
     with closing(MixedCluster(directory, regions=regions, config=_CONFIG)) as cluster:
-        cluster.create(install_release(founder, builds), secure=True)
+        cluster.create(install_release(releases[0], builds), secure=True)
+        for release in earlier[1:]:
+            build = install_release(release, builds)
+            cluster.restart_all(build)
+            check_refusals(cluster, build)
+            print_raw(cluster.stele_of(build, "upgrade", "finalize").rstrip())
+        if earlier:
+            cluster.restart_all(old)
         steps: dict[str, Callable[[], object]] = {
             "upgrade": partial(cluster.roll, _NEW, *cluster.nodes),
             "rollback": partial(cluster.roll, old, *cluster.nodes),
             "second upgrade": partial(cluster.roll, _NEW, *cluster.nodes),
         }
-        if founder != release:
-            cluster.stop(*cluster.nodes)
-            cluster.start_all(old)
-            check_refusals(cluster, old)
-            print_raw(cluster.stele_of(old, "upgrade", "finalize").rstrip())
+        if earlier[1:]:
             # The empty database has the older format of the cluster's files.
             steps["a disk is replaced"] = partial(cluster.rebuild, cluster.nodes[-1], _NEW)
         steps["finalize"] = partial(cluster.stele, "upgrade", "finalize")
         target = replace(
             cluster.target(_TENANTS),
-            release=release.version,
+            # The cluster's format limits the workload to the features of this release.
+            release=releases[-1].version,
             consistency="quorum",
             pause_s=_PAUSE_S,
         )

@@ -1,6 +1,6 @@
 """Upgrades a large cluster of format 6 under load, and kills its nodes while they seal their rows.
 
-Most documents are *cold*: the old release stores them, and the workload never touches them. Each
+Most documents are *cold*: release 0.4 stores them, and the workload never touches them. Each
 belongs to a person, and people are looked up and erased at every step.
 """
 
@@ -29,7 +29,7 @@ from scripts.stage.expect import expect
 from scripts.stage.load import running_load
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
 from scripts.stage.play import LoadMonitor
-from scripts.stage.releases import Release, install_release
+from scripts.stage.releases import LAST_RELEASE, Release, install_release
 from scripts.stage.report import say
 from scripts.stage.workload.history import MARK_BYTES, MARK_PATTERN
 
@@ -116,16 +116,18 @@ class _People:
 
 
 def check_sealing(
-    release: Release, document_count: int, directory: Path, builds: Path, _regions: int
+    founder: Release, document_count: int, directory: Path, builds: Path, _regions: int
 ) -> bool:
     """Return True if no retryable request and no check failed. The cluster has one region."""
-    old, people = install_release(release, builds), _People(document_count)
+    first, old = install_release(founder, builds), install_release(LAST_RELEASE, builds)
+    people = _People(document_count)
     timeout_s = TIMEOUT_S + document_count / _DOCUMENTS_PER_S_MIN
     old_backup, new_backup = directory / "old-backup", directory / "new-backup"
     with closing(MixedCluster(directory, regions=1, config=redis_config(3) + _CONFIG)) as cluster:
-        cluster.create(old, secure=False)
+        cluster.create(first, secure=False)
         people.store(cluster)
-        cluster.show_with(old, "backup", str(old_backup))
+        cluster.show_with(first, "backup", str(old_backup))
+        cluster.restart_all(old)
         expect(all(_has_plaintext(cluster, node) for node in cluster.nodes), "plaintext is found")
         steps: dict[str, Callable[[], object]] = {
             "upgrade": partial(cluster.roll, _NEW, *cluster.nodes),
@@ -135,7 +137,7 @@ def check_sealing(
             "the last rewrite": partial(_wait_for_rewrite, cluster, people, timeout_s),
         }
         target = replace(
-            cluster.target(), release=release.version, consistency="quorum", pause_s=_PAUSE_S
+            cluster.target(), release=founder.version, consistency="quorum", pause_s=_PAUSE_S
         )
         with running_load(target) as load:
             monitor = LoadMonitor({"clients": load})

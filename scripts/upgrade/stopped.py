@@ -1,4 +1,4 @@
-"""Crashes a cluster of an older format in the middle of its work, and opens it with ``make up``.
+"""Crashes a cluster of an older release in the middle of its work, and opens it with ``make up``.
 
 The workload's checker describes this tree's behaviour, so this check sends its own requests.
 """
@@ -19,7 +19,7 @@ from scripts.stage.expect import expect
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
 from scripts.stage.releases import Environment, Release, install_release
 from scripts.stage.report import print_raw, say
-from scripts.upgrade.refusal import check_refusals
+from scripts.upgrade.refusal import check_isolation, check_refusals
 
 #: Periodic repair is too rare to deliver the writes that a migration might have lost.
 _CONFIG: Final = "[storage]\nballast_bytes = 0\n[antientropy]\ninterval_s = 3600\n"
@@ -43,15 +43,18 @@ def check_migration(
     with closing(MixedCluster(directory, regions=regions, config=_CONFIG)) as cluster:
         cluster.create(install_release(founder, builds), secure=False)
         if founder != release:
-            cluster.stop(*cluster.nodes)
-            cluster.start_all(old)
+            cluster.restart_all(old)
         backed_up = _write(cluster, "all", "all")
         if release.has_backups:
             cluster.wait_replicated(TIMEOUT_S)
             cluster.stele_of(old, "backup", str(backup))
         _expect_restart_rejected(cluster)
-        check_refusals(cluster, old, is_reachable=release.accepts_handshake)
-        blocked = _block_keys(cluster, old)
+        if founder.format < OLDEST_SERVED_FORMAT:
+            check_refusals(cluster, old, is_reachable=release.accepts_handshake)
+            blocked = _block_keys(cluster, old)
+        else:
+            check_isolation(cluster, old)
+            blocked = []
         documents, hints = _crash_with_undelivered_writes(cluster, backed_up)
         _make_up(cluster)
         _expect_delivered(cluster, hints)

@@ -28,11 +28,11 @@ time.clock_gettime = lambda id: gettime(id) + offsets_s()[1] * (id == time.CLOCK
 class MixedNodes:
     """Runs each node of a cluster from a release of its own, and with clocks of its own."""
 
-    def __init__(self, cluster, trees):
+    def __init__(self, cluster, trees, founder=None):
         self.cluster, self.trees, self._processes = cluster, trees, {}
         (cluster.directory / "sitecustomize.py").write_text(SITECUSTOMIZE)
         # The oldest release creates the cluster, as before an upgrade.
-        self._run_in(trees["a3"], "-m", "cluster", "up", *cluster.up_options)
+        self._run_in(founder or trees["a3"], "-m", "cluster", "up", *cluster.up_options)
         self._commands = {
             name: Path(f"/proc/{pid}/cmdline").read_text().split("\0")[:-1]
             for name, pid in cluster.running().items()

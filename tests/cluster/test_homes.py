@@ -153,9 +153,11 @@ def test_nodes_of_the_last_release_take_part_in_takes_with_a_home(make_cluster, 
 
     cluster, old_nodes = make_cluster(regions=2, config=QUICK + REGIONS), ("a3", "b2", "b3")
     old = released_tree(LAST_RELEASE.commit, tmp_path, *_PACKAGES)
-    nodes = MixedNodes(
-        cluster, {name: old if name in old_nodes else ROOT for name in cluster.nodes}
-    )
+    # The cluster keeps its founder's format 6 until it is finalized.
+    (tmp_path / "founder").mkdir()
+    founder = released_tree("f115b4ac", tmp_path / "founder", *_PACKAGES)
+    trees = {name: old if name in old_nodes else ROOT for name in cluster.nodes}
+    nodes = MixedNodes(cluster, trees, founder)
     try:
         nodes.start(*cluster.nodes)
         cluster.wait_settled()
@@ -170,7 +172,7 @@ def test_nodes_of_the_last_release_take_part_in_takes_with_a_home(make_cluster, 
                 winners.append(race(*takes).count(200))
             assert max(winners) == 1
 
-        # An old node would ignore the loss of a home, so a take still needs every region.
+        # In format 6, a take still needs every region.
         document_id = create("a")
         nodes.kill(*cluster.regions["b"])
         assert {take(node, document_id) for node in cluster.regions["a"]} == {503}

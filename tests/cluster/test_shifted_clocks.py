@@ -10,6 +10,7 @@ import pytest
 
 from scripts.corebuild.options import ROOT
 from scripts.stage.cluster import call, wait_until
+from scripts.stage.releases import LAST_RELEASE
 from tests.cluster.mixed import MixedNodes
 from tests.support.released_tree import released_tree
 
@@ -36,13 +37,16 @@ class Nodes(MixedNodes):
         assert answer.status in (200, 202), answer.json
 
 
-@pytest.fixture(params=["this release", "0.4", "half upgraded"])
+@pytest.fixture(params=["this release", "last release", "half upgraded"])
 def nodes(request, make_cluster, tmp_path):
-    old = released_tree("f115b4ac", tmp_path, "kvnode", "docservice", "cluster")
-    trees = {"this release": [ROOT] * 3, "0.4": [old] * 3, "half upgraded": [ROOT, ROOT, old]}
+    old = released_tree(LAST_RELEASE.commit, tmp_path, "kvnode", "docservice", "cluster")
+    trees = {
+        "this release": [ROOT] * 3,
+        "last release": [old] * 3,
+        "half upgraded": [ROOT, ROOT, old],
+    }
     cluster = make_cluster()
     started = Nodes(cluster, dict(zip(cluster.nodes, trees[request.param], strict=True)))
-    started.release = request.param
     yield started
     started.kill()
 
@@ -92,7 +96,7 @@ def test_downtime_a_paused_vm_and_wrong_clocks(nodes):
     nodes.shift(*everyone, wall_s=7 * HOUR_S)
     wait_until(lambda: all(nodes.clock(n)["jump_s"] and nodes.is_ready(n) for n in everyone), 10)
     assert nodes.create("a1", 60).status == 503
-    assert nodes.read("a1", short) == (200 if nodes.release == "0.4" else 410)
+    assert nodes.read("a1", short) == 410
 
 
 def test_new_cluster_with_an_unstarted_node(nodes):

@@ -64,7 +64,7 @@ async def test_peer_keeps_its_features_while_its_link_is_reopened(new_peer):
     transport = dialler.transport
     transport.reopener.on_notice(dialler.connection("a2"), is_peer_drained=False)
     assert not transport.has_open_connection("a2")
-    assert transport.peer_supports_feature("a2", "access")
+    assert transport.peer_supports_feature("a2", "abandon")
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])

@@ -10,13 +10,10 @@ from docservice.keys import object_quorums
 from docservice.outcomes import DocumentDeleted
 from kvnode.admin.health import findings_by_check
 from kvnode.clocks.guard import EXACT_AFTER_MS
-from kvnode.clocks.skew import CLOCK_PROBE_PAYLOAD
 from kvnode.errors import AdminRequestRefused, ClockWrong, StoreError, Unavailable, WriteTimeout
 from kvnode.model.record import Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import Op
-from kvnode.rpc.request_types import Summary
-from kvnode.services.membership.gossip import Gossip
 from kvnode.store import WriteOptions, single_result_or_raise
 from kvnode.topology.ids import uuid7
 from kvnode.topology.settings import HintSettings, RegionSettings
@@ -502,30 +499,3 @@ async def test_an_id_from_the_future_does_not_slow_down_later_creates(cluster):
     id_filter = cluster.nodes["a1"].serving.replica.records._id_filter
     assert id_filter.surely_absent(uuid7(cluster.nodes["a1"].clock.wall_ms(), b"\x55" * 10))
     await is_deleted(cluster, future)
-
-
-@simulated(brief())
-async def test_clocks_of_peers_on_an_older_release_reveal_skew_but_cannot_confirm_a_clock_jump(
-    cluster, monkeypatch
-):
-    await settled(cluster)
-
-    def as_before(self, connection, request_id, timeout_s, request):
-        compare(
-            self,
-            connection,
-            request_id,
-            timeout_s,
-            Summary(request.membership_hash.replace(CLOCK_PROBE_PAYLOAD, b"")),
-        )
-
-    compare = Gossip._handle_membership_hash
-    monkeypatch.setattr(Gossip, "_handle_membership_hash", as_before)
-    cluster.kill("a2", "a3")
-    await cluster.restart("a2", "a3")
-    jump(cluster, YEAR_S)
-    await asyncio.sleep(NOTICED_S)
-    assert (unready(cluster), codes(cluster, "a1")) == ([], ["clock-ahead", "erasure-overdue"])
-    jump(cluster, -YEAR_S, "a2", "a3")
-    await asyncio.sleep(NOTICED_S)
-    assert unready(cluster) == ["a1"]

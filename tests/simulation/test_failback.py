@@ -232,16 +232,6 @@ async def test_watermark_of_a_region_whose_clocks_are_ahead_does_not_pass_early(
     cluster.history.clear()
 
 
-@simulated(TWO)
-async def test_peers_of_the_previous_release_report_no_state(cluster):
-    """The watermarks alone then end a return."""
-    erased_id = await _fail_over(cluster)
-    with patch.object(catchup, "RELEASE_0_4_FEATURE", "unknown"):
-        await cluster.restart(*A)
-        await _check_nothing_is_stale(cluster, erased_id)
-        await settled(cluster)
-
-
 @simulated(TWO, seeds=2)
 async def test_region_that_starts_first_still_catches_up_with_one_that_starts_later(cluster):
     """Regression: it took the other region's return as proof that it had missed nothing."""

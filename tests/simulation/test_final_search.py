@@ -81,27 +81,15 @@ async def test_nothing_remains_only_once_a_spared_document_has_left_the_files(cl
 
 
 @simulated(erasing())
-async def test_remaining_is_unknown_with_a_node_that_is_down_or_of_an_earlier_release(cluster):
+async def test_remaining_is_unknown_with_a_node_that_is_down(cluster):
     await erasure_orders.create(cluster, "a1", "first", "ann", quorum=3)
     erasure = await erasure_orders.as_application(cluster, "a1", "erase_subject", "", "ann")
     assert erasure.remaining_count == 0
-    operations = cluster.nodes["a3"].serving.background.local_erasure._methods
-    report = operations[Op.ERASURE_PROGRESS]
-
-    async def report_as_before(query):
-        progress = await report(query)
-        progress.can_count_spared, progress.spared_counts = False, None
-        return progress
-
-    def poll():
-        return erasure_orders.as_application(
-            cluster, "a1", "subject_erasure", "", erasure.erasure_id
-        )
-
-    operations[Op.ERASURE_PROGRESS] = report_as_before
-    assert (await poll()).remaining_count is None
     await cluster.lose("a3")
-    assert (await poll()).remaining_count is None
+    polled = await erasure_orders.as_application(
+        cluster, "a1", "subject_erasure", "", erasure.erasure_id
+    )
+    assert polled.remaining_count is None
 
 
 @pytest.mark.parametrize("kind", ["subject", "tenant", "application"])

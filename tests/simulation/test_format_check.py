@@ -1,6 +1,7 @@
 """A process of this release starts only in a cluster whose format it serves."""
 
 import asyncio
+from contextlib import contextmanager
 
 import pytest
 from msgspec.structs import replace
@@ -56,35 +57,28 @@ async def outcome(cluster, name, checking):
     return result
 
 
-def report_format(cluster, number, *names):
-    for name in names:
-        cluster.nodes[name].serving.state.format.number = number
+@contextmanager
+def too_old(*names):
+    """Have nodes show release 0.4 on their next connections."""
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        for name in names:
+            run_previous_release(monkeypatch, name, supported=6)
+        yield
 
 
 @pytest.mark.parametrize("kind", _KINDS)
 @simulated()
-async def test_older_cluster_is_left_unchanged_and_a_finalized_one_is_joined(cluster, kind):
+async def test_older_cluster_is_not_joined_unless_a_node_serves_this_release(cluster, kind):
     await cluster.lose("a3")
-    report_format(cluster, 5, "a1", "a2")
-    message = await outcome(cluster, "a3", begin(cluster, "a3", kind))
-    assert [machine.serving.state.format.number for machine in cluster.alive()] == [5, 5]
-    assert "has format 5" in message
+    with too_old("a1", "a2"):
+        message = await outcome(cluster, "a3", begin(cluster, "a3", kind))
+    assert ("has format 5" if kind == "old database" else "a1 runs a release before") in message
     assert "upgrade finalize" in message
     assert "upgrade migrate" in message
-    # A node that has missed the finalizing does not keep others out.
-    report_format(cluster, 6, "a2")
-    assert await outcome(cluster, "a3", begin(cluster, "a3", kind)) == "starts"
-    report_format(cluster, 6, "a1")
+    # A node that has missed the upgrade does not keep others out.
+    with too_old("a1"):
+        assert await outcome(cluster, "a3", begin(cluster, "a3", kind)) == "starts"
     await cluster.restart("a3")
-
-
-@simulated()
-async def test_release_without_the_format_is_recognised_by_its_handshake(cluster):
-    cluster.kill("a2", "a3")
-    with pytest.MonkeyPatch.context() as monkeypatch:
-        run_previous_release(monkeypatch, "a1", supported=5)
-        assert "a1 has format 5" in await outcome(cluster, "a3", begin(cluster, "a3"))
-    await cluster.restart("a2", "a3")
 
 
 @pytest.mark.parametrize("kind", _KINDS)
@@ -127,7 +121,6 @@ async def test_unused_databases_start_only_when_no_other_database_can_exist(clus
 @simulated()
 async def test_node_alone_in_its_file_does_not_start_if_unknown_nodes_call(cluster):
     await cluster.lose("a1")
-    report_format(cluster, 5, "a2", "a3")
     result = await outcome(cluster, "a1", begin(cluster, "a1", knows=["a1"]))
     assert result == "waits", f"the founder {result}"
     cluster.kill("a2", "a3")
@@ -135,17 +128,23 @@ async def test_node_alone_in_its_file_does_not_start_if_unknown_nodes_call(clust
     await cluster.restart(*cluster.nodes)
 
 
-@pytest.mark.parametrize(("number", "expected"), [(5, "has format 5"), (6, "starts")])
 @simulated()
-async def test_founder_learns_the_format_from_the_courier(cluster, number, expected):
+async def test_node_alone_in_its_file_fails_if_an_unknown_node_is_too_old(cluster):
     await cluster.lose("a1")
-    report_format(cluster, number, "a2", "a3")
+    with too_old("a2", "a3"):
+        result = await outcome(cluster, "a1", begin(cluster, "a1", knows=["a1"]))
+    assert "runs a release before 0.5" in result
+    await cluster.restart("a1")
+
+
+@simulated()
+async def test_founder_learns_the_format_from_the_courier(cluster):
+    await cluster.lose("a1")
     checking, sender = begin(cluster, "a1", knows=["a1"]), cluster.nodes["a2"]
     await asyncio.sleep(2.0)
     # The courier runs by itself only in a cluster that has grown from one copy.
     await sender.loop.spawn(sender.process, sender.serving.layout_changes._courier._deliver("a1"))
-    assert expected in await outcome(cluster, "a1", checking)
-    report_format(cluster, 6, "a2", "a3")
+    assert await outcome(cluster, "a1", checking) == "starts"
     await cluster.restart("a1")
 
 

@@ -8,7 +8,6 @@ from kvnode.admin import erasure_routes
 from kvnode.errors import AdminRequestRefused
 from kvnode.model.erasure_order import ErasureOrder
 from kvnode.model.erasure_receipt import SubjectClaim
-from kvnode.rpc.operations import Op
 from kvnode.services.membership.clocks import ClockSkewMonitor
 from kvnode.views.erasure import ReplayRequest
 from tests.simulation.run import simulate, simulated
@@ -20,7 +19,6 @@ from tests.simulation.support.erasure_orders import (
     states_after,
     via_service,
 )
-from tests.simulation.support.interception import intercept
 from tests.simulation.support.nodes import on
 
 
@@ -76,27 +74,6 @@ async def test_replay_of_a_pending_erasure_rewrites_the_files_at_once(cluster):
     status = await replay(cluster, order)
     assert await states_after(cluster, 3, "a2", status.erasure) == {}
     assert holders(cluster, "old") == []
-
-
-@simulated(erasing())
-async def test_node_of_an_earlier_release_gets_the_order_but_no_search(cluster):
-    keep_old_values(cluster)
-    operations, searched = cluster.nodes["a3"].serving.background.local_erasure._methods, set()
-    report = operations[Op.ERASURE_PROGRESS]
-
-    async def report_as_before(query):
-        progress = await report(query)
-        progress.can_search_orders = False
-        return progress
-
-    operations[Op.ERASURE_PROGRESS] = report_as_before
-    intercept(cluster, "a1", Op.SEARCH_ORDER, lambda send, peer: (searched.add(peer), send()))
-    await create(cluster, "a1", "old", "ann", quorum=3)
-    order = lost_order(cluster, "ann")
-    dry_run = await replay(cluster, order, dry_run=True)
-    assert [node.node for node in dry_run.nodes if node.state != "confirmed"] == ["a3"]
-    assert await states_after(cluster, 3, "a2", (await replay(cluster, order)).erasure) == {}
-    assert (searched, holders(cluster, "old")) == ({"a2"}, [])
 
 
 @simulated(erasing())

@@ -7,8 +7,6 @@ from msgspec.structs import replace
 
 from kvnode.model import subjects
 from kvnode.replica import subject_listing
-from kvnode.rpc import transport
-from kvnode.rpc.handshake import RELEASE_0_4_FEATURE
 from kvnode.rpc.operations import Op
 from kvnode.services.removal.order_execution import OrderExecutor
 from kvnode.services.repair.handoff import Handoff
@@ -175,22 +173,3 @@ def test_omits_documents_that_an_order_has_yet_to_drop():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(OrderExecutor, "run_once", idle)
         simulate(scenario, 0, _secure(), conditions=Conditions(erasures=True))
-
-
-@pytest.mark.parametrize(
-    ("older", "unsearched"), [({"a3"}, 0), ({"a2", "a3"}, 16), ({"a1", "a2", "a3"}, 16)]
-)
-def test_nodes_of_an_earlier_release_count_as_not_searched(older, unsearched):
-    features = transport.advertised_features
-
-    def without_the_operation(name):
-        return [each for each in features(name) if name not in older or each != RELEASE_0_4_FEATURE]
-
-    async def scenario(cluster):
-        await create(cluster, "a1", "text", "anna", write=3)
-        contents = [] if "a1" in older else ["text"]
-        assert summary(await read_subject(cluster, DOCS, "anna")) == (contents, False, unsearched)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(transport, "advertised_features", without_the_operation)
-        simulate(scenario, 0, _secure())

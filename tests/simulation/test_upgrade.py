@@ -5,10 +5,12 @@ import pytest
 from kvnode.errors import UpgradeNotFinalized
 from kvnode.model.codec import encode
 from kvnode.model.record import Record, Tombstone
+from kvnode.rpc import transport
 from kvnode.storage import identity
 from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
+from kvnode.views.rejections import HandshakeRejection
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.run import simulated
 from tests.simulation.support.releases import run_previous_release
@@ -18,6 +20,7 @@ from tests.simulation.support.releases import run_previous_release
 def _serve_older_formats(monkeypatch):
     """Stand in for the next release, which serves this one's format until it is finalized."""
     monkeypatch.setattr(identity, "OLDEST_SERVED_FORMAT", OLDEST_FORMAT)
+    monkeypatch.setattr(transport, "OLDEST_PEER_FORMAT", NEWEST_FORMAT - 1)
 
 
 def stored_format(machine):
@@ -103,3 +106,25 @@ async def test_node_on_the_previous_release_is_rejected_after_finalizing(cluster
         assert reason.endswith(f"supports only {NEWEST_FORMAT - 1}: upgrade a3")
         assert not first.connected("a3")
     await cluster.ready()
+
+
+@simulated()
+async def test_node_before_the_previous_release_is_rejected_in_any_format(cluster):
+    await restart_at_format_4(cluster)
+    first, old = cluster.nodes["a1"], cluster.nodes["a3"]
+    links = first.serving.transport
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        run_previous_release(monkeypatch, "a3", NEWEST_FORMAT - 2)
+        await cluster.lose("a3")
+        old.start()
+        await cluster.until(lambda: "a3" in links.handshake_failures, 10.0, "a3 was not refused")
+        await cluster.until(lambda: old.events("peer.refused"), 10.0, "a3 was not told")
+        rejection = links.handshake_failures["a3"]
+        assert rejection.reason.startswith("a3 runs a release before 0.5: upgrade all nodes")
+        assert rejection.code is HandshakeRejection.PROTOCOL_VERSION
+        assert rejection.reason in str(old.events("peer.refused"))
+        assert not links.connected("a3")
+        view = await first.serving.upgrade.enable_newest_format()
+        assert (view.finalized, view.ids_in_state("outdated")) == (False, ["a3"])
+    await cluster.ready()
+    assert (await first.serving.upgrade.enable_newest_format()).finalized

@@ -82,15 +82,6 @@ async def test_removals_are_batched_even_if_their_node_is_not_a_replica(cluster,
 
 @pytest.mark.parametrize("how", ["delete", "take"])
 @simulated(SIX)
-async def test_peer_of_the_previous_release_gets_no_new_operation(cluster, how):
-    cluster.nodes["a1"].serving.transport.peer_supports_feature = lambda *_: False
-    sent = requests_of(cluster, "a1")
-    await remove_all(cluster, "a1", how, await create_all(cluster, "a1", KEYS[:8]))
-    assert not {Op.CREATE_ALL, Op.FETCH_LIVE} & {op for op, _ in sent}
-
-
-@pytest.mark.parametrize("how", ["delete", "take"])
-@simulated(SIX)
 async def test_removal_succeeds_if_the_lookup_gets_no_response(cluster, how):
     await asyncio.sleep(CAUGHT_UP_S)
     ids, lost = await create_all(cluster, "a2", KEYS[:8]), []

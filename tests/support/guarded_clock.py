@@ -1,7 +1,6 @@
 """A machine whose clock a test moves, with the ``ClockGuard`` that watches it."""
 
 from kvnode.clocks.guard import ClockGuard
-from kvnode.clocks.skew import ClockProbeReply
 from kvnode.topology.settings import LifecycleSettings
 
 START_MS = 10**12
@@ -43,11 +42,6 @@ class Machine:
     def hear(self, *peers_ahead_ms):
         for number, ahead_ms in enumerate(peers_ahead_ms):
             self.guard.record_peer_time(f"a{number}", self.wall_ms(), self.true_ms + ahead_ms)
-
-    def probe(self, *jump_ms, ahead_ms=0):
-        """Receive the reply of a node of release 0.4."""
-        reply = ClockProbeReply(b"", self.wall_ms() + ahead_ms, *jump_ms)
-        self.guard.record_clock_probe_reply("a0", self.wall_ms(), reply)
 
 
 class Unguarded:

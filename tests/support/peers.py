@@ -222,11 +222,7 @@ class RawPeer:
 
 
 def handshake_of(name, *, dialer, **changed):
-    """One side of a handshake that matches a Peer's, except for what is changed.
-
-    It advertises no features, so that a test need not respond to liveness probes.
-    """
-    fields = {"secret": SECRET, "cluster_id": CLUSTER, "layouts": LAYOUTS}
-    fields |= {"features": ()} | changed
+    """One side of a handshake that matches a Peer's, except for what is changed."""
+    fields = {"secret": SECRET, "cluster_id": CLUSTER, "layouts": LAYOUTS} | changed
     nonce = next(_nonces).to_bytes(NONCE_BYTES, "big")
     return Handshake(name=name, dialer=dialer, nonce=nonce, **fields)

@@ -34,7 +34,6 @@ from kvnode.replica.pauses import RECONNECT_WINDOW_S
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Handler, Responder, RpcFailure
 from kvnode.rpc.dispatch import route
-from kvnode.rpc.handshake import RELEASE_0_4_FEATURE
 from kvnode.rpc.liveness import PROBE_TIMEOUT_S, SUSPECT_PEER_TIMEOUT_S
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Requester
@@ -228,16 +227,8 @@ class RegionCatchUp(ServiceBase):
         for region, lag in self._lags.items():
             if lag.is_only_cut_off:
                 peers += self._linked_nodes(region, _QUERIED_NODES_MAX)
-        sent = {
-            peer: self._requester.send(peer, Op.CATCH_UP, Empty())
-            for peer in peers
-            if self._transport.peer_supports_feature(peer, RELEASE_0_4_FEATURE)
-        }
-        states: dict[NodeId, CatchUpState | None] = dict.fromkeys(peers)
-        for peer, pending in sent.items():
-            if not isinstance(response := await pending, RpcFailure):
-                states[peer] = response
-        return states
+        responses = await self._requester.send_all(peers, Op.CATCH_UP, Empty())
+        return {peer: None if isinstance(state, RpcFailure) else state for peer, state in responses}
 
     def _linked_nodes(self, region: str, limit: int | None) -> list[NodeId]:
         linked = filter(self._transport.has_open_connection, self._rings.nodes_of(region))

@@ -183,13 +183,11 @@ class ErasureCoordinator(ServiceBase):
     ) -> FinalSearch:
         """Count a subject's documents of any date, given a poll of its order (rules 6 and 7)."""
         reports = [outcome for outcome in outcomes.values() if isinstance(outcome, NodeProgress)]
-        is_ready = all(
-            report.has_dropped_what_it_can and report.can_search_orders for report in reports
-        )
+        is_ready = all(report.has_dropped_what_it_can for report in reports)
         if not is_ready or len(reports) < len(outcomes) or self._unsearched_nodes():
             return FinalSearch()
         unlimited = msgspec.structs.replace(order, created_until_ms=NO_CUTOFF_MS)
-        # A node that has joined since the poll may not accept this request.
+        # A node that has joined since the poll has not reported what it has spared.
         skipped = {*self._rings.nodes} - outcomes.keys()
         for _ in range(2):
             results = await self.query_all(Op.SEARCH_ORDER, unlimited, timeout_s, skipped)
@@ -202,33 +200,22 @@ class ErasureCoordinator(ServiceBase):
                 return FinalSearch()
         if all(report.spared_counts == [] for report in reports):
             return FinalSearch(0, holders=())
-        return FinalSearch(
-            is_pending=all(report.can_count_spared for report in reports), holders=()
-        )
+        return FinalSearch(is_pending=True, holders=())
 
     async def search_order(self, order: ErasureOrder, timeout_s: float) -> Search:
         """Search all nodes for the documents that a subject's order covers. Raises StoreError."""
         search = await self.search(
             SearchRequest(order.tenant, None, order.created_until_ms), timeout_s
         )
-        query = ProgressQuery(order.id, None)
-        reports = await self.poll(query, timeout_s, search.unresponsive_nodes)
-        capable = {
-            node
-            for node, report in reports.items()
-            if isinstance(report, NodeProgress) and report.can_search_orders
-        }
-        skipped = {*self._active_members()} - capable
-        outcomes = await self.query_all(Op.SEARCH_ORDER, order, timeout_s, skipped)
+        outcomes = await self.query_all(
+            Op.SEARCH_ORDER, order, timeout_s, search.unresponsive_nodes
+        )
         for node, outcome in outcomes.items():
             if isinstance(outcome, SearchResult):
                 search.results[node] = outcome
             elif isinstance(first := search.results.get(node), SearchResult):
-                # The node still gets the order, which every release can carry out.
-                is_older = node in skipped and isinstance(reports.get(node), NodeProgress)
-                reason = (
-                    "its release cannot search by a receipt" if is_older else "its search failed"
-                )
+                # The node still gets the order.
+                reason = "its search failed"
                 search.results[node] = SearchResult(first.now_ms, None, unchecked_reason=reason)
         return search
 

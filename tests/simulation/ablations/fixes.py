@@ -7,13 +7,13 @@ The yardstick calls a replaced function and its replacement side by side. So eac
 from functools import partial
 from math import inf
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 import kvnode.client
 from docservice import session, session_rules
 from docservice.session_judge import START
 from kvnode.clocks.guard import ClockGuard
+from kvnode.clocks.steady import Certainty
 from kvnode.coordinator import forwarding, handlers
 from kvnode.model.record import Tombstone, TombstoneMark
 from kvnode.replica import replica
@@ -145,7 +145,11 @@ def session_takes_any_id_for_reusable(_, a, b):
 def jump_of_unknown_size_counts_as_downtime(self, original, membership_hash):
     """A restarted node dates an erasure order by a clock that has jumped ahead."""
     reply = original(self, membership_hash)
-    return replace(reply, is_jump_witnessed=False, certainty=UNSET) if self.is_wrong else reply
+    return (
+        replace(reply, is_jump_witnessed=False, certainty=Certainty.UNKNOWN)
+        if self.is_wrong
+        else reply
+    )
 
 
 #: The commit of each fix, oldest first, and the ablation that undoes it.

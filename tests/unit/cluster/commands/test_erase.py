@@ -1,12 +1,6 @@
 """``stele erase`` reports what remains, and serves a list of people with one wait."""
 
-from types import SimpleNamespace
-
 import pytest
-
-from cluster.admin.api import RequestRejected
-from cluster.admin.erasure import ErasureClient
-from kvnode.views.erasure import EraseSubjectRequest
 
 
 def respond_with(cluster, method, change):
@@ -60,13 +54,3 @@ def test_replay_that_skips_a_key_has_its_files_rewritten_by_an_order(fake):
     replayed = fake.replay(receipt)
     assert [page.is_replay for page in fake.pages] == [False, True]
     assert ([order.created_until_ms for order in fake.orders], replayed["subjects"]) == ([1], [])
-
-
-def test_flag_that_an_earlier_release_rejects_is_dropped():
-    def send_as_before(request):
-        if request.body.no_wait:
-            raise RequestRejected("Object contains unknown field `no_wait`")
-        return "accepted"
-
-    client = ErasureClient(SimpleNamespace(send_to_any=send_as_before))
-    assert client.order_erasure(EraseSubjectRequest("ann", no_wait=True)) == "accepted"

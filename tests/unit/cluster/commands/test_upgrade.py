@@ -3,8 +3,10 @@
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from cluster.commands import upgrade
+from cluster.errors import CommandError
 from kvnode.topology.formats import NEWEST_FORMAT, ProcessUpgradeStatus, UpgradeView
 from kvnode.views import routes
 from tests.simulation.cluster import settings_of
@@ -41,6 +43,7 @@ def run(monkeypatch, command, upgraded, can_finalize=False):
 @pytest.mark.parametrize(("upgraded", "outdated"), [([], "a1, a2, a3"), (["a2"], "a1, a3")])
 def test_older_nodes_do_not_report_the_upgrade_as_finalized(monkeypatch, upgraded, outdated):
     advice = f"Older release on {outdated}: upgrade and restart each."
+    monkeypatch.setattr(upgrade, "OLDEST_PEER_FORMAT", PREVIOUS)
     assert run(monkeypatch, upgrade.finalize, upgraded) == (
         upgraded,
         f"Not finalized: the cluster stays at format {PREVIOUS}. {advice}",
@@ -59,3 +62,20 @@ def test_cluster_that_this_release_cannot_serve_is_sent_to_release_0_3(monkeypat
     monkeypatch.setattr(upgrade, "OLDEST_SERVED_FORMAT", NEWEST_FORMAT)
     _, summary, _ = run(monkeypatch, upgrade.status, [])
     assert "install release 0.3 on each, or stop all nodes and migrate" in summary
+
+
+def test_cluster_that_may_have_nodes_before_0_5_is_sent_to_that_release(monkeypatch):
+    monkeypatch.setattr(upgrade, "OLDEST_PEER_FORMAT", NEWEST_FORMAT)
+    assert "first to 0.5 if it is older" in run(monkeypatch, upgrade.status, [])[1]
+
+
+def test_rolling_restart_needs_a_node_of_release_0_5(monkeypatch):
+    newest = {"a1": 6, "a2": 6, "a3": 7}
+    fake_admin_api(monkeypatch, lambda node, _: UpgradeView(6, newest[node.id], False, []))
+    call = SimpleNamespace(cluster=cluster_of_file(replace(settings_of(), initial_format=6)))
+    upgrade.require_neighbouring_release(call)
+    newest["a3"] = 6
+    with pytest.raises(
+        CommandError, match=r"a1 runs a release before 0\.5, so nothing was changed"
+    ):
+        upgrade.require_neighbouring_release(call)

@@ -136,29 +136,6 @@ def test_time_follows_a_forward_jump_and_its_correction_at_once():
     assert machine.guard.now_ms() == machine.true_ms
 
 
-def test_restarted_node_takes_the_smallest_jump_from_release_0_4():
-    machine = Machine()
-    machine.restart(HOUR_MS)
-    machine.probe(None)
-    machine.probe(2 * HOUR_MS)
-    machine.probe()
-    assert machine.guard.jump_ms == HOUR_MS
-    machine.probe(60_000)
-    assert machine.guard.jump_ms == 60_000
-    machine.probe(0)
-    assert machine.guard.is_settled
-
-
-def test_release_0_4_gets_a_jump_size_only_from_a_proven_and_trusted_clock():
-    machine = Machine()
-    machine.ahead_ms = HOUR_MS
-    assert machine.guard.clock_probe_reply(b"").unconfirmed_clock_jump_ms == HOUR_MS
-    machine.hear(0)
-    assert machine.guard.clock_probe_reply(b"").unconfirmed_clock_jump_ms is None
-    machine.restart(wiped=True)
-    assert machine.guard.clock_probe_reply(b"").unconfirmed_clock_jump_ms is None
-
-
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 5)), max_size=5))
 def test_restarts_do_not_shrink_a_backward_jump(runs):
     machine = Machine()
@@ -274,19 +251,6 @@ def test_presumed_time_confirms_no_jump_and_yields_to_an_older_disk():
     old.ask(new)
     new.ask(old, "a1")
     assert old.guard.jump_ms == new.guard.jump_ms == HOUR_MS
-
-
-@pytest.mark.parametrize(
-    ("is_witnessed", "ahead_ms", "is_new"),
-    [(False, 0, True), (True, 0, False), (False, HOUR_MS, False)],
-)
-def test_node_of_release_0_4_counts_as_new_unless_its_clock_may_be_wrong(
-    is_witnessed, ahead_ms, is_new
-):
-    machine = Machine()
-    machine.restart(wiped=True)
-    machine.probe(None, is_witnessed, ahead_ms=ahead_ms)
-    assert bool(machine.guard.new_peers) == is_new
 
 
 def presume(machine):

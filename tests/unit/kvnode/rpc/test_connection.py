@@ -580,7 +580,7 @@ async def test_unknown_node_is_rejected_before_its_requests_run(listening):
     assert peer.changes == []
 
 
-#: The reasons that release 0.1.0 sends without a code, and matches by their text.
+#: The reasons that are recognised by their text, if their code is missing or unknown.
 RELEASED_REASONS = {
     "cluster secret differs": HandshakeRejection.SECRET,
     "cluster id differs": HandshakeRejection.CLUSTER_ID,
@@ -664,13 +664,10 @@ async def test_node_with_the_smaller_id_opens_the_connection():
 async def test_idle_connection_sends_heartbeats_and_closes_if_none_arrive():
     """Heartbeats are empty frames. They detect a blackholed link that carries no requests."""
     listening = await listening_in_virtual_time()
-    peer = listening.peer
-    friend = await listening.introduce("a1")
-    assert await friend.rest() == []
+    client = await listening.introduce("client/1234")
+    assert await client.rest() == []
     assert seconds_passed() == liveness.HEARTBEAT_TIMEOUT_S
-    assert friend.frame_sizes[-3:] == [0, 0, 0]
-    await peer.until(lambda: len(peer.changes) == 2)
-    assert peer.changes[1] == ("a1", False, "nothing received for 3.5 s")
+    assert client.frame_sizes[-3:] == [0, 0, 0]
 
 
 async def test_closing_does_not_wait_for_a_dial_that_hangs(monkeypatch):

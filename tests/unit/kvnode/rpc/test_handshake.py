@@ -20,9 +20,10 @@ from kvnode.rpc.frames import (
     ProtocolError,
     encode_frame,
 )
-from kvnode.rpc.handshake import NONCE_BYTES, SUPPORTED_PROTOCOL_FEATURES, Handshake
+from kvnode.rpc.handshake import NODE_FEATURES, NONCE_BYTES, Handshake
 from kvnode.rpc.operations import Op
 from kvnode.rpc.response_types import FetchResult
+from kvnode.rpc.transport import advertised_features
 from kvnode.topology.ids import parse_document_id
 from tests.support.pages import example_bytes
 
@@ -217,13 +218,26 @@ def test_handshake_works_between_older_and_newer_releases(one, other, one_more, 
     dialer = dialing(release=one, process=b"x" if one_more else b"", more=one_more if one else [])
     acceptor = accepting(release=other, process=b"y", more=other_more if other else [])
     assert introduce(dialer, acceptor) == ("a1", "a2")
-    assert acceptor.peer_features == set(
-        SUPPORTED_PROTOCOL_FEATURES if one else SUPPORTED_PROTOCOL_FEATURES[1:]
-    )
-    assert dialer.peer_features == set(
-        SUPPORTED_PROTOCOL_FEATURES if other else SUPPORTED_PROTOCOL_FEATURES[1:]
-    )
+    assert acceptor.peer_features == dialer.peer_features == set(NODE_FEATURES)
     assert dialer.peer_process_id == (b"y" if other else b"")
+
+
+@pytest.mark.parametrize(
+    ("name", "needed"),
+    [("a1", {"0.4", "quiet", "rest", "reports"}), ("client/1", {"0.4"})],
+)
+def test_hello_lists_the_features_that_release_0_5_looks_for(name, needed):
+    """It uses probes exactly if it finds the last three, so a client must not list them."""
+    listed = set(dialing(name, features=advertised_features(name)).hello_fields()[6])
+    assert listed & {"0.4", "quiet", "rest", "reports"} == needed
+    assert {"format5", "format6", "format7"} <= listed
+
+
+def test_node_of_release_0_5_without_tls_is_recognised():
+    """It lists only one feature, and has the others in its nonce."""
+    acceptor, nonce = accepting(), b"stele+\xff" + bytes(9)
+    acceptor.receive_hello([Op.HELLO, 2, CLUSTER, "a1", [], nonce, "", ["format7"]])
+    assert (acceptor.is_between_nodes, acceptor.peer_max_cluster_format) == (True, 7)
 
 
 def test_wrong_secret_is_rejected_by_both_sides():
@@ -305,6 +319,7 @@ def test_rejects_handshake_messages_out_of_order():
 def test_protocol_doc_example_matches_the_encoder():
     """People use that page to read packet captures."""
     same = {"cluster_id": "0" * 31 + "1", "layouts": [("a", 1, bytes(range(8)))]}
+    same["features"] = ["format7", "abandon"]
     dialer, acceptor = dialing(**same), accepting(**same)
     document_id = parse_document_id("019b76da-a800-7abc-9def-0123456789ab")
     page = Path(rpc.__file__).with_name("PROTOCOL.md")
@@ -313,5 +328,4 @@ def test_protocol_doc_example_matches_the_encoder():
         encode_frame([proof_of(dialer, hello_of(acceptor))]),
         encode_frame([[Op.FETCH, 1, 500, document_id, None]]),
         encode_frame([[Op.REPLY, 1, FetchResult.ABSENT, None]]),
-        encode_frame([hello_of(dialing(release="1.4.0", **same))]),
     ]

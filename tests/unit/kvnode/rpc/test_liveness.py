@@ -1,14 +1,11 @@
 """Failure detection on connections: deadlines, heartbeats, probes and their timers."""
 
-from itertools import product
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.rpc.connection import Connection, RpcFailure
 from kvnode.rpc.frames import FrameDecoder, encode_frame
-from kvnode.rpc.handshake import SUPPORTED_PROTOCOL_FEATURES
 from kvnode.rpc.liveness import (
     FRAME_TIMEOUT_S,
     HEARTBEAT_INTERVAL_S,
@@ -147,7 +144,7 @@ LATENCY_S = 0.001
 class End:
     """One side of an in-memory link, acting as the transport and the owner of its connection."""
 
-    def __init__(self, loop, name, features):
+    def __init__(self, loop, name, *, dialer):
         self.loop = loop
         self.hangs = self.is_cut = False
         self.answers = True
@@ -156,7 +153,7 @@ class End:
         self.closed_for = ""
         self.closed_at_s = 0.0
         self._held = []
-        handshake = handshake_of(name, dialer=name == "a1", features=features)
+        handshake = handshake_of(name, dialer=dialer)
         coalescing = TimerCoalescer(0.033) if name == "a2" else None
         self.connection = Connection(loop.as_loop, loop, handshake, self, coalescing=coalescing)
 
@@ -209,21 +206,16 @@ class End:
         self.closed_for, self.closed_at_s = reason, self.loop.now_s
 
 
-def ends(*features):
+def ends(dialer="a1"):
     """Return both ends of a link that is not connected yet."""
     loop = HandCrankedLoop()
-    one, other = (
-        End(loop, name, speaks)
-        for name, speaks in zip(
-            ("a1", "a2"), features or (SUPPORTED_PROTOCOL_FEATURES,) * 2, strict=True
-        )
-    )
+    one, other = End(loop, dialer, dialer=True), End(loop, "a2", dialer=False)
     one.other, other.other = other, one
     return loop, one, other
 
 
-def link(*features):
-    loop, one, other = ends(*features)
+def link(dialer="a1"):
+    loop, one, other = ends(dialer)
     for end in (one, other):
         end.connection.connection_made(end)
     loop.run_until(1.0)
@@ -423,13 +415,8 @@ def test_frame_with_a_corrupt_length_closes_the_connection_only_once_more_data_f
     assert other.closed_for == f"a frame is still incomplete after {FRAME_TIMEOUT_S:g} s"
 
 
-@pytest.mark.parametrize(
-    ("one_speaks", "other_speaks"),
-    [((), ()), (SUPPORTED_PROTOCOL_FEATURES, ()), ((), SUPPORTED_PROTOCOL_FEATURES)],
-)
-def test_heartbeats_are_exchanged_with_peers_of_earlier_releases(one_speaks, other_speaks):
-    """Such peers close a silent connection, and must never get a message that they do not know."""
-    loop, one, other = link(one_speaks, other_speaks)
+def test_document_service_sends_heartbeats_and_no_probes():
+    loop, one, other = link("client/1")
     seen = []
     arrive = other.arrive
 
@@ -448,21 +435,3 @@ def test_heartbeats_are_exchanged_with_peers_of_earlier_releases(one_speaks, oth
     other.is_cut = True
     loop.run_until(21.0 + HEARTBEAT_TIMEOUT_S)
     assert one.closed_for == f"nothing received for {HEARTBEAT_TIMEOUT_S:g} s"
-
-
-def test_heartbeats_are_skipped_only_if_both_sides_support_probes():
-    """A connection may be silent only if both sides announce that they respond to probes."""
-    kinds = (
-        (),
-        SUPPORTED_PROTOCOL_FEATURES,
-        SUPPORTED_PROTOCOL_FEATURES[:1],
-        SUPPORTED_PROTOCOL_FEATURES[1:],
-    )
-    for speaks in product(kinds, repeat=2):
-        _, one, other = link(*speaks)
-        expected = all("quiet" in features for features in speaks)
-        assert (
-            one.connection.uses_on_demand_liveness_probes
-            == other.connection.uses_on_demand_liveness_probes
-            == expected
-        )

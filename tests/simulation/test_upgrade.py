@@ -5,7 +5,6 @@ import pytest
 from kvnode.errors import UpgradeNotFinalized
 from kvnode.model.codec import encode
 from kvnode.model.record import Record, Tombstone
-from kvnode.rpc import transport
 from kvnode.storage import identity
 from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY
@@ -20,7 +19,6 @@ from tests.simulation.support.releases import run_previous_release
 def _serve_older_formats(monkeypatch):
     """Stand in for the next release, which serves this one's format until it is finalized."""
     monkeypatch.setattr(identity, "OLDEST_SERVED_FORMAT", OLDEST_FORMAT)
-    monkeypatch.setattr(transport, "OLDEST_PEER_FORMAT", NEWEST_FORMAT - 1)
 
 
 def stored_format(machine):
@@ -114,7 +112,7 @@ async def test_node_before_the_previous_release_is_rejected_in_any_format(cluste
     first, old = cluster.nodes["a1"], cluster.nodes["a3"]
     links = first.serving.transport
     with pytest.MonkeyPatch.context() as monkeypatch:
-        run_previous_release(monkeypatch, "a3", NEWEST_FORMAT - 2)
+        run_previous_release(monkeypatch, "a3", supported=6)
         await cluster.lose("a3")
         old.start()
         await cluster.until(lambda: "a3" in links.handshake_failures, 10.0, "a3 was not refused")

@@ -43,7 +43,6 @@ def run(monkeypatch, command, upgraded, can_finalize=False):
 @pytest.mark.parametrize(("upgraded", "outdated"), [([], "a1, a2, a3"), (["a2"], "a1, a3")])
 def test_older_nodes_do_not_report_the_upgrade_as_finalized(monkeypatch, upgraded, outdated):
     advice = f"Older release on {outdated}: upgrade and restart each."
-    monkeypatch.setattr(upgrade, "OLDEST_PEER_FORMAT", PREVIOUS)
     assert run(monkeypatch, upgrade.finalize, upgraded) == (
         upgraded,
         f"Not finalized: the cluster stays at format {PREVIOUS}. {advice}",
@@ -54,6 +53,7 @@ def test_older_nodes_do_not_report_the_upgrade_as_finalized(monkeypatch, upgrade
 
 
 def test_finalizing_says_that_sealing_starts(monkeypatch):
+    monkeypatch.setattr(upgrade, "SEALING_FORMAT", NEWEST_FORMAT)
     _, summary, exit_code = run(monkeypatch, upgrade.finalize, ["a1", "a2", "a3"], True)
     assert ("seals its existing rows" in summary, exit_code) == (True, 0)
 

@@ -13,6 +13,7 @@ The client depends on msgspec, and ``AsyncClient`` also on aiohttp. It imports n
     binary.py      binary documents as JSON         redaction.py   keeps secrets out of ``repr``
     tokens.py      bearer tokens on asyncio         worker.py      the deprecated ``Worker``
     version.py     the result of ``head``           schemas.py     results in pydantic models
+    secrets.py     the calls for secrets            secret_wire.py their requests and responses
     certificates.py  why a certificate was rejected
 """
 
@@ -24,16 +25,21 @@ from docservice.client.errors import *  # noqa: F403 (it defines __all__)
 from docservice.client.model import (
     Consistency,
     CreatedDocument,
+    CreatedSecret,
     Document,
     Erasure,
     How,
     NewDocument,
+    SecretStatus,
     SubjectDocument,
     SubjectDocuments,
+    SubjectSecret,
+    TakenSecret,
 )
 from docservice.client.retrying import Retrying
+from docservice.client.secrets import AsyncSecrets
 from docservice.client.session import Session
-from docservice.client.sync import Client
+from docservice.client.sync import Client, Secrets
 from docservice.client.version import DocumentVersion
 
 if TYPE_CHECKING:
@@ -51,9 +57,11 @@ else:
 
 __all__ = [
     "AsyncClient",
+    "AsyncSecrets",
     "Client",
     "Consistency",
     "CreatedDocument",
+    "CreatedSecret",
     "Document",
     "DocumentVersion",
     "Erasure",
@@ -61,8 +69,12 @@ __all__ = [
     "NewDocument",
     "Options",
     "Retrying",
+    "SecretStatus",
+    "Secrets",
     "Session",
     "SubjectDocument",
     "SubjectDocuments",
+    "SubjectSecret",
+    "TakenSecret",
 ]
 __all__ += errors.__all__

@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Self, Unpack
 
 from docservice.client.core import BatchRunner, ClientCore, Options, Progress, Urls
+from docservice.client.secrets import AsyncSecrets
 from docservice.client.tokens import Tokens
 from docservice.client.wire import Batch
 
@@ -61,6 +62,11 @@ class AsyncClient(ClientCore):
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+    @property
+    def secrets(self) -> AsyncSecrets:
+        """The calls for secrets, which only their ticket opens, once."""
+        return AsyncSecrets(self._send_single)
 
     async def close(self) -> None:
         """Close all connections. Leaving an ``async with`` block does the same."""

@@ -34,6 +34,8 @@ TTL_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
 EXPIRES_AT_MS_MAX: Final = 10**13 - 1
 #: The highest content limit that a cluster can set with documents.content_bytes_max.
 CONTENT_BYTES_MAX: Final = 1_000_000
+#: The maximum length of a secret's purpose, in characters.
+PURPOSE_LENGTH_MAX: Final = 128
 _EXAMPLE_URL: Final = "http://127.0.0.1:8101"
 #: The syntax of a bearer token (RFC 6750, section 2.1).
 _TOKEN_PATTERN: Final = re.compile(r"[A-Za-z0-9._~+/-]+=*")
@@ -179,7 +181,7 @@ def whole(value: object, name: str, low: int | None = None) -> int:
 def timestamp(value: datetime, name: str) -> str:
     """Validate that the argument ``name`` is a time with a time zone, and format it as RFC 3339."""
     if instance(value, name, datetime).utcoffset() is None:
-        raise ValueError(f"{name} has no time zone; pass it as in document.{name}")
+        raise ValueError(f"{name} has no time zone; pass a datetime with tzinfo, such as UTC")
     return value.isoformat(timespec="milliseconds")
 
 

@@ -1,4 +1,4 @@
-"""Documents whose content is not text, and their JSON.
+"""Documents and secrets whose content is not text, and their JSON.
 
 ``content`` is bytes for every reader, and in every copy. JSON has no bytes, so the HTTP API sends
 base64 and adds the field ``encoding``. The documents here have that field too. msgspec encodes
@@ -9,18 +9,17 @@ one value, so their own filters decide which fields are sent.
 import sys
 from base64 import b64encode
 from dataclasses import dataclass
-from typing import Any, Final, Literal, Self, TypeVar
+from typing import Any, Literal, Self, TypeVar
 
 from docservice.client.model import (
-    Document,
     ExtendedDocument,
     ReusedKeyDocument,
     SubjectDocument,
+    TakenSecret,
     set_frozen_field,
 )
 
-_Class = TypeVar("_Class", bound=type[ExtendedDocument])
-_CONTENT_SLOT: Final = vars(Document)["content"]
+_Class = TypeVar("_Class", bound=type[ExtendedDocument] | type[TakenSecret])
 
 
 class BinaryContent(bytes):
@@ -69,37 +68,35 @@ def _register_encoders() -> None:
 
 class _Binary:
     __slots__ = ()
+    #: The struct's slot for ``content``, which a property hides (``_as_dataclass``).
+    _stored_content: str | bytes
 
     def __post_init__(self: Any) -> None:
         # ``replace`` may give text as the content. The struct keeps plain bytes, because msgspec
         # encodes no subclass of bytes.
-        content = _stored_content(self)
+        content = self._stored_content
         is_text = isinstance(content, str)
         set_frozen_field(self, "encoding", None if is_text else "base64")
         if isinstance(content, BinaryContent):
-            _CONTENT_SLOT.__set__(self, bytes(content))
+            set_frozen_field(self, "_stored_content", bytes(content))
 
     @property
     def data(self) -> bytes:
         """The content as plain bytes."""
-        content = _stored_content(self)
+        content = self._stored_content
         return content.encode() if isinstance(content, str) else content
 
-
-def _stored_content(document: object) -> str | bytes:
-    content: str | bytes = _CONTENT_SLOT.__get__(document)
-    return content
-
-
-def _content(document: object) -> str | bytes:
-    content = _stored_content(document)
-    return content if isinstance(content, str) else BinaryContent(content)
+    def _content(self) -> str | bytes:
+        content = self._stored_content
+        return content if isinstance(content, str) else BinaryContent(content)
 
 
 def _as_dataclass(cls: _Class) -> _Class:
     dataclass(init=False, repr=False, eq=False, match_args=False)(cls)
+    changed: Any = cls
     # In the class body, the property would count as the field's default value.
-    cls.content = property(_content)  # type: ignore[assignment]
+    changed._stored_content = changed.content  # noqa: SLF001 (this completes the class)
+    changed.content = property(changed._content)  # noqa: SLF001
     return cls
 
 
@@ -125,4 +122,12 @@ class BinarySubjectDocument(_Binary, SubjectDocument, frozen=True, kw_only=True)
     """A ``SubjectDocument`` whose content is not valid UTF-8."""
 
     content: bytes
+    encoding: Literal["base64"] | None = "base64"
+
+
+@_as_dataclass
+class BinaryTakenSecret(_Binary, TakenSecret, frozen=True, kw_only=True):
+    """A ``TakenSecret`` whose content is not valid UTF-8."""
+
+    content: bytes  # type: ignore[assignment]
     encoding: Literal["base64"] | None = "base64"

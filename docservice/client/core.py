@@ -51,7 +51,6 @@ from docservice.client.errors import (
     NotFound,
     PreconditionFailed,
     ResponseFull,
-    SessionUnreachable,
     SteleError,
     TakeOutcomeUnknown,
     Unauthorized,
@@ -69,8 +68,8 @@ from docservice.client.retrying import (
     Budget,
     Endpoint,
     Endpoints,
+    Failures,
     Retrying,
-    forbids_failover,
     may_concern_one_request,
 )
 from docservice.client.routing import Routing, parse_routing
@@ -420,7 +419,7 @@ class ClientCore(ABC):
     async def get_subject_documents(
         self, subject: str, *, limit: int | None = None, cursor: str | None = None
     ) -> SubjectDocuments:
-        """Return the live documents that were created with a subject, with their keys.
+        """Return the live documents of a subject with their keys, and list its waiting secrets.
 
         Check the result's ``complete``: while a node is down, a document may be missing. In a
         secure cluster, the token needs the scope ``read-subjects``.
@@ -438,13 +437,14 @@ class ClientCore(ABC):
         subject = arguments.text(subject, "subject")
         cursor = None if cursor is None else arguments.text(cursor, "cursor")
         limit = None if limit is None else arguments.whole(limit, "limit")
-        documents = []
+        documents, waiting = [], []
         while True:
             request = wire.subject_documents_request(subject, cursor, limit)
             page = wire.subject_documents_in(await self._send_single(request))
             documents += page.documents
+            waiting += page.secrets
             if limit is not None or (cursor := page.cursor) is None:
-                return replace(page, documents=documents)
+                return replace(page, documents=documents, secrets=waiting)
 
     @overload
     async def erase_subject(self, subject: str, *, missing_ok: Literal[False] = ...) -> Erasure: ...
@@ -686,16 +686,20 @@ class ClientCore(ABC):
         if self._token_source is not None:
             headers["Authorization"] = await self._token_source.header(deadline_s - self._now())
         self._retry_budget.earn()
-        tried: list[Endpoint] = []
-        rejections: dict[Endpoint, float] = {}
+        failures = Failures()
+        tried, rejections = failures.tried, failures.rejections
         maybe_applied = False
         untrusted = 0
         previous: SteleError | None = None
         id_low_bits, stores = self._routing_key(request), wire.is_regional_store(request)
-        pinned: Endpoint | None = None
         for retry in count():
             endpoint, ready_in_s = self._endpoints.choose(
-                self._now(), tried, id_low_bits, stores=stores, pinned=pinned, rejections=rejections
+                self._now(),
+                tried,
+                id_low_bits,
+                stores=stores,
+                pinned=failures.pinned,
+                rejections=rejections,
             )
             if ready_in_s and self._now() + ready_in_s < deadline_s:
                 await self._sleep(ready_in_s)
@@ -723,20 +727,21 @@ class ClientCore(ABC):
                 previous = error
                 # An earlier attempt may have taken effect although it failed.
                 error.outcome = "unknown" if maybe_applied else error.outcome
-                # The other servers of this region would return the same error.
-                is_shared = isinstance(error, SessionUnreachable)
-                tried += self._endpoints.in_region(endpoint.region) if is_shared else [endpoint]
-                pinned = endpoint if forbids_failover(failure) else pinned
-                if not isinstance(failure, NoAnswer):
-                    rejections[endpoint] = self._now() + failure.retry_after_s
+                failures.add(endpoint, failure, self._now(), self._endpoints, self._retry_budget)
                 following, ready_in_s = self._endpoints.choose(
-                    self._now(), tried, stores=stores, pinned=pinned, rejections=rejections
+                    self._now(), tried, stores=stores, pinned=failures.pinned, rejections=rejections
                 )
-                is_free = is_unsent and following not in tried
+                is_free, doublings = is_unsent and following not in tried, retry
+                if (home_error := failures.home_error) is not None:
+                    home_error.outcome = error.outcome
+                    if following in tried or ready_in_s:
+                        raise home_error from None
+                    is_free, doublings = True, 0
                 if not await self._back_off(
-                    retry, deadline_s, failure, ready_in_s, is_free=is_free
+                    doublings, deadline_s, failure, ready_in_s, is_free=is_free
                 ):
                     raise error from failure.__cause__
+                failures.paid_retries += not is_free
             else:
                 self._endpoints.handled(endpoint, rejections, self._now(), stores=stores)
                 return replace(response, maybe_applied=True) if maybe_applied else response

@@ -445,7 +445,8 @@ class RangeNotSatisfiable(ProblemError, code="range-not-satisfiable"): ...
 class NotFound(ProblemError, code="not-found"): ...
 
 
-class InvalidTicket(NotFound, code="invalid-ticket"): ...
+class InvalidTicket(NotFound, code="invalid-ticket"):
+    is_judged = False
 
 
 class NoSuchErasure(ProblemError, code="no-such-erasure"): ...
@@ -609,7 +610,8 @@ class Deleted(ProblemError, code="deleted"):
         return self.problem.ended_at
 
 
-class TicketExpired(Deleted, code="ticket-expired"): ...
+class TicketExpired(Deleted, code="ticket-expired"):
+    is_judged = False
 
 
 class SessionUnreachable(ProblemError, code="session-unreachable"):

@@ -1,4 +1,4 @@
-"""The client's data types: documents, and the consistency options of a request.
+"""The client's data types: documents, secrets, and the consistency options of a request.
 
 Returned documents are also dataclasses, so that web frameworks can serialize them to JSON.
 ``docservice.client.binary`` has the subclasses for content that is not text.
@@ -17,6 +17,8 @@ from docservice.client.schemas import PydanticSupport
 
 #: How many replicas a request needs. The server's documentation explains each level.
 Consistency = Literal["one", "two", "quorum", "all", "local_quorum", "each_quorum"]
+#: What has become of a secret. See ``AsyncSecrets.status``.
+SecretStatus = Literal["waiting", "taken", "withdrawn", "expired", "unknown"]
 
 
 def set_frozen_field(struct: msgspec.Struct, field: str, value: object) -> None:
@@ -123,6 +125,15 @@ class SubjectDocument(ReusedKeyDocument, frozen=True, kw_only=True):  # type: ig
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)
+class SubjectSecret(PydanticSupport, frozen=True, kw_only=True):  # type: ignore[misc]
+    """A waiting secret, as ``get_subject_documents`` lists it. Only its ticket can open it."""
+
+    purpose: str
+    created_at: datetime
+    expires_at: datetime
+
+
+@dataclass(init=False, repr=False, eq=False, match_args=False)
 class SubjectDocuments(PydanticSupport, frozen=True, kw_only=True):  # type: ignore[misc]
     """A subject's live documents, in no particular order, and what was searched to find them."""
 
@@ -135,6 +146,8 @@ class SubjectDocuments(PydanticSupport, frozen=True, kw_only=True):  # type: ign
     unsearched_partitions: int
     #: With ``limit``, the ``cursor`` for the next call, or None after the last page.
     cursor: str | None = None
+    #: The subject's waiting secrets.
+    secrets: list[SubjectSecret] = msgspec.field(default_factory=list)
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)
@@ -153,6 +166,44 @@ class CreatedDocument(Redacted, PydanticSupport, frozen=True, kw_only=True):  # 
     def __rich_repr__(self) -> ShownFields:
         times = ("created_at", self.created_at), ("delete_at", self.delete_at)
         return [("id", self.id), *times, ("replayed", self.replayed)]
+
+
+@dataclass(init=False, repr=False, eq=False, match_args=False)
+class CreatedSecret(Redacted, PydanticSupport, frozen=True, kw_only=True):  # type: ignore[misc]
+    """The result of ``secrets.create``. The server keeps neither the ticket nor the handle."""
+
+    #: Opens the secret, once. It consists of letters, digits and underscores.
+    ticket: str
+    #: Queries or withdraws the secret, but cannot open it.
+    handle: str
+    created_at: datetime
+    expires_at: datetime
+    #: The region that has served the create. A take needs a majority there, and no other region.
+    home: str
+
+    def __rich_repr__(self) -> ShownFields:
+        times = ("created_at", self.created_at), ("expires_at", self.expires_at)
+        return [*times, ("home", self.home)]
+
+
+@dataclass(init=False, repr=False, eq=False, match_args=False)
+class TakenSecret(Redacted, PydanticSupport, frozen=True, kw_only=True):  # type: ignore[misc]
+    """The result of ``secrets.take``, which no other caller gets."""
+
+    #: The content as text, or as bytes if it is not valid UTF-8. ``data`` is always bytes.
+    content: str
+    created_at: datetime
+    #: When the secret would have expired.
+    expires_at: datetime
+
+    @property
+    def data(self) -> bytes:
+        """The content as bytes, whether it was created from text or from bytes."""
+        return self.content.encode()
+
+    def __rich_repr__(self) -> ShownFields:
+        # Even the size could confirm a guess of a short secret.
+        return [("created_at", self.created_at), ("expires_at", self.expires_at)]
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)

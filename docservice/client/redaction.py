@@ -10,8 +10,9 @@ ShownFields = list[tuple[str, Any]]
 class Redacted(msgspec.Struct, frozen=True):
     """A struct whose ``repr`` shows only the fields that ``__rich_repr__`` lists.
 
-    Those must not be content, a checksum, attributes, a key or a subject. The tracebacks of the
-    library rich call that method directly, and msgspec's own version would list all fields.
+    Those must not be content, a checksum, attributes, a key, a subject, a ticket or a handle. The
+    tracebacks of the library rich call that method directly, and msgspec's own version would list
+    all fields.
     """
 
     def __rich_repr__(self) -> ShownFields:

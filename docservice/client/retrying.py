@@ -28,6 +28,9 @@ Rules
    servers to a demoted one, but never wait for it.
 9. Puts and creates are judged apart from other requests, so that a take that fails does not move
    them to another region (rule 7).
+10. ``home-unavailable`` is about one secret, so it never counts against a server. Only a server
+    that can still reach the home could do better, so the request goes once to each healthy server,
+    and waits for none. It uses no retry budget, which the tickets of a dead region would drain.
 
 Sources: Brooker, "Exponential backoff and jitter", 2015; Beyer et al., "Site Reliability
 Engineering", chapter 21; Mitzenmacher, "The power of two choices in randomized load balancing",
@@ -42,7 +45,15 @@ from typing import Final
 import msgspec
 
 from docservice.client import arguments
-from docservice.client.errors import Overloaded, ProblemError, SteleError, Unavailable
+from docservice.client.errors import (
+    HomeUnavailable,
+    NoAnswer,
+    Overloaded,
+    ProblemError,
+    SessionUnreachable,
+    SteleError,
+    Unavailable,
+)
 from docservice.client.routing import Routing
 from docservice.client.threads import STATE_LOCK
 from docservice.client.wire import ERASE_SUBJECT_PATH, Request
@@ -63,7 +74,13 @@ _LATENCY_EWMA_WEIGHT: Final = 0.2
 ROUTING_CACHE_TTL_S: Final = 60.0
 #: The errors that may describe the replicas of one request, and not the server that reports them.
 _CODES_OF_ONE_REQUEST: Final = frozenset(
-    {"unavailable", "session-unreachable", "corrupt-record", "unsupported-format"}
+    {
+        "unavailable",
+        "home-unavailable",
+        "session-unreachable",
+        "corrupt-record",
+        "unsupported-format",
+    }
 )
 
 
@@ -140,6 +157,11 @@ class Budget:
             self.spent_count += 1
             return True
 
+    def refund(self, retries: int) -> None:
+        """Return retries that ``spend`` has deducted (rule 10)."""
+        with STATE_LOCK:
+            self._retries_left = min(self._retries_left + retries, self._retrying.budget_max)
+
 
 class Standing(msgspec.Struct):
     """How well a server has handled one kind of request (rules 8 and 9)."""
@@ -199,6 +221,38 @@ class Endpoint(msgspec.Struct, eq=False):
 
 #: The servers that have rejected a request, and when their Retry-After for it expires.
 Rejections = Mapping[Endpoint, float]
+
+
+class Failures(msgspec.Struct):
+    """The failed attempts of one request. The first three fields go to ``Endpoints.choose``."""
+
+    tried: list[Endpoint] = []
+    rejections: dict[Endpoint, float] = {}
+    pinned: Endpoint | None = None
+    #: The report that the home of the request's secret is down, if there was one (rule 10).
+    home_error: HomeUnavailable | None = None
+    #: The retries that the request has taken from the retry budget.
+    paid_retries: int = 0
+
+    def add(
+        self,
+        endpoint: Endpoint,
+        failure: SteleError,
+        now_s: float,
+        endpoints: "Endpoints",
+        budget: Budget,
+    ) -> None:
+        """Record an attempt's transient failure."""
+        # The other servers of this region would return the same error.
+        is_shared = isinstance(failure, SessionUnreachable)
+        self.tried += endpoints.in_region(endpoint.region) if is_shared else [endpoint]
+        if forbids_failover(failure):
+            self.pinned = endpoint
+        if isinstance(failure, HomeUnavailable):
+            budget.refund(self.paid_retries)
+            self.home_error, self.paid_retries = failure, 0
+        elif not isinstance(failure, NoAnswer):
+            self.rejections[endpoint] = now_s + failure.retry_after_s
 
 
 class Endpoints:

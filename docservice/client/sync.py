@@ -32,6 +32,7 @@ from docservice.client.blocking import BlockingTransport, TransportClosed
 from docservice.client.core import BatchRunner, ClientCore, Options, Progress, Urls
 from docservice.client.errors import NoAnswer, TakeOutcomeUnknown
 from docservice.client.model import Erasure
+from docservice.client.secrets import AsyncSecrets
 from docservice.client.session import Session
 from docservice.client.threads import STATE_LOCK, BackgroundCall
 from docservice.client.wire import Answer, Batch, Request
@@ -53,6 +54,7 @@ else:
 
 P = ParamSpec("P")
 T = TypeVar("T")
+Owner = TypeVar("Owner")
 
 
 def _run_to_completion(call: Awaitable[T]) -> T:
@@ -76,6 +78,11 @@ class BlockingCore(ClientCore):
     def send(self, request: Request) -> Answer:
         """Send a request with retries, and return the raw response. Raises SteleError."""
         return _run_to_completion(self._send_single(request))
+
+    @property
+    def secrets(self) -> AsyncSecrets:
+        """The calls for secrets, as coroutines that never suspend."""
+        return AsyncSecrets(self._send_single)
 
     def close(self) -> None:
         """Close all connections, and abort the calls that other threads have in flight."""
@@ -181,14 +188,15 @@ class _BlockingTokenSource(TokenSource):
 
 
 def _as_blocking_method(
-    method: Callable[Concatenate[ClientCore, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate["Client", P], T]:
+    method: Callable[Concatenate[Owner, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate["Client | Secrets", P], T]:
     @wraps(method)
-    def call(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def call(self: "Client | Secrets", /, *args: P.args, **kwargs: P.kwargs) -> T:
         if self._core.is_closed:
             raise RuntimeError("this client is closed; create a new one")
+        owner = self._core.secrets if isinstance(self, Secrets) else self._core
         try:
-            return _run_to_completion(method(self._core, *args, **kwargs))
+            return _run_to_completion(method(cast("Owner", owner), *args, **kwargs))
         except TransportClosed:
             closed = NoAnswer("the client was closed before the response arrived", "unknown")
         if method.__name__ == "take":
@@ -196,6 +204,18 @@ def _as_blocking_method(
         raise closed
 
     return call
+
+
+class Secrets:
+    """Creates, takes, queries and withdraws secrets. ``Client.secrets`` is an instance."""
+
+    create = _as_blocking_method(AsyncSecrets.create)
+    take = _as_blocking_method(AsyncSecrets.take)
+    status = _as_blocking_method(AsyncSecrets.status)
+    withdraw = _as_blocking_method(AsyncSecrets.withdraw)
+
+    def __init__(self, core: BlockingCore) -> None:
+        self._core = core
 
 
 class Client:
@@ -240,6 +260,11 @@ class Client:
     def close(self) -> None:
         """Close all connections. Leaving a ``with`` block does the same."""
         self._core.close()
+
+    @property
+    def secrets(self) -> Secrets:
+        """The calls for secrets, which only their ticket opens, once."""
+        return Secrets(self._core)
 
     @property
     def retry_count(self) -> int:

@@ -61,6 +61,7 @@ from docservice.client.model import (
     ReusedKeyDocument,
     SubjectDocument,
     SubjectDocuments,
+    SubjectSecret,
 )
 from docservice.client.redaction import Redacted, ShownFields
 from docservice.client.session import Session, name_of
@@ -86,6 +87,8 @@ BULK_REQUEST_BYTES_MAX: Final = 1_000_000
 #: text six times as long. The value is the base64 size of the largest possible content.
 _BASE64_THRESHOLD_BYTES: Final = arguments.CONTENT_BYTES_MAX * 4 // 3 + 4
 ERASE_SUBJECT_PATH: Final = "/subjects/erase"
+SECRETS_PATH: Final = "/secrets"
+TICKET_PREFIX: Final = "stele_t_"
 _RANDOM_IDEMPOTENCY_KEY_BYTES: Final = 16
 _REQUEST_NONCE_BYTES: Final = 16
 _UUID_PATTERN = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
@@ -100,7 +103,7 @@ _CHECKSUM_PATTERN = re.compile(r"[0-9a-f]{64}")
 #: Matches a checksum and any generation. A proxy that compresses may add to either end of the tag.
 _ETAG_PATTERN = re.compile(r'"([0-9a-f]{64})(?:-([0-9]{1,20}))?')
 _ERASURE_ID_PATTERN = re.compile(r"[0-9a-f]{32}")
-_JSON_HEADERS: Final = {"Content-Type": "application/json"}
+JSON_HEADERS: Final = {"Content-Type": "application/json"}
 #: Every delete is limited to one generation of its key, so that no attempt can remove the next
 #: one. A server requests the number if it needs it (``docservice.generations``).
 _GENERATION_HEADER: Final = "Stele-Generation"
@@ -224,6 +227,8 @@ class _SubjectPage(msgspec.Struct, frozen=True):
     cursor: str | None
     complete: bool
     unsearched_partitions: int
+    #: Release 0.5.0 and earlier ones lack this field.
+    secrets: list[SubjectSecret] = []
 
 
 class _BulkResult(msgspec.Struct, frozen=True):
@@ -252,7 +257,7 @@ def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocumen
             report an invalid key differently in single and bulk requests.
     """
     ttl_seconds = document.ttl_seconds
-    content = _content_as_json_fields(document.content)
+    content = content_as_json_fields(document.content)
     key = document.key or token_hex(_RANDOM_IDEMPOTENCY_KEY_BYTES)
     _check_key(key, refused)
     operation: Operation = {"op": "create", **content, "idempotency_key": key}
@@ -261,7 +266,7 @@ def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocumen
     elif document.media_type is not None:
         operation["attributes"] = {"media_type": document.media_type}
     if ttl_seconds is not None:
-        operation["ttl_seconds"] = _checked_ttl(ttl_seconds)
+        operation["ttl_seconds"] = checked_ttl(ttl_seconds)
     if document.expires_at_ms is not None:
         operation["expires_at_ms"] = document.expires_at_ms
     if document.reuse_expired_key:
@@ -280,7 +285,7 @@ def putting(document: NewDocument, create_only: object) -> Operation:
     is_create_only = arguments.instance(create_only, "create_only", bool)
     _check_key(document.key or "", InvalidId)
     # Without the header, documents.object_ttl_s would apply, which a create does not have.
-    headers = {"Stele-TTL": str(0 if ttl_seconds is None else _checked_ttl(ttl_seconds))}
+    headers = {"Stele-TTL": str(0 if ttl_seconds is None else checked_ttl(ttl_seconds))}
     if media_type is not None:
         if not (media_type.strip() and arguments.is_header(media_type)):
             raise refusal(InvalidHeader, "the media type must be ASCII text such as image/png")
@@ -299,7 +304,8 @@ def putting(document: NewDocument, create_only: object) -> Operation:
     return {"op": "put", "key": document.key, "content": data, "headers": headers}
 
 
-def _checked_ttl(ttl_seconds: int) -> int:
+def checked_ttl(ttl_seconds: int) -> int:
+    """Return a TTL that is in range. Raises InvalidDocument."""
     if not 1 <= ttl_seconds <= arguments.TTL_SECONDS_MAX:
         longest = f"{arguments.TTL_SECONDS_MAX:,}"
         detail = f"ttl_seconds is {ttl_seconds}, but must be from 1 to {longest}"
@@ -318,7 +324,7 @@ def _checked_content(content: str | bytes) -> bytes:
     return data
 
 
-def _content_as_json_fields(content: str | bytes) -> dict[str, str]:
+def content_as_json_fields(content: str | bytes) -> dict[str, str]:
     """Encode content as JSON fields: text if possible, else base64. Raises ContentTooLarge."""
     if isinstance(content, str) and len(content) <= CONTENT_BYTES_MAX:
         return {"content": content}
@@ -357,6 +363,8 @@ def about(name: str, document_id: object, key: object = None) -> Operation:
     given = str(document_id) if isinstance(document_id, UUID) else document_id
     found = arguments.text(given, "document_id")
     if not _UUID_PATTERN.fullmatch(found):
+        if TICKET_PREFIX in found:
+            raise refusal(InvalidId, "this is a secret's ticket; pass it to client.secrets.take")
         shortened_id = found if len(found) <= 80 else f"{found[:80]}..."
         raise refusal(InvalidId, f"{shortened_id!r} is not a UUID")
     return {"op": name, "id": found.lower()}
@@ -490,13 +498,13 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
     """Encode one operation as a non-bulk request."""
     name, document_id, key = operation["op"], operation.get("id"), key_of(operation)
     if name == "create":
-        fields, headers = operation.copy(), _JSON_HEADERS
+        fields, headers = operation.copy(), JSON_HEADERS
         del fields["op"]
         # Load balancers retry a create only if it has the header, and older nodes accept the key
         # only there.
         if arguments.is_header(fields["idempotency_key"]):
             escaped = fields.pop("idempotency_key").replace("\\", "\\\\").replace('"', '\\"')
-            headers = {**_JSON_HEADERS, "Idempotency-Key": f'"{escaped}"'}
+            headers = {**JSON_HEADERS, "Idempotency-Key": f'"{escaped}"'}
         body = msgspec.json.encode(fields)
         return Request(
             method="POST",
@@ -512,7 +520,7 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
             target=f"/objects/{_query_string(how, _key_parameter(operation['key']))}",
             body=operation["content"],
             document_ids=(_session_lookup_key(operation),),
-            headers=_with_new_nonce(operation["headers"]),
+            headers=with_new_nonce(operation["headers"]),
             key=key,
             # If the first attempt's document was taken meanwhile, a repeat would bring it back.
             is_idempotent=False,
@@ -531,7 +539,7 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
         name, headers = "get", {"If-None-Match": "*"}
     if name == "take":
         # A take has no consistency level: it always needs a majority.
-        path, how, headers = f"{path}/take", How(), _with_new_nonce(_JSON_HEADERS)
+        path, how, headers = f"{path}/take", How(), with_new_nonce(JSON_HEADERS)
     request = Request(
         method="POST" if name == "take" else name.upper(),
         target=path + _query_string(how, *parameters),
@@ -547,7 +555,7 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
     )
 
 
-def _with_new_nonce(headers: Mapping[str, str]) -> dict[str, str]:
+def with_new_nonce(headers: Mapping[str, str]) -> dict[str, str]:
     """Add the header by which a server recognises a put or a take that a proxy has resent."""
     return {**headers, "Request-Nonce": token_hex(_REQUEST_NONCE_BYTES)}
 
@@ -597,7 +605,7 @@ def is_regional_store(request: Request) -> bool:
         return False
     if request.method == "PUT":
         return "If-None-Match" not in request.headers
-    return request.method == "POST" and path in {"/documents", "/documents/_bulk"}
+    return request.method == "POST" and path in {"/documents", "/documents/_bulk", SECRETS_PATH}
 
 
 def requested_generation(result: Result) -> int | None:
@@ -607,7 +615,7 @@ def requested_generation(result: Result) -> int | None:
 
 def bulk_request(operations: Sequence[Operation], how: How) -> Request:
     """Encode operations as one bulk request."""
-    headers = _JSON_HEADERS
+    headers = JSON_HEADERS
     if any(operation["op"] == "delete" for operation in operations):
         headers = {**headers, _GENERATION_HEADER: _UNKNOWN_GENERATION}
     return Request(
@@ -622,17 +630,18 @@ def bulk_request(operations: Sequence[Operation], how: How) -> Request:
 def subject_documents_request(subject: str, cursor: str | None, limit: int | None) -> Request:
     """Encode the request for one page of a subject's documents."""
     body = msgspec.json.encode({"subject": subject, "cursor": cursor, "limit": limit})
-    return Request(method="POST", target="/subjects/documents", body=body, headers=_JSON_HEADERS)
+    return Request(method="POST", target="/subjects/documents", body=body, headers=JSON_HEADERS)
 
 
 def subject_documents_in(answer: Answer) -> SubjectDocuments:
     """Decode one page of a subject's documents."""
-    page = _decode_body(answer, _SubjectPage)
+    page = decode_body(answer, _SubjectPage)
     return SubjectDocuments(
         documents=[body.to_document() for body in page.documents],
         complete=page.complete,
         unsearched_partitions=page.unsearched_partitions,
         cursor=page.cursor,
+        secrets=page.secrets,
     )
 
 
@@ -642,7 +651,7 @@ def erase_subject_request(subject: object) -> Request:
         method="POST",
         target=ERASE_SUBJECT_PATH,
         body=msgspec.json.encode({"subject": arguments.text(subject, "subject")}),
-        headers=_JSON_HEADERS,
+        headers=JSON_HEADERS,
         # A stalled attempt could run after a retry has succeeded, and erase later documents.
         is_idempotent=False,
     )
@@ -659,7 +668,7 @@ def get_erasure_request(erasure_id: object) -> Request:
 
 def erasure_in(answer: Answer) -> Erasure:
     """Decode the response to a request that starts or polls an erasure."""
-    return _decode_body(answer, Erasure)
+    return decode_body(answer, Erasure)
 
 
 def ids_of(operations: Iterable[Operation | SteleError]) -> tuple[str, ...]:
@@ -707,14 +716,14 @@ def result_in(answer: Answer, operation: Operation) -> tuple[Result, str]:
         return version, document_id
     if operation["op"] not in ("create", "put"):
         try:
-            found = _decode_body(answer, _DocumentBody).to_document()
+            found = decode_body(answer, _DocumentBody).to_document()
         except NotStele as error:
             if operation["op"] == "take":
                 # A proxy may have mangled the response to a successful take.
                 raise TakeOutcomeUnknown(error) from error
             raise
         return found, found.id
-    created = _decode_body(answer, CreatedDocument)
+    created = decode_body(answer, CreatedDocument)
     if answer.headers.get("idempotency-replayed") == "true":
         created = msgspec.structs.replace(created, replayed=True)
     return created, created.id
@@ -731,7 +740,7 @@ def results_in(answer: Answer, operations: Sequence[Operation]) -> list[tuple[Re
     If a create fails because its key belongs to a deleted document, the server sends no id, and the
     id is empty.
     """
-    results = _decode_body(answer, _BulkResponse).results
+    results = decode_body(answer, _BulkResponse).results
     if len(results) != len(operations):
         raise _non_stele_response_error(
             answer,
@@ -757,8 +766,8 @@ def error_in(answer: Answer, request: Request | None = None) -> SteleError:
     error: SteleError
     if (problem := _decode_problem(answer)) is not None:
         error = error_of(problem)
-        is_create = request is not None and request.target.partition("?")[0] == "/documents"
-        if isinstance(error, BodyTooLarge) and is_create:
+        path = None if request is None else request.target.partition("?")[0]
+        if isinstance(error, BodyTooLarge) and path in ("/documents", SECRETS_PATH):
             # The server stops reading a create that is far beyond its content limit.
             error = refusal(ContentTooLarge, CATALOGUE[ContentTooLarge.code].detail)
     elif answer.status >= 500 or answer.status in {408, 429}:
@@ -827,7 +836,8 @@ def _parse_retry_after(text: str) -> float:
     return max(seconds, 0.0) if isfinite(seconds) else 0.0
 
 
-def _decode_body(answer: Answer, shape: type[T]) -> T:
+def decode_body(answer: Answer, shape: type[T]) -> T:
+    """Decode a response's JSON. Raises NotStele."""
     try:
         return msgspec.json.decode(answer.body, type=shape)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -839,7 +849,7 @@ def _decode_problem(answer: Answer) -> Problem | None:
     if not answer.headers.get("content-type", "").startswith(_PROBLEM_MEDIA_TYPE):
         return None
     try:
-        return _decode_body(answer, Problem)
+        return decode_body(answer, Problem)
     except NotStele:
         return None
 

@@ -41,6 +41,11 @@ def results():
                 found.append(client.put(content, key=key, subjects=["ann"], **options))
                 page = client.get_subject_documents("ann")
                 found += [page, *page.documents, client.head(key=key), client.take(key=key)]
+            made = client.secrets.create(
+                content, purpose="login", ttl_seconds=600, subjects=["ann"]
+            )
+            page = client.get_subject_documents("ann")
+            found += [made, page, *page.secrets, client.secrets.take(made.ticket, purpose="login")]
         found.append(client.get(client.create(SECRET, media_type="x/y", subjects=["ann"]).id))
         found.append(client.erase_subject("ann"))
     return found

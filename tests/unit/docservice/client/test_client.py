@@ -98,7 +98,8 @@ def test_each_problem_code_maps_to_its_exception_and_retry_policy(code):
     mine = type("Mine", (ProblemError,), {}, code=code)
     assert (mine.code, mine.__doc__) == (code, f"{kind.title}. {kind.detail}")
     assert type("Mine", (ProblemError,), {"__doc__": "mine"}, code=code).__doc__ == "mine"
-    repeats = kind.retryable or kind.outcome == "unknown"
+    # Only another server could do better for a secret whose home is down (test_secrets.py).
+    repeats = (kind.retryable or kind.outcome == "unknown") and code != "home-unavailable"
     assert (len(servers.tries) > 1) == repeats
 
 

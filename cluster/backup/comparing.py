@@ -72,12 +72,12 @@ from cluster.backup.index import (
 )
 from cluster.backup.manifest import describe_cluster_mismatch
 from cluster.backup.nodes import BackupClient, NodeFailed
-from cluster.backup.reading import Backup, decode_backup_line
+from cluster.backup.reading import Backup, decode_backup_line, document_id_of
 from cluster.backup.storage import BackupError
 from kvnode.model.codec import NEWEST_RECORD_VERSION
 from kvnode.model.record import Record
 from kvnode.replica.hashtree import leaf_number_of
-from kvnode.topology.ids import format_document_id, is_derived_from_key, partition_of
+from kvnode.topology.ids import format_document_id, is_derived_from_key, is_secret_id, partition_of
 from kvnode.views.backup import (
     DELETED,
     EXPIRING,
@@ -675,6 +675,12 @@ def _index_range_of_erased_ids(bucket: MerkleTreeRange) -> MerkleTreeRange:
     return replace(bucket, family=ERASED_IDS_FAMILY)
 
 
+def _may_be_backdated_secret(line: BackupLine) -> bool:
+    """Return whether a line is a secret's tombstone that an expiry or a restore has written."""
+    cause = line.ending.cause if line.ending else None
+    return cause in ("expired", "unknown") and is_secret_id(document_id_of(line))
+
+
 class BackupDifferences(msgspec.Struct):
     """The differences between a backup and the live cluster."""
 
@@ -721,6 +727,7 @@ async def compare_with_cluster(
         elif (
             max(line.created_at_ms, line.deleted_at_ms or 0) >= known_to_ms
             or line.is_tombstone_of_expired
+            or _may_be_backdated_secret(line)
         ):
             differences.changed += 1
         else:

@@ -37,7 +37,7 @@ from kvnode.services.removal.document_plan import (
     plan_document,
 )
 from kvnode.store import WriteOptions
-from kvnode.topology.ids import NodeId, format_document_id, is_derived_from_key
+from kvnode.topology.ids import NodeId, format_document_id, is_derived_from_key, is_secret_id
 from kvnode.views.erasure import (
     DocumentToErase,
     ErasedDocument,
@@ -81,7 +81,7 @@ async def plan_erasure(
     purge_at_ms = erased_ms + node.replica.lifecycle.retention_ms
     tombstone = Tombstone(erased_ms, purge_at_ms, erased=True, ending=ending)
     newest = NewestRecord(Record(), set())
-    if is_derived_from_key(plan.stored_id):
+    if is_derived_from_key(plan.stored_id) or (is_poll and is_secret_id(plan.stored_id)):
         newest = await fetch_newest_record(node, plan.stored_id)
     guard = node.state.clock_guard
     clock = PlanningClock(guard.now_ms(), guard.tolerance_ms)

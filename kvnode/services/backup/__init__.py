@@ -4,5 +4,6 @@
     reading.py    serves ``stele backup``, one limited page at a time
     restoring.py  stores the documents of a backup and forwards them to all replicas
 
-Invariant: a record that is backed up and then restored is identical, byte for byte.
+Invariant: a record that is backed up and then restored is identical, byte for byte. Secrets are the
+exception: only their tombstones are backed up, and only a take's is restored with its cause.
 """

@@ -7,11 +7,16 @@ Rules
 2. A replica reports no records of a fenced partition (one that is waiting to be rebuilt).
 3. If the replicas of a document have different records, ``stele backup`` requests the document from
    one node. That node fetches the records of all replicas and merges them.
+4. A live secret counts as absent, so that no release of the command can back it up. A restore would
+   make its ticket valid again. Its tombstone is reported like any other.
+5. The digest of a time bucket excludes the secrets that its latest listing has left out. Otherwise
+   every run would list it again. If those secrets have changed since, the digest matches no backup,
+   which only causes another listing.
 """
 
 import asyncio
 import contextlib
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, TypeVar
 
@@ -25,19 +30,20 @@ from kvnode.model.codec import (
     LifetimeFamily,
     decode,
     encode,
+    has_create,
     lifetime_of,
 )
 from kvnode.model.record import merge, merge_oldest_first
 from kvnode.replica.hashtree import LeafRange, digest_of, leaf_number_of
 from kvnode.rpc.batches import check_partition, check_raw_document_id, check_time_bucket_number
 from kvnode.rpc.connection import RpcFailure
-from kvnode.rpc.response_types import FetchResponse
+from kvnode.rpc.response_types import FetchResponse, FetchResult
 from kvnode.services.backup.lines import record_to_line, required_record_version
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import record_from_response, response_confirms_record_absent
 from kvnode.services.repair.tree_reader import MerkleTreeReader
 from kvnode.storage.keys import TimeBucket
-from kvnode.topology.ids import DocumentId, NodeId, partition_of
+from kvnode.topology.ids import DocumentId, NodeId, is_secret_id, partition_of
 from kvnode.views.backup import (
     DELETED,
     EXPIRING,
@@ -72,6 +78,8 @@ class BackupReader(ServiceBase):
         self._tree_reader = MerkleTreeReader(context.replica)
         #: Only one page is read at a time, however many backups are running.
         self._page_lock = asyncio.Lock()
+        #: By partition and number of an EXPIRING bucket, the XOR of its secrets' digests (rule 5).
+        self._secret_digests: defaultdict[int, dict[int, int]] = defaultdict(dict)
 
     async def handle_encoded_request(self, body: bytes) -> bytes:
         """Serve a msgpack request from ``stele backup``, and return the msgpack response.
@@ -147,7 +155,6 @@ class BackupReader(ServiceBase):
         first_unexpired_bucket = replica.lifecycle.first_unexpired_ttl_bucket()
         span = forest.leaf_range_of_partition(partition)
         first_unpurged_bucket = replica.lifecycle.purge_state(partition).purged_up_to_bucket
-        firsts = (EXPIRING, first_unexpired_bucket), (DELETED, first_unpurged_bucket)
         return MerkleTreeDigests(
             partition,
             is_serving=True,
@@ -156,16 +163,42 @@ class BackupReader(ServiceBase):
             leaf_digests=forest.pack_leaf_digests(span.first_leaf, span.leaf_count)
             if leaves
             else b"",
-            time_bucket_digests=[
-                (family, number, digest)
-                for family, first in (firsts if leaves else ())
-                for number, digest in forest.bucket_numbers_and_digests(
-                    LifetimeFamily(family), partition, first
-                )
-            ],
+            time_bucket_digests=self._bucket_digests(partition, first_unexpired_bucket)
+            if leaves
+            else [],
             first_unexpired_ttl_bucket=first_unexpired_bucket,
             first_unpurged_tombstone_bucket=first_unpurged_bucket,
         )
+
+    def _bucket_digests(
+        self, partition: int, first_unexpired_bucket: int
+    ) -> list[tuple[int, int, int]]:
+        """Return the family, number and digest of each time bucket that a backup must compare."""
+        digests_from = self._replica.records.forest.bucket_numbers_and_digests
+        expiring = dict(digests_from(LifetimeFamily.EXPIRING, partition, first_unexpired_bucket))
+        of_secrets = self._secret_digests[partition]
+        for number in [*of_secrets]:
+            if number in expiring:
+                expiring[number] ^= of_secrets[number]
+            else:
+                del of_secrets[number]
+        first_unpurged_bucket = self._replica.lifecycle.purge_state(partition).purged_up_to_bucket
+        deleted = digests_from(LifetimeFamily.DELETED, partition, first_unpurged_bucket)
+        return [
+            *((EXPIRING, number, digest) for number, digest in expiring.items() if digest),
+            *((DELETED, number, digest) for number, digest in deleted),
+        ]
+
+    def _note_omitted_secrets(
+        self, bucket: TimeBucket, records: Sequence[tuple[DocumentId, bytes]], *, is_first: bool
+    ) -> None:
+        """Record the digests of the secrets in one batch of a bucket's listing (rule 5)."""
+        of_secrets = self._secret_digests[bucket.partition]
+        if is_first:
+            of_secrets.pop(bucket.number, None)
+        for record in records:
+            if _is_live_secret(*record):
+                of_secrets[bucket.number] = of_secrets.get(bucket.number, 0) ^ digest_of(*record)
 
     def _read_records_page(self, request: BackupPageRequest) -> BackupPage:
         after = request.after
@@ -175,13 +208,15 @@ class BackupReader(ServiceBase):
         places, left = deque(request.tree_ranges), PAGE_RECORDS
         size = 0
         while places and left > 0 and size < PAGE_BYTES:
-            found, read, resume_after = self._tree_reader.read_record_batch(
-                self._parse_merkle_tree_range(places[0]), after, left
-            )
+            segment = self._parse_merkle_tree_range(places[0])
+            found, read, resume_after = self._tree_reader.read_record_batch(segment, after, left)
+            if isinstance(segment, TimeBucket) and segment.family is LifetimeFamily.EXPIRING:
+                self._note_omitted_secrets(segment, found, is_first=not after)
             size += sum(len(encoded) for _, encoded in found)
             rows += [
                 self._build_backup_row(document_id, encoded, lines=request.include_json_lines)
                 for document_id, encoded in found
+                if not _is_live_secret(document_id, encoded)
             ]
             # Searching a segment has a cost even if it is empty.
             left -= max(1, read)
@@ -258,7 +293,7 @@ class BackupReader(ServiceBase):
             with _skipping_corrupt_copy():
                 if hint := replica.record_from_hints(partition, document_id):
                     copies.append(hint)
-        return copies
+        return [encoded for encoded in copies if not _is_live_secret(document_id, encoded)]
 
     def _count_ids_that_fit_in_page(self, ids: Sequence[DocumentId]) -> int:
         """Return how many documents from the start of ``ids`` fit into one response page.
@@ -283,7 +318,10 @@ class BackupReader(ServiceBase):
         """Fetch documents from all their replicas, and return the merged records."""
         sent = [(document_id, self._fetch_from_replicas(document_id)) for document_id in ids]
         fetched = [
-            (document_id, {node: await response for node, response in pending.items()})
+            (
+                document_id,
+                {node: _hide_secret(document_id, await reply) for node, reply in pending.items()},
+            )
             for document_id, pending in sent
         ]
 
@@ -359,6 +397,19 @@ class BackupReader(ServiceBase):
         return BackupRow(
             document_id, digest_of(document_id, encoded), lifetime.family, number, line
         )
+
+
+def _is_live_secret(document_id: bytes, encoded: bytes) -> bool:
+    return is_secret_id(document_id) and has_create(encoded)
+
+
+def _hide_secret(
+    document_id: bytes, response: FetchResponse | RpcFailure
+) -> FetchResponse | RpcFailure:
+    """Return a replica's response, or "absent" in place of a live secret (rule 4)."""
+    found = record_from_response(response)
+    is_hidden = found is not None and _is_live_secret(document_id, found)
+    return FetchResponse(FetchResult.ABSENT, None) if is_hidden else response
 
 
 def _reject_outdated_backup_client(response: BackupPage, record_version: int) -> None:

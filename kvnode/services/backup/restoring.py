@@ -24,6 +24,10 @@ Rules
    ``superseded``.
 6. If an erasure order covers a document, the replica stores a tombstone in its place. The tombstone
    is forwarded, and the document counts as ``still_deleted``.
+7. A secret's content is rejected, because its ticket may have been used since the backup.
+8. A backup may have a secret's tombstone from a region that had missed the take. So any cause but
+   TAKEN is restored as UNKNOWN. That would override the cause that the cluster knows, so a
+   replica's own tombstone is restored instead, if there is one.
 """
 
 import asyncio
@@ -45,14 +49,30 @@ from kvnode.errors import (
     StoreError,
     UpgradeNotFinalized,
 )
-from kvnode.model.codec import decode, decode_without_verifying, lifetime_of, verify
+from kvnode.model.codec import (
+    decode,
+    decode_without_verifying,
+    encode,
+    has_create,
+    lifetime_of,
+    verify,
+)
+from kvnode.model.endings import UNKNOWN_ENDING, Cause
 from kvnode.model.record import Record, supersedes
 from kvnode.replica.lifecycle import IncomingRecordDecision
 from kvnode.rpc.connection import RpcFailure
 from kvnode.services.backup.lines import line_to_record
 from kvnode.services.context import ServiceBase
-from kvnode.services.delivery import deliver_records_to_replicas
-from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
+from kvnode.services.delivery import deliver_records_to_replicas, record_from_response
+from kvnode.services.integrity import is_record_valid
+from kvnode.topology.ids import (
+    DocumentId,
+    NodeId,
+    PartitionId,
+    format_document_id,
+    is_secret_id,
+    partition_of,
+)
 from kvnode.views.backup import RECORDS_PER_RESTORE_BATCH_MAX, RestoreBatch, RestoreResult
 
 #: How long the other replicas have to store a batch.
@@ -114,6 +134,7 @@ class Restorer(ServiceBase):
             return RestoreResult(failed=len(records), reason=reason, is_disk_full=True)
         if reason := self._unavailable_reason(partitions):
             return RestoreResult(failed=len(records), reason=reason)
+        records = await self._without_unproven_causes(records)
         existed_at_ms = batch.complete_to_ms - self._context.config.request_timeout_ms_max
         stored: list[_RestoredRecord] = []
         counts: Counter[str] = Counter()
@@ -157,7 +178,34 @@ class Restorer(ServiceBase):
             raise AdminRequestRefused(str(error)) from error
         except ValueError as error:
             raise MalformedAdminRequest(f"invalid backup line: {error}") from error
+        for document_id, encoded in records:
+            if is_secret_id(document_id) and has_create(encoded):
+                raise MalformedAdminRequest(
+                    f"invalid backup line: {format_document_id(document_id)} is a secret, and only "
+                    "a secret's tombstone can be restored; remove the line"
+                )
         return records
+
+    async def _without_unproven_causes(
+        self, records: Sequence[tuple[DocumentId, bytes]]
+    ) -> list[tuple[DocumentId, bytes]]:
+        """Replace the tombstones of the secrets that the backup does not show as taken (rule 8)."""
+        unproven = [
+            (position, document_id, tombstone, self._fetch_from_replicas(document_id))
+            for position, (document_id, encoded) in enumerate(records)
+            if is_secret_id(document_id)
+            and (tombstone := decode_without_verifying(encoded).tombstone)
+            and (tombstone.ending is None or tombstone.ending.cause is not Cause.TAKEN)
+        ]
+        result = [*records]
+        for position, document_id, tombstone, pending in unproven:
+            copies = [self._replica.fetch(document_id, None)[1]]
+            copies += [record_from_response(await response) for response in pending.values()]
+            valid = (copy for copy in copies if copy and is_record_valid(document_id, copy))
+            known = next((copy for copy in valid if not has_create(copy)), None)
+            unknown = replace(tombstone, erased=True, ending=tombstone.ending and UNKNOWN_ENDING)
+            result[position] = document_id, known or encode(document_id, Record(None, unknown))
+        return result
 
     def _unavailable_reason(self, partitions: set[PartitionId]) -> str:
         """Return why this node can't restore into the given partitions, or "" if it can."""

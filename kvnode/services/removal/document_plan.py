@@ -21,6 +21,8 @@ Rules
    counts a spared document as remaining, because its date proves nothing.
 7. A replay stores no blind tombstone for a key. The key may be free again, or have a new document
    on a node that could not be checked. Such a node must not confirm the erasure.
+8. A secret that was not found may have been taken and lost, so its tombstone's cause is UNKNOWN.
+   The mark would not do, because the tombstone also reaches the nodes without it.
 """
 
 from collections.abc import Iterable, Set
@@ -30,8 +32,15 @@ import msgspec
 from msgspec.structs import replace
 
 from kvnode.errors import AdminRequestRefused
+from kvnode.model.endings import UNKNOWN_ENDING
 from kvnode.model.record import Record, Tombstone
-from kvnode.topology.ids import DocumentId, NodeId, format_document_id, is_derived_from_key
+from kvnode.topology.ids import (
+    DocumentId,
+    NodeId,
+    format_document_id,
+    is_derived_from_key,
+    is_secret_id,
+)
 from kvnode.views.erasure import ERASURE_RESULTS, DocumentLookup, DocumentToErase, ErasedDocument
 
 
@@ -100,14 +109,14 @@ def plan_document(
 
     Args:
         tombstone: An erasing tombstone that names no generation.
-        newest: The newest record that was read, if the document has a key.
+        newest: The newest record that was read, for a key, or for the poll of a secret.
         unread_nodes: The replicas that may have a newer one.
     """
     selector, generation = empty.selector, empty.selector.generation
     if not is_derived_from_key(empty.stored_id):
         if generation:
             raise _unknown_generation_error(generation, 0)
-        return replace(empty, tombstones={empty.stored_id: tombstone})
+        return replace(empty, tombstones={empty.stored_id: tombstone.erasing(newest)})
     plan = replace(empty, newest=newest, unread_nodes=frozenset(unread_nodes))
     if (until_ms := selector.created_until_ms) is not None:
         earliest_ms = newest.created_at_ms - clock.tolerance_ms
@@ -169,6 +178,9 @@ def apply_lookup(
     if is_replay and is_free_key(plan, lookup):
         tombstones.pop(plan.stored_id, None)
         unread_nodes |= frozenset(map(NodeId, lookup.unchecked_nodes))
+    if lookup.state == "not_found" and is_secret_id(plan.stored_id):
+        tombstone = tombstones[plan.stored_id]
+        tombstones[plan.stored_id] = replace(tombstone, ending=tombstone.ending and UNKNOWN_ENDING)
     is_skipped = plan.stored_id not in tombstones
     # A tombstone for the newest document reaches every node. Anything else relies on the lookup.
     is_unchecked = unread_nodes or (lookup.unchecked_nodes and (plan.is_replaced or is_skipped))

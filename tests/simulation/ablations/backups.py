@@ -13,11 +13,14 @@ from cluster.backup.scope import ErasureScope
 from kvnode.services.backup import reading
 from kvnode.services.backup.lines import record_to_line
 from kvnode.services.backup.reading import BackupReader
+from kvnode.services.backup.restoring import Restorer
+from kvnode.services.removal import document_plan
 from tests.simulation.ablations import collect_tests, instead
 
 test_backup = collect_tests("tests/simulation/test_backup.py")
 test_backup_forgetting = collect_tests("tests/simulation/test_backup_forgetting.py")
 test_backup_generations = collect_tests("tests/simulation/test_backup_generations.py")
+test_backup_secrets = collect_tests("tests/simulation/test_backup_secrets.py")
 
 
 @instead(
@@ -113,3 +116,40 @@ def ended_buckets_ignored(_):
 def replaced_content_kept(original, newest):
     """The backup removes a document's content only if it has seen the erasing tombstone."""
     return original(newest) if newest.content is None else None
+
+
+@instead(
+    reading,
+    "is_secret_id",
+    "the backup has a live secret",
+    in_temporary_directory(
+        lambda directory: test_backup_secrets.test_hints_of_secrets_are_left_out(
+            0, tmp_path=directory
+        )
+    ),
+)
+def live_secrets_backed_up(_):
+    return False
+
+
+@instead(
+    Restorer,
+    "_without_unproven_causes",
+    "a restored status is false",
+    partial(
+        test_backup_secrets.test_restore_reports_no_cause_from_a_region_that_missed_the_take, 0
+    ),
+)
+async def causes_of_secrets_restored(_self, records):
+    """A restore trusts how a backup says that a secret has ended."""
+    return records
+
+
+@instead(
+    document_plan,
+    "is_secret_id",
+    "a lost secret counts as withdrawn",
+    partial(test_backup_secrets.test_erasure_of_a_lost_secret_does_not_claim_a_withdrawal, 0),
+)
+def lost_secrets_erased_like_documents(_):
+    return False

@@ -41,14 +41,24 @@ from math import inf
 
 import msgspec
 
-from kvnode.model.record import NEVER_EXPIRES_MS, Record, merge, presumes_purge_of, supersedes
+from kvnode.model.attributes import decode_attributes
+from kvnode.model.record import (
+    NEVER_EXPIRES_MS,
+    Record,
+    Tombstone,
+    merge,
+    presumes_purge_of,
+    supersedes,
+)
 from kvnode.replica.conflicts import decode_conflict_row
+from kvnode.replica.erasure_orders import OrderState
 from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
 from kvnode.replica.outbox import CURSOR_ROW, ENTRY_ROW
 from kvnode.replica.votes import decode_vote
 from kvnode.state.cluster_state import decode_incarnations
 from kvnode.storage.keys import (
+    ERASURE_ORDER_PREFIX,
     IDEMPOTENCY_CONFLICT_PREFIX,
     document_id_of,
     hint_key,
@@ -173,6 +183,8 @@ class DiskWatch:
         self.atlas = Atlas(disks, true_s)
         #: The judge of erasures, in a history that has them (``checker.receipts``).
         self.receipts = None
+        #: The erasure orders that some node has stored, for tests that watch no receipts.
+        self._stored_orders = {}
         #: Machines whose disk was replaced and that are not fenced yet, with the time of
         #: replacement.
         self.undoubted = {}
@@ -213,6 +225,9 @@ class DiskWatch:
     def committed(self, disk, changes):
         if self.receipts is not None:
             self.receipts.committed(disk, changes)
+        for key, value in changes.items():
+            if value and key.startswith(ERASURE_ORDER_PREFIX) and key != ERASURE_ORDER_PREFIX:
+                self._stored_orders[key] = msgspec.msgpack.decode(value, type=OrderState).order
         for key in unmarked_drops(disk, changes, self._rings.partitions):
             what = f"{disk.name} drops content without an erasure mark, in the row {key!r}"
             self._violated("I39", what, None)
@@ -472,6 +487,7 @@ class DiskWatch:
             or owner in self.purged.get(document_id, ())
             or self._expired_or_displaced(disk, wanted)
             or self._is_ordered_erased(wanted)
+            or self._is_replaced(document_id, wanted)
             or self.is_purged(disk, document_id, wanted)
         )
 
@@ -494,8 +510,28 @@ class DiskWatch:
 
     def _is_ordered_erased(self, record):
         """Whether an erasure order may remove a live document, so its copies need not arrive."""
-        is_live = record is not None and record.tombstone is None
-        return is_live and self.receipts is not None and self.receipts.may_erase(record.create)
+        if record is None or record.tombstone is not None:
+            return False
+        if self.receipts is not None:
+            return self.receipts.may_erase(record.create)
+        return any(
+            record.created_at_ms <= order.created_until_ms
+            and order.concerns(decode_attributes(record.create.attributes))
+            for order in self._stored_orders.values()
+        )
+
+    def _is_replaced(self, document_id, record):
+        """Whether a replica has stored a live document's successor, so its copies need not arrive.
+
+        The delete that has made room for the successor has copies of its own.
+        """
+        if record is None or record.tombstone is not None:
+            return False
+        parts = self.stored_s.get(document_id, ())
+        stored = (
+            Record(None, part) if isinstance(part, Tombstone) else Record(part) for part in parts
+        )
+        return any(supersedes(later, record) for later in stored)
 
     def _skips_quarantine(self, disk, document_id, record):
         """Whether a record may be a stale copy, and an order forbids to keep it in quarantine.
@@ -648,6 +684,8 @@ class DiskWatch:
             return
         is_declared = region_state_key(self.bounds.region_of[disk.name]) in changes
         if self._is_ordered_erased(old) or (is_declared and is_derived_from_key(document_id)):
+            return
+        if self._is_replaced(document_id, old):
             return
         what = f"{disk.name} dropped its hint {describe(old)}"
         partition = partition_of(document_id, self._rings.partitions)

@@ -13,7 +13,7 @@ _ROWS_PER_CALL: Final = 256
 def handle_reported_rows(replica: Replica) -> int:
     """Handle some of the rows that did not open when they were read, and return their number."""
     count = 0
-    for key in replica.sealing.take_lost_rows(_ROWS_PER_CALL):
+    for key in replica.sealing.lost_rows.take(_ROWS_PER_CALL):
         handle_lost_row(replica, key)
         count += 1
     return count

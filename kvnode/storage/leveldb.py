@@ -408,10 +408,10 @@ class LevelDBEngine(SealingEngine):
         self._share_key_files()
         return self._key_files
 
-    def _unseal(self, key: bytes, stored: bytes) -> bytes | None:
+    def unseal(self, key: bytes, stored: bytes) -> bytes | None:
         value: bytes | None = self._database.unseal(key, stored) if leveldb is core else None
         # The core does not tell a lost key from a failed read, so Python decides.
-        return super()._unseal(key, stored) if value is None else value
+        return super().unseal(key, stored) if value is None else value
 
     def run_key_file_io(self, call: Callable[[], _T]) -> "asyncio.Future[_T]":
         return asyncio.wrap_future(self._key_file_executor.submit(call), loop=self._loop)

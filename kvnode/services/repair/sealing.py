@@ -41,6 +41,7 @@ from kvnode.storage.keys import (
     SUBJECT_INDEX_PREFIX,
 )
 from kvnode.storage.rows import FixedSizeRowStruct
+from kvnode.storage.sealing.census import seal_and_check
 from kvnode.storage.sealing.key_file import KeyCensus
 from kvnode.storage.sealing.key_ring import SPARE_RENEWAL_INTERVAL_S, KeyRing
 
@@ -145,7 +146,7 @@ class SealingCheck(ServiceBase):
             progress=progress if has_old_rows else None,
             rewrite_progress=None if not rewrite or rewrite.is_done else rewrite.fraction_done(),
             unsealed_row_count=unsealed_count,
-            lost_key_count=len(engine.missing_keys),
+            lost_key_count=len(engine.lost_rows.missing_keys),
             broken_page_count=len(file.broken_pages) if file else 0,
             has_read_errors=engine.has_read_errors,
             repaired_page_count=file.corrupt_copy_count if file else 0,
@@ -242,7 +243,7 @@ class SealingCheck(ServiceBase):
     async def _visit_rows(self, state: _Pass) -> None:
         while state.position is not None:
             start = state.position
-            rows = self._engine.seal_and_check(start, _ROWS_PER_RUN, state.census)
+            rows = seal_and_check(self._engine, start, _ROWS_PER_RUN, state.census)
             self._background_throttle.spend_bytes(self.name, rows.visited_bytes)
             state.position = rows.next_key
             state.is_complete &= not rows.has_gaps

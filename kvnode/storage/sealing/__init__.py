@@ -8,7 +8,9 @@ small keys can be overwritten in place, at a cost that does not depend on the si
     page_files.py  the real files behind those copies
     spares.py      the queue of spare keys, with their ages
     key_ring.py    the spare keys and the dropped keys, kept in step with the database
+    lost_rows.py   the rows that do not open, until they are repaired
     engine.py      the layer that seals and opens rows, above LevelDB or the simulation's engine
+    census.py      the scan that lists the keys in use, and seals the remaining rows
 
 Invariant: a key is durable before its value is written, and is destroyed only after the batch that
 drops its value is durable.

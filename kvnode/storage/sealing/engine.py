@@ -8,17 +8,18 @@ Rules
    unsealed or unreadable, or its key is lost, no key protects it. It is then reported to
    ``on_unprotected_drop``, within the batch, so that its tables get rewritten. Callers therefore
    cannot forget to erase a row.
-3. A row that does not open is corrupt, never absent. It is reported, so that it gets replaced
-   (``kvnode.replica.lost_rows``).
+3. A row that does not open is corrupt, never absent. It is added to ``lost_rows``, so that it gets
+   replaced.
 4. A batch is sealed once. A retry on a full disk writes the same bytes.
 5. A row that the disk fails to read is neither corrupt nor absent (``kvnode.storage.read_errors``).
 """
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from enum import Enum, auto
 from math import inf
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 from kvnode.errors import (
     CannotStart,
@@ -29,18 +30,18 @@ from kvnode.errors import (
     LostKey,
     ReadFailed,
 )
-from kvnode.runtime.ports import SCAN_PAGE_BYTES, CorruptionTolerantScanResult, is_last_page
+from kvnode.runtime.ports import CorruptionTolerantScanResult
 from kvnode.storage.commit import DiskErasureFailed, Engine, KeyValueChanges
 from kvnode.storage.disk import DISK_FULL_ERRNOS
-from kvnode.storage.keys import KEY_RING_PREFIX, RECORD_PREFIX, prefix_end_key
+from kvnode.storage.keys import KEY_RING_PREFIX, RECORD_PREFIX
 from kvnode.storage.sealing.key_file import (
-    KeyCensus,
     KeyFile,
     KeyFileVersion,
     PageFile,
     has_destroyed_keys,
 )
 from kvnode.storage.sealing.key_ring import KeyRing
+from kvnode.storage.sealing.lost_rows import LostRows
 from kvnode.storage.sealing.values import (
     OVERHEAD_BYTES,
     SEALED_PREFIXES,
@@ -53,28 +54,26 @@ from kvnode.storage.sealing.values import (
     unseal,
 )
 
-#: What must happen when a row is dropped, if there is no key to destroy.
-_NOTHING_TO_ERASE: Final = b""
-_UNPROTECTED: Final = b"?"
-#: The limit on the rows whose key is cached.
+#: The limit on the rows whose protection is cached.
 _CACHED_ROWS_MAX: Final = 16_384
-_COUNTED_MISSING_KEYS_MAX: Final = 100_000
 
 _T = TypeVar("_T")
 
 
-class CheckedRows(NamedTuple):
-    """The result of ``SealingEngine.seal_and_check``."""
+class _NoKey(Enum):
+    """Why the drop of a value destroys no key."""
 
-    #: Where to continue; None after the last row.
-    next_key: bytes | None
-    visited_count: int
-    visited_bytes: int
-    sealed_count: int
-    #: The rows whose key is lost.
-    lost: list[bytes]
-    #: Whether some rows could not be read at all.
-    has_gaps: bool
+    #: The row is absent, or has no content.
+    NOTHING_TO_ERASE = auto()
+    #: The value is unsealed or unreadable, or its key is lost (rule 2).
+    UNPROTECTED = auto()
+
+
+#: What erases a value once it is dropped.
+_Protection = KeyReference | _NoKey
+# Each written row needs these, and a global is found faster than an attribute of an enum.
+_NOTHING_TO_ERASE: Final = _NoKey.NOTHING_TO_ERASE
+_UNPROTECTED: Final = _NoKey.UNPROTECTED
 
 
 class SealingEngine(Engine):
@@ -103,9 +102,9 @@ class SealingEngine(Engine):
         self.on_check_needed: Callable[[], None] = lambda: None
         #: The batch in flight, as it is stored.
         self.stored_batch_in_flight: KeyValueChanges = {}
-        #: For some rows, the reference of the newest value that has left the pending batch, or one
-        #: of the constants above. This saves a lookup before most writes.
-        self._reference_by_key: dict[bytes, bytes] = {}
+        #: For some rows, the protection of the newest value that has left the pending batch. This
+        #: saves a lookup before most writes.
+        self._protections: dict[bytes, _Protection] = {}
         #: The rows of the batch in flight that must be sealed, and the keys that it drops.
         self._keys_to_seal: list[bytes] = []
         self._dropped = b""
@@ -114,10 +113,7 @@ class SealingEngine(Engine):
         self.unsealed_write_count = 0
         #: How often a row did not open, or a page of keys was found broken.
         self.lost_key_count = 0
-        #: The keys that rows have needed, and that neither copy had.
-        self.missing_keys: set[KeyReference] = set()
-        #: The rows other than records that did not open, until ``take_lost_rows`` returns them.
-        self.lost_rows: dict[bytes, None] = {}
+        self.lost_rows = LostRows(self)
 
     # Implemented by each engine.
 
@@ -215,28 +211,29 @@ class SealingEngine(Engine):
     def _get_before_write(self, key: bytes) -> bytes | None:
         value = stored = self.get_stored(key)
         if key[0] in SEALED_PREFIXES:
+            protection: _Protection
             if stored and is_sealed(key, stored):
                 value = self._open(key, stored)
-                reference = _UNPROTECTED if value is stored else reference_in(stored)
+                protection = _UNPROTECTED if value is stored else reference_in(stored)
             else:
-                reference = _erasure_of_unsealed(key, stored)
-            if len(self._reference_by_key) >= _CACHED_ROWS_MAX:
-                self._reference_by_key.clear()
-            self._reference_by_key[key] = reference
+                protection = _protection_of_unsealed(key, stored)
+            if len(self._protections) >= _CACHED_ROWS_MAX:
+                self._protections.clear()
+            self._protections[key] = protection
         return value
 
     def _open(self, key: bytes, stored: bytes) -> bytes:
-        if (value := self._unseal(key, stored)) is not None:
+        if (value := self.unseal(key, stored)) is not None:
             return value
-        self._count_if_key_is_missing(stored)
+        self.lost_rows.add(key, stored)
         self.note_lost_keys()
         if key.startswith(RECORD_PREFIX):
             # These bytes fail the record's CRC, so it is repaired like any other corrupt record.
             return stored
-        self.lost_rows[key] = None
         raise LostKey("a row does not open, because its key is lost")
 
-    def _unseal(self, key: bytes, stored: bytes) -> bytes | None:
+    def unseal(self, key: bytes, stored: bytes) -> bytes | None:
+        """Return a sealed row's plaintext, or None if its key is lost. Raises ReadFailed."""
         file = self._unchecked_keys if self.key_ring is None else self.key_ring.file
         if file is None:
             return None
@@ -252,42 +249,12 @@ class SealingEngine(Engine):
             raise ReadFailed("the disk cannot read the key files: check the disk")
         return None
 
-    def _count_if_key_is_missing(self, sealed: bytes) -> None:
-        reference = reference_in(sealed)
-        has_key = self.key_ring is not None and self.key_ring.may_have_key(reference)
-        if not has_key and len(self.missing_keys) < _COUNTED_MISSING_KEYS_MAX:
-            self.missing_keys.add(reference)
+    def may_have_key(self, reference: KeyReference) -> bool:
+        return self.key_ring is not None and self.key_ring.may_have_key(reference)
 
     def note_lost_keys(self) -> None:
         self.lost_key_count += 1
         self.on_check_needed()
-
-    def take_lost_rows(self, limit: int) -> Iterator[bytes]:
-        """Yield some of ``lost_rows``, except those that have been replaced since."""
-        for _ in range(min(limit, len(self.lost_rows))):
-            key, _ = self.lost_rows.popitem()
-            try:
-                stored = self.get_stored(key)
-            except CorruptBlock:
-                # Each kind of row has its own handling of corrupt blocks. After a read error, the
-                # next read or the next pass reports the row again.
-                continue
-            if stored and is_sealed(key, stored) and self._is_lost(key, stored):
-                yield key
-
-    def _is_lost(self, key: bytes, sealed: bytes) -> bool:
-        """Return whether a row does not open, and no batch is changing it."""
-        if key in self._pending or key in self.batch_in_flight:
-            return False
-        try:
-            if self._unseal(key, sealed) is not None:
-                return False
-        except CorruptBlock:
-            return False
-        self._count_if_key_is_missing(sealed)
-        # The row's tables must be rewritten, because the key may be merely corrupt.
-        self._reference_by_key[key] = _UNPROTECTED
-        return True
 
     def size_of_lost_row(self, key: bytes) -> int:
         """Return the size that a durable row had before it was sealed."""
@@ -320,6 +287,14 @@ class SealingEngine(Engine):
 
     # Writing.
 
+    def is_changing(self, key: bytes) -> bool:
+        """Return whether the pending batch or the batch in flight changes a row."""
+        return key in self._pending or key in self.batch_in_flight
+
+    def note_unprotected(self, key: bytes) -> None:
+        """Note that no key protects a row that is not changing, so its drop must be reported."""
+        self._protections[key] = _UNPROTECTED
+
     def note_absent(self, keys: Iterable[bytes]) -> None:
         """Note that these rows are about to be written, and have no value as far as callers see.
 
@@ -328,7 +303,7 @@ class SealingEngine(Engine):
         pending, in_flight = self._pending, self.batch_in_flight
         for key in keys:
             if key not in pending and key not in in_flight:
-                self._reference_by_key[key] = _NOTHING_TO_ERASE
+                self._protections[key] = _NOTHING_TO_ERASE
 
     def write_unchanged(self, key: bytes) -> None:
         """Write a row again as it is stored, so that a compaction rewrites the tables below it."""
@@ -338,19 +313,19 @@ class SealingEngine(Engine):
 
     def _prepare_batch(self) -> None:
         """Find out what the pending batch replaces. No other batch is in flight."""
-        known, is_sealing = self._reference_by_key, self.key_ring is not None
+        known, is_sealing = self._protections, self.key_ring is not None
         self._keys_to_seal = to_seal = []
         dropped, unprotected = [], []
         for key, value in self._pending.items():
             if not key or key[0] not in SEALED_PREFIXES:
                 continue
-            reference = known.get(key)
-            if reference is None:
-                reference = self._look_up_reference(key)
-            if reference is _UNPROTECTED:
+            protection = known.get(key)
+            if protection is None:
+                protection = self._look_up_protection(key)
+            if protection is _UNPROTECTED:
                 unprotected.append(key)
-            elif reference:
-                dropped.append(reference)
+            elif protection is not _NOTHING_TO_ERASE:
+                dropped.append(protection)
             if value is None or not has_content(key, value):
                 known[key] = _NOTHING_TO_ERASE
             else:
@@ -361,16 +336,15 @@ class SealingEngine(Engine):
         for key in unprotected:
             self.on_unprotected_drop(key)
 
-    def _look_up_reference(self, key: bytes) -> bytes:
+    def _look_up_protection(self, key: bytes) -> _Protection:
         try:
             stored = self.get_stored(key)
         except CorruptBlock:
             return _UNPROTECTED
         if stored is None or not is_sealed(key, stored):
-            return _erasure_of_unsealed(key, stored)
+            return _protection_of_unsealed(key, stored)
         reference = reference_in(stored)
-        is_protected = self.key_ring is not None and self.key_ring.may_have_key(reference)
-        return reference if is_protected else _UNPROTECTED
+        return reference if self.may_have_key(reference) else _UNPROTECTED
 
     def _start_writing_batch(self) -> None:
         if self.key_ring is None:
@@ -381,7 +355,7 @@ class SealingEngine(Engine):
     def _seal_and_write(self) -> None:
         if self.has_failed:
             return
-        changes, known = self.batch_in_flight, self._reference_by_key
+        changes, known = self.batch_in_flight, self._protections
         self.stored_batch_in_flight = stored = changes.copy()
         if len(known) >= _CACHED_ROWS_MAX:
             known.clear()
@@ -431,37 +405,7 @@ class SealingEngine(Engine):
         if self.key_ring is not None:
             await self.key_ring.destroy_dropped()
 
-    # Checking.
 
-    def seal_and_check(self, start: bytes, limit: int, census: KeyCensus) -> CheckedRows:
-        """Visit a page of the rows that can have content, from the key ``start`` on.
-
-        An unsealed row is written again, which seals it. A sealed row is added to ``census``.
-        """
-        prefix = next(bytes((p,)) for p in SEALED_PREFIXES if not start or p >= start[0])
-        stop = prefix_end_key(prefix)
-        page, gaps = self.scan_stored(max(start, prefix), stop, limit, SCAN_PAGE_BYTES)
-        sealed_count = 0
-        lost = []
-        for key, stored in page:
-            is_changing = key in self._pending or key in self.batch_in_flight
-            if is_sealed(key, stored):
-                census.add(reference_in(stored))
-                if self._is_lost(key, stored):
-                    lost.append(key)
-            elif not is_changing and has_content(key, stored):
-                self._reference_by_key[key] = _UNPROTECTED
-                self.put(key, stored)
-                sealed_count += 1
-        next_key: bytes | None
-        if not is_last_page(page, limit):
-            next_key = page[-1][0] + b"\x00"
-        else:
-            next_key = stop if stop[0] <= SEALED_PREFIXES[-1] else None
-        size_bytes = sum(len(stored) for _, stored in page)
-        return CheckedRows(next_key, len(page), size_bytes, sealed_count, lost, bool(gaps))
-
-
-def _erasure_of_unsealed(key: bytes, stored: bytes | None) -> bytes:
-    """Return what must happen when a row that is absent or not sealed is dropped."""
+def _protection_of_unsealed(key: bytes, stored: bytes | None) -> _NoKey:
+    """Return the protection of a row that is absent or not sealed."""
     return _UNPROTECTED if stored is not None and has_content(key, stored) else _NOTHING_TO_ERASE

@@ -191,7 +191,7 @@ def drop_of_an_unsealed_row_not_reported(self, original):
     partial(faults.test_document_whose_keys_are_all_lost_is_not_reported_absent, 0),
 )
 def row_that_does_not_open_is_absent(self, key, stored):
-    return self._unseal(key, stored)
+    return self.unseal(key, stored)
 
 
 @instead(
@@ -229,13 +229,13 @@ def start_forgets_the_rewrite(_):
 
 
 @instead(
-    SealingEngine,
+    sealing,
     "seal_and_check",
     _LOST,
     partial(faults.test_census_spares_the_key_of_a_row_that_it_cannot_read, 0),
 )
-def census_ignores_unreadable_rows(self, original, *arguments):
-    return original(self, *arguments)._replace(has_gaps=False)
+def census_ignores_unreadable_rows(original, *arguments):
+    return original(*arguments)._replace(has_gaps=False)
 
 
 @instead(
@@ -262,4 +262,4 @@ async def sealing_ignores_a_low_disk(self, original):
     partial(faults.test_lost_hint_is_replaced_by_a_repair_without_waiting_for_a_pass, 0),
 )
 def lost_row_waits_for_a_pass(replica):
-    replica.sealing.lost_rows.clear()
+    replica.sealing.lost_rows._keys.clear()

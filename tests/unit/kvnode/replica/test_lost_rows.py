@@ -10,6 +10,7 @@ from kvnode.replica.lost_rows import handle_lost_row, handle_reported_rows
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.replica.votes import encode_first_vote
 from kvnode.storage import keys
+from kvnode.storage.sealing.census import seal_and_check
 from kvnode.storage.sealing.key_file import KeyCensus
 from kvnode.topology.ids import DocumentId
 from tests.support.handcranked import HandCrankedLoop
@@ -51,7 +52,7 @@ class Node:
         if met_by == "start":
             self.start()
         if met_by == "pass":
-            for lost in self.engine.seal_and_check(key[:1], 100, KeyCensus(frozenset())).lost:
+            for lost in seal_and_check(self.engine, key[:1], 100, KeyCensus(frozenset())).lost:
                 handle_lost_row(self.replica, lost)
         else:
             request(self.replica)
@@ -59,7 +60,7 @@ class Node:
         for _ in range(2):
             handle_reported_rows(self.replica)
         self.commit()
-        assert (self.disk.rows_without_key(), self.engine.lost_rows) == ([], {})
+        assert (self.disk.rows_without_key(), [*self.engine.lost_rows]) == ([], [])
         # The key may be merely corrupt, so the row's bytes must leave the files.
         assert self.replica.erasure_marks.is_marked(key[:1]) or self.engine.has_keys_to_destroy
 

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from kvnode.errors import CorruptBlock, DatabaseCorrupt, LostKey, ReadFailed
 from kvnode.runtime.ports import is_last_page
 from kvnode.storage.commit import DiskErasureFailed
+from kvnode.storage.sealing.census import seal_and_check
 from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, KeyCensus
 from kvnode.storage.sealing.key_ring import (
     DESTRUCTION_INTERVAL_S,
@@ -79,6 +80,46 @@ def test_key_is_destroyed_a_second_after_its_row_and_nothing_is_rewritten():
     assert disk.old_values == {b"h": [b"a secret"]}
     loop.run_until(loop.now_s + DESTRUCTION_INTERVAL_S)
     assert disk.old_values == {}
+
+
+@pytest.mark.parametrize("is_in_flight", [True, False])
+def test_row_that_a_batch_changes_is_not_noted_as_absent(is_in_flight):
+    """The next batch would not destroy the key of the value that it replaces."""
+    loop, disk = HandCrankedLoop(), MemoryDisk()
+    disk.old_values = {}
+    engine = memory_engine(loop, disk, commit_s=0.3)
+    engine.start_sealing()
+    engine.put(b"h", b"a secret")
+    if is_in_flight:
+        loop.run_until(0.15)
+        assert b"h" in engine.batch_in_flight
+    else:
+        loop.run_all()
+        engine.delete(b"h")
+    engine.note_absent([b"h"])
+    engine.put(b"h", b"its replacement")
+    loop.run_all()
+    assert disk.old_values == {}
+
+
+@pytest.mark.parametrize("is_read_first", [True, False])
+@pytest.mark.parametrize("state", ["unsealed", "unreadable", "lost"])
+def test_drop_of_a_value_that_no_key_protects_is_reported(state, is_read_first):
+    loop, disk, key = HandCrankedLoop(), MemoryDisk(), b"r" + bytes(16)
+    engine = memory_engine(loop, disk) if state == "unsealed" else sealing_engine(loop, disk)
+    engine.put(key, b"a record")
+    loop.run_all()
+    if state == "lost":
+        lose_key(disk, key)
+    engine = sealing_engine(loop, disk)
+    engine.on_unprotected_drop = (reported := []).append
+    if state == "unreadable":
+        disk.damaged.add(key)
+    elif is_read_first:
+        engine.get_including_uncommitted(key)
+    engine.delete(key)
+    loop.run_until(loop.now_s + 0.1)
+    assert reported == [key]
 
 
 async def test_value_does_not_open_in_another_row():
@@ -188,8 +229,8 @@ async def test_row_is_not_lost_while_its_key_files_merely_report_errors():
     with patch.object(MemoryPageFile, "read", side_effect=OSError(errno.EIO, "no path")):
         with pytest.raises(CorruptBlock) as raised:
             engine.get(b"h")
-        assert not engine.seal_and_check(b"h", 10, KeyCensus(frozenset())).lost
-    assert (type(raised.value), engine.lost_rows) == (ReadFailed, {})
+        assert not seal_and_check(engine, b"h", 10, KeyCensus(frozenset())).lost
+    assert (type(raised.value), [*engine.lost_rows]) == (ReadFailed, [])
     assert engine.get(b"h") == b"the only copy"
 
 

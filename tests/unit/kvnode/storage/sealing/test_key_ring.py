@@ -1,0 +1,79 @@
+"""A key is destroyed only once nothing can need it, and no row is sealed with a key at risk."""
+
+import asyncio
+from unittest.mock import patch
+
+import pytest
+
+from kvnode.storage.sealing.census import seal_and_check
+from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, KeyFile
+from kvnode.storage.sealing.values import slot_of
+from tests.support.key_files import lose_key
+from tests.support.memory import MemoryDisk
+from tests.support.replicas import memory_engine
+
+
+async def engine_with_rows(disk, *keys):
+    engine = memory_engine(disk=disk, commit_s=0.0)
+    engine.start_sealing()
+    engine.put_all(dict.fromkeys(keys, b"a secret"))
+    await engine.wait_until_durable()
+    return engine
+
+
+async def run_census(engine):
+    census = await engine.key_ring.start_census()
+    seal_and_check(engine, b"h", 100, census)
+    await engine.key_ring.finish_census(census)
+
+
+@pytest.mark.parametrize(
+    ("step", "destruction"),
+    [
+        (lambda engine: engine.destroy_dropped_keys(), "destroy"),
+        (lambda engine: engine.close(), "destroy"),
+        (run_census, "destroy_unused"),
+    ],
+    ids=["erasure", "shutdown", "census"],
+)
+async def test_log_is_synced_before_a_key_is_destroyed(step, destruction):
+    """Without fsync, a power cut would otherwise bring a row back, but not its key."""
+    engine, calls = await engine_with_rows(MemoryDisk(), b"h"), []
+    engine.put(b"h", b"its replacement")
+    await engine.wait_until_durable()
+    engine.sync_log, destroy = lambda: calls.append("sync"), getattr(KeyFile, destruction)
+    with patch.object(KeyFile, destruction, lambda *of: calls.append("destroy") or destroy(*of)):
+        await step(engine)
+    assert calls == ["sync", "destroy"]
+
+
+async def test_no_row_is_sealed_with_a_spare_key_of_a_broken_page():
+    disk = MemoryDisk()
+    engine = await engine_with_rows(disk, b"h1")
+    lose_key(disk, b"h1")
+    await engine.key_ring.check_pages()
+    assert (engine.key_ring.file.broken_pages, engine.lost_key_count) == ({0}, 1)
+    engine.put(b"h2", b"a later secret")
+    await engine.wait_until_durable()
+    assert slot_of(disk.key_of(b"h2")) >= KEYS_PER_PAGE
+
+
+async def test_census_spares_the_spare_keys_and_leaves_dropped_ones_to_their_own_destruction():
+    disk = MemoryDisk()
+    engine = await engine_with_rows(disk, b"h1", b"h2")
+    dropped = disk.key_of(b"h1")
+    engine.delete(b"h1")
+    await engine.wait_until_durable()
+    await run_census(engine)
+    assert (engine.key_ring.unused_key_count, disk.key_files.has_key(dropped)) == (0, True)
+    assert engine.has_keys_to_destroy
+    await engine.destroy_dropped_keys()
+    assert (engine.has_keys_to_destroy, disk.key_files.has_key(dropped)) == (False, False)
+
+
+async def test_key_of_a_drop_in_flight_counts_as_not_destroyed():
+    engine = await engine_with_rows(MemoryDisk(), b"h")
+    engine.delete(b"h")
+    while not engine.batch_in_flight:  # noqa: ASYNC110
+        await asyncio.sleep(0)
+    assert engine.has_keys_to_destroy

@@ -190,7 +190,7 @@ def _mark_for_replacement(directory: Path, error: DatabaseCorrupt) -> None:
     try:
         if isinstance(error, KeyFilesMismatch):
             (directory / MISMATCH_MARKER_NAME).touch()
-        mark_corrupt(directory, str(error))
+        mark_corrupt(directory, str(error), error.damage)
     except OSError as reason:
         raise CannotStart(
             f"the database in {directory} is corrupt ({error}), and marking it for replacement "

@@ -97,6 +97,8 @@ class ReplacedDatabaseMarker(msgspec.Struct, frozen=True, array_like=True):
     reason: str
     #: The subdirectory that holds the old files; empty if there is none.
     old_database_directory: str
+    #: A value of ``kvnode.errors.Damage``, or of a later release. Release 0.5 omits and ignores it.
+    damage: str = ""
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)

@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvnode.__main__ import _open_storage_engine, _start_node
-from kvnode.errors import CannotStart, CorruptBlock, DatabaseUnreadable, ReadFailed
+from kvnode.errors import CannotStart, CorruptBlock, Damage, DatabaseUnreadable, ReadFailed
 from kvnode.native import leveldb
 from kvnode.storage import database, read_errors
 from kvnode.storage.database import (
@@ -499,3 +499,12 @@ async def test_table_of_an_open_database_counts_as_bad_only_if_its_error_lasts(t
             await asyncio.sleep(read_errors.BAD_SECTOR_AFTER_S + lasts_s)
         await asyncio.sleep(5)
         assert (tables.bad, tables.checks) == (bad, {})
+
+
+@pytest.mark.parametrize("damage", Damage)
+@pytest.mark.parametrize("reason", ["its key files are missing", "two\nlines"])
+def test_replacement_records_the_kind_of_damage_whatever_its_text(tmp_path, damage, reason):
+    create_database(tmp_path, {IDENTITY_KEY: OWN.encode()})
+    mark_corrupt(tmp_path, reason, damage)
+    replaced = replace_if_corrupt(tmp_path, OWN, NOW_MS)
+    assert (replaced.reason, replaced.damage) == (reason, damage)

@@ -20,7 +20,7 @@ from itertools import chain, count
 from pathlib import Path
 from typing import Final
 
-from kvnode.errors import CannotStart, DatabaseCorrupt
+from kvnode.errors import CannotStart, Damage, DatabaseCorrupt
 from kvnode.storage.database import check_key_readable, create_database, lock_database
 from kvnode.storage.disk import (
     BALLAST_FILE_NAME,
@@ -35,7 +35,8 @@ from kvnode.storage.places import SetAside, is_set_aside
 from kvnode.storage.recovery.mapped import FATAL_SIGNAL_FILE_NAME
 from kvnode.storage.recovery.powercut import TornWrite, truncate_torn_batches
 
-#: The marker file, which contains the reason why the database must not be opened again.
+#: The marker file, which contains the reason why the database must not be opened again. Its last
+#: line is the kind of ``Damage``, if that is known.
 CORRUPTION_MARKER_NAME: Final = "DAMAGED"
 #: A marker file in an old database's directory, once its data has been merged into the live one.
 RECOVERED_MARKER_NAME: Final = "TAKEN-BACK"
@@ -66,10 +67,8 @@ def replace_if_corrupt(
                 f"an earlier release was interrupted while recovering the database in {directory}: "
                 "start the node with that release once to finish the recovery"
             )
-        reason = _find_corruption(directory)
-        return (
-            _replace_database(directory, identity, now_ms, reason) if reason is not None else None
-        )
+        found = _find_corruption(directory)
+        return None if found is None else _replace_database(directory, identity, now_ms, *found)
     except OSError as error:
         msg = f"cannot replace the corrupt database in {directory}: {error}"
         raise CannotStart(msg) from error
@@ -87,9 +86,9 @@ def truncate_torn_writes(directory: Path, *, synced: bool) -> Sequence[TornWrite
         raise CannotStart(msg) from error
 
 
-def mark_corrupt(directory: Path, reason: str) -> None:
+def mark_corrupt(directory: Path, reason: str, damage: Damage = Damage.OTHER) -> None:
     """Mark the database as corrupt, so that the next start replaces it. Raises OSError."""
-    write_synced(directory / CORRUPTION_MARKER_NAME, reason)
+    write_synced(directory / CORRUPTION_MARKER_NAME, f"{reason}\n{damage}" if damage else reason)
     sync_directory(directory)
 
 
@@ -103,29 +102,32 @@ def has_unrecovered_old_database(directory: Path) -> bool:
     )
 
 
-def _find_corruption(directory: Path) -> str | None:
+def _find_corruption(directory: Path) -> tuple[str, Damage] | None:
     mark = directory / CORRUPTION_MARKER_NAME
     if exists(mark):
-        return mark.read_text(encoding="utf-8", errors="replace")
+        text = mark.read_text(encoding="utf-8", errors="replace")
+        reason, _, last_line = text.rpartition("\n")
+        damage = next((kind for kind in Damage if kind == last_line), Damage.OTHER)
+        return (reason if damage else text), damage
     try:
         check_key_readable(directory, IDENTITY_KEY)
     except DatabaseCorrupt as error:
-        return str(error)
+        return str(error), error.damage
     return None
 
 
 def _replace_database(
-    directory: Path, identity: DatabaseIdentity, now_ms: int, reason: str
+    directory: Path, identity: DatabaseIdentity, now_ms: int, reason: str, damage: Damage
 ) -> ReplacedDatabaseMarker:
     with lock_database(directory):
-        mark_corrupt(directory, reason)
+        mark_corrupt(directory, reason, damage)
         aside = unused_path_for_old_database(directory, now_ms)
         aside.mkdir()
         for path in database_files(directory):
             path.rename(aside / path.name)
         sync_directory(aside)
         sync_directory(directory)
-        replaced = ReplacedDatabaseMarker(now_ms, reason, aside.name)
+        replaced = ReplacedDatabaseMarker(now_ms, reason, aside.name, damage)
         rows = {IDENTITY_KEY: identity.encode(), REPLACED_DATABASE_MARKER_KEY: replaced.encode()}
         create_database(directory, dict(rows))
         (directory / CORRUPTION_MARKER_NAME).unlink()

@@ -31,7 +31,7 @@ from typing import Final, NamedTuple, Protocol
 
 from crc32c import crc32c
 
-from kvnode.errors import DatabaseCorrupt, DatabaseUnreadable, KeyFilesMismatch
+from kvnode.errors import DatabaseUnreadable, KeyFilesLost, KeyFilesMismatch
 from kvnode.storage.disk import DISK_FULL_ERRNOS
 from kvnode.storage.read_errors import is_bad_sector
 from kvnode.storage.sealing.values import KEY_BYTES, KeyReference, SpareKey, reference_to, slot_of
@@ -154,10 +154,10 @@ class KeyFile:
         count = self.version.page_count
         stored_count = max(file.size() for file in self._files) // PAGE_BYTES
         if count and not stored_count:
-            raise DatabaseCorrupt("its key files are missing")
+            raise KeyFilesLost("its key files are missing")
         stale = self._read_all_pages(stored_count, bad_pages)
         if count and len(self.broken_pages) == count and not self._has_file_id():
-            raise DatabaseCorrupt("its key files are corrupt, or belong to another database")
+            raise KeyFilesLost("its key files are corrupt, or belong to another database")
         if stored_count < count:
             raise KeyFilesMismatch("its key files are truncated or older than its tables")
         if self._destroyed_before > dropped_before:

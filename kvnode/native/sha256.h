@@ -3,8 +3,8 @@
 #ifndef STELE_NATIVE_SHA256_H_
 #define STELE_NATIVE_SHA256_H_
 
-// OpenSSL's newer EVP interface is avoided: copying its contexts takes longer than hashing a token,
-// and it links in most of the library.
+// These functions are public, but deprecated. EVP is avoided, because copying its contexts takes
+// longer than hashing a token.
 #define OPENSSL_SUPPRESS_DEPRECATED
 #include <leveldb/slice.h>
 #include <openssl/sha.h>

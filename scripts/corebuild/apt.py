@@ -18,6 +18,12 @@ _PACKAGES: Final = {
     "Snappy": "libsnappy-dev",
     "OpenSSL": "libssl-dev",
 }
+#: These are downloaded only if this system's OpenSSL needs them.
+_OPENSSL_DEPENDENCY_PACKAGES: Final = {
+    "zlib": "zlib1g-dev",
+    "Zstandard": "libzstd-dev",
+    "jitterentropy": "libjitterentropy3-dev",
+}
 #: Hooks maintain the system's own state, for which they need root.
 _PRIVATE_CONFIG: Final = """\
 #clear APT::Update::Pre-Invoke;
@@ -34,23 +40,36 @@ def toolchain(options: Options, cache: Cache) -> Toolchain:
         raise BuildError("apt-get is not installed")
     python = f"python{sysconfig.get_python_version()}"
     packages = [*_PACKAGES.values(), *([] if headers else [f"lib{python}-dev"])]
-    release = repr(platform.freedesktop_os_release())
-    root = cache.entry(
-        f"apt-{digest(release, platform.machine(), *packages)}",
-        partial(_download, packages, cache.report),
-    )
+    root = _unpacked(packages, cache)
     archive = next(root.glob("usr/lib/*/libleveldb.a"), None)
     if archive is None:
         raise BuildError("libleveldb-dev has no static library")
+    directories = [archive.parent]
+    licences = {name: _licences(root, package) for name, package in _PACKAGES.items()}
+    dependencies = system.openssl_dependencies(archive.parent)
+    for name in dependencies:
+        unpacked = _unpacked([_OPENSSL_DEPENDENCY_PACKAGES[name]], cache)
+        directories.append(unpacked / archive.parent.relative_to(root))
+        licences[name] = _licences(unpacked, _OPENSSL_DEPENDENCY_PACKAGES[name])
     include = root / "usr" / "include"
     includes = (include, include / archive.parent.name, headers or include / python)
     return Toolchain(
         description="libraries from apt",
         compiler=compiler,
         compile_flags=tuple(flag for path in includes for flag in ("-isystem", str(path))),
-        link_flags=(f"-L{archive.parent}", *system.STATIC_LIBRARIES),
-        licences={name: _licences(root, package) for name, package in _PACKAGES.items()}
-        | system.licences(compiler, system.RUNTIME),
+        link_flags=(
+            *(f"-L{path}" for path in directories),
+            *system.static_link_flags(dependencies),
+        ),
+        licences=licences | system.licences(compiler, system.RUNTIME),
+    )
+
+
+def _unpacked(packages: list[str], cache: Cache) -> Path:
+    release = repr(platform.freedesktop_os_release())
+    return cache.entry(
+        f"apt-{digest(release, platform.machine(), *packages)}",
+        partial(_download, packages, cache.report),
     )
 
 

@@ -64,7 +64,7 @@ def toolchain(options: Options, cache: Cache, *, with_compiler: bool) -> Toolcha
         # This LevelDB has no type information for subclasses to refer to.
         compile_flags=("-fno-rtti", *includes, *paths),
         # A second shared libcrypto would replace the one that Python's ssl module expects.
-        link_flags=(f"-L{prefix / 'lib'}", "-lleveldb", "-l:libcrypto.a"),
+        link_flags=(f"-L{prefix / 'lib'}", "-lleveldb", "-l:libcrypto.a", "-ldl"),
         is_static=False,
         bundled=tuple(prefix / "lib" / name for name in _BUNDLED),
         licences={

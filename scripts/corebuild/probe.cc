@@ -3,7 +3,7 @@
 #include <Python.h>
 #include <leveldb/db.h>
 #include <leveldb/env.h>
-#include <openssl/sha.h>
+#include <openssl/evp.h>
 
 #include <charconv>
 
@@ -11,18 +11,10 @@
 static_assert(leveldb::kMajorVersion * 100 + leveldb::kMinorVersion >= 123,
               "the core needs LevelDB 1.23 or later");
 
-// A static OpenSSL must have been built with its assembly code: see kvnode/native/gcm.cc.
-#if !defined(STELE_SHARED_OPENSSL) && defined(__x86_64__)
-extern "C" void aesni_encrypt();
-auto* encrypt_block = aesni_encrypt;
-#elif !defined(STELE_SHARED_OPENSSL) && defined(__aarch64__)
-extern "C" void aes_v8_encrypt();
-auto* encrypt_block = aes_v8_encrypt;
-#endif
-
-extern "C" __attribute__((visibility("default"))) bool probe(SHA256_CTX* hash, char* text) {
+extern "C" __attribute__((visibility("default"))) bool probe(char* text) {
   leveldb::EnvWrapper env(leveldb::Env::Default());
   leveldb::DB* database;
-  std::to_chars(text, text + 1, SHA256_Init(hash));
+  // This needs OpenSSL 3.0, and the libraries that it depends on.
+  std::to_chars(text, text + 1, EVP_CIPHER_fetch(OSSL_LIB_CTX_new(), text, nullptr) ? 1 : 0);
   return leveldb::DB::Open(leveldb::Options(), text, &database).ok();
 }

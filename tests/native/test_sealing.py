@@ -2,6 +2,9 @@
 
 import asyncio
 import os
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from hashlib import sha256
 from pathlib import Path
@@ -189,7 +192,7 @@ async def test_reads_with_either_copy_of_the_key_and_declines_without(directory,
         for _ in range(3):
             assert read_natively(engine) == (None if is_lost else b"content")
         stored = engine.get_stored(KEY)
-        in_python = SealingEngine._unseal(engine, KEY, stored)
+        in_python = SealingEngine.unseal(engine, KEY, stored)
         assert engine.native_database.unseal(KEY, stored) == in_python
         assert (engine.get(KEY), engine.lost_key_count) == (in_python or stored, is_lost)
 
@@ -207,3 +210,37 @@ async def test_declines_a_sealed_record_at_the_same_size_as_an_unsealed_one(dire
         engine.start_sealing()
         assert await served_sizes(engine) == unsealed
         assert 0 < len(unsealed) < 150
+
+
+def test_threads_seal_and_open_with_their_own_contexts(stored_keys):
+    database, _, spares = stored_keys
+
+    def round_trip(spare):
+        sealed = core.seal(KEY, spare[0] * 99, spare)
+        # A failure must leave nothing behind in the thread's context.
+        return database.unseal(KEY + b"x", sealed), database.unseal(KEY, sealed)
+
+    with ThreadPoolExecutor(8) as pool:
+        assert [*pool.map(round_trip, spares)] == [(None, spare[0] * 99) for spare in spares]
+
+
+_SEAL_AROUND_A_FORK = """
+import os, sys
+from kvnode.native import core
+def seal():
+    return core.seal(b"row", b"value", (bytes(12), bytes(16))).hex()
+before = seal()
+if (child := os.fork()) == 0:
+    sys.exit(seal() != before)
+print(before, os.waitpid(child, 0)[1])
+"""
+
+
+def test_cipher_works_after_a_fork_and_ignores_the_configuration_of_openssl(tmp_path):
+    """With these default properties, OpenSSL's default context has no cipher at all."""
+    sections = "openssl_conf = a\n[a]\nalg_section = b\n[b]\ndefault_properties = provider=none\n"
+    (tmp_path / "openssl.cnf").write_text(sections)
+    environment = os.environ | {"OPENSSL_CONF": str(tmp_path / "openssl.cnf")}
+    command = [sys.executable, "-c", _SEAL_AROUND_A_FORK]
+    output = subprocess.check_output(command, env=environment, text=True, timeout=60)
+    assert output.split() == [seal_in_python(b"row", b"value", (bytes(12), bytes(16))).hex(), "0"]

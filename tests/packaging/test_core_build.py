@@ -91,7 +91,7 @@ def test_a_build_replaces_the_outputs_of_the_previous_one(compiler, options, sou
     library = ctypes.CDLL(str(target / MODULE))
     assert (library.a(), library.b()) == (1, 2)
     linked = compiler.toolchain.licences
-    assert len(linked) == (0 if "shared" in compiler.toolchain.description else 5)
+    assert len(linked) == 0 if "shared" in compiler.toolchain.description else len(linked) >= 5
     outputs = {MODULE, NOTICES} if linked else {MODULE}
     assert {file.name for file in target.iterdir() if file.is_file()} == outputs
     for name in ("LevelDB", "Snappy", "OpenSSL", "libstdc++", "libgcc"):

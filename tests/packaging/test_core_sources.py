@@ -190,3 +190,15 @@ def test_the_build_imports_only_the_standard_library():
     """It runs while pip is still installing everything else."""
     command = [sys.executable, "-S", "-c", "import scripts.corebuild.build"]
     subprocess.run(command, cwd=ROOT, check=True)
+
+
+@pytest.mark.parametrize(
+    ("private", "archives"),
+    [("-ldl -pthread", []), ("-lz -lzstd -ldl -pthread", ["-l:libz.a", "-l:libzstd.a"])],
+    ids=["Debian 12", "Debian 13"],
+)
+def test_static_openssl_is_followed_by_the_libraries_that_it_needs(tmp_path, private, archives):
+    (tmp_path / "pkgconfig").mkdir()
+    (tmp_path / "pkgconfig" / "libcrypto.pc").write_text(f"Libs.private: {private}\n")
+    flags = system.static_link_flags(system.openssl_dependencies(tmp_path))
+    assert flags[flags.index("-l:libcrypto.a") + 1 :] == (*archives, "-ldl")

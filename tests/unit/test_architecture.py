@@ -290,8 +290,7 @@ def test_only_the_codec_knows_record_versions(modules):
     }
     native = Path(kvnode.__file__).with_name("native")
     for path in (*native.glob("*.cc"), *native.glob("*.h")):
-        # OpenSSL names its functions for ARMv8 like this.
-        code[path.name] = re.findall(r"\w+", path.read_text().replace("aes_v8_", "aes_"))
+        code[path.name] = re.findall(r"\w+", path.read_text())
     knowing = {
         module
         for module, names in code.items()

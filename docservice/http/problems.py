@@ -33,8 +33,8 @@ from kvnode.store import ended_record_of
 
 #: The Content-Type of error responses.
 MEDIA_TYPE: Final = "application/problem+json"
-#: Sent with ``same_region``. Envoy cannot read the body, and by default never retries a response
-#: that has this header.
+#: Sent with ``same_region`` and with ``home-unavailable``. Envoy cannot read the body, and by
+#: default never retries a response that has this header.
 NO_ENVOY_RETRY_HEADER: Final = "x-envoy-ratelimited"
 _QUOTED_INPUT_LENGTH_MAX: Final = 60
 #: The codes of problems that occur only in a secure cluster.

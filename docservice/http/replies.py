@@ -33,7 +33,7 @@ from docservice.outcomes import CreateSuccess, EraseResult, FoundDocument
 from docservice.quotas import QuotaAccount, QuotaExceeded
 from docservice.session import Session, SessionTokenCodec
 from kvnode import native
-from kvnode.errors import drop_tracebacks
+from kvnode.errors import HomeUnavailable, drop_tracebacks
 from kvnode.model.attributes import decode_attributes
 from kvnode.model.record import Create
 from kvnode.runtime.log import Log
@@ -361,7 +361,7 @@ class ReplyWriter:
         extra = (
             error.headers if isinstance(error, RequestRefused) else www_authenticate_header(error)
         )
-        if problem.same_region:
+        if problem.same_region or problem.code == HomeUnavailable.code:
             extra += f"{NO_ENVOY_RETRY_HEADER}: true\r\n"
         retry_after_s = error.retry_after_s if isinstance(error, QuotaExceeded) else 0
         if session is not None:

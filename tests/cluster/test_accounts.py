@@ -164,4 +164,8 @@ def test_docs_page_takes_lists_and_erases(secure, browser):
     assert [found["content"] for found in listed["documents"]] == ["kept"]
     press(page, "Erase all", "#code", "202")
     assert json.loads(press(page, "Check progress", "#code", "200"))["unreadable"]
+    press(page, "Create secret", "#code", "201")
+    assert json.loads(press(page, "Status", "#code", "200"))["status"] == "waiting"
+    assert json.loads(press(page, "Take secret", "#code", "200"))["content"] == "correct horse"
+    assert not json.loads(press(page, "Withdraw", "#code", "200"))["withdrawn"]
     assert complaints == []

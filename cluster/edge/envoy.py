@@ -321,11 +321,11 @@ def _retry_settings_by_request(
         }
 
     soon, late = map(
-        repeatable, (policy.HEDGED_REQUEST_DELAY_S, policy.put_hedge_delay_s(settings))
+        repeatable, (policy.HEDGED_REQUEST_DELAY_S, policy.late_hedge_delay_s(settings))
     )
     yield [regex_matcher(":method", "|".join(policy.READ_METHODS))], soon
     for write in policy.repeatable_writes(settings):
-        yield request_matchers(write), late if write.method == "PUT" else soon
+        yield request_matchers(write), late if write.may_wait_for_region else soon
     unsent = "connect-failure,reset-before-request"
     # A write that got 503 has stored no document.
     rejected = _retry_policy(f"{unsent},retriable-status-codes", **on_503)

@@ -24,6 +24,8 @@ Rules for retries and timeouts
    would acknowledge a write and then lose it: Envoy does not retry it (``NO_ENVOY_RETRY_HEADER``),
    and HAProxy retries only within a region as long as that has a node.
 4. Retries are limited to a share of the traffic, so that they don't overload a struggling cluster.
+   Queries about secrets whose home is down must not use up that share. So Envoy neither retries
+   ``home-unavailable`` (``NO_ENVOY_RETRY_HEADER``), nor hedges while a node waits for the home.
 5. Nodes enforce deadlines. The load balancer times out later than any node does. If a client closes
    its connection, so does the load balancer, and the node erases nothing
    (``kvnode.runtime.waits``).
@@ -135,6 +137,8 @@ class RequestPattern(msgspec.Struct, frozen=True):
     target_regex: str = ""
     required_headers: tuple[str, ...] = ()
     forbidden_headers: tuple[str, ...] = ()
+    #: Whether a healthy node may be slow to respond, because it waits for another region.
+    may_wait_for_region: bool = False
 
 
 READ_METHODS: Final = ("GET", "HEAD", "OPTIONS")
@@ -164,12 +168,17 @@ def repeatable_writes(settings: ClusterSettings) -> Iterator[RequestPattern]:
     # A PUT would store its value again if the key had become free since its first attempt.
     documents = settings.documents
     if not documents.reuse_deleted_keys and not 0 < documents.object_ttl_s < _LONG_TTL_S:
-        yield RequestPattern("PUT", forbidden_headers=(*_PRECONDITIONS, TTL_HEADER))
+        forbidden = (*_PRECONDITIONS, TTL_HEADER)
+        yield RequestPattern("PUT", forbidden_headers=forbidden, may_wait_for_region=True)
     # A node accepts a repeated conditional delete only if it finds the deleted document. A node of
     # another region may not have received that document yet.
     yield RequestPattern("DELETE", "^/documents([/?].*)?$", (GENERATION_HEADER,), _PRECONDITIONS)
     # Only ids of UUID version 8 belong to keys, and so have generations.
     yield RequestPattern("DELETE", "^/documents/[^?]{14}[^8].*$", forbidden_headers=_PRECONDITIONS)
+    # Each attempt creates a secret of its own, and nobody gets the ticket of an earlier one.
+    yield RequestPattern("POST", "^/secrets$")
+    # A withdrawal is not listed, because its repeat would deny that the withdrawal has won.
+    yield RequestPattern("POST", "^/secrets/status$", may_wait_for_region=True)
 
 
 def _build_error_body(
@@ -193,9 +202,9 @@ def _build_error_body(
 
 
 _UNKNOWN_WRITE_OUTCOME_MESSAGE: Final = (
-    "A write may or may not have been applied. Retry a create with its key. A repeated "
-    "take, conditional write or delete of a key may fail because this attempt succeeded, or act on "
-    "the next document of its key."
+    "A write may or may not have been applied. Retry a create with its key; the create of a secret "
+    "needs none. A repeated take, withdrawal, conditional write or delete of a key may fail "
+    "because this attempt succeeded, or act on the next document of its key."
 )
 UNAVAILABLE_ERROR: Final = _build_error_body(
     "unavailable", "No node could be reached. Nothing was written. Send it again after a moment."
@@ -264,11 +273,14 @@ def response_timeout_s(settings: ClusterSettings) -> float:
     return settings.http.request_timeout_ms / 1000 + RESPONSE_TIMEOUT_MARGIN_S
 
 
-def put_hedge_delay_s(settings: ClusterSettings) -> float:
-    """Return when Envoy sends a repeatable put to a second node: after the first one's deadline.
+def late_hedge_delay_s(settings: ClusterSettings) -> float:
+    """Return when Envoy hedges a request that may wait for a region: after the node's deadline.
 
     A put that reuses its key waits for the other regions, and is rejected if one is cut off. With
     an earlier hedge, the last attempt would reach that region before the rejection arrives.
+
+    A status query waits for its secret's home. Envoy counts each hedge as a failure of the first
+    node, so queries about a hung region would eject the nodes of a healthy one.
     """
     return settings.http.request_timeout_ms / 1000 + RESPONSE_TIMEOUT_MARGIN_S / 4
 

@@ -17,6 +17,7 @@ WRITES = [
     ("PUT", "/objects?key=k", {"Stele-TTL": "0"}),
     ("PUT", "/documents?key=k", {}),
     ("POST", "/documents", {"Idempotency-Key": "k"}),
+    ("POST", "/secrets", {}),
 ]
 
 

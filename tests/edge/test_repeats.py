@@ -55,6 +55,11 @@ SENT_ONCE = [
     ("POST", "/subjects/erase", {}),
     ("POST", "/subjects/erase", KEY),
     *(
+        ("POST", f"/secrets/{rest}", headers)
+        for rest in ("take", "withdraw", "status/../take", "take?/secrets")
+        for headers in ({}, KEY)
+    ),
+    *(
         ("POST", f"/documents/{rest}", headers)
         for rest in ("x/take", "take?key=k", "_bulk")
         for headers in ({}, KEY)
@@ -71,6 +76,8 @@ REPEATED = [
     ("DELETE", f"http://localhost{UNKEYED}", {}),
     ("POST", "/documents", KEY),
     ("POST", "/documents?consistency=all", KEY),
+    ("POST", "/secrets", {}),
+    ("POST", "/secrets/status", {}),
 ]
 
 
@@ -132,7 +139,11 @@ def test_client_gets_an_error_on_a_reused_connection_too(balancer, node, sent):
 
 
 @pytest.mark.parametrize(
-    "sent", [("POST", "/documents/take?key=k", {}), DELETE_OBJECT, ("DELETE", KEYED, GENERATION)]
+    "sent",
+    [
+        *(("POST", path, {}) for path in ("/documents/take?key=k", "/secrets/take")),
+        *(DELETE_OBJECT, ("DELETE", KEYED, GENERATION)),
+    ],
 )
 def test_node_learns_that_the_client_has_left(balancer, node, sent):
     """Otherwise a slow node would erase a document for nobody."""

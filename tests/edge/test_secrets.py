@@ -1,0 +1,77 @@
+"""Requests about secrets whose home is down cost the other requests nothing."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+
+from cluster.edge.policy import FAILURES_BEFORE_EJECTION, RETRIES_MAX
+from docservice.http.replies import SECRET_ROUTES, SECRET_STATUS_ROUTE, SECRETS_ROUTE
+from scripts.stage.balancers import ENVOY, balancer_for, running_balancer
+from scripts.stage.cluster import LocalCluster, call, wait_until
+from tests.edge.fakes import fake_cluster
+
+pytestmark = pytest.mark.cluster
+
+
+def envoy_counter(balancer, name):
+    url = f"http://127.0.0.1:{balancer.settings.edge.admin_port}/stats?filter=from-a.{name}$"
+    return int(call("GET", url).body.split()[-1])
+
+
+def test_unavailable_home_uses_no_retries_and_ejects_no_node(program, tmp_path):
+    config = "[storage]\nballast_bytes = 0\n[replication]\ncopies = 1\n"
+    cluster = LocalCluster(tmp_path, regions=2, nodes=1, config=config, edge=True)
+    new = {"content": "ann", "purpose": "login", "ttl_seconds": 300}
+    with closing(cluster):
+        cluster.up()
+        with balancer_for(cluster, program) as balancer:
+            made = call("POST", cluster.http_url("b1") + SECRETS_ROUTE, new).json
+            cluster.kill("b1")
+            balancer.wait_for(["a1"])
+            handle, ticket = {"handle": made["handle"]}, {"ticket": made["ticket"]}
+            bodies = {"status": handle, "withdraw": handle, "take": ticket | {"purpose": "login"}}
+            for action, body in [*bodies.items()] * 2 * FAILURES_BEFORE_EJECTION:
+                response = call("POST", f"{balancer.url}/secrets/{action}", body)
+                assert (response.status, response.json["code"]) == (503, "home-unavailable")
+            assert program != ENVOY or envoy_counter(balancer, "upstream_rq_retry") == 0
+            assert balancer.rotation() == ["a1"]
+            assert call("POST", balancer.url + SECRETS_ROUTE, new).json["home"] == "a"
+
+
+def test_envoy_hedges_a_create_but_no_query_that_waits_for_its_home(program, tmp_path):
+    """Each hedge would use the retry budget, and count towards the ejection of a healthy node."""
+    if program != ENVOY:
+        pytest.skip("HAProxy has no retry budget, and ejects no node for being slow")
+    queries = 2 * FAILURES_BEFORE_EJECTION
+    with (
+        fake_cluster("a1", request_timeout_ms=30_000) as (settings, nodes),
+        running_balancer(program, settings, tmp_path) as balancer,
+        ThreadPoolExecutor(queries + 1) as threads,
+    ):
+        balancer.wait_for(["a1"])
+        node = nodes["a1"]
+        node.behaviour = "waits"
+        for _ in range(queries):
+            threads.submit(call, "POST", balancer.url + SECRET_STATUS_ROUTE, {})
+        wait_until(lambda: node.received.total() >= queries)
+        # The create starts later, so the queries would have been hedged before it is.
+        threads.submit(call, "POST", balancer.url + SECRETS_ROUTE, {}, {"Idempotency-Key": "k"})
+        wait_until(lambda: node.received["POST", True] > RETRIES_MAX)
+        node.released.set()
+        assert node.received["POST", False] == queries
+
+
+def test_ticket_reaches_neither_the_log_nor_an_error_response(program, tmp_path):
+    ticket = "stele_t_" + "7" * 80
+    with (
+        fake_cluster("a1") as (settings, nodes),
+        running_balancer(program, settings, tmp_path) as balancer,
+    ):
+        balancer.wait_for(["a1"])
+        for nodes["a1"].behaviour in ("serves", "refuses", "breaks"):
+            for route in SECRET_ROUTES:
+                response = call("POST", balancer.url + route, {"ticket": ticket})
+                assert ticket.encode() not in response.body
+    assert nodes["a1"].received.total() >= 3 * len(SECRET_ROUTES)
+    assert ticket not in (tmp_path / f"{program}.log").read_text()

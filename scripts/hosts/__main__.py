@@ -55,6 +55,7 @@ def _run_under_load(net: Network, directory: Path) -> bool:
             monitor = LoadMonitor({"clients": load})
             for name, action in _steps(hosts, net, upgraded):
                 monitor.run_step(name, action)
+            monitor.run_step("secrets are required", load.require_secrets)
             hosts.run_as_operator("stele --cluster prod status")
             # The final checks send thousands of requests. An empty host at the lost address rejects
             # their connections at once, so that they do not each wait for a timeout.

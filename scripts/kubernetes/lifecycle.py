@@ -275,5 +275,6 @@ def upgrade(setup: Setup, *, gitops: bool) -> bool:
                 monitor.run_step("old chart and image", partial(_roll_back_chart, release))
             monitor.run_step("new chart and image", partial(release.deploy, image=new))
             monitor.run_step("finalize", partial(_finalize, release))
+            load.require_secrets()
             monitor.run_step("4 to 3 nodes", partial(_retire_and_shrink, release))
             return succeeded(monitor)

@@ -15,6 +15,8 @@ Rules
    values that were elected in a region.
 5. The erasure of a subject removes only values that name the subject, and all of those that were
    stored before it started, whatever their consistency level.
+6. A secret is judged like any document. Its withdrawal is a take that returns nothing. A query of
+   its status is a read without content, which finds the secret absent unless that is "waiting".
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -412,6 +414,33 @@ def subjects_are_found(history: DocumentHistory) -> Iterator[tuple[Operation, st
             yield erasure, "did not find the subject of a live document"
 
 
+def statuses_are_true(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+    """A secret's status is never false. The other rules limit when it may be "unknown"."""
+    for report in history.operations:
+        if report.status and (reason := _refutation_of_status(history, report)):
+            yield report, f"reported the status {report.status!r}, but {reason}"
+
+
+def _refutation_of_status(history: DocumentHistory, report: Operation) -> str:
+    """Return why a reported status is false, or "" if it may be true."""
+    value, status = history.creates[0].value, report.status
+    causes = [
+        "withdrawn" if removal.is_withdrawal or removal.subjects else "taken"
+        for removal in history.removals
+        if removal.started_s < report.ended_s
+    ]
+    causes += ["expired"] * history.may_have_expired(value, report.ended_s)
+    if status == "waiting":
+        has_ended = history.is_removed_for(report, value) or any(
+            earlier.status not in ("", "waiting", "unknown") and history.must_see(report, earlier)
+            for earlier in history.operations
+        )
+        return "it had ended" if has_ended or history.has_expired_for(report, value) else ""
+    if status in ("withdrawn", "expired") and any(read.value for read in history.reads):
+        return "a take has won"
+    return "" if status in ("unknown", *causes) else "nothing can have caused that"
+
+
 # Progress -----------------------------------------------------------------------------------------
 
 
@@ -453,6 +482,15 @@ def documents_can_be_taken(history: DocumentHistory) -> Iterator[tuple[Operation
         yield takes[-1], "can be read, but not taken"
 
 
+def secrets_settle(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
+    """After the faults and a take, a secret's status names its end, until that may be purged."""
+    last, target = history.operations[-1], history.target
+    if last.is_final and last.document.secret and last.result is not Result.GONE:
+        purge_s = history.creates[0].started_s + target.retention_s - target.clock_skew_s
+        if last.result is not Result.NO_VALUE or last.ended_s < purge_s:
+            yield last, "its end is not reported after the faults have ended"
+
+
 def free_keys_can_be_set(history: DocumentHistory) -> Iterator[tuple[Operation, str]]:
     """After the faults, a key accepts a create if it has no record, or if it may be reused."""
     last = history.operations[-1]
@@ -477,9 +515,11 @@ RULES: Final[Sequence[Rule]] = (
     rejected_creates_have_no_effect,
     creates_lose_only_to_others,
     subjects_are_found,
+    statuses_are_true,
     ended_keys_are_free,
     documents_are_readable,
     documents_can_be_taken,
+    secrets_settle,
     free_keys_can_be_set,
 )
 
@@ -508,10 +548,14 @@ def check_coverage(history: Iterable[Operation], target: Target) -> list[Violati
     ]
 
 
-def erased_marks(history: Iterable[Operation], target: Target) -> set[str]:
-    """Return the marks of the contents whose erasure or take was acknowledged."""
+def erased_marks(history: Sequence[Operation], target: Target) -> set[str]:
+    """Return the marks of the contents whose erasure or take was acknowledged, and of secrets.
+
+    No file may have even a waiting secret's content.
+    """
     documents = (DocumentHistory(operations, target) for operations in by_document(history))
-    return {
+    secrets = {done.value[:MARK_BYTES] for done in history if done.document.secret and done.value}
+    return secrets | {
         value[:MARK_BYTES]
         for document in documents
         for value in document.proofs

@@ -18,8 +18,9 @@ from scripts.stage.workload.history import (
     Document,
     Operation,
     documents_of,
+    secrets_of,
 )
-from scripts.stage.workload.process import Probe, ReadBack
+from scripts.stage.workload.process import Probe, ProbeSecrets, ReadBack
 from scripts.stage.workload.requests import new_document
 
 #: Extra time for erasure, because a busy machine may miss a deadline of a few seconds.
@@ -67,7 +68,12 @@ def final_checks(load: Load, files: Files | None) -> list[Violation]:
 def _check_history(load: Load, probed: list[Document], spared: list[Document]) -> list[Violation]:
     load.run(ReadBack(probed + spared))
     load.run(Probe(probed))
-    say(f"{len(probed):,} documents read back, {len(load.history):,} operations checked")
+    secrets = secrets_of(load.history)
+    load.run(ProbeSecrets(secrets))
+    say(
+        f"{len(probed):,} documents and {len(secrets):,} secrets read back, "
+        f"{len(load.history):,} operations checked"
+    )
     return checker.check(load.history, load.target)
 
 

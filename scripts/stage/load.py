@@ -96,6 +96,10 @@ class Load:
         self.target = target
         self.run(Retarget(target))
 
+    def require_secrets(self) -> None:
+        """Tell the running clients that the upgrade is finalized, so that secrets must work."""
+        self.retarget(msgspec.structs.replace(self.target, is_finalized=True))
+
     def fill(self, count: int) -> list[Document]:
         """Create documents in bulk while the clients are stopped. Raises ClusterError."""
         return _require_success(self.run(Fill(count)), count)
@@ -165,7 +169,10 @@ def write_ledger(target: Target, launcher: Launcher = _HERE) -> list[Operation]:
 def check_ledger(
     target: Target, written: Sequence[Operation], launcher: Launcher = _HERE
 ) -> list[Violation]:
-    """Read back the documents of a history, possibly from another cluster. Changes nothing."""
+    """Read back the documents of a history, possibly from another cluster. Changes nothing.
+
+    Secrets are not read, because a restore does not bring them back.
+    """
     with idle_load(target, launcher) as load:
         reads = load.run(ReadBack(documents_of(written)))
     return checker.check([*written, *reads], target)

@@ -89,5 +89,5 @@ def print_history(history: Sequence[Operation], marked: Operation) -> None:
         print_raw(
             f"{'>' if operation is marked else ' '} {start_s:7.3f} {end_s:7.3f} "
             f"{operation.region or '?'} {operation.kind}: {operation.result.value} "
-            f"{operation.value[MARK_BYTES + 1 :]} {operation.detail}".rstrip()
+            f"{operation.value[MARK_BYTES + 1 :]}{operation.status} {operation.detail}".rstrip()
         )

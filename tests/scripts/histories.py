@@ -1,6 +1,6 @@
 """Builds made-up histories for the checker in ``scripts.stage``."""
 
-from scripts.stage.workload.history import Document, Effect, Operation, Quorum, Result
+from scripts.stage.workload.history import Document, Effect, Operation, Quorum, Result, Secret
 from scripts.stage.workload.target import Target
 
 TARGET = Target(http={"a": []}, retention_s=100.0, clock_skew_s=0.5)
@@ -20,6 +20,22 @@ def request(effect):
 
 
 create, read, delete, erase, take = map(request, Effect)
+
+
+def of_secret(step):
+    return step | {
+        "document": Document("shop", "s", False, "a", "", Secret()),
+        "quorum": EVERYWHERE,
+    }
+
+
+def status(reported):
+    result = {"waiting": OK, "unknown": NO_VALUE}.get(reported, GONE)
+    return of_secret(read(result, status=reported))
+
+
+def withdraw(result=OK, reported="withdrawn"):
+    return of_secret(take(result, is_withdrawal=True, status=reported))
 
 
 def final(step):

@@ -30,8 +30,11 @@ from tests.scripts.histories import (
     erase,
     final,
     history,
+    of_secret,
     read,
+    status,
     take,
+    withdraw,
 )
 
 put = partial(create, is_put=True)
@@ -51,16 +54,21 @@ OF_ANNA = create(OK, "x", subjects=("anna", "bob"), quorum=WEAK)
 forget = partial(erase, subjects=("anna",), quorum=WEAK)
 IN_SESSION = {"quorum": WEAK, "session": "s"}
 BLOCKED = [final(take(NOT_FOUND)), final(create(IN_USE, "z"))]
+SECRET = of_secret(create(OK, "x", subjects=("anna",), ttl_s=20))
+OPENED, MAYBE_OPENED = of_secret(take(OK, "x")), of_secret(take(UNKNOWN))
 
 BAD = {
     checker.responses_are_expected: [[read(UNEXPECTED)]],
     checker.content_is_intact: [
         [X, read(OK, "garbled")],
+        [SECRET, of_secret(take(OK, "garbled"))],
         [X, read(OK, "x", tenant="bank")],
         [create(OK, "x", media_type="a/b"), read(OK, "x", media_type="")],
     ],
     checker.writes_survive: [
         [X, read(NOT_FOUND)],
+        [SECRET, status("unknown")],
+        [SECRET, [of_secret(take(GONE)), withdraw(GONE, "unknown")]],
         [X, read(NO_VALUE, region="b", quorum=EVERYWHERE)],
         [create(OK, "x", quorum=WEAK), final(read(NOT_FOUND, quorum=WEAK))],
         [create(OK, "x", **IN_SESSION), read(NOT_FOUND, region="b", **IN_SESSION)],
@@ -111,6 +119,9 @@ BAD = {
         [REUSE, put(UNKNOWN, "x", region=""), read(OK, "x"), GLOBAL_Z],
     ],
     checker.takes_have_one_winner: [
+        [SECRET, [OPENED, OPENED]],
+        [SECRET, [OPENED, withdraw(OK, "")]],
+        [SECRET, withdraw(), withdraw()],
         [X, [take(OK, "x"), take(OK, "x")]],
         [X, [take(OK, "x"), take(OK)]],
         [X, [take(OK), take(OK, "x")]],
@@ -132,6 +143,22 @@ BAD = {
         [REUSE, X, take(OK, "x"), put(IN_USE, "y")],
         [REUSE, X, delete(), put(IN_USE, "y", quorum=WEAK)],
     ],
+    checker.statuses_are_true: [
+        [SECRET, OPENED, status("waiting")],
+        [SECRET, withdraw(), status("waiting")],
+        [SECRET, MAYBE_OPENED, status("taken"), status("waiting")],
+        [SECRET, 21, status("waiting")],
+        [SECRET, withdraw(), status("taken")],
+        [SECRET, 20, of_secret(take(NOT_APPLIED)), status("taken")],
+        [SECRET, MAYBE_OPENED, status("withdrawn")],
+        [SECRET, MAYBE_OPENED, status("expired")],
+        [SECRET, OPENED, 30, status("expired")],
+        [SECRET, withdraw(UNKNOWN, ""), [status("withdrawn"), OPENED]],
+    ],
+    checker.secrets_settle: [
+        [SECRET, OPENED, final(status("unknown"))],
+        [SECRET, OPENED, 200, final(of_secret(read(NOT_APPLIED)))],
+    ],
     checker.documents_can_be_taken: [
         [X, final(take(NOT_APPLIED))],
         [X, take(UNKNOWN), final(read(OK, "x")), final(take(GONE))],
@@ -142,6 +169,14 @@ BAD = {
     ],
 }
 GOOD = {
+    "a race for a secret": [
+        *(SECRET, status("waiting"), [OPENED, withdraw(GONE, "taken"), status("waiting")]),
+        final(status("taken")),
+    ],
+    "a failed take that is late": [SECRET, MAYBE_OPENED, status("waiting"), status("taken")],
+    "a secret that expires": [SECRET, 19, status("unknown"), 5, final(status("expired"))],
+    "an erased secret": [SECRET, of_secret(forget()), status("withdrawn")],
+    "a purged secret": [SECRET, OPENED, 100, final(status("unknown"))],
     "a protocol without media types": [create(OK, "x", media_type="a/b"), read(OK, "x")],
     "a read during the create": [[X, read(NOT_FOUND)]],
     "a weak read": [X, read(NOT_FOUND, quorum=WEAK)],
@@ -273,6 +308,7 @@ def test_report_names_the_kinds_that_a_target_cannot_serve(capsys):
     ("steps", "erased"),
     [
         ([X, erase()], {"x"}),
+        ([SECRET], {"x"}),
         ([[X, take(OK, "x")]], {"x"}),
         ([X, take(), 100, Y], {"x"}),
         ([OF_ANNA, forget()], {"x"}),

@@ -140,6 +140,28 @@ async def probe(requests: Requests, documents: Sequence[Document]) -> None:
     await _repeat_for_each(is_done, [found for found in documents if can_take or found.has_key])
 
 
+async def probe_secrets(requests: Requests, secrets: Sequence[Document]) -> None:
+    """Take every secret, and query it until its status is known or its tombstone may be purged."""
+    regions, retention_s = list(requests.target.http), requests.target.retention_s
+
+    async def send(kind: Kind, document: Document) -> Operation:
+        region = random.choice(regions)
+        return (await requests.send(kind, [Call(document)], region, is_final=True))[0]
+
+    async def is_taken(document: Document) -> bool:
+        return (await send(kinds.TAKE_SECRET, document)).result not in FAILED
+
+    async def is_settled(document: Document) -> bool:
+        assert document.secret is not None
+        query = await send(kinds.SECRET_STATUS, document)
+        if query.result is Result.NO_VALUE:
+            return query.ended_s > document.secret.created_s + retention_s
+        return query.result is Result.GONE
+
+    await _repeat_for_each(is_taken, secrets)
+    await _repeat_for_each(is_settled, secrets)
+
+
 def _new_content() -> Content:
     return Content(new_content(_CONTENT_BYTES))
 

@@ -16,7 +16,7 @@ import msgspec
 from scripts.stage.workload import kinds
 from scripts.stage.workload.history import FAILED, Document, Effect, Quorum, Result
 from scripts.stage.workload.kinds import KINDS, Call, Content, Kind, Trait
-from scripts.stage.workload.requests import Requests, new_content, new_document
+from scripts.stage.workload.requests import Requests, new_content, new_document, new_secret
 
 _SIZES: Final = (40, 40, 300, 2048)
 _LONG_TTL_S: Final = 86_400
@@ -26,6 +26,10 @@ _RECENT_MAX: Final = 500
 _EXPIRING_MAX: Final = 4
 #: A key with a short TTL is replaced with a new key after about this many creates.
 _CREATES_PER_EXPIRING_KEY: Final = 50
+#: The TTL of a secret that is not meant to expire, unless the tombstone retention is shorter.
+_SECRET_TTL_S: Final = 3600
+#: How many recent secrets are revisited. Fewer would leave no time for a short TTL to pass.
+_RECENT_SECRETS_MAX: Final = 100
 _BULK_SIZE: Final = 4
 _DOCUMENTS_PER_PERSON: Final = 3
 #: The longest delay between the requests of a race.
@@ -42,6 +46,7 @@ class Clients:
         self._recent_by_key: deque[Document] = deque(maxlen=_RECENT_MAX)
         self._recent_by_id: deque[Document] = deque(maxlen=_RECENT_MAX)
         self._expiring: deque[Document] = deque()
+        self._recent_secrets: deque[Document] = deque(maxlen=_RECENT_SECRETS_MAX)
         self._is_stopping = False
 
     async def run(self) -> None:
@@ -49,7 +54,7 @@ class Clients:
         rounds = [self._use_session, self._create, self._revisit, self._reuse_expiring_key] * 2
         async with asyncio.TaskGroup() as tasks:
             for region in self._regions:
-                for play in (*rounds, self._use_bulk, self._forget_person):
+                for play in (*rounds, self._use_bulk, self._use_secret, self._forget_person):
                     tasks.create_task(self._repeat(play, region))
         self._is_stopping = False
 
@@ -160,6 +165,31 @@ class Clients:
             self._recent_by_id.append(created[-1])
         await asyncio.sleep(_BULK_SIZE * self._target.pause_s)
 
+    async def _use_secret(self, region: str) -> None:
+        """Create a secret, and race for it or leave it. Then do the same with an earlier one."""
+        document = await self._create_secret(random.choice(self._target.tenants), region)
+        earlier = random.sample(self._recent_secrets, min(1, len(self._recent_secrets)))
+        for secret in (*document, *earlier):
+            # A take or a withdrawal has the effect TAKE, and a query has the effect READ.
+            await self._race(secret, [Effect.TAKE] * random.choice((0, 0, 1, 3)) + [Effect.READ])
+            await self._send(secret, Effect.READ)
+
+    async def _create_secret(self, tenant: str, region: str, *subjects: str) -> list[Document]:
+        """Return a list with a new secret, which is empty if that cannot be used.
+
+        During an upgrade, the create is sent too, and must be rejected.
+        """
+        requests, document = self._requests, new_secret(tenant, region)
+        is_supported = requests.supports(kinds.CREATE_SECRET)
+        kind = self._choose_kind(document, Effect.CREATE) if is_supported else kinds.CREATE_SECRET
+        ttl_s = random.choice((_SHORT_TTL_S, *[min(_SECRET_TTL_S, self._target.retention_s)] * 2))
+        content = Content(self._new_content().data, ttl_s=int(ttl_s), subjects=subjects)
+        (create,) = await requests.send(kind, [Call(document, content)], region)
+        if not is_supported or create.result is not Result.OK:
+            return []
+        self._recent_secrets.append(document)
+        return [document]
+
     async def _forget_person(self, region: str) -> None:
         """Create a person's documents and erase them by their subject, while others use them.
 
@@ -175,6 +205,8 @@ class Clients:
             await self._create_with_subjects(tenant, person, *[friend] * (number % 2))
             for number in range(random.randint(1, _DOCUMENTS_PER_PERSON))
         ]
+        if requests.supports(kinds.CREATE_SECRET) and random.random() < 0.5:
+            documents += await self._create_secret(tenant, random.choice(self._regions), person)
         for other in others[:1]:
             await self._create_with_subjects(other, person)
         calls = [Call(document, Content(subjects=(person,))) for document in documents]
@@ -182,7 +214,7 @@ class Clients:
         if erasure.result is Result.OK:
             await self._create_with_subjects(tenant, person)
         for document in documents:
-            if document.has_key or document.id:
+            if document.has_key or document.id or document.secret:
                 await self._send(document, Effect.READ)
         await asyncio.sleep(_DOCUMENTS_PER_PERSON * self._target.pause_s)
 

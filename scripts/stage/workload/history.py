@@ -57,6 +57,15 @@ class Quorum(Enum):
     EVERY_REGION = "a majority in every region"
 
 
+class Secret(msgspec.Struct, array_like=True, gc=False):
+    """What the create of a secret has returned. The texts are empty until then."""
+
+    ticket: str = ""
+    handle: str = ""
+    #: When the response arrived, on the clock of the history.
+    created_s: float = 0.0
+
+
 class Document(msgspec.Struct, array_like=True, gc=False):
     """The address of a document. Two documents are the same if tenant and name are equal."""
 
@@ -68,6 +77,8 @@ class Document(msgspec.Struct, array_like=True, gc=False):
     region: str
     #: Empty until a response has given the id.
     id: str = ""
+    #: Set if the document is a secret, which has neither a key nor an id.
+    secret: Secret | None = None
 
 
 class Operation(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
@@ -91,6 +102,10 @@ class Operation(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
     subjects: tuple[str, ...] = ()
     #: Whether it is a create over ``/objects`` or Redis, which may reuse its key.
     is_put: bool = False
+    #: Whether it is the withdrawal of a secret, which counts as a take that returns nothing.
+    is_withdrawal: bool = False
+    #: The status of a secret, as a query or a withdrawal has reported it.
+    status: str = ""
     #: The name of the session whose token the request carried.
     session: str = ""
     #: Whether the request was sent after all faults had ended and the replicas had converged.
@@ -124,5 +139,14 @@ def address_of(operations: list[Operation]) -> Document | None:
 
 
 def documents_of(history: Iterable[Operation]) -> list[Document]:
-    """Return every document of a history that a request can address."""
+    """Return every document of a history that has a key or an id."""
     return [document for document in map(address_of, by_document(history)) if document]
+
+
+def secrets_of(history: Iterable[Operation]) -> list[Document]:
+    """Return every secret of a history that has a ticket."""
+    return [
+        create.document
+        for create in history
+        if create.document.secret and (create.effect, create.result) == (Effect.CREATE, Result.OK)
+    ]

@@ -23,8 +23,8 @@ from scripts.stage.workload.connections import (
     RedisError,
     Response,
 )
-from scripts.stage.workload.history import Document, Effect, Quorum, Result
-from scripts.stage.workload.target import Needs, Target
+from scripts.stage.workload.history import Document, Effect, Quorum, Result, Secret
+from scripts.stage.workload.target import SECRETS_RELEASE, Needs, Target
 
 MEDIA_TYPES: Final = ("image/png", "application/x-stage")
 _JSON: Final = {"Content-Type": "application/json"}
@@ -33,10 +33,17 @@ _FAULT_STATUSES: Final = frozenset({408, 429, 502, 503, 504, 507})
 _RESULTS_BY_CODE: Final = {
     "not-found": Result.NOT_FOUND,
     "deleted": Result.GONE,
+    "ticket-expired": Result.GONE,
     "key-reused": Result.KEY_IN_USE,
     "object-conflict": Result.KEY_IN_USE,
     "precondition-failed": Result.KEY_IN_USE,
 }
+_RESULTS_BY_STATUS: Final = {
+    "waiting": Result.OK,
+    **dict.fromkeys(("taken", "withdrawn", "expired"), Result.GONE),
+    "unknown": Result.NO_VALUE,
+}
+_PURPOSE: Final = "stage"
 #: How long an erasure of a subject is polled, and how often.
 _ERASURE_PATIENCE_S: Final = 10.0
 _ERASURE_POLL_S: Final = 0.2
@@ -67,6 +74,10 @@ class Reply(NamedTuple):
     id: str = ""
     region: str = ""
     detail: str = ""
+    status: str = ""
+    secret: Secret | None = None
+    #: Whether the node or the cluster's format is too old for the request.
+    is_unsupported: bool = False
 
 
 #: Sends one request, and returns a reply for each call. May raise NotSent or NoResponse.
@@ -89,18 +100,22 @@ class Kind(msgspec.Struct, frozen=True):
     is_put: bool = False
     #: Whether a create fails even if its key already has the same content.
     is_exclusive: bool = False
+    is_withdrawal: bool = False
 
     def can_address(self, document: Document) -> bool:
         if self.needs.subjects:
             return False
+        if self.needs.secrets or document.secret:
+            return self.needs.secrets and document.secret is not None
         if self.effect is Effect.CREATE:
             return self.by_key == document.has_key
         return document.has_key if self.by_key else bool(document.id)
 
     @property
     def can_send_subjects(self) -> bool:
-        """Whether it is a create over plain HTTP. The client may be that of an older release."""
-        return self.effect is Effect.CREATE and not (self.needs.redis or self.is_retried)
+        """Whether it creates a document over plain HTTP. The client may be an older release."""
+        is_other = self.needs.redis or self.needs.secrets or self.is_retried
+        return self.effect is Effect.CREATE and not is_other
 
 
 class Trait(NamedTuple):
@@ -144,8 +159,8 @@ def _http_reply(response: Response, data: bytes | None = None, media_type: str =
     return reply._replace(region=headers.get("Stele-Region", ""))
 
 
-async def _post(query: str, connections: Connections, call: Call) -> Reply:
-    content, fields = call.content, dict[str, Any]()
+def _json_fields(content: Content) -> dict[str, Any]:
+    fields = dict[str, Any]()
     if content.data.isascii():
         fields["content"] = content.data.decode()
     else:
@@ -156,8 +171,17 @@ async def _post(query: str, connections: Connections, call: Call) -> Reply:
         fields["ttl_seconds"] = content.ttl_s
     if content.subjects:
         fields["subjects"] = content.subjects
+    return fields
+
+
+def _data_in(found: dict[str, Any]) -> bytes:
+    content: str = found["content"]
+    return b64decode(content) if found.get("encoding") else content.encode()
+
+
+async def _post(query: str, connections: Connections, call: Call) -> Reply:
     key = {"Idempotency-Key": call.document.name} if call.document.has_key else {}
-    body = json.dumps(fields).encode()
+    body = json.dumps(_json_fields(call.content)).encode()
     return _http_reply(await connections.http("POST", f"/documents?{query}", body, _JSON | key))
 
 
@@ -168,8 +192,7 @@ async def _documents(request: str, connections: Connections, call: Call) -> Repl
     if response.status != 200:
         return _http_reply(response)
     found = json.loads(response.body)
-    data = b64decode(found["content"]) if found.get("encoding") else found["content"].encode()
-    return _http_reply(response, data, found.get("attributes", {}).get("media_type", ""))
+    return _http_reply(response, _data_in(found), found.get("attributes", {}).get("media_type", ""))
 
 
 async def _put_object(headers: dict[str, str], connections: Connections, call: Call) -> Reply:
@@ -297,6 +320,60 @@ async def _get_many(
     return [_client_reply(next(by_id if known else by_key)) for known in ids]
 
 
+# Secrets ------------------------------------------------------------------------------------------
+
+
+def _secret_of(call: Call) -> Secret:
+    assert call.document.secret is not None
+    return call.document.secret
+
+
+def _status_reply(status: str) -> Reply:
+    return Reply(_RESULTS_BY_STATUS.get(status, Result.UNEXPECTED), status=status)
+
+
+async def _create_secret(connections: Connections, call: Call) -> Reply:
+    body = json.dumps(_json_fields(call.content) | {"purpose": _PURPOSE}).encode()
+    response = await connections.http("POST", "/secrets", body, _JSON)
+    if response.status != 201:
+        is_unsupported = response.status == 404 or b'"upgrade-not-finalized"' in response.body
+        return _http_reply(response)._replace(is_unsupported=is_unsupported)
+    made = json.loads(response.body)
+    return Reply(Result.OK, region=made["home"], secret=Secret(made["ticket"], made["handle"]))
+
+
+async def _secrets(action: str, connections: Connections, call: Call, *, by_ticket: bool) -> Reply:
+    """Take, query or withdraw a secret."""
+    secret = _secret_of(call)
+    sent = (
+        {"ticket": secret.ticket, "purpose": _PURPOSE} if by_ticket else {"handle": secret.handle}
+    )
+    body = json.dumps(sent).encode()
+    response = await connections.http("POST", f"/secrets/{action}", body, _JSON)
+    if response.status != 200:
+        return _http_reply(response)
+    found = json.loads(response.body)
+    if action == "withdraw":
+        return Reply(Result.OK if found["withdrawn"] else Result.GONE, status=found["status"])
+    return Reply(Result.OK, _data_in(found)) if action == "take" else _status_reply(found["status"])
+
+
+async def _client_secrets(effect: Effect, connections: Connections, call: Call) -> Reply:
+    """Create, take or query a secret. The client's withdrawal retries, so two may report a win."""
+    secrets, secret, content = connections.client.secrets, _secret_of(call), call.content
+    try:
+        if effect is Effect.READ:
+            return _status_reply(await secrets.status(secret.handle))
+        if effect is Effect.TAKE:
+            return Reply(Result.OK, (await secrets.take(secret.ticket, purpose=_PURPOSE)).data)
+        made = await secrets.create(
+            content.data, purpose=_PURPOSE, ttl_seconds=content.ttl_s, subjects=content.subjects
+        )
+    except client.SteleError as error:
+        return _client_reply(error)
+    return Reply(Result.OK, region=made.home, secret=Secret(made.ticket, made.handle))
+
+
 # The table ----------------------------------------------------------------------------------------
 
 _CREATE, _READ, _DELETE, _ERASE, _TAKE = Effect
@@ -309,6 +386,10 @@ _SUBJECTS: Final = Needs(release=(0, 3), subjects=True)
 _keyed = partial(Kind, by_key=True)
 _retried = partial(Kind, is_retried=True)
 _put = partial(Kind, by_key=True, is_put=True)
+# Every request about a secret reaches a majority in its home, whichever region serves it.
+_secret = partial(Kind, quorum=_EVERY_REGION, needs=Needs(secrets=True))
+# The workload of an upgrade may use the older release's client.
+_client_secret = partial(_secret, needs=Needs(release=SECRETS_RELEASE, secrets=True))
 _CREATE_ONLY_PUT: Final = _single(_put_object, {"If-None-Match": "*"})
 
 
@@ -347,6 +428,11 @@ TAKE_BY_ID: Final = Kind(
 )
 TAKE_BY_KEY: Final = _keyed(
     "take by key", _TAKE, _http("POST /documents/take?key={key}"), _EVERY_REGION, _RELEASE_0_2
+)
+CREATE_SECRET: Final = _secret("create a secret", _CREATE, _single(_create_secret))
+TAKE_SECRET: Final = _secret("take a secret", _TAKE, _single(_secrets, "take", by_ticket=True))
+SECRET_STATUS: Final = _secret(
+    "status by handle", _READ, _single(_secrets, "status", by_ticket=False)
 )
 SUBJECT_ERASURES: Final = (
     Kind(
@@ -398,6 +484,16 @@ KINDS: Final = (
     TAKE_BY_KEY,
     _keyed("Redis GETDEL", _TAKE, _single(_redis, "GETDEL"), _EVERY_REGION, _REDIS),
     _keyed("Redis DEL", _TAKE, _single(_redis, "DEL"), _EVERY_REGION, _REDIS),
+
+    CREATE_SECRET,
+    _client_secret("client create of a secret", _CREATE, _single(_client_secrets, _CREATE)),
+    SECRET_STATUS,
+    _secret("status by ticket", _READ, _single(_secrets, "status", by_ticket=True)),
+    _client_secret("client status", _READ, _single(_client_secrets, _READ)),
+    TAKE_SECRET,
+    _client_secret("client take of a secret", _TAKE, _single(_client_secrets, _TAKE)),
+    _secret("withdraw a secret", _TAKE, _single(_secrets, "withdraw", by_ticket=False),
+            is_withdrawal=True),
 )
 # fmt: on
 

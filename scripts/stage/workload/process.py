@@ -83,9 +83,14 @@ class Probe(msgspec.Struct, tag=True):
     documents: list[Document]
 
 
-Command = (
-    Start | Poll | Stop | Retarget | Fill | SendEach | RaceTakes | CycleKeys | ReadBack | Probe
-)
+class ProbeSecrets(msgspec.Struct, tag=True):
+    """See ``batches.probe_secrets``."""
+
+    secrets: list[Document]
+
+
+_Control = Start | Poll | Stop | Retarget
+Command = _Control | Fill | SendEach | RaceTakes | CycleKeys | ReadBack | Probe | ProbeSecrets
 
 
 async def _serve(target: Target) -> None:
@@ -118,6 +123,8 @@ async def _serve(target: Target) -> None:
                     await batches.read_back(requests, documents)
                 case Probe(documents):
                     await batches.probe(requests, documents)
+                case ProbeSecrets(secrets):
+                    await batches.probe_secrets(requests, secrets)
             print(msgspec.json.encode(requests.new_operations()).decode(), flush=True)
         clients.stop()
 

@@ -15,6 +15,7 @@ from scripts.stage.workload.history import (
     Effect,
     Operation,
     Result,
+    Secret,
     value_of,
 )
 from scripts.stage.workload.kinds import Call, Content, Kind, Reply, Trait
@@ -27,6 +28,13 @@ _EPOCH_S: Final = time.time() - time.monotonic()
 def new_document(tenant: str, region: str, *, has_key: bool) -> Document:
     """Return an unused name, which is unique even among workloads that share a cluster."""
     return Document(tenant, f"stage-{random.getrandbits(64):016x}", has_key, region)
+
+
+def new_secret(tenant: str, region: str) -> Document:
+    """Return a secret that has yet to be created."""
+    document = new_document(tenant, region, has_key=False)
+    document.secret = Secret()
+    return document
 
 
 def new_content(size: int, *, is_binary: bool = False) -> bytes:
@@ -100,6 +108,8 @@ class Requests:
         operations = []
         for (document, content), reply in zip(calls, replies, strict=True):
             document.id = document.id or reply.id
+            if reply.secret is not None:
+                document.secret = Secret(reply.secret.ticket, reply.secret.handle, ended_s)
             data, media_type = reply.data, reply.media_type
             if kind.effect is Effect.CREATE:
                 data, media_type = content.data, "" if kind.needs.redis else content.media_type
@@ -120,6 +130,8 @@ class Requests:
                 ttl_s=content.ttl_s,
                 subjects=content.subjects,
                 is_put=kind.is_put,
+                is_withdrawal=kind.is_withdrawal,
+                status=reply.status,
                 session=session,
                 is_final=is_final,
                 traits=tuple(trait.name for trait in all_traits),
@@ -138,6 +150,8 @@ class Requests:
         return reply.region or (UNKNOWN_REGION if is_unknown else addressed)
 
     def _result_of(self, kind: Kind, reply: Reply) -> Result:
+        if reply.is_unsupported:
+            return Result.UNEXPECTED if self.supports(kind) else Result.NOT_APPLIED
         # Behind a load balancer, a response describes only the last of several attempts.
         is_sent_once = kind.needs.redis or kind.is_exclusive or kind.effect is Effect.TAKE
         is_sent_once |= kind.is_put and self.target.reuses_deleted_keys

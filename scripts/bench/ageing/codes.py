@@ -3,8 +3,9 @@
 Rules
 -----
 1. Each client sends the requests of one code after another. One code in five is never taken.
-2. In each round, the stores get the same codes, and take turns in random order. The round ends when
-   no cluster has a record or unerased content left, so it includes expiry, purge and erasure.
+2. In each round, the stores get the same codes, in bursts that take turns in random order. The
+   round ends when no cluster has a record or unerased content left, so it includes expiry, purge
+   and erasure. All work outside a store's bursts counts as deferred.
 3. A round is much shorter than the scrub's interval, so it includes no scrub.
 """
 
@@ -14,15 +15,18 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from random import Random
 from secrets import token_hex
 from statistics import fmean
 from typing import Final
 
+import msgspec
+
 from scripts.bench.ageing.logins import LIFECYCLE_CONFIG, TTL_S, is_used, wait_for_record_count
 from scripts.bench.clusters import Stele
-from scripts.bench.load import LoadError, connected, high_priority
+from scripts.bench.load import Endpoint, LoadError, connected, high_priority
 from scripts.bench.peers import postgres, valkey
 from scripts.bench.peers.hosting import CodeRecipe, Host
 from scripts.bench.requests import Request, contents, http, succeeds
@@ -34,8 +38,13 @@ from scripts.bench.versions import THIS_TREE
 CODES: Final = 2_400
 ROUNDS: Final = 3
 _CLIENTS_PER_ENDPOINT: Final = 4
+_BURST_CODES: Final = 300
 _IDLE_POLLS: Final = 5
 _CONFIG: Final = "[documents]\nreuse_deleted_keys = true\n" + LIFECYCLE_CONFIG
+_ELECTION: Final = "Prefer: election"
+_PURPOSE: Final = "login"
+#: Yields the requests of the code with a number. Each may depend on the previous one's response.
+_Life = Callable[[int], Iterator[Request]]
 
 
 def _nonce() -> str:
@@ -47,11 +56,10 @@ def _take(key: str) -> Request:
 
 
 def _create(key: str, user: str, ttl_s: int) -> list[Request]:
-    """Store a code under a fresh key, as docs/recipes.md does."""
+    """Store a code under a fresh key, with the headers that the clients send."""
     body = {"content": f"12345678 {user}", "ttl_seconds": ttl_s, "subjects": [user]}
-    return [
-        Request(http("POST", "/documents", body | {"attributes": {"home": "a"}}, key=key), succeeds)
-    ]
+    body["attributes"] = {"home": "a"}
+    return [Request(http("POST", "/documents", body, key=key, headers=[_ELECTION]), succeeds)]
 
 
 def _withdraw_and_put(key: str, user: str, ttl_s: int) -> list[Request]:
@@ -65,7 +73,34 @@ def _withdraw_and_put(key: str, user: str, ttl_s: int) -> list[Request]:
     return [_take(key)._replace(judge=finds_nothing), put]
 
 
-_RECIPES: Final = {"a key per code": _create, "a key per user": _withdraw_and_put}
+def _life_of_code(recipe: CodeRecipe, number: int) -> Iterator[Request]:
+    key = f"code-{number}"
+    yield from recipe.store(key, f"user-{number}", TTL_S)
+    if is_used(number):
+        yield recipe.take(key)
+
+
+def _life_of_secret(number: int) -> Iterator[Request]:
+    user, tickets = f"user-{number}", list[str]()
+
+    def keep_ticket(received: bytes) -> bool | None:
+        if succeeded := succeeds(received):
+            tickets.append(msgspec.json.decode(received.partition(b"\r\n\r\n")[2])["ticket"])
+        return succeeded
+
+    body = {"content": f"12345678 {user}", "ttl_seconds": TTL_S, "subjects": [user]}
+    yield Request(http("POST", "/secrets", body | {"purpose": _PURPOSE}), keep_ticket)
+    if tickets and is_used(number):
+        take = {"ticket": tickets[0], "purpose": _PURPOSE}
+        yield Request(http("POST", "/secrets/take", take, headers=[_nonce()]), succeeds)
+
+
+_TICKET_RECIPE: Final = "a secret"
+_LIVES: Final[dict[str, _Life]] = {
+    "a key per code": partial(_life_of_code, CodeRecipe([], _create, _take)),
+    "a key per user": partial(_life_of_code, CodeRecipe([], _withdraw_and_put, _take)),
+    _TICKET_RECIPE: _life_of_secret,
+}
 
 
 class _Clients:
@@ -94,40 +129,41 @@ class _Clients:
 class _Lane:
     """One recipe on one store, and its CPU microseconds per code in each round."""
 
-    def __init__(self, name: str, servers: Servers, recipe: CodeRecipe) -> None:
-        self.name, self.servers, self._recipe = name, servers, recipe
+    def __init__(
+        self,
+        name: str,
+        servers: Servers,
+        endpoints: Sequence[Endpoint],
+        life: _Life,
+        clean_up: Sequence[Request] = (),
+    ) -> None:
+        self.name, self.servers, self._endpoints = name, servers, endpoints
+        self._life, self._clean_up = life, clean_up
+        #: This has an entry for each burst.
         self.requests_us: list[float] = []
-        self.deferred_us: list[float] = []
-        self._served_s = 0.0
-
-    @property
-    def total_us(self) -> list[float]:
-        return list(map(sum, zip(self.requests_us, self.deferred_us, strict=True)))
+        self.total_us: list[float] = []
+        self._started_s = 0.0
 
     def _busy_s(self) -> float:
         return self.servers.cpu_s() - self.servers.idle_cores * time.monotonic()
 
+    def start_round(self) -> None:
+        self._started_s = self._busy_s()
+
     async def send(self, numbers: range) -> None:
         """Send the requests of these codes. Raises LoadError."""
-        lives = [iter(self._requests(number)) for number in numbers]
-        async with connected(self._recipe.endpoints, _CLIENTS_PER_ENDPOINT) as load:
+        async with connected(self._endpoints, _CLIENTS_PER_ENDPOINT) as load:
             before_s = self._busy_s()
-            (await load.send(_Clients(iter(lives)))).require_success()
-            self._served_s = self._busy_s()
-        self.requests_us.append(1e6 * (self._served_s - before_s) / len(numbers))
+            (await load.send(_Clients(map(self._life, numbers)))).require_success()
+            self.requests_us.append(1e6 * (self._busy_s() - before_s) / len(numbers))
 
-    def _requests(self, number: int) -> list[Request]:
-        key = f"code-{number}"
-        stores = self._recipe.store(key, f"user-{number}", TTL_S)
-        return [*stores, self._recipe.take(key)] if is_used(number) else stores
-
-    async def finish(self, codes: int) -> None:
-        """Run the store's clean-up, and count the work since the last response."""
-        if self._recipe.clean_up:
-            async with connected(self._recipe.endpoints[:1], 1) as load:
-                (await load.send(iter(self._recipe.clean_up))).require_success()
+    async def finish_round(self, codes: int) -> None:
+        """Run the store's clean-up, and count all work of the round."""
+        if self._clean_up:
+            async with connected(self._endpoints[:1], 1) as load:
+                (await load.send(iter(self._clean_up))).require_success()
             await self.servers.settle()
-        self.deferred_us.append(1e6 * (self._busy_s() - self._served_s) / codes)
+        self.total_us.append(1e6 * (self._busy_s() - self._started_s) / codes)
 
 
 async def measure_codes(
@@ -144,13 +180,14 @@ async def measure_codes(
         lanes: list[_Lane] = []
         clusters: list[Stele] = []
         for version, source in versions.items():
-            for title, store in _RECIPES.items():
+            for title, life in _LIVES.items():
+                if title == _TICKET_RECIPE and not (source / "docservice/secrets.py").exists():
+                    continue
                 cluster = Stele(directory / f"cluster-{len(clusters)}", source, config=_CONFIG)
                 clusters.append(running.enter_context(closing(cluster)))
                 cluster.up()
-                servers, nodes = cluster.serving()
                 name = f"{'Stele' if version == THIS_TREE else version}, {title}"
-                lanes.append(_Lane(name, servers, CodeRecipe(nodes, store, _take)))
+                lanes.append(_Lane(name, *cluster.serving(), life))
         lanes += await _start_peers(Host(directory, [*contents(1, Random(1))], running), say)
         lanes = await _warm_up(lanes, say)
         await _measure_rounds(lanes, clusters, codes, rounds)
@@ -159,12 +196,13 @@ async def measure_codes(
         f"mean of {rounds} rounds of {codes:,} codes from {3 * _CLIENTS_PER_ENDPOINT} clients. "
         "The stores have no other documents. One code in five expires. The ratio is the median "
         "within a round, ± its standard error.",
+        _compare_secret(lanes),
         "Stele's deferred work is the expiry, the purge and the erasure from the files. That of "
         "PostgreSQL is a `DELETE` of the expired codes and a `VACUUM`, and that of Valkey is the "
         "expiry. Neither removes the codes from its files, and Valkey has no index of subjects.",
     )
     lines = [_line(lane, lanes[0]) for lane in lanes]
-    compared = [f"{version}, {title}" for version in [*versions][1:] for title in _RECIPES]
+    compared = [f"{version}, {title}" for version in [*versions][1:] for title in _LIVES]
     return Table("codes", lines, [*method, *notes], terminal_only=compared)
 
 
@@ -175,8 +213,22 @@ async def _start_peers(host: Host, say: Callable[[str], None]) -> list[_Lane]:
             say(f"{reason}.")
         else:
             stores = await module.start(host)
-            lanes += [_Lane(each.name, each.servers, each.codes) for each in stores if each.codes]
+            for store in stores:
+                if recipe := store.codes:
+                    life = partial(_life_of_code, recipe)
+                    lanes += [
+                        _Lane(store.name, store.servers, recipe.endpoints, life, recipe.clean_up)
+                    ]
     return lanes
+
+
+def _compare_secret(lanes: Sequence[_Lane]) -> str:
+    keyed, secret = lanes[0], lanes[[*_LIVES].index(_TICKET_RECIPE)]
+    return (
+        f"A secret takes {ratio(secret.total_us, keyed.total_us)} of the total of a key per code, "
+        f"and {ratio(secret.requests_us, keyed.requests_us)} of its requests' time. The second "
+        f"figure is the median of {len(keyed.requests_us)} pairs of bursts."
+    )
 
 
 async def _warm_up(lanes: Sequence[_Lane], say: Callable[[str], None]) -> list[_Lane]:
@@ -204,22 +256,26 @@ async def _measure_rounds(
         await wait_for_record_count(clusters, 0)
     for lane, cpu_s in zip(lanes, before_s, strict=True):
         lane.servers.idle_cores = (lane.servers.cpu_s() - cpu_s) / (time.monotonic() - started_s)
-    random = Random(1)
+    random, bursts = Random(1), max(1, codes // _BURST_CODES)
     for number in range(rounds):
+        for lane in lanes:
+            lane.start_round()
+        bounds = [number * codes + burst * codes // bursts for burst in range(bursts + 1)]
         with high_priority():
-            for lane in random.sample(lanes, len(lanes)):
-                await lane.send(range(number * codes, (number + 1) * codes))
+            for first, end in pairwise(bounds):
+                for lane in random.sample(lanes, len(lanes)):
+                    await lane.send(range(first, end))
         await asyncio.sleep(TTL_S)
         await wait_for_record_count(clusters, 0)
         for lane in lanes:
-            await lane.finish(codes)
+            await lane.finish_round(codes)
 
 
 def _line(lane: _Lane, first: _Lane) -> Line:
     return {
         "CPU ms per code": lane.name,
         "requests": fmean(lane.requests_us) / 1000,
-        "deferred work": fmean(lane.deferred_us) / 1000,
+        "deferred work": (fmean(lane.total_us) - fmean(lane.requests_us)) / 1000,
         "total": fmean(lane.total_us) / 1000,
         "first row to this": "" if lane is first else str(ratio(first.total_us, lane.total_us)),
     }

@@ -1,7 +1,7 @@
 """Measures the whole life of logins, on three nodes with cold documents and old tombstones.
 
-A login follows docs/recipes.md. The retention, the buckets and the erasure deadline are shortened,
-and the measurement lasts until every code and session has left the disks.
+A login keeps its code and its session under keys. The retention, the buckets and the erasure
+deadline are shortened, and the measurement lasts until every code and session has left the disks.
 """
 
 import asyncio

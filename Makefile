@@ -250,7 +250,7 @@ redis-bench: $(INSTALLED_DEV) ## Compare the Redis port with HTTP and with Valke
 	@$(BIN)/python -m scripts.programs.benchmark
 
 .PHONY: failover
-failover: $(INSTALLED_DEV) ## Measure what clients notice when a node or a region fails or returns (ONLY)
+failover: $(INSTALLED_DEV) ## Measure what clients notice when a node or a region fails or returns: make failover ONLY=logins
 	@$(BIN)/python -m scripts.failover $(if $(ONLY),--only $(ONLY))
 
 .PHONY: growth

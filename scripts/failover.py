@@ -20,7 +20,7 @@ import typer
 from rich.console import Console
 
 from cluster.commands.tables import AutoFitTable
-from scripts import availability, failback
+from scripts import availability, failback, logins
 from scripts.command import run
 from scripts.stage.balancers import ENVOY, HAPROXY, Balancer, balancer_for, missing
 from scripts.stage.cluster import LocalCluster
@@ -226,6 +226,7 @@ class Part(Enum):
 
     FAULTS = "faults"
     FAILBACK = "failback"
+    LOGINS = "logins"
     AVAILABILITY = "availability"
 
 
@@ -239,6 +240,7 @@ def measure(
     if only in (None, Part.FAULTS):
         measure_faults()
     is_correct = only not in (None, Part.FAILBACK) or failback.measure(backlog)
+    is_correct &= only not in (None, Part.LOGINS) or logins.measure()
     if only in (None, Part.AVAILABILITY):
         availability.measure()
     if not is_correct:

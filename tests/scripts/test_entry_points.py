@@ -121,6 +121,13 @@ def test_script_succeeds_at_its_smallest_size(script, python):
 
 @pytest.mark.long
 @pytest.mark.cluster
+def test_logins_outlast_the_loss_of_either_region(python):
+    require("envoy")
+    assert "Every login succeeded" in python("-m", "scripts.failover", "--only", "logins")
+
+
+@pytest.mark.long
+@pytest.mark.cluster
 def test_drill_restores_a_backup(python, tmp_path):
     with closing(LocalCluster(tmp_path, config="[storage]\nballast_bytes = 0\n")) as cluster:
         cluster.up()
@@ -143,7 +150,7 @@ def test_erasure_benchmark_reports_its_tables(python):
 @pytest.mark.cluster
 @pytest.mark.parametrize(
     ("table", "row"),
-    [("history", "sweep per document"), ("logins", "deferred work"), ("codes", "Stele, a key per")],
+    [("history", "sweep per document"), ("logins", "deferred work"), ("codes", "Stele, a secret")],
 )
 def test_ageing_benchmark_reports_its_table(table, row, python):
     # PostgreSQL runs as another user, who cannot enter pytest's directories.

@@ -8,9 +8,10 @@ import signal
 import time
 from argparse import ArgumentParser
 from contextlib import ExitStack, suppress
+from typing import get_args
 
 from docservice.standin import server
-from docservice.standin_control import CONTROL_PATH
+from docservice.standin_control import CONTROL_PATH, Fault
 from kvnode.model.record import DEFAULT_CONTENT_BYTES_MAX
 
 
@@ -19,8 +20,9 @@ def _build_parser() -> ArgumentParser:
         prog="python -m stele.testing",
         description="Serve Stele's API from memory on 127.0.0.1, until Ctrl-C or SIGTERM. Once the "
         "server listens, it prints one line of JSON with its url and a token.",
-        epilog=f'To control the server, POST {{"advance_seconds": 60}} or {{"fault": FAULT}} to '
-        f'{CONTROL_PATH}. FAULT is "unavailable", "take-outcome-unknown", "incomplete" or null.',
+        epilog='To control the server, POST {"advance_seconds": 60}, {"lose_home": true} or '
+        f'{{"fault": FAULT}} to {CONTROL_PATH}. FAULT is '
+        f"{', '.join(map(json.dumps, get_args(Fault)))} or null.",
         allow_abbrev=False,
     )
     parser.add_argument(

@@ -5,7 +5,7 @@ Only ``stele.testing`` serves that path. It needs no token, because the server l
 
 import math
 from functools import partial
-from typing import Final, Literal
+from typing import Final, Literal, get_args
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -30,7 +30,7 @@ CONTROL_PATH: Final = "/_testing"
 _BODY_BYTES_MAX: Final = 1024
 
 #: Each fault is named after the result that it provokes.
-Fault = Literal["unavailable", "take-outcome-unknown", "incomplete"]
+Fault = Literal["unavailable", "home-unavailable", "take-outcome-unknown", "incomplete"]
 
 
 class AdjustableClock(SystemClock):
@@ -52,16 +52,29 @@ class AdjustableClock(SystemClock):
 
 
 class Controls:
-    """A test server's clock, and the fault that is in effect."""
+    """A test server's clock, the fault that is in effect, and the secrets that have lost a home."""
 
     def __init__(self) -> None:
         self.clock = AdjustableClock()
         self.fault: Fault | None = None
+        #: The stored ids of all secrets so far.
+        self.secrets: set[bytes] = set()
+        #: The secrets that are older than the fault. Later ones count as created in another region.
+        self.secrets_before_fault: frozenset[bytes] = frozenset()
+        self.lost_secrets: frozenset[bytes] = frozenset()
+
+    def set_fault(self, fault: Fault | None) -> None:
+        self.fault, self.secrets_before_fault = fault, frozenset(self.secrets)
+
+    def lose_home(self) -> None:
+        """Lose all secrets so far, as if their home had been declared gone."""
+        self.lost_secrets = frozenset(self.secrets)
 
 
 class _ControlRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     advance_seconds: float = 0
     fault: Fault | UnsetType | None = UNSET
+    lose_home: bool = False
 
 
 class ControlledApplication:
@@ -97,11 +110,13 @@ class ControlledApplication:
         except (msgspec.DecodeError, ValueError) as error:
             raise RequestRefused(
                 "invalid-document",
-                f"{error}. Send advance_seconds (0 or more) or fault (unavailable, "
-                "take-outcome-unknown, incomplete or null)",
+                f"{error}. Send advance_seconds (0 or more), lose_home (true) or fault "
+                f"({', '.join(get_args(Fault))} or null)",
             ) from None
         if wanted.fault is not UNSET:
-            self._controls.fault = wanted.fault
+            self._controls.set_fault(wanted.fault)
+        if wanted.lose_home:
+            self._controls.lose_home()
 
     def run_periodic_tasks(self) -> None:
         self._documents.run_periodic_tasks()

@@ -10,8 +10,9 @@ from typing import Final, TypeVar
 from msgspec.structs import replace
 
 from docservice.standin_control import Controls
-from kvnode.errors import StoreError, Unavailable, WriteTimeout
+from kvnode.errors import HomeUnavailable, StoreError, Unavailable, WriteTimeout
 from kvnode.model.attributes import Home
+from kvnode.model.endings import Cause
 from kvnode.model.record import Record
 from kvnode.model.secrets import SecretStatus
 from kvnode.model.subject_lookup import Coverage, SubjectCandidates, SubjectQuery
@@ -28,11 +29,13 @@ from kvnode.store import (
     WriteOptions,
     WriteResultOrError,
 )
+from kvnode.topology.ids import is_secret_id
 
 T = TypeVar("T")
 R = TypeVar("R")
 
 _UNAVAILABLE_MESSAGE: Final = "no replica is reachable (a fault that the test has injected)"
+_HOME_MESSAGE: Final = "the secret's home is unreachable (a fault that the test has injected)"
 _TAKE_TIMEOUT_MESSAGE: Final = "the replicas did not respond (a fault that the test has injected)"
 
 
@@ -74,6 +77,7 @@ class FailingStore:
     ) -> Sequence[WriteResultOrError]:
         if self._controls.fault == "unavailable":
             return [Unavailable(_UNAVAILABLE_MESSAGE) for _ in records]
+        self._controls.secrets.update(filter(is_secret_id, (name for name, _ in records)))
         return await self._store.create(records, options, deadline_s)
 
     async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> ReadResult:
@@ -118,14 +122,38 @@ class FailingStore:
         done: ResultCallback[TakeResult | StoreError],
         wait: ClientWait | None = None,
     ) -> None:
-        del home
-        self.take(document_id, record, deadline_s, done, wait)
+        assert record.tombstone is not None
+        ending = record.tombstone.ending
+        if (error := self._error_for_secret(document_id)) is not None:
+            done(error)
+        elif document_id in self._controls.lost_secrets:
+            done(TakeResult(None, None, acked=1, required=1, copies=1))
+        else:
+            # A withdrawal is retried, so it would meet this fault until its deadline.
+            is_take = ending is not None and ending.cause is Cause.TAKEN
+            if is_take and self._controls.fault == "take-outcome-unknown":
+                done = partial(_report_timeout, done)
+            self._store.take_secret(document_id, home, record, deadline_s, done, wait)
 
     async def secret_status(
         self, document_id: bytes, home: Home, deadline_s: float
     ) -> SecretStatus:
-        _raise_if_unavailable(self._controls)
+        if (error := self._error_for_secret(document_id)) is not None:
+            raise error
+        if document_id in self._controls.lost_secrets:
+            return SecretStatus.UNKNOWN
         return await self._store.secret_status(document_id, home, deadline_s)
+
+    def _error_for_secret(self, document_id: bytes) -> Unavailable | None:
+        controls = self._controls
+        if controls.fault == "unavailable":
+            return Unavailable(_UNAVAILABLE_MESSAGE)
+        is_stranded = (
+            controls.fault == "home-unavailable"
+            and document_id in controls.secrets_before_fault
+            and document_id not in controls.lost_secrets
+        )
+        return HomeUnavailable(_HOME_MESSAGE) if is_stranded else None
 
     async def find_subject(self, query: SubjectQuery, deadline_s: float) -> SubjectCandidates:
         _raise_if_unavailable(self._controls)

@@ -81,6 +81,21 @@ export interface EraseSubjectOptions extends AbortOptions {
   missingOk?: boolean | undefined;
 }
 
+export interface PurposeOptions extends AbortOptions {
+  /** What the secret is for, such as "login". A ticket works only with its create's purpose. */
+  purpose: string;
+}
+
+/** A secret must expire. With both limits, the earlier one applies. */
+export type CreateSecretOptions = PurposeOptions & {
+  /** A whole number of seconds, within the cluster's tombstone retention (30 days by default). */
+  ttlSeconds?: number | undefined;
+  /** A Date, or a time such as the `expires_at` of a result. */
+  expiresAt?: Date | string | undefined;
+  /** The people whose data the secret holds, for `eraseSubject`. */
+  subjects?: readonly string[] | undefined;
+} & ({ ttlSeconds: number } | { expiresAt: Date | string });
+
 type IdOrKey = { id: string; key?: undefined } | { key: string; id?: undefined };
 
 /** `{ id }`, `{ key }`, or a document that the client has returned. */
@@ -136,14 +151,69 @@ export interface SubjectDocument extends SteleDocument {
   key: string | null;
 }
 
+/** A waiting secret of a subject. Only its ticket can open it. */
+export interface SubjectSecret {
+  purpose: string;
+  created_at: string;
+  expires_at: string;
+}
+
 export interface SubjectDocuments {
   documents: SubjectDocument[];
+  secrets: SubjectSecret[];
   /** Whether the search has ended and has covered every replica, so that nothing is missing. */
   complete: boolean;
   /** How many partitions were not searched on a majority of their replicas. */
   unsearched_partitions: number;
   /** Null after the last page. */
   cursor: string | null;
+}
+
+/** The server keeps neither the ticket nor the handle. */
+export interface CreatedSecret {
+  /** Opens the secret, once. It consists of letters, digits and underscores. */
+  ticket: string;
+  /** Queries or withdraws the secret, but cannot open it. */
+  handle: string;
+  created_at: string;
+  expires_at: string;
+  /** The region that has served the create. A take needs a majority there, and no other region. */
+  home: string;
+}
+
+declare class SecretAccessors {
+  /** The content as bytes, whatever its encoding. A copy of the secret lacks this. */
+  get data(): ReturnType<Uint8Array["slice"]>;
+}
+
+export interface TakenSecret extends SecretAccessors {
+  /** The text, or base64 if `encoding` is set. */
+  content: string;
+  encoding?: "base64";
+  created_at: string;
+  /** When the secret would have expired. */
+  expires_at: string;
+}
+
+/** "taken" does not prove a delivery, and "unknown" may be any of the others. */
+export type SecretStatus = "waiting" | "taken" | "withdrawn" | "expired" | "unknown";
+
+/** The calls for secrets. While a secret's home is down, its calls throw "home-unavailable". */
+export interface Secrets {
+  /** Store a secret. This is safe to repeat after any error. */
+  create(content: Content, options: CreateSecretOptions): Promise<CreatedSecret>;
+
+  /**
+   * Open a secret and erase it. At most one caller gets it; the others get "deleted",
+   * "ticket-expired" or "invalid-ticket". After "take-outcome-unknown" or an abort, it may be lost.
+   */
+  take(ticket: string, options: PurposeOptions): Promise<TakenSecret>;
+
+  /** Return what has become of a secret, given its handle, or its ticket and its purpose. */
+  status(handleOrTicket: string, options?: Partial<PurposeOptions>): Promise<SecretStatus>;
+
+  /** Erase a waiting secret. Returns true if this call has won, so that no take ever does. */
+  withdraw(handle: string, options?: AbortOptions): Promise<boolean>;
 }
 
 export interface Erasure {
@@ -225,7 +295,8 @@ export type ErrorCode =
   | "too-many-tokens" | "headers-too-large" | "internal" | "not-implemented" | "node-lost"
   | "unavailable" | "session-unreachable" | "too-many-connections" | "short-of-memory"
   | "response-full" | "unsupported-format" | "corrupt-record" | "write-timeout" | "read-timeout"
-  | "no-answer" | "http-version-not-supported" | "disk-low";
+  | "no-answer" | "http-version-not-supported" | "disk-low"
+  | "invalid-ticket" | "ticket-expired" | "home-unavailable";
 
 /** The description of a failure. An error that no server has sent lacks the optional fields. */
 export interface Problem {
@@ -264,7 +335,7 @@ export class SteleError extends Error {
   );
 }
 export interface SteleError extends Omit<Problem, "cause" | "ended_at"> {
-  /** With "deleted", how the document ended. If `outcome` is "applied", this call has taken it. */
+  /** With "deleted", how the document ended. */
   endedBy?: Ending;
   /** With "deleted", when the document ended, or null if that is unknown. */
   endedAt?: string | null;
@@ -274,6 +345,9 @@ export interface SteleError extends Omit<Problem, "cause" | "ended_at"> {
 export class Stele {
   /** @param urls A server's URL, or a list of them for failover. */
   constructor(urls: string | URL | readonly (string | URL)[], options?: ClientOptions);
+
+  /** The calls for secrets, which only their ticket opens, once. */
+  readonly secrets: Secrets;
 
   /** Create a document. The same `key` gives the same document, however often it is created. */
   create(content: Content, options?: CreateOptions): Promise<CreatedDocument>;

@@ -10,6 +10,8 @@
 //     await stele.create(bytes, { key: "logo", mediaType: "image/png" }); // a Uint8Array
 //     const { data } = await stele.take({ key: "logo" }); // at most one caller gets it
 //     await stele.put("493817", { key: "otp:ann", ttlSeconds: 300 }); // can use a key again
+//     const { ticket } = await stele.secrets.create("ann", { purpose: "login", ttlSeconds: 300 });
+//     await stele.secrets.take(ticket, { purpose: "login" }); // only the ticket opens it, once
 //     await stele.create("address", { subjects: ["user:42"] });
 //     const { documents, complete } = await stele.getSubjectDocuments("user:42");
 //     const { unreadable } = await stele.eraseSubject("user:42"); // all of that user's documents
@@ -31,6 +33,7 @@ const ESCAPED_BYTES_MAX = Math.floor((CONTENT_BYTES_MAX * 4) / 3) + 4;
 // The errors that may describe the replicas of one request, and not the server that reports them.
 const CODES_OF_ONE_REQUEST = [
   "unavailable",
+  "home-unavailable",
   "session-unreachable",
   "corrupt-record",
   "unsupported-format",
@@ -40,6 +43,14 @@ const RETRY_AFTER = new WeakMap();
 // Marks the errors of every copy of this module.
 const IS_STELE_ERROR = Symbol.for("stele-client.SteleError");
 const ERASE_SUBJECT_PATH = "/subjects/erase";
+const SECRETS_PATH = "/secrets";
+const TICKET_PREFIX = "stele_t_";
+// Wider than today's tickets, whose format belongs to the server. A ticket is end-user input, and
+// a server would close the connection on a huge one, which the client would hold against it.
+const TICKET = /^[ -~]{1,1024}$/;
+const PURPOSE_LENGTH_MAX = 128;
+// Any other status of a secret, such as one from a later release, is reported as "unknown".
+const SECRET_STATUSES = ["waiting", "taken", "withdrawn", "expired"];
 // The most documents that getMany reads in one request.
 const BULK_OPERATIONS = 200;
 // Below nginx's default limit of 1 MiB. A larger operation is sent alone.
@@ -54,8 +65,11 @@ const ENTITY_TAG = /"([0-9a-f]{64})(?:-(\d+))?/;
 const PRINTABLE_ASCII = /^[ -~]+$/;
 // An empty, "." or ".." segment of a path. Some proxies take a backslash for a slash.
 const UNSAFE_IN_PATH = /(^|[/\\])(\.{0,2}[/\\]|\.{1,2}$)/;
-// What console.log shows of a document. Logs must not get its content, checksum or key.
-const LOGGED_FIELDS = ["status", "id", "created_at", "delete_at", "generation", "replayed"];
+// What console.log shows of a result. Logs must not get a content, checksum, key, ticket or handle.
+const LOGGED_FIELDS = [
+  ...["status", "id", "created_at", "delete_at", "generation", "replayed"],
+  ...["expires_at", "home"],
+];
 const CALL_OPTIONS = ["consistency", "sloppy", "signal"];
 // These fields are allowed so that a returned document can be passed to get, delete and take.
 const DOCUMENT_FIELDS = [
@@ -73,6 +87,11 @@ const hasChosenKey = Symbol("hasChosenKey");
 const UNKNOWN_GENERATION = "unknown";
 // A write can get these errors because its own earlier attempt has succeeded.
 const LOST_RACE_CODES = ["deleted", "key-reused", "precondition-failed"];
+// These errors arise without a lookup of any document, so they prove nothing about its replicas.
+const UNJUDGED_CODES = [
+  ...["unauthorized", "scope-missing", "not-stele"],
+  ...["invalid-ticket", "ticket-expired"],
+];
 // Any other cause of a document's end, such as one from a later release, is reported as "unknown".
 const ENDINGS = ["taken", "deleted", "erased", "expired"];
 // By this header, a server recognises a put or a take that the browser or a proxy has resent.
@@ -115,7 +134,7 @@ export class SteleError extends Error {
     // A problem's `cause` says how a document ended, but an Error's is the underlying error.
     const { cause, ended_at, ...fields } = problem;
     Object.assign(this, { retryable: false, outcome: "unknown" }, fields);
-    if (problem.code === "deleted") {
+    if (problem.code === "deleted" || problem.code === "ticket-expired") {
       this.endedBy = ENDINGS.includes(cause) ? cause : "unknown";
       this.endedAt = ended_at ?? null;
     }
@@ -145,6 +164,8 @@ export class Stele {
   #budget = BUDGET_MAX;
   // The latest Stele-Routing header of any server. It specifies how keys are hashed.
   #routing;
+  /** The calls for secrets, which only their ticket opens, once. */
+  secrets = new Secrets((request, options) => this.#request(this.#newCall(options), request));
 
   /**
    * @param urls A server's URL, or a list of them. The next one is used when one fails. A request
@@ -368,11 +389,11 @@ export class Stele {
   }
 
   /**
-   * Return the live `documents` that were created with a subject, each with its `key`. Check
-   * `complete`: while a node is down, a document may be missing. With `limit` (1 to 500), the
-   * result is one page, and its `cursor` continues after it. Otherwise all pages are fetched, each
-   * with its own deadline. This needs the scope read-subjects; without authentication, it does not
-   * work in a browser.
+   * Return the live `documents` that were created with a subject, each with its `key`, and the
+   * purposes and times of its waiting `secrets`. Check `complete`: while a node is down, a document
+   * may be missing. With `limit` (1 to 500), the result is one page, and its `cursor` continues
+   * after it. Otherwise all pages are fetched, each with its own deadline. This needs the scope
+   * read-subjects; without authentication, it does not work in a browser.
    */
   async getSubjectDocuments(subject, options = {}) {
     const { limit, cursor } = checkFields(options, "options", ["limit", "cursor", "signal"]);
@@ -380,10 +401,12 @@ export class Stele {
     const body = { subject: checkText(subject, "subject"), limit };
     if (cursor != null) body.cursor = checkText(cursor, "cursor");
     const request = { method: "POST", path: "/subjects/documents", body, accepts: isSubjectPage };
-    for (const documents = []; ; ) {
+    for (const documents = [], secrets = []; ; ) {
       const { value: page } = await this.#request(this.#newCall(options), request);
       documents.push(...page.documents.map(withAccessors));
-      if (limit != null || page.cursor == null) return { ...page, documents };
+      // Release 0.5.0 and earlier ones lack this field.
+      secrets.push(...(page.secrets ?? []));
+      if (limit != null || page.cursor == null) return { ...page, documents, secrets };
       body.cursor = page.cursor;
     }
   }
@@ -530,6 +553,8 @@ export class Stele {
     const failures = new Map();
     let server = this.#ownerOf(request, kind) ?? this.#nextServer(kind),
       maybeApplied = false,
+      paidRetries = 0,
+      homeError,
       pinned,
       previous;
     for (let retry = 0; ; retry++) {
@@ -556,11 +581,25 @@ export class Stele {
         // Another region may lack the key's history, acknowledge the write, and then lose it.
         if (failure.same_region) pinned = server;
         const count = (failures.get(server)?.count ?? 0) + 1;
-        failures.set(server, { count, retryAfter: RETRY_AFTER.get(failure) ?? -Infinity });
+        // That error is about one secret, and only a server that can still reach its home could do
+        // better. So the request goes once to each healthy server, and waits for none. It uses no
+        // retry budget, which the tickets of a dead region would drain.
+        const isExcused = failure.code === "home-unavailable";
+        if (isExcused) {
+          this.#budget = Math.min(this.#budget + paidRetries, BUDGET_MAX);
+          [homeError, paidRetries] = [failure, 0];
+        }
+        const retryAfter = isExcused ? -Infinity : (RETRY_AFTER.get(failure) ?? -Infinity);
+        failures.set(server, { count, retryAfter, isExcused });
         const next = () => pinned ?? this.#nextServer(kind, failures);
+        const notBefore = readyAt(next(), failures);
+        if (homeError && (failures.has(next()) || notBefore > performance.now())) {
+          throw Object.assign(homeError, { outcome: error.outcome });
+        }
         // A request that was never sent has added no load.
-        const isFree = UNSENT.has(failure) && !failures.has(next());
-        if (!(await this.#backOff(call, retry, readyAt(next(), failures), isFree))) throw error;
+        const isFree = Boolean(homeError) || (UNSENT.has(failure) && !failures.has(next()));
+        if (!(await this.#backOff(call, homeError ? 0 : retry, notBefore, isFree))) throw error;
+        if (!isFree) paidRetries++;
         server = next();
       }
     }
@@ -572,7 +611,8 @@ export class Stele {
    * now, and a server that has been working is demoted only the second time in a row.
    */
   #recordHandled(server, kind, failures) {
-    for (const other of failures.keys()) {
+    for (const [other, { isExcused }] of failures) {
+      if (isExcused) continue;
       if (other !== server && !other[kind].isWorking) this.#demote(other, [kind]);
       other[kind].isWorking = false;
     }
@@ -697,7 +737,8 @@ export class Stele {
     if (error?.code === "no-response") this.#suspect(server);
     else Object.assign(server, { unanswered: 0, suspectUntil: 0, respondedAt: performance.now() });
     if (!error) return result;
-    if (result.value?.code === "body-too-large" && request.accepts === isCreated) {
+    const isCreate = request.accepts === isCreated || request.path === SECRETS_PATH;
+    if (result.value?.code === "body-too-large" && isCreate) {
       // The server stops reading a create that is far beyond its content limit.
       error = rejection("content-too-large", "it exceeds documents.content_bytes_max");
     }
@@ -735,6 +776,94 @@ export class Stele {
     const limits = { timeoutMs: attemptMs(call), signal: call.signal };
     const { failure } = await exchange(server, `${server.url}/documents`, init, limits);
     if (failure) throw this.#blame(server, call, limits.timeoutMs, unsent(failure));
+  }
+}
+
+/** The calls of `stele.secrets`. A ticket or a handle travels only in a request's body. */
+class Secrets {
+  #request;
+
+  constructor(request) {
+    this.#request = request;
+  }
+
+  /**
+   * Store a secret for a `purpose`, until `ttlSeconds` have passed or until `expiresAt`. The result
+   * has the `ticket`, which opens it once, and the `handle`, which queries or withdraws it. A
+   * create is safe to repeat after any error, because nobody has the ticket of a failed attempt.
+   */
+  async create(content, options = {}) {
+    const allowed = ["purpose", "ttlSeconds", "expiresAt", "subjects", "signal"];
+    const { purpose, ttlSeconds, expiresAt, subjects } = checkFields(options, "options", allowed);
+    const bytes = bytesOf(content);
+    checkContentSize(bytes);
+    const body = { ...contentField(content, bytes), purpose: checkPurpose(purpose) };
+    if (ttlSeconds == null && expiresAt == null) {
+      throw new TypeError("a secret must expire; pass ttlSeconds or expiresAt");
+    }
+    body.ttl_seconds = checkTtl(ttlSeconds);
+    body.expires_at = checkExpiry(expiresAt);
+    body.subjects = checkTexts(subjects, "subjects");
+    const accepts = hasTexts("ticket", "handle", "expires_at");
+    return redacted((await this.#send("", { body, accepts }, options)).value);
+  }
+
+  /**
+   * Open a secret and erase it. At most one caller gets its `content`, or the bytes in `data`. The
+   * others get "deleted", "ticket-expired" or "invalid-ticket". Aborting a take may lose the
+   * secret, and so may the error "take-outcome-unknown".
+   */
+  async take(ticket, options = {}) {
+    const { purpose } = checkFields(options, "options", ["purpose", "signal"]);
+    const body = ticketFields(ticket, purpose);
+    const take = { body, headers: { [NONCE_HEADER]: randomKey() }, isTake: true, isSentOnce: true };
+    const accepts = hasTexts("content", "expires_at");
+    return withData((await this.#send("/take", { ...take, accepts }, options)).value);
+  }
+
+  /**
+   * Return "waiting", "taken", "withdrawn", "expired" or "unknown", given a handle, or a ticket and
+   * its `purpose`. "taken" does not prove a delivery, and "unknown" may be any of the others.
+   */
+  async status(handleOrTicket, options = {}) {
+    const { purpose } = checkFields(options, "options", ["purpose", "signal"]);
+    if (purpose == null && handleOrTicket?.startsWith?.(TICKET_PREFIX)) {
+      // A visitor may have pasted a ticket where a handle belongs, so this is no TypeError.
+      const detail = "this is a ticket; pass its purpose too, or pass the handle";
+      throw rejection("invalid-ticket", detail);
+    }
+    const body =
+      purpose == null
+        ? { handle: checkTicket(handleOrTicket, "handle") }
+        : ticketFields(handleOrTicket, purpose);
+    const { value } = await this.#send("/status", { body, accepts: hasTexts("status") }, options);
+    return SECRET_STATUSES.includes(value.status) ? value.status : "unknown";
+  }
+
+  /** Erase a waiting secret. Returns true if this call has won, so that no take ever does. */
+  async withdraw(handle, options = {}) {
+    checkFields(options, "options", ["signal"]);
+    const body = { handle: checkTicket(handle, "handle") };
+    const accepts = (value) => typeof value?.withdrawn === "boolean";
+    try {
+      const { value, maybeApplied } = await this.#send("/withdraw", { body, accepts }, options);
+      // The call may have lost to its own earlier attempt.
+      return value.withdrawn || (maybeApplied && value.status === "withdrawn");
+    } catch (error) {
+      if (error instanceof SteleError && mayHaveTaken(error)) error.outcome = "unknown";
+      throw error;
+    }
+  }
+
+  async #send(action, request, options) {
+    const path = SECRETS_PATH + action;
+    return this.#request({ method: "POST", path, ...request }, options).catch((error) => {
+      if (error?.code !== "no-such-page") throw error;
+      const detail =
+        "its release is 0.5.0 or earlier, or the URL's path is wrong; upgrade every node, then " +
+        "run `stele upgrade finalize`";
+      throw Object.assign(rejection("no-such-page", detail), { outcome: error.outcome });
+    });
   }
 }
 
@@ -1124,6 +1253,32 @@ function checkKey(key, code) {
   throw rejection(code, detail, "The key is not valid");
 }
 
+function checkPurpose(purpose) {
+  const { length } = [...checkText(purpose, "purpose")];
+  if (length >= 1 && length <= PURPOSE_LENGTH_MAX) return purpose;
+  const detail = `the purpose has ${length} characters, but must have 1 to ${PURPOSE_LENGTH_MAX}`;
+  throw rejection("invalid-document", detail);
+}
+
+/** Validate a ticket or a handle as far as a client can. Errors never quote either. */
+function checkTicket(value, name) {
+  if (typeof value !== "string") throw wrongType(value, name, "a string");
+  if (TICKET.test(value)) return value;
+  throw rejection("invalid-ticket", `no cluster issues such a ${name}; pass it unchanged`);
+}
+
+function ticketFields(ticket, purpose) {
+  return { purpose: checkPurpose(purpose), ticket: checkTicket(ticket, "ticket") };
+}
+
+function checkExpiry(value) {
+  if (value == null) return undefined;
+  // Unlike instanceof, the tag also recognises a Date of another realm. An invalid one gives null.
+  const text = Object.prototype.toString.call(value) === "[object Date]" ? value.toJSON() : value;
+  if (typeof text === "string" && /^\d{4}-[\dT:.-]+(Z|[+-]\d\d:\d\d)$/.test(text)) return text;
+  throw new TypeError("expiresAt must be a valid Date, or a time such as 2030-01-01T00:00:00Z");
+}
+
 function wrongType(value, name, wanted) {
   const isShown = value == null || typeof value === "number";
   const kind = isShown ? String(value) : (value.constructor?.name ?? typeof value);
@@ -1306,6 +1461,9 @@ function namedOperation(op, name, keyCode) {
   if (key != null) return { op, key: checkKey(key, keyCode) };
   // Anything but a UUID could lead to another path.
   if (UUID.test(checkText(id, "id"))) return { op, id: id.toLowerCase() };
+  if (id.includes(TICKET_PREFIX)) {
+    throw rejection("invalid-id", "this is a secret's ticket; pass it to stele.secrets.take");
+  }
   throw rejection("invalid-id", `${JSON.stringify(id.slice(0, 80))} is not a UUID`);
 }
 
@@ -1382,7 +1540,8 @@ function randomKey() {
  */
 function kindOf({ method, path, headers }, { consistency }) {
   const isPut = method === "PUT" && !headers["If-None-Match"];
-  const isCreate = method === "POST" && ["/documents", "/documents/_bulk"].includes(path);
+  const isCreate =
+    method === "POST" && ["/documents", "/documents/_bulk", SECRETS_PATH].includes(path);
   return (isPut || isCreate) && consistency !== "each_quorum" ? "stores" : "others";
 }
 
@@ -1416,9 +1575,11 @@ function bulkRequest(operations, call) {
   return { method: "POST", path, body: { operations }, headers, operations, accepts };
 }
 
-function isCreated(value) {
-  return ["id", "created_at", "checksum"].every((field) => typeof value?.[field] === "string");
+function hasTexts(...fields) {
+  return (value) => fields.every((field) => typeof value?.[field] === "string");
 }
+
+const isCreated = hasTexts("id", "created_at", "checksum");
 
 function isDocument(value) {
   return isCreated(value) && typeof value.content === "string";
@@ -1439,15 +1600,17 @@ function isErasure(value) {
  * a copy that leaves out `content` does not reveal it through `data`.
  */
 function withAccessors(document) {
-  let data;
-  const decode = () => (document.encoding === "base64" ? fromBase64 : bytesOf)(document.content);
-  return Object.defineProperties(redacted(document), {
-    data: { get: () => (data ??= decode()) },
-    mediaType: { value: document.attributes?.media_type ?? null },
-  });
+  const value = document.attributes?.media_type ?? null;
+  return Object.defineProperty(withData(document), "mediaType", { value });
 }
 
-/** Limit what Node's console.log and util.inspect show of a document. */
+function withData(result) {
+  let data;
+  const decode = () => (result.encoding === "base64" ? fromBase64 : bytesOf)(result.content);
+  return Object.defineProperty(redacted(result), "data", { get: () => (data ??= decode()) });
+}
+
+/** Limit what Node's console.log and util.inspect show of a document or a secret. */
 function redacted(document) {
   return Object.defineProperty(document, Symbol.for("nodejs.util.inspect.custom"), {
     value() {
@@ -1474,6 +1637,8 @@ const REJECTIONS = {
   "invalid-header": [400, "A request header is not valid"],
   unauthorized: [401, "A valid token is needed"],
   "scope-missing": [403, "The token does not permit this"],
+  "invalid-ticket": [404, "The ticket or handle is not valid"],
+  "no-such-page": [404, "The server does not support secrets"],
   "no-such-erasure": [404, "There is no such erasure"],
   "content-too-large": [413, "The content is too long"],
   "body-too-large": [413, "The request body is too long"],
@@ -1579,9 +1744,7 @@ function isTransient(problem) {
 /** Whether a server examined the document, so that the error also holds for earlier attempts. */
 function isConclusive(problem, isWrite) {
   if (isWrite && LOST_RACE_CODES.includes(problem.code)) return false;
-  return (
-    !isTransient(problem) && !["unauthorized", "scope-missing", "not-stele"].includes(problem.code)
-  );
+  return !isTransient(problem) && !UNJUDGED_CODES.includes(problem.code);
 }
 
 // Time

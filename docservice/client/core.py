@@ -406,8 +406,7 @@ class ClientCore(ABC):
         A failed attempt is retried only if it is certain that it did not erase the document.
 
         Raises:
-            Deleted: The document was taken or deleted, or has expired; see its ``cause``. If its
-                ``outcome`` is "applied", this call was resent, and has erased the document itself.
+            Deleted: The document was taken or deleted, or has expired; see its ``cause``.
             NotFound: The document does not exist. Its key can still be used for a create.
             TakeOutcomeUnknown: The document may have been erased without being returned.
             SteleError: Any other error; nothing was taken.
@@ -731,12 +730,11 @@ class ClientCore(ABC):
                 following, ready_in_s = self._endpoints.choose(
                     self._now(), tried, stores=stores, pinned=failures.pinned, rejections=rejections
                 )
-                is_free, doublings = is_unsent and following not in tried, retry
-                if (home_error := failures.home_error) is not None:
-                    home_error.outcome = error.outcome
-                    if following in tried or ready_in_s:
-                        raise home_error from None
-                    is_free, doublings = True, 0
+                if failures.home_error and (following in tried or ready_in_s):
+                    failures.home_error.outcome = error.outcome
+                    raise failures.home_error from None
+                is_free = bool(failures.home_error) or (is_unsent and following not in tried)
+                doublings = 0 if failures.home_error else retry
                 if not await self._back_off(
                     doublings, deadline_s, failure, ready_in_s, is_free=is_free
                 ):

@@ -364,7 +364,8 @@ class TakeOutcomeUnknown(SteleError):
     """A take (read and erase) got no usable response, so the document may be lost.
 
     The server may have erased the document without delivering it. The client never retries such a
-    take. ``__cause__`` is the underlying error.
+    take. ``__cause__`` is the underlying error. If that is ``Deleted`` with the ``outcome``
+    "applied", a proxy has resent the take, and the content is certainly lost.
     """
 
     is_judged = False
@@ -590,9 +591,7 @@ class ScopeMissing(ProblemError, code="scope-missing"):
 class Deleted(ProblemError, code="deleted"):
     """The document was deleted or has expired.
 
-    A create raises this error if its idempotency key belongs to such a document. If a take raises
-    it with the ``outcome`` "applied", a proxy has resent that take. The call itself has then erased
-    the document, and the content is lost.
+    A create raises this error if its idempotency key belongs to such a document.
     """
 
     @property

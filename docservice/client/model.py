@@ -147,7 +147,7 @@ class SubjectDocuments(PydanticSupport, frozen=True, kw_only=True):  # type: ign
     #: With ``limit``, the ``cursor`` for the next call, or None after the last page.
     cursor: str | None = None
     #: The subject's waiting secrets.
-    secrets: list[SubjectSecret] = msgspec.field(default_factory=list)
+    secrets: list[SubjectSecret] = []  # noqa: RUF008 (msgspec gives each instance its own list)
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime
 
 from docservice.client import secret_wire
-from docservice.client.errors import NoSuchPage, refusal
 from docservice.client.model import CreatedSecret, SecretStatus, TakenSecret
 from docservice.client.wire import Answer, Request
 
@@ -16,7 +15,7 @@ class AsyncSecrets:
     """Creates, takes, queries and withdraws secrets. ``AsyncClient.secrets`` is an instance."""
 
     def __init__(self, send: Callable[[Request], Awaitable[Answer]]) -> None:
-        self._send_with_retries = send
+        self._send = send
 
     async def create(
         self,
@@ -89,14 +88,3 @@ class AsyncSecrets:
             SteleError: Any other error. The call is safe to repeat.
         """
         return secret_wire.has_won_in(await self._send(secret_wire.withdrawal_request(handle)))
-
-    async def _send(self, request: Request) -> Answer:
-        try:
-            return await self._send_with_retries(request)
-        except NoSuchPage as error:
-            raise refusal(
-                NoSuchPage,
-                "its release is 0.5.0 or earlier, or the endpoint's path is wrong; upgrade every "
-                "node, then run `stele upgrade finalize`",
-                title="The server does not support secrets",
-            ) from error

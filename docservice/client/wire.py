@@ -98,6 +98,10 @@ _OLDER_SERVER_DETAIL: Final = (
     "release 0.4 needs the key in the path, where proxies remove repeated slashes and dot "
     "segments; upgrade the server, or use another key"
 )
+_NO_SECRETS_DETAIL: Final = (
+    "its release is 0.5.0 or earlier, or the endpoint's path is wrong; upgrade every node, then "
+    "run `stele upgrade finalize`"
+)
 _PROBLEM_MEDIA_TYPE: Final = "application/problem+json"
 _CHECKSUM_PATTERN = re.compile(r"[0-9a-f]{64}")
 #: Matches a checksum and any generation. A proxy that compresses may add to either end of the tag.
@@ -766,10 +770,12 @@ def error_in(answer: Answer, request: Request | None = None) -> SteleError:
     error: SteleError
     if (problem := _decode_problem(answer)) is not None:
         error = error_of(problem)
-        path = None if request is None else request.target.partition("?")[0]
+        path = "" if request is None else request.target.partition("?")[0]
         if isinstance(error, BodyTooLarge) and path in ("/documents", SECRETS_PATH):
             # The server stops reading a create that is far beyond its content limit.
             error = refusal(ContentTooLarge, CATALOGUE[ContentTooLarge.code].detail)
+        elif isinstance(error, NoSuchPage) and path.startswith(SECRETS_PATH):
+            error = refusal(NoSuchPage, _NO_SECRETS_DETAIL, "The server does not support secrets")
     elif answer.status >= 500 or answer.status in {408, 429}:
         # This comes from a load balancer in front of the server.
         error = NoAnswer(f"status {answer.status} from a proxy in front of the server", "unknown")

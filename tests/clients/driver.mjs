@@ -38,7 +38,10 @@ let client;
 async function run([method, ...args]) {
   try {
     if (method === "new") return { value: ((client = new Stele(...args)), null) };
-    const value = (await client[method](...args)) ?? null;
+    const [owner, name] = method.startsWith("secrets.")
+      ? [client.secrets, method.split(".")[1]]
+      : [client, method];
+    const value = (await owner[name](...args)) ?? null;
     if (method !== "getMany") return { value };
     return { each: value.map((item) => (item instanceof Error ? describe(item) : { value: item })) };
   } catch (error) {

@@ -12,7 +12,9 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import date, datetime
+from operator import attrgetter
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -20,6 +22,7 @@ import stele
 
 #: The longest wait for what should happen at once. Only a failing test waits this long.
 PATIENCE_S = 30.0
+_SECRET_CALLS = ("create", "take", "status", "withdraw")
 needs_node = pytest.mark.needs("node")
 
 
@@ -78,6 +81,9 @@ class Driver:
     def get_erasure(self, erasure_id):
         return self.concurrently(("get_erasure", erasure_id, {}))[0]
 
+    def secrets(self, method, argument, **options):
+        return self.concurrently((f"secrets.{method}", argument, options))[0]
+
     def create_many(self, documents):
         return self.concurrently(("create_many", documents, {}))[0]
 
@@ -132,14 +138,15 @@ class PythonDriver(Driver):
             options["how"] = stele.How(
                 options.pop("consistency", None), options.pop("sloppy", None)
             )
-        if str(options.get("created_at")).endswith("Z"):
-            options["created_at"] = datetime.fromisoformat(options["created_at"])
+        for time in ("created_at", "expires_at"):
+            if str(options.get(time)).endswith("Z"):
+                options[time] = datetime.fromisoformat(options[time])
         if method == "create_many":
             return self._client.create_many([stele.NewDocument(**fields) for fields in argument])
         if method in ("get_keys", "delete_keys"):
             return getattr(self._client, method.replace("keys", "many"))(keys=argument)
         if method not in ("get", "head", "delete", "take"):
-            return getattr(self._client, method)(argument, **options)
+            return attrgetter(method)(self._client)(argument, **options)
         name = {"document_id" if field == "id" else field: v for field, v in argument.items()}
         return getattr(self._client, method)(**name, **options)
 
@@ -154,7 +161,12 @@ class _AsyncClientInThread:
         self._thread.start()
 
     def __getattr__(self, name):
-        method = getattr(self._client, name)
+        if name == "secrets":
+            calls = {name: getattr(self._client.secrets, name) for name in _SECRET_CALLS}
+            return SimpleNamespace(**{name: self._blocking(call) for name, call in calls.items()})
+        return self._blocking(getattr(self._client, name))
+
+    def _blocking(self, method):
         return lambda *arguments, **options: self._run(method(*arguments, **options))
 
     def _run(self, coroutine):
@@ -194,6 +206,8 @@ def _plain(result):
         return [_plain(item) for item in result]
     if isinstance(result, stele.Document):
         return msgspec.to_builtins(result) | {"data": result.data, "media_type": result.media_type}
+    if isinstance(result, stele.TakenSecret):
+        return msgspec.to_builtins(result) | {"data": result.data}
     if isinstance(result, stele.DocumentVersion):
         # JavaScript follows the HTTP API, which leaves out generation 0.
         return {field: value for field, value in msgspec.to_builtins(result).items() if value}
@@ -207,7 +221,7 @@ def _plain(result):
     }
     if isinstance(result, stele.Deleted):
         ended_at = result.ended_at and result.ended_at.isoformat()
-        return Failure("deleted", result.outcome, str(result), result.cause, ended_at)
+        return Failure(result.code, result.outcome, str(result), result.cause, ended_at)
     return Failure(codes.get(type(result)) or result.problem.code, result.outcome, str(result))
 
 
@@ -251,6 +265,7 @@ _JAVASCRIPT_NAMES = {
     "missing_ok": "missingOk",
     "if_match": "ifMatch",
     "created_at": "createdAt",
+    "expires_at": "expiresAt",
     "create_only": "createOnly",
     "media_type": "mediaType",
     "deadline_s": "deadlineMs",
@@ -317,7 +332,8 @@ def _bulk_result(item):
 
 
 def _with_bytes(value):
-    return value | {"data": bytes.fromhex(value["data"])} if "data" in (value or ()) else value
+    has_data = isinstance(value, dict) and "data" in value
+    return value | {"data": bytes.fromhex(value["data"])} if has_data else value
 
 
 def failure(result):

@@ -293,12 +293,17 @@ def test_a_lost_response_is_retried_and_creates_one_document(client, proxy, faul
     assert (first.body, third.body) == (second.body, fourth.body)
 
 
+def is_retried_at_the_same_server(listed):
+    """Only another server could do better for a secret whose home is down (test_secrets.py)."""
+    return listed.retryable and listed.code != "home-unavailable"
+
+
 def test_only_retryable_errors_are_retried(driver, proxy):
     for code, listed in CATALOGUE.items():
         driver.connect(proxy.url)
         proxy.script.append(problem(code))
         result = driver.create("text")
-        if listed.retryable or listed.outcome == "unknown":
+        if is_retried_at_the_same_server(listed) or listed.outcome == "unknown":
             assert not isinstance(result, Failure), code
         else:
             # The body of a single create is too large only because of its content.
@@ -801,7 +806,7 @@ def test_take_request_is_retried_only_if_the_error_says_nothing_was_written(driv
     for code, listed in CATALOGUE.items():
         driver.connect(proxy.url)
         proxy.script.append(problem(code))
-        expected = ("not-found" if listed.retryable else code, "not_applied")
+        expected = ("not-found" if is_retried_at_the_same_server(listed) else code, "not_applied")
         if listed.outcome != "not_applied":
             expected = ("take-outcome-unknown", "unknown")
         assert failure(driver.take({"id": ID})) == expected, code

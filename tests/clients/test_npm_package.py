@@ -12,9 +12,10 @@ import stele
 import stele.testing
 
 from docservice.client.errors import CATALOGUE
-from docservice.http import bodies, subject_documents
+from docservice.http import bodies, secret_bodies, subject_documents
 from docservice.http.problems import Problem
 from kvnode.model.attributes import Attributes
+from kvnode.model.secrets import SecretStatus
 from scripts.package import run
 from scripts.reference import commonjs
 from tests.clients.network import url_of
@@ -35,10 +36,16 @@ const listed = async (call) => {
 const methods = Object.getOwnPropertyNames(S.Stele.prototype).filter((m) => m !== "constructor");
 const names = {
   "keyof typeof S": Object.keys(S),
-  "keyof S.Stele": methods,
+  "keyof S.Stele": [...methods, ...Object.keys(client)],
   "keyof S.ClientOptions": await listed(() => new S.Stele(process.argv[1], { unknown: 1 })),
   "S.Consistency": await listed(() => client.get({ key: "k" }, { consistency: "unknown" })),
 };
+const calls = Object.getOwnPropertyNames(Object.getPrototypeOf(client.secrets)).slice(1);
+names["keyof S.Secrets"] = calls;
+for (const method of calls) {
+  const type = `keyof NonNullable<Parameters<S.Secrets["${method}"]>[1]>`;
+  names[type] = await listed(() => client.secrets[method]("", { unknown: 1 }));
+}
 for (const method of methods) {
   const type = `keyof NonNullable<Parameters<S.Stele["${method}"]>[1]>`;
   names[type] = await listed(() => client[method]([], { unknown: 1 }));
@@ -74,6 +81,13 @@ const create = { op: "create", content: "text", idempotency_key: "b" };
 for (const operation of [create, create, { op: "get", key: "b" }]) await call("bulk", [operation]);
 await call("bulk", [{ op: "delete", key: "b", erase: true }, { op: "get", key }]);
 await call("bulk", [{ op: "get", id: "invalid" }]);
+for (const content of ["text", new Uint8Array([255])]) {
+  const made = await client.secrets.create(content, { purpose: "p", ttlSeconds: 99, subjects });
+  await call("getSubjectDocuments", "ann");
+  results.push(["S.CreatedSecret", made]);
+  results.push(["S.TakenSecret", await client.secrets.take(made.ticket, { purpose: "p" })]);
+  await fail(client.secrets.take(made.ticket, { purpose: "other" }));
+}
 await call("getErasure", (await call("eraseSubject", "ann")).id);
 const withAccessors = (_, value) =>
   value?.data ? { ...value, data: "BYTES", mediaType: value.mediaType } : value;
@@ -89,6 +103,11 @@ MISTAKES = (
     'client.bulk([{ op: "get", key: "k", erase: true }])',
     '(await client.eraseSubject("ann", { missingOk: true })).receipt',
     '(await client.head({ key: "k" })).content',
+    'client.secrets.create("text", { purpose: "login" })',
+    'client.secrets.create("text", { ttlSeconds: 5 })',
+    'client.secrets.take("ticket")',
+    '(await client.secrets.status("handle")) === "read"',
+    '({ ...(await client.secrets.take("ticket", { purpose: "login" })) }).data',
     '(error: S.SteleError) => error.code === "not_found"',
     '(await client.getMany([{ key: "k" }]))[0].content',
     '({ ...(await client.get({ key: "k" })) }).data',
@@ -270,6 +289,10 @@ def test_types_have_exactly_the_names_of_the_code_and_of_the_api(project, url):
         "keyof S.CreatedDocument": fields(bodies.CreatedDocument) - only_on_request | {"replayed"},
         "keyof S.SubjectDocument": fields(subject_documents.SubjectDocument) | accessors,
         "keyof S.SubjectDocuments": fields(subject_documents.SubjectDocuments),
+        "keyof S.SubjectSecret": fields(secret_bodies.SubjectSecret),
+        "keyof S.CreatedSecret": fields(secret_bodies.CreatedSecretResponse),
+        "keyof S.TakenSecret": fields(secret_bodies.TakenSecretResponse) | {"data"},
+        "S.SecretStatus": {*SecretStatus},
         "keyof S.Erasure": fields(bodies.Erasure),
         "keyof S.BulkResult": fields(bodies.BulkResult),
         "keyof S.Problem": fields(Problem),

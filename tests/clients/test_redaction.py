@@ -24,7 +24,14 @@ import { Stele } from "./deploy/javascript/stele.mjs";
 
 const [url, content, key, subject, mediaType] = process.argv.slice(1);
 const client = new Stele(url);
+const purpose = "login", { secrets } = client;
+const made = await secrets.create(content, { purpose, ttlSeconds: 60, subjects: [subject] });
 const results = [
+  made,
+  await client.get({ id: made.ticket }).catch((error) => error),
+  await secrets.status(made.ticket).catch((error) => error),
+  await secrets.take(made.ticket, { purpose }),
+  await secrets.take(made.ticket, { purpose }).catch((error) => error),
   await client.put(content, { key, mediaType, subjects: [subject] }),
   await client.create(content),
   await client.bulk([{ op: "create", content }, { op: "get", key }]),
@@ -39,7 +46,7 @@ console.dir(results, { depth: null, customInspect: true });
 
 
 def revealed_by(text):
-    return [secret for secret in PRIVATE if secret in text]
+    return [secret for secret in (*PRIVATE, "stele_t_", "stele_h_") if secret in text]
 
 
 @pytest.fixture
@@ -73,6 +80,35 @@ async def test_error_and_its_causes_show_no_key_or_content(url, fault):
             with pytest.raises(stele.TakeOutcomeUnknown) as raised:
                 await client.take(key=KEY)
     assert revealed_by("".join(traceback.format_exception(raised.value))) == []
+
+
+@pytest.mark.parametrize("content", CONTENTS, ids=["text", "binary"])
+def test_results_errors_and_logs_show_no_ticket_handle_or_content(url, content, caplog):
+    caplog.set_level("DEBUG", "stele.client")
+    with closing(Proxy(url)) as proxy, stele.Client(proxy.url) as client:
+        secrets, options = client.secrets, {"purpose": "login", "ttl_seconds": 60}
+        proxy.script.append(faults.cut_body)
+        made, lost = (secrets.create(content, **options) for _ in range(2))
+        values = [made, secrets.take(made.ticket, purpose="login")]
+        proxy.script.append(faults.cut_body)
+        for call in (
+            lambda: secrets.take(lost.ticket, purpose="login"),
+            lambda: secrets.take(made.ticket, purpose="login"),
+            lambda: secrets.take(made.ticket + "\ud800", purpose="login"),
+            lambda: secrets.take(made.handle, purpose="login"),
+            lambda: secrets.take(made, purpose="login"),
+            lambda: secrets.status(made.ticket),
+            lambda: secrets.withdraw(made.ticket),
+            lambda: secrets.create(SECRET + "\ud800", **options),
+            lambda: client.take(made.ticket),
+        ):
+            with pytest.raises((stele.SteleError, TypeError, ValueError)) as raised:
+                call()
+            values += [raised.value, "".join(traceback.format_exception(raised.value))]
+    assert "retrying" in caplog.text
+    for show in (repr, pprint.pformat, rich.pretty.pretty_repr):
+        assert revealed_by(show([*values, caplog.text])) == []
+    assert revealed_by(repr([request.target for request in proxy.requests])) == []
 
 
 @pytest.mark.needs("node")

@@ -19,6 +19,16 @@ OUTDATED = (
     "tests/clients/test_npm_package.py::test_package_has_the_version_of_stele_and_only_the_client",
     # Binary content is a subclass of bytes, and this compares the exact type.
     "tests/clients/test_binary.py::test_content_stays_bytes_in_a_document_and_its_copies",
+    # These list all results and all methods, and secrets have added to both.
+    "tests/clients/test_results.py::test_every_type_of_result_is_covered",
+    "tests/clients/test_npm_package.py::test_types_have_exactly_the_names_of_the_code",
+    # These expect a retry at the same server after every retryable error, even home-unavailable.
+    "tests/clients/test_conformance.py::test_only_retryable_errors_are_retried",
+    "tests/clients/test_conformance.py::test_take_request_is_retried_only_if_the_error_says",
+    (
+        "tests/unit/docservice/client/test_client.py::"
+        "test_each_problem_code_maps_to_its_exception_and_retry_policy[home-unavailable]"
+    ),
 )
 
 

@@ -72,6 +72,7 @@ CALLS = {
     "delete": lambda client: client.delete(key="old"),
     "erasing delete": lambda client: client.delete(key="old", if_match="*", erase=True),
     "take": lambda client: client.take(key="old"),
+    "secret": lambda client: client.secrets.create("new", purpose="login", ttl_seconds=60),
     "search": lambda client: client.get_subject_documents("ann"),
     "erase": lambda client: client.erase_subject("ann"),
     "poll": lambda client: client.get_erasure("0" * 32),
@@ -101,6 +102,77 @@ def test_take_with_an_unknown_outcome_erases_the_document(url, client):
             client.take(key="secret")
     with pytest.raises(stele.Deleted):
         client.take(key="secret")
+
+
+def new_secret(client, **options):
+    return client.secrets.create("ann", purpose="login", ttl_seconds=300, **options)
+
+
+def calls_for(client, made):
+    return [
+        lambda: client.secrets.take(made.ticket, purpose="login"),
+        lambda: client.secrets.status(made.handle),
+        lambda: client.secrets.withdraw(made.handle),
+    ]
+
+
+@contextmanager
+def failing_by_http(url, fault):
+    assert control(url, json.dumps({"fault": fault})) == (204, "")
+    yield
+    assert control(url, '{"fault": null}') == (204, "")
+
+
+@pytest.mark.parametrize("failing", [stele.testing.Url.failing, failing_by_http])
+def test_unavailable_home_affects_only_its_secrets_until_it_returns(url, client, failing):
+    old = new_secret(client)
+    with failing(url, "home-unavailable"):
+        new = new_secret(client)
+        for call in calls_for(client, old):
+            with pytest.raises(stele.HomeUnavailable):
+                call()
+        assert client.secrets.take(new.ticket, purpose="login").content == "ann"
+        assert client.take(client.create("text").id).content == "text"
+    assert client.secrets.take(old.ticket, purpose="login").content == "ann"
+
+
+@pytest.mark.parametrize(
+    "lose_home", [stele.testing.Url.lose_home, lambda url: control(url, '{"lose_home": true}')]
+)
+def test_lost_home_voids_its_tickets_for_ever(url, client, lose_home):
+    take, status, withdraw = calls_for(client, new_secret(client))
+    with url.failing("home-unavailable"):
+        lose_home(url)
+        assert (status(), withdraw()) == ("unknown", False)
+    with pytest.raises(stele.Deleted) as raised:
+        take()
+    assert (raised.value.cause, raised.value.outcome) == ("unknown", "not_applied")
+    assert client.secrets.take(new_secret(client).ticket, purpose="login").content == "ann"
+    url.advance(86_400)
+    assert status() == "unknown"
+
+
+def test_other_faults_apply_to_secrets(url, client):
+    take, status, withdraw = calls_for(client, new_secret(client))
+    for call in take, status, withdraw:
+        with url.failing("unavailable"), pytest.raises(stele.Unavailable) as raised:
+            call()
+        assert raised.value.code == "unavailable"
+    with url.failing("take-outcome-unknown"):
+        with pytest.raises(stele.TakeOutcomeUnknown):
+            take()
+        assert client.secrets.withdraw(new_secret(client).handle)
+    assert status() == "taken"
+
+
+def test_status_of_a_secret_follows_erasures_the_clock_and_the_purge(url, client):
+    expired, erased = new_secret(client), new_secret(client, subjects=["ann"])
+    client.erase_subject("ann")
+    url.advance(29 * 86_400)
+    statuses = [client.secrets.status(made.handle) for made in (expired, erased)]
+    assert statuses == ["expired", "withdrawn"]
+    url.advance(2 * 86_400)
+    assert {client.secrets.status(made.handle) for made in (expired, erased)} == {"unknown"}
 
 
 def test_searches_and_erasures_are_incomplete_only_during_the_fault(url, client):

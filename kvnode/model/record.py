@@ -440,14 +440,25 @@ def _merge_tombstones(a: Tombstone, b: Tombstone) -> Tombstone:
         a = msgspec.structs.replace(a, ending=ending)
     if b.erased and not a.erased:
         a = msgspec.structs.replace(a, erased=True)
+    names_ttl = a.expires_at_ms != NEVER_EXPIRES_MS or b.expires_at_ms != NEVER_EXPIRES_MS
+    drops_ttl = names_ttl and (_names_no_expiry(a) or _names_no_expiry(b))
     # As of two creates, the earlier document wins (rule 2).
     b_names_earlier = (b.created_at_ms, b.expires_at_ms) < (a.created_at_ms, a.expires_at_ms)
     if b.is_named and (b_names_earlier or not a.is_named):
         a = msgspec.structs.replace(a, created_at_ms=b.created_at_ms, expires_at_ms=b.expires_at_ms)
+    # An erasure's tombstone must not give its document's TTL to the delete of a rival (rule 10).
+    if drops_ttl:
+        a = msgspec.structs.replace(a, expires_at_ms=NEVER_EXPIRES_MS)
     # The later delete holds the key, but a put that has missed it may have seen the TTL pass.
-    if b.expiry_mark and not a.expiry_mark:
+    if (drops_ttl or b.expiry_mark) and not a.expiry_mark:
         a = a.with_mark(TombstoneMark.EXPIRING)
     return a
+
+
+def _names_no_expiry(tombstone: Tombstone) -> bool:
+    """Return whether this is the tombstone of a key's first document, and ends only when purged."""
+    is_first = tombstone.is_named and not tombstone.generation
+    return is_first and tombstone.expires_at_ms == NEVER_EXPIRES_MS
 
 
 def size_limit_remedy(size: int | None, limit: int) -> str:

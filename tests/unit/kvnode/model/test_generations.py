@@ -159,6 +159,18 @@ def test_no_merge_of_tombstones_forgets_that_a_delete_has_seen_a_ttl(expires_at_
             assert merged.tombstone.expiry_mark or not {*chosen} & {*writers[:1]}
 
 
+@pytest.mark.parametrize("erase_ms", [3, 2000])
+def test_erasure_of_a_document_does_not_give_its_ttl_to_the_delete_of_a_later_rival(erase_ms):
+    """A put after that TTL would replace the tombstone, and then lose to the deleted rival."""
+    first, rival = Record(document(1, 5)), Record(document(2))
+    erased = Tombstone(erase_ms, erase_ms + 10_000, erased=True).naming(first)
+    deleted = Tombstone(4, 10_004).deleting(rival)
+    for a, b in permutations([Record(None, erased), Record(None, deleted)]):
+        assert reduce(merge, [a, b, Record(document(9)), rival]).tombstone is not None
+        # Nodes of release 0.5 would otherwise take the tombstone for final.
+        assert merge(a, b).tombstone.expiry_mark
+
+
 def test_unnamed_tombstone_deletes_a_document_from_a_clock_that_was_far_ahead():
     assert merge(Record(document(10**9)), Record(tombstone=Tombstone(1, 2))).tombstone
 

@@ -324,8 +324,12 @@ class Deletes:
         )
         purge_at_ms = now_ms + self._tombstone_retention_ms
         tombstone = Tombstone(now_ms, purge_at_ms, wanted.erase, ending=ending)
-        has_generations = is_derived_from_key(wanted.document_id)
-        return Record(None, tombstone.deleting(found) if has_generations else tombstone)
+        if not is_derived_from_key(wanted.document_id):
+            return Record(None, tombstone)
+        if isinstance(wanted.created_at_ms, int) and found and found.has_expired(now_ms):
+            # The key is free, so other replicas may have its next value, again as generation 0.
+            return Record(None, tombstone.naming(found))
+        return Record(None, tombstone.deleting(found))
 
     def _write(
         self,

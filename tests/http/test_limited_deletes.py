@@ -105,3 +105,11 @@ def test_time_that_cannot_be_used_is_rejected(api, key):
     header = {"Document-Created-At": time}
     assert call("DELETE", f"{api}/objects/{key}", None, header).status == 400
     assert is_live(api, key)
+
+
+def test_late_delete_of_an_expired_document_keeps_its_key_free(api, key):
+    first = put(api, key).json["created_at"]
+    api.advance(60)
+    assert delete(api, key, first).status == 204
+    second = put(api, key, 600)
+    assert (second.status, delete(api, key, first).status, is_live(api, key)) == (201, 204, True)

@@ -2,10 +2,12 @@
 
 import pytest
 
+from kvnode.storage.keys import OUTBOX_PREFIX
 from kvnode.storage.sealing.census import seal_and_check
 from kvnode.storage.sealing.key_file import KeyCensus
 from kvnode.storage.sealing.values import SEALED_PREFIXES
 from tests.support.handcranked import HandCrankedLoop
+from tests.support.key_files import lose_key
 from tests.support.memory import MemoryDisk
 from tests.support.replicas import memory_engine
 
@@ -63,3 +65,18 @@ def test_unreadable_row_makes_the_census_incomplete():
     _, disk, engine = engine_with_unsealed({b"h": b"a secret"})
     disk.damaged.add(b"h")
     assert seal_and_check(engine, b"h", 100, KeyCensus(frozenset())).has_gaps
+
+
+def test_row_without_content_is_not_written_again():
+    bare_outbox_entry = bytes(32)
+    _, _, engine = engine_with_unsealed({OUTBOX_PREFIX: bare_outbox_entry})
+    page = seal_and_check(engine, OUTBOX_PREFIX, 100, KeyCensus(frozenset()))
+    assert (page.visited_count, page.sealed_count) == (1, 0)
+
+
+def test_rows_whose_keys_are_lost_are_listed():
+    loop, disk, engine = engine_with_unsealed({b"x": b"any row"})
+    engine.put_all({b"h1": b"one", b"h2": b"two"})
+    loop.run_all()
+    lose_key(disk, b"h2")
+    assert seal_and_check(engine, b"h", 100, KeyCensus(frozenset())).lost == [b"h2"]

@@ -117,9 +117,11 @@ def test_drop_of_a_value_that_no_key_protects_is_reported(state, is_read_first):
         disk.damaged.add(key)
     elif is_read_first:
         engine.get_including_uncommitted(key)
-    engine.delete(key)
-    loop.run_until(loop.now_s + 0.1)
-    assert reported == [key]
+    # The second delete drops nothing, and must not cause another rewrite.
+    for _ in range(2):
+        engine.delete(key)
+        loop.run_until(loop.now_s + 0.1)
+        assert reported == [key]
 
 
 async def test_value_does_not_open_in_another_row():

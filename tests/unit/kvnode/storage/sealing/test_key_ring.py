@@ -1,14 +1,16 @@
 """A key is destroyed only once nothing can need it, and no row is sealed with a key at risk."""
 
 import asyncio
+import errno
 from unittest.mock import patch
 
 import pytest
 
+from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.sealing.census import seal_and_check
 from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, KeyFile
 from kvnode.storage.sealing.values import slot_of
-from tests.support.key_files import lose_key
+from tests.support.key_files import MemoryPageFile, lose_key
 from tests.support.memory import MemoryDisk
 from tests.support.replicas import memory_engine
 
@@ -77,3 +79,43 @@ async def test_key_of_a_drop_in_flight_counts_as_not_destroyed():
     while not engine.batch_in_flight:  # noqa: ASYNC110
         await asyncio.sleep(0)
     assert engine.has_keys_to_destroy
+
+
+async def test_census_spares_the_key_of_a_drop_in_flight():
+    """The batch's rows may be visible to the scan before the engine learns of its commit."""
+    disk = MemoryDisk()
+    engine = await engine_with_rows(disk, b"h")
+    dropped, committed, report = disk.key_of(b"h"), asyncio.Event(), engine.on_commit_finished
+    with patch.object(engine, "on_commit_finished", lambda _: committed.set()):
+        engine.delete(b"h")
+        await committed.wait()
+        await run_census(engine)
+    assert disk.key_files.has_key(dropped)
+    report(None)
+
+
+def failing_reads():
+    return patch.object(MemoryPageFile, "read", side_effect=OSError(errno.EIO, "no path"))
+
+
+async def test_unreadable_page_may_have_any_key_and_supplies_no_spare_ones():
+    disk = MemoryDisk()
+    engine = await engine_with_rows(disk, b"h1")
+    with failing_reads():
+        await engine.key_ring.check_pages()
+        assert engine.key_ring.may_have_key(disk.key_of(b"h1"))
+        assert engine.has_keys_to_destroy
+        assert engine.key_ring.take_spares(1) == []
+
+
+async def test_postponed_key_is_destroyed_although_no_batch_lists_it_again():
+    disk = MemoryDisk()
+    engine = await engine_with_rows(disk, b"h")
+    dropped = disk.key_of(b"h")
+    engine.delete(b"h")
+    with failing_reads(), pytest.raises(DiskErasureFailed):
+        await engine.destroy_dropped_keys()
+    assert disk.key_files.has_key(dropped)
+    await engine.key_ring.check_pages()
+    await engine.key_ring.destroy_dropped()
+    assert not disk.key_files.has_key(dropped)

@@ -67,3 +67,13 @@ def test_record_that_does_not_open_is_left_to_the_repair_of_records():
     lose_key(disk, key)
     assert engine.get(key) == disk.stored(key)
     assert (key in engine.lost_rows, len(engine.lost_rows.missing_keys)) == (False, 1)
+
+
+def test_key_of_a_corrupt_value_does_not_count_as_missing():
+    loop, disk, engine = engine_with_lost_rows()
+    engine.put(b"h1", b"a secret")
+    loop.run_all()
+    disk.apply({b"h2": disk.stored(b"h1")})
+    with pytest.raises(LostKey):
+        engine.get(b"h2")
+    assert ([*engine.lost_rows], engine.lost_rows.missing_keys) == ([b"h2"], set())

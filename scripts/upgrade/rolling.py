@@ -65,6 +65,7 @@ def check_rolling_upgrade(
             monitor = LoadMonitor({"clients": load})
             for name, action in steps.items():
                 monitor.run_step(name, action)
+            monitor.run_step("secrets are required", load.require_secrets)
             directories = [*map(cluster.var.node_directory, cluster.nodes)]
             files = Files(lambda: directories, _ERASURE_DEADLINE_S)
             passed = monitor.end(partial(cluster.wait_converged, TIMEOUT_S), files)

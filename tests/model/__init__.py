@@ -1,0 +1,36 @@
+"""An exhaustive model of one key, which runs the product's own code.
+
+It visits every state that a few requests can reach (``docs/internals/simulation.md``).
+
+    python -m tests.model [--traces] [SCOPE ...]
+
+``timeline.py`` has the ticks in which time passes, and ``scopes.py`` the bounds of each search.
+``replicas.py`` runs the real ``Replica`` on one row. ``requests.py`` runs the real document service
+on ``store.py``, which connects the real coordinators to such replicas. ``repair.py`` has the steps
+that replicas take by themselves, and ``cluster.py`` combines all steps into states.
+
+``responses.py`` turns what clients were told into ``promises.py``, which ``checks.py`` compares
+with the replicas. ``losses.py`` lists the faults that the manual admits. ``search.py`` visits the
+states, and ``ablations.py`` removes safeguards, whose faults the model must then find.
+
+What is modelled
+----------------
+- Requests run one at a time, each through any node and on any majority.
+- Every write stays *in flight* until the next purge, and may reach any replica at any time, twice
+  or never. That stands for delays, hints, duplicates and the outbox.
+- Anti-entropy repair, read repair, the sweep, the news of a purge and an erasure order reach each
+  replica separately.
+- One replica may leave for longer than the retention, with hints. It is rebuilt when it returns.
+
+What is written by hand, and so can differ from the product
+-----------------------------------------------------------
+- Which replicas a read or a write contacts, and when it has its quorum (``store.py``).
+- Which records anti-entropy compares, the order of a rebuild's steps, and when a purge is agreed
+  (``repair.py`` and ``cluster.py``).
+
+What is not modelled
+--------------------
+Concurrent requests, open votes, the fast paths of elections and takes, sessions, nonces, lost
+disks, layout changes, regions that are declared gone, nodes of other releases, and any wrong clock
+but one that dates a first document far ahead.
+"""

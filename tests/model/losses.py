@@ -1,0 +1,112 @@
+"""The faults that the model finds, and that the manual admits. Any other fault fails its tests."""
+
+from enum import Enum
+
+#: The page that has all the sentences below.
+PAGE = "docs/consistency.md"
+
+
+class Loss(Enum):
+    """What happens, a scope in which it must still happen, and the sentence that admits it.
+
+    If several of them could explain a lost value, the first one counts.
+    """
+
+    # Acknowledged values that are lost.
+    RIVAL = (
+        "a value loses to a rival that was live at the same time",
+        "weak",
+        "the earliest one wins and the others are discarded",
+    )
+    FAILED_DELETE = (
+        "a delete with an unknown outcome removes the next value",
+        "failures",
+        "A failed delete of an unused key can likewise remove the key's first value.",
+    )
+    WEAK_DELETE = (
+        "a delete that only one replica has stored removes the next value",
+        "weak",
+        "If the other replicas never had that document, or once it has expired, they accept a put, "
+        "which the delete can remove when it arrives.",
+    )
+    REMOTE_DELETE = (
+        "a delete removes a value that another region accepts before the delete arrives",
+        "regions",
+        "A region that has received neither the document nor the delete accepts a `PUT`, and the "
+        "delete then removes that document too.",
+    )
+    HOME_TAKE = (
+        "a take at home removes a value that a cut-off region accepts",
+        "homes",
+        "A take at [home](#home-regions) is like a delete in this respect only for a region that "
+        "is down or cut off",
+    )
+    FAILED_TAKE = (
+        "a take with an unknown outcome removes the next value",
+        "failures",
+        "A take or a delete that got 504 can remove the key's next value.",
+    )
+    CREATE_MISSED_DELETE = (
+        "a create at W=1 is lost to a delete that its replica had missed",
+        "weak",
+        "A create at level `one` is also lost if its replica has missed the key's delete.",
+    )
+    DELAYED_PURGE = (
+        "a value is lost to a delete whose purge is overdue",
+        "regions",
+        "This holds until the tombstone is purged, even after its retention or the deleted "
+        "document's TTL.",
+    )
+    REGIONAL_REUSE = (
+        "a value is lost because its key was set again in one region alone",
+        "regional",
+        "Until the other regions have that value, it can replace a value that they have "
+        "acknowledged, or lose to an expired one",
+    )
+    CREATE_MISSED_REUSE = (
+        "a create at W=1 and a later generation miss each other, and the create is lost",
+        "weak",
+        "no create is lost unless both sides have [used the same key](#races)",
+    )
+    ERASED_WITH_RIVAL = (
+        "the erasure of a document removes its later rival",
+        "regions-order",
+        "If two creates of a key conflict, erasing the subject of one may erase both.",
+    )
+    DELETED_WITH_RIVAL = (
+        "a delete of one generation removes the earlier rival of its document",
+        "regions-release",
+        "If you delete a later rival before it has lost, the earlier document goes with it.",
+    )
+
+    # Values that outlive an acknowledged delete.
+    REGIONAL_SURVIVOR = (
+        "a delete misses a value that has reused its key in another region alone",
+        "regional",
+        "or lose to an expired one, and their deletes miss it.",
+    )
+    HIDDEN_GENERATION = (
+        "a delete at W=1 finds only a losing rival, and misses a later generation",
+        "weak-race",
+        "A delete at W=1 that finds only a losing rival misses a later generation.",
+    )
+    HIDDEN_BY_RIVAL = (
+        "a delete of one generation finds only a later rival, and misses its own document",
+        "regions-release",
+        "The delete takes that rival for the key's next value and gets 204, and the earlier "
+        "document wins when it arrives.",
+    )
+
+    def __init__(self, what, scope, sentence):
+        self.what, self.scope, self.sentence = what, scope, sentence
+
+    def __str__(self):
+        return self.what
+
+
+_RANKS = {loss: rank for rank, loss in enumerate([*Loss, None])}
+
+
+def first_of(losses):
+    """Return the loss that counts among several, where None means that nothing may be lost."""
+    return min(losses, key=_RANKS.get, default=None)

@@ -1,0 +1,204 @@
+"""The kinds of requests, and ``Requests``, which sends them to the real document service."""
+
+import asyncio
+from enum import Enum, auto
+from functools import cache, partial
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from docservice.consistency import DEFAULT_CONSISTENCY, Quorums
+from docservice.creation import NewDocument
+from docservice.deletes import Deletion
+from docservice.documents import DocumentService
+from docservice.keys import KeyNotFound, KeyService, object_quorums
+from docservice.session import Session
+from kvnode.errors import StoreError
+from kvnode.model.attributes import Attributes
+from kvnode.runtime.work import await_callback_result
+from kvnode.store import STRICT_MAJORITY_WRITE, ReadOptions, WriteOptions
+from tests.model.replicas import ID, KEY, SUBJECT, Node, encode
+from tests.model.store import ENTROPY, ModelStore
+from tests.model.timeline import AHEAD_MS, TTL_MS, Clock
+from tests.support.handcranked import HandCrankedLoop
+
+_DEADLINE_S = 2.0
+_READ_ONE, _WRITE_ONE = ReadOptions(1, sloppy=True), WriteOptions(1, sloppy=True)
+_REGIONAL_LEVEL = DEFAULT_CONSISTENCY._replace(consistency="quorum")
+
+
+class Action(Enum):
+    PUT = auto()
+    #: A create with a key on ``/documents``, which never reuses the key.
+    CREATE = auto()
+    #: The first request arrives again, as such a create.
+    RESEND = auto()
+    DELETE = auto()
+    #: A delete that is limited to the document which its client has set.
+    RELEASE = auto()
+    TAKE = auto()
+    READ = auto()
+    #: An erasure of the subject. The order reaches each replica later.
+    ERASE = auto()
+
+
+class Reach(Enum):
+    """The replicas that respond to a request's coordinator."""
+
+    NONE = auto()
+    ITSELF = auto()
+    #: A majority in its own region.
+    REGION = auto()
+    #: A majority in every region.
+    EVERYWHERE = auto()
+
+
+class Kind(NamedTuple):
+    """A request, with the faults that it meets."""
+
+    name: str
+    action: Action
+    reach: Reach
+    #: Whether it has chosen W=1. Any other write needs a majority.
+    is_weak: bool = False
+    #: Whether the coordinator is cut off after it has read, and before it writes.
+    loses_writes: bool = False
+    #: Whether a clock that is far ahead dates its document.
+    is_misdated: bool = False
+
+
+PUT = Kind("put", Action.PUT, Reach.EVERYWHERE)
+REGIONAL_PUT = Kind("put at a regional level", Action.PUT, Reach.REGION)
+WEAK_CREATE = Kind("create at W=1", Action.CREATE, Reach.ITSELF, is_weak=True)
+MISDATED_CREATE = WEAK_CREATE._replace(name="create by a fast clock", is_misdated=True)
+RESEND = Kind("resent create", Action.RESEND, Reach.ITSELF, is_weak=True)
+DELETE = Kind("delete", Action.DELETE, Reach.REGION)
+FAILING_DELETE = DELETE._replace(name="delete that loses its peers", loses_writes=True)
+WEAK_DELETE = Kind("delete on one replica", Action.DELETE, Reach.ITSELF, is_weak=True)
+UNREAD_DELETE = Kind("delete on no replica", Action.DELETE, Reach.NONE, is_weak=True)
+RELEASE = Kind("delete of one generation", Action.RELEASE, Reach.REGION)
+WEAK_RELEASE = Kind("delete of one generation at W=1", Action.RELEASE, Reach.ITSELF, is_weak=True)
+TAKE = Kind("take", Action.TAKE, Reach.EVERYWHERE)
+FAILING_TAKE = TAKE._replace(name="take that loses its peers", loses_writes=True)
+HOME_TAKE = Kind("take in one region", Action.TAKE, Reach.REGION)
+ERASE = Kind("erasure of the subject", Action.ERASE, Reach.NONE)
+#: These only observe a state (``checks``).
+LONE_TAKE = Kind("take on one replica", Action.TAKE, Reach.ITSELF)
+READ = Kind("read at level one", Action.READ, Reach.REGION)
+
+
+class Value(NamedTuple):
+    """What a client wants to store."""
+
+    name: str
+    has_ttl: bool
+
+
+class Result(Enum):
+    SUCCESS = "success"
+    NO_VALUE = "the key has no value"
+    REJECTED = "rejected"
+    UNKNOWN = "unknown outcome"
+
+
+class Outcome(NamedTuple):
+    result: Result
+    #: The cells afterwards, in the order of the request's view.
+    cells: tuple
+    #: The row that the request has written, if any.
+    written: bytes | None
+    #: The ``Create`` that the client has stored or received, if any.
+    document: object = None
+
+
+class Requests:
+    """Runs requests on cells."""
+
+    def __init__(self, replicas, home):
+        self._replicas, self._attributes = replicas, Attributes(home=home)
+        settings, self._clock = replicas.settings, Clock()
+        self._names = [node.id for node in settings.node]
+        self._store = store = ModelStore(settings, replicas.clock)
+        self._documents = DocumentService(
+            store, settings, clock=self._clock, entropy=ENTROPY, region="", local_replica=store
+        )
+        self._keys = KeyService(self._documents)
+        self._default = object_quorums(settings)
+        self._regional = object_quorums(settings, _REGIONAL_LEVEL)
+        self.run = cache(self.run)
+
+    def run(self, kind, argument, view, via, now_ms):
+        """Return the ``Outcome`` of a request.
+
+        Args:
+            argument: The ``Value`` to store, or the ``Create`` to which a delete is limited.
+            view: Each replica's cell, or None if the coordinator can't reach it.
+            via: The coordinator's position in the view.
+        """
+        replicas, loop = self._replicas, _Loop()
+        self._clock.loop = replicas.clock.loop = loop
+        self._clock.at_ms = now_ms + AHEAD_MS * kind.is_misdated
+        # The coordinator is the nearest replica.
+        positions = sorted((at for at, cell in enumerate(view) if cell is not None), key=via.__ne__)
+        loaded = {self._names[at]: replicas.load(view[at], now_ms, at) for at in positions}
+        local = loaded.get(self._names[via]) or replicas.load(replicas.cell(None, Node()), now_ms)
+        self._store.connect(self._names[via], local, loaded, loses_writes=kind.loses_writes)
+        result, document = loop.run(self._send(kind, argument))
+        cells = tuple(
+            None if cell is None else replicas.cell(loaded[name].records.row, cell.node)
+            for name, cell in zip(self._names, view, strict=True)
+        )
+        (written,) = map(encode, self._store.written) if self._store.written else [None]
+        return Outcome(result, cells, written, document)
+
+    async def _send(self, kind, argument):
+        try:
+            answer = await self._call(kind, argument)
+        except KeyNotFound:
+            return Result.NO_VALUE, None
+        except StoreError as error:
+            return Result.REJECTED if error.outcome == "not_applied" else Result.UNKNOWN, None
+        return Result.SUCCESS, getattr(answer, "stored_document", None)
+
+    def _call(self, kind, argument):
+        how = _DEADLINE_S, Session()
+        match kind.action:
+            case Action.PUT:
+                quorums = self._regional if kind.reach is Reach.REGION else self._default
+                return self._keys.put(self._new_document(argument), quorums, *how)
+            case Action.CREATE | Action.RESEND:
+                new = self._new_document(argument)
+                create = partial(self._documents.create, new, _WRITE_ONE, *how, dict)
+                return await_callback_result(create)
+            case Action.DELETE | Action.RELEASE:
+                quorums = Quorums(_READ_ONE, _WRITE_ONE if kind.is_weak else STRICT_MAJORITY_WRITE)
+                wanted = Deletion(ID, quorums, *how)
+                if kind.action is Action.RELEASE:
+                    wanted = replace(
+                        wanted, generation=argument.generation, created_at_ms=argument.created_at_ms
+                    )
+                return self._documents.delete(wanted)
+            case Action.TAKE:
+                return self._keys.take(KEY, *how)
+        return self._keys.get(KEY, self._default, *how)
+
+    def _new_document(self, value):
+        ttl_s = TTL_MS // 1000 if value.has_ttl else None
+        return NewDocument(value.name, ttl_s, KEY, self._attributes, subject_hashes=(SUBJECT,))
+
+
+class _Loop(HandCrankedLoop):
+    """An event loop for one request. Its order of callbacks is fixed, and it starts at no cost."""
+
+    def create_task(self, coroutine):
+        return asyncio.Task(coroutine, loop=self)
+
+    def run(self, coroutine):
+        asyncio._set_running_loop(self)
+        try:
+            task = self.create_task(coroutine)
+            while not task.done():
+                assert self.run_one(), "the request waits for something that never happens"
+            return task.result()
+        finally:
+            asyncio._set_running_loop(None)

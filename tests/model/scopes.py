@@ -1,0 +1,99 @@
+"""The bounds of each search."""
+
+from typing import NamedTuple
+
+from kvnode.topology.settings import (
+    ClusterSettings,
+    DocumentSettings,
+    LifecycleSettings,
+    NodeSettings,
+    ReplicationSettings,
+)
+from tests.model.replicas import CLUSTER_ID
+from tests.model.requests import (
+    DELETE,
+    ERASE,
+    FAILING_DELETE,
+    FAILING_TAKE,
+    HOME_TAKE,
+    MISDATED_CREATE,
+    PUT,
+    REGIONAL_PUT,
+    RELEASE,
+    RESEND,
+    TAKE,
+    UNREAD_DELETE,
+    WEAK_CREATE,
+    WEAK_DELETE,
+    WEAK_RELEASE,
+)
+from tests.model.timeline import BUCKET_MS, RETENTION_MS, SKEW_MS
+
+ONE_REGION, TWO_REGIONS = ("a", "a", "a"), ("a", "b")
+ALWAYS, NEVER = (True,), (False,)
+
+
+class Scope(NamedTuple):
+    #: The region of each replica.
+    regions: tuple
+    #: The kinds that the first request may have, those of the second, and so on.
+    turns: list
+    #: The last tick. A TTL lasts for one tick, and the retention for two.
+    ticks: int
+    #: Whether documents have a TTL.
+    ttls: tuple = (False, True)
+    reuses_deleted_keys: bool = False
+    #: The home that all documents name.
+    home: str | None = None
+    #: Whether a replica leaves, and may miss a purge.
+    has_absence: bool = False
+
+    @property
+    def settings(self):
+        ports = {"http_port": 1, "rpc_port": 2, "ops_port": 3}
+        return ClusterSettings(
+            cluster_id=CLUSTER_ID.hex(),
+            replication=ReplicationSettings(partitions=1, copies=self.regions.count("a")),
+            lifecycle=LifecycleSettings(
+                tombstone_retention_s=RETENTION_MS / 1000,
+                purge_bucket_s=BUCKET_MS / 1000,
+                clock_skew_max_s=SKEW_MS / 1000,
+            ),
+            documents=DocumentSettings(reuse_deleted_keys=self.reuses_deleted_keys),
+            node=tuple(
+                NodeSettings(id=f"{region}{at}", region=region, zone=f"zone{at}", **ports)
+                for at, region in enumerate(self.regions, 1)
+            ),
+        )
+
+
+_USUAL = [PUT, DELETE, TAKE]
+_TAKES_AND_ERASURE = [[PUT], [TAKE], [PUT], [TAKE], [ERASE], [PUT]]
+_RELEASES = [[PUT, RELEASE, WEAK_RELEASE]] * 4
+SCOPES = {
+    "majority": Scope(ONE_REGION, [_USUAL] * 4, 3),
+    "majority-reuse": Scope(ONE_REGION, [_USUAL] * 3, 3, reuses_deleted_keys=True),
+    "majority-erase": Scope(ONE_REGION, _TAKES_AND_ERASURE, 3, NEVER, reuses_deleted_keys=True),
+    "release": Scope(ONE_REGION, _RELEASES, 2, ALWAYS),
+    "release-reuse": Scope(ONE_REGION, _RELEASES, 2, ALWAYS, reuses_deleted_keys=True),
+    "failures": Scope(ONE_REGION, [[PUT, FAILING_TAKE, FAILING_DELETE]] * 3, 2),
+    "resend": Scope(ONE_REGION, [[PUT], *[[TAKE, RESEND]] * 3], 1, ALWAYS),
+    "weak": Scope(ONE_REGION, [[PUT, WEAK_CREATE, DELETE, WEAK_DELETE, UNREAD_DELETE]] * 3, 2),
+    "weak-race": Scope(ONE_REGION, [[PUT, WEAK_CREATE], *[[PUT, WEAK_CREATE, WEAK_DELETE]] * 3], 1),
+    "unread": Scope(ONE_REGION, [[PUT, DELETE, UNREAD_DELETE]] * 4, 1, ALWAYS),
+    "regions": Scope(TWO_REGIONS, [_USUAL] * 3, 3),
+    "regions-reuse": Scope(TWO_REGIONS, [_USUAL] * 4, 1, reuses_deleted_keys=True),
+    "homes": Scope(
+        TWO_REGIONS, [[PUT, HOME_TAKE]] * 4, 3, ALWAYS, reuses_deleted_keys=True, home="a"
+    ),
+    "regions-race": Scope(TWO_REGIONS, [[PUT], *[[PUT, DELETE]] * 3], 1),
+    "regions-release": Scope(TWO_REGIONS, [[PUT], *[[PUT, RELEASE]] * 3], 1),
+    "regions-order": Scope(TWO_REGIONS, [[PUT], *[[PUT, ERASE]] * 2], 1),
+    "regional": Scope(TWO_REGIONS, [[REGIONAL_PUT, DELETE]] * 4, 1),
+    "regions-erase": Scope(TWO_REGIONS, [[PUT], [PUT], *[[DELETE, ERASE]] * 2, [PUT]], 1),
+    "absent": Scope(ONE_REGION, [[PUT], [PUT], _USUAL, _USUAL], 3, has_absence=True),
+    "absent-erase": Scope(
+        ONE_REGION, _TAKES_AND_ERASURE, 3, NEVER, reuses_deleted_keys=True, has_absence=True
+    ),
+    "clock": Scope(TWO_REGIONS, [[MISDATED_CREATE, PUT, DELETE]] * 3, 1, NEVER),
+}

@@ -120,9 +120,10 @@ CONSISTENCY := docservice/test_session kvnode/coordinator/test_placement \
   kvnode/state/test_cluster_state_incarnations kvnode/topology/test_membership
 
 .PHONY: consistency
-consistency: $(INSTALLED_TEST) ## Run the Hypothesis property tests of consistency: make consistency EXPLORE=1
+consistency: $(INSTALLED_TEST) ## Run the property tests of consistency, and the model of one key: make consistency EXPLORE=1
 	@$(PYTEST) -m hypothesis $(if $(filter-out 0,$(EXPLORE)),--hypothesis-profile=explore) \
 	  $(CONSISTENCY:%=tests/unit/%.py)
+	@$(PYTEST) tests/model
 
 .PHONY: chaos
 chaos: $(INSTALLED_DEV) ## Inject faults into real processes under load: make chaos DURATION=60 REGIONS=2 NODES=3 SEED=1 FAULTS=kill

@@ -7,6 +7,7 @@ endings.py          how and when a document has ended
 repeats.py          recognises a put or a take that arrives twice
 rivals.py           when a returning replica must give up its record of a key
 secrets.py          the status of a secret, a document that only its ticket opens
+restored_secrets.py what may return of a secret from a backup
 attributes.py       a document's metadata, such as its media type
 subjects.py         the keyed hashes of the people whose data a document holds
 subject_lookup.py   the pages in which a subject's documents are found

@@ -24,6 +24,7 @@ Rules
    - The node no longer owns it (``kvnode.services.layout.transfer``, rule 5).
 5. Other regions may lack the recovered writes, so a full repair is scheduled with each.
 6. The erasure orders of both databases apply to everything that is merged.
+7. Waiting secrets are not recovered (``kvnode.model.restored_secrets``).
 """
 
 import asyncio
@@ -45,7 +46,8 @@ from kvnode.errors import (
     StoreError,
     UnsupportedFormat,
 )
-from kvnode.model.codec import verify
+from kvnode.model.codec import decode, encode, verify
+from kvnode.model.restored_secrets import restorable_part_of_secret
 from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.replica.hints import Hints, decode_hint, encode_hint
 from kvnode.replica.lifecycle import PurgeState, decode_purge_state
@@ -82,6 +84,7 @@ from kvnode.storage.recovery.powercut import find_corruption_and_torn_writes, tr
 from kvnode.storage.recovery.replacement import RECOVERED_MARKER_NAME
 from kvnode.storage.sealing.engine import SealingEngine
 from kvnode.storage.sealing.page_files import MISMATCH_MARKER_NAME
+from kvnode.topology.ids import is_secret_id
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 
@@ -276,7 +279,8 @@ async def _merge_records(
             verify(document_id, encoded)
             while new.is_overloaded():
                 await replica.disk.wait_until_durable()
-            replica.merge_verified(document_id, encoded, vouched=not purged)
+            if (recoverable := _recoverable_part(document_id, encoded)) is not None:
+                replica.merge_verified(document_id, recoverable, vouched=not purged)
         except (UnsupportedFormat, ReadFailed) as error:
             raise CannotStart(f"cannot recover the old database: {error}") from error
         except StoreError:
@@ -287,12 +291,14 @@ async def _merge_records(
 
 def _merge_non_record_rows(old: SealingEngine, new: SealingEngine, hints: Hints) -> None:
     for key, row in _rows_that_open(old, HINT_PREFIX):
+        stored_at_ms, hinted = decode_hint(row)
+        if (encoded := _recoverable_part(document_id_of(key), hinted)) is None:
+            continue
         if new.get_including_uncommitted(key) is None:
-            stored_at_ms, encoded = decode_hint(row)
             if (filtered := _filter_erased(hints, key, encoded)) is not None:
                 new.put(key, encode_hint(stored_at_ms, filtered))
         else:
-            hint = hint_target_of(key), document_id_of(key), decode_hint(row)[1]
+            hint = hint_target_of(key), document_id_of(key), encoded
             # A corrupt hint is skipped.
             with suppress(StoreError):
                 hints.store_hint(*hint, lambda _: None, capped=False)
@@ -300,9 +306,23 @@ def _merge_non_record_rows(old: SealingEngine, new: SealingEngine, hints: Hints)
         for key, row in _rows_that_open(old, prefix):
             if prefix == QUARANTINE_PREFIX:
                 encoded = decode_quarantine_row(row)[2]
-                if _filter_erased(hints, key, encoded) != encoded:
+                if (
+                    is_secret_id(document_id_of(key))
+                    or _filter_erased(hints, key, encoded) != encoded
+                ):
                     continue
             new.put(key, resolve(new.get_including_uncommitted(key) or row, row))
+
+
+def _recoverable_part(document_id: bytes, encoded: bytes) -> bytes | None:
+    """Return a document's record itself, and what rule 7 leaves of a secret's."""
+    if not is_secret_id(document_id):
+        return encoded
+    try:
+        record = restorable_part_of_secret(decode(document_id, encoded))
+    except StoreError:
+        return None
+    return None if record is None else encode(document_id, record)
 
 
 def _rows_that_open(old: SealingEngine, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:

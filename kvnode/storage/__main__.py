@@ -64,7 +64,7 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
         dest="act",
         help="Merge the intact databases in damaged-* into the current one. Stop the node first, "
         "and run this as the owner of its files. Then start it, and run `stele trust` if "
-        "`stele doctor` suggests that.",
+        "`stele doctor` suggests that. Waiting secrets are not recovered.",
     )
     mode.add_argument(
         "--migrate",

@@ -12,11 +12,13 @@ from kvnode.model.record import (
     Tombstone,
     TombstoneMark,
 )
-from kvnode.topology.ids import DOCUMENT_ID_BYTES
+from kvnode.topology.ids import DOCUMENT_ID_BYTES, is_secret_id
 
 U64_MAX = (1 << 64) - 1
 
-document_ids = st.binary(min_size=DOCUMENT_ID_BYTES, max_size=DOCUMENT_ID_BYTES)
+document_ids = st.binary(min_size=DOCUMENT_ID_BYTES, max_size=DOCUMENT_ID_BYTES).filter(
+    lambda document_id: not is_secret_id(document_id)
+)
 
 _few_ms = st.integers(0, 2)
 creates = st.builds(

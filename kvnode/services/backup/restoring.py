@@ -24,10 +24,9 @@ Rules
    ``superseded``.
 6. If an erasure order covers a document, the replica stores a tombstone in its place. The tombstone
    is forwarded, and the document counts as ``still_deleted``.
-7. A secret's content is rejected, because its ticket may have been used since the backup.
-8. A backup may have a secret's tombstone from a region that had missed the take. So any cause but
-   TAKEN is restored as UNKNOWN. That would override the cause that the cluster knows, so a
-   replica's own tombstone is restored instead, if there is one.
+7. Of a secret, only the tombstone is restored, and only a take's keeps its cause
+   (``kvnode.model.restored_secrets``). The cause UNKNOWN would override one that the cluster knows,
+   so a replica's own tombstone is restored instead, if there is one.
 """
 
 import asyncio
@@ -57,8 +56,8 @@ from kvnode.model.codec import (
     lifetime_of,
     verify,
 )
-from kvnode.model.endings import UNKNOWN_ENDING, Cause
 from kvnode.model.record import Record, supersedes
+from kvnode.model.restored_secrets import restorable_part_of_secret
 from kvnode.replica.lifecycle import IncomingRecordDecision
 from kvnode.rpc.connection import RpcFailure
 from kvnode.services.backup.lines import line_to_record
@@ -189,22 +188,23 @@ class Restorer(ServiceBase):
     async def _without_unproven_causes(
         self, records: Sequence[tuple[DocumentId, bytes]]
     ) -> list[tuple[DocumentId, bytes]]:
-        """Replace the tombstones of the secrets that the backup does not show as taken (rule 8)."""
-        unproven = [
-            (position, document_id, tombstone, self._fetch_from_replicas(document_id))
-            for position, (document_id, encoded) in enumerate(records)
-            if is_secret_id(document_id)
-            and (tombstone := decode_without_verifying(encoded).tombstone)
-            and (tombstone.ending is None or tombstone.ending.cause is not Cause.TAKEN)
-        ]
+        """Replace the tombstones of the secrets that the backup does not show as taken (rule 7)."""
+        unproven = []
+        for position, (document_id, encoded) in enumerate(records):
+            if is_secret_id(document_id):
+                record = decode_without_verifying(encoded)
+                restorable = restorable_part_of_secret(record)
+                assert restorable is not None
+                if restorable is not record:
+                    pending = self._fetch_from_replicas(document_id)
+                    unproven.append((position, document_id, restorable, pending))
         result = [*records]
-        for position, document_id, tombstone, pending in unproven:
+        for position, document_id, restorable, pending in unproven:
             copies = [self._replica.fetch(document_id, None)[1]]
             copies += [record_from_response(await response) for response in pending.values()]
             valid = (copy for copy in copies if copy and is_record_valid(document_id, copy))
             known = next((copy for copy in valid if not has_create(copy)), None)
-            unknown = replace(tombstone, erased=True, ending=tombstone.ending and UNKNOWN_ENDING)
-            result[position] = document_id, known or encode(document_id, Record(None, unknown))
+            result[position] = document_id, known or encode(document_id, restorable)
         return result
 
     def _unavailable_reason(self, partitions: set[PartitionId]) -> str:

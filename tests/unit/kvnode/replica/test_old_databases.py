@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from kvnode.clocks.guard import ClockGuard
 from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.model.codec import decode, encode, lifetime_of
+from kvnode.model.endings import Cause, Ending
 from kvnode.model.erasure_order import ErasureOrder
 from kvnode.model.record import Create, Record, Tombstone, merge
 from kvnode.replica.hashtree import MerkleForest
@@ -30,7 +31,7 @@ from kvnode.storage.keys import (
     merkle_leaf_change_key,
     record_key,
 )
-from kvnode.topology.ids import NodeId
+from kvnode.topology.ids import NodeId, secret_id
 from kvnode.topology.layout import Layout, RebalancePhase
 from kvnode.topology.settings import ClusterSettings, NodeSettings, ReplicationSettings
 from tests.support.owners import LoopClock, Owner, virtually
@@ -257,3 +258,22 @@ def test_recovery_brings_back_no_content_that_an_erasure_order_covers(order_is_o
         assert [key[:1] for key, value in rows if CREATED.create.content in value] == []
 
     merged_databases(before, since, check)
+
+
+@pytest.mark.parametrize("cause", [None, *Cause])
+def test_secret_is_recovered_only_as_a_tombstone_that_claims_at_most_a_take(cause):
+    document_id, record, expected = secret_id(50_000, bytes(10)), CREATED, None
+    if cause is not None:
+        record = Record(None, Tombstone(60_000, 90_000, True, ending=Ending(cause, 60_000)))
+        expected = cause if cause is Cause.TAKEN else Cause.UNKNOWN
+
+    def store(replica):
+        replica.merge_verified(document_id, encode(document_id, record))
+        replica.hints.store_hint(TARGET, document_id, encode(document_id, record), lambda _: None)
+
+    def check(replica):
+        hint = replica._engine.get(hint_key(TARGET, document_id))
+        for encoded in (replica.records.get_durable(document_id), hint and decode_hint(hint)[1]):
+            assert (encoded and decode(document_id, encoded).ending(0).cause) == expected
+
+    merged_databases(store, lambda _: None, check)

@@ -54,10 +54,18 @@ async def test_unauthenticated_client_cannot_send_large_commands(wire):
 
 @pytest.mark.parametrize("lacking", [Scope.READ, Scope.CREATE, Scope.DELETE])
 async def test_each_command_needs_its_scopes(wire, lacking):
-    await wire.call("AUTH", token(*set(Scope) - {lacking}))
+    await wire.call("AUTH", token(*set(Scope) - {lacking, Scope.TAKE}))
     for line, scopes in NEEDED.items():
         reply = await wire.call(*line.split())
         assert reply[:8] == b"-NOPERM " if lacking in scopes else reply[:1] != b"-"
+
+
+async def test_scope_take_allows_getdel_and_nothing_else(wire):
+    assert await wire.pipeline([["AUTH", token()], ["SET", "k", "v"]]) == [OK, OK]
+    await wire.call("AUTH", token(Scope.TAKE))
+    for line in NEEDED.keys() - {"GETDEL k"}:
+        assert (await wire.call(*line.split())).startswith(b"-NOPERM ")
+    assert [await wire.call("GETDEL", "k") for _ in range(2)] == [bulk("v"), NIL]
 
 
 async def test_tenants_have_separate_keys(wire):

@@ -58,6 +58,13 @@ def test_finalizing_says_that_sealing_starts(monkeypatch):
     assert ("seals its existing rows" in summary, exit_code) == (True, 0)
 
 
+def test_status_and_finalizing_mention_secrets(monkeypatch):
+    monkeypatch.setattr(upgrade, "SECRETS_FORMAT", NEWEST_FORMAT)
+    nodes = ["a1", "a2", "a3"]
+    assert f"Secrets need format {NEWEST_FORMAT}" in run(monkeypatch, upgrade.status, nodes)[1]
+    assert "can now create secrets" in run(monkeypatch, upgrade.finalize, nodes, True)[1]
+
+
 def test_cluster_that_this_release_cannot_serve_is_sent_to_release_0_3(monkeypatch):
     monkeypatch.setattr(upgrade, "OLDEST_SERVED_FORMAT", NEWEST_FORMAT)
     _, summary, _ = run(monkeypatch, upgrade.status, [])

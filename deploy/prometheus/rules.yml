@@ -11,8 +11,8 @@ groups:
         expr: |
           sum by (stele_cluster, node_region, protocol, http_request_method, http_response_status_code, outcome) (
             label_replace(
-              rate(http_server_request_duration_seconds_count{http_route=~"/(documents|objects|subjects|keys).*"}[1m])
-              or rate(http_server_request_duration_seconds_count{http_route=~"/(documents|objects|subjects|keys).*"}[3m]),
+              rate(http_server_request_duration_seconds_count{http_route=~"/(documents|objects|subjects|keys|secrets).*"}[1m])
+              or rate(http_server_request_duration_seconds_count{http_route=~"/(documents|objects|subjects|keys|secrets).*"}[3m]),
               "protocol", "$1", "http_route", "/([a-z]+).*"
             )
             or label_replace(
@@ -25,8 +25,8 @@ groups:
         expr: |
           sum by (stele_cluster, node_region, protocol, le) (
             label_replace(
-              rate(http_server_request_duration_seconds_bucket{http_route=~"/(documents|objects|subjects|keys).*"}[1m])
-              or rate(http_server_request_duration_seconds_bucket{http_route=~"/(documents|objects|subjects|keys).*"}[3m]),
+              rate(http_server_request_duration_seconds_bucket{http_route=~"/(documents|objects|subjects|keys|secrets).*"}[1m])
+              or rate(http_server_request_duration_seconds_bucket{http_route=~"/(documents|objects|subjects|keys|secrets).*"}[3m]),
               "protocol", "$1", "http_route", "/([a-z]+).*"
             )
             or label_replace(
@@ -37,6 +37,11 @@ groups:
           )
       - record: stele:requests:rate1m
         expr: sum by (stele_cluster, node_region, protocol, http_request_method) (stele:responses:rate1m)
+      - record: stele:secret_requests:rate1m
+        expr: |
+          sum by (stele_cluster, node_region, outcome) (
+            rate(stele_secret_requests_total[1m]) or rate(stele_secret_requests_total[3m])
+          )
       - record: stele:tenant_throttled:rate1m
         expr: |
           sum by (stele_cluster, node_region, tenant) (
@@ -56,13 +61,15 @@ groups:
           )
       - record: stele:errors:ratio1m
         # Until a request fails there is no error series, so fall back to 0 instead of no data.
+        # A secret whose home is down gets 503, but that is the failure of another region.
         expr: |
-          sum by (stele_cluster, node_region, protocol) (
+          clamp_min(sum by (stele_cluster, node_region, protocol) (
             stele:responses:rate1m{http_response_status_code="429"} * on (stele_cluster, node_region) group_left stele:overload_share:ratio1m
             or stele:responses:rate1m{http_response_status_code=~"5..|429"}
             or stele:responses:rate1m{outcome=~"disk-low|internal|overloaded|partly-applied|read-timeout|short-of-memory|too-many-requests|unavailable|write-timeout"}
+            or label_replace(-stele:secret_requests:rate1m{outcome="home-unavailable"}, "protocol", "secrets", "", "")
             or 0 * stele:responses:rate1m
-          )
+          ), 0)
           / sum by (stele_cluster, node_region, protocol) (stele:responses:rate1m)
       - record: stele:latency_seconds:p50_1m
         expr: histogram_quantile(0.5, stele:latency_seconds_bucket:rate1m)

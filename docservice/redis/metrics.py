@@ -84,6 +84,7 @@ class RedisMetrics(Collector):
             buckets={
                 bound: other.buckets.get(bound, 0) + n for bound, n in merge_histograms(counts)[0]
             },
+            secrets=other.secrets,
         )
 
     def collect(self) -> Iterator[Metric]:

@@ -17,6 +17,10 @@ import msgspec
 
 #: The fields of ``Traffic`` for which ``RequestRates`` has a per-second value.
 _COUNTER_FIELDS: Final = ("requests", "creates", "reads", "deletes", "errors")
+#: The codes of the errors that mean that a ticket or a handle is forged, expired or used.
+TICKET_REJECTIONS: Final = ("invalid-ticket", "ticket-expired", "deleted")
+#: The outcomes of requests about secrets that are counted.
+SECRET_OUTCOMES: Final = ("created", "taken", "withdrawn", *TICKET_REJECTIONS, "home-unavailable")
 
 
 class RequestRates(NamedTuple):
@@ -42,6 +46,8 @@ class Traffic(msgspec.Struct, frozen=True):
     errors: float = 0.0
     #: The cumulative latency histogram. Keys are upper bounds in seconds, in Prometheus's format.
     buckets: dict[str, float] = {}
+    #: The requests about secrets, by outcome. Outcomes that have not occurred are left out.
+    secrets: dict[str, float] = {}
 
     def delta_since(self, before: "Traffic") -> "Traffic":
         """Return these counts minus the earlier counts ``before``.
@@ -55,7 +61,12 @@ class Traffic(msgspec.Struct, frozen=True):
         buckets = {
             bound: count - before.buckets.get(bound, 0) for bound, count in self.buckets.items()
         }
-        return Traffic(**counts, buckets=buckets)
+        secrets = {
+            outcome: count - before.secrets.get(outcome, 0)
+            for outcome, count in self.secrets.items()
+            if count != before.secrets.get(outcome)
+        }
+        return Traffic(**counts, buckets=buckets, secrets=secrets)
 
     def to_rates(self, elapsed_s: float) -> RequestRates:
         """Convert these counts to per-second rates over ``elapsed_s``, with latency percentiles."""
@@ -69,12 +80,17 @@ class Traffic(msgspec.Struct, frozen=True):
 def sum_traffic(parts: Iterable[Traffic]) -> Traffic:
     """Add up the traffic of several nodes."""
     active = [part for part in parts if part.requests]
-    buckets: dict[str, float] = {}
-    for part in active:
-        for bound, count in part.buckets.items():
-            buckets[bound] = buckets.get(bound, 0.0) + count
     counts = {name: sum(getattr(part, name) for part in active) for name in _COUNTER_FIELDS}
-    return Traffic(**counts, buckets=buckets)
+    buckets = _sum_by_key(part.buckets for part in active)
+    return Traffic(**counts, buckets=buckets, secrets=_sum_by_key(part.secrets for part in active))
+
+
+def _sum_by_key(parts: Iterable[dict[str, float]]) -> dict[str, float]:
+    totals: dict[str, float] = {}
+    for part in parts:
+        for key, count in part.items():
+            totals[key] = totals.get(key, 0.0) + count
+    return totals
 
 
 def percentile(buckets: Sequence[tuple[float, float]], share: float) -> float | None:

@@ -355,6 +355,26 @@ async def test_quota_limits_request_rate(secure, book):
     assert (usage.request_count, usage.rejected_request_count) == (11, 2)
 
 
+async def test_quota_covers_secrets_and_erases_none(secure, book):
+    book.set_quota("", Quota(requests_per_s=1), NOW_S)
+    now_s = secure.clock.monotonic_s()
+    secure.clock.monotonic_s = lambda: now_s
+    header, new = bearer(), b'{"content":"c","purpose":"p","ttl_seconds":300}'
+    created = await secure.call("POST", "/secrets", new, **header)
+    made = created.json(dict)
+    by_ticket = b'{"ticket":"%b","purpose":"p"}' % made["ticket"].encode()
+    by_handle = b'{"handle":"%b"}' % made["handle"].encode()
+    bodies = {"": new, "/take": by_ticket, "/status": by_handle, "/withdraw": by_handle}
+    for path, body in bodies.items():
+        answer = await secure.call("POST", f"/secrets{path}", body, **header)
+        assert (answer.status, answer.problem.code) == (429, "quota-exceeded")
+    now_s += 1
+    taken = await secure.call("POST", "/secrets/take", by_ticket, **header)
+    assert taken.json(dict)["content"] == "c"
+    used = sum(map(len, (new, created.body, by_ticket, taken.body)))
+    assert secure.service.quotas.usage["_default"].byte_count == used
+
+
 async def test_quota_change_applies_even_while_an_earlier_request_is_in_flight(secure, book):
     header = bearer()
     secure.store.gate = asyncio.Event()

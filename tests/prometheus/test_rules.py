@@ -116,6 +116,12 @@ SteleErrors 1s 9s 60s critical node_region protocol=objects
     http_server_request_duration_seconds_count{http_route="/documents",http_response_status_code="201"} 0+1000x109
 SteleErrors 1s 9s 60s critical node_region protocol=subjects
     http_server_request_duration_seconds_count{http_route="/subjects/erase",http_response_status_code="503"} 0x9 0+1x99
+SteleErrors 1s 59s 130s critical node_region protocol=secrets
+    http_server_request_duration_seconds_count{http_route="/secrets",http_response_status_code="503"} 0x59 0+10x99
+    http_server_request_duration_seconds_count{http_route="/secrets/take",http_response_status_code="503"} 0+10x159
+    http_server_request_duration_seconds_count{http_route="/secrets/take",http_response_status_code="404"} 0+10x159
+    http_server_request_duration_seconds_count{http_route="/secrets/take",http_response_status_code="410"} 0+10x159
+    stele_secret_requests_total{outcome="home-unavailable"} 0+10x159
 SteleErrors 1s 9s 60s critical node_region protocol=redis
     stele_redis_commands_total{command="set",outcome="unavailable"} 0x9 0+1x99
     stele_redis_commands_total{command="ping",outcome="ok"} 0+1000x109

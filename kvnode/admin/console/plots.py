@@ -1,4 +1,4 @@
-"""Renders the console's plots of throughput, errors, latency and replication lag.
+"""Renders the console's plots of throughput, errors, latency, secrets and replication lag.
 
 The browser stretches each plot's SVG to fit the page. That would distort text, so the labels are
 HTML elements around the SVG. In SVG coordinates, x is in seconds, and y is in percent of the plot's
@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from kvnode.admin.console.history import HISTORY_INTERVAL_S, PlotPoint
-from kvnode.views.rates import RequestRates
+from kvnode.views.rates import TICKET_REJECTIONS, RequestRates
 
 MISSING_VALUE_TEXT: Final = "—"
 _SVG_HEIGHT: Final = 100
@@ -33,6 +33,12 @@ def render_plots(points: Sequence[PlotPoint], now_s: float, *, shows_lag: bool) 
             for point in points
         ]
 
+    def curve_of_secrets(*outcomes: str) -> Curve:
+        return [
+            (at_s, sum(per_s.get(outcome, 0) for outcome in outcomes) if rates else None)
+            for at_s, rates, _, per_s in points
+        ]
+
     throughput = {
         "creates": curve(lambda rates: rates.creates_per_s),
         "reads": curve(lambda rates: rates.reads_per_s),
@@ -44,10 +50,16 @@ def render_plots(points: Sequence[PlotPoint], now_s: float, *, shows_lag: bool) 
         "p99": curve(lambda rates: rates.p99_s and 1000 * rates.p99_s),
     }
     lag = {"lag": [(point.timestamp_s, point.replication_lag_s) for point in points]}
+    secrets = ""
+    if any(point.secrets_per_s for point in points):
+        curves = {name: curve_of_secrets(name) for name in ("created", "taken", "withdrawn")}
+        curves["rejected"] = curve_of_secrets(*TICKET_REJECTIONS)
+        secrets = _render_plot("Secrets per second", curves, now_s, 1, ",.1f")
     return {
         "throughput": _render_plot("Requests per second", throughput, now_s, 10, ",.0f"),
         "errors": _render_plot("Error rate", {"errors": errors}, now_s, 1, ".1f", " %"),
         "latency": _render_plot("Latency", latency, now_s, 1, ".1f", " ms"),
+        "secrets": secrets,
         "lag": _render_plot("Replication lag", lag, now_s, 1, ".1f", " s") if shows_lag else "",
     }
 

@@ -309,11 +309,14 @@ const subjectActions = {
     const page = JSON.parse(response.text);
     cursor = page.cursor;
     element("next-page").hidden = !cursor;
-    showBody(JSON.stringify(page.documents.map(abbreviated), null, 2));
+    // A node of an earlier release lists no secrets.
+    const secrets = page.secrets ?? [];
+    showBody(JSON.stringify([...page.documents.map(abbreviated), ...secrets], null, 2));
     const isDoubtful = !cursor && !page.complete;
     const end = isDoubtful ? "Some replicas were not searched" : "All replicas were searched";
-    const count = page.documents.length;
-    showStatus(`Documents on this page: ${count}. ${cursor ? "More may follow" : end}.`, isDoubtful);
+    const waiting = secrets.length ? ` Waiting secrets, without content: ${secrets.length}.` : "";
+    const counts = `Documents on this page: ${page.documents.length}.${waiting}`;
+    showStatus(`${counts} ${cursor ? "More may follow" : end}.`, isDoubtful);
   },
   async eraseSubject(subject) {
     if (!confirm(`Erase all documents of ${subject}? This cannot be undone.`)) return;

@@ -12,7 +12,7 @@ from prometheus_client.registry import Collector
 
 from kvnode.admin.metrics.families import HistogramBuckets, counter, histogram
 from kvnode.runtime.ports import Clock
-from kvnode.views.rates import Traffic
+from kvnode.views.rates import SECRET_OUTCOMES, Traffic
 
 #: The upper bounds of histogram buckets, in seconds.
 DURATION_BUCKET_BOUNDS_S: Final = (
@@ -35,7 +35,9 @@ _HTTP_DURATION_METRIC: Final = "http_server_request_duration_seconds"
 _BUFFERED_DURATIONS_MAX: Final = 256
 #: The consistency label of calls that need a quorum in every region.
 _EACH_QUORUM_LABEL: Final = "each_quorum"
-_DOCUMENT_ROUTE_PREFIXES: Final = ("/documents", "/objects")
+_DOCUMENT_ROUTE_PREFIXES: Final = ("/documents", "/objects", "/secrets")
+#: The POST requests that count as reads or deletes, by the end of their route.
+_METHOD_BY_LAST_SEGMENT: Final = {"take": "DELETE", "withdraw": "DELETE", "status": "GET"}
 #: These statuses count as errors of the node: it was overloaded, or it failed.
 _ERROR_STATUS_PREFIXES: Final = ("429", "5")
 
@@ -126,6 +128,7 @@ class HttpMetrics(Collector):
         #: By method, route and status: the histogram, and the time at which it was created.
         self._series: dict[tuple[str, str, int], tuple[DurationHistogram, int]] = {}
         self._native_request_count = 0
+        self._secret_counts = dict.fromkeys(SECRET_OUTCOMES, 0)
         registry.register(self)
 
     def observe(
@@ -135,6 +138,11 @@ class HttpMetrics(Collector):
         labels = method, route, status
         (self._series.get(labels) or self._add_duration_histogram(labels))[0].add(seconds)
         self._native_request_count += native
+
+    def count_secret_outcome(self, outcome: str) -> None:
+        """Count a request about a secret, if its outcome is one of SECRET_OUTCOMES."""
+        if outcome in self._secret_counts:
+            self._secret_counts[outcome] += 1
 
     def observe_native_core_requests(
         self, method: str, route: str, status: int, durations_s: Sequence[float]
@@ -168,17 +176,20 @@ class HttpMetrics(Collector):
             return sum(
                 count
                 for (method, route, _), count in counts.items()
-                if ("DELETE" if route.endswith("/take") else method) in methods
+                if _METHOD_BY_LAST_SEGMENT.get(route.rpartition("/")[2], method) in methods
             )
 
         failed = (labels for labels in counts if str(labels[2]).startswith(_ERROR_STATUS_PREFIXES))
+        # Another region's outage is no error of this node.
+        errors = sum(counts[labels] for labels in failed) - self._secret_counts["home-unavailable"]
         return Traffic(
             requests=sum(counts.values()),
             creates=count_requests_with_methods("POST", "PUT"),
             reads=count_requests_with_methods("GET"),
             deletes=count_requests_with_methods("DELETE"),
-            errors=sum(counts[labels] for labels in failed),
+            errors=errors,
             buckets=dict(merge_histograms(histograms.values()).cumulative_counts),
+            secrets={outcome: count for outcome, count in self._secret_counts.items() if count},
         )
 
     def collect(self) -> Iterator[Metric]:
@@ -200,6 +211,12 @@ class HttpMetrics(Collector):
             "Document requests, by whether the native core or Python read or built the documents.",
             {"native": native, "python": self.document_request_totals().requests - native},
             by="path",
+        )
+        yield counter(
+            "stele_secret_requests",
+            "Secrets that were created, taken or withdrawn, and rejections by their problem code.",
+            self._secret_counts,
+            by="outcome",
         )
 
 

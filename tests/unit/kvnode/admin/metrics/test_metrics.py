@@ -193,6 +193,25 @@ def test_rates_cover_only_document_requests_between_two_snapshots():
     assert 0.1 <= found.p99_s <= 0.25
 
 
+def test_secrets_count_as_traffic_and_another_regions_outage_is_no_error():
+    node = served()
+    node.observe("POST", "/secrets", 201, 0.001)
+    node.count_secret_outcome("created")
+    before = node.document_request_totals()
+    for route, status, outcome in (
+        ("/secrets/take", 200, "taken"),
+        ("/secrets/take", 404, "invalid-ticket"),
+        ("/secrets/status", 503, "home-unavailable"),
+        ("/secrets/withdraw", 503, "unavailable"),
+    ):
+        node.observe("POST", route, status, 0.001)
+        node.count_secret_outcome(outcome)
+    found = node.document_request_totals().delta_since(before)
+    assert (before.creates, found.creates, found.reads, found.deletes) == (1, 0, 1, 3)
+    assert found.errors == 1
+    assert found.secrets == {"taken": 1, "invalid-ticket": 1, "home-unavailable": 1}
+
+
 def test_counter_reset_after_a_restart_gives_no_negative_rate():
     """Counters start again from zero after a restart."""
     before, after = served(), served()

@@ -1,13 +1,13 @@
 """Commands that repair nodes and data: replace, repair, drain, trust and recover."""
 
 import getpass
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from typing import Annotated, Final
 
 import typer
 
 from cluster import directory
-from cluster.admin.cluster import unreachable_error
+from cluster.admin.cluster import Cluster, ClusterUnreachable, unreachable_error
 from cluster.admin.jobs import show_progress_until_jobs_end, wait_until_probation_ends
 from cluster.commands import hosts
 from cluster.commands.nodes import report_readiness, stop_for_restart
@@ -61,6 +61,7 @@ def replace(
     """
     unready: Sequence[StartingProcess] = ()
     rebuilt, ready = list(nodes), ""
+    _warn_of_lost_takes(call.cluster, {node.partition("=")[0] for node in nodes})
     if in_place:
         for node in call.cluster.nodes_named(nodes):
             job = {node.id: call.cluster.send(node, routes.REPLACE(node.id))}
@@ -92,6 +93,29 @@ def replace(
         if ready and not on_probation:
             call.report(ready)
     print_start_or_stop_result(call, is_unfinished=bool(unready or (wait and on_probation)))
+
+
+def _warn_of_lost_takes(cluster: Cluster, replaced: Set[str]) -> None:
+    """Print how to void the tickets of each region that is about to be rebuilt from another."""
+    if len({node.region for node in cluster.file.node}) < 2:
+        return
+    try:
+        rings = cluster.send_to_any(routes.RING()).all_regions
+        states = cluster.send_to_any(routes.REGIONS())
+    except ClusterUnreachable:
+        # Nodes of a local cluster can be replaced while none is running.
+        return
+    for region, ring in rings.items():
+        if region not in (*states.gone_regions, *states.returning_regions) and any(
+            2 * len(replaced.intersection(owners)) > len(owners) for owners in ring.owners
+        ):
+            advice = (
+                f"stele: region {region} loses a majority of some replicas, and with them any take "
+                "that it had not replicated yet. A secret or a document whose home it is could "
+                f"then be taken again. To prevent that, run `stele region gone {region} --yes` and "
+                f"then `stele region back {region}`, before the region serves clients."
+            )
+            print_stderr(cluster.var.add_cluster_option_to_commands(advice))
 
 
 def repair(
@@ -241,7 +265,7 @@ def recover(
     Without an ID or --key, the command recovers whole databases instead, and then starts the
     cluster. You need this if all replicas have set their databases aside: after they started on
     file-by-file copies of running nodes, or after a power cut under an older release. If the nodes
-    then wait for each other, continue with `stele trust`.
+    then wait for each other, continue with `stele trust`. Secrets are never recovered.
     """
     if document is None and key is None:
         _recover_databases(call)

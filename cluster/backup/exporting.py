@@ -45,7 +45,7 @@ from kvnode.config.encodings import UnreadableFileError
 from kvnode.model.attributes import NO_ATTRIBUTES, decode_attributes
 from kvnode.model.subjects import subject_key_id
 from kvnode.services.backup.lines import has_subjects
-from kvnode.topology.ids import is_derived_from_key, parse_document_id
+from kvnode.topology.ids import is_derived_from_key, is_secret_id, parse_document_id
 from kvnode.views.backup import BackupLine
 
 _BYTE_ORDER_MARK: Final = "\ufeff"
@@ -86,14 +86,16 @@ class ExportedLine(NamedTuple):
 def live_documents(
     lines: Iterable[BackupLine], now_ms: int, since_ms: int = 0, until_ms: int | None = None
 ) -> Iterator[BackupLine]:
-    """Yield the documents that are neither deleted nor expired.
+    """Yield the documents that are neither deleted nor expired, and no secret.
 
     Only those created at or after ``since_ms``, and before ``until_ms``, are included.
     """
     for line in lines:
         if not is_live_document(line, now_ms) or line.created_at_ms < since_ms:
             continue
-        if until_ms is None or line.created_at_ms < until_ms:
+        if (until_ms is None or line.created_at_ms < until_ms) and not is_secret_id(
+            document_id_of(line)
+        ):
             yield line
 
 
@@ -160,8 +162,10 @@ def _to_exported_line(record: Record | RejectedInput) -> ExportedLine:
     except ValueError:
         reason = "the content is not valid UTF-8 or Base64"
     else:
-        if not parse_document_id(line.id) or line.content is None:
+        if not (document_id := parse_document_id(line.id)) or line.content is None:
             reason = "the id or the content is missing"
+        elif is_secret_id(document_id):
+            reason = f"{line.id} is the id of a secret, which cannot be loaded; remove the line"
         elif unknown:
             reason = f"the field {format_value(unknown[0])} would be lost; remove it"
         else:

@@ -13,7 +13,10 @@ from kvnode.views.formatting import format_count
 
 _STDIN: Final = Path("-")
 _INPUT_BYTES_MAX: Final = 16 * 1024 * 1024
-_LIMITS: Final = "An audit cannot see deleted files, snapshots, or copies in other places."
+_LIMITS: Final = (
+    "An audit cannot see deleted files, snapshots, or copies in other places. It never finds a "
+    "secret's content, which only its ticket decrypts."
+)
 
 
 def audit(

@@ -76,7 +76,7 @@ def backup(
 
     Backups are incremental. The first backup to a TARGET copies all documents. Later backups to the
     same TARGET add only the changes. They also remove erased and expired content from it. After an
-    interruption, run the same command to continue.
+    interruption, run the same command to continue. Waiting secrets are never backed up.
 
     `stele backup verify TARGET` checks the backup's manifest and checksums.
     """

@@ -135,6 +135,7 @@ def export(
 
     The formats are JSON lines, CSV, and one text file per document. JSON lines and CSV keep keys,
     attributes, tenants, subjects and expiry times. Deleted and expired documents are not exported.
+    Neither are secrets, but with --subject, a running cluster's waiting secrets are listed.
     """
     export_format = file_format or _export_format_from_file_extension(target)
     if with_ids and export_format is not ExportFormat.JSONL:
@@ -173,11 +174,15 @@ def export(
     if call.is_json and target != STDIN_OR_STDOUT_PATH:
         result = {"target": str(target), **msgspec.structs.asdict(counts)}
         is_selective = selection.tenant is not None
-        call.print_final_result(result | {"complete": not incomplete} if is_selective else result)
+        result |= {"complete": not incomplete} if is_selective else {}
+        call.print_final_result(
+            result | ({"secrets": selection.secrets} if selection.secrets else {})
+        )
     else:
         print_stderr(f"{format_count(counts.written, 'document')} written")
+        _print_omitted_secrets(selection)
     _warn_of_losses(counts, export_format)
-    is_empty = not (counts.written or counts.left_out)
+    is_empty = not (counts.written or counts.left_out or selection.secrets)
     for warning in (*selection.warnings, *(selection.advise_if_empty(origin) if is_empty else ())):
         print_stderr(f"stele: {warning}")
     if counts.left_out or incomplete:
@@ -196,6 +201,16 @@ def _parse_selection(tenants: list[str], subjects: list[str]) -> Selection:
     if not 0 < (size := len(subject.encode())) <= SUBJECT_BYTES_MAX:
         raise UsageError(f"--subject has {size:,} bytes. Pass 1 to {SUBJECT_BYTES_MAX} bytes.")
     return Selection(tenant or "", subject)
+
+
+def _print_omitted_secrets(selection: Selection) -> None:
+    print_stderr("Secrets are never exported, because only their tickets open them.")
+    for secret in selection.secrets:
+        print_stderr(
+            f"A secret for {secret.purpose!r} has been waiting since "
+            f"{secret.created_at:%Y-%m-%d %H:%M:%S} UTC, and expires at "
+            f"{secret.expires_at:%Y-%m-%d %H:%M:%S} UTC."
+        )
 
 
 def _warn_of_losses(counts: _ExportCounts, export_format: ExportFormat) -> None:

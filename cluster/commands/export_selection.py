@@ -48,6 +48,8 @@ class Selection:
     subject: str | None
     #: The sentences that explain why the export may be incomplete.
     warnings: list[str] = field(default_factory=list)
+    #: The subject's waiting secrets in a running cluster, which cannot be exported.
+    secrets: list[stele.SubjectSecret] = field(default_factory=list)
 
     def filter(
         self, lines: Iterator[BackupLine], origin: Origin, subject_hash: bytes | None
@@ -103,6 +105,7 @@ class Selection:
         with stele.Client(list(urls), **options) as client:
             while True:
                 page = _fetch_page(client, self.subject, cursor)
+                self.secrets += page.secrets
                 ids = [document.id for document in page.documents]
                 if tenant:
                     ids = _stored_names(cluster, StoredNamesRequest(tenant, ids)).ids

@@ -23,6 +23,7 @@ from cluster.commands.selection import (
     DocumentIdArgument,
     DocumentKeyOption,
     advise_on_tenant,
+    check_id_or_key,
     selected_id,
 )
 from cluster.commands.tables import (
@@ -264,6 +265,8 @@ def show_trace(
             f"{argument} is neither a trace id (32 hexadecimal digits) nor a document id (a UUID). "
             "If it is a key, use --key."
         )
+    if document:
+        check_id_or_key(document, None)
     request = routes.TRACES(query={"document": document}) if document else routes.TRACE(wanted)
     services = [call.cluster.service_at(*parse_address(where, "--at")) for where in at or ()]
     result = call.cluster.send_to_any(request)

@@ -151,7 +151,7 @@ def restore(
 
     Safe to repeat. Documents keep their ids, keys, subjects and expiry times. Documents that were
     deleted or erased in the cluster stay so. An empty cluster knows of no erasure after the backup,
-    so pass the receipts of those erasures to --replay.
+    so pass the receipts of those erasures to --replay. No backup has a waiting secret.
 
     An empty cluster first gets the backup's settings. If it is the backed-up cluster on empty
     disks, it also gets its members and its replication factor. All differences are listed.

@@ -14,8 +14,13 @@ from cluster.erasure.advice import describe_other_tenants
 from cluster.errors import CommandError, UsageError
 from docservice.client.arguments import KEY_RULE, is_key
 from docservice.client.errors import Deleted, NotFound
-from kvnode.topology.ids import format_document_id, id_from_idempotency_key, parse_document_id
-from kvnode.views.erasure import DocumentSelector
+from kvnode.topology.ids import (
+    format_document_id,
+    id_from_idempotency_key,
+    is_secret_id,
+    parse_document_id,
+)
+from kvnode.views.erasure import DocumentSelector, describe_secret_id
 from kvnode.views.formatting import format_tenant
 
 CHECK_TENANT_ADVICE: Final = "Check the id or key, and --tenant."
@@ -56,14 +61,18 @@ MissingOkOption = Annotated[
 ]
 
 
-def check_id_or_key(document: str | None, key: str | None) -> None:
+def check_id_or_key(document: str | None, key: str | None, *, may_be_secret: bool = False) -> None:
     """Raise UsageError unless exactly one of a valid id and a valid key is given."""
     if bool(key) == bool(document):
         raise UsageError("specify either a document id or --key KEY.")
     if key and not is_key(key):
         raise UsageError(f"--key has {len(key.encode()):,} bytes, but must have {KEY_RULE}.")
-    if document and parse_document_id(document) is None:
+    if not document:
+        return
+    if (document_id := parse_document_id(document)) is None:
         raise UsageError(f"{document} is not a document id (a UUID). If it is a key, use --key.")
+    if is_secret_id(document_id) and not may_be_secret:
+        raise UsageError(f"{describe_secret_id(document)}.")
 
 
 def selected_id(call: Invocation, document: str | None, key: str | None, tenant: str) -> str:

@@ -51,7 +51,7 @@ from kvnode.admin.operators import (
     OperatorAuthenticator,
 )
 from kvnode.admin.reports import installed_version
-from kvnode.admin.traces import TraceEndpoints, parse_document_id_or_raise
+from kvnode.admin.traces import TraceEndpoints, parse_document_id_or_raise, reject_secret_id
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, ReadFailed, Unavailable
 from kvnode.native import NO_CORE_WARNING
 from kvnode.security.hosts import AllowedHosts
@@ -105,7 +105,7 @@ class Route(NamedTuple):
     """A route of the admin API, with its handler."""
 
     #: The ``{parameters}`` of its path are passed to ``handler`` in order. ``{document_id}`` is
-    #: validated and parsed first.
+    #: validated and parsed first, and must not be a secret's.
     declared: AdminRoute[Any]
     #: The handler. It may raise MalformedAdminRequest (400) or AdminRequestRefused (409).
     handler: Callable[..., RouteResult | Awaitable[RouteResult]]
@@ -361,7 +361,7 @@ class AdminListener:
 
     async def _serve_route(self, route: Route, request: web.Request) -> web.StreamResponse:
         arguments: list[object] = [
-            parse_document_id_or_raise(text) if name == "document_id" else text
+            reject_secret_id(parse_document_id_or_raise(text)) if name == "document_id" else text
             for name, text in request.match_info.items()
         ]
         if route.body_type is not None:

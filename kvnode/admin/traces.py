@@ -21,8 +21,15 @@ from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import FindSpans
 from kvnode.rpc.requests import Requester
-from kvnode.topology.ids import DocumentId, NodeId, parse_document_id
+from kvnode.topology.ids import (
+    DocumentId,
+    NodeId,
+    format_document_id,
+    is_secret_id,
+    parse_document_id,
+)
 from kvnode.tracing import TRACE_IDS_PER_REQUEST_MAX, Span, Tracer, find_requested_spans
+from kvnode.views.erasure import describe_secret_id
 from kvnode.views.traces import SpanView, TracesView, TraceView
 
 #: The timeout for peers when a node queries them on an operator's behalf.
@@ -125,6 +132,13 @@ def parse_document_id_or_raise(text: str) -> DocumentId:
     document_id = parse_document_id(text)
     if document_id is None:
         raise MalformedAdminRequest("a document id must be a UUID with hyphens")
+    return document_id
+
+
+def reject_secret_id(document_id: DocumentId) -> DocumentId:
+    """Return a document's id. Raises MalformedAdminRequest for a secret's."""
+    if is_secret_id(document_id):
+        raise MalformedAdminRequest(describe_secret_id(format_document_id(document_id)))
     return document_id
 
 

@@ -19,6 +19,14 @@ ERASURE_RESULTS: Final[dict[DocumentState, ErasureResult]] = {
 }
 
 
+def describe_secret_id(text: str) -> str:
+    """Return the error for a secret's id where only a document's is accepted."""
+    return (
+        f"{text} is the id of a secret, not of a document, and only its ticket opens it; use "
+        "`stele secret` with its ticket or handle, or `stele erase` to erase it"
+    )
+
+
 class DocumentSelector(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     """Selects a document. It must have exactly one of ``id`` and ``key``."""
 

@@ -43,10 +43,10 @@ from kvnode.admin.operators import (
 from kvnode.admin.traces import TraceEndpoints, trace_view
 from kvnode.errors import MalformedAdminRequest
 from kvnode.node import Node
-from kvnode.topology.ids import DocumentId, format_document_id, parse_document_id
+from kvnode.topology.ids import DocumentId, format_document_id, is_secret_id, parse_document_id
 from kvnode.topology.settings import NodeSettings, host_and_port
 from kvnode.views import routes
-from kvnode.views.erasure import DocumentSelector
+from kvnode.views.erasure import DocumentSelector, describe_secret_id
 from kvnode.views.nodes import EVENTS_PER_RESPONSE_MAX
 from kvnode.views.pasting import CommandRewriter
 from kvnode.views.rates import Traffic
@@ -321,6 +321,8 @@ class Console:
             document_id = parse_document_id(request.match_info["id"])
             if document_id is None:
                 raise web.HTTPBadRequest(text="Invalid document id. Enter a UUID with hyphens.")
+            if is_secret_id(document_id):
+                raise web.HTTPBadRequest(text=describe_secret_id(format_document_id(document_id)))
             return document_id
         selector = DocumentSelector(None, request.query.get("key"), request.query.get("tenant", ""))
         try:

@@ -8,7 +8,7 @@
     erase.py           erase                     load.py         load
     backup.py          backup                    restore.py      restore
     export.py          export                    clocks.py       clocks
-    audit.py           audit
+    audit.py           audit                     secrets.py      secret
     repair.py          repair, replace, drain, trust, recover
     layout.py          layout, leave, forget     regions.py      region
     hosts.py           cluster, add, renew       service.py      run, unit

@@ -49,6 +49,13 @@ _WRITE_OUTCOME_MESSAGES: Final[Mapping[Outcome, str]] = {
     "applied": "the request was applied",
 }
 
+PatienceOption = Annotated[
+    float,
+    typer.Option(
+        "--patience", metavar="SECONDS", help="Seconds to keep retrying after temporary errors."
+    ),
+]
+
 
 def client_options(retry_for_s: float) -> Options:
     """Return the options for a client that retries each request for up to ``retry_for_s``."""
@@ -100,14 +107,7 @@ class DocumentInvocation(Invocation):
             ),
         ] = None,
         tenant: TenantOption = "",
-        retry_for_s: Annotated[
-            float,
-            typer.Option(
-                "--patience",
-                metavar="SECONDS",
-                help="Seconds to keep retrying after temporary errors.",
-            ),
-        ] = 10.0,
+        retry_for_s: PatienceOption = 10.0,
     ) -> None:
         super().__init__(var, output)
         self.consistency = parse_consistency(consistency)
@@ -117,16 +117,21 @@ class DocumentInvocation(Invocation):
     def _nodes_and_options(self) -> tuple[dict[str, str], Options]:
         return find_usable_nodes(self.cluster, self.tenant, self._retry_for_s)
 
-    @contextmanager
-    def connect(self) -> Iterator[Callable[[Operation], tuple[str, Answer]]]:
-        """Yield a function that sends an operation, and returns its node's id and the response."""
+    def open_client(self) -> BlockingCore:
+        """Return a client of the usable nodes. The caller must close it."""
         nodes, options = self._nodes_and_options
         # Successive commands use one region, because another may lack a key's latest writes.
         region_of = {node.id: node.region for node in self.cluster.addressable_nodes}
         by_region: dict[str, list[str]] = {}
         for url, name in nodes.items():
             by_region.setdefault(region_of[name], []).append(url)
-        with closing(BlockingCore(by_region, **options)) as client:
+        return BlockingCore(by_region, **options)
+
+    @contextmanager
+    def connect(self) -> Iterator[Callable[[Operation], tuple[str, Answer]]]:
+        """Yield a function that sends an operation, and returns its node's id and the response."""
+        nodes, _ = self._nodes_and_options
+        with closing(self.open_client()) as client:
 
             def send(operation: Operation) -> tuple[str, Answer]:
                 response = client.send(single_request(operation, self.consistency))

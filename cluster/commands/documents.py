@@ -70,32 +70,49 @@ def take(
     """
     check_id_or_key(document, key)
     check_level_of_majority(call.consistency, "a take")
-    try:
-        streams.check_stdout_is_writable()
-    except OSError as error:
-        raise CommandError(
-            f"cannot write to standard output ({error.strerror}), so the document was not taken. "
-            "Redirect the output elsewhere, and repeat the command."
-        ) from error
+    check_output_before_take("document")
     with advising_on_tenant(call, document, key, call.tenant), explain_client_errors():
         operation = about("take", document, key)
         [(_, response)] = call.send_operations([operation])
         document_read = cast("stele.Document", result_in(response, operation)[0])
+    print_taken(call, response, document_read)
+
+
+def check_output_before_take(kind: str) -> None:
+    """Raise CommandError if the content of a taken "document" or "secret" could not be printed."""
     try:
-        if not _print_document(call, response, document_read):
-            # The document is already erased, so failing here would lose it.
-            print_stderr("The document is binary, so it is shown in Base64.")
-            typer.echo(base64.b64encode(document_read.data).decode())
-        streams.confirm_stdout_was_written()
+        streams.check_stdout_is_writable()
     except OSError as error:
         raise CommandError(
-            f"document {document_read.id} was taken, but could not be written completely to "
-            f"standard output ({error.strerror}). It is now gone from the cluster, and cannot be "
-            "taken again or recovered."
+            f"cannot write to standard output ({error.strerror}), so the {kind} was not taken. "
+            "Redirect the output elsewhere, and repeat the command."
         ) from error
 
 
-def _print_document(call: DocumentInvocation, response: Answer, document: stele.Document) -> bool:
+def print_taken(
+    call: DocumentInvocation, response: Answer, taken: stele.Document | stele.TakenSecret
+) -> None:
+    """Print the result of a take. Raises CommandError if the content is lost."""
+    kind, name = "secret", "the secret"
+    if isinstance(taken, stele.Document):
+        kind, name = "document", f"document {taken.id}"
+    try:
+        if not _print_document(call, response, taken):
+            # The content is already erased, so failing here would lose it.
+            print_stderr(f"The {kind} is binary, so it is shown in Base64.")
+            typer.echo(base64.b64encode(taken.data).decode())
+        streams.confirm_stdout_was_written()
+    except OSError as error:
+        raise CommandError(
+            f"{name} was taken, but could not be written completely to standard output "
+            f"({error.strerror}). It is now gone from the cluster, and cannot be taken again or "
+            "recovered."
+        ) from error
+
+
+def _print_document(
+    call: DocumentInvocation, response: Answer, document: stele.Document | stele.TakenSecret
+) -> bool:
     """Print a document, unless it is binary and stdout is a terminal. Return True if printed."""
     if call.is_json:
         print_json(msgspec.json.decode(response.body))

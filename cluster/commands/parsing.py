@@ -43,6 +43,7 @@ _READING_COMMANDS: Final = frozenset(
         *("status", "doctor", "logs", "top", "events", "ring", "hints", "owners", "traces"),
         *("trace", "get", "export", "backup", "config get", "layout plan", "upgrade status"),
         *("rotate status", "token list", "edge config", "prometheus targets", "prometheus config"),
+        "secret status",
     }
 )
 _MINUS_SIGN_PATTERN: Final = re.compile(r"^-(?=\.?\d[\d_.eE+-]*$)")

@@ -107,7 +107,7 @@ def _warn_of_lost_takes(cluster: Cluster, replaced: Set[str]) -> None:
         return
     for region, ring in rings.items():
         if region not in (*states.gone_regions, *states.returning_regions) and any(
-            2 * len(replaced.intersection(owners)) > len(owners) for owners in ring.owners
+            2 * len(replaced & {*owners}) > len(owners) for owners in ring.owners
         ):
             advice = (
                 f"stele: region {region} loses a majority of some replicas, and with them any take "

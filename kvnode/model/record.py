@@ -447,7 +447,7 @@ def _merge_tombstones(a: Tombstone, b: Tombstone) -> Tombstone:
     if b.is_named and (b_names_earlier or not a.is_named):
         a = msgspec.structs.replace(a, created_at_ms=b.created_at_ms, expires_at_ms=b.expires_at_ms)
     # An erasure's tombstone must not give its document's TTL to the delete of a rival (rule 10).
-    if drops_ttl:
+    if drops_ttl and a.expires_at_ms != NEVER_EXPIRES_MS:
         a = msgspec.structs.replace(a, expires_at_ms=NEVER_EXPIRES_MS)
     # The later delete holds the key, but a put that has missed it may have seen the TTL pass.
     if (drops_ttl or b.expiry_mark) and not a.expiry_mark:

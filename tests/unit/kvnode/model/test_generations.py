@@ -167,6 +167,9 @@ def test_erasure_of_a_document_does_not_give_its_ttl_to_the_delete_of_a_later_ri
     deleted = Tombstone(4, 10_004).deleting(rival)
     for a, b in permutations([Record(None, erased), Record(None, deleted)]):
         assert reduce(merge, [a, b, Record(document(9)), rival]).tombstone is not None
+        merged = merge(a, b)
+        assert merge(merged, a) is merged
+        assert merge(merged, b) is merged
         # Nodes of release 0.5 would otherwise take the tombstone for final.
         assert merge(a, b).tombstone.expiry_mark
 

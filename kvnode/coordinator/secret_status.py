@@ -29,7 +29,7 @@ from kvnode.rpc.secret_messages import ReportSecret, SecretReportResponse
 from kvnode.topology.ids import NodeId, creation_time_ms, partition_of
 from kvnode.tracing import CURRENT_SPAN
 
-#: The limits of the exponential backoff while a take holds its reservations.
+#: The limits of the exponential backoff between the rounds of a query.
 _RETRY_DELAY_MIN_S: Final = 0.002
 _RETRY_DELAY_MAX_S: Final = 0.2
 _REQUEST_BYTES: Final = 160
@@ -41,12 +41,17 @@ async def find_secret_status(
     """Return a secret's status, as ``kvnode.store.DocumentStore.secret_status`` specifies."""
     now_s, lifecycle = context.clock.monotonic_s, context.replica.lifecycle
     deadline_s = min(deadline_s, now_s() + TAKE_TIMEOUT_MAX_S)
-    tombstone, pause_s = None, _RETRY_DELAY_MIN_S
+    tombstone, backoff = None, _Backoff(now_s, deadline_s)
     while deciding_region(home, context) is not None:
         round_ = _Round(context, document_id, home.region, deadline_s)
         reports = await round_.run(tombstone)
         if deciding_region(home, context) is None:
             break
+        if not round_.has_majority():
+            # The replicas may have a later layout, which this node learns within moments.
+            if not (round_.has_declining_majority() and await backoff.wait()):
+                raise round_.shortfall_error()
+            continue
         if context.clock_guard.is_wrong:
             raise wrong_clock_error(context.clock_guard)
         decision = decide_status(
@@ -58,16 +63,29 @@ async def find_secret_status(
         )
         if not isinstance(decision, Record):
             return decision
-        if tombstone is not None:
-            if now_s() + pause_s >= attempt_deadline_s(now_s(), deadline_s):
-                raise Unavailable(
-                    "the secret has ended, but its replicas do not agree on the cause yet, because "
-                    "a take is in flight or they cannot store the tombstone: try again"
-                )
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _RETRY_DELAY_MAX_S)
+        if tombstone is not None and not await backoff.wait():
+            raise Unavailable(
+                "the secret has ended, but its replicas do not agree on the cause yet, because a "
+                "take is in flight or they cannot store the tombstone: try again"
+            )
         tombstone = encode(document_id, decision)
     return SecretStatus.UNKNOWN
+
+
+class _Backoff:
+    """The growing pauses between the rounds of one query."""
+
+    def __init__(self, now_s: Callable[[], float], deadline_s: float) -> None:
+        self._now_s, self._pause_s = now_s, _RETRY_DELAY_MIN_S
+        self._until_s = attempt_deadline_s(now_s(), deadline_s)
+
+    async def wait(self) -> bool:
+        """Pause, or return False if too little time is left for another round."""
+        if self._now_s() + self._pause_s >= self._until_s:
+            return False
+        await asyncio.sleep(self._pause_s)
+        self._pause_s = min(2 * self._pause_s, _RETRY_DELAY_MAX_S)
+        return True
 
 
 class _Round:
@@ -81,24 +99,32 @@ class _Round:
         self.electorate = electorate_in(context, document_id, [region])
         self._reports: dict[NodeId, SecretReport] = {}
         self._pending: set[NodeId] = set()
+        self._responded: set[NodeId] = set()
         self._waiter = Waiter(context)
 
     async def run(self, tombstone: bytes | None) -> dict[NodeId, SecretReport]:
-        """Return the reports of a majority, after storing ``tombstone``. Raises Unavailable."""
+        """Return the reports, after storing ``tombstone``. Waits only for a majority of them."""
         context, voters = self._context, self.electorate.voters_with_epochs
         self._pending = {node for node, _ in voters}
         for node, epoch in voters:
             self._request_report(node, ReportSecret(self._document_id, epoch, tombstone))
-        has_majority = partial(self.electorate.is_majority, self._reports)
         until_s = attempt_deadline_s(context.clock.monotonic_s(), self._deadline_s)
-        await self._waiter.until(lambda: has_majority() or not self._pending, until_s)
-        if not has_majority():
-            raise self.electorate.build_error(
-                unavailable_error_class(self._region, context),
-                self._reports,
-                f"the status of a secret needs a majority in its home, region {self._region}",
-            )
+        await self._waiter.until(lambda: self.has_majority() or not self._pending, until_s)
         return dict(self._reports)
+
+    def has_majority(self) -> bool:
+        return self.electorate.is_majority(self._reports)
+
+    def has_declining_majority(self) -> bool:
+        """Return whether enough replicas have responded, although too few have reported."""
+        return self.electorate.is_majority(self._responded)
+
+    def shortfall_error(self) -> Unavailable:
+        return self.electorate.build_error(
+            unavailable_error_class(self._region, self._context),
+            self._reports,
+            f"the status of a secret needs a majority in its home, region {self._region}",
+        )
 
     def _request_report(self, node: NodeId, request: ReportSecret) -> None:
         context, done = self._context, partial(self._on_response, node)
@@ -115,8 +141,10 @@ class _Round:
 
     def _on_response(self, node: NodeId, outcome: SecretReportResponse | RpcFailure) -> None:
         self._pending.discard(node)
-        if not isinstance(outcome, RpcFailure) and (report := outcome.to_report(self._document_id)):
-            self._reports[node] = report
+        if not isinstance(outcome, RpcFailure):
+            self._responded.add(node)
+            if report := outcome.to_report(self._document_id):
+                self._reports[node] = report
         self._waiter.wake()
 
 

@@ -250,6 +250,11 @@ class Spoken:
         """Return the regions that ``each_quorum`` may have skipped in this period."""
         return [region for region, s, until_s in self._away if s <= end_s and until_s >= start_s]
 
+    def first_away_s(self, region, start_s):
+        """Return the first time from ``start_s`` on at which a region was gone or being rebuilt."""
+        periods = (period for name, *period in self._away if name == region)
+        return min((max(s, start_s) for s, until_s in periods if until_s >= start_s), default=inf)
+
     def unaware(self):
         """For each region declared gone, list the nodes of other regions that don't know it yet."""
         return {

@@ -124,7 +124,7 @@ class Clients:
                 Deletion(self._visible(document_id), quorums, *how, erase=erase, wait=wait)
             )
 
-        wait = self._wait(via, how)
+        wait = self.client_wait(via, how.get("timeout_s", TIMEOUT_S))
         return await self._request(call, Kind.DELETE, via, document_id, write, erases=erase, **how)
 
     async def take(self, via, document_id, **how):
@@ -133,7 +133,7 @@ class Clients:
         def call(documents, _, *how):
             return documents.take(Taking(self._visible(document_id), *how, tag=tag, wait=wait))
 
-        tag, wait = _tag_in(how), self._wait(via, how)
+        tag, wait = _tag_in(how), self.client_wait(via, how.get("timeout_s", TIMEOUT_S))
         how |= {"sloppy": False, "each_region": True, "erases": True}
         return await self._request(call, Kind.TAKE, via, document_id, MAJORITY, **how)
 
@@ -166,7 +166,7 @@ class Clients:
         def call(keys, *how):
             return keys.delete(key, quorums, *how, if_match and matches, erase=erase, wait=wait)
 
-        wait = self._wait(via, how)
+        wait = self.client_wait(via, how.get("timeout_s", TIMEOUT_S))
         how |= {"erases": erase, "if_match": if_match}
         number = len(self.history)
         try:
@@ -182,18 +182,22 @@ class Clients:
         def call(keys, *how):
             return keys.take(key, *how, tag=tag, wait=wait)
 
-        tag, wait = _tag_in(how), self._wait(via, how)
+        tag, wait = _tag_in(how), self.client_wait(via, how.get("timeout_s", TIMEOUT_S))
         options = WriteOptions(MAJORITY, sloppy=False, quorum_in_each_region=True)
         return await self._request_by_key(call, Kind.TAKE, via, key, options, erases=True, **how)
 
-    def _wait(self, via, how):
+    def client_wait(self, via, timeout_s):
         """Return the wait of a request that arrives now, and whose client stays to its deadline."""
         now_s = self.machines[via].clock.monotonic_with_suspend_s
-        return ClientWait(now_s, now_s(), how.get("timeout_s", TIMEOUT_S), lambda: False)
+        return ClientWait(now_s, now_s(), timeout_s, lambda: False)
+
+    def requests(self):
+        """Return the requests of all clients."""
+        return self.history
 
     def disturb(self, name):
         """Mark all requests in flight at a machine as disturbed by a fault."""
-        for operation in self.history:
+        for operation in self.requests():
             if operation.answered_s is None and operation.via == name:
                 operation.disturbed = True
 
@@ -283,6 +287,10 @@ class Clients:
             operation.answered_s = self.loop.time()
 
     async def _ask(self, operation, call, seen, tenant):
+        return await self.serve(operation, call, seen, tenant)
+
+    async def serve(self, operation, call, seen, tenant):
+        """Run a request in its machine's process, and return the result. Raises NoAnswer."""
         machine = self.machines[operation.via]
         if machine.documents is None or machine.process.dead:
             raise Refused(f"{operation.via} does not listen")

@@ -86,6 +86,7 @@ class ClockFaults(Trouble):
         jump(cluster, -seconds, name)
         span = name, from_s, cluster.now_s()
         self._spans.append(span)
+        cluster.watch.moved_clocks.append((from_s, cluster.now_s() + NOTICED_S))
         since_s = from_s - self._confirmed_within_s
         starts_s = [at_s for machine in cluster.machines.values() for at_s in machine.starts_s[1:]]
         if seconds > 0 or max(starts_s, default=-inf) >= since_s or from_s < NOTICED_S:

@@ -12,6 +12,7 @@ from kvnode.model.record import Status
 from kvnode.replica.hashtree import MerkleForest
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of, record_key
+from kvnode.topology.ids import is_secret_id
 from tests.simulation.atlas import readable
 from tests.simulation.checker.checks import Violation, judge_converged
 from tests.simulation.erasure_marks import revealing_leaves
@@ -149,7 +150,7 @@ async def ended(cluster):
 
     await cluster.until_none(left, within_s, _LOOK_S)
     purged = [each for each in cluster.watch.purged if each not in cluster.reused_ids]
-    for document_id in purged[:_READ_AGAIN]:
+    for document_id in [each for each in purged if not is_secret_id(each)][:_READ_AGAIN]:
         for via in cluster.machines:
             with contextlib.suppress(DocumentNotFound):
                 await cluster.read(via, document_id, read=2)

@@ -200,13 +200,12 @@ class Erasers(Trouble):
         """Whether an order has failed because a wrong clock dated a document after it."""
         cluster, issued = self._cluster, self.receipts.orders.get(erasure.order_id)
         now_ms = START_MS + 1000 * cluster.now_s()
-        labels = cluster.labels.by_content
         return bool(issued and issued.found_future_date) and any(
             cluster.watch.exempt(document_id, future_date=part.created_at_ms > now_ms)
             for document_id, parts in cluster.watch.stored_s.items()
             for part in parts
             if isinstance(part, Create)
-            and labels[part.content.decode()].is_selected_by(erasure.tenant, erasure.subject_hash)
+            and cluster.label_of(part).is_selected_by(erasure.tenant, erasure.subject_hash)
         )
 
     def _reaches_files(self, erasure):
@@ -215,7 +214,8 @@ class Erasers(Trouble):
 
     def _select_set(self, erasure):
         cluster, chance = self._cluster, self._chance
-        recent = [op for op in cluster.history[-_RECENT:] if op.kind is Kind.CREATE]
+        recent = [*cluster.history[-_RECENT:], *cluster.secrets.history[-_RECENT:]]
+        recent = [op for op in recent if op.kind is Kind.CREATE]
         ids = list(dict.fromkeys(op.document_id for op in recent if op.document_id))
         for stored_id in chance.sample(ids, min(len(ids), chance.randint(1, _SET_SIZE_MAX))):
             tenant = cluster.tenant_of(stored_id)

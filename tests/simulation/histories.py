@@ -47,6 +47,7 @@ from tests.simulation.progress import probe
 from tests.simulation.read_errors import ReadErrors
 from tests.simulation.returning import Returns
 from tests.simulation.run import simulate
+from tests.simulation.secret_workload import SecretWorkload, StalledTakes
 from tests.simulation.strikes import OldDisks, Strikes, Words
 from tests.simulation.subject_readers import SubjectReaders
 from tests.simulation.support.rebalancing import begin, changed
@@ -97,6 +98,10 @@ def random_history(kind, seed, plan=None, **shares):
             await works(cluster)
         await _use_everything(cluster, clients)
         await sealed(cluster)
+        if "total_loss" in features:
+            secrets = SecretWorkload(cluster)
+            await secrets.lose_all_disks()
+            await secrets.probe()
 
     conditions = conditions_of(seed, plan, features)
     return simulate(scenario, seed, settings, order=order, conditions=conditions)
@@ -111,6 +116,7 @@ def _clients(cluster, plan):
         "sessions": lambda: Sessions(cluster),
         "each_quorum": lambda: EachRegion(cluster),
         "homes": lambda: Takers(cluster),
+        "secrets": lambda: SecretWorkload(cluster),
         "programs": lambda: Programs(cluster),
         "subject_reads": lambda: SubjectReaders(cluster),
         "backups": lambda: Backups(cluster, plan),
@@ -131,6 +137,7 @@ def _faults(cluster, plan, chance):
         "returns": Returns,
         "layouts": PhaseNemesis,
         "copies": PhaseNemesis,
+        "stalled_takes": StalledTakes,
     }
     # A single sequence destroys copies, so that each loss has healed before the next.
     disks = chance.choice([Strikes, Strikes, OldDisks])
@@ -182,6 +189,8 @@ async def _use_everything(cluster, clients):
         if isinstance(client, Sessions) and not features & {"purges", "disks", "gone"}:
             await client.reads_all()
     await probe(cluster)
+    if "secrets" in features:
+        await SecretWorkload(cluster).probe()
     if "layouts" in features:
         await works_without_one(cluster)
 

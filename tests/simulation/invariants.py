@@ -5,7 +5,8 @@ Rules
 1. A replica's record only grows (I5): after a commit it is the join with what it was before. It
    disappears only when it has expired, when it goes into quarantine, or when it is deleted and
    every owner has its tombstone or has purged it already (I6). A fenced replica that was away
-   may give up a key's record for one that another owner has.
+   may give up a key's record for one that another owner has. An expired secret becomes a
+   tombstone, and never before its time.
 2. A hint leaves a disk when its target has everything in it on disk (I15), in quarantine or not, or
    when its record has expired. It may also be dropped for its age, if an owner has it (I1), or for
    corruption. Then the same batch schedules a repair of the target, if the holder is an owner. A
@@ -42,6 +43,7 @@ from math import inf
 import msgspec
 
 from kvnode.model.attributes import decode_attributes
+from kvnode.model.endings import Cause, Ending
 from kvnode.model.record import (
     NEVER_EXPIRES_MS,
     Record,
@@ -75,7 +77,7 @@ from kvnode.storage.keys import (
     record_key,
     region_state_key,
 )
-from kvnode.topology.ids import DocumentId, NodeId, is_derived_from_key, partition_of
+from kvnode.topology.ids import DocumentId, NodeId, is_derived_from_key, is_secret_id, partition_of
 from kvnode.topology.layout import decode_layout
 from scripts.exemptions import Exemptions
 from tests.simulation.atlas import Atlas, Spoken, covers, deletes, readable
@@ -149,6 +151,12 @@ class DiskWatch:
         self.listed_conflicts = set()
         #: (machine, from, until) for each time that a clock was wrong (``clocks``).
         self.wrong_clocks = []
+        #: (from, until) for each time that a clock was moved, until all nodes know it is back.
+        self.moved_clocks = []
+        #: When and on which machine a disk was wiped or put back to an old copy.
+        self.replaced_disks = []
+        #: When restores into the running cluster have started.
+        self.restores_s = []
         #: By machine, since when a fault has kept its clock ahead.
         self.ahead_since_s = {}
         #: When faults started or ended, in order.
@@ -372,6 +380,9 @@ class DiskWatch:
             self._created_ms[document_id, disk.name] = new.create.created_at_ms
         if old is None:
             return
+        is_swept = old.create and _is_secret_expiry(document_id, new.tombstone)
+        if is_swept and not self._expired(disk, old):
+            self._violated("I5", f"{disk.name} ends a secret before its expiry", document_id)
         if merge(new, old) is new or presumes_purge_of(old, new):
             if None not in (old.create, new.create) and old.create != new.create:
                 self._displaced_by[old.create] = new
@@ -773,7 +784,8 @@ class DiskWatch:
 
         The tombstone of a replaced document has the creation time of a later one.
         """
-        return not is_expiry(tombstone) and not any(
+        is_expired = is_expiry(tombstone) or _is_secret_expiry(document_id, tombstone)
+        return not is_expired and not any(
             part.created_at_ms == tombstone.deleted_at_ms
             and (
                 part.generation > tombstone.generation
@@ -789,6 +801,7 @@ class DiskWatch:
             values: The new contents.
         """
         self.atlas.destroys(machine)
+        self.replaced_disks.append((self._true_s(), machine))
         if self.receipts is not None:
             self.receipts.disk_replaced(machine, values)
         self.spoken.forget(machine, values)
@@ -909,6 +922,12 @@ class DiskWatch:
         at_s = self._true_s()
         what = f"{at_s:.4f} s: {what}"
         self.violations.append(Violation(invariant, what, document_id, at_s))
+
+
+def _is_secret_expiry(document_id, tombstone):
+    """Whether a tombstone is the one that replaces an expired secret, and not a request's."""
+    ending = is_secret_id(document_id) and tombstone and tombstone.ending
+    return bool(ending) and ending == Ending(Cause.EXPIRED, tombstone.deleted_at_ms)
 
 
 def _is_news(met, values):

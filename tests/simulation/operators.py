@@ -130,6 +130,7 @@ class Backups(Trouble):
     async def _restore(self, directory):
         cluster = self._cluster
         cluster.note("a restore starts")
+        cluster.watch.restores_s.append(cluster.now_s())
         restorer = Restorer(cluster.ring.owners, self._send_batch, lambda _: None, _QUIET_S[1])
         await restorer.run(*documents_then_tombstones(open_backup(directory)))
         cluster.met["backup restored"] += 1

@@ -20,6 +20,7 @@ from kvnode.errors import IdempotencyKeyDeleted, StoreError
 from kvnode.model.record import Status
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.storage.keys import KEY_VOTE_PREFIX, document_id_of, record_key
+from kvnode.topology.ids import is_secret_id
 from tests.simulation.atlas import readable
 from tests.simulation.checker.history import Kind, NoAnswer, Violation
 from tests.simulation.cluster import DOCS
@@ -57,7 +58,8 @@ async def probe(cluster):
     keys = dict.fromkeys(op.key for op in cluster.history if op.key is not None)
     await asyncio.gather(*(_insist(cluster, use, key) for key in keys))
     live = [each for each in cluster.watch.commits if Status.ACTIVE in _statuses(cluster, each)]
-    await asyncio.gather(*(_insist(cluster, take, document_id) for document_id in live))
+    documents = [document_id for document_id in live if not is_secret_id(document_id)]
+    await asyncio.gather(*(_insist(cluster, take, document_id) for document_id in documents))
 
 
 def is_stuck(operation, statuses):

@@ -106,11 +106,15 @@ def simulate(scenario, seed, settings=None, *, order=Order.PROCESSES, conditions
         recording_decisions(loop.time) as decisions,
     ):
         try:
-            loop.run(main())
+            try:
+                loop.run(main())
+            finally:
+                # The report of a failed scenario shows these too.
+                cluster.watch.violations += cluster.secrets.judge()
             name_the_unnamed(cluster)
             cluster.watch.violations += judge(cluster.operations(), cluster.watch)
             cluster.watch.violations += judge_waits(
-                cluster.history, decisions, loop.network, cluster.watch.exempt
+                cluster.requests(), decisions, loop.network, cluster.watch.exempt
             )
             _raise_first(cluster)
         except BaseException as error:
@@ -168,7 +172,7 @@ def digest(cluster):
     It does not depend on how the code is arranged: two versions with equal digests behave alike.
     """
     found = hashlib.sha256()
-    for operation in cluster.history:
+    for operation in cluster.requests():
         said = str(operation)
         if isinstance(operation.answer, Exception):  # whose words may be put better
             said = said.replace(str(operation.answer), "")
@@ -187,7 +191,7 @@ def _seen_s(cluster, violation):
     """When a violation was seen, or when the last operation that it names got its answer."""
     if violation.at_s is not None:
         return violation.at_s
-    named = [op.answered_s for op in cluster.history if str(op) in str(violation)]
+    named = [op.answered_s for op in cluster.requests() if str(op) in str(violation)]
     return max([at_s for at_s in named if at_s is not None], default=cluster.loop.time())
 
 
@@ -200,4 +204,5 @@ def timeline(cluster, document_id, until_s):
     events += sent[-_MESSAGES_SHOWN:]
     owners = ", ".join(cluster.owners(document_id))
     head = f"timeline of {document_id.hex()}, owned by {owners}:"
-    return history.timeline(head, document_id, cluster.operations(), events)
+    operations = [*cluster.operations(), *cluster.secrets.history]
+    return history.timeline(head, document_id, operations, events)

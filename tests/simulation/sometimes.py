@@ -11,17 +11,23 @@ from docservice.outcomes import (
     DocumentDeleted,
     DocumentNotFound,
     FoundDocument,
+    TakeRepeated,
 )
+from docservice.secrets import TicketExpired
+from docservice.tickets import InvalidTicket
 from kvnode.errors import (
+    HomeUnavailable,
     IdempotencyKeyDeleted,
     IdempotencyKeyReused,
     ReadTimeout,
     Unavailable,
     WriteTimeout,
 )
+from kvnode.model.secrets import SecretStatus
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.topology.layout import RebalancePhase
 from tests.simulation.checker.history import Kind, NoAnswer
+from tests.simulation.checker.secrets import Action
 from tests.simulation.key_faults import COUNTED_KEY_FAULTS
 
 _ERRORS = (
@@ -77,6 +83,7 @@ _IN_ERASURES = (
 _COUNTED_BY_FEATURE = {
     "backups": ("backup taken", "backup restored"),
     "settings": ("setting changed",),
+    "total_loss": ("all disks lost, and restored",),
     "key_files": COUNTED_KEY_FAULTS,
     "subject_reads": ("subject read completely", "subject read incompletely"),
     "clocks": ("long clock fault",),
@@ -96,6 +103,7 @@ def met_in(cluster):
         "keys": met_by_key,
         "erasures": met_in_erasures,
         "sessions": met_with_tokens,
+        "secrets": met_with_secrets,
         "disks": met_in_lifetimes,
         "regions": met_in_regions,
         "gone": met_with_words,
@@ -164,6 +172,21 @@ def met_in_erasures(cluster):
     """Count the rare paths of erasures."""
     met = Counter(dict.fromkeys(_IN_ERASURES, 0))
     met.update(cluster.erasers.receipts.met)
+    return met
+
+
+def met_with_secrets(cluster):
+    """Count the results of requests for secrets."""
+    history = cluster.secrets.history
+    met = {
+        f"secret {status}": sum(op.status is status for op in history) for status in SecretStatus
+    }
+    for error in (HomeUnavailable, InvalidTicket, TakeRepeated, TicketExpired, WriteTimeout):
+        met[f"secret: {error.__name__}"] = sum(type(op.answer) is error for op in history)
+    if "regions" not in cluster.features:
+        del met["secret: HomeUnavailable"]
+    for action in (Action.TAKE, Action.WITHDRAW):
+        met[f"secret: {action.value} won"] = sum(op.won and op.action is action for op in history)
     return met
 
 

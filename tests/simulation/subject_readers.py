@@ -61,7 +61,9 @@ async def read_subject(cluster, via, subject, tenant="", limit=100, between_page
             _record_read(cluster, via, invoked_s, stored_id, found, is_complete=page.is_complete)
         if (cursor := page.cursor) is None:
             read.ended(page)
-            return sorted(create.content.decode() for create in read.found.values()), page
+            return sorted(
+                create.content.decode(errors="replace") for create in read.found.values()
+            ), page
         if between_pages is not None:
             await between_pages(cursor)
 

@@ -36,6 +36,7 @@ SHARES = {
     "homes": 0.7,
     "programs": 0.12,
     "subject_reads": 0.4,
+    "secrets": 0.25,
     # Operators.
     "erasures": 0.22,
     "backups": 0.2,
@@ -66,6 +67,8 @@ SHARES = {
     "failover": 0.5,
     "interruptions": 0.3,
     "gone": 0.2,
+    "stalled_takes": 0.4,
+    "total_loss": 0.15,
     "twice": 0.05,
     "long": 0.1,
 }
@@ -73,12 +76,12 @@ _CLIENTS = {"documents", "keys", "sessions"}
 _NEEDS = dict.fromkeys(("each_quorum", "region_faults", "failover", "gone"), "regions")
 _NEEDS |= dict.fromkeys(("three_regions", "interruptions", "homes"), "regions")
 _NEEDS |= {"drain": "purges", "long": "purges", "redis": "keys", "absences": "disks"}
-_NEEDS["subject_reads"] = "erasures"
+_NEEDS |= {"subject_reads": "erasures", "stalled_takes": "secrets", "total_loss": "secrets"}
 _LASTING = {"disks", "gone", "clocks", "returns", "layouts", "copies", "purges", "regions"}
 #: The features that each feature switches off.
 _EXCLUDED = {
     # Hints repair everything only if no process dies, and every write comes from a client.
-    "hints_alone": {*_LASTING, "erasures", "backups", "settings", "read_errors"},
+    "hints_alone": {*_LASTING, "erasures", "backups", "settings", "read_errors", "secrets"},
     # The check of a former host's writes needs every present disk, and fixed owners.
     "returns": _LASTING - {"returns"} | {"settings"},
     # Only one layout change runs at a time, and it needs every region.
@@ -90,6 +93,9 @@ _EXCLUDED = {
 _EXCLUDED["returns"] |= {"programs"}
 # A wrong clock may date a purge a year ahead.
 _EXCLUDED["clocks"] |= {"drain"}
+# The checks of disks assume that layouts, region states and erasures are never forgotten.
+for _name in ("layouts", "copies", "erasures", "returns", "gone"):
+    _EXCLUDED[_name] = {*_EXCLUDED.get(_name, ()), "total_loss"}
 
 _ONLY_TRANSIENT = dict.fromkeys((*_LASTING, "erasures"), 0) | {"transient": 1}
 _NO_SPECIAL = {"hints_alone": 0, "returns": 0, "copies": 0}
@@ -112,6 +118,10 @@ PRESETS = {
     "reuse": _NO_SPECIAL
     | {"keys": 1, "regions": 1, "documents": 0, "sessions": 0, "each_quorum": 0, "redis": 0.2}
     | {"three_regions": 0.25, "interruptions": 0.6, "purges": 0.8, "long": 0.2, "transient": 0.4},
+    "secrets": {"secrets": 1, "hints_alone": 0, "returns": 0, "programs": 0}
+    | {"keys": 0.05, "documents": 0.15, "sessions": 0, "each_quorum": 0, "homes": 0}
+    | {"regions": 0.5, "gone": 0.4, "clocks": 0.3, "disks": 0.35, "layouts": 0.15, "purges": 0.4}
+    | {"erasures": 0.3, "backups": 0.35, "interruptions": 0, "total_loss": 0.4},
 }
 
 
@@ -123,7 +133,7 @@ def features_of(kind, seed, **shares):
     for name, excluded in _EXCLUDED.items():
         if name in drawn:
             drawn -= excluded
-    if not drawn & _CLIENTS:
+    if not drawn & _CLIENTS and kind != "secrets":
         drawn.add("documents")
     drawn = {name for name in drawn if _NEEDS.get(name, name) in drawn}
     return frozenset(drawn if drawn & {"disks", "gone"} else drawn - {"key_files"})
@@ -176,4 +186,5 @@ def draw_settings(features, chance):
 
 def needs_antientropy(features):
     """Whether hints and read repair alone may leave replicas different."""
-    return bool(features & (_LASTING - {"returns"}))
+    # No read repairs a secret.
+    return bool(features & (_LASTING - {"returns"} | {"secrets"}))

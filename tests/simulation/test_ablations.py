@@ -33,6 +33,7 @@ from tests.simulation.ablations import (
     requests,
     reuse,
     sealing,
+    secrets,
     sessions,
     stale_reads,
     subject_api,
@@ -45,7 +46,7 @@ REGISTERED = (
     *(applications, backups, client_deletes, clocks, copies, crashes, erasing_generations),
     *(erasure, exports, failback, final_search, fixes, formats, homes, keys, layouts, leveldb),
     *(lifetimes, receipts, regions, requests, reuse, sessions, stale_reads, subject_api, takes),
-    *(read_errors, repeats, sealing),
+    *(read_errors, repeats, sealing, secrets),
     waits,
 )
 # In an order that doesn't depend on who imports them.

@@ -22,6 +22,7 @@ from tests.simulation.sometimes import (
     met_in_changes,
     met_in_history,
     met_in_lifetimes,
+    met_with_secrets,
     met_with_tokens,
     met_with_words,
 )
@@ -55,8 +56,9 @@ _SEARCHED_SEEDS = 80
         ("sessions", {}, met_with_tokens),
         ("regions", {"gone": 1, "purges": 1}, met_with_words),
         ("layouts", {}, met_in_changes),
+        ("secrets", {"regions": 1}, met_with_secrets),
     ],
-    ids=["histories", "lifetimes", "sessions", "regions", "layouts"],
+    ids=["histories", "lifetimes", "sessions", "regions", "layouts", "secrets"],
 )
 def test_random_histories_take_the_expected_rare_paths(kind, shares, count):
     """A checker sees only what happens, so each of these paths must sometimes be taken."""

@@ -25,6 +25,7 @@ I13, I14  What sessions promise: ``sessions``.
 I37, I38  Rejections are true: ``outcomes``.
 I70 to I73  Causes are true, and repeats are recognised: ``endings``.
 I80  Nothing starts to erase after its client's deadline: ``waits``.
+I90 to I92  What secrets promise: ``secrets``.
 I27  A machine that runs undisturbed answers by the deadline, whatever happens to the others.
 
 And once every fault is over and all replicas were repaired:
@@ -71,7 +72,7 @@ from tests.simulation.checker.outcomes import judge_outcomes, may_lose_late
 def judge(history, evidence):
     """Return all invariant violations in a finished history."""
     for operation in history:
-        yield from _in_time(operation, evidence.bounds)
+        yield from judge_deadline(operation, evidence.bounds)
     origins = _origins(history)
     yield from _refusals_without_effect(origins, history, evidence)
     yield from judge_sessions(_before_reuse(history), evidence)
@@ -376,7 +377,8 @@ def _strong(creates, copies, destroyed):
     return all(op.key is None or op.options.quorum - destroyed > copies // 2 for op in creates)
 
 
-def _in_time(operation, bounds):
+def judge_deadline(operation, bounds):
+    """Yield a violation if an undisturbed machine has not responded in time (I27)."""
     if operation.disturbed or isinstance(operation.answer, Refused):
         return
     answered_s = operation.answered_s

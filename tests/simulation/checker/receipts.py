@@ -95,6 +95,8 @@ class ReceiptWatch:
         #: By node, the contents of the old copies that were put into it.
         self._restored = {}
         self._set_deletes = []
+        #: By id, when a receipt that covers a document was first complete.
+        self.erased_s = {}
         #: For each attempt to erase a key again: its id, the attempt's timestamp, its reported
         #: generation, and when the first attempt had ended.
         self._repeats = []
@@ -160,6 +162,10 @@ class ReceiptWatch:
             if op.kind is Kind.CREATE and op.acknowledged and is_selected(op):
                 create = op.answer.stored_document
                 found.setdefault(create, Document(op.document_id, create, op.via))
+        for secret in self._cluster.secrets.acknowledged:
+            if is_selected(secret.create):
+                create = self._cluster.secrets.stored_create(secret)
+                found[create] = Document(secret.document_id, create, secret.create.via)
         return list(found.values())
 
     def deleting(self, document_id):
@@ -197,6 +203,15 @@ class ReceiptWatch:
         """Whether an order may remove a document."""
         return self._erasable_since_s(self._origins(create), [create]) < inf
 
+    def secret_erasable_since_s(self, secret):
+        """Return from when an order or the erasure of a set may remove a secret."""
+        ordered_s = self._erasable_since_s([secret.create], [secret.created])
+        return min(ordered_s, self.first_erased_by_id_s(secret.document_id))
+
+    def first_erased_by_id_s(self, document_id):
+        pages_s = (op.invoked_s for op in self._set_deletes if op.document_id == document_id)
+        return min(pages_s, default=inf)
+
     def _erasable_since_s(self, requests, creates, sent_s=0.0):
         """Return from when an order may remove a content, or infinity if none may.
 
@@ -228,6 +243,8 @@ class ReceiptWatch:
 
     def _origins(self, create):
         """Return the requests that have sent a document's content."""
+        if secret := self._cluster.secrets.stored_as(create):
+            return [secret.create]
         return self._requests_by_content()[create.content.decode()]
 
     def _requests_by_content(self):
@@ -279,6 +296,7 @@ class ReceiptWatch:
         for document in erasure.documents:
             if not self.is_misdated(document, erasure):
                 self._forbidden |= dict.fromkeys(document.traces, (document, erasure))
+                self.erased_s.setdefault(document.document_id, self._cluster.now_s())
         self.met["documents under a receipt with nothing remaining"] += len(erasure.documents) * (
             remaining == 0
         )
@@ -332,7 +350,7 @@ class ReceiptWatch:
         Such a document has an implied delete, so that the other checks do not report it again.
         """
         cluster, watch = self._cluster, self._cluster.watch
-        deletes = [op for op in cluster.history if op.may_delete and not op.refused]
+        deletes = [op for op in cluster.requests() if op.may_delete and not op.refused]
         for document in self.documents_acknowledged(lambda _: True):
             document_id, create = document.document_id, document.create
             stored, requests = watch.stored_s.get(document_id, {}), self._origins(create)

@@ -2,7 +2,7 @@
 
 Rules
 -----
-I60  Every returned document has the subject and the tenant, and is returned once.
+I60  Every returned document has the subject and the tenant, and is returned once. None is a secret.
 I61  A *settled* document is returned if the result is complete and any owner has it, or if no
      partition is unsearched and a majority of a region's owners have it. It is settled if it was
      acknowledged before the request, the owners keep it from the first page to the last, and no
@@ -12,6 +12,7 @@ I61  A *settled* document is returned if the result is complete and any owner ha
 from collections import Counter
 from math import inf
 
+from kvnode.topology.ids import is_secret_id
 from tests.simulation.checker.history import Kind, Violation
 
 
@@ -33,7 +34,9 @@ class SubjectRead:
         self.found = {}
 
     def returned(self, stored_id, create):
-        if not self._is_of_subject(create.content.decode()):
+        if is_secret_id(stored_id):
+            self._violated("I60", "one of its documents is a secret", stored_id)
+        elif not self._is_of_subject(create.content.decode()):
             self._violated("I60", f"{create.content!r} is someone else's", stored_id)
         if stored_id in self.found:
             self._violated("I60", f"{create.content!r} is returned twice", stored_id)

@@ -32,7 +32,7 @@ from random import Random
 from unittest.mock import patch
 
 from kvnode.__main__ import _open_storage_engine
-from kvnode.errors import DatabaseCorrupt
+from kvnode.errors import Damage, DatabaseCorrupt
 from kvnode.native import leveldb
 from kvnode.storage.database import create_database, open_database
 from kvnode.storage.identity import decode_identity, decode_replaced_database_marker
@@ -398,10 +398,10 @@ class LevelDBMachine(NodeMachine):
             self.mounted.overflow(write_batch, self._fullness)
         self.mounted.write(write_batch, sync=sync)
 
-    def _start_anew(self, reason):
+    def _start_anew(self, reason, damage=Damage.OTHER):
         self.put_aside.append(reason)
         self.mounted.is_damaged = True
-        mark_corrupt(self.mounted.directory, reason)
+        mark_corrupt(self.mounted.directory, reason, damage)
         self.start()
 
 

@@ -26,7 +26,7 @@ from kvnode.capacity.capacity import Capacity
 from kvnode.client import ClusterClient
 from kvnode.clocks.guard import ClockGuard
 from kvnode.config.running import RunningSettings
-from kvnode.errors import CannotStart, CorruptBlock, DatabaseCorrupt, ReadFailed
+from kvnode.errors import CannotStart, CorruptBlock, Damage, DatabaseCorrupt, ReadFailed
 from kvnode.model.codec import decode
 from kvnode.node import Node
 from kvnode.security.identity import CERTIFICATE_BACKDATING_S, CertificateSubject, subject_uri
@@ -247,7 +247,7 @@ class NodeMachine(Machine):
             return
         except (CorruptBlock, DatabaseCorrupt) as error:
             self.exit()
-            self._start_anew(str(error))
+            self._start_anew(str(error), getattr(error, "damage", Damage.OTHER))
             return
         except CannotStart as error:
             if os.strerror(errno.EIO) in str(error):
@@ -326,11 +326,11 @@ class NodeMachine(Machine):
         """Cut the power while the disk is written (``SimDisk.lose_power``)."""
         return self.mounted.lose_power(under_way, self._power, begun=begun)
 
-    def _start_anew(self, reason):
+    def _start_anew(self, reason, damage=Damage.OTHER):
         """Move a corrupt database aside and start again, as ``kvnode.__main__`` does."""
         self.put_aside.append(reason)
         self._report_start(is_put_aside=True)
-        replaced = ReplacedDatabaseMarker(0, reason, "damaged")
+        replaced = ReplacedDatabaseMarker(0, reason, "damaged", damage)
         self.mounted.replace(self.empty | {REPLACED_DATABASE_MARKER_KEY: replaced.encode()})
         self.start()
 

@@ -18,7 +18,8 @@ the Python client; ``subject_readers.py`` fetches subjects; ``nemesis.py``, ``st
 ``changes.py`` inject faults and layout changes; ``conditions.py`` and ``sizes.py`` vary the
 settings of a whole run; ``plan.py`` selects faults; ``erasers.py`` and ``operators.py`` run
 commands, through ``commands.py``; ``swarm.py`` draws all that from a seed, and ``histories.py``
-plays it.
+plays it. ``secret_clients.py`` sends the requests for secrets, and ``secret_workload.py`` draws
+them.
 
 Checks: ``invariants.py`` watches every commit, with ``atlas.py`` and ``erasure_marks.py``;
 ``reachability.py`` decides whether a request was cut off from its replicas;

@@ -26,13 +26,13 @@ TIMEOUT_S = 1800
 SMALLEST_RUNS = {
     "bench": ("--only default --rounds 2 --requests 50 --documents 100", "|", ""),
     "bench.clients": ("--documents 20 --rounds 2", "`stele get`", ""),
+    "bench.erasure.cost": ("--documents 1000 --baseline-s 1", "after the erasure", ""),
     "chaos": ("--duration 5 --seed 0 --faults kill", "PASSED", ""),
     "chaos.keys": ("--keys 2 --rounds 4", "PASSED", "envoy"),
     "chaos.takes": ("--documents 20", "No document had two winners.", ""),
     "demo": ("", "a > b", "envoy"),
     "disaster": ("--documents 1000", " 0 violations", ""),
     "erasure": ("--deadline-s 20", "With a deadline of 20 s", ""),
-    "erasure.cost": ("--documents 1000 --baseline-s 1", "after the erasure", ""),
     "erasure.scale": ("--documents 20000", "PASSED", ""),
     "failover": ("--only failback --backlog 100", "a region returns", "envoy"),
     "hardening": ("", "| instructions per call |", "valgrind"),
@@ -47,7 +47,8 @@ SMALLEST_RUNS = {
 }
 #: The scripts that have a test of their own in this file.
 SEPARATE_RUNS = {
-    *("corebuild.conda_pin", "drill", "erasure.isolation", "kubernetes", "memory", "reference"),
+    "bench.erasure.isolation",
+    *("corebuild.conda_pin", "drill", "kubernetes", "memory", "reference"),
     "screenshot",
 }
 #: The remaining scripts, each with the file that runs it.
@@ -166,7 +167,7 @@ def test_isolation_benchmark_reports_its_latencies(python):
     """Its limits on latency are lifted, because a test must pass on a busy machine."""
     sizes = {"_HINTS": 400, "_ERASING_S": 12, "_ERASURES_PER_S": 1, "_REQUESTS_PER_S": 20}
     limits = {"_P99_RATIO_MAX": 10**6, "_BASELINE_P99_MAX_S": TIMEOUT_S}
-    output = python(*with_constants("erasure.isolation", "main", **sizes, **limits))
+    output = python(*with_constants("bench.erasure.isolation", "main", **sizes, **limits))
     assert "12 subjects erased" in output
 
 

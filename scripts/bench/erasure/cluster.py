@@ -1,4 +1,4 @@
-"""Three nodes with cold documents that have subjects, and the bytes that the nodes write."""
+"""The clusters of the erasure benchmarks, and the bytes that their nodes write."""
 
 import asyncio
 import subprocess
@@ -53,27 +53,8 @@ class Erasure(NamedTuple):
     takes_table_bytes: int
 
 
-class ColdCluster(Stele):
-    """A cluster whose documents are loaded once, and never read."""
-
-    def __init__(self, directory: Path, source: Path, documents: int) -> None:
-        super().__init__(directory, source, config=_CONFIG)
-        self.people = documents // DOCUMENTS_PER_PERSON
-        self._erased_people = 0
-
-    async def start_and_load(self) -> None:
-        self.up()
-        texts = contents(self.people * DOCUMENTS_PER_PERSON, Random(1))
-        creates = (
-            {"op": "create", "content": next(texts), "subjects": [f"person/{person}"]}
-            for first in range(0, self.people, _PEOPLE_AT_A_TIME)
-            for _ in range(DOCUMENTS_PER_PERSON)
-            for person in range(first, min(first + _PEOPLE_AT_A_TIME, self.people))
-        )
-        batches = iter(lambda: [*islice(creates, _DOCUMENTS_PER_BULK)], [])
-        async with connected(self.serving()[1], 1) as load:
-            (await load.send(bulk(batch, "?w=all") for batch in batches)).require_success()
-        await self.settle()
+class MeasuredCluster(Stele):
+    """A cluster that erases documents, and counts the bytes that its nodes write."""
 
     @property
     def servers(self) -> Servers:
@@ -95,6 +76,39 @@ class ColdCluster(Stele):
         return sum(
             _written_by(f"{pid}") - _written_by(f"{pid}/task/{pid}") for pid in self.servers.pids
         )
+
+    def erase(self, *arguments: str) -> None:
+        """Run ``stele erase``. Raises ClusterError."""
+        # A version that rewrites its files can exceed the timeout of ``self.stele``.
+        command = self.command("erase", *arguments)
+        done = subprocess.run(
+            command, cwd=self.directory, capture_output=True, text=True, check=False
+        )
+        if done.returncode:
+            raise ClusterError(f"{arguments[-1]} was not erased.\n{done.stdout}{done.stderr}")
+
+
+class ColdCluster(MeasuredCluster):
+    """A cluster whose documents are loaded once, and never read."""
+
+    def __init__(self, directory: Path, source: Path, documents: int) -> None:
+        super().__init__(directory, source, config=_CONFIG)
+        self.people = documents // DOCUMENTS_PER_PERSON
+        self._erased_people = 0
+
+    async def start_and_load(self) -> None:
+        self.up()
+        texts = contents(self.people * DOCUMENTS_PER_PERSON, Random(1))
+        creates = (
+            {"op": "create", "content": next(texts), "subjects": [f"person/{person}"]}
+            for first in range(0, self.people, _PEOPLE_AT_A_TIME)
+            for _ in range(DOCUMENTS_PER_PERSON)
+            for person in range(first, min(first + _PEOPLE_AT_A_TIME, self.people))
+        )
+        batches = iter(lambda: [*islice(creates, _DOCUMENTS_PER_BULK)], [])
+        async with connected(self.serving()[1], 1) as load:
+            (await load.send(bulk(batch, "?w=all") for batch in batches)).require_success()
+        await self.settle()
 
     @contextmanager
     def watching_tables(self) -> Iterator[dict[Path, int]]:
@@ -138,22 +152,13 @@ class ColdCluster(Stele):
                 client.take(key=key)
         before_bytes, before_s, started_s = self.written_bytes(), servers.cpu_s(), time.monotonic()
         with self.watching_tables() as tables:
-            self._erase(f"person/{person}")
+            self.erase("--subject", f"person/{person}")
             seconds = time.monotonic() - started_s
             await self.settle()
         self._erased_people += 1
         cpu_s, written_bytes = servers.cpu_s() - before_s, self.written_bytes() - before_bytes
         table_bytes = sum(tables.values())
         return Erasure(seconds, cpu_s, written_bytes, table_bytes, sum(takes_tables.values()))
-
-    def _erase(self, subject: str) -> None:
-        # A version that rewrites its files can exceed the timeout of ``self.stele``.
-        command = self.command("erase", "--subject", subject)
-        done = subprocess.run(
-            command, cwd=self.directory, capture_output=True, text=True, check=False
-        )
-        if done.returncode:
-            raise ClusterError(f"{subject} was not erased.\n{done.stdout}{done.stderr}")
 
     def wait_until_purged(self) -> None:
         """Wait until the nodes have no records other than their cold documents."""

@@ -3,9 +3,9 @@
 Every replica does the same work, so the cluster has one node. It is filled through the bulk API,
 and a random 1 % of its documents are erased, which touches nearly every page of its key files. A
 client alternates reads and creates at a fixed rate, before the erasure and until it is complete.
-Latency counts from when a request was due, so a stall counts for every request that it delays.
 """
 
+import asyncio
 import http.client
 import json
 import re
@@ -14,19 +14,24 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
+from itertools import count, takewhile
 from pathlib import Path
 from random import Random
 from typing import Annotated, Any, Final
 
 import typer
 
+from docservice.client import Client
+from scripts.bench.erasure.cluster import MeasuredCluster
+from scripts.bench.erasure.pacing import paced, quantile_ms
+from scripts.bench.servers import fill
 from scripts.command import run
 from scripts.stage.cluster import ClusterError, LocalCluster, call
 
 _NODE: Final = "a1"
-_BULK: Final = 500
 _CONTENT_BYTES: Final = 200
 _REQUESTS_PER_S: Final = 400
+_CONFIG: Final = "[replication]\ncopies = 1\n[storage]\nballast_bytes = 0\n"
 
 
 def main(
@@ -36,22 +41,14 @@ def main(
     ] = 30.0,
 ) -> None:
     """Erase 1 % of the documents, and report bytes written, time and client latency."""
-    config = "[replication]\ncopies = 1\n[storage]\nballast_bytes = 0\n"
     with (
         tempfile.TemporaryDirectory(prefix="stele-erasure-") as directory,
-        closing(LocalCluster(Path(directory), nodes=1, config=config)) as cluster,
+        closing(MeasuredCluster(Path(directory, "cluster"), nodes=1, config=_CONFIG)) as cluster,
         ThreadPoolExecutor(1) as thread,
     ):
         cluster.up()
-        rng, ids = Random(0), list[str]()
-        for _ in range(documents // _BULK):
-            contents = (rng.randbytes(_CONTENT_BYTES // 2).hex() for _ in range(_BULK))
-            results = _bulk(cluster, [{"op": "create", "content": text} for text in contents])
-            ids += [result["id"] for result in results]
-        rng.shuffle(ids)
+        ids = asyncio.run(_load(cluster, documents))
         erased, kept = ids[: len(ids) // 100], ids[len(ids) // 100 :]
-        # LevelDB finishes the compactions that the load has caused.
-        time.sleep(baseline_s)
         files = cluster.var.node_directory(_NODE).iterdir()
         stored_bytes = sum(path.stat().st_size for path in files)
         before = _measure_until(cluster, kept, thread.submit(time.sleep, baseline_s))
@@ -61,19 +58,29 @@ def main(
     typer.echo(f"{len(ids):,} documents in {stored_bytes / 1e6:,.0f} MB, {len(erased):,} erased")
     typer.echo(f"complete {duration_s:.1f} s after the erasure started")
     typer.echo(f"written to destroy the keys: {written_bytes / 1e6:,.2f} MB")
-    for method, name in (("GET", "reads"), ("POST", "creates")):
-        quantiles = _quantiles(before[method]), _quantiles(during[method])
+    for first, name in enumerate(("reads", "creates")):
+        quantiles = _quantiles(before[first::2]), _quantiles(during[first::2])
         typer.echo(f"{name:<8} before: {quantiles[0]}   during: {quantiles[1]}")
 
 
-def _erase(cluster: LocalCluster, ids: Sequence[str]) -> tuple[float, float]:
+async def _load(cluster: MeasuredCluster, documents: int) -> list[str]:
+    """Store documents, wait for the compactions that they cause, and return their shuffled ids."""
+    chance = Random(0)
+    contents = (chance.randbytes(_CONTENT_BYTES // 2).hex() for _ in range(documents))
+    ids = await fill(cluster.serving()[1], contents, keyed=False)
+    await cluster.settle()
+    chance.shuffle(ids)
+    return ids
+
+
+def _erase(cluster: MeasuredCluster, ids: Sequence[str]) -> tuple[float, float]:
     """Erase documents, and return the bytes written and the seconds until a receipt is complete."""
     before_bytes, started_s = _written_bytes(cluster), time.monotonic()
-    for at in range(0, len(ids), _BULK):
-        page = ids[at : at + _BULK]
-        _bulk(cluster, [{"op": "delete", "id": document_id, "erase": True} for document_id in page])
+    with Client(cluster.http_urls) as client:
+        if errors := [*filter(None, client.delete_many(ids, erase=True, concurrency=1))]:
+            raise ClusterError(f"an erasing delete failed: {errors[0]}")
     # A receipt waits for everything that the node has dropped before.
-    cluster.stele("erase", ids[-1])
+    cluster.erase(ids[-1])
     return _written_bytes(cluster) - before_bytes, time.monotonic() - started_s
 
 
@@ -83,50 +90,30 @@ def _written_bytes(cluster: LocalCluster) -> float:
     return float(value)
 
 
-def _bulk(cluster: LocalCluster, operations: Sequence[object]) -> list[dict[str, Any]]:
-    response = call(
-        "POST", f"{cluster.http_url(_NODE)}/documents/_bulk", {"operations": operations}
-    )
-    results: list[dict[str, Any]] = response.json.get("results", [])
-    if not results or any(result["status"] not in (201, 204) for result in results):
-        raise ClusterError(f"a bulk request failed: {response.body[:300]!r}")
-    return results
-
-
-def _measure_until(
-    cluster: LocalCluster, ids: list[str], end: "Future[Any]"
-) -> dict[str, list[float]]:
-    """Return the latencies in seconds, by method."""
-    samples: dict[str, list[float]] = {"GET": [], "POST": []}
+def _measure_until(cluster: LocalCluster, ids: list[str], end: "Future[Any]") -> list[float]:
+    """Return the latencies of a read, a create, a read and so on."""
     body = json.dumps({"content": "x" * _CONTENT_BYTES})
+
+    def send(number: int) -> None:
+        if number % 2:
+            connection.request("POST", "/documents", body, {"Content-Type": "application/json"})
+        else:
+            connection.request("GET", f"/documents/{ids[number // 2 % len(ids)]}")
+        response = connection.getresponse()
+        if (text := response.read()) and response.status not in (200, 201):
+            raise ClusterError(f"a request failed: {text!r}")
+
     address = cluster.http_url(_NODE).removeprefix("http://")
     with closing(http.client.HTTPConnection(address, timeout=30)) as connection:
-        while not end.done():
-            second_s = time.monotonic()
-            for number in range(_REQUESTS_PER_S):
-                due_s = second_s + number / _REQUESTS_PER_S
-                time.sleep(max(0.0, due_s - time.monotonic()))
-                if number % 2:
-                    method = "POST"
-                    connection.request(
-                        method, "/documents", body, {"Content-Type": "application/json"}
-                    )
-                else:
-                    method = "GET"
-                    connection.request(method, f"/documents/{ids[len(samples[method]) % len(ids)]}")
-                response = connection.getresponse()
-                if (text := response.read()) and response.status not in (200, 201):
-                    raise ClusterError(f"a {method} failed: {text!r}")
-                samples[method].append(time.monotonic() - due_s)
-    return samples
+        return [*paced(takewhile(lambda _: not end.done(), count()), _REQUESTS_PER_S, send)]
 
 
 def _quantiles(latencies_s: list[float]) -> str:
     if not latencies_s:
         return "no requests"
-    ordered = sorted(latencies_s)
-    p50, p99 = (1000 * ordered[int(len(ordered) * share)] for share in (0.5, 0.99))
-    return f"p50 {p50:.1f} ms, p99 {p99:.1f} ms"
+    return (
+        f"p50 {quantile_ms(latencies_s, 0.5):.1f} ms, p99 {quantile_ms(latencies_s, 0.99):.1f} ms"
+    )
 
 
 if __name__ == "__main__":

@@ -2,8 +2,8 @@
 
 One of three nodes is down, and another has 50,000 hints for it. The tenant "shop" erases people
 whose documents are among those hints, while "bank" alternates reads and creates at a fixed rate on
-the same node. Latency counts from when a request was due. It is compared with the time before and
-after the erasures, in the same run. Both tenants keep their connections open, as the clients do.
+the same node. Its latency is compared with that before and after the erasures, in the same run.
+Both tenants keep their connections open, as the clients do.
 """
 
 import multiprocessing
@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Final
 
 import typer
 
+from scripts.bench.erasure.pacing import paced, quantile_ms
 from scripts.command import run
 from scripts.erasure.population import Application, Document, Person
 from scripts.stage.cluster import ClusterError
 from scripts.stage.mixed import MixedCluster
-from scripts.stage.quantile import quantile
 
 if TYPE_CHECKING:
     from http.client import HTTPConnection
@@ -79,39 +79,34 @@ def main() -> None:
         erasures_s = time.monotonic() - started_s
         after = _measure(application, _ERASING_S // 2)
     typer.echo(f"{hints:,} hints; {len(erased)} subjects erased in {erasures_s:.1f} s")
-    without_s, during_s = _p99_s(before + after), _p99_s(during)
+    without_ms, during_ms = quantile_ms(before + after, 0.99), quantile_ms(during, 0.99)
     typer.echo(
         f"all {len(before + during + after):,} requests of the other tenant succeeded\n"
-        f"p99 without the erasures: {1000 * without_s:.1f} ms "
-        f"({1000 * _p99_s(before):.1f} before, {1000 * _p99_s(after):.1f} after)\n"
-        f"p99 with the erasures: {1000 * during_s:.1f} ms"
+        f"p99 without the erasures: {without_ms:.1f} ms "
+        f"({quantile_ms(before, 0.99):.1f} before, {quantile_ms(after, 0.99):.1f} after)\n"
+        f"p99 with the erasures: {during_ms:.1f} ms"
     )
-    if without_s > _BASELINE_P99_MAX_S:
+    if without_ms > 1000 * _BASELINE_P99_MAX_S:
         raise ClusterError("requests queued even without the erasures: use an idle machine")
-    if during_s > _P99_RATIO_MAX * without_s:
+    if during_ms > _P99_RATIO_MAX * without_ms:
         raise typer.Exit(1)
-
-
-def _p99_s(latencies_s: Sequence[float]) -> float:
-    return quantile(sorted(latencies_s), 0.99) or 0.0
 
 
 def _measure(application: Application, duration_s: int, warm_up_s: int = 0) -> list[float]:
     """Return the latencies of the other tenant's requests. Raises ClusterError if one fails."""
-    latencies_s = []
     document = Document(Person("bank", "user:1"), "y" * 200, None)
+
+    def send(number: int) -> None:
+        if number % 2 == 0:
+            body = {"content": document.content, "subjects": [document.person.subject]}
+            document.id = application.post(connection, "bank", "/documents", body)["id"]
+        elif (statuses := application.statuses(connection, [document])) != [200]:
+            raise ClusterError(f"a read returned {statuses}")
+
     with closing(application.connection_to(_NODE)) as connection:
         connection.connect()
-        started_s = time.monotonic()
-        for number in range((warm_up_s + duration_s) * _REQUESTS_PER_S):
-            due_s = started_s + number / _REQUESTS_PER_S
-            time.sleep(max(0.0, due_s - time.monotonic()))
-            if number % 2 == 0:
-                body = {"content": document.content, "subjects": [document.person.subject]}
-                document.id = application.post(connection, "bank", "/documents", body)["id"]
-            elif (statuses := application.statuses(connection, [document])) != [200]:
-                raise ClusterError(f"a read returned {statuses}")
-            latencies_s.append(time.monotonic() - due_s)
+        numbers = range((warm_up_s + duration_s) * _REQUESTS_PER_S)
+        latencies_s = [*paced(numbers, _REQUESTS_PER_S, send)]
     return latencies_s[warm_up_s * _REQUESTS_PER_S :]
 
 

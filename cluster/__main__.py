@@ -58,6 +58,15 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
         "put": "put.put",
         "get": "documents.get",
         "take": "documents.take",
+        "secret": _CommandGroup(
+            help="Share a secret that only its ticket opens, once.",
+            commands={
+                "create": "secrets.create",
+                "take": "secrets.take",
+                "status": "secrets.status",
+                "withdraw": "secrets.withdraw",
+            },
+        ),
         "rm": "rm.rm",
         "erase": "erase.erase",
         "load": "load.load",

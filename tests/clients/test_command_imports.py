@@ -41,12 +41,13 @@ SLOW = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["get", "put", "rm", "take"])
+@pytest.mark.parametrize("command", ["get", "put", "rm", "take", "secret take"])
 def test_document_commands_import_no_slow_module(tmp_path, command):
     settings = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=1, port_base=8000, config=None)
     (tmp_path / "cluster.toml").write_text(render_cluster_file(settings))
+    words = [*command.split(), "--purpose" if "secret" in command else "--key", "k"]
     done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, command, "--key", "k", "--cluster", tmp_path],
+        [sys.executable, "-c", PROGRAM, *words, "--cluster", tmp_path],
         input="content",
         capture_output=True,
         text=True,

@@ -46,6 +46,8 @@ ARGUMENTS = {
     "replace": "a2 --in-place",
     "restart": "--all",
     "restore": "../backup",
+    "secret create": "--purpose login --ttl 60",
+    "secret take": "--purpose login",
     "top": "--once --interval 0.1",
     "trust": "a2 --yes",
 }

@@ -109,7 +109,7 @@ def _ticket_fields(ticket: object, purpose: object) -> dict[str, str]:
 def _checked_purpose(given: object) -> str:
     purpose, limit = arguments.text(given, "purpose"), arguments.PURPOSE_LENGTH_MAX
     if not 1 <= len(purpose) <= limit:
-        detail = f"the purpose has {len(purpose):,} characters, but must have 1 to {limit}"
+        detail = f"the length of the purpose is {len(purpose):,}, but must be from 1 to {limit}"
         raise refusal(InvalidDocument, detail)
     return purpose
 

@@ -4,7 +4,6 @@ The token needs the scopes create, read, delete and read-subjects. To free the n
 account, the cluster needs ``documents.reuse_deleted_keys``.
 """
 
-import hashlib
 import secrets
 from collections.abc import Callable
 from typing import TypeVar
@@ -15,10 +14,8 @@ T = TypeVar("T")
 
 
 class Accounts:
-    def __init__(self, store: stele.Client, home: str = "a") -> None:
+    def __init__(self, store: stele.Client) -> None:
         self.store = store
-        #: The region in which the application runs. Logins then need no other region.
-        self.home = home
 
     def sign_up(self, name: str) -> str | None:
         """Return a new user's id, or None if the name is taken."""
@@ -32,21 +29,17 @@ class Accounts:
         return user
 
     def new_code(self, user: str) -> tuple[str, str]:
-        """Return the id of a login attempt for the user's browser, and the code to send them."""
-        attempt, code = secrets.token_urlsafe(16), f"{secrets.randbelow(10**8):08}"
-        content, key = f"{code} {user}", code_key(attempt)
-        until_known(
-            lambda: self.store.create(
-                content, key=key, ttl_seconds=300, subjects=[user], home=self.home
-            )
-        )
-        return attempt, code
+        """Return the ticket for the user's browser, and the code to send them."""
+        code = f"{secrets.randbelow(10**8):08}"
+        content = f"{code} {user}"
+        made = self.store.secrets.create(content, purpose="login", ttl_seconds=300, subjects=[user])
+        return made.ticket, code
 
-    def log_in(self, attempt: str, code: str) -> str | None:
+    def log_in(self, ticket: str, code: str) -> str | None:
         """Return the user, or None. Any guess uses the code up, so it allows only one login."""
         try:
-            expected, user = self.store.take(key=code_key(attempt)).data.split(b" ", 1)
-        except (stele.NotFound, stele.Deleted, stele.TakeOutcomeUnknown):
+            expected, user = self.store.secrets.take(ticket, purpose="login").data.split(b" ", 1)
+        except (stele.InvalidTicket, stele.Deleted, stele.TakeOutcomeUnknown):
             return None
         is_right = secrets.compare_digest(expected, code.encode(errors="replace"))
         return user.decode() if is_right else None
@@ -60,23 +53,15 @@ class Accounts:
         return True
 
     def my_data(self, user: str) -> tuple[dict[str, str], bool]:
-        """Return the user's data without login codes, and whether it is certainly all."""
+        """Return the user's data, and whether it is certainly all."""
         found = self.store.get_subject_documents(user)
-        data = {
-            document.key: document.content
-            for document in found.documents
-            if document.key and not document.key.startswith("code/")
-        }
+        data = {document.key: document.content for document in found.documents if document.key}
         return data, found.complete
 
     def delete_account(self, user: str) -> str | None:
         """Erase the user's data. Returns a receipt to keep, or None if there was nothing."""
         erasure = until_known(lambda: self.store.erase_subject(user, missing_ok=True))
         return erasure.receipt if erasure else None
-
-
-def code_key(attempt: str) -> str:
-    return "code/" + hashlib.sha256(attempt.encode(errors="replace")).hexdigest()
 
 
 def until_known(call: Callable[[], T], attempts: int = 4) -> T:

@@ -1,13 +1,13 @@
-"""A one-time-secret service. Run it with ``uvicorn --factory secret_service:service``."""
+"""A one-time-secret service. Run it with ``uvicorn --factory secret_service:service``.
 
-import secrets
+A link has the secret's ticket, so also pass ``--no-access-log``.
+"""
+
 from typing import Annotated
 
 import stele
 from fastapi import Body, FastAPI
 from fastapi.responses import PlainTextResponse
-
-MAY_BE_LOST = "This secret may be lost. Ask for a new one."
 
 
 def service(url: str = "http://127.0.0.1:8080") -> FastAPI:
@@ -15,22 +15,18 @@ def service(url: str = "http://127.0.0.1:8080") -> FastAPI:
 
     @app.post("/", status_code=201, response_class=PlainTextResponse)
     def share(secret: Annotated[str, Body(media_type="text/plain")]) -> str:
-        # The link is the only credential, so it has more random bits than a document id.
-        key = secrets.token_urlsafe(32)
-        store.create(secret, key=key, ttl_seconds=86_400)
-        return f"/{key}"
+        return "/" + store.secrets.create(secret, purpose="share", ttl_seconds=86_400).ticket
 
     # Not GET, or a link preview would use up the secret.
-    @app.post("/{key}")
-    def reveal(key: str) -> PlainTextResponse:
+    @app.post("/{ticket}")
+    def reveal(ticket: str) -> PlainTextResponse:
         try:
-            return PlainTextResponse(store.take(key=key).data)
-        except (stele.Deleted, stele.NotFound) as error:
-            if isinstance(error, stele.Deleted) and error.outcome == "applied":
-                # A proxy has resent the take, and dropped the first response.
-                return PlainTextResponse(MAY_BE_LOST, 504)
+            return PlainTextResponse(store.secrets.take(ticket, purpose="share").data)
+        except (stele.Deleted, stele.InvalidTicket):
             return PlainTextResponse("This secret was already read, or has expired.", 410)
         except stele.TakeOutcomeUnknown:
-            return PlainTextResponse(MAY_BE_LOST, 504)
+            return PlainTextResponse("This secret may be lost. Ask for a new one.", 504)
+        except stele.Unavailable:
+            return PlainTextResponse("This secret cannot be read now. Try again later.", 503)
 
     return app

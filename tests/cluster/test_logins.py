@@ -1,7 +1,5 @@
 """The manual's login recipe, through the load balancer, while region b is lost and returns."""
 
-import hashlib
-import secrets
 import threading
 import time
 from contextlib import suppress
@@ -24,19 +22,19 @@ def load_recipe(store):
     """Return the names that the recipe defines, as the manual prints it."""
     examples = examples_of((README.parent / "docs/recipes.md").read_text("utf-8"))
     code = next(example.code for example in examples if "def log_in(" in example.code)
-    names = {"store": store, "stele": stele, "secrets": secrets, "hashlib": hashlib}
+    names = {"store": store, "stele": stele, "suppress": suppress}
     exec(code, names)
     return names
 
 
 class Logins(threading.Thread):
-    """Logs in again and again in region a, and tries each code a second time."""
+    """Logs in again and again in region a, and keeps each ticket for a second try."""
 
     def __init__(self, recipe):
         super().__init__()
-        self._new_code, self._log_in = recipe["new_code"], recipe["log_in"]
+        self._new_link, self._log_in = recipe["new_link"], recipe["log_in"]
         self.step, self.is_stopped = "healthy", False
-        #: Each successful login's step, attempt and code.
+        #: Each successful login's step and ticket.
         self.used = []
         self.failures = []
 
@@ -44,12 +42,12 @@ class Logins(threading.Thread):
         while not self.is_stopped:
             step = self.step
             try:
-                attempt, code = self._new_code("ann")
-                user = self._log_in(attempt, code)
+                ticket = self._new_link("ann")
+                user = self._log_in(ticket)
             except stele.SteleError as error:
                 user = error
             if user == "ann":
-                self.used.append((step, attempt, code))
+                self.used.append((step, ticket))
             else:
                 self.failures.append((step, user))
             time.sleep(0.05)
@@ -63,9 +61,9 @@ class Logins(threading.Thread):
         return result
 
 
-def is_accepted(recipe, attempt, code):
+def is_accepted(recipe, ticket):
     with suppress(stele.Unavailable):
-        return recipe["log_in"](attempt, code) is not None
+        return recipe["log_in"](ticket) is not None
     return False
 
 
@@ -78,22 +76,21 @@ def test_logins_in_region_a_survive_the_loss_and_return_of_region_b(make_cluster
         stele.Client(cluster.http_url("b1"), session=False) as in_b,
     ):
         recipe, replayer, recipe_of_b = map(load_recipe, (store, stranger, in_b))
-        recipe_of_b["HOME"] = "b"
-        codes_of_b = [recipe_of_b["new_code"]("bob") for _ in range(2)]
+        links_of_b = [recipe_of_b["new_link"]("bob") for _ in range(2)]
         cluster.wait_replicated()
         logins = Logins(recipe)
         logins.start()
         try:
             logins.during("healthy", lambda: None)
             logins.during("killed", lambda: cluster.kill(*B))
-            assert not is_accepted(replayer, *logins.used[-1][1:])
-            assert not is_accepted(replayer, *codes_of_b[0])
+            assert not is_accepted(replayer, logins.used[-1][1])
+            assert not is_accepted(replayer, links_of_b[0])
             for command in ("status", "doctor"):
                 advice = " ".join(cluster.stele(command, exit_code=None).stdout.split())
                 assert "takes and create-only puts fail" in advice
                 assert "`stele region gone b" in advice
             logins.during("gone", lambda: cluster.stele("region", "gone", "b", "--yes"))
-            assert replayer["log_in"](*codes_of_b[0]) is None
+            assert replayer["log_in"](links_of_b[0]) is None
             started = logins.during("started", lambda: cluster.stele("up", exit_code=1))
             assert "`stele region back b" in " ".join((started.stdout + started.stderr).split())
             logins.during("back", lambda: cluster.stele("region", "back", "b"))
@@ -101,8 +98,8 @@ def test_logins_in_region_a_survive_the_loss_and_return_of_region_b(make_cluster
             logins.is_stopped = True
             logins.join()
         assert logins.failures == []
-        assert recipe_of_b["log_in"](*codes_of_b[1]) is None
-        assert recipe_of_b["log_in"](*recipe_of_b["new_code"]("bob")) == "bob"
-        for _, attempt, code in logins.used:
-            assert recipe_of_b["log_in"](attempt, code) is None
+        assert recipe_of_b["log_in"](links_of_b[1]) is None
+        assert recipe_of_b["log_in"](recipe_of_b["new_link"]("bob")) == "bob"
+        for _, ticket in logins.used:
+            assert recipe_of_b["log_in"](ticket) is None
         print(len(logins.used), "logins")

@@ -11,8 +11,7 @@ from threading import Barrier
 
 from tests.support.project import ROOT
 
-_APPLICATION = runpy.run_path(str(ROOT / "docs/examples/accounts.py"))
-Accounts, code_key = _APPLICATION["Accounts"], _APPLICATION["code_key"]
+Accounts = runpy.run_path(str(ROOT / "docs/examples/accounts.py"))["Accounts"]
 RACES = 20
 
 
@@ -36,7 +35,6 @@ def test_user_logs_in_again_and_again_but_once_with_each_code(accounts):
         assert accounts.log_in(other, code) is None
     assert logins >= RACES - 1
     attempt, code = accounts.new_code(user)
-    assert accounts.store.get(key=code_key(attempt)).home == "a"
     assert accounts.log_in(attempt, "a wrong guess \ud800") is None
     assert accounts.log_in(attempt, code) is None
     assert accounts.log_in("forged \ud800" * 100, code) is None
@@ -77,7 +75,7 @@ def test_deleted_account_leaves_nothing_and_frees_its_name(accounts):
     accounts.save(neighbour, "0", "stays")
     attempt, code = accounts.new_code(user)
     data, _ = accounts.my_data(user)
-    assert (len(data), code_key(attempt) in data) == (111, False)
+    assert (len(data), f"{code} {user}" in data.values()) == (111, False)
     assert accounts.delete_account(user).startswith("stele-receipt-")
     assert accounts.my_data(user)[0] == {}
     assert accounts.log_in(attempt, code) is None

@@ -2,6 +2,7 @@
 
 import secrets
 from contextlib import chdir, contextmanager
+from functools import partial
 from types import ModuleType
 from unittest.mock import patch
 
@@ -26,8 +27,16 @@ def recipes_on(url, directory):
         recipes.database.close()
 
 
-def race_guesses(recipes, attempt, guesses):
-    """Send the guesses at once. Returns the number of comparisons, and the users who logged in."""
+def race_guesses(recipes, ticket, guesses):
+    """Send the guesses at once, and again with each new ticket, as an attacker would.
+
+    Returns the number of comparisons, and the users who logged in.
+    """
+    tickets, users = [ticket], []
     with patch.object(secrets, "compare_digest", wraps=secrets.compare_digest) as compare:
-        users = race(*[lambda code=code: recipes.guess(attempt, code) for code in guesses])
-    return len(compare.call_args_list), [user for user in users if user]
+        while tickets:
+            guess = partial(recipes.guess, tickets.pop())
+            for user, successor in race(*[partial(guess, typed) for typed in guesses]):
+                users += filter(None, [user])
+                tickets += filter(None, [successor])
+    return len(compare.call_args_list), users

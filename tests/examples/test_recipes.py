@@ -3,8 +3,8 @@
 ``tests/cluster/test_recipes.py`` tests races and the loss of a region on a real cluster.
 """
 
-import time
-from types import SimpleNamespace
+import secrets
+from unittest.mock import patch
 
 import pytest
 import stele
@@ -28,27 +28,72 @@ def recipes(url, tmp_path):
         yield loaded
 
 
+def test_ticket_of_another_feature_logs_nobody_in_and_stays_valid(recipes):
+    shared, (ticket, code) = recipes.share("ann"), recipes.new_code("ann")
+    for wrong in shared.ticket, shared.handle, ticket, "", "forged \ud800" * 100:
+        assert recipes.log_in(wrong) is None
+    assert recipes.reveal(shared.ticket) == "ann"
+    assert recipes.guess(ticket, code) == ("ann", None)
+
+
+def test_new_links_work_while_a_home_is_down_and_after_it_is_lost(recipes, url):
+    ticket = recipes.new_link("ann")
+    with url.failing("home-unavailable"):
+        with pytest.raises(stele.HomeUnavailable):
+            recipes.log_in(ticket)
+        assert recipes.log_in(recipes.new_link("ann")) == "ann"
+    url.lose_home()
+    assert (recipes.log_in(ticket), recipes.log_in(recipes.new_link("ann"))) == (None, "ann")
+
+
 @pytest.mark.parametrize("typos", [0, 4, 5])
 def test_code_survives_four_typos_and_logs_in_once(recipes, typos):
-    attempt, code = recipes.new_code_with_guesses("ann")
-    assert [recipes.guess(attempt, "wrong \ud800") for _ in range(typos)] == [None] * typos
-    assert recipes.guess(attempt, code) == ("ann" if typos < 5 else None)
-    assert recipes.guess(attempt, code) is None
+    ticket, code = recipes.new_code("Ann Lee")
+    for _ in range(typos):
+        user, successor = recipes.guess(ticket, "wrong \ud800")
+        assert (user, recipes.guess(ticket, code)) == (None, (None, None))
+        ticket = successor
+    if typos == 5:
+        assert ticket is None
+    else:
+        assert recipes.guess(ticket, code) == ("Ann Lee", None)
+        assert recipes.guess(ticket, code) == (None, None)
 
 
-def test_eight_racing_guesses_get_five_comparisons_and_one_login(recipes):
-    attempt, code = recipes.new_code_with_guesses("ann")
-    assert race_guesses(recipes, attempt, [code] * 8) == (5, ["ann"])
-    attempt, code = recipes.new_code_with_guesses("ann")
-    assert race_guesses(recipes, attempt, ["wrong"] * 8) == (5, [])
-    assert recipes.guess(attempt, code) is None
+def test_typo_does_not_extend_the_life_of_a_code(recipes, url):
+    ticket, code = recipes.new_code("ann")
+    url.advance(200)
+    _, ticket = recipes.guess(ticket, "wrong")
+    url.advance(100)
+    assert recipes.guess(ticket, code) == (None, None)
+    ticket, _ = recipes.new_code("ann")
+    with patch.object(secrets, "compare_digest", lambda *_: url.advance(300)):
+        assert recipes.guess(ticket, "wrong") == (None, None)
 
 
-def test_forged_attempt_or_lost_take_allows_no_comparison(recipes, url):
-    attempt, code = recipes.new_code_with_guesses("ann")
+def test_eight_racing_guesses_get_at_most_five_comparisons_and_one_login(recipes):
+    ticket, code = recipes.new_code("ann")
+    assert race_guesses(recipes, ticket, [code] * 8) == (1, ["ann"])
+    ticket, code = recipes.new_code("ann")
+    assert race_guesses(recipes, ticket, ["wrong"] * 8) == (5, [])
+    assert recipes.guess(ticket, code) == (None, None)
+    ticket, code = recipes.new_code("ann")
+    comparisons, users = race_guesses(recipes, ticket, [code, "wrong"] * 4)
+    assert users == ["ann"] or (comparisons, users) == (5, [])
+    assert comparisons <= 5
+
+
+def test_forged_ticket_or_lost_take_allows_no_comparison(recipes, url):
+    ticket, code = recipes.new_code("ann")
     assert race_guesses(recipes, "forged" * 100, [code]) == (0, [])
     with url.failing("take-outcome-unknown"):
-        assert race_guesses(recipes, attempt, [code]) == (0, [])
+        assert race_guesses(recipes, ticket, [code]) == (0, [])
+
+
+def test_token_of_a_framework_is_consumed_once(recipes):
+    recipes.store.create("ann", key=recipes.token_key("token"), home=recipes.HOME)
+    assert race(*[lambda: recipes.consume("token")] * 8).count("ann") == 1
+    assert recipes.consume("forged \ud800" * 100) is None
 
 
 def test_secret_is_read_three_times_by_eight_racing_readers(recipes):
@@ -58,30 +103,16 @@ def test_secret_is_read_three_times_by_eight_racing_readers(recipes):
 
 
 def test_status_is_reported_for_29_days_even_after_a_late_take_or_withdrawal(recipes, url):
-    links = {state: recipes.share_with_status("text") for state in ("read", "withdrawn", "expired")}
-    assert {recipes.status(sender) for _, sender in links.values()} == {"waiting"}
-    assert recipes.reveal(links["read"][0]) == "text"
-    recipes.withdraw(links["withdrawn"][1])
-    elapsed_s = 0
-    recipes.time = SimpleNamespace(time=lambda: time.time() + elapsed_s)
-    for seconds in (DAY_S, 2 * 3600, 27.9 * DAY_S):
+    calls = recipes.store.secrets
+    made = {state: recipes.share("text") for state in ("taken", "withdrawn", "expired")}
+    assert {calls.status(secret.handle) for secret in made.values()} == {"waiting"}
+    assert recipes.reveal(made["taken"].ticket) == "text"
+    assert calls.withdraw(made["withdrawn"].handle)
+    for seconds in (DAY_S + 10, 2 * 3600, 27.9 * DAY_S):
         url.advance(seconds)
-        elapsed_s += seconds
-        for state, (reader, sender) in links.items():
-            assert recipes.reveal(reader) != "text"
-            recipes.withdraw(sender)
-            assert recipes.status(sender) == state
-    url.advance(3600)
-    for _, sender in links.values():
-        with pytest.raises((stele.Deleted, stele.NotFound)):
-            recipes.status(sender)
-
-
-def test_status_of_a_missing_secret_is_unknown_before_its_expiry(recipes, url):
-    _, sender = recipes.share_with_status("text")
-    # The application's clock stays behind, so it cannot tell an expiry from a loss.
-    url.advance(DAY_S + 3600)
-    assert recipes.status(sender) == "unknown"
+        for state, secret in made.items():
+            assert recipes.reveal(secret.ticket) != "text"
+            assert (calls.withdraw(secret.handle), calls.status(secret.handle)) == (False, state)
 
 
 def test_logging_out_everywhere_ends_only_that_users_sessions(recipes, url):

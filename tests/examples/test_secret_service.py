@@ -42,3 +42,10 @@ def test_an_expired_secret_looks_like_an_unknown_link(url, browser):
     link = browser.post("/", content="hunter2").text
     url.advance(86_400)
     assert browser.post(link).status_code == browser.post("/unknown").status_code == 410
+
+
+def test_link_works_again_once_its_home_has_returned(url, browser):
+    link = browser.post("/", content="hunter2").text
+    with url.failing("home-unavailable"):
+        assert browser.post(link).status_code == 503
+    assert browser.post(link).text == "hunter2"

@@ -3,7 +3,6 @@
 import os
 import shutil
 import subprocess
-from hashlib import sha256
 from urllib.parse import urljoin
 
 import pytest
@@ -11,7 +10,6 @@ import stele.testing
 from playwright.sync_api import expect
 
 from scripts.browser import chromium, open_page
-from scripts.stage.cluster import wait_until
 from tests.support.npm import compile_errors, install_packed_client, link_types_of_node
 from tests.support.project import ROOT
 
@@ -65,8 +63,7 @@ def share(page, secret="hunter2", ttl_seconds=DAY_S):
     page.get_by_label("Secret").fill(secret)
     page.get_by_label("Expires after").fill(str(ttl_seconds))
     page.get_by_role("button", name="Share").click()
-    page.wait_for_url("**/status/*")
-    return page.url
+    return page.inner_text("#sender")
 
 
 def link_for_reader(page):
@@ -85,45 +82,42 @@ def reveal(page, link):
 
 
 def test_compiler_rejects_a_misspelt_option(project):
-    text = SOURCE.read_text().replace("ttlSeconds: STATUS", "ttlSecond: STATUS")
+    text = SOURCE.read_text().replace("{ purpose, ttlSeconds }", "{ purpose, ttlSeconds, ttl: 1 }")
     (project / "misspelt.mts").write_text(text)
     errors = compile_errors(project, *OPTIONS, "--noEmit", "misspelt.mts")
-    assert "'ttlSecond' does not exist in type 'CreateOptions'" in errors
+    assert "'ttl' does not exist in type 'CreateSecretOptions'" in errors
 
 
 @pytest.mark.needs("chromium")
-def test_status_page_shows_waiting_read_withdrawn_and_expired(page, store):
+def test_both_links_show_the_status_and_offer_a_button_only_while_it_is_waiting(page, store):
     markup = "<b>hunter2</b> & é"
-    read, reader = share(page, markup), link_for_reader(page)
-    page.goto(reader)
-    assert state(page, read) == "waiting"
-    reveal(page, reader)
+    links = {
+        state: (share(page, markup), link_for_reader(page))
+        for state in ("taken", "withdrawn", "expired")
+    }
+    assert {state(page, link) for pair in links.values() for link in pair} == {"waiting"}
+    reveal(page, links["taken"][1])
     expect(page.locator("#secret")).to_have_text(markup)
-    reveal(page, reader)
-    expect(page.locator("body")).to_contain_text("no longer valid")
-
-    withdrawn, reader = share(page), link_for_reader(page)
+    page.goto(links["withdrawn"][0])
     page.get_by_role("button", name="Withdraw").click()
     expect(page.locator("#state")).to_have_text("withdrawn")
-    reveal(page, reader)
-    expect(page.locator("body")).to_contain_text("no longer valid")
-
-    # The site compares the expiry with its own clock, so this TTL has to pass in real time.
-    expired = share(page, ttl_seconds=1)
-    wait_until(lambda: state(page, expired) == "expired")
-    expiry = page.inner_text("time")
-    late_reader = "/secret/" + sha256(f"reader {expired[-64:]}".encode()).hexdigest()
-    for seconds in (0, 2 * 3600, 28 * DAY_S):
+    for seconds in (DAY_S + 10, 28 * DAY_S):
         store.advance(seconds)
-        # Neither a late reader nor a late withdrawal changes the report.
-        assert page.request.post(urljoin(expired, late_reader)).status == 410
-        for link, expected in ((read, "read"), (withdrawn, "withdrawn"), (expired, "expired")):
-            assert page.request.post(link).ok
-            assert state(page, link) == expected
-            expect(page.locator("time")).to_be_visible()
-        assert page.inner_text("time") == expiry
-    store.advance(DAY_S)
-    assert [page.goto(link).status for link in (read, withdrawn, expired)] == [410] * 3
+        for expected, (sender, reader) in links.items():
+            # Neither a late reader nor a late withdrawal changes the report.
+            assert (page.request.post(reader).status, page.request.post(sender).ok) == (410, True)
+            for link in sender, reader:
+                assert (state(page, link), page.get_by_role("button").count()) == (expected, 0)
+
+
+@pytest.mark.needs("chromium")
+def test_site_reports_a_home_that_is_down_or_lost(page, store):
+    sender, reader = share(page), link_for_reader(page)
+    with store.failing("home-unavailable"):
+        assert page.goto(reader).status == 503
+    assert state(page, reader) == "waiting"
+    store.lose_home()
+    assert state(page, sender) == state(page, reader) == "unknown"
 
 
 @pytest.mark.needs("chromium")
@@ -132,8 +126,10 @@ def test_site_reports_a_lost_take_and_rejects_invalid_input(page, store, site):
     with store.failing("take-outcome-unknown"):
         reveal(page, reader)
         expect(page.locator("body")).to_contain_text("may be lost")
-    assert state(page, sender) == "read"
-    assert page.goto(reader.replace("/secret/", "/status/")).status == 410
+    assert state(page, sender) == "taken"
+    for wrong in reader.replace("/secret/", "/status/"), sender.replace("/status/", "/secret/"):
+        assert page.goto(wrong).status == page.request.post(wrong).status == 404
+    assert page.goto(reader[:-1]).status == 404
     for secret, ttl, status in (("", 5, 400), ("a", 0.5, 400), ("a" * 3000, 5, 413)):
         assert page.request.post(site, form={"secret": secret, "ttl": ttl}).status == status
 
@@ -151,7 +147,6 @@ def test_double_click_sends_a_form_once(page):
 
     page.get_by_label("Secret").fill("hunter2")
     assert double_click() == 1
-    page.wait_for_url("**/status/*")
     page.goto(link_for_reader(page))
     assert double_click() == 1
     expect(page.locator("#secret")).to_have_text("hunter2")
@@ -177,5 +172,5 @@ def test_links_work_with_added_parameters(page, site, suffix):
     sender, reader = share(page), link_for_reader(page)
     reveal(page, reader + suffix)
     expect(page.locator("#secret")).to_have_text("hunter2")
-    assert state(page, sender + suffix) == "read"
+    assert state(page, sender + suffix) == "taken"
     assert page.goto(site + suffix).ok

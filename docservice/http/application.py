@@ -197,6 +197,8 @@ class DocumentApplication:
         seconds, status = self._now_s() - started_s, response.status
         method = request.method if request and request.method in METHODS else OTHER_METHOD_LABEL
         self._metrics.observe(method, response.route, status, seconds, response.used_native_core)
+        if response.secret_outcome:
+            self._metrics.count_secret_outcome(response.secret_outcome)
         if (seconds >= self._traces.slow_threshold_s or status >= 500) and request:
             self._traces.record_slow_or_failed_request(request, response, started_s, seconds)
 

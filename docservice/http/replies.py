@@ -128,6 +128,8 @@ class Reply(Response, gc=False):
     trace_id: str = ""
     #: Whether a trace span has already been recorded for the request.
     is_traced: bool = False
+    #: For the metrics, what a request has done to a secret, or the code of its error.
+    secret_outcome: str = ""
 
     def request_id(self) -> str:
         """Return the value of the X-Request-Id header."""

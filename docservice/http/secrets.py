@@ -239,12 +239,25 @@ class _SecretCall(msgspec.Struct):
             status = 201 if self.route == SECRETS_ROUTE else 200
             body = encode_json(result)
             reply = replies.secret_response(status, body, self.session, self.request_id)
+        reply.secret_outcome = reply.error_code or _outcome_of(result)
         account = self.caller.quota_account
         self.on_reply(replies.add_cors_and_charge_quota(reply, self.route, request, account))
 
     def log_fields(self) -> dict[str, str | None]:
         """Return the fields that identify this request in the log."""
         return request_log_fields(self.exchange.request.headers, self.request_id)
+
+
+def _outcome_of(result: object) -> str:
+    """Return what a successful request has done to its secret, or "" if nothing."""
+    match result:
+        case CreatedSecretResponse():
+            return "created"
+        case TakenSecretResponse():
+            return "taken"
+        case WithdrawalResponse(withdrawn=True):
+            return "withdrawn"
+    return ""
 
 
 #: Each parser validates the whole request, and returns the function that starts it.

@@ -288,6 +288,17 @@ async def test_scope_take_allows_takes_status_and_withdrawal_but_no_read(scopes,
         assert (await try_create(served, token)).status == (201 if Scope.CREATE in scopes else 403)
 
 
+async def test_metrics_get_the_outcome_of_each_request_that_has_one(served):
+    first, second = await create(served), await create(served)
+    await take(served, first, "other")
+    for _ in range(2):
+        await take(served, first)
+        await withdraw(served, second)
+    await status(served, first)
+    outcomes = ["created", "created", "invalid-ticket", "taken", "withdrawn", "deleted"]
+    assert served.metrics.secret_outcomes == outcomes
+
+
 async def test_session_token_is_passed_back(served):
     session = (await post(served, "/documents", {"content": "c"})).headers["stele-session"]
     assert (await try_create(served, {"Stele_Session": session})).headers[

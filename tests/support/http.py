@@ -116,6 +116,8 @@ class CountedRequests:
         self.observed = []
         #: For each request, whether the native core has served it.
         self.native = []
+        self.secret_outcomes = []
+        self.count_secret_outcome = self.secret_outcomes.append
 
     def observe(self, method, route, status, seconds, native):
         assert method in METHODS

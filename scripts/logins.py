@@ -12,7 +12,8 @@ Rules
    issues tickets before it fails, so that they have both homes.
 3. A forged or expired ticket, or a used one whose home is up, gets 404 or 410. These requests are
    sent without the client, whose retries would hide a 503. The application itself sends tickets of
-   the failed region, which must not use up its retries.
+   the failed region, which must not use up its retries. A region's last takes may be lost with it,
+   so some of its unused tickets stand in for those, and first arrive when the other region is down.
 4. All these tickets are sent only in every second period. The latencies of valid requests in the
    two kinds of period are compared.
 """
@@ -81,6 +82,8 @@ class _Tickets:
         #: By home, the secrets that no login will take any more.
         self.used: defaultdict[str, list[CreatedSecret]] = defaultdict(list)
         self.expired: list[CreatedSecret] = []
+        #: By home, unused secrets from before the home was declared gone (rule 3).
+        self.lost: defaultdict[str, list[CreatedSecret]] = defaultdict(list)
         self.wins: Counter[str] = Counter()
 
 
@@ -184,6 +187,8 @@ class _Case:
             expect(used.home == region, f"the load balancer sends creates to region {region}")
             await self._take_once(used, region)
             self._tickets.used[region] += used, unused
+            if region == self._region:
+                self._tickets.lost[region].append(await create(_TTL_S))
             self._tickets.expired.append(await create(1))
 
     async def _send_bad_ticket(self, regions: list[str]) -> None:
@@ -198,7 +203,9 @@ class _Case:
                     await self._store.secrets.take(secret.ticket, purpose=_PURPOSE)
                     self._count_win(secret)
                 return
-        if kind == "used":
+        if kind == "used" and self.phase == "down" and home != self._region and tickets.lost[home]:
+            code = await self._take_once(tickets.lost[home].pop(), home)
+        elif kind == "used":
             # The first take of a ticket that was abandoned may win.
             is_judged &= secret.ticket in tickets.wins
             code = await self._take_once(secret, random.choice(regions))

@@ -307,6 +307,7 @@ async def test_home_that_is_down_affects_only_its_own_secrets(cluster, fault):
 async def test_tickets_of_a_gone_home_are_void_and_new_ones_work_after_its_return(cluster):
     """Region b takes three secrets, and is lost before region a learns of that."""
     used = [await cluster.secrets.create("b1", ttl_s) for ttl_s in (LONG_S, LONG_S, 10)]
+    forgotten = await cluster.secrets.create("b1", LONG_S)
     of_a = await cluster.secrets.create("a1", LONG_S)
     await level(cluster)
     cluster.cut_off("b")
@@ -333,6 +334,8 @@ async def test_tickets_of_a_gone_home_are_void_and_new_ones_work_after_its_retur
         "waiting",
         "won",
     ]
+    assert await take(cluster, "b1", used[0]) == "unknown"
+    assert await take(cluster, "b1", forgotten) == "unknown", "it needs no other region"
     assert new[0].address.home.state == 2
 
 

@@ -47,7 +47,7 @@ from tests.simulation.progress import probe
 from tests.simulation.read_errors import ReadErrors
 from tests.simulation.returning import Returns
 from tests.simulation.run import simulate
-from tests.simulation.secret_workload import SecretWorkload, StalledTakes
+from tests.simulation.secret_workload import SecretWorkload, StalledTakes, lose_all_disks
 from tests.simulation.strikes import OldDisks, Strikes, Words
 from tests.simulation.subject_readers import SubjectReaders
 from tests.simulation.support.rebalancing import begin, changed
@@ -99,9 +99,7 @@ def random_history(kind, seed, plan=None, **shares):
         await _use_everything(cluster, clients)
         await sealed(cluster)
         if "total_loss" in features:
-            secrets = SecretWorkload(cluster)
-            await secrets.lose_all_disks()
-            await secrets.probe()
+            await lose_all_disks(cluster, plan)
 
     conditions = conditions_of(seed, plan, features)
     return simulate(scenario, seed, settings, order=order, conditions=conditions)

@@ -157,6 +157,9 @@ class _Uncounted:
     def observe_native_core_requests(self, method, route, status, durations_s):
         """Count nothing."""
 
+    def count_secret_outcome(self, outcome):
+        """Count nothing."""
+
     def observe(self, method, route, status, seconds, native):
         """Do nothing."""
 

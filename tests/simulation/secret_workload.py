@@ -183,20 +183,24 @@ class SecretWorkload(_SecretUsers):
                 return None
             await asyncio.sleep(1.0)
 
-    async def lose_all_disks(self):
-        """Back up while clients work, lose every disk a little later, and restore the backup."""
-        cluster, chance = self._cluster, self._chance
-        working = self.launch()
-        await asyncio.sleep(chance.uniform(1.0, 2.0))
-        backup = await taken(cluster)
-        await asyncio.sleep(chance.uniform(0.2, 1.5))
-        cluster.kill(DOCS)
-        cluster.wipe(*cluster.nodes)
-        await cluster.restart(*cluster.machines)
-        await restore(cluster, backup)
-        cluster.met["all disks lost, and restored"] += 1
-        self.stop()
-        await working
+
+async def lose_all_disks(cluster, plan):
+    """Back up while clients use secrets, lose every disk a little later, and restore the backup."""
+    if not plan.line("z").admits("lose all disks", cluster.now_s()):
+        return
+    clients, chance = SecretWorkload(cluster), cluster.loop.stream("total loss")
+    working = clients.launch()
+    await asyncio.sleep(chance.uniform(1.0, 2.0))
+    backup = await taken(cluster)
+    await asyncio.sleep(chance.uniform(0.2, 1.5))
+    cluster.kill(DOCS)
+    cluster.wipe(*cluster.nodes)
+    await cluster.restart(*cluster.machines)
+    await restore(cluster, backup)
+    cluster.met["all disks lost, and restored"] += 1
+    clients.stop()
+    await working
+    await clients.probe()
 
 
 class StalledTakes(_SecretUsers):

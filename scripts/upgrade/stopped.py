@@ -59,7 +59,8 @@ def check_migration(
         _make_up(cluster)
         _expect_delivered(cluster, hints)
         _expect_documents(cluster, cluster.regions["a"], documents)
-        _expect_keys_free(cluster, blocked)
+        if blocked:
+            _expect_keys_free(cluster, blocked)
         if regions > 1:
             # Otherwise a node could fetch from region a what the outboxes had failed to deliver.
             cluster.stele("stop", *cluster.regions["a"])

@@ -269,7 +269,7 @@ repair-cost: $(INSTALLED_DEV) ## Measure anti-entropy repair with a million docu
 
 .PHONY: erasure-cost
 erasure-cost: $(INSTALLED_DEV) ## Measure the cost of erasure; ONLY=cost or ONLY=isolation runs one part
-	@for part in $(or $(ONLY),cost isolation); do $(BIN)/python -m scripts.erasure.$$part || exit; done
+	@for part in $(or $(ONLY),cost isolation); do $(BIN)/python -m scripts.bench.erasure.$$part || exit; done
 
 .PHONY: hardening-cost
 hardening-cost: $(INSTALLED_DEV) ## Measure the cost of the native core's hardening flags

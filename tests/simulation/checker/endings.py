@@ -5,8 +5,7 @@ These checks need a history that has every delete, take and erasure, as a random
 Rules
 -----
 I70  A reported cause has a request that explains it, and its time lies within that request. An
-     expiry needs a TTL. A tombstone has a known cause, unless its key may have a later document,
-     or a take has found its home lost.
+     expiry needs a TTL. A tombstone has a known cause, unless a take has found its home lost.
 I71  A read at a majority that follows a winning take, and finds its generation, reports "taken".
 I72  Once a take has won, a repeat of it is told so, and a repeat of the document's put gets its
      first result. The exception is a failure that invites a retry.
@@ -51,13 +50,10 @@ def _is_explained(report, operations, evidence):
     ending, record = report.answer.ending, report.answer.record
     earlier = [op for op in operations if not op.follows(report)]
     if ending.cause is Cause.UNKNOWN:
-        # A hint of a replaced document becomes a tombstone, and its node does not know the cause.
-        creates = [op for op in earlier if op.kind is Kind.CREATE and not op.refused]
-        may_be_replaced = len(creates) > 1 and any(op.by_key for op in creates)
         may_have_lost_home = bool(evidence.away_between(0, report.answered_s)) and any(
             op.kind is Kind.TAKE for op in earlier
         )
-        return record is None or record.tombstone is None or may_be_replaced or may_have_lost_home
+        return record is None or record.tombstone is None or may_have_lost_home
     if ending.cause is Cause.EXPIRED:
         lives = [(op, op.ttl_s) for op in earlier if op.kind is Kind.CREATE and op.ttl_s]
     else:

@@ -93,9 +93,9 @@ def live_documents(
     for line in lines:
         if not is_live_document(line, now_ms) or line.created_at_ms < since_ms:
             continue
-        if (until_ms is None or line.created_at_ms < until_ms) and not is_secret_id(
-            document_id_of(line)
-        ):
+        if (document_id := parse_document_id(line.id)) and is_secret_id(document_id):
+            continue
+        if until_ms is None or line.created_at_ms < until_ms:
             yield line
 
 

@@ -11,6 +11,8 @@ Rules
 4. A *short-lived* document, such as a login code or a session, is created with a key at quorum. It
    is then taken or erased, which leaves a tombstone, or it expires. Later, each replica removes the
    tombstone or the expired document.
+5. A secret is assumed to cost as much work as a short-lived document that is taken. It leaves a
+   tombstone even if it expires, and is assumed to wait for its whole TTL.
 
 docs/capacity.md explains the model.
 """
@@ -44,6 +46,9 @@ RESOURCE_COST_COEFFICIENTS: Final = {
     "erasure": 2 * 4096,  # bytes written in each second with an erasure: a page of each key file
     "amplification": 8,  # bytes written for each byte stored; bench: uploads
     "tombstone": 200,  # bytes on disk per tombstone; the databases of bench: logins
+    # The tables of a node with 1,000 secrets, before and after their takes.
+    "secret overhead": 240,  # bytes on disk per waiting secret, besides its ciphertext
+    "secret tombstone": 220,  # bytes on disk per tombstone of a secret
     "scrub": 9.0,  # us to scrub a record and check its sealing key; bench: history
     # ``make bench ONLY=logins`` prints the values that fit its run. Each is for one replica.
     "keyed write": 1_400.0,  # us for a create with a key, a take or a delete
@@ -76,15 +81,21 @@ class Workload(NamedTuple):
     taken_per_s: float = 0.0
     expiring_per_s: float = 0.0
     retention_s: float = LifecycleSettings().tombstone_retention_s
+    secrets_per_s: float = 0.0
+    secret_ttl_s: float = 300.0
+
+    @property
+    def takes_per_s(self) -> float:
+        return self.taken_per_s + self.secrets_per_s
 
     @property
     def short_lived_per_s(self) -> float:
-        return self.taken_per_s + self.expiring_per_s
+        return self.takes_per_s + self.expiring_per_s
 
     @property
     def keyed_writes_per_s(self) -> float:
         """The creates, takes and deletes of short-lived documents."""
-        return self.short_lived_per_s + self.taken_per_s
+        return self.short_lived_per_s + self.takes_per_s
 
     def divided_among_clusters(self, clusters: int) -> "Workload":
         return self._replace(
@@ -93,6 +104,7 @@ class Workload(NamedTuple):
             documents=self.documents / clusters,
             taken_per_s=self.taken_per_s / clusters,
             expiring_per_s=self.expiring_per_s / clusters,
+            secrets_per_s=self.secrets_per_s / clusters,
         )
 
 
@@ -166,7 +178,11 @@ def plan_capacity(workload: Workload) -> CapacityPlan:
 def node_usage(workload: Workload, nodes: int) -> NodeResourceUsage:
     """Return the resources that each node uses, given the number of nodes per region."""
     documents, tombstones = _stored_counts(workload, nodes)
-    disk_bytes = documents * _document_bytes(workload) + tombstones * _cost_coefficient("tombstone")
+    disk_bytes = (workload.copies / nodes) * (
+        workload.documents * _document_bytes(workload)
+        + workload.secrets_per_s * workload.secret_ttl_s * _secret_bytes(workload)
+        + _tombstone_bytes_per_s(workload) * workload.retention_s
+    )
     reads, created, _ = _node_request_rates(_as_plain_requests(workload), nodes)
     response_bytes = reads * (
         _cost_coefficient("answer") + workload.content_bytes
@@ -237,9 +253,15 @@ def _stored_bytes_per_s(workload: Workload, nodes: int) -> float:
     """Return the size of the new rows that reach each node's tables, and so are compacted."""
     return (workload.copies / nodes) * (
         workload.writes_per_s * _document_bytes(workload)
-        + workload.short_lived_per_s * workload.content_bytes
-        + workload.taken_per_s * _cost_coefficient("tombstone")
+        + (workload.taken_per_s + workload.expiring_per_s) * workload.content_bytes
+        + workload.secrets_per_s * ciphertext_bytes(workload.content_bytes)
+        + _tombstone_bytes_per_s(workload)
     )
+
+
+def _tombstone_bytes_per_s(workload: Workload) -> float:
+    of_secrets = workload.secrets_per_s * _cost_coefficient("secret tombstone")
+    return workload.taken_per_s * _cost_coefficient("tombstone") + of_secrets
 
 
 def _fraction_of_seconds_with(events_per_s: float) -> float:
@@ -248,13 +270,23 @@ def _fraction_of_seconds_with(events_per_s: float) -> float:
 
 
 def _stored_counts(workload: Workload, nodes: int) -> tuple[float, float]:
-    """Return the numbers of documents and of tombstones on each node."""
+    """Return the numbers of documents, with waiting secrets, and of tombstones on each node."""
     share = workload.copies / nodes
-    return share * workload.documents, share * workload.taken_per_s * workload.retention_s
+    live = workload.documents + workload.secrets_per_s * workload.secret_ttl_s
+    return share * live, share * workload.takes_per_s * workload.retention_s
 
 
 def _document_bytes(workload: Workload) -> float:
     return workload.content_bytes + _cost_coefficient("overhead") + _cost_coefficient("sealing")
+
+
+def ciphertext_bytes(content_bytes: int) -> int:
+    """Return the size of a secret's content once it is padded and encrypted."""
+    return (content_bytes // 64 + 1) * 64 + 16
+
+
+def _secret_bytes(workload: Workload) -> float:
+    return ciphertext_bytes(workload.content_bytes) + _cost_coefficient("secret overhead")
 
 
 def peer_bytes_sent_per_s(workload: Workload, nodes: int) -> float:
@@ -269,7 +301,7 @@ def peer_bytes_sent_per_s(workload: Workload, nodes: int) -> float:
 def _as_plain_requests(workload: Workload) -> Workload:
     """Return the reads and writes that cause about the same traffic. A take counts as both."""
     return workload._replace(
-        reads_per_s=workload.reads_per_s + workload.taken_per_s,
+        reads_per_s=workload.reads_per_s + workload.takes_per_s,
         writes_per_s=workload.writes_per_s + workload.keyed_writes_per_s,
     )
 

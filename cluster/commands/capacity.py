@@ -42,6 +42,15 @@ def capacity(
             "sessions. Do not count them in --writes.",
         ),
     ] = 0,
+    secrets: Annotated[
+        float,
+        typer.Option(
+            min=0,
+            help="Secrets per second that are created, whether they are taken or expire. Do not "
+            "count them in --writes or --documents.",
+        ),
+    ] = 0,
+    secret_ttl_s: Annotated[float, typer.Option(min=0, help="Average TTL of a secret.")] = 300,
     retention_s: Annotated[
         float, typer.Option(min=0, help="Seconds for which a tombstone is kept.")
     ] = _RETENTION_S,
@@ -64,6 +73,8 @@ def capacity(
         ("documents", documents),
         ("taken", taken),
         ("expiring", expiring),
+        ("secrets", secrets),
+        ("secret-ttl-s", secret_ttl_s),
         ("retention-s", retention_s),
     ):
         # Typer's own limits let NaN pass.
@@ -73,7 +84,7 @@ def capacity(
     plan = sizing.plan_capacity(
         sizing.Workload(
             reads, writes, documents, regions, copies, size, taken, expiring, retention_s
-        )
+        )._replace(secrets_per_s=secrets, secret_ttl_s=secret_ttl_s)
     )
     use, shares, nodes = (
         plan.usage_per_node,
@@ -94,7 +105,7 @@ def capacity(
         ("memory, GB", use.memory_bytes / _GB, ""),
         ("disk, GB", use.disk_bytes / _GB, "disk"),
         ("disk writes, MB/s", use.disk_write_bytes / _MB, ""),
-        *([("tombstones, millions", use.tombstones / 1e6, "")] if taken else []),
+        *([("tombstones, millions", use.tombstones / 1e6, "")] if taken or secrets else []),
         ("network, GB/s", use.network_bytes / _GB, "network"),
     )
 

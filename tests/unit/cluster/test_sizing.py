@@ -7,7 +7,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.sizing import RESOURCE_COST_COEFFICIENTS, Workload, node_usage, plan_capacity
+from cluster.sizing import (
+    RESOURCE_COST_COEFFICIENTS,
+    Workload,
+    ciphertext_bytes,
+    node_usage,
+    plan_capacity,
+)
+from docservice.tickets import SecretAddress, Ticket, TicketCodec
+from kvnode.model.attributes import Home
+from kvnode.topology.ids import secret_id
 from kvnode.topology.settings import NODES_MAX, REGIONS_MAX
 from scripts.bench.ageing.logins import Used, compare_with_model
 from scripts.bench.results import lines_of
@@ -27,6 +36,8 @@ demands = st.builds(
     content_bytes=st.integers(1, 100_000),
     taken_per_s=st.floats(0, 1e5),
     expiring_per_s=st.floats(0, 1e5),
+    secrets_per_s=st.floats(0, 1e5),
+    secret_ttl_s=st.floats(0, 1e7),
     retention_s=st.floats(0, 1e8),
 )
 
@@ -84,6 +95,20 @@ def test_a_month_of_takes_leaves_tombstones_and_expiry_leaves_none():
     assert taken.disk_bytes > expiring.disk_bytes == 0
     assert taken.rebuild_s > 0
     assert taken.cores > expiring.cores > node_usage(idle, 6).cores
+
+
+def test_every_secret_waits_as_ciphertext_and_then_leaves_a_tombstone():
+    workload = Workload(0, 0, 0, 1, content_bytes=20, retention_s=1_000, secrets_per_s=2)
+    usage = node_usage(workload._replace(secret_ttl_s=10), 3)
+    assert (usage.tombstones, usage.disk_bytes) == (2_000, 20 * (80 + 240) + 2_000 * 220)
+    assert usage.cores > node_usage(Workload(0, 0, 0, 1), 3).cores
+
+
+@pytest.mark.parametrize("size", [1, 63, 64, 1024])
+def test_modelled_size_of_a_secret_is_that_of_its_ciphertext(size):
+    ticket = Ticket(SecretAddress(secret_id(1, bytes(10)), 2, Home("a", 0)), bytes(16), "login")
+    ciphertext = TicketCodec(bytes(32), bytes(16), "").encrypt(ticket, bytes(size))
+    assert ciphertext_bytes(size) == len(ciphertext)
 
 
 def test_erasure_writes_two_pages_a_second_at_most_whatever_is_stored(monkeypatch):

@@ -13,6 +13,7 @@ from typing import Final, Unpack
 import msgspec
 
 from kvnode.config.running import RunningSettings
+from kvnode.errors import Damage
 from kvnode.node import PEER_CONNECT_GRACE_S, Node
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.rejections import ConnectionRejection
@@ -439,10 +440,9 @@ def _key_file_findings(node: Node) -> Iterator[Finding]:
         yield make_finding("keys-lost", own, count=status.lost_key_count)
     if status.repaired_page_count:
         yield make_finding("keys-repaired", own, count=status.repaired_page_count)
-    # The reason is stored as text, by the start that found the files unusable.
-    if node.database_replaced_reason.startswith("its key files"):
+    if node.database_damage in (Damage.KEY_FILES_LOST, Damage.KEY_FILES_MISMATCH):
         values = FindingValues(why=node.database_replaced_reason)
-        if node.database_replaced_reason.endswith("than its tables"):
+        if node.database_damage == Damage.KEY_FILES_MISMATCH:
             values["kind"] = "mismatch"
         yield make_finding("keys-unusable", own, **values)
 

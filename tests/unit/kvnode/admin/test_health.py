@@ -65,6 +65,7 @@ def node():
         config=Fake(keys_awaiting_restart=[], problems={}),
         certificates=None,
         database_replaced_reason="",
+        database_damage="",
         unwiped_nodes=list,
         transport=Fake(connected=lambda peer: peer != "a3"),
         rings=Fake(region_of={"a2": "a", "a3": "a", "b1": "b"}),
@@ -135,8 +136,12 @@ def test_healthy_node_has_no_findings():
             *("stray-files", "note", {"file": ["/d/core"]}),
         ),
         (
-            {"database_replaced_reason": (NEWER := "its key files are newer than its tables")},
-            *("keys-unusable", "warning", {"why": NEWER, "kind": "mismatch"}),
+            {"database_replaced_reason": "any text", "database_damage": "key-files-mismatch"},
+            *("keys-unusable", "warning", {"why": "any text", "kind": "mismatch"}),
+        ),
+        (
+            {"database_replaced_reason": "any text", "database_damage": "key-files-lost"},
+            *("keys-unusable", "warning", {"why": "any text"}),
         ),
         (sealing(progress=0.0), "sealing", "note", {"progress": 0.0}),
         (sealing(rewrite_progress=0.5), "sealing-rewrite", "note", {"progress": 0.5}),

@@ -8,7 +8,7 @@
 namespace stele {
 
 // merge_plain(pairs, partitions, is_open, created_after_ms, id_filter, is_sound, latest, bucket_ms,
-//             first_bucket, first_kept, cluster_format)
+//             first_bucket, first_kept, cluster_format, index_subjects=None)
 //     -> (others, changes, rows, deleted, expiring, obsolete_keys, erased)
 //
 // `others` are the positions of the records that are left to Python, and `changes` is what has to
@@ -16,6 +16,9 @@ namespace stele {
 // of `deleted` by xor_into_bucket_digest. `expiring` has (partition, bucket, digest, count) for new
 // and deleted documents with a TTL. `obsolete_keys` must be deleted, and `erased` has (id, new
 // record, expiry time, deletion time) for each document whose content was dropped.
+//
+// `index_subjects(id, stored record or None, record)` is the last step before a document that may
+// have subjects is stored or erased. If it is None or returns false, the record is left to Python.
 PyObject* MergePlain(PyObject* module, PyObject* arguments);
 
 // are_first_documents(pairs) -> bool

@@ -166,12 +166,12 @@ class RecordStore:
         *,
         cluster_format: int,
         is_verified: bool,
+        index_subjects: Callable[[bytes, bytes | None, bytes], bool],
     ) -> Sequence[int]:
         """Merge the common kinds of writes in a batch of records, using the native core.
 
         This fast path handles a create whose id is known to be absent, and a delete of a stored
-        document, unless the document is large. It leaves changes of the subject index to ``put``.
-        That covers nearly all writes.
+        document, unless the document is large. That covers nearly all writes.
 
         Args:
             is_open: Returns whether a partition accepts writes.
@@ -183,6 +183,8 @@ class RecordStore:
             on_erased: Called with the documents whose content was dropped.
             cluster_format: Only records that this format allows are merged.
             is_verified: Whether the records have already been verified.
+            index_subjects: Gets the id, the stored record and the new one, if the subject index
+                may change. It updates the index, or returns False to leave the record unmerged.
 
         Returns:
             The indexes in ``pairs`` of the records that were not merged.
@@ -201,6 +203,7 @@ class RecordStore:
             first_bucket,
             first_retained_ttl_bucket,
             cluster_format,
+            index_subjects,
         )
         if changes:
             self._changed_record_count += len(rows)

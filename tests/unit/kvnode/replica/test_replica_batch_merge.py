@@ -1,5 +1,6 @@
 """Batch merges on a replica, and replicas whose disk is corrupt or nearly full."""
 
+from contextlib import nullcontext
 from itertools import product
 from unittest.mock import patch
 
@@ -7,10 +8,12 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from kvnode.errors import CorruptBlock, DiskLow, StoreError
+from kvnode.errors import CorruptBlock, DiskLow, ReadFailed, StoreError
 from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.model.codec import LifetimeFamily, encode, lifetime_of, verify
+from kvnode.model.erasure_order import ErasureOrder
 from kvnode.model.record import Create, Record, Tombstone
+from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.native import core
 from kvnode.replica import hashtree, id_filter
 from kvnode.replica import records as stored
@@ -46,6 +49,11 @@ WITH_TTL = [
     for document_id, ends_ms in zip(MINTED, (10**13, 10**13, 10**14, 1), strict=True)
 ]
 WITH_ATTRIBUTES = MINTED[0], Record(Create(b"x", 10**12, 0, bytes(32), attributes=b"a")), None
+ANN = bytes(16)
+OF_ANN = Create(
+    b"x", 10**12, 10**13, bytes(32), attributes=encode_attributes(StoredAttributes(subjects=(ANN,)))
+)
+WITH_SUBJECT = MINTED[0], Record(OF_ANN), None
 DELETION = MINTED[0], Record(tombstone=Tombstone(2, 3)), None
 
 batches = st.lists(
@@ -167,11 +175,36 @@ def test_core_merges_each_kind_of_delete_as_python_does(erased, attributes):
             side.merge_each([(KEYED, encode(KEYED, document))], None)
             side.loop.run_all()
             side.answers.clear()
-            if side is whole and named is document and len(attributes) <= 1:
+            if side is whole and named is document:
                 side.replica.merge_verified = None
             merge([(KEYED, encode(KEYED, deletion))], None)
             side.loop.run_all()
         assert (whole.answers, whole.rows()) == (single.answers, single.rows())
+
+
+@needs_core
+@pytest.mark.parametrize("cutoff_ms", [None, 10**12 - 1, 10**12], ids=["none", "spares", "covers"])
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_core_merges_a_document_with_a_subject_as_python_does(cutoff_ms, is_readable):
+    def add_order(replica):
+        if cutoff_ms is not None:
+            order = ErasureOrder(bytes(16), "", cutoff_ms, cutoff_ms).for_subject(ANN)
+            replica.erasure_orders.add(order)
+
+    erasure = Record(tombstone=Tombstone(10**12 + 1, 10**13, True))
+    whole, single = Merged(add_order), Merged(add_order)
+    for record in (Record(OF_ANN), erasure):
+        for side, merge in ((whole, whole.merge_all), (single, single.merge_each)):
+            side.answers.clear()
+            index = side.replica.records.subjects
+            failing = patch.object(index, "_trie", side_effect=ReadFailed("EIO"))
+            with nullcontext() if is_readable else failing:
+                merge([(MINTED[0], encode(MINTED[0], record))], None)
+            side.loop.run_all()
+        assert (whole.answers, whole.rows()) == (single.answers, single.rows())
+        is_live = is_readable and cutoff_ms != 10**12 and record is not erasure
+        found = whole.replica.records.subjects.candidates(ANN[:SUBJECT_PREFIX_BYTES], [])
+        assert [*found] == [MINTED[0]] * is_live
 
 
 #: Used when the native core is not built.
@@ -204,7 +237,7 @@ def test_native_fast_path_merges_only_new_documents_in_owned_partitions_that_hav
 
 
 @needs_core
-@pytest.mark.parametrize("new", [NEW, WITH_ATTRIBUTES])
+@pytest.mark.parametrize("new", [NEW, WITH_ATTRIBUTES, WITH_SUBJECT])
 def test_batch_merge_uses_the_fast_path_for_simple_deletes_and_for_documents_with_a_ttl(new):
     """The fast path takes a third of the time."""
     merged = Merged(CONDITIONS[0])

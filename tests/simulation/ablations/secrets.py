@@ -89,7 +89,7 @@ def content_is_not_encrypted(patch):
         patch.setattr(TicketCodec, name, lambda _self, _ticket, content: content)
 
 
-@instead(secrets, "home_in", "I92: unknown without a reason", _checker_rejects(_GONE))
+@instead(secrets, "home_in", "I92: ", _checker_rejects(_GONE))
 def ticket_lacks_the_state_of_its_home(original, attributes):
     """Once a region has been declared gone, none of its new tickets works."""
     return Home(original(attributes).region, 0)

@@ -16,6 +16,7 @@ import pytest
 from docservice.tenants import TenantStore
 from kvnode.coordinator.write import Write
 from kvnode.model.codec import has_tombstone
+from kvnode.model.endings import Cause
 from kvnode.replica.pauses import PAUSE_MIN_S
 from kvnode.topology.ids import is_derived_from_key
 from tests.simulation.checker.history import Kind, Violation
@@ -52,7 +53,7 @@ def recording_decisions(now_s):
             for document_id, record in write.records:
                 name = document_id, record.tombstone and record.tombstone.deleted_at_ms
                 # Later writes, such as that of a repeated put, only spread the tombstone.
-                if name in senders and name not in decided:
+                if name in senders and name not in decided and _is_of(senders[name], record):
                     decided.add(name)
                     built_by = frozenset(senders[name])
                     decisions.append(Decision(now_s(), document_id, built_by, write.context.node))
@@ -64,6 +65,13 @@ def recording_decisions(now_s):
         patch.setattr(TenantStore, "delete", recorded(Kind.DELETE, TenantStore.delete))
         patch.setattr(Write, "start", start)
         yield decisions
+
+
+def _is_of(senders, record):
+    """Whether a tombstone can be theirs. After a pause, an operator's may have the same time."""
+    ending = record.tombstone.ending
+    is_erasure = ending is not None and ending.cause is Cause.ERASED
+    return not is_erasure or any(kind is Kind.DELETE for kind, _ in senders)
 
 
 def judge_waits(history, decisions, network, exempt):

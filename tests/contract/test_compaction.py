@@ -14,6 +14,7 @@ from kvnode.topology.settings import LifecycleSettings
 from tests.contract.engines import LevelDBBench
 from tests.support.context import context_of
 from tests.support.http import StoppedWallClock
+from tests.support.records import random_document_id
 from tests.support.replicas import new_replica
 from tests.support.rings import rings_with
 
@@ -62,7 +63,7 @@ def documents(clock, ttl_ms):
     """(id, encoded record) of documents that LevelDB can't compress."""
     chance = Random(ttl_ms)
     for _ in range(DOCUMENTS):
-        content, document_id = chance.randbytes(CONTENT_BYTES), chance.randbytes(16)
+        content, document_id = chance.randbytes(CONTENT_BYTES), random_document_id(chance)
         expires_at_ms = clock.now_ms + ttl_ms if ttl_ms else 0
         create = Create(content, clock.now_ms, expires_at_ms, sha256(content).digest())
         yield document_id, encode(document_id, Record(create))

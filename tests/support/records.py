@@ -20,6 +20,13 @@ document_ids = st.binary(min_size=DOCUMENT_ID_BYTES, max_size=DOCUMENT_ID_BYTES)
     lambda document_id: not is_secret_id(document_id)
 )
 
+
+def random_document_id(random):
+    """Return any id but a secret's, whose expiry would leave a tombstone."""
+    document_id = random.randbytes(DOCUMENT_ID_BYTES)
+    return random_document_id(random) if is_secret_id(document_id) else document_id
+
+
 _few_ms = st.integers(0, 2)
 creates = st.builds(
     Create,

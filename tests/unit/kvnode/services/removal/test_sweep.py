@@ -20,6 +20,7 @@ from kvnode.topology.ids import DocumentId, NodeId
 from kvnode.topology.settings import LifecycleSettings
 from tests.support.context import context_of
 from tests.support.owners import LoopClock, Owner, virtually
+from tests.support.records import random_document_id
 from tests.support.rings import rings_with
 
 PARTITIONS = 2
@@ -51,7 +52,7 @@ class Disk:
         self.over = {LifetimeFamily.EXPIRING: [], LifetimeFamily.DELETED: []}
         self.kept = []
         for _ in range(count):
-            document_id = DocumentId(random.randbytes(16))
+            document_id = DocumentId(random_document_id(random))
             family, bucket = (
                 random.choice([*LifetimeFamily]),
                 random.choice([0, 49, 50, 51, 99, 101, 200]),

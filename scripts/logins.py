@@ -71,7 +71,7 @@ _EXPECTED_CODES: Final = {
     "expired": "ticket-expired",
     "used": "deleted",
 }
-_COLUMNS: Final = ("logins", "failed", "across the return", "bad tickets", "wrong", "taken twice")
+_COLUMNS: Final = ("logins", "failed", "across", "bad tickets", "wrong", "twice")
 T = TypeVar("T")
 
 
@@ -150,7 +150,7 @@ class _Case:
                 self._fail("failed", f"{request}: {type(error).__name__}: {error}")
         else:
             self._count_win(made)
-            self.counts["across the return"] += is_judged and created_in != self.phase == "back"
+            self.counts["across"] += is_judged and created_in != self.phase == "back"
             if taken.content != user:
                 self._fail("failed", "a take returned another content")
         if made is not None:
@@ -167,7 +167,7 @@ class _Case:
     def _count_win(self, secret: CreatedSecret) -> None:
         self._tickets.wins[secret.ticket] += 1
         if self._tickets.wins[secret.ticket] > 1:
-            self._fail("taken twice", f"a ticket of home {secret.home} has worked twice")
+            self._fail("twice", f"a ticket of home {secret.home} has worked twice")
 
     # Other tickets ------------------------------------------------------------------------------
 
@@ -305,17 +305,18 @@ def _print_report(cases: dict[str, _Case]) -> bool:
     numbers = (*_COLUMNS, "ms without", "ms with")
     table, failures = AutoFitTable(("region", *numbers), numbers=numbers), Counter[str]()
     for name, case in cases.items():
-        for column in ("logins", "across the return", "bad tickets"):
+        for column in ("logins", "across", "bad tickets"):
             expect(case.counts[column], f"the case {name!r} has {column}")
         samples = [sorted(latencies_ms) for latencies_ms in case.latencies_ms.values()]
-        latencies = (f"{median(sample):.1f} / {quantile(sample, 0.99):.0f}" for sample in samples)
+        latencies = (f"{median(sample):.1f}/{quantile(sample, 0.99):.0f}" for sample in samples)
         table.add_row(name, *(f"{case.counts[column]:,}" for column in _COLUMNS), *latencies)
         failures.update({f"{name}, {text}": count for text, count in case.failures.items()})
         without_ms, with_ms = map(median, samples)
         if with_ms > _SLOWDOWN_MAX * without_ms + _SLOWDOWN_MARGIN_MS:
             failures[f"{name}: bad tickets slow the valid requests"] += 1
     Console().print(table)
-    print_raw("ms: the median / p99 of valid creates and takes, without and with bad tickets")
+    print_raw("across: the logins whose create and take straddle the region's return")
+    print_raw("ms: the median/p99 of valid creates and takes, without and with bad tickets")
     for failure, count in failures.most_common(_FAILURES_SHOWN_MAX):
         print_raw(f"WRONG: {count} x {failure}")
     if not failures:

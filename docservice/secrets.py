@@ -16,6 +16,7 @@ Rules
 import hashlib
 from collections.abc import Sequence
 from functools import partial
+from typing import Final
 
 import msgspec
 
@@ -57,6 +58,10 @@ from kvnode.topology.formats import SECRETS_FORMAT
 from kvnode.topology.ids import partition_of_id_tail
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.formatting import format_iso_time
+
+_LOST_MESSAGE: Final = (
+    "the secret is lost, because its home was declared gone or has lost its disks"
+)
 
 
 class InvalidSecret(StoreError):
@@ -331,6 +336,10 @@ class Secrets:
             done(result)
         elif (document := result.taken_document) is None:
             done(self._lost_take_error(result, request.tag))
+        elif home_in(document.attributes) != ticket.address.home:
+            # The ticket chose the voters, so the record's own home may have had a winner too.
+            self._log_erasure(ticket.address, result, request, taken=False)
+            done(DocumentDeleted(_LOST_MESSAGE, acked=result.acked, required=result.required))
         else:
             self._log_erasure(ticket.address, result, request, taken=True)
             try:
@@ -345,7 +354,7 @@ class Secrets:
         record, acked, required = result.record, result.acked, result.required
         ending = UNKNOWN_ENDING if record is None else record.ending(self._now_ms())
         if ending.cause is Cause.UNKNOWN:
-            reason = "the secret is lost, because its home was declared gone or has lost its disks"
+            reason = _LOST_MESSAGE
         elif record is not None and (own := find_trace(record, tag)):
             return TakeRepeated(
                 "this take has arrived twice, and its first arrival erased the secret; the "

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from docservice.tickets import TicketCodec
 from kvnode.errors import ClockWrong
+from kvnode.model.attributes import Home
 from kvnode.model.record import CONTENT_BYTES_MAX
 from kvnode.security.tokens import Scope
 from kvnode.state.registry import ClusterRegistry
@@ -118,6 +119,15 @@ async def test_resent_take_learns_that_it_has_erased_the_secret(served):
     made, nonce = await create(served), {"Request_Nonce": "n" * 16}
     assert (await take(served, made, **nonce)).status == 200
     assert (await take(served, made, **nonce)).problem.outcome == "applied"
+
+
+@pytest.mark.parametrize("home", [Home("south", 0), Home(REGION, 2)])
+async def test_ticket_whose_home_is_not_the_stored_one_gets_no_content(served, home):
+    """A create that a document service has repeated may have stored another state counter."""
+    made, codec = await create(served), TicketCodec(SECRET, CLUSTER_ID, "")
+    ticket = codec.parse_ticket(made["ticket"], "login")
+    moved = codec.format_ticket(ticket._replace(address=ticket.address._replace(home=home)))
+    assert (await take(served, {"ticket": moved})).problem.cause == "unknown"
 
 
 async def test_binary_content_returns_as_base64(served):

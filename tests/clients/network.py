@@ -33,6 +33,10 @@ SENT_ONCE = ("put", "take", "erase_subject")
 _UNSHARE = ["unshare", "--map-root-user", "--net"]
 
 
+def is_sent_once(method):
+    return method.removeprefix("secrets.") in SENT_ONCE
+
+
 def new_calls(api):
     """Return the argument and the options of each method, with which it succeeds."""
     subject, erased = uuid4().hex, uuid4().hex
@@ -41,6 +45,7 @@ def new_calls(api):
         for name in (subject, erased):
             client.create("text", subjects=[name])
         erasure = client.erase_subject(erased)
+        secret = client.secrets.create("text", purpose="p", ttl_seconds=600)
     return {
         "create": ("text", {}),
         "put": ("text", {"key": uuid4().hex}),
@@ -54,6 +59,10 @@ def new_calls(api):
         "get_subject_documents": (subject, {}),
         "erase_subject": (subject, {}),
         "get_erasure": (erasure.id, {}),
+        "secrets.create": ("text", {"purpose": "p", "ttl_seconds": 600}),
+        "secrets.take": (secret.ticket, {"purpose": "p"}),
+        "secrets.status": (secret.handle, {}),
+        "secrets.withdraw": (secret.handle, {}),
     }
 
 
@@ -127,7 +136,7 @@ def _observe_here(driver, failure, is_sent):
 
         def observe_failover(method, timeout_s):
             # These calls wait for a response until their deadline.
-            waits = failure == "no response to the request" and method in SENT_ONCE
+            waits = failure == "no response to the request" and is_sent_once(method)
             error = run(method, url, healthy.url, timeout_s=timeout_s, has_deadline=waits)
             has_failed_over, before = bool(healthy.requests), len(received)
             following = _error_in(driver.concurrently((method, *new_calls(api)[method]))[0])

@@ -5,14 +5,15 @@ import re
 import pytest
 import stele
 
-from tests.clients.network import SENT_ONCE, observe
+from tests.clients.network import SENT_ONCE, is_sent_once, observe
 from tests.support.project import ROOT
 
 SECTION = (ROOT / "docs/client.md").read_text().partition("## Failover\n")[2].partition("\n## ")[0]
 HEADING, *ROWS = re.findall(r"^\| (.+) \| (.+) \| (.+) \| (.+) \|$", SECTION, re.MULTILINE)
 METHODS = {name for name in vars(stele.Client) if name[0] != "_"} - {
-    *("close", "retry_count", "session")
+    *("close", "retry_count", "session", "secrets")
 }
+METHODS |= {f"secrets.{name}" for name in vars(stele.AsyncSecrets) if name[0] != "_"}
 
 
 def test_table_has_each_kind_of_failure_and_names_the_calls_that_are_sent_once():
@@ -24,9 +25,9 @@ def test_table_has_each_kind_of_failure_and_names_the_calls_that_are_sent_once()
 def test_call_fails_over_exactly_if_that_is_safe(driver, failure, sent, once, others):
     def expected(method):
         fails_over = {"fail over": True, "outcome unknown": False}[
-            once if method in SENT_ONCE else others
+            once if is_sent_once(method) else others
         ]
-        code = "take-outcome-unknown" if method == "take" else "no-response"
+        code = "take-outcome-unknown" if method.endswith("take") else "no-response"
         return {
             "alone": "unknown" if sent == "yes" else "not_applied",
             "error": None if fails_over else [code, "unknown"],

@@ -17,8 +17,8 @@ from tests.simulation.staged.script import Cut, Request, Script, Setup, Stop, Wa
 
 #: A delete reaches only a1, and a put on the other side finds the value expired.
 _NEEDED = (
-    *(Request("k1", "put", "a1", ttl_s=1), Wait(1.3), Request("k1", "put", "a1", ttl_s=4)),
-    *(Wait(0.3), Cut(("a1",), ("a2", "a3", "docs")), Request("k1", "delete", "a1"), Wait(4.3)),
+    *(Request("k1", "put", "a1", ttl_s=1), Wait(1.3), Request("k1", "put", "a1", ttl_s=8)),
+    *(Wait(0.3), Cut(("a1",), ("a2", "a3", "docs")), Request("k1", "delete", "a1"), Wait(8.3)),
     *(Request("k1", "put", "a2"), Wait(0.7), Request("k1", "take", "a1")),
 )
 _NOISE = (Request("k2", "put", "a3"), Request("d1", "put", "a2"), Stop("pause", ("docs",)))

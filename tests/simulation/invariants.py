@@ -371,7 +371,7 @@ class DiskWatch:
         is_erasure = before is not None and new.create is None and new.tombstone.erased
         if disk.name not in owners and not is_erasure:
             self._violated("I19", f"{disk.name} stores what it does not own", document_id)
-        elif disk.name not in owners and old and (old.tombstone or self._is_ordered_erased(old)):
+        elif disk.name not in owners and old and self._is_own_erasure(document_id, old, new):
             self._before_own_erasure.setdefault((disk.name, document_id, new), old)
         if disk.name in self.purged.get(document_id, ()):
             # It was deleted once more.
@@ -394,6 +394,11 @@ class DiskWatch:
         # Otherwise it had expired, and was then deleted or created again.
         elif not (self._expired(disk, old) or self._is_stale_copy(disk, document_id, old)):
             self._violated("I5", f"{disk.name} forgot {describe(old)}", document_id)
+
+    def _is_own_erasure(self, document_id, old, new):
+        """Whether every replica that has ``old`` erases it by itself, as this one has."""
+        has_expired = _is_secret_expiry(document_id, new.tombstone)
+        return old.tombstone or has_expired or self._is_ordered_erased(old)
 
     def _is_stale_copy(self, disk, document_id, record):
         """Whether the others have purged a document's tombstone while this replica was away."""

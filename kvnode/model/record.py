@@ -129,7 +129,8 @@ class TombstoneMark(IntEnum):
     BLIND = 1
     #: The key's first document had already expired, so the delete does not hold the key.
     EXPIRED = 2
-    #: The key's first document had a TTL, which the delete did not see pass.
+    #: The key's first document had a TTL, which the delete did not see pass. Without this mark,
+    #: a node of release 0.5 would report the key as deleted although a put has followed the expiry.
     EXPIRING = 3
 
 

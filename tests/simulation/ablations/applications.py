@@ -37,8 +37,8 @@ _SHARED_PREFIX = partial(subjects.test_subjects_that_share_an_index_prefix_stay_
 
 
 @instead(subject_documents, "SubjectPage", "True", _ONLY_COPY)
-def majority_counts_as_complete(original, found, cursor, _, unsearched, read_count):
-    return original(found, cursor, cursor is None and not unsearched, unsearched, read_count)
+def majority_counts_as_complete(original, found, cursor, _, unsearched, *rest):
+    return original(found, cursor, cursor is None and not unsearched, unsearched, *rest)
 
 
 @instead(subject_documents, "_read_options", "gone", _ONE_TOMBSTONE)

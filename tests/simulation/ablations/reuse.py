@@ -82,13 +82,14 @@ def delete_of_an_expired_document_holds_its_key(self, original, mark):
 
 
 @instead(
-    Tombstone,
-    "with_mark",
+    Replica,
+    "is_finally_deleted",
     "None == 'second'",
     _scenario("take_does_not_trust_a_delete_that_a_later_put_has_missed"),
 )
-def delete_of_an_expiring_document_is_final(self, original, mark):
-    return self if mark is TombstoneMark.EXPIRING else original(self, mark)
+def delete_of_an_expiring_document_is_final(self, original, document_id, record):
+    has_seen_ttl = record and record.tombstone and record.tombstone.expiry_mark
+    return bool(has_seen_ttl) or original(self, document_id, record)
 
 
 @instead(

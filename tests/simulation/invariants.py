@@ -806,6 +806,7 @@ class DiskWatch:
             values: The new contents.
         """
         self.atlas.destroys(machine)
+        self._outbox_dropped(self._disks[machine])
         self.replaced_disks.append((self._true_s(), machine))
         if self.receipts is not None:
             self.receipts.disk_replaced(machine, values)

@@ -372,7 +372,9 @@ class DiskWatch:
         if disk.name not in owners and not is_erasure:
             self._violated("I19", f"{disk.name} stores what it does not own", document_id)
         elif disk.name not in owners and old and self._is_own_erasure(document_id, old, new):
-            self._before_own_erasure.setdefault((disk.name, document_id, new), old)
+            # An erasure that is retried may have erased the record before.
+            first = self._before_own_erasure.get((disk.name, document_id, old), old)
+            self._before_own_erasure.setdefault((disk.name, document_id, new), first)
         if disk.name in self.purged.get(document_id, ()):
             # It was deleted once more.
             self.purged[document_id].remove(disk.name)

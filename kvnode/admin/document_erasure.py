@@ -33,6 +33,7 @@ from kvnode.services.removal.document_plan import (
     PlanningClock,
     add_recovered_copies,
     apply_lookup,
+    has_missed_document,
     is_free_key,
     plan_document,
 )
@@ -101,11 +102,17 @@ async def complete_plan(
     is_replay: bool = False,
     set_size: int = 1,
 ) -> DocumentPlan:
-    """Look for a plan's document on all nodes, and apply the result. Raises StoreError."""
+    """Look for a plan's document on all nodes, and apply the result.
+
+    Raises StoreError, or in a replay AdminRequestRefused.
+    """
     lookup = await look_up(node, plan.selector, set_size)
     if is_replay and is_free_key(plan, lookup):
         # A hint may have moved during the first search, and no tombstone will catch it.
         lookup = await look_up(node, plan.selector, set_size)
+    if is_replay and has_missed_document(plan, lookup):
+        erased_ms = plan.tombstones[plan.stored_id].deleted_at_ms
+        plan = await plan_erasure(node, new_plan(node, plan.selector), erased_ms)
     return apply_lookup(plan, lookup, missing_ok=missing_ok, dry_run=dry_run, is_replay=is_replay)
 
 

@@ -198,6 +198,8 @@ async def _erase_document(
             set_size=len(request.documents),
         )
         await write_deletes(node, plan, page.requested_by)
+    except AdminRequestRefused as error:
+        return new_plan(node, document).failed(str(error))
     except StoreError as error:
         return plan.failed(str(error))
     return plan

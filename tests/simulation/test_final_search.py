@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, patch
 import pytest
 from msgspec.structs import replace
 
-from kvnode.admin import health
+from kvnode.admin import document_erasure, health
 from kvnode.admin.recovery import recover_deleted_document
 from kvnode.errors import AdminRequestRefused, CorruptRecord, Unavailable
 from kvnode.model.erasure_order import Coverage
@@ -212,6 +212,32 @@ async def test_replay_leaves_a_free_key_and_an_unseen_document_alone(cluster):
     assert cluster.nodes["b1"].stored(id_of_key("reused")).create is not None
     states = await erasure_orders.states_after(cluster, 1, "a1", erasure_orders.SET_ID, 1)
     assert states == dict.fromkeys(cluster.region("b"), "interrupted")
+
+
+@simulated(erasing(3, "ab"))
+async def test_replay_spares_a_document_that_is_created_between_its_read_and_its_lookup(cluster):
+    selector = DocumentToErase(None, "reused", "", 0, cluster.nodes["a1"].clock.wall_ms())
+    await asyncio.sleep(10)
+    look_up = document_erasure.look_up
+
+    async def look_up_late(*arguments):
+        await asyncio.sleep(1)
+        return await look_up(*arguments)
+
+    async def create_meanwhile():
+        await asyncio.sleep(0.5)
+        await erasure_orders.create(cluster, "a2", "later", key="reused", quorum=3)
+
+    with patch.object(document_erasure, "look_up", look_up_late):
+        (report,), _ = await asyncio.gather(
+            erasure_orders.erase_page(
+                cluster, "a1", 0, [selector], missing_ok=True, is_replay=True
+            ),
+            create_meanwhile(),
+        )
+    await asyncio.sleep(5)
+    assert cluster.nodes["a1"].stored(id_of_key("reused")).create is not None
+    assert (report.result, report.remaining) == ("already_erased", 1)
 
 
 async def delete_and_recover(cluster):

@@ -20,7 +20,8 @@ Rules
    inherits such a date, so if the caller specifies none, only generation 0 is erased. The report
    counts a spared document as remaining, because its date proves nothing.
 7. A replay stores no blind tombstone for a key. The key may be free again, or have a new document
-   on a node that could not be checked. Such a node must not confirm the erasure.
+   on a node that could not be checked. Such a node must not confirm the erasure. A document that
+   only the lookup has found may have just been created, so the key is read and planned again.
 8. A secret that was not found may have been taken and lost, so its tombstone's cause is UNKNOWN.
    The mark would not do, because the tombstone also reaches the nodes without it.
 """
@@ -168,6 +169,12 @@ def add_recovered_copies(
 def is_free_key(plan: DocumentPlan, lookup: DocumentLookup) -> bool:
     """Return whether a lookup has found nothing under a key, so that a replay stores nothing."""
     return lookup.state == "not_found" and is_derived_from_key(plan.stored_id)
+
+
+def has_missed_document(plan: DocumentPlan, lookup: DocumentLookup) -> bool:
+    """Return whether a lookup has found a key's document that the plan has not read (rule 7)."""
+    is_unread = is_derived_from_key(plan.stored_id) and plan.newest == Record()
+    return is_unread and plan.stored_id in plan.tombstones and lookup.state != "not_found"
 
 
 def apply_lookup(

@@ -26,6 +26,7 @@ import signal
 import sys
 from collections.abc import Callable, Coroutine
 from functools import partial
+from pathlib import Path
 from types import FrameType
 from typing import Any, Final, NamedTuple, NoReturn
 
@@ -151,6 +152,7 @@ def run_program(
     serve: Callable[[LogAndSignals], Coroutine[Any, Any, None]],
     *,
     refusal: type[Exception],
+    log_copy: Path | None = None,
 ) -> int:
     """Run a server until it stops, and return the exit code: 0, or 1 after logging the error.
 
@@ -161,10 +163,16 @@ def run_program(
             ``kind``, as in ``"node": "a1"``.
         refusal: An exception type that, like CannotStart, is logged as a start-up error without a
             traceback.
+        log_copy: A file that gets every log line too, besides standard error.
     """
     events = EventRingBuffer(SystemEntropy().random_bytes(4).hex())
     file = LogFile()
     log = create_process_logger(events.append, file, **{kind: name})
+    if log_copy is not None:
+        try:
+            file.copy_to(log_copy)
+        except OSError as error:
+            log.warning("log.uncopied", detail=f"cannot write {log_copy}: {error.strerror}")
     stopped, refused, failed = f"{kind}.stopped", f"{kind}.refused", f"{kind}.failed"
 
     def exit_during_startup(signal_name: str) -> None:

@@ -54,6 +54,8 @@ _MIB: Final = 1024 * 1024
 _PROCESS_BYTES: Final = 192 * _MIB
 #: A write buffer takes at most this fraction of the memory limit. A node may hold two.
 _WRITE_BUFFER_FRACTION_MAX: Final = 1 / 8
+#: LevelDB's own default. A small ballast shrinks a write buffer no further.
+_WRITE_BUFFER_BYTES_MIN: Final = 4 * _MIB
 #: ``http.memory_bytes_max`` is never lowered below this, which the largest request needs.
 _REQUEST_MEMORY_BYTES_MIN: Final = 32 * _MIB
 
@@ -145,6 +147,16 @@ def fit_write_buffer_to_memory_limit(wanted_bytes: int, limit_bytes: int | None)
     if limit_bytes is None:
         return wanted_bytes
     return min(wanted_bytes, int(limit_bytes * _WRITE_BUFFER_FRACTION_MAX))
+
+
+def fit_write_buffer_to_ballast(wanted_bytes: int, ballast_bytes: int) -> int:
+    """Return the size of a write buffer, two of which fit into the disk's reserved space.
+
+    After a full disk, LevelDB flushes one buffer, and the deletes that follow need another.
+    """
+    if not ballast_bytes:
+        return wanted_bytes
+    return min(wanted_bytes, max(ballast_bytes // 2, _WRITE_BUFFER_BYTES_MIN))
 
 
 def cap_request_memory_to_limit(

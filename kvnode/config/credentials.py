@@ -4,6 +4,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from msgspec.structs import replace
+
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.nodefile import read_trust_bundle
 from kvnode.config.secret import read_secret
@@ -30,6 +32,22 @@ class ProcessCredentials(NamedTuple):
     certificates: "Certificates | None" = None
     #: The listen address, if it differs from the advertised one.
     listen_host: str = ""
+
+    def on_all_addresses(self, *, insecure: bool) -> "ProcessCredentials":
+        """Return a copy that listens on all IPv4 addresses. Raises ConfigError.
+
+        Without TLS, that needs the operator's consent: ``insecure``, or that key in the file.
+        """
+        settings = self.settings
+        if not settings.secure:
+            if not (insecure or settings.insecure):
+                raise ConfigError(
+                    "--public would let anyone who can reach this machine read and delete all "
+                    "documents. Secure the cluster, or pass --insecure too."
+                )
+            # `stele doctor` then shows the warning for as long as this process runs.
+            settings = replace(settings, insecure=True)
+        return self._replace(settings=settings, listen_host=ANY_IPV4)
 
 
 def read_credentials(

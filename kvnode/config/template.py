@@ -101,7 +101,8 @@ SETTING_DESCRIPTIONS: Final = {
         "process cannot."
     ),
     "storage.ballast_bytes": (
-        "Disk space that is reserved so that deletes still work on a full disk."
+        "Disk space that is reserved so that deletes still work on a full disk. Below 128 MiB, "
+        "LevelDB's write buffers shrink to fit, which costs more compaction."
     ),
     "storage.disk_low_bytes": "A node with less free disk space than this rejects creates (507).",
     "hints.window_s": (

@@ -29,6 +29,7 @@ from structlog.typing import FilteringBoundLogger
 
 _STDOUT, _STDERR = 1, 2
 _NEW_FILE_MODE: Final = 0o600
+_APPEND_FLAGS: Final = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
 
 
 class LogFile:
@@ -36,6 +37,7 @@ class LogFile:
 
     def __init__(self, descriptor: int = _STDERR) -> None:
         self._descriptor = descriptor
+        self._copy: LogFile | None = None
         self._path = _path_of_file_descriptor(descriptor)
         self._lost_line_count = 0
         #: Whether the last line was only partly written.
@@ -51,7 +53,13 @@ class LogFile:
         """Whether the log goes to a terminal, which may be closed while the process runs."""
         return os.isatty(self._descriptor)
 
+    def copy_to(self, path: Path) -> None:
+        """Append all further lines to this file as well. Raises OSError."""
+        self._copy = LogFile(os.open(path, _APPEND_FLAGS, _NEW_FILE_MODE))
+
     def write(self, text: str) -> int:
+        if self._copy is not None:
+            self._copy.write(text)
         line = text.encode("utf-8", "backslashreplace")
         if self._lost_line_count:
             notice = {"event": "log.lines_lost", "level": "warning", "count": self._lost_line_count}
@@ -77,12 +85,13 @@ class LogFile:
 
         Returns the reason for a failure, or an empty string.
         """
+        if self._copy is not None and ((failure := self._copy.reopen()) or self._path is None):
+            return failure
         if self._path is None:
             return "the log is not a regular file"
         try:
             mode = stat.S_IMODE(os.fstat(self._descriptor).st_mode) or _NEW_FILE_MODE
-            flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
-            opened = os.open(self._path, flags, mode)
+            opened = os.open(self._path, _APPEND_FLAGS, mode)
         except OSError as error:
             return f"{self._path}: {error.strerror}"
         try:

@@ -58,7 +58,7 @@ _RANGES: Final[dict[str, list[Range]]] = {
     "replication.partitions": [],
     "documents.content_bytes_max": [],
     "documents.object_ttl_s": [],
-    "storage.ballast_bytes": [Range(128 * _MIB, 64 * _GIB, or_zero=True)],
+    "storage.ballast_bytes": [Range(16 * _MIB, 64 * _GIB, or_zero=True)],
     "storage.disk_low_bytes": [Range(16 * _MIB, _TIB, or_zero=True)],
     "hints.window_s": [Range(60, 30 * _DAY)],
     # A queue must have space for the largest document.

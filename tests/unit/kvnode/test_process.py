@@ -270,6 +270,21 @@ def test_unwritable_log_does_not_raise_and_lost_lines_are_reported(tmp_path):
     os.close(other)
 
 
+def test_copy_of_the_log_gets_every_line_and_can_be_rotated(tmp_path):
+    reader, writer = os.pipe()
+    log, path = LogFile(writer), tmp_path / "a1.log"
+    log.copy_to(path)
+    log.write("first\n")
+    rotated = path.rename(tmp_path / "old.log")
+    assert log.reopen() == ""
+    log.write("second\n")
+    assert os.read(reader, 100) == b"first\nsecond\n"
+    os.close(reader)
+    log.write("the terminal is gone\n")
+    assert (rotated.read_text(), path.read_text()) == ("first\n", "second\nthe terminal is gone\n")
+    os.close(writer)
+
+
 def test_broken_log_pipe_does_not_raise():
     """This happens with ``python -m kvnode run ... 2>&1 | head``."""
     reader, writer = os.pipe()

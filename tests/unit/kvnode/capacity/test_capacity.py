@@ -26,6 +26,7 @@ from kvnode.capacity.limits import (
     cap_connections_to_file_limit,
     cap_request_memory_to_limit,
     connections_within_file_limit,
+    fit_write_buffer_to_ballast,
     fit_write_buffer_to_memory_limit,
     overflow_connection_limit,
 )
@@ -130,6 +131,13 @@ def test_buffers_are_fitted_to_the_memory_limit_of_a_container(
     http = cap_request_memory_to_limit(PLAN, limit, write_buffer, log).http
     assert (write_buffer, http.memory_bytes_max) == (write_buffer_mib * MIB, requests_mib * MIB)
     assert [line["event"] for line in logged.entries] == ["memory.bounded"] * (requests_mib < 256)
+
+
+@pytest.mark.parametrize(
+    ("ballast_mib", "write_buffer_mib"), [(0, 64), (160, 64), (128, 64), (20, 10), (1, 4)]
+)
+def test_two_write_buffers_fit_into_the_ballast(ballast_mib, write_buffer_mib):
+    assert fit_write_buffer_to_ballast(64 * MIB, ballast_mib * MIB) == write_buffer_mib * MIB
 
 
 def test_node_warns_for_a_limited_time_after_it_rejects_a_client_for_lack_of_capacity():

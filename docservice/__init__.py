@@ -22,6 +22,7 @@
     session_masking.py keeps a token from revealing content
     session_loss.py    finds out whether the cluster has lost what a session has seen
     events.py          logs creates and deletes
+    access_logging.py  opens the access log, and reports lost lines
     tenants.py         a tenant's view of the store, which counts and traces calls
     http/              serves the API                  client/     the Python client
     redis/             serves a subset of the Redis protocol

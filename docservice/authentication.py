@@ -30,6 +30,11 @@ class Unauthorized(StoreError):
 
     code = "unauthorized"
 
+    def __init__(self, *message: str, token_name: str = "") -> None:
+        super().__init__(*message)
+        #: The name of an expired or revoked token, whose signature is valid.
+        self.token_name = token_name
+
 
 class TokenMissing(Unauthorized):
     """The request has no bearer token. Each protocol adds its own advice on how to send one."""
@@ -96,10 +101,10 @@ class Authenticator:
             raise TooManyTokens from None
         except TokenRejected as error:
             self._count_rejection(error.reason, error.name, address)
-            raise Unauthorized(str(error)) from None
+            raise Unauthorized(str(error), token_name=error.name) from None
         if self.access.is_revoked(grant.name, grant.issued_at_s):
             self._count_rejection(TokenRejectionReason.REVOKED, grant.name, address)
-            raise Unauthorized("The token was revoked.")
+            raise Unauthorized("The token was revoked.", token_name=grant.name)
         return grant
 
     def require_scope(self, grant: Grant, scope: Scope) -> None:

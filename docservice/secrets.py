@@ -95,6 +95,8 @@ class CreatedSecret(msgspec.Struct, frozen=True, gc=False):
     created_at_ms: int
     expires_at_ms: int
     home: str
+    #: For the access log. Clients never see it.
+    document_id: bytes = b""
 
 
 class TakenSecret(msgspec.Struct, frozen=True):
@@ -105,6 +107,8 @@ class TakenSecret(msgspec.Struct, frozen=True):
     expires_at_ms: int
     #: Counts a large secret towards the memory limit for as long as this result is kept.
     memory: MemoryReservation | None = None
+    #: The stored attributes, for the access log.
+    attributes: bytes = b""
 
 
 class Withdrawal(msgspec.Struct, frozen=True, gc=False):
@@ -270,7 +274,8 @@ class Secrets:
             tenant = self._store.tenant
             self._events.log_create(tenant, address.document_id, create, result, get_log_fields)
         texts = codec.format_ticket(ticket), codec.format_handle(address)
-        return CreatedSecret(*texts, create.created_at_ms, create.expires_at_ms, self._home.region)
+        times_ms = create.created_at_ms, create.expires_at_ms
+        return CreatedSecret(*texts, *times_ms, self._home.region, address.document_id)
 
     # Taking and withdrawing ---------------------------------------------------------------------
 
@@ -348,7 +353,7 @@ class Secrets:
                 done(error)
             else:
                 times_ms = document.created_at_ms, document.expires_at_ms
-                done(TakenSecret(content, *times_ms, result.memory))
+                done(TakenSecret(content, *times_ms, result.memory, document.attributes))
 
     def _lost_take_error(self, result: TakeResult, tag: bytes) -> DocumentDeleted:
         record, acked, required = result.record, result.acked, result.required

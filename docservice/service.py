@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from docservice.authentication import Authenticator
+from docservice.authentication import Authenticator, Unauthorized
 from docservice.documents import DocumentService
 from docservice.events import DocumentEventLogger
 from docservice.key_hashes import KeyHasher
@@ -28,6 +28,7 @@ from docservice.session import SessionTokenCodec
 from docservice.subject_documents import SubjectReader
 from docservice.subjects import SubjectService
 from docservice.tenants import DEFAULT_TENANT
+from kvnode.access_log import AccessLog, Trail
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.model.subjects import SubjectHasher
 from kvnode.runtime.log import Log
@@ -55,6 +56,12 @@ class Caller(msgspec.Struct, frozen=True):
     key_hasher: KeyHasher
     permissions: Grant | None = None
     quota_account: QuotaAccount | None = None
+    #: If the access log is on, the request's handler notes here which documents it has touched.
+    trail: Trail | None = None
+
+    def with_trail(self, trail: Trail) -> "Caller":
+        """Return a copy for one request."""
+        return msgspec.structs.replace(self, trail=trail)
 
 
 class _CachedToken(msgspec.Struct):
@@ -74,6 +81,7 @@ class Service:
         authenticator: Checks tokens. Without it, every client is admitted to the default tenant.
         counts: The metrics that count the calls to the store.
         local_replica: This process's database, for the fast path of local reads.
+        access_log: The log to which the protocol adapters write every operation, if it is on.
     """
 
     def __init__(
@@ -90,8 +98,9 @@ class Service:
         authenticator: Authenticator | None = None,
         counts: CoordinatorMetrics | None = None,
         local_replica: LocalReplica | None = None,
+        access_log: AccessLog | None = None,
     ) -> None:
-        self.region = region
+        self.region, self.access_log = region, access_log
         #: This process's replica, if it has one.
         self.local_replica = local_replica
         #: The metrics of calls to the store, if they are collected.
@@ -156,6 +165,13 @@ class Service:
             self.require_scope(cached.caller, scope)
         cached.account.admit_request()
         return cached.caller
+
+    def identify(self, token: str, error: BaseException) -> tuple[str, Caller | None]:
+        """Return the token's name and the caller of a rejected request, if they are known."""
+        if isinstance(error, Unauthorized):
+            return error.token_name, None
+        cached = self._callers_by_token.get(token)
+        return ("", self.anonymous_caller) if cached is None else (cached.grant.name, cached.caller)
 
     def require_scope(self, caller: Caller, scope: Scope) -> None:
         """Raise ScopeMissing unless the caller's token includes the scope."""

@@ -57,7 +57,7 @@ class Signals:
 
     def __init__(self, log: Log, file: LogFile, end: Callable[[str], None]) -> None:
         self._log = log
-        self._log_file = file
+        self.log_file = file
         self._exit_during_startup = end
         self._reload_certificates: Callable[[], None] = lambda: None
         self.is_restart_requested = self._is_stopping = False
@@ -121,7 +121,7 @@ class Signals:
         return True
 
     def _handle_reopen_signal(self, name: str) -> None:
-        failure = self._log_file.reopen()
+        failure = self.log_file.reopen()
         if failure:
             self._log.warning("log.kept", signal=name, reason=failure)
         else:
@@ -134,7 +134,7 @@ class Signals:
             self._exit_during_startup(signal.Signals(number).name)
         elif number in _LOG_REOPEN_SIGNALS:
             # Do not log here: the signal may have interrupted the writing of a line.
-            self._log_file.reopen()
+            self.log_file.reopen()
 
 
 class LogAndSignals(NamedTuple):

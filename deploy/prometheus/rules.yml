@@ -227,6 +227,12 @@ groups:
         annotations:
           summary: "{{ $labels.node }} cannot fetch the identity provider's keys"
           do: "`stele doctor` shows the reason. The node uses its cached keys meanwhile; without any, it returns 503 for the provider's tokens."
+      - alert: SteleAccessLogLosesLines
+        expr: increase(stele_access_log_lost_lines_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} has served requests that are missing from its access log"
+          do: "`stele doctor` shows the reason. Free space for the log, or check the program that reads it."
       - alert: SteleCertificateEnds
         # The client-facing certificate may be renewed automatically a few weeks before it expires.
         expr: |

@@ -9,6 +9,7 @@
     key_hashes.py      POST /keys/hash                 inputs.py         what each route accepts
     deletes.py         deletes and takes               times.py          times in responses
     secrets.py         the routes under /secrets       secret_bodies.py  their bodies
+    logged.py          writes every request to the access log, if that is on
     subject_documents.py  POST /subjects/documents
     routing.py         tells clients which partitions this node serves
     headers.py         headers and the query string    conditions.py     preconditions

@@ -21,7 +21,6 @@ from typing import Final
 import msgspec
 
 from docservice.consistency import Quorums
-from docservice.documents import DocumentService
 from docservice.http.bodies import (
     BULK_BYTES_MAX,
     JsonBodyDecoder,
@@ -189,7 +188,7 @@ class DocumentApi:
                     query = check_inputs(route, method, headers, query)
                 if route is DOCUMENT_BY_ID_ROUTE or route is DOCUMENTS_ROUTE:
                     reply = await self._serve_read(
-                        request, caller.document_service, session, path, query, fast_path_miss
+                        request, caller, session, path, query, fast_path_miss
                     )
                 elif route is BULK_ROUTE:
                     reply = await self._serve_bulk(exchange, caller, session, query)
@@ -226,7 +225,7 @@ class DocumentApi:
     async def _serve_read(
         self,
         request: Request,
-        documents: DocumentService,
+        caller: Caller,
         session: Session,
         path: str,
         query: str,
@@ -234,7 +233,7 @@ class DocumentApi:
     ) -> Reply:
         """Read a document, by the id in the path or by the key in the query."""
         method, headers, replies = request.method, request.headers, self.replies
-        by_key = path == DOCUMENTS_ROUTE
+        documents, by_key = caller.document_service, path == DOCUMENTS_ROUTE
         if method not in _READ_METHODS:
             allowed = "GET, HEAD, POST, DELETE" if by_key else "GET, HEAD, DELETE"
             raise method_not_allowed(method, allowed)
@@ -251,6 +250,8 @@ class DocumentApi:
         else:
             options, deadline_s = fast_path_miss.options, fast_path_miss.deadline_s
             found = await documents.read_from_replicas(document_id, options, deadline_s, session)
+        if caller.trail is not None:
+            caller.trail.add(document_id, found.stored_document.attributes)
         if not CONDITIONAL_HEADERS.isdisjoint(headers) and is_not_modified(
             headers, found.stored_document
         ):

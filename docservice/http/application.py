@@ -26,10 +26,14 @@ from docservice.http.replies import (
     OBJECT_ROUTE,
     OTHER_METHOD_LABEL,
     SECRET_ROUTES,
+    SECRET_STATUS_ROUTE,
+    SECRETS_ROUTE,
     SUBJECT_DOCUMENTS_ROUTE,
     TAKE_BY_ID_ROUTE,
     TAKE_BY_KEY_ROUTE,
+    TAKE_SECRET_ROUTE,
     UNMATCHED_ROUTE,
+    WITHDRAW_SECRET_ROUTE,
     Reply,
     ReplyWriter,
     route_of,
@@ -49,6 +53,7 @@ from kvnode.security.hosts import document_api_hosts, host_without_port
 from kvnode.security.tokens import Scope
 from kvnode.topology.settings import HttpSettings
 from kvnode.tracing import Tracer
+from kvnode.views.access_log import ERASE_SUBJECT
 
 _SCOPE_BY_METHOD: Final[Mapping[str, Scope]] = {
     "GET": Scope.READ,
@@ -57,20 +62,25 @@ _SCOPE_BY_METHOD: Final[Mapping[str, Scope]] = {
     "PUT": Scope.CREATE,
     "DELETE": Scope.DELETE,
 }
-#: The routes that need a token in a secure cluster. All others are public pages.
-_DOCUMENT_ROUTES: Final = (
-    DOCUMENT_BY_ID_ROUTE,
-    DOCUMENTS_ROUTE,
-    BULK_ROUTE,
-    OBJECT_ROUTE,
-    *SECRET_ROUTES,
-    TAKE_BY_ID_ROUTE,
-    TAKE_BY_KEY_ROUTE,
-    ERASE_SUBJECT_ROUTE,
-    ERASURE_ROUTE,
-    SUBJECT_DOCUMENTS_ROUTE,
-    HASH_KEYS_ROUTE,
-)
+_READS: Final = {"GET": "read", "HEAD": "inspect"}
+#: The routes that need a token in a secure cluster, with each method's operation in the access log.
+#: All other routes are public pages.
+OPERATIONS_BY_ROUTE: Final[Mapping[str, Mapping[str, str]]] = {
+    DOCUMENT_BY_ID_ROUTE: {**_READS, "DELETE": "delete"},
+    DOCUMENTS_ROUTE: {**_READS, "DELETE": "delete", "POST": "create"},
+    BULK_ROUTE: {"POST": "bulk"},
+    OBJECT_ROUTE: {**_READS, "DELETE": "delete", "PUT": "create"},
+    SECRETS_ROUTE: {"POST": "create-secret"},
+    TAKE_SECRET_ROUTE: {"POST": "take-secret"},
+    SECRET_STATUS_ROUTE: {"POST": "inspect-secret"},
+    WITHDRAW_SECRET_ROUTE: {"POST": "withdraw-secret"},
+    TAKE_BY_ID_ROUTE: {"POST": "take"},
+    TAKE_BY_KEY_ROUTE: {"POST": "take"},
+    ERASE_SUBJECT_ROUTE: {"POST": ERASE_SUBJECT},
+    ERASURE_ROUTE: dict.fromkeys(_READS, "erasure-status"),
+    SUBJECT_DOCUMENTS_ROUTE: {"POST": "list-subject"},
+    HASH_KEYS_ROUTE: {"POST": "hash-keys"},
+}
 #: ``DocumentApi`` checks the scopes here: each bulk operation has its own, and the method of a
 #: take, or of a request about a secret or a subject, does not show its scope.
 _ROUTES_WITH_OWN_SCOPES: Final = frozenset(
@@ -111,14 +121,13 @@ class DocumentApplication:
         self._should_sample, self._traces = tracer.should_sample, RequestTraces(tracer)
         self._metrics = metrics
         self._now_s = tracer.clock.monotonic_s
-        #: Returns the result of ``_split_route_path_and_query`` for the most common targets, and
-        #: else None.
+        #: Returns the result of ``split_target`` for the most common targets, and else None.
         self._split_natively: Callable[[str], tuple[str, str, str] | None] = lambda _: None
         if native.core is not None:
             self._split_natively = partial(
                 native.core.split_document_target, DOCUMENTS_ROUTE, DOCUMENT_BY_ID_ROUTE
             )
-        self._local_reads = None
+        self._local_reads: LocalReadFastPath | None = None
         if native.core is not None and service.local_replica is not None:
             self._local_reads = LocalReadFastPath(
                 service, service.local_replica, self._api, self._traces, metrics
@@ -129,11 +138,13 @@ class DocumentApplication:
         request = exchange.request
         # Python 3.11 calls a local variable faster than an attribute.
         split, should_sample = self._split_natively, self._should_sample
-        route, path, query = split(request.target) or _split_route_path_and_query(request.target)
+        route, path, query = split(request.target) or split_target(request.target)
         method, caller = request.method, self._anonymous_caller
         if request.host != self._last_allowed_host and not self._check_host(request.host):
             caller = _host_not_allowed(request.host)
-        elif route not in _DOCUMENT_ROUTES or (method == "OPTIONS" and self._is_preflight(request)):
+        elif route not in OPERATIONS_BY_ROUTE or (
+            method == "OPTIONS" and self._is_preflight(request)
+        ):
             caller = None
         elif caller is None:
             caller = self._authenticate_and_check_quota(exchange, route)
@@ -217,7 +228,7 @@ def _host_not_allowed(host_header: str) -> RequestRefused:
     )
 
 
-def _split_route_path_and_query(target: str) -> tuple[str, str, str]:
+def split_target(target: str) -> tuple[str, str, str]:
     """Return the route, the path and the query string of a request target."""
     path, _, query = target.partition("?")
     if not path.startswith("/"):

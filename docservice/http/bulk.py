@@ -18,9 +18,10 @@ Rules
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Container, Coroutine, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
-from itertools import takewhile
+from itertools import takewhile, zip_longest
 from typing import Any, Final
 
 import msgspec
@@ -54,16 +55,25 @@ from docservice.http.problems import quote_safely, rejection_with_advice
 from docservice.http.replies import ReplyWriter
 from docservice.http.server.messages import Headers, RequestRefused
 from docservice.http.times import to_wall_ms
-from docservice.outcomes import DocumentDeleted, DocumentNotFound, EraseResult, FoundDocument
+from docservice.outcomes import (
+    CreateSuccess,
+    DocumentDeleted,
+    DocumentNotFound,
+    EraseResult,
+    FoundDocument,
+)
 from docservice.reads import PendingRead
 from docservice.service import Caller, Service
 from docservice.session import Session
+from kvnode.access_log import Access
 from kvnode.errors import ShortOfMemory, StoreError
+from kvnode.model.attributes import subjects_in
 from kvnode.runtime.waits import ClientWait
 from kvnode.runtime.work import run_concurrently
 from kvnode.security.tokens import Scope
 from kvnode.store import BATCH_RECORDS_MAX
 from kvnode.topology.ids import DocumentId, format_document_id, is_secret_id, parse_document_id
+from kvnode.views.access_log import OK
 
 #: The limit on operations in flight, shared by all bulk requests. Without it, several large
 #: requests could keep the event loop busy for seconds while other clients wait.
@@ -170,23 +180,30 @@ class BulkRunner:
     ) -> list[bytes]:
         """Execute consecutive operations of the same type, and return each result as JSON."""
         results: Sequence[_OperationResult]
+        accesses = _start_accesses(operations, request.caller)
         try:
-            results = await self._execute_group(operations, request)
+            results = await self._execute_group(operations, request, accesses)
         except Exception as error:  # noqa: BLE001 (see rule 2)
             results = [error] * len(operations)
-        return [self._encode_result(result, request) for result in results]
+        return [
+            self._encode_result(result, request, access)
+            for result, access in zip_longest(results, accesses)
+        ]
 
     async def _execute_group(
-        self, operations: Sequence[Operation | RequestRefused], request: BulkRequestState
+        self,
+        operations: Sequence[Operation | RequestRefused],
+        request: BulkRequestState,
+        accesses: Sequence[Access],
     ) -> Sequence[_OperationResult]:
         first = operations[0]
         if isinstance(first, RequestRefused):
             raise first
         self._service.require_scope(request.caller, _SCOPE_BY_OPERATION[type(first)])
         if isinstance(first, CreateOperation):
-            return await self._execute_creates(operations, request)
+            return await self._execute_creates(operations, request, accesses)
         if isinstance(first, GetOperation):
-            return await self._execute_gets(operations, request)
+            return await self._execute_gets(operations, request, accesses)
         request.used_slow_path = True
         documents = request.caller.document_service
         document_id = _target_document_id(first, documents)
@@ -210,7 +227,7 @@ class BulkRunner:
         return [BulkResult(status=204, id=id_text, receipt=receipt)]
 
     async def _execute_gets(
-        self, operations: Sequence[Any], request: BulkRequestState
+        self, operations: Sequence[Any], request: BulkRequestState, accesses: Sequence[Access]
     ) -> Sequence[_OperationResult]:
         documents, session, options = (
             request.caller.document_service,
@@ -219,15 +236,17 @@ class BulkRunner:
         )
         encode = self._replies.body_writer.encode_document
 
-        def encode_found(document_id: DocumentId, found: FoundDocument) -> bytes:
+        def encode_found(at: int, document_id: DocumentId, found: FoundDocument) -> bytes:
+            if accesses:
+                accesses[at].subjects = subjects_in(found.stored_document.attributes)
             result = b'{"status":200,"document":%b}' % encode(document_id, found.stored_document)
             request.returned_document_bytes += len(result)
             _raise_if_response_full(request)
             return result
 
-        async def finish(read: PendingRead) -> _OperationResult:
+        async def finish(at: int, read: PendingRead) -> _OperationResult:
             try:
-                return encode_found(read.document_id, await read.finish())
+                return encode_found(at, read.document_id, await read.finish())
             except Exception as error:  # noqa: BLE001 (see rule 2)
                 return error
 
@@ -240,26 +259,26 @@ class BulkRunner:
             request order. The session therefore records the results in the same order whether or
             not local reads, which need the native core, are available.
             """
-            for operation in operations:
+            for at, operation in enumerate(operations):
                 try:
                     document_id = _target_document_id(operation, documents)
                     _raise_if_response_full(request)
                     begun = documents.begin_read(document_id, options, request.deadline_s, session)
                     if isinstance(begun, FoundDocument):
-                        results.append(encode_found(document_id, begun))
+                        results.append(encode_found(at, document_id, begun))
                         continue
                 except Exception as error:  # noqa: BLE001 (see rule 2)
                     results.append(error)
                     continue
                 results.append(_PENDING_RESULT)
                 request.used_slow_path = True
-                yield finish(begun)
+                yield finish(at, begun)
 
         remote_results = iter(await run_concurrently(read_locally_or_yield()))
         return [next(remote_results) if result is _PENDING_RESULT else result for result in results]
 
     async def _execute_creates(
-        self, operations: Sequence[Any], request: BulkRequestState
+        self, operations: Sequence[Any], request: BulkRequestState, accesses: Sequence[Access]
     ) -> Sequence[_OperationResult]:
         wanted: list[NewDocument] = []
         invalid: list[tuple[int, Exception]] = []
@@ -289,13 +308,16 @@ class BulkRunner:
         create_all = partial(
             documents.create_all, session=request.session, get_log_fields=request.get_log_fields
         )
-        for created in await (
+        outcomes = await (
             create_preferring_election(
                 create_all, wanted, options, documents.copies, self._now_s(), request.deadline_s
             )
             if prefers_election(request.headers)
             else create_all(wanted, options, request.deadline_s)
-        ):
+        )
+        if accesses:
+            _note_creates(accesses, dict(invalid), wanted, outcomes)
+        for created in outcomes:
             if isinstance(created, StoreError):
                 results.append(created)
             elif created.replayed:
@@ -307,19 +329,64 @@ class BulkRunner:
             results.insert(at, rejected)
         return results
 
-    def _encode_result(self, result: _OperationResult, request: BulkRequestState) -> bytes:
-        """Encode one operation's result or error as JSON."""
+    def _encode_result(
+        self, result: _OperationResult, request: BulkRequestState, access: Access | None
+    ) -> bytes:
+        """Encode one operation's result or error as JSON, and note its outcome in ``access``."""
         if isinstance(result, BulkResult | bytes):
             result_json = encode_json(result) if isinstance(result, BulkResult) else result
             if len(result_json) <= SMALL_RESULT_BYTES_MAX or request.reserve_memory(
                 len(result_json)
             ):
+                if access is not None:
+                    access.outcome = OK
                 return result_json
             result = ShortOfMemory()
         request.is_short_of_memory |= isinstance(result, ShortOfMemory)
         request.has_errors = request.used_slow_path = True
         problem = self._replies.build_problem(result, request.headers)
+        if access is not None:
+            access.outcome = problem.code
         return encode_json(BulkResult(status=problem.status, problem=problem))
+
+
+def _start_accesses(
+    operations: Sequence[Operation | RequestRefused], caller: Caller
+) -> Sequence[Access]:
+    """Add the operations to the request's trail, and return them. Without a trail, return none."""
+    if caller.trail is None:
+        return ()
+    documents, accesses = caller.document_service, []
+    for operation in operations:
+        access = Access()
+        if isinstance(operation, CreateOperation):
+            key = operation.idempotency_key
+            access = Access(documents.id_of_key(key) if key else b"", operation="create")
+        elif isinstance(operation, GetOperation | DeleteOperation):
+            access.operation = "read"
+            if isinstance(operation, DeleteOperation):
+                access.operation = "erase" if operation.erase else "delete"
+            # The operation itself fails for an invalid id.
+            with suppress(RequestRefused):
+                access.document_id = _target_document_id(operation, documents)
+        accesses.append(access)
+    caller.trail.accesses += accesses
+    return accesses
+
+
+def _note_creates(
+    accesses: Sequence[Access],
+    invalid_positions: Container[int],
+    wanted: Sequence[NewDocument],
+    outcomes: Sequence[CreateSuccess | StoreError],
+) -> None:
+    started = (access for at, access in enumerate(accesses) if at not in invalid_positions)
+    for access, new, created in zip(started, wanted, outcomes, strict=True):
+        if isinstance(created, StoreError):
+            access.subjects = new.subject_hashes or None
+        else:
+            access.document_id = created.document_id
+            access.subjects = subjects_in(created.stored_document.attributes)
 
 
 async def _reject_repeat_of_expired_document(new: NewDocument, request: BulkRequestState) -> None:

@@ -46,6 +46,7 @@ from docservice.http.server.messages import ClientGone, HttpExchange, Request, R
 from docservice.outcomes import CreateSuccess
 from docservice.service import Caller, Service
 from docservice.session import Session
+from kvnode.access_log import Access
 from kvnode.errors import StoreError
 from kvnode.runtime.ports import Clock
 from kvnode.runtime.work import await_callback_result, start
@@ -167,6 +168,9 @@ class _CreateRequestState(msgspec.Struct):
         except Exception as error:  # noqa: BLE001 (every exception becomes a response)
             self.on_result(error)
             return
+        if caller.trail is not None:
+            document_id = b"" if key is None else caller.document_service.id_of_key(key)
+            caller.trail.accesses.append(Access(document_id, new.subject_hashes or None))
         deadline_s = api.now_s() + self.timeout_ms / 1000
         if key is not None and prefers_election(self.request.headers):
             start(self._create_preferring_election(new, deadline_s), lambda _: None)
@@ -211,6 +215,8 @@ class _CreateRequestState(msgspec.Struct):
         request, replies = self.request, self.api.replies
         headers = request.headers
         if isinstance(result, CreateSuccess):
+            if self.caller.trail is not None:
+                self.caller.trail.confirm(result.document_id, result.stored_document.attributes)
             try:
                 representation = PREFER in headers and wants_content_in_response(headers)
                 reply = replies.created_response(

@@ -21,7 +21,6 @@ from docservice.http.headers import (
     AUTHORIZATION,
     FORWARDED_FOR,
     first_header_value,
-    joined_header_values,
 )
 from docservice.http.server.messages import REPEATED_HEADER_SEPARATOR, Headers, HttpExchange
 
@@ -68,10 +67,13 @@ class TrustedProxies:
 
     def client_address(self, exchange: HttpExchange) -> str:
         """Return the client's IP address, using X-Forwarded-For if the peer is a trusted proxy."""
-        address = exchange.client_address()
-        for earlier in reversed(
-            joined_header_values(exchange.request.headers, FORWARDED_FOR).split(",")
-        ):
+        forwarded = exchange.request.headers.get(FORWARDED_FOR, "")
+        return self.resolve(exchange.client_address(), forwarded)
+
+    def resolve(self, peer: str, forwarded: str) -> str:
+        """Return the client's IP address, given the peer's and the value of X-Forwarded-For."""
+        address = peer
+        for earlier in reversed(forwarded.replace(REPEATED_HEADER_SEPARATOR, ",").split(",")):
             if not address or not self._is_proxy(address):
                 break
             try:

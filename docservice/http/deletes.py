@@ -136,6 +136,8 @@ class DeleteApi:
         else:
             call.document_id = require_document_id(path[ID_OFFSET_IN_PATH:])
         erase, quorums = self._parse_options(query)
+        if erase and call.caller.trail is not None:
+            call.caller.trail.operation = "erase"
         timeout_ms, condition, generation, created_at_ms = self._timeout_ms_max, None, None, None
         if headers:
             timeout_ms = parse_timeout_ms(headers, timeout_ms)
@@ -212,6 +214,11 @@ class _RequestState(msgspec.Struct):
     def _success_response(self, result: WriteResult | FoundDocument) -> Reply:
         replies, session, document_id = self.api.replies, self.session, self.document_id
         assert session is not None
+        if self.caller.trail is not None:
+            create = (
+                result.record.create if isinstance(result, WriteResult) else result.stored_document
+            )
+            self.caller.trail.add(document_id, create.attributes if create else None)
         if isinstance(result, WriteResult):
             reply = replies.deleted_response(result, session, self.request_id)
         else:

@@ -22,6 +22,7 @@ from docservice.http.server.messages import HttpExchange, Request
 from docservice.service import Caller, Service
 from docservice.session import Session
 from docservice.subjects import ErasureNotFound
+from kvnode.access_log import Access
 from kvnode.model.erasure_order import ERASURE_ID_BYTES
 from kvnode.runtime.ports import Clock
 from kvnode.runtime.work import await_callback_result
@@ -63,6 +64,9 @@ class ErasureApi:
             caller.quota_account.charge(len(body))
         verify_digests(headers, body)
         subject = self._body_reader.decode_subject(body)
+        if caller.trail is not None:
+            subjects = caller.subject_service.hashes_to_store([subject])
+            caller.trail.accesses.append(Access(subjects=subjects))
         wait = exchange.client_wait(timeout_s)
         wait.require_waiting()
         erasure = await caller.subject_service.erase(subject, self._now_s() + wait.remaining_s())

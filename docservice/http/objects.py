@@ -57,6 +57,7 @@ from docservice.outcomes import ContentTooLarge, UnknownHome
 from docservice.service import Caller
 from docservice.session import Session
 from docservice.subjects import InvalidSubjects
+from kvnode.access_log import Access
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
 from kvnode.model.attributes import NO_ATTRIBUTES, Attributes
 from kvnode.model.record import NEVER_EXPIRES_MS
@@ -90,25 +91,29 @@ class ObjectApi:
         request, keys = exchange.request, caller.key_service
         if request.method not in _ALLOWED_METHODS:
             raise method_not_allowed(request.method, ", ".join(_ALLOWED_METHODS))
-        key, query = _extract_key(path[len(OBJECTS_PREFIX) :], query)
+        key, query = extract_object_key(path[len(OBJECTS_PREFIX) :], query)
         erase = False
         if request.method == "DELETE":
             erase, query = extract_erase_parameter(query)
+            if erase and caller.trail is not None:
+                caller.trail.operation = "erase"
         quorums = self._parse_quorums(query) if query else self._default_quorums
         if request.method == "PUT":
             return await self._put(exchange, caller, session, key, quorums)
         if request.method == "DELETE":
             reply = await self._delete(exchange, keys, session, key, quorums, erase)
         else:
-            reply = await self._get(request, keys, session, key, quorums)
+            reply = await self._get(request, caller, session, key, quorums)
         return self._replies.add_content_location(reply, keys.id_of_key(key))
 
     async def _get(
-        self, request: Request, keys: KeyService, session: Session, key: str, quorums: KeyQuorums
+        self, request: Request, caller: Caller, session: Session, key: str, quorums: KeyQuorums
     ) -> Reply:
         headers = request.headers
         deadline_s = self._now_s() + self._request_timeout_s(headers)
-        found = await keys.get(key, quorums, deadline_s, session)
+        found = await caller.key_service.get(key, quorums, deadline_s, session)
+        if caller.trail is not None:
+            caller.trail.add(caller.key_service.id_of_key(key), found.stored_document.attributes)
         if not CONDITIONAL_HEADERS.isdisjoint(headers) and is_not_modified(
             headers, found.stored_document
         ):
@@ -153,6 +158,10 @@ class ObjectApi:
             self._now_s() + timeout_s,
             partial(request_log_fields, headers, request_id),
         )
+        if caller.trail is not None:
+            caller.trail.accesses.append(
+                Access(caller.key_service.id_of_key(key), subjects or None)
+            )
         try:
             result = await caller.key_service.put(
                 new,
@@ -182,6 +191,8 @@ class ObjectApi:
             raise RequestRefused("object-conflict", detail) from None
         except IdempotencyKeyDeleted as deleted:
             raise RequestRefused("object-conflict", str(deleted)) from None
+        if caller.trail is not None:
+            caller.trail.confirm(result.document_id, result.stored_document.attributes)
         if isinstance(result, UnchangedPutResult):
             return replies.duplicate_put_response(
                 result.document_id, result.stored_document, session
@@ -211,7 +222,7 @@ class ObjectApi:
         return parse_timeout_ms(headers, self._timeout_ms_max) / 1000
 
 
-def _extract_key(rest_of_path: str, query: str) -> tuple[str, str]:
+def extract_object_key(rest_of_path: str, query: str) -> tuple[str, str]:
     """Return a request's key, and its other parameters. Raises RequestRefused."""
     others = without_parameter(query, "key") if query else query
     if not rest_of_path and others != query:

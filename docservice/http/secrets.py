@@ -55,10 +55,13 @@ from docservice.http.secret_bodies import (
 )
 from docservice.http.server.messages import ClientGone, HttpExchange, RequestRefused
 from docservice.http.times import format_time
+from docservice.outcomes import DocumentDeleted
 from docservice.secrets import CreatedSecret, NewSecret, SecretRequest, TakenSecret
 from docservice.service import Caller, Service
 from docservice.session import Session
 from docservice.tickets import SecretAddress
+from kvnode.access_log import Access
+from kvnode.model.attributes import subjects_in
 from kvnode.model.repeats import tag_of_take
 from kvnode.runtime.ports import Clock
 from kvnode.runtime.work import start_and_report
@@ -155,6 +158,8 @@ class _SecretCall(msgspec.Struct):
             (given.expires_at - _UNIX_EPOCH) // _MILLISECOND if given.expires_at else None,
             caller.subject_service.hashes_to_store(given.subjects) if given.subjects else (),
         )
+        if caller.trail is not None:
+            caller.trail.accesses.append(Access(subjects=new.subject_hashes))
         create = caller.document_service.secrets.create
         return partial(create, new, deadline_s, self.log_fields, self.on_created)
 
@@ -162,6 +167,8 @@ class _SecretCall(msgspec.Struct):
         given, secrets = self.api.decode(_TAKE_DECODER, body), self.caller.document_service.secrets
         nonce = parse_request_nonce(self.exchange.request.headers)
         ticket = secrets.parse_ticket(given.ticket, given.purpose)
+        if self.caller.trail is not None:
+            self.caller.trail.add(ticket.address.document_id)
         request = self._erasing_request(deadline_s, tag_of_take(nonce) if nonce else b"")
         return partial(secrets.take, ticket, request, self.on_taken)
 
@@ -175,11 +182,15 @@ class _SecretCall(msgspec.Struct):
             case _:
                 detail = "Send either the field 'handle', or the fields 'ticket' and 'purpose'"
                 raise RequestRefused("invalid-document", detail)
+        if self.caller.trail is not None:
+            self.caller.trail.add(address.document_id)
         return partial(start_and_report, self._status(address, deadline_s), self.respond)
 
     def parse_withdrawal(self, body: bytes, deadline_s: float) -> Callable[[], None]:
         handle = self.api.decode(_WITHDRAW_DECODER, body).handle
         address = self.caller.document_service.secrets.parse_handle(handle)
+        if self.caller.trail is not None:
+            self.caller.trail.add(address.document_id)
         withdrawing = self._withdraw(address, self._erasing_request(deadline_s))
         return partial(start_and_report, withdrawing, self.respond)
 
@@ -191,6 +202,8 @@ class _SecretCall(msgspec.Struct):
         if isinstance(result, Exception):
             self.respond(result)
             return
+        if self.caller.trail is not None:
+            self.caller.trail.accesses[-1].document_id = result.document_id
         response = CreatedSecretResponse(
             ticket=result.ticket,
             handle=result.handle,
@@ -204,6 +217,8 @@ class _SecretCall(msgspec.Struct):
         if isinstance(result, Exception):
             self.respond(result)
             return
+        if self.caller.trail is not None:
+            self.caller.trail.accesses[-1].subjects = subjects_in(result.attributes)
         try:
             content, is_binary = result.content.decode(), False
         except UnicodeDecodeError:
@@ -225,6 +240,8 @@ class _SecretCall(msgspec.Struct):
 
     async def _withdraw(self, address: SecretAddress, request: SecretRequest) -> msgspec.Struct:
         result = await self.caller.document_service.secrets.withdraw(address, request)
+        if self.caller.trail is not None and not result.has_won:
+            self.caller.trail.accesses[-1].outcome = DocumentDeleted.code
         return WithdrawalResponse(withdrawn=result.has_won, status=result.status)
 
     def respond(self, result: msgspec.Struct | Exception) -> None:

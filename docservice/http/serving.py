@@ -9,6 +9,7 @@ from functools import partial
 
 from docservice.http.application import DocumentApplication
 from docservice.http.cors import Cors
+from docservice.http.logged import LoggedApplication
 from docservice.http.replies import ReplyWriter
 from docservice.http.server.connection import Connection
 from docservice.http.server.listener import Listener
@@ -33,7 +34,8 @@ def build_application(
         log=log,
         cors=cors,
     )
-    return DocumentApplication(service, replies, http, tracer, metrics)
+    kind = DocumentApplication if service.access_log is None else LoggedApplication
+    return kind(service, replies, http, tracer, metrics)
 
 
 async def serve_documents(

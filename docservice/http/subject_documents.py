@@ -36,12 +36,14 @@ from docservice.http.times import format_time
 from docservice.service import Caller, Service
 from docservice.session import Session
 from docservice.subject_documents import DOCUMENTS_PER_PAGE_DEFAULT, SubjectPage
+from kvnode.access_log import Access
 from kvnode.errors import ShortOfMemory
-from kvnode.model.attributes import decode_attributes
+from kvnode.model.attributes import decode_attributes, subjects_in
 from kvnode.model.subject_lookup import CANDIDATES_PER_PAGE_MAX
 from kvnode.runtime.ports import Clock
 from kvnode.runtime.work import await_callback_result
 from kvnode.security.tokens import Scope
+from kvnode.views.access_log import OK
 
 _Limit = Annotated[
     int,
@@ -138,6 +140,8 @@ class SubjectDocumentsApi:
         verify_digests(headers, body)
         request = self._decode(body)
         [subject_hash] = caller.subject_service.hashes_to_store([request.subject])
+        if caller.trail is not None:
+            caller.trail.accesses.append(Access(subjects=(subject_hash,)))
         page = await self._service.subject_reader.read_page(
             caller.document_service,
             subject_hash,
@@ -151,6 +155,11 @@ class SubjectDocumentsApi:
         response = self._encode(page)
         if not exchange.reserve_memory(len(response)):
             raise ShortOfMemory
+        if caller.trail is not None:
+            caller.trail.accesses += (
+                Access(document_id, subjects_in(found.stored_document.attributes), OK, "read")
+                for document_id, found in page.documents
+            )
         return self._replies.json_response(response, session)
 
     def _encode(self, page: SubjectPage) -> bytes:

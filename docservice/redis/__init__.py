@@ -4,6 +4,7 @@
     connection.py   one connection: pipelining, backpressure, deadlines
     parser.py       parses commands                 replies.py     encodes values and errors
     dispatch.py     the table of commands; admits, runs and counts each
+    logged.py       the dispatcher that also writes the access log
     keyspace.py     the commands that read, write and delete keys
     prepared_get.py a GET that waits for one peer
     arguments.py    parses their keys and options

@@ -68,6 +68,8 @@ class KeyCommand(msgspec.Struct, frozen=True):
     latency_histogram: DurationHistogram
     run: Callable[[Client, KeyService, list[bytes]], ReplyOrCoroutine | PendingRead]
     scope: Scope
+    #: The name of the operation in the access log.
+    operation: str
     takes_many_keys: bool
 
 
@@ -96,7 +98,7 @@ class Dispatcher:
         """Rebuild the commands. Those in flight finish with the previous settings."""
         service, metrics, clock = self._service, self.metrics, self._clock
         self.content_bytes_max = settings.documents.content_bytes_max
-        keys = KeyCommands(settings, clock)
+        keys = self._key_commands = KeyCommands(settings, clock)
         #: How many commands of one connection may be in flight.
         self.concurrency = keys.concurrency
         commands = [
@@ -122,7 +124,7 @@ class Dispatcher:
         """
         started_s, account = self._now_s(), None
         try:
-            _validate_command(client, command, arguments)
+            validate_command(client, command, arguments)
             if isinstance(command, KeyCommand):
                 caller = self._service.anonymous_caller or self._authorize_and_charge_quota(
                     client, command, arguments
@@ -192,7 +194,7 @@ class Dispatcher:
         return reply
 
 
-def _validate_command(client: Client, command: Command, arguments: list[bytes]) -> None:
+def validate_command(client: Client, command: Command, arguments: list[bytes]) -> None:
     if len(arguments) not in command.arity:
         raise replies.wrong_arity_error(command.name)
     if not client.is_authenticated and command.name not in _ALLOWED_BEFORE_AUTH:
@@ -228,30 +230,29 @@ def _key_commands(commands: KeyCommands, metrics: RedisMetrics) -> list[Command]
         arity_max: int,
         run: Callable[[Client, KeyService, list[bytes]], ReplyOrCoroutine | PendingRead],
         scope: Scope,
+        operation: str,
         *,
         takes_many_keys: bool = False,
     ) -> KeyCommand:
         count = metrics.create_histogram(name, _COUNTER_NAME_BY_SCOPE[scope])
-        return KeyCommand(name, range(arity_min, arity_max + 1), count, run, scope, takes_many_keys)
+        arity = range(arity_min, arity_max + 1)
+        return KeyCommand(name, arity, count, run, scope, operation, takes_many_keys)
 
+    many = _VARIADIC_ARITY_MAX
     return [
-        command("get", 2, 2, commands.get, Scope.READ),
-        command("mget", 2, _VARIADIC_ARITY_MAX, commands.mget, Scope.READ, takes_many_keys=True),
-        command(
-            "exists", 2, _VARIADIC_ARITY_MAX, commands.exists, Scope.READ, takes_many_keys=True
-        ),
-        command("strlen", 2, 2, commands.strlen, Scope.READ),
-        command("ttl", 2, 2, commands.ttl, Scope.READ),
-        command("pttl", 2, 2, commands.pttl, Scope.READ),
-        command("set", 3, _VARIADIC_ARITY_MAX, commands.set, Scope.CREATE),
-        command("setnx", 3, 3, commands.setnx, Scope.CREATE),
-        command("setex", 4, 4, commands.setex, Scope.CREATE),
-        command("psetex", 4, 4, commands.psetex, Scope.CREATE),
-        command("getdel", 2, 2, commands.getdel, Scope.TAKE),
-        command("del", 2, _VARIADIC_ARITY_MAX, commands.delete, Scope.DELETE, takes_many_keys=True),
-        command(
-            "unlink", 2, _VARIADIC_ARITY_MAX, commands.delete, Scope.DELETE, takes_many_keys=True
-        ),
+        command("get", 2, 2, commands.get, Scope.READ, "read"),
+        command("mget", 2, many, commands.mget, Scope.READ, "read", takes_many_keys=True),
+        command("exists", 2, many, commands.exists, Scope.READ, "inspect", takes_many_keys=True),
+        command("strlen", 2, 2, commands.strlen, Scope.READ, "inspect"),
+        command("ttl", 2, 2, commands.ttl, Scope.READ, "inspect"),
+        command("pttl", 2, 2, commands.pttl, Scope.READ, "inspect"),
+        command("set", 3, many, commands.set, Scope.CREATE, "create"),
+        command("setnx", 3, 3, commands.setnx, Scope.CREATE, "create"),
+        command("setex", 4, 4, commands.setex, Scope.CREATE, "create"),
+        command("psetex", 4, 4, commands.psetex, Scope.CREATE, "create"),
+        command("getdel", 2, 2, commands.getdel, Scope.TAKE, "take"),
+        command("del", 2, many, commands.delete, Scope.DELETE, "erase", takes_many_keys=True),
+        command("unlink", 2, many, commands.delete, Scope.DELETE, "erase", takes_many_keys=True),
     ]
 
 

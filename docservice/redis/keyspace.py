@@ -74,6 +74,13 @@ class KeyCommands:
             return begun
         return bulk_string(begun.stored_document.content)
 
+    def get_and_wait(
+        self, client: Client, keys: KeyService, arguments: list[bytes]
+    ) -> ReplyOrCoroutine:
+        """Run GET in a coroutine, which is slower, but lets the access log see its result."""
+        key, null = to_idempotency_key(arguments[1]), NULL_REPLY_BY_PROTOCOL[client.resp_version]
+        return self._fetch_and_encode_value(self._read, keys, key, null)
+
     def mget(self, client: Client, keys: KeyService, arguments: list[bytes]) -> ReplyOrCoroutine:
         return self._fetch_and_encode_values(
             client, keys, arguments[1:], NULL_REPLY_BY_PROTOCOL[client.resp_version]

@@ -4,6 +4,7 @@ The types of the responses, and the diagnosis of a cluster, are in ``kvnode.view
 
     listener.py    the HTTP server, and its cross-site checks
     operators.py   authentication in a secure cluster
+    access_trails.py  what the access log records of each route
     actions.py     the handler of each route, and the actions on nodes and regions
     reports.py     the routes that report state
     access.py      the routes for tokens, quotas, addresses and certificates

@@ -20,6 +20,7 @@ from kvnode.rpc.rejections import ConnectionRejection
 from kvnode.state.cluster_state import ReturnStage
 from kvnode.storage.places import is_old_database
 from kvnode.topology.ids import NodeId
+from kvnode.topology.settings import ACCESS_LOG_KEY
 from kvnode.views.catalog import FindingCode
 from kvnode.views.doctor import DISCONNECT_WARNING_AFTER_S, LAYOUT_STUCK_AFTER_S
 from kvnode.views.expiry import certificate_findings
@@ -75,6 +76,7 @@ _INFORMATIONAL_CHECKS: Final = frozenset(
         "unwiped",
         "medium",
         "strays",
+        "access-log",
         "settings",
     }
 )
@@ -187,6 +189,7 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
     # These have their own finding.
     orphans -= len(replica.quarantine.corrupt_orphan_ids)
     why = certificates.identity_provider_warning() if certificates else ""
+    lost_lines = node.config.problems.get(ACCESS_LOG_KEY, "")
     guard = node.state.clock_guard
     # A wrong clock is reported by the clock check, and not also as a jump.
     jump_s = 0.0 if guard.is_wrong else guard.jump_ms / 1000
@@ -251,6 +254,7 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
         "medium": [
             make_finding(risk.code, own, why=risk.reason) for risk in replica.sealing.medium_risks()
         ],
+        "access-log": finding_if("access-log", lost_lines, why=lost_lines),
         "strays": list(_stray_file_findings(node)),
         "settings": list(unapplied_settings_findings(own, node.config)),
     }
@@ -261,7 +265,8 @@ def unapplied_settings_findings(name: str, config: RunningSettings) -> Iterator[
     if config.keys_awaiting_restart:
         yield make_finding("settings-restart", name, keys=config.keys_awaiting_restart)
     for why, key in {why: key for key, why in reversed(config.problems.items())}.items():
-        yield make_finding("settings-failed", name, keys=key, why=why)
+        if key != ACCESS_LOG_KEY:
+            yield make_finding("settings-failed", name, keys=key, why=why)
 
 
 def failed_check_messages(checks: list[HealthCheckResult], severity: CheckSeverity) -> list[str]:

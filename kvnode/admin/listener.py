@@ -18,6 +18,8 @@ Rules
    overloaded. Above CONNECTIONS_MAX, it closes the oldest idle connection. If too few connections
    are idle, their number can rise to CONNECTIONS_HARD_MAX. The server then rejects new connections.
 5. The server closes an event stream soon after the client's token expires or is revoked.
+6. If the access log is on, a request is written to it before the response is sent
+   (``kvnode.admin.access_trails``).
 
 Sources: Fetch Metadata Request Headers, W3C; RFC 6454, section 7.
 """
@@ -32,9 +34,12 @@ from typing import Any, Final, NamedTuple, cast
 import msgspec
 from aiohttp import hdrs, web
 from aiohttp.typedefs import Handler
+from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import generate_latest
 
+from kvnode.access_log import AccessLog, Actor, Trail
+from kvnode.admin.access_trails import LoggedAdminRequest
 from kvnode.admin.events import EventRingBuffer, LogEventsEndpoint
 from kvnode.admin.health import (
     MEMBERSHIP_CHECK_NAME,
@@ -69,6 +74,8 @@ _PATH_PREFIXES_WITH_HOST_CHECK: Final = (routes.ADMIN_PATH_PREFIX, "/ui")
 #: In a secure cluster, ``request[AUTHENTICATED_OPERATOR_KEY]`` holds the operator's name and
 #: permissions.
 AUTHENTICATED_OPERATOR_KEY: Final = web.RequestKey("operator", Grant)
+#: Set while the access log is on.
+LOGGED_REQUEST_KEY: Final = web.RequestKey("logged", LoggedAdminRequest)
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD"})
 #: The extra response headers for each error status.
 _HEADERS_BY_ERROR_STATUS: Final = {
@@ -138,6 +145,7 @@ class AdminListenerConfig(msgspec.Struct):
     tls: ssl.SSLContext | None = None
     #: The hosts that a Host header may name in a cluster without TLS (rule 1).
     allowed_hosts: AllowedHosts = AllowedHosts()
+    access_log: AccessLog | None = None
 
 
 class AdminListener:
@@ -150,7 +158,7 @@ class AdminListener:
         self._server: asyncio.Server | TlsServer | None = None
         streams = LogEventsEndpoint(config.log_event_buffer)
         app = web.Application(
-            middlewares=[self._validate_request, self._authenticate],
+            middlewares=[self._write_access_log, self._validate_request, self._authenticate],
             client_max_size=REQUEST_BYTES_MAX,
         )
         app.on_shutdown.append(streams.stop)
@@ -242,6 +250,25 @@ class AdminListener:
     # Middleware
 
     @web.middleware
+    async def _write_access_log(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if self._config.access_log is None:
+            return await handler(request)
+        is_console = request.path.startswith("/ui")
+        actor = Actor("console" if is_console else "admin", request.remote or "")
+        logged = LoggedAdminRequest(self._config.access_log, actor, Trail())
+        request[LOGGED_REQUEST_KEY], status = logged, 500
+        try:
+            response = await handler(request)
+            status = response.status
+        except web.HTTPException as error:
+            status = error.status
+            raise
+        finally:
+            resource = request.match_info.route.resource
+            logged.write(request.method, "" if resource is None else resource.canonical, status)
+        return response
+
+    @web.middleware
     async def _validate_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Reject a request if it is cross-site or is meant for another cluster.
 
@@ -310,12 +337,17 @@ class AdminListener:
         authenticate = partial(
             operators.authenticate, request.path, certificate, authorization, cookie, address
         )
+        logged = request.get(LOGGED_REQUEST_KEY)
         try:
-            request[AUTHENTICATED_OPERATOR_KEY] = authenticate()
+            request[AUTHENTICATED_OPERATOR_KEY] = grant = authenticate()
         except AuthError as error:
+            if logged is not None:
+                logged.actor = replace(logged.actor, token=error.token, operator=error.operator)
             if request.path in ("/", "/ui") and authorization is None and not error.is_transient:
                 raise web.HTTPSeeOther(SIGN_IN_PATH) from error
             return _error_response(error.status, str(error))
+        if logged is not None:
+            logged.actor = logged.actor.authenticated_as(grant)
         with _disconnect_when_token_invalid(request, authenticate):
             return await handler(request)
 
@@ -375,9 +407,13 @@ class AdminListener:
         if route.needs_operator_grant:
             arguments.append(request.get(AUTHENTICATED_OPERATOR_KEY))
         brief = {"brief": "brief" in request.query} if route.supports_brief_response else {}
-        answer = route.handler(*arguments, **brief)
-        if isinstance(answer, Awaitable):
-            answer = await answer
+        answer = None
+        try:
+            result = route.handler(*arguments, **brief)
+            answer = await result if isinstance(result, Awaitable) else result
+        finally:
+            if LOGGED_REQUEST_KEY in request:
+                request[LOGGED_REQUEST_KEY].note(route.declared, arguments, answer)
         if answer is None:
             return web.json_response(_readiness_report(self._config.run_health_checks()))
         if isinstance(answer, Job):

@@ -78,10 +78,15 @@ class AuthError(Exception):
     Args:
         status: The HTTP status. 401 means that the credentials are missing or invalid, and 403 that
             they do not permit this request. 429 and 503 mean that a retry may succeed.
+        token: The name of the rejected token, if its signature is valid.
+        operator: The name in the rejected certificate.
     """
 
-    def __init__(self, text: str, status: int = 401) -> None:
+    def __init__(
+        self, text: str, status: int = 401, *, token: str = "", operator: str = ""
+    ) -> None:
         super().__init__(text)
+        self.token, self.operator = token, operator
         self.status = status
         self.is_transient = status in (429, 503)
 
@@ -147,12 +152,18 @@ class OperatorAuthenticator:
         if certificate and subject is not None and subject.cluster_id == self._cluster_id:
             generation = peer_generation(certificate)
             if generation not in self._accepted_generations:
-                raise AuthError("A rotation has retired this certificate. Get a new file.", 403)
+                raise AuthError(
+                    "A rotation has retired this certificate. Get a new file.",
+                    403,
+                    operator=subject.name,
+                )
             name = operator_revocation_key(subject.name)
             if subject.kind == "operator" and self._is_revoked(
                 name, peer_certificate_issued_at_s(certificate)
             ):
-                raise AuthError(f"The operator file for {subject.name} was revoked.", 403)
+                raise AuthError(
+                    f"The operator file for {subject.name} was revoked.", 403, operator=subject.name
+                )
             if subject.kind == "operator" or path in _PATHS_ALLOWED_FOR_NODES:
                 now_s = self._now_s
                 grant = Grant(
@@ -170,7 +181,7 @@ class OperatorAuthenticator:
                     self._record_use(replace(grant, expires_at_s=expires_at_s), address)
                 return grant
             text = f"The certificate of {subject.kind} {subject.name} grants no access here."
-            raise AuthError(f"{text} {_HOW_TO_AUTHENTICATE_MESSAGE}", 403)
+            raise AuthError(f"{text} {_HOW_TO_AUTHENTICATE_MESSAGE}", 403, operator=subject.name)
         if cookie is not None:
             return self.verify_token(cookie, address)
         raise AuthError(f"Operator credentials are required. {_HOW_TO_AUTHENTICATE_MESSAGE}")
@@ -183,7 +194,7 @@ class OperatorAuthenticator:
         try:
             grant = self._token_cache.verify(token, address)
         except TokenRejected as error:
-            raise AuthError(str(error)) from error
+            raise AuthError(str(error), token=error.name) from error
         except TokenUnverifiable as error:
             raise AuthError(
                 f"The token cannot be verified yet: {error}. Retry shortly.", 503
@@ -191,18 +202,21 @@ class OperatorAuthenticator:
         except TooManyInvalidTokens:
             raise AuthError(_TOO_MANY_INVALID_TOKENS_MESSAGE, 429) from None
         if self._is_revoked(grant.name, grant.issued_at_s):
-            raise AuthError("The token was revoked.")
+            raise AuthError("The token was revoked.", token=grant.name)
         self._record_use(grant, address)
         if path == _METRICS_PATH:
             if grant.scopes.isdisjoint((Scope.METRICS, Scope.OPERATE)):
-                raise AuthError("The token lacks the required scope: metrics.", 403)
+                raise AuthError(
+                    "The token lacks the required scope: metrics.", 403, token=grant.name
+                )
         elif Scope.OPERATE not in grant.scopes:
-            raise AuthError("The token lacks the required scope: operate.", 403)
+            raise AuthError("The token lacks the required scope: operate.", 403, token=grant.name)
         elif grant.tenant:
             raise AuthError(
                 f"The token is limited to the tenant {grant.tenant}, but operators can access all "
                 "tenants. Use a token without a tenant.",
                 403,
+                token=grant.name,
             )
         return grant
 

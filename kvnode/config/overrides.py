@@ -34,7 +34,7 @@ PINNED_KEYS_VARIABLE: Final = "STELE_PINNED_SETTINGS"
 #: The keys or whole tables of each kind. All other settings need a restart.
 _NAMES_BY_KIND: Final[Mapping[SettingKind, str]] = {
     "fixed": "replication.partitions lifecycle.purge_bucket_s",
-    "per-node": "storage edge tls auth trace.otlp_endpoint trace.otlp_queue_max",
+    "per-node": "storage edge tls auth log.access trace.otlp_endpoint trace.otlp_queue_max",
     "live": """
         replication documents hints http redis trace log antientropy.rate_bytes_per_s
         lifecycle.recovery_window_s lifecycle.erasure_deadline_s regions.batch_bytes_max

@@ -53,7 +53,12 @@ initial_placement = {}
 #: out, as is a table in which all keys are. Those nodes can then still read the file during a
 #: rolling upgrade or after a rollback.
 _KEYS_UNKNOWN_TO_OLDER_RELEASES: Final = frozenset(
-    {"antientropy.scrub_interval_s", "documents.reuse_deleted_keys", "http.allowed_hosts"}
+    {
+        "antientropy.scrub_interval_s",
+        "documents.reuse_deleted_keys",
+        "http.allowed_hosts",
+        "log.access",
+    }
 )
 #: Example values for the keys that are unset by default.
 _EXAMPLE_VALUE_BY_KEY: Final = {
@@ -213,6 +218,10 @@ SETTING_DESCRIPTIONS: Final = {
     "log.documents_per_s": (
         "Limit on log lines per second. Creates, deletes and key conflicts each have this limit. "
         "Further events are only counted."
+    ),
+    "log.access": (
+        'Where to write the access log: an absolute path, or "-" for standard output. It is off if '
+        "this is empty."
     ),
     "edge.host": "Address of the load balancer. Must be loopback unless the cluster is secure.",
     "edge.port": (

@@ -35,6 +35,12 @@ def find_settings_problems(settings: ClusterSettings) -> Iterator[str]:
         yield from _node_problems(settings)
     yield from _security_problems(settings)
     yield from _identity_provider_problems(settings.auth)
+    access_log = settings.log.access
+    if access_log not in ("", "-") and (not access_log.startswith("/") or "\0" in access_log):
+        yield (
+            f"log.access = {json.dumps(access_log)} is not an absolute path; write one such as "
+            '"/var/log/stele/access.log", or "-" for standard output.'
+        )
     for proxy in settings.http.trusted_proxies:
         if not is_ip_network(proxy):
             yield (

@@ -10,6 +10,7 @@ secrets.py          the status of a secret, a document that only its ticket open
 restored_secrets.py what may return of a secret from a backup
 attributes.py       a document's metadata, such as its media type
 subjects.py         the keyed hashes of the people whose data a document holds
+access_hashes.py    the keyed hashes of documents and subjects in the access log
 subject_lookup.py   the pages in which a subject's documents are found
 erasure_order.py    the instruction to erase a subject or a tenant
 erasure_receipt.py  the signed receipt that an application keeps of an erasure

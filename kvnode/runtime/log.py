@@ -20,12 +20,15 @@ import json
 import os
 import stat
 from collections.abc import Callable, MutableMapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TextIO, cast
 
 import structlog
 from structlog.typing import FilteringBoundLogger
+
+from kvnode.runtime.appending import nonblocking_writer
 
 _STDOUT, _STDERR = 1, 2
 _NEW_FILE_MODE: Final = 0o600
@@ -39,6 +42,8 @@ class LogFile:
         self._descriptor = descriptor
         self._copy: LogFile | None = None
         self._path = _path_of_file_descriptor(descriptor)
+        self._write: Callable[[bytes], int] = partial(os.write, descriptor)
+        self._opened = ExitStack()
         self._lost_line_count = 0
         #: Whether the last line was only partly written.
         self._is_last_line_partial = False
@@ -57,6 +62,11 @@ class LogFile:
         """Append all further lines to this file as well. Raises OSError."""
         self._copy = LogFile(os.open(path, _APPEND_FLAGS, _NEW_FILE_MODE))
 
+    def stop_waiting_if_shared_with(self, descriptor: int) -> None:
+        """Drop lines rather than wait for a reader, if ``descriptor`` is the same pipe."""
+        if self._path is None and os.path.sameopenfile(descriptor, self._descriptor):
+            self._write = nonblocking_writer(self._descriptor, self._opened)
+
     def write(self, text: str) -> int:
         if self._copy is not None:
             self._copy.write(text)
@@ -69,7 +79,7 @@ class LogFile:
         written = 0
         try:
             while written < len(line):
-                written += os.write(self._descriptor, line[written:])
+                written += self._write(line[written:])
         except OSError:
             self._lost_line_count += 1
             self._is_last_line_partial = self._is_last_line_partial or written > 0

@@ -26,6 +26,7 @@ NODE_WEIGHT_MAX: Final = 1000
 COPIES_MAX: Final = 9
 #: A file has only the initial value of this setting. Each region's layout has the current one.
 COPIES_KEY: Final = "replication.copies"
+ACCESS_LOG_KEY: Final = "log.access"
 SCRUB_INTERVAL_S: Final = 604_800
 _REPAIR_INTERVAL_S: Final = 600.0
 
@@ -192,9 +193,11 @@ class TraceSettings(_SettingsTable, frozen=True, kw_only=True):
 
 
 class LogSettings(_SettingsTable, frozen=True, kw_only=True):
-    """``[log]``: the rate at which document events are logged."""
+    """``[log]``: the rate at which document events are logged, and the access log."""
 
     documents_per_s: Annotated[int, Meta(ge=0)] = 10
+    #: An absolute path, or "-" for standard output. The access log is off if this is empty.
+    access: str = ""
 
 
 class TlsSettings(_SettingsTable, frozen=True, kw_only=True):

@@ -45,6 +45,7 @@ FindingCode = Literal[
     "clock-unconfirmed", "region-blocks-takes", "keys-broken", "keys-lost", "keys-repaired",
     "keys-unusable", "unsealed", "sealing", "sealing-rewrite",
     "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files", "disk-unreadable",
+    "access-log",
 ]  # fmt: skip
 
 #: How to replace an operator file that is beside ca.key, or that is somewhere else.
@@ -351,6 +352,16 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             symptom=lambda v: format_values(v["why"]),
             advice="check that this host can reach the identity provider; the node keeps retrying",
             cause="The node cannot fetch the keys at `auth.jwks`.",
+        ),
+        "access-log": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: f"has a gap in its access log: {format_values(v['why'])}",
+            advice=(
+                "free space for the log, create its directory, or check the program that reads it; "
+                "this warning ends an hour after the last lost line"
+            ),
+            cause="The node could not write to `log.access`, and has served the requests anyway.",
+            degrades_cluster=False,
         ),
         "openness": FindingType(
             Severity.WARNING,

@@ -28,6 +28,7 @@ class _LazyViews:
 
 if TYPE_CHECKING:
     from kvnode.views import (
+        access_log,
         backup,
         credentials,
         erasure,
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
         traces,
     )
 else:
+    access_log = _LazyViews("kvnode.views.access_log")
     backup, credentials, erasure, former_disks, layout, members, nodes, settings, traces = (
         _LazyViews(f"kvnode.views.{name}")
         for name in (
@@ -174,6 +176,7 @@ ERASE_TENANT = _erasure("erasures/tenant", lambda: erasure.ErasureStatus)
 VERIFY_RECEIPTS = _erasure("erasures/verify", lambda: erasure.VerifiedReceipts)
 REPLAY_ERASURE = _erasure("erasures/replay", lambda: erasure.ErasureStatus)
 ERASURE_STATUS = _erasure("erasures/status", lambda: erasure.ErasureStatus)
+HASH_FOR_ACCESS_LOG = _post("access-log/hash", lambda: access_log.AccessHash)
 
 # Backups
 BACKUP_INFO = _get("backup", lambda: backup.BackupClusterInfo)

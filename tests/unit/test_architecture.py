@@ -67,7 +67,7 @@ ADAPTERS = """
     kvnode.runtime.system kvnode.runtime.log kvnode.process kvnode.capacity kvnode.storage
     kvnode.replica.old_databases kvnode.rpc.transport kvnode.security.listener docservice.standin
     kvnode.config kvnode.runtime.coredumps kvnode.runtime.streams kvnode.runtime.signals
-    docservice.client docservice.standin_command cluster
+    docservice.client docservice.standin_command cluster kvnode.runtime.appending
 """
 #: Pure logic, which must not import any module in IO_MODULES.
 PURE = """

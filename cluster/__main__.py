@@ -41,6 +41,7 @@ class _CommandGroup(NamedTuple):
 #: imported only when it is needed, because importing all of them doubles the time of a command.
 _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
     "Everyday commands": {
+        "serve": "serve.serve",
         "up": "nodes.up",
         "down": "nodes.down",
         "status": "status.show_status",
@@ -172,12 +173,27 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
         ),
     },
 }
+#: The end of `stele --help`, which is the part that stays on the screen.
+_EPILOG: Final = """\
+Example:
+  stele serve      # runs one node; continue in a second terminal
+  echo 'Your code is 493817' | stele secret create --purpose login --ttl 300
+  stele secret take --purpose login      # asks for the ticket; works once
+
+`stele COMMAND --help` describes a command. The manual is in the folder docs of
+Stele's repository; start with docs/README.md.
+"""
 #: Longer than the first sentence of any help text.
 _SHORT_HELP_CHARS_MAX: Final = 1_000
 
 
 class _SectionedHelpGroup(StrictGroup):
     """A command group whose help page has sections."""
+
+    def format_epilog(self, _: object, formatter: Any) -> None:  # noqa: ANN401 (of click)
+        """Print the epilog as it is, because wrapping would break its commands."""
+        if self.epilog:
+            formatter.write(f"\n{self.epilog}")
 
     def format_commands(self, _: object, formatter: Any) -> None:  # noqa: ANN401 (of click)
         """List the commands by section. Unlike typer, do not truncate their descriptions."""
@@ -232,7 +248,7 @@ def stele(
 
 def build_app(only: str | None = None) -> typer.Typer:
     """Build the typer application. If ``only`` names a command, register just that command."""
-    app = _create_typer_app(callback=stele, no_args_is_help=True)
+    app = _create_typer_app(callback=stele, no_args_is_help=True, epilog=_EPILOG)
     for section, commands in _COMMANDS.items():
         for name, command in commands.items():
             if only not in (None, name):

@@ -14,6 +14,7 @@ cluster, it holds these files:
     log/<id>.log                  a node's output
     run/<id>.pid                  a node's process id; exists as long as the node should run
     run/lock                      locked by the supervisor
+    run/foreground                locked by the node of ``stele serve``
     run/edge.json                 the load balancer's configuration
     run/edge-*.json               the parts of that configuration that change while it runs
 
@@ -207,6 +208,15 @@ class ClusterDirectory:
     @property
     def supervisor_lock_file(self) -> Path:
         return self.root / "run" / "lock"
+
+    @property
+    def foreground_lock_file(self) -> Path:
+        return self.root / "run" / "foreground"
+
+    @property
+    def runner_lock_files(self) -> tuple[Path, Path]:
+        """The files of which one is locked while ``stele up``, ``run`` or ``serve`` runs nodes."""
+        return self.supervisor_lock_file, self.foreground_lock_file
 
     def load_balancer_endpoints_file(self, region: str) -> Path:
         return self.root / "run" / f"edge-nodes-{region}.json"

@@ -22,6 +22,7 @@ from kvnode.topology.settings import (
     HttpSettings,
     NodeSettings,
     ReplicationSettings,
+    StorageSettings,
     is_loopback,
 )
 from kvnode.views.formatting import format_count
@@ -29,6 +30,8 @@ from kvnode.views.formatting import format_count
 #: One zone for each of three replicas. More zones would add no safety.
 DEFAULT_ZONE_COUNT: Final = 3
 REGION_NAMES: Final = "abcdefgh"
+#: The disk space that ``stele serve`` reserves. Its node's write buffers shrink to fit.
+SINGLE_NODE_BALLAST_BYTES: Final = 20 * 1024 * 1024
 #: The minimum number of partitions per node. Each partition has several replicas.
 _PARTITIONS_PER_NODE_MIN: Final = 2.5
 #: Added to the port base to get the load balancer's first port, and the start of the nodes' ports.
@@ -103,6 +106,26 @@ def plan_cluster(
     http = HttpSettings(allowed_hosts=())
     settings = ClusterSettings(
         cluster_id=cluster_id, secure=secure, http=http, edge=edge, node=tuple(members)
+    )
+    return apply_initial_settings(settings, config)
+
+
+def plan_single_node(
+    *, cluster_id: str, port: int, config: Path | None, secure: bool
+) -> ClusterSettings:
+    """Return the settings of a new cluster for ``stele serve``, with three consecutive ports.
+
+    The distances of a host's ports would put the console on port 10080, which browsers block.
+    """
+    node = NodeSettings(
+        id="a1", region="a", zone="z1", http_port=port, rpc_port=port + 1, ops_port=port + 2
+    )
+    settings = ClusterSettings(
+        cluster_id=cluster_id,
+        secure=secure,
+        storage=StorageSettings(ballast_bytes=SINGLE_NODE_BALLAST_BYTES),
+        http=HttpSettings(allowed_hosts=()),
+        node=(node,),
     )
     return apply_initial_settings(settings, config)
 

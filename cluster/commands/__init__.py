@@ -9,6 +9,7 @@
     backup.py          backup                    restore.py      restore
     export.py          export                    clocks.py       clocks
     audit.py           audit                     secrets.py      secret
+    serve.py           serve
     repair.py          repair, replace, drain, trust, recover
     layout.py          layout, leave, forget     regions.py      region
     hosts.py           cluster, add, renew       service.py      run, unit

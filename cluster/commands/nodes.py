@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, NamedTuple
 
 import typer
 
@@ -23,17 +23,14 @@ from cluster.commands.tables import AutoFitTable, Printable, http_api_url
 from cluster.commands.upgrade import require_neighbouring_release
 from cluster.errors import UsageError, translate_keyboard_interrupt
 from cluster.hosts.restart import restart_in_turn, restart_remote_nodes
-from cluster.local import balancer, credentials, launch, survey
+from cluster.local import balancer, credentials, launch, processes, survey
+from cluster.local.preparation import is_running
 from cluster.local.startup import StartingProcess
 from kvnode.config.commands import quote_path
-from kvnode.security.tokens import TOKEN_LIFETIME_DEFAULT_DAYS, Scope
+from kvnode.security.tokens import TOKEN_LIFETIME_DEFAULT_DAYS
 from kvnode.topology.settings import ClusterSettings, host_and_port
-from kvnode.views import routes
 from kvnode.views.cluster import LoadBalancerView, NodeState, NodeView, regions_declared_gone
 from kvnode.views.formatting import format_count, format_list
-
-_TOKEN_NAME: Final = "local"  # noqa: S105 (only its name)
-_TOKEN_SCOPES: Final = [Scope.CREATE, Scope.READ, Scope.DELETE]
 
 
 class ClientAccess(NamedTuple):
@@ -93,12 +90,10 @@ def up(
     access = None
     if settings.secure:
         # Only an explicit --secure prints a token, because scripts may log the output of `up`.
-        token = f"$({call.var.rewrite_command(f'stele token new {_TOKEN_NAME}').strip('`')})"
+        issue = call.var.rewrite_command(f"stele token new {credentials.EXAMPLE_TOKEN_NAME}")
+        token = f"$({issue.strip('`')})"
         if secure and not call.is_json:
-            request = routes.new_token_request(
-                _TOKEN_NAME, _TOKEN_SCOPES, "", TOKEN_LIFETIME_DEFAULT_DAYS
-            )
-            token = call.cluster.send_to_any(request).token
+            token = credentials.issue_example_token(call.cluster)
         # Clients trust a certificate under [tls] by themselves.
         authority = None if settings.tls.certificate else credentials.authority_file(call.var)
         access = ClientAccess(token, authority)
@@ -274,6 +269,11 @@ def restart(
         if is_remote:
             restart_remote_nodes(cluster, step, call.report)
             return True
+        if not at_once and _can_restart_in_foreground(call, step):
+            if cluster.is_secure:
+                credentials.update_node_files(call.var, step)
+            restart_remote_nodes(cluster, step, call.report)
+            return True
         stop_for_restart(call, step)
         return _start_and_report(call, step, has_peers_up=len(step) < len(names))
 
@@ -286,6 +286,19 @@ def restart(
             f"requests may fail, run `stele restart --at-once {' '.join(remaining)}`"
         )
     print_start_or_stop_result(call, is_unfinished=remaining is not None)
+
+
+def _can_restart_in_foreground(call: Invocation, names: Sequence[str]) -> bool:
+    """Return whether ``names`` is the node of ``stele serve``, and can execute itself again.
+
+    Stopping that node would end its container, or move it out of its terminal.
+    """
+    name, *others = names
+    return (
+        not others
+        and processes.is_in_foreground(call.var, processes.find(call.var, name))
+        and is_running(call.cluster.node_named(name))
+    )
 
 
 def report_readiness(call: Invocation, unready: Sequence[StartingProcess], ready: str) -> None:

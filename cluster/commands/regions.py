@@ -12,7 +12,7 @@ from cluster.commands.options import (
     Invocation,
 )
 from cluster.errors import CommandError, UsageError
-from cluster.local.launch import is_running
+from cluster.local.preparation import is_running
 from cluster.local.startup import wait_for_remote_nodes
 from cluster.local.survey import explain_stuck_startup
 from kvnode.topology.settings import NodeSettings

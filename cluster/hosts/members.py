@@ -30,7 +30,7 @@ from cluster.errors import CommandError, UsageError, translate_keyboard_interrup
 from cluster.hosts.files import CREDENTIALS_FILE_SUFFIX, ClusterFiles, describe_unconfirmed_host
 from cluster.hosts.plan import Host, HostSpec, plan_host_replacement, plan_new_host
 from cluster.local import balancer, launch, processes, startup
-from cluster.local.launch import is_running
+from cluster.local.preparation import check_not_started_elsewhere, is_running
 from cluster.terminal import print_text
 from kvnode.config.clusterfile import override_settings
 from kvnode.config.commands import quote_path
@@ -72,7 +72,7 @@ def add_local_nodes(
     with translate_keyboard_interrupt(), var.lock_local_cluster():
         before = settings = var.settings()
         nodes = list[NodeSettings]()
-        launch.check_not_started_elsewhere(var, cluster.nodes)
+        check_not_started_elsewhere(var, cluster.nodes)
         for spec in specs:
             (node,) = resolve_host_argument(settings, spec).nodes
             nodes.append(node)

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from cluster.errors import UsageError
-from cluster.planner import apply_initial_settings, plan_new_node
+from cluster.planner import SINGLE_NODE_BALLAST_BYTES, apply_initial_settings, plan_new_node
 from kvnode.config.clusterfile import validate_settings
 from kvnode.config.ports import PORT_MAX
 from kvnode.security.identity import ANY_IPV4
@@ -30,6 +30,7 @@ from kvnode.topology.settings import (
     ClusterSettings,
     EdgeSettings,
     NodeSettings,
+    StorageSettings,
     is_ip_address,
     is_loopback,
 )
@@ -197,8 +198,13 @@ def plan_secure_cluster_from_local(
             for node in settings.node
         ]
         _, hosts = plan_secure_cluster(settings.cluster_id, specs_in_order, port_base=port_base)
+    storage = settings.storage
+    if specs and storage.ballast_bytes == SINGLE_NODE_BALLAST_BYTES:
+        # The small write buffers of `stele serve` would slow a real host down.
+        storage = msgspec.structs.replace(storage, ballast_bytes=StorageSettings().ballast_bytes)
     secure = msgspec.structs.replace(
         settings,
+        storage=storage,
         secure=True,
         insecure=False,
         # The local cluster's load balancer is not carried over.

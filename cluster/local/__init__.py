@@ -1,6 +1,8 @@
 """Runs the processes of a cluster on this machine.
 
     launch.py       implements ``up``, ``down``, ``start`` and ``stop``
+    foreground.py   turns ``stele serve`` into the only node of a cluster
+    preparation.py  creates a cluster, and checks that its nodes can start
     startup.py      starts processes, and waits until they are ready
     supervisor.py   restarts crashed processes, in the background or as ``stele run``
     processes.py    finds and stops processes, and checks that their ports are free

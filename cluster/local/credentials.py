@@ -13,11 +13,12 @@ Rules
 
 from collections.abc import Iterable
 from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from cluster.admin.cluster import Cluster
 from cluster.directory import ClusterDirectory
-from cluster.edge.policy import LoadBalancerTlsFiles
 from cluster.hosts.ca_key import CaKeyFile
 from cluster.hosts.files import (
     CA_CERTIFICATE_FILE,
@@ -32,6 +33,12 @@ from kvnode.config.secret import ClusterIdentity
 from kvnode.config.writing import write_credentials_file
 from kvnode.storage.disk import replace_file, sync_directory
 from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, TlsSettings
+from kvnode.views import routes
+
+if TYPE_CHECKING:
+    from cluster.edge.policy import LoadBalancerTlsFiles
+
+EXAMPLE_TOKEN_NAME: Final = "local"  # noqa: S105 (only its name)
 
 
 def save_inherited_keys(var: ClusterDirectory, identity: ClusterIdentity) -> None:
@@ -64,12 +71,23 @@ def update_node_files(var: ClusterDirectory, names: Iterable[str]) -> None:
         write_credentials_file(path, settings, bundle)
 
 
+def issue_example_token(cluster: Cluster) -> str:
+    """Issue the token for the example requests that ``stele up`` and ``stele serve`` print."""
+    from kvnode.security.tokens import TOKEN_LIFETIME_DEFAULT_DAYS, Scope  # noqa: PLC0415 (slow to import)
+
+    scopes = [Scope.CREATE, Scope.READ, Scope.DELETE]
+    request = routes.new_token_request(EXAMPLE_TOKEN_NAME, scopes, "", TOKEN_LIFETIME_DEFAULT_DAYS)
+    return cluster.send_to_any(request).token
+
+
 def authority_file(var: ClusterDirectory) -> Path:
     return var.credentials.root / CA_CERTIFICATE_FILE
 
 
-def prepare_load_balancer_files(var: ClusterDirectory) -> LoadBalancerTlsFiles:
+def prepare_load_balancer_files(var: ClusterDirectory) -> "LoadBalancerTlsFiles":
     """Return the load balancer's TLS files. It presents the certificate in [tls], if one is set."""
+    from cluster.edge.policy import LoadBalancerTlsFiles  # noqa: PLC0415 (slow to import)
+
     settings, trusted = _settings_with_absolute_paths(var), ClusterFiles(var).operator_bundle()
     # Envoy reads a file again only if its path changes, so a rotation changes the names.
     stem = var.credentials.root.resolve() / LOAD_BALANCER_NAME

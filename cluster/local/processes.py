@@ -17,6 +17,8 @@ Rules
    affects it.
 5. A process that runs in another container or on another machine cannot be inspected. Commands then
    fail, instead of assuming that it has stopped.
+6. The node of ``stele serve`` has no supervisor and no pid file, and stays in its terminal's
+   session. It holds a lock on ``run/foreground`` from before it opens its database.
 """
 
 import fcntl
@@ -196,10 +198,16 @@ def find(var: ClusterDirectory, name: str) -> Process | None:
     Raises ProcessInaccessible.
     """
     path = var.path_identifying_process(name)
-    for pid in (file_lock_holder_pid(path / "LOCK"), read_pid_file(var, name)):
+    lock_holders = map(file_lock_holder_pid, (path / "LOCK", var.foreground_lock_file))
+    for pid in (*lock_holders, read_pid_file(var, name)):
         if pid is not None and os.fsencode(path) in command_line(pid):
             return Process(pid, path)
     return None
+
+
+def is_in_foreground(var: ClusterDirectory, process: Process | None) -> bool:
+    """Return whether a process is the node of ``stele serve``. Raises ProcessInaccessible."""
+    return process is not None and process.pid == file_lock_holder_pid(var.foreground_lock_file)
 
 
 def read_pid_file(var: ClusterDirectory, name: str) -> int | None:

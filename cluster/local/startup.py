@@ -21,10 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from subprocess import Popen
-from typing import Final
-
-from rich.console import Console
-from rich.text import Text
+from typing import TYPE_CHECKING, Final
 
 from cluster.admin import api
 from cluster.admin.api import NoResponse
@@ -36,6 +33,9 @@ from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
 from kvnode.views.formatting import format_list
 from kvnode.views.nodes import DECLARED_GONE_REASON, Readiness
+
+if TYPE_CHECKING:
+    from rich.console import Console
 
 #: The reason shown for a process that has not responded yet.
 NO_RESPONSE_YET_MESSAGE: Final = "no response yet"
@@ -148,13 +148,18 @@ def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
     """Have the supervisor start processes, and return them by name once they exist.
 
     If a process is already running, for example because an older release started it, the supervisor
-    starts to supervise it. The processes may start even if this call is interrupted.
+    starts to supervise it. The node of ``stele serve`` is the exception, because Ctrl-C must stop
+    it for good. The processes may start even if this call is interrupted.
     """
     var.supervisor_lock_file.parent.mkdir(exist_ok=True)
     if processes.supervisor_pid(var) is None:
         # A new supervisor starts every process that has a pid file, so correct these files first. A
         # power cut leaves stale ones, and they are missing if VAR/run was removed.
-        running = processes.running_processes(var)
+        running = {
+            name: process
+            for name, process in processes.running_processes(var).items()
+            if not processes.is_in_foreground(var, process)
+        }
         for name in {*var.process_names_with_pid_file()} - {*running}:
             var.pid_file(name).unlink()
         for name in {*running} - {*var.process_names_with_pid_file()}:
@@ -162,6 +167,8 @@ def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
     waiting, started = list(names), dict[str, Process]()
     for name in waiting:
         var.pid_file(name).write_bytes(b"")
+    if not var.process_names_with_pid_file():
+        return started
     log, deadline_s = var.log_file("supervisor"), time.monotonic() + _SPAWN_TIMEOUT_S
     command = processes.python_command("cluster.local.supervisor", str(var.root.resolve()))
     supervisor: Popen[bytes] | None = None
@@ -210,7 +217,7 @@ def describe_unready_processes(pending: Sequence[StartingProcess]) -> str:
 def wait_until_ready(
     starting: Sequence[StartingProcess],
     timeout_s: float,
-    console: Console,
+    console: "Console",
     *,
     wait_for_membership: bool = False,
     extend_on_progress: bool = False,
@@ -225,6 +232,8 @@ def wait_until_ready(
         find_never_ready_reason: Returns why the nodes can never become ready, or "" if they can.
             It is called periodically once all nodes have responded.
     """
+    from rich.text import Text  # noqa: PLC0415 (slow to import)
+
     pending, seen, now_s = list(starting), set[str](), time.monotonic()
     deadline_s, report_at_s, check_at_s = (
         now_s + timeout_s,
@@ -273,7 +282,7 @@ def wait_until_ready(
 def wait_for_remote_nodes(
     nodes: Sequence[NodeSettings],
     advice: str,
-    console: Console,
+    console: "Console",
     *,
     wait_for_membership: bool = True,
 ) -> None:

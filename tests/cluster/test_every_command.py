@@ -52,7 +52,7 @@ ARGUMENTS = {
     "trust": "a2 --yes",
 }
 #: These act on local processes, and only print the equivalent for other hosts.
-LOCAL = {"up", "down", "clean", "start", "stop", "logs"}
+LOCAL = {"serve", "up", "down", "clean", "start", "stop", "logs"}
 #: These use only the operator's files, and report nothing about the cluster.
 FILES_ONLY = {"operator new", "prometheus config"}
 #: These authenticate with ca.key, which a revoked operator does not have.

@@ -95,7 +95,10 @@ def test_every_command_has_json_output_and_untruncated_help(capsys):
     assert [name for name, its in options.items() if not {"-o", "--output"} <= its] == []
     told, _ = stele(capsys, "--help")
     assert "..." not in told.replace("[ARGS]...", "")
-    assert "Everyday commands:\n  up          Start a local cluster," in told
+    assert "Everyday commands:\n  serve       Run one node" in told
+    assert "\n  up          Start a local cluster," in told
+    assert "\nExample:\n  stele serve " in told
+    assert told.endswith("docs/README.md.\n")
     assert stele(capsys, "--version") == (f"stele {version('stele')}\n", "")
 
 

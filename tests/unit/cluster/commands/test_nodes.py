@@ -41,7 +41,7 @@ def idle(tmp_path, monkeypatch):
     var = ClusterDirectory(tmp_path / "var")
     var.root.mkdir()
     var.create(SETTINGS, lambda _: None)
-    monkeypatch.setattr(launch, "check_not_started_elsewhere", lambda *_: None)
+    monkeypatch.setattr(members, "check_not_started_elsewhere", lambda *_: None)
     return var
 
 

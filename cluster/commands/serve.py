@@ -1,0 +1,204 @@
+"""``stele serve``: one node in the foreground, and the requests that a newcomer tries first."""
+
+import os
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+import typer
+
+from cluster.admin import api
+from cluster.commands.options import Invocation, ReuseClusterIdentityOption, SettingsFileOption
+from cluster.directory import ClusterDirectory
+from cluster.errors import CommandError, UsageError
+from cluster.local import credentials, foreground
+from cluster.local.foreground import PORT_DEFAULT, ServeOptions
+from cluster.terminal import print_stderr
+from kvnode.config.commands import LocalCommandRewriter, quote_path, stele_executable_command
+from kvnode.config.ports import PORT_MAX
+from kvnode.topology.settings import NodeSettings, host_and_port
+from kvnode.views import routes
+from kvnode.views.settings import SettingsChange
+
+# The node starts only after this module's imports, so the slow ones wait until they are needed.
+# ruff: noqa: PLC0415
+
+_REDIS_ENABLED_KEY, _REDIS_OFFSET_KEY = "redis.enabled", "redis.port_offset"
+
+
+class Endpoints(msgspec.Struct, frozen=True):
+    """How to reach the node, which is the result of ``stele serve -o json``."""
+
+    url: str
+    console: str
+    redis_url: str | None
+    #: The certificate with which clients verify the node, unless they trust it by themselves.
+    ca: str | None
+    #: Only an explicit --secure prints a token, because a service's output is logged.
+    token: str | None
+
+
+def serve(
+    call: Invocation,
+    context: typer.Context,
+    directory: Annotated[
+        Path | None,
+        typer.Argument(metavar="[DIR]", help="Directory of the cluster (default: var)."),
+    ] = None,
+    port: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=PORT_MAX - 2,
+            metavar="PORT",
+            help=f"HTTP port, when creating a cluster (default: {PORT_DEFAULT}). The node also "
+            "uses the next two ports.",
+        ),
+    ] = None,
+    redis_port: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            max=PORT_MAX,
+            metavar="PORT",
+            help="Serve the Redis protocol on this port, such as 6379 (0 = off). Later starts keep "
+            "the setting.",
+        ),
+    ] = None,
+    secure: Annotated[
+        bool,
+        typer.Option(
+            "--secure",
+            help="Require TLS and tokens, and print a token. The cluster stays secure, and keeps "
+            "its documents.",
+        ),
+    ] = False,
+    public: Annotated[
+        bool,
+        typer.Option(
+            "--public",
+            help="For this run, listen on all IPv4 addresses instead of loopback, as a container "
+            "must. Needs a secure cluster, or --insecure.",
+        ),
+    ] = False,
+    insecure: Annotated[
+        bool, typer.Option("--insecure", help="Permit --public without TLS and tokens.")
+    ] = False,
+    config: SettingsFileOption = None,
+    like: ReuseClusterIdentityOption = None,
+) -> None:
+    """Run one node in the foreground, creating it if necessary.
+
+    Prints the node's URL and a request to try, and stops on Ctrl-C or SIGTERM. The node is a
+    local cluster with one copy of each document, so the other commands work on it.
+    """
+    if directory is not None:
+        source = context.get_parameter_source("var")
+        is_repeated = source is not None and source.name == "COMMANDLINE"
+        if is_repeated and directory.resolve() != call.var.root.resolve():
+            raise UsageError(
+                f"{directory} and --cluster {call.var.root} conflict. Pass only one directory."
+            )
+        call.var = ClusterDirectory(directory)
+    identity = None
+    if like is not None:
+        from cluster.commands.like import read_identity
+
+        identity = read_identity(like)
+    options = ServeOptions(port, redis_port, secure, public, insecure, config, identity)
+    node = foreground.prepare(call.var, options, print_stderr)
+    foreground.become_node(call.var, node, options, partial(_announce, call, node, options))
+
+
+def _announce(
+    call: Invocation, node: NodeSettings, options: ServeOptions, unready_reason: str
+) -> None:
+    """Apply the options that need a running node, and print how to use it."""
+    if unready_reason:
+        doctor = _command_for_other_terminal(call.var, "stele doctor")
+        print_stderr(f"stele: {node.id} is not ready: {unready_reason}. Run `{doctor}`.")
+    redis_url, token, ca = _set_up_redis_port(call, node, options.redis_port), None, None
+    settings = call.cluster.file
+    if options.secure:
+        token = credentials.issue_example_token(call.cluster)
+    if settings.secure and not settings.tls.certificate:
+        ca = str(credentials.authority_file(call.var).absolute())
+    url, operations = api.base_url(node, node.http_port), api.base_url(node, node.ops_port)
+    endpoints = Endpoints(url, f"{operations}/ui", redis_url, ca, token)
+    if not unready_reason:
+        call.write(endpoints, _describe(call.var, endpoints, options, is_secure=settings.secure))
+
+
+def _set_up_redis_port(call: Invocation, node: NodeSettings, port: int | None) -> str | None:
+    """Apply ``--redis-port`` as `stele config set` would, and return the URL if the port is open.
+
+    The cluster file would not do, because an earlier `stele config set` takes precedence over it.
+    """
+    from cluster.admin.settings import wait_for_change
+
+    if port is not None:
+        values: dict[str, object] = {_REDIS_ENABLED_KEY: bool(port)}
+        values |= {_REDIS_OFFSET_KEY: port - node.http_port} if port else {}
+        change = SettingsChange(values)
+        try:
+            call.cluster.send(node, routes.CHANGE_SETTINGS(body=change))
+        except CommandError as error:
+            raise CommandError(f"the node runs, but --redis-port had no effect: {error}") from error
+        wait_for_change(call.cluster, change)
+    in_effect = call.cluster.send(node, routes.SETTINGS()).settings
+    enabled, offset = in_effect[_REDIS_ENABLED_KEY], in_effect[_REDIS_OFFSET_KEY]
+    if problem := enabled.problem or offset.problem:
+        print_stderr(
+            f"stele: the Redis port is not open: {problem}. Free the port, or pass another "
+            "--redis-port."
+        )
+    if problem or not enabled.value:
+        return None
+    scheme = "rediss" if api.uses_tls(node) else "redis"
+    return f"{scheme}://{host_and_port(node.host, node.http_port + offset.value)}"
+
+
+def _describe(
+    var: ClusterDirectory, endpoints: Endpoints, options: ServeOptions, *, is_secure: bool
+) -> str:
+    """Return the node's URLs, and commands that work as printed in any directory."""
+    url = endpoints.url
+    lines = [f"\nStele is ready at {url}. Press Ctrl-C to stop it."]
+    if options.public:
+        risk = "" if is_secure else " Anyone who can reach it can read and delete all\ndocuments."
+        lines.append(f"It listens on all addresses.{risk}")
+    lines += [f"\n  API documentation  {url}/docs", f"  console            {endpoints.console}"]
+    if endpoints.redis_url:
+        lines.append(f"  Redis protocol     {endpoints.redis_url}")
+    lines.append("\nIn another terminal, store a secret, and take it:\n")
+    options_of_curl = ["-H 'Content-Type: application/json'"]
+    if is_secure:
+        issue = _command_for_other_terminal(
+            var, f"stele token new {credentials.EXAMPLE_TOKEN_NAME}"
+        )
+        lines.append(f"  TOKEN={endpoints.token or f'$({issue})'}")
+        options_of_curl[0] += ' --oauth2-bearer "$TOKEN"'
+    if endpoints.ca:
+        options_of_curl.append(f"--cacert {quote_path(Path(endpoints.ca))}")
+    shared = [f"    {option} \\" for option in options_of_curl]
+    lines += [
+        f"  ticket=$(curl -sS {url}/secrets \\",
+        *shared,
+        """    -d '{"content": "Hello", "purpose": "demo", "ttl_seconds": 300}' \\""",
+        """    | cut -d'"' -f4)""",
+        f"  curl -sS -w '\\n' {url}/secrets/take \\",
+        *shared,
+        """    -d '{"ticket": "'$ticket'", "purpose": "demo"}'""",
+    ]
+    return "\n".join(lines) + "\n\n"
+
+
+def _command_for_other_terminal(var: ClusterDirectory, words: str) -> str:
+    """Return a ``stele`` command that does not depend on the working directory."""
+    program = stele_executable_command(is_relative=False)
+    if "UV" in os.environ:
+        # uvx puts the program on the PATH of this process only.
+        program = quote_path(Path(sys.executable).with_name("stele"))
+    return LocalCommandRewriter(var.root.absolute(), program).rewrite_command(words).strip("`")

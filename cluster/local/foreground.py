@@ -1,0 +1,221 @@
+"""Turns ``stele serve`` into the only node of a local cluster.
+
+Rules
+-----
+1. The command replaces itself with the node (``exec``), so no other process needs memory. Signals
+   reach the node directly, and ``kill -9`` leaves nothing behind.
+2. A forked child does the work that needs a running node, such as printing a token, and exits.
+3. The node logs to the terminal or the container's log, and also to the file that ``stele logs``
+   reads.
+"""
+
+import fcntl
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from cluster.admin import api
+from cluster.admin.cluster import Cluster
+from cluster.directory import ClusterDirectory, has_database
+from cluster.errors import CommandError, Interrupted, UsageError
+from cluster.local import credentials, preparation, processes
+from cluster.local.preparation import Report
+from cluster.planner import plan_single_node
+from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.ports import PortAssignment, node_ports, redis_ports
+from kvnode.config.secret import ClusterIdentity
+from kvnode.runtime.signals import TERMINATION_SIGNALS, block_signals_during_startup
+from kvnode.security.identity import ANY_IPV4
+from kvnode.topology.settings import ClusterSettings, NodeSettings
+from kvnode.views import routes
+
+PORT_DEFAULT: Final = 8080
+_POLL_INTERVAL_S: Final = 0.02
+_PROBE_TIMEOUT_S: Final = 2.0
+#: How long a node may need until it responds. It recovers its database first.
+_RESPONSE_TIMEOUT_S: Final = 300.0
+#: How long a node that responds may need until it is ready.
+_READY_TIMEOUT_S: Final = 10.0
+
+
+class ServeOptions(NamedTuple):
+    """The options of ``stele serve``. None or False means that an option was not given."""
+
+    port: int | None
+    redis_port: int | None
+    secure: bool
+    public: bool
+    insecure: bool
+    config: Path | None
+    identity: ClusterIdentity | None
+
+
+def prepare(var: ClusterDirectory, options: ServeOptions, report: Report) -> NodeSettings:
+    """Create the cluster if necessary, and reserve its node for this process."""
+    var.require_local_cluster("On each host, run its node file with `stele run`.")
+    # A rejected option must not leave an empty directory behind.
+    identity = options.identity or ClusterIdentity()
+    new = None if var.has_cluster() else _plan_new_cluster(identity, options)
+    with var.lock_local_cluster(create=True):
+        if new is None or var.has_cluster():
+            _check_existing_cluster(var, options, report)
+        else:
+            preparation.create_cluster(var, new, identity)
+            report(f"created {var.cluster_file}")
+        if credentials.create_if_missing(var):
+            report(f"created certificates in {var.credentials.root}")
+        settings = var.settings()
+        (node,) = settings.node
+        preparation.check_and_prepare_nodes(var, settings, [node])
+        preparation.migrate_if_all_stopped(var, settings, [node.id], report)
+        _lock_until_exit(var)
+        # After a power cut, `stele up` leaves this file. A later supervisor would adopt the node.
+        var.pid_file(node.id).unlink(missing_ok=True)
+    return node
+
+
+def _plan_new_cluster(identity: ClusterIdentity, options: ServeOptions) -> ClusterSettings:
+    settings = plan_single_node(
+        cluster_id=identity.cluster_id,
+        port=options.port or PORT_DEFAULT,
+        config=options.config,
+        secure=options.secure,
+    )
+    _check_listeners(settings, options, "choose other ports with --port")
+    return settings
+
+
+def _check_existing_cluster(var: ClusterDirectory, options: ServeOptions, report: Report) -> None:
+    """Raise CommandError unless the cluster's node can start with these options. Secure it."""
+    settings = read_cluster_file(var.cluster_file)
+    node, *others = settings.node
+    if others:
+        raise UsageError(
+            f"{var.root} is a cluster of {len(settings.node)} nodes, but this command runs a "
+            "single node. Start that cluster with `stele up`, or serve another directory."
+        )
+    _require_stopped(var)
+    has_other_port = options.port not in (None, node.http_port)
+    mismatches = [f"--port set to {node.http_port}, not {options.port}"] * has_other_port
+    preparation.require_options_to_match(
+        var, settings, mismatches, options.config, options.identity
+    )
+    # Secure credentials may be missing after an interrupted start, and no node has run with them.
+    if not settings.secure or var.credentials.has_cluster():
+        preparation.check_not_started_elsewhere(var, var.settings().node)
+    wanted = replace(settings, secure=settings.secure or options.secure)
+    _check_listeners(wanted, options, f"change the port in {var.cluster_file}")
+    if not has_database(var.node_directory(node.id)):
+        from cluster.local.survey import check_databases_exist  # noqa: PLC0415 (slow to import)
+
+        check_databases_exist(Cluster(var), [node.id])
+    if wanted != settings:
+        var.set_secure_in_cluster_file()
+        report(f"set secure = true in {var.cluster_file}")
+
+
+def _require_stopped(var: ClusterDirectory) -> None:
+    pids = [process.pid for process in processes.running_processes(var).values()]
+    pids += filter(None, map(processes.file_lock_holder_pid, var.runner_lock_files))
+    if pids:
+        raise CommandError(
+            f"the cluster in {var.root} is already running, as process {pids[0]}. Stop it with "
+            "`stele down`, or serve another directory on another --port."
+        )
+
+
+def _check_listeners(settings: ClusterSettings, options: ServeOptions, port_advice: str) -> None:
+    """Raise CommandError if a port is in use, or would be open to anyone without consent."""
+    if options.insecure and settings.secure:
+        raise UsageError(
+            "--insecure has no effect on a secure cluster, which always requires TLS and tokens. "
+            "Omit --insecure."
+        )
+    if options.insecure and not options.public:
+        raise UsageError("--insecure only permits --public. Pass both options, or neither.")
+    if options.public and not (settings.secure or settings.insecure or options.insecure):
+        raise UsageError(
+            "--public would let anyone who can reach this machine read and delete all documents. "
+            "Add --secure to require TLS and tokens, or --insecure to accept the risk."
+        )
+
+    def check(ports: Sequence[PortAssignment], advice: str) -> None:
+        bound = [(ANY_IPV4 if options.public else host, port, name) for host, port, name in ports]
+        processes.check_ports_free(bound, advice)
+
+    (node,) = settings.node
+    check([*node_ports([node]), *redis_ports(settings, [node])], port_advice)
+    if options.redis_port in node.ports:
+        raise UsageError(
+            f"--redis-port {options.redis_port} is one of the node's own ports "
+            f"({', '.join(map(str, node.ports))}). Choose another port, such as 6379."
+        )
+    if options.redis_port:
+        check([(node.host, options.redis_port, "the Redis port")], "choose another --redis-port")
+
+
+def _lock_until_exit(var: ClusterDirectory) -> None:
+    """Mark this process as the foreground node. The lock survives ``exec``, but not ``fork``."""
+    var.foreground_lock_file.parent.mkdir(mode=0o700, exist_ok=True)
+    descriptor = os.open(var.foreground_lock_file, os.O_WRONLY | os.O_CREAT, 0o600)
+    os.set_inheritable(descriptor, True)
+    fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def become_node(
+    var: ClusterDirectory,
+    node: NodeSettings,
+    options: ServeOptions,
+    announce: Callable[[str], None],
+) -> None:
+    """Replace this process with the node. Only the child of rule 2 returns from this call.
+
+    The child calls ``announce`` with "" once the node is ready, or with the reason why it is not.
+    """
+    log = var.log_file(node.id)
+    log.parent.mkdir(mode=0o700, exist_ok=True)
+    command = [*processes.node_command(var, node.id), "--log-copy", str(log.resolve())]
+    command += ["--public"] * options.public + ["--insecure"] * options.insecure
+    sys.stdout.flush()
+    sys.stderr.flush()
+    # The node waits for no children. The kernel then removes them, also after ``exec``.
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    node_pid = os.getpid()
+    if os.fork():
+        os.umask(0o077)
+        # Otherwise Ctrl-C would print a traceback while the node imports its modules.
+        signal.pthread_sigmask(signal.SIG_BLOCK, TERMINATION_SIGNALS)
+        with block_signals_during_startup():
+            os.execv(command[0], command)  # noqa: S606 (this interpreter)
+    try:
+        if (unready_reason := _wait_until_ready(node, node_pid)) is not None:
+            announce(unready_reason)
+    except (KeyboardInterrupt, Interrupted):
+        # The node has received the same signal, and logs it.
+        return
+
+
+def _wait_until_ready(node: NodeSettings, node_pid: int) -> str | None:
+    """Return "" once the node is ready, why it is not after a timeout, or None if it has exited."""
+    deadline_s = time.monotonic() + _RESPONSE_TIMEOUT_S
+    while os.getppid() == node_pid:
+        try:
+            readiness = api.send(node, routes.READINESS(), _PROBE_TIMEOUT_S)
+        except api.NoResponse as error:
+            reason, has_responded = str(error), isinstance(error, api.AccessDenied)
+        else:
+            if readiness.ready:
+                return ""
+            reason, has_responded = ", ".join(readiness.reasons) or "not ready", True
+        if has_responded:
+            deadline_s = min(deadline_s, time.monotonic() + _READY_TIMEOUT_S)
+        if time.monotonic() >= deadline_s:
+            return reason
+        time.sleep(_POLL_INTERVAL_S)
+    return None

@@ -1,0 +1,124 @@
+"""The steps before a local cluster's nodes start, in the background or in the foreground.
+
+Rules
+-----
+1. If a node of this cluster was started from another directory or machine, the command fails before
+   it changes anything.
+2. A cluster of an older format is migrated when all of its nodes are started together, which shows
+   that no node of an older release is running.
+3. This module imports nothing of the load balancer, which would double the time that
+   ``stele serve`` needs before its node starts.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Final
+
+from cluster.admin import api
+from cluster.admin.api import AccessDenied, NoResponse
+from cluster.directory import ClusterDirectory
+from cluster.errors import CommandError
+from cluster.local import credentials, processes, startup
+from kvnode.config.clusterfile import apply_config_file
+from kvnode.config.ports import node_ports, redis_ports
+from kvnode.config.secret import ClusterIdentity, read_secret
+from kvnode.errors import CannotStart
+from kvnode.topology.formats import OLDEST_SERVED_FORMAT
+from kvnode.topology.settings import ClusterSettings, NodeSettings
+from kvnode.views import routes
+
+#: The timeout for probing a node that may run elsewhere, or not at all.
+_PROBE_TIMEOUT_S: Final = 2.0
+
+#: Prints a progress message.
+Report = Callable[[str], None]
+
+
+def create_cluster(
+    var: ClusterDirectory, settings: ClusterSettings, identity: ClusterIdentity
+) -> None:
+    """Create a new cluster's files and databases."""
+
+    def initialise(cluster_file: Path) -> None:
+        credentials.save_inherited_keys(var, identity)
+        startup.initialise_nodes(var, settings.node, cluster_file)
+
+    var.create(settings, initialise, identity.secret)
+
+
+def require_options_to_match(
+    var: ClusterDirectory,
+    settings: ClusterSettings,
+    mismatches: Sequence[str],
+    config: Path | None,
+    identity: ClusterIdentity | None,
+) -> None:
+    """Raise CommandError if an existing cluster differs from the options for a new one.
+
+    ``mismatches`` describes the differences that the caller has found already.
+    """
+    found = list(mismatches)
+    if identity and identity.cluster_id != settings.cluster_id:
+        found.append("a different cluster id")
+    if config and apply_config_file(settings, config) != settings:
+        found.append(f"different settings than {config}")
+    if found:
+        raise CommandError(
+            f"{var.cluster_file} exists and has {'; '.join(found)}. These options apply only "
+            "to a new cluster. Omit them, or create another cluster with --var DIR."
+        )
+
+
+def check_and_prepare_nodes(
+    var: ClusterDirectory, settings: ClusterSettings, nodes: Sequence[NodeSettings]
+) -> None:
+    """Check the secret and the nodes' ports, and update the node files of a secure cluster."""
+    read_secret(var.secret_file)
+    check_not_started_elsewhere(var, nodes)
+    processes.check_ports_free(node_ports(nodes), f"change the port in {var.cluster_file}")
+    offset = f"change redis.port_offset in {var.cluster_file}"
+    processes.check_ports_free(redis_ports(settings, nodes), offset)
+    if settings.secure:
+        credentials.update_node_files(var, [node.id for node in nodes])
+
+
+def migrate_if_all_stopped(
+    var: ClusterDirectory, settings: ClusterSettings, stopped: Sequence[str], report: Report
+) -> None:
+    """Migrate databases of an older format (rule 2). A node reports its unreadable database."""
+    directories = {node.id: var.node_directory(node.id) for node in settings.node}
+    if settings.initial_format >= OLDEST_SERVED_FORMAT or directories.keys() - stopped:
+        return
+    from kvnode.storage.migration import migrate  # noqa: PLC0415 (slow to import)
+
+    try:
+        migration = migrate(settings, directories)
+    except CannotStart as error:
+        raise CommandError(f"{error}.") from error
+    if migration.migrated:
+        report(" ".join(migration.describe()))
+
+
+def check_not_started_elsewhere(var: ClusterDirectory, nodes: Iterable[NodeSettings]) -> None:
+    """Raise CommandError if a node is running, but was started from another directory or host."""
+    foreign = [node.id for node in nodes if not processes.find(var, node.id) and is_running(node)]
+    if foreign:
+        runs_but_was = "runs, but was" if len(foreign) == 1 else "run, but were"
+        raise CommandError(
+            f"{', '.join(foreign)} {runs_but_was} not started from {var.root}, so nothing was "
+            "changed. Run the command on the machine that has the databases, and pass their "
+            "cluster directory with --var DIR."
+        )
+
+
+def is_running(node: NodeSettings) -> bool:
+    """Return whether a node responds on its operations port, wherever it was started.
+
+    A node of another cluster on the same port does not count.
+    """
+    try:
+        api.send(node, routes.READINESS(), _PROBE_TIMEOUT_S)
+    except NoResponse as error:
+        # A node that rejects this operator is running. `stele status` explains the rejection.
+        return isinstance(error, AccessDenied)
+    return True

@@ -17,6 +17,7 @@ import asyncio
 import json
 import re
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 from heapq import nlargest
 from html import escape
 from importlib.resources import files
@@ -26,13 +27,14 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
+from kvnode.access_log import Access, Trail
 from kvnode.admin import reports
 from kvnode.admin.console.history import HISTORY_INTERVAL_S, NodeTrafficHistory
 from kvnode.admin.console.monitor import ClusterMonitor
 from kvnode.admin.console.overview import Overview
 from kvnode.admin.console.sections import render_document_details, render_sections
 from kvnode.admin.events import READER_STALL_TIMEOUT_S, EventRingBuffer, SseEndpoint
-from kvnode.admin.listener import AUTHENTICATED_OPERATOR_KEY
+from kvnode.admin.listener import AUTHENTICATED_OPERATOR_KEY, LOGGED_REQUEST_KEY
 from kvnode.admin.lookup import selected_document_id
 from kvnode.admin.operators import (
     SESSION_COOKIE_NAME,
@@ -332,6 +334,8 @@ class Console:
 
     async def _send_document_details(self, request: web.Request) -> web.Response:
         document_id = self._selected_id(request)
+        if (logged := request.get(LOGGED_REQUEST_KEY)) is not None:
+            logged.trail = Trail("inspect", request.query.get("tenant", ""), [Access(document_id)])
         async with self._monitor.keep_polling():
             # The next round of polling fetches all events up to now.
             await self._monitor.wait_for_next_poll()
@@ -382,6 +386,7 @@ class Console:
         body = await request.clone(client_max_size=body_bytes_max).read()
         try:
             async with (
+                _relayed_for_access_log(request, headers),
                 aiohttp.ClientSession(timeout=timeout) as client,
                 client.request(
                     request.method, url, data=body or None, headers=headers, ssl=tls
@@ -397,6 +402,19 @@ class Console:
             raise web.HTTPBadGateway(
                 text=f"The node's HTTP API does not respond: {error}"
             ) from error
+
+
+@asynccontextmanager
+async def _relayed_for_access_log(
+    request: web.Request, headers: dict[str, str]
+) -> AsyncIterator[None]:
+    """Let the HTTP API log the request with ``headers`` under the browser's address."""
+    if (logged := request.get(LOGGED_REQUEST_KEY)) is None:
+        yield
+        return
+    with logged.log.relaying(logged.actor) as headers["X-Forwarded-For"]:
+        yield
+    logged.is_relayed = True
 
 
 def build_status_snapshot(

@@ -8,7 +8,7 @@ Rules
    within a bucket. A percentile above the last finite bound is reported as that bound.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from math import inf
 from typing import Final, NamedTuple
@@ -21,6 +21,9 @@ _COUNTER_FIELDS: Final = ("requests", "creates", "reads", "deletes", "errors")
 TICKET_REJECTIONS: Final = ("invalid-ticket", "ticket-expired", "deleted")
 #: The outcomes of requests about secrets that are counted.
 SECRET_OUTCOMES: Final = ("created", "taken", "withdrawn", *TICKET_REJECTIONS, "home-unavailable")
+#: The keys of ``Traffic.removals``. Takes are those of documents and secrets.
+TAKES, DOCUMENT_ERASURES = "takes", "document erasures"
+SUBJECT_ERASURES, TENANT_ERASURES = "subject erasures", "tenant erasures"
 
 
 class RequestRates(NamedTuple):
@@ -48,6 +51,12 @@ class Traffic(msgspec.Struct, frozen=True):
     buckets: dict[str, float] = {}
     #: The requests about secrets, by outcome. Outcomes that have not occurred are left out.
     secrets: dict[str, float] = {}
+    #: The successful takes, and the erasures that applications or operators have requested.
+    removals: dict[str, float] = {}
+
+    def with_removals(self, counts: Mapping[str, float]) -> "Traffic":
+        """Return a copy to whose takes and erasures ``counts`` are added."""
+        return msgspec.structs.replace(self, removals=_sum_by_key([self.removals, counts]))
 
     def delta_since(self, before: "Traffic") -> "Traffic":
         """Return these counts minus the earlier counts ``before``.
@@ -61,12 +70,12 @@ class Traffic(msgspec.Struct, frozen=True):
         buckets = {
             bound: count - before.buckets.get(bound, 0) for bound, count in self.buckets.items()
         }
-        secrets = {
-            outcome: count - before.secrets.get(outcome, 0)
-            for outcome, count in self.secrets.items()
-            if count != before.secrets.get(outcome)
-        }
-        return Traffic(**counts, buckets=buckets, secrets=secrets)
+        return Traffic(
+            **counts,
+            buckets=buckets,
+            secrets=_growth_by_key(before.secrets, self.secrets),
+            removals=_growth_by_key(before.removals, self.removals),
+        )
 
     def to_rates(self, elapsed_s: float) -> RequestRates:
         """Convert these counts to per-second rates over ``elapsed_s``, with latency percentiles."""
@@ -79,13 +88,28 @@ class Traffic(msgspec.Struct, frozen=True):
 
 def sum_traffic(parts: Iterable[Traffic]) -> Traffic:
     """Add up the traffic of several nodes."""
-    active = [part for part in parts if part.requests]
+    # An operator's erasure is no document request.
+    active = [part for part in parts if part.requests or part.removals]
     counts = {name: sum(getattr(part, name) for part in active) for name in _COUNTER_FIELDS}
     buckets = _sum_by_key(part.buckets for part in active)
-    return Traffic(**counts, buckets=buckets, secrets=_sum_by_key(part.secrets for part in active))
+    return Traffic(
+        **counts,
+        buckets=buckets,
+        secrets=_sum_by_key(part.secrets for part in active),
+        removals=_sum_by_key(part.removals for part in active),
+    )
 
 
-def _sum_by_key(parts: Iterable[dict[str, float]]) -> dict[str, float]:
+def _growth_by_key(before: Mapping[str, float], now: Mapping[str, float]) -> dict[str, float]:
+    """Return by how much each counter has grown (rule 1), without those that have not."""
+    return {
+        key: count - earlier if count > earlier else count
+        for key, count in now.items()
+        if count != (earlier := before.get(key, 0))
+    }
+
+
+def _sum_by_key(parts: Iterable[Mapping[str, float]]) -> dict[str, float]:
     totals: dict[str, float] = {}
     for part in parts:
         for key, count in part.items():

@@ -141,7 +141,7 @@ def test_console_takes_lists_and_erases(secure, browser):
     page.fill("#subject", "<i>ann</i>")
     listed = json.loads(press(page, "List all", "#answer", "All replicas were searched"))
     assert [(found["key"], found["content"]) for found in listed] == [("kept", "<b>kept</b>")]
-    assert "stele-receipt-" in press(page, "Erase all", "#answer", "Keep the receipt")
+    assert "stele-receipt-" in press(page, "Erase subject", "#answer", "Keep the receipt")
     press(page, "Check progress", "#answer", "Keep the receipt")
     assert press(page, "List all", "#answer", "Documents on this page: 0.") == "[]"
     assert complaints == []

@@ -38,6 +38,8 @@ class PlotPoint(NamedTuple):
     replication_lag_s: float | None
     #: The requests about secrets, by outcome.
     secrets_per_s: Mapping[str, float] = {}
+    #: The takes and erasures, by kind.
+    removals_per_s: Mapping[str, float] = {}
 
 
 def aggregate_plot_point(
@@ -47,14 +49,15 @@ def aggregate_plot_point(
 
     ``parts`` has one pair for each reporting node: its request counts, and the seconds they cover.
     """
-    rates, secrets_per_s = None, {}
+    rates, secrets_per_s, removals_per_s = None, {}, {}
     if parts:
         share = len(parts) / node_count if node_count > LARGE_CLUSTER_THRESHOLD else 1.0
         mean_interval_s = sum(interval_s for _, interval_s in parts) / len(parts)
         total, elapsed_s = sum_traffic(traffic for traffic, _ in parts), mean_interval_s * share
         rates = total.to_rates(elapsed_s)
         secrets_per_s = {outcome: count / elapsed_s for outcome, count in total.secrets.items()}
-    return PlotPoint(at_s, rates, max(lags_s, default=None), secrets_per_s)
+        removals_per_s = {kind: count / elapsed_s for kind, count in total.removals.items()}
+    return PlotPoint(at_s, rates, max(lags_s, default=None), secrets_per_s, removals_per_s)
 
 
 class NodeTrafficHistory:

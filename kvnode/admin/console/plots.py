@@ -1,4 +1,4 @@
-"""Renders the console's plots of throughput, errors, latency, secrets and replication lag.
+"""Renders the console's plots: requests, errors, latency, removals, secrets and replication lag.
 
 The browser stretches each plot's SVG to fit the page. That would distort text, so the labels are
 HTML elements around the SVG. In SVG coordinates, x is in seconds, and y is in percent of the plot's
@@ -7,10 +7,18 @@ height.
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from kvnode.admin.console.history import HISTORY_INTERVAL_S, PlotPoint
-from kvnode.views.rates import TICKET_REJECTIONS, RequestRates
+from kvnode.views.rates import (
+    DOCUMENT_ERASURES,
+    SUBJECT_ERASURES,
+    TAKES,
+    TENANT_ERASURES,
+    TICKET_REJECTIONS,
+    RequestRates,
+)
 
 MISSING_VALUE_TEXT: Final = "—"
 _SVG_HEIGHT: Final = 100
@@ -33,11 +41,15 @@ def render_plots(points: Sequence[PlotPoint], now_s: float, *, shows_lag: bool) 
             for point in points
         ]
 
-    def curve_of_secrets(*outcomes: str) -> Curve:
+    def curve_of_sum(rates_of: Callable[[PlotPoint], Mapping[str, float]], *keys: str) -> Curve:
         return [
-            (at_s, sum(per_s.get(outcome, 0) for outcome in outcomes) if rates else None)
-            for at_s, rates, _, per_s in points
+            (point.timestamp_s, total if point.traffic_rates else None)
+            for point in points
+            for total in [sum(rates_of(point).get(key, 0) for key in keys)]
         ]
+
+    curve_of_secrets = partial(curve_of_sum, lambda point: point.secrets_per_s)
+    curve_of_removals = partial(curve_of_sum, lambda point: point.removals_per_s)
 
     throughput = {
         "creates": curve(lambda rates: rates.creates_per_s),
@@ -50,6 +62,10 @@ def render_plots(points: Sequence[PlotPoint], now_s: float, *, shows_lag: bool) 
         "p99": curve(lambda rates: rates.p99_s and 1000 * rates.p99_s),
     }
     lag = {"lag": [(point.timestamp_s, point.replication_lag_s) for point in points]}
+    removals = {
+        "takes": curve_of_removals(TAKES),
+        "erasures": curve_of_removals(DOCUMENT_ERASURES, SUBJECT_ERASURES, TENANT_ERASURES),
+    }
     secrets = ""
     if any(point.secrets_per_s for point in points):
         curves = {name: curve_of_secrets(name) for name in ("created", "taken", "withdrawn")}
@@ -59,6 +75,7 @@ def render_plots(points: Sequence[PlotPoint], now_s: float, *, shows_lag: bool) 
         "throughput": _render_plot("Requests per second", throughput, now_s, 10, ",.0f"),
         "errors": _render_plot("Error rate", {"errors": errors}, now_s, 1, ".1f", " %"),
         "latency": _render_plot("Latency", latency, now_s, 1, ".1f", " ms"),
+        "removals": _render_plot("Takes and erasures per second", removals, now_s, 1, ",.1f"),
         "secrets": secrets,
         "lag": _render_plot("Replication lag", lag, now_s, 1, ".1f", " s") if shows_lag else "",
     }

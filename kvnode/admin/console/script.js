@@ -319,7 +319,7 @@ const subjectActions = {
     showStatus(`${counts} ${cursor ? "More may follow" : end}.`, isDoubtful);
   },
   async eraseSubject(subject) {
-    if (!confirm(`Erase all documents of ${subject}? This cannot be undone.`)) return;
+    if (!confirm(`Erase the documents and secrets of ${subject}? This cannot be undone.`)) return;
     showErasure(await sendLatest("POST", "/ui/subjects/erase", { subject }));
   },
 };

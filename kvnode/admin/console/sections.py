@@ -27,6 +27,14 @@ from kvnode.views.formatting import (
 )
 from kvnode.views.nodes import DocumentReplicasView
 from kvnode.views.pasting import CommandRewriter
+from kvnode.views.rates import (
+    DOCUMENT_ERASURES,
+    SUBJECT_ERASURES,
+    TAKES,
+    TENANT_ERASURES,
+    TICKET_REJECTIONS,
+    sum_traffic,
+)
 from kvnode.views.tables import ROWS_MAX, Table
 from kvnode.views.traces import TracesView, TraceView, merge_traces
 
@@ -62,6 +70,7 @@ def render_sections(
             monitor.now_s,
             shows_lag=bool(overview.cross_region_replication),
         ),
+        "counters": render_counters(overview),
         "partitions": render_partitions(overview),
         "regions": _render_table(
             tables.replication_lag_table(overview.cross_region_replication),
@@ -206,6 +215,26 @@ def _render_node_tile(summary: NodeSummary) -> str:
         f'<h4>{_console_link(summary)}<span class="state"><span class="dot"></span>'
         f"{summary.node_view.state.value}</span></h4>{problem}{_render_definition_list(facts)}</li>"
     )
+
+
+def render_counters(overview: Overview) -> str:
+    """Render how many takes, secrets and erasures the responding nodes have served."""
+    total = sum_traffic(snapshot.traffic for snapshot in overview.status_snapshots_by_node.values())
+    counts = {
+        TAKES: total.removals.get(TAKES, 0),
+        **{
+            f"secrets {outcome}": total.secrets.get(outcome, 0)
+            for outcome in ("created", "taken", "withdrawn")
+        },
+        "tickets rejected": sum(total.secrets.get(code, 0) for code in TICKET_REJECTIONS),
+        **{
+            kind: total.removals.get(kind, 0)
+            for kind in (DOCUMENT_ERASURES, SUBJECT_ERASURES, TENANT_ERASURES)
+        },
+    }
+    title = 'Takes, secrets and erasures <span class="aside">since each node started</span>'
+    facts = ((name, f"{count:,.0f}") for name, count in counts.items())
+    return f"<h3>{title}</h3>{_render_definition_list(facts)}"
 
 
 def render_partitions(overview: Overview) -> str:

@@ -1,4 +1,4 @@
-"""The plot of secrets."""
+"""The plots of secrets, takes and erasures."""
 
 import re
 
@@ -10,6 +10,16 @@ from kvnode.views.rates import Traffic
 def plot_of(traffic):
     point = aggregate_plot_point(100.0, [(traffic, 2.0)] * 2, [], 2)
     return render_plots([point], 100.0, shows_lag=False)["secrets"]
+
+
+def test_takes_and_erasures_are_plotted_even_without_document_requests():
+    """An operator's erasure is no document request, and a restart resets its counter."""
+    before = Traffic(removals={"takes": 3, "subject erasures": 9, "tenant erasures": 1})
+    now = Traffic(removals={"takes": 7, "subject erasures": 2, "tenant erasures": 1})
+    now = now.with_removals({"document erasures": 1})
+    point = aggregate_plot_point(100.0, [(now.delta_since(before), 2.0)] * 2, [], 2)
+    plot = render_plots([point], 100.0, shows_lag=False)["removals"]
+    assert re.findall(r"<b>([\d.]+)</b> (\w+)", plot) == [("4.0", "takes"), ("3.0", "erasures")]
 
 
 def test_secrets_are_plotted_only_once_they_are_used():

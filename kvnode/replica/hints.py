@@ -122,6 +122,9 @@ class Hints:
         #: Returns what to store in place of a record, or None for nothing. The replica sets this
         #: (``kvnode.replica.erasure_filter``).
         self.filter_erased: Callable[[bytes, bytes], bytes | None] = lambda _, encoded: encoded
+        #: These wake the services that deliver hints, and that run the repairs for lost hints.
+        self.on_first_hint: Callable[[], None] = lambda: None
+        self.on_repair_scheduled: Callable[[], None] = lambda: None
         self._stats_by_target: dict[NodeId, TargetHintStats] = {}
         self.subjects = CopyIndex()
         #: The pending repairs, by (target, partition).
@@ -291,6 +294,8 @@ class Hints:
 
     def _adjust_target_stats(self, target: NodeId, count: int, size_bytes: int) -> None:
         held = self._stats_by_target.setdefault(target, TargetHintStats())
+        if held.count == 0:
+            self.on_first_hint()
         held.count += count
         held.size_bytes += size_bytes
         self.held_bytes += size_bytes
@@ -448,6 +453,7 @@ class Hints:
             else:
                 since_ms = before.since_ms
             self._pending_repairs[target, partition] = PendingRepair(target, partition, since_ms)
+            self.on_repair_scheduled()
 
     def complete_repair(self, repair: PendingRepair) -> bool:
         """Clear a pending repair. Returns False if hints were lost again since it started."""

@@ -81,6 +81,8 @@ class PartitionStates:
         self.is_read_target = owns
         #: For each partition, whether it is out of service until it is rebuilt.
         self.fenced = [False] * partitions
+        #: Wakes the service that rebuilds fenced partitions.
+        self.on_rebuild_needed: Callable[[], None] = lambda: None
         #: For each partition, when its lease expires.
         self.leased_until_s = [inf] * partitions
         #: The partitions for which a peer may have writes that this replica lacks.
@@ -230,6 +232,8 @@ class PartitionStates:
     def set_purge_state_in_memory(self, partition: int, state: PurgeState) -> None:
         self._lifecycle.set_purge_state(partition, state)
         self.fenced[partition] = state.fenced
+        if state.fenced:
+            self.on_rebuild_needed()
 
     def purged_up_to_bucket(self, document_id: bytes) -> int:
         """Return the time bucket up to which tombstones are purged in a document's partition."""

@@ -216,6 +216,7 @@ def test_package_has_the_version_of_stele_and_only_the_client(project):
         "stele.d.mts",
         "stele.cjs",
         "stele.d.cts",
+        *("authjs.mjs", "authjs.d.mts", "authjs.cjs", "authjs.d.cts"),
     }
     assert (installed / "stele.mjs").read_bytes() == (PACKAGE / "stele.mjs").read_bytes()
 

@@ -133,7 +133,9 @@ def test_client_wheel_contains_no_server_files(wheels):
     }
     assert files(wheels[CLIENT]) == {f"{folder}{name}" for name in held} | {"stele-client.pth"}
     assert wheels[CLIENT].read("stele-client.pth").decode() == "stele-client\n"
-    assert requirements(wheels[CLIENT]) == {"aiohttp", "msgspec"}
+    declared = map(Requirement, metadata(wheels[CLIENT]).get_all("Requires-Dist"))
+    markers = {item.name: item.marker and str(item.marker) for item in declared}
+    assert markers == {"aiohttp": None, "msgspec": None, "authlib": 'extra == "authlib"'}
 
 
 @pytest.mark.parametrize("name", PROJECTS)
@@ -168,8 +170,8 @@ def test_build_leaves_the_git_tree_clean(tree, wheels):
 
 def test_stele_package_exports_the_entire_client_api():
     """This includes the errors, so that one import is enough."""
-    # A test before this one may have imported the module ``stele.testing``.
-    names = {name for name in vars(stele) if not name.startswith("_")} - {"testing"}
+    # A test before this one may have imported the modules ``stele.testing`` and ``stele.authlib``.
+    names = {name for name in vars(stele) if not name.startswith("_")} - {"testing", "authlib"}
     assert names == {*docservice.client.__all__}
     errors = docservice.client.errors.PROBLEM_CLASSES.values()
     assert {error.__name__ for error in errors} <= names

@@ -15,7 +15,7 @@ SLOW_PATHS = (
     # These start a browser, Node or Redis.
     *("clients/test_conformance.py", "http/test_other_language_clients.py"),
     *("clients/test_npm_package.py", "redis/test_differential.py"),
-    *("clients/test_network_failures.py", "clients/test_javascript_runtime.py"),
+    *("clients/test_network_failures.py", "clients/test_javascript_runtime.py", "frameworks"),
 )
 #: The exceptions in the slow folders: one real cluster, and short simulations.
 QUICK_FILES = (

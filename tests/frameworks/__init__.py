@@ -1,0 +1,1 @@
+"""The adapters of docs/frameworks.md, against the real frameworks."""

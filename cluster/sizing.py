@@ -281,8 +281,8 @@ def _document_bytes(workload: Workload) -> float:
 
 
 def ciphertext_bytes(content_bytes: int) -> int:
-    """Return the size of a secret's content once it is padded and encrypted."""
-    return (content_bytes // 64 + 1) * 64 + 16
+    """Return the size of a secret's content once it is salted, padded and encrypted."""
+    return (content_bytes // 64 + 1) * 64 + 32
 
 
 def _secret_bytes(workload: Workload) -> float:

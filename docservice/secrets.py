@@ -25,6 +25,7 @@ from docservice.outcomes import ContentTooLarge, DocumentDeleted, TakeRepeated
 from docservice.tenants import TenantStore
 from docservice.tickets import (
     ENCRYPTION_OVERHEAD_BYTES_MAX,
+    SALT_BYTES,
     TICKET_RANDOM_BYTES,
     SecretAddress,
     Ticket,
@@ -234,12 +235,13 @@ class Secrets:
     def _build(
         self, new: NewSecret, expires_at_ms: int, now_ms: int, partition: int
     ) -> tuple[Ticket, Create]:
-        random = self._entropy.random_bytes(TICKET_RANDOM_BYTES)
+        drawn = self._entropy.random_bytes(TICKET_RANDOM_BYTES + SALT_BYTES)
+        random, salt = drawn[:TICKET_RANDOM_BYTES], drawn[TICKET_RANDOM_BYTES:]
         # The secret may have expired while it waited for its batch.
         created_at_ms = min(now_ms, expires_at_ms - 1)
         document_id = new_secret_id(created_at_ms, random, partition, self._partitions)
         ticket = Ticket(SecretAddress(document_id, expires_at_ms, self._home), random, new.purpose)
-        ciphertext = self._codec.encrypt(ticket, new.content)
+        ciphertext = self._codec.encrypt(ticket, new.content, salt)
         attributes = StoredAttributes(
             home=self._home.region,
             binary=True,

@@ -18,6 +18,9 @@ Rules
    can compute MACs, but still cannot build a ticket that would use up a stored secret.
 4. The content is padded, so that its stored size does not confirm a guess such as "yes" or "no".
 5. Each ticket and handle has exactly one spelling, so changing any character invalidates it.
+6. A random salt is encrypted with the content, and exists nowhere else. Once the record is erased,
+   a hash of the ciphertext therefore confirms no guess, even for someone who has the ticket. Nodes
+   rely on this when they store a secret's Merkle digest unsealed (``kvnode.replica.records``).
 """
 
 import hmac
@@ -44,10 +47,11 @@ from kvnode.topology.ids import (
 TICKET_PREFIX: Final = "stele_t_"
 HANDLE_PREFIX: Final = "stele_h_"
 TICKET_RANDOM_BYTES: Final = 16
+SALT_BYTES: Final = 16
 _PADDING_BLOCK_BYTES: Final = 64
 _TAG_BYTES: Final = 16
 #: The most that encryption adds to the content.
-ENCRYPTION_OVERHEAD_BYTES_MAX: Final = _PADDING_BLOCK_BYTES + _TAG_BYTES
+ENCRYPTION_OVERHEAD_BYTES_MAX: Final = SALT_BYTES + _PADDING_BLOCK_BYTES + _TAG_BYTES
 
 _VERSION: Final = 1
 #: The version, the id, the expiry time in two parts, and the home's state counter.
@@ -138,10 +142,11 @@ class TicketCodec:
             "this cluster has not issued that handle for this tenant; send it unchanged"
         )
 
-    def encrypt(self, ticket: Ticket, content: bytes) -> bytes:
+    def encrypt(self, ticket: Ticket, content: bytes, salt: bytes) -> bytes:
         """Return the ciphertext of a secret. It does not depend on the home in the ticket."""
         padding = b"\x80" + bytes(-(len(content) + 1) % _PADDING_BLOCK_BYTES)
-        return self._cipher(ticket).encrypt(_NONCE, content + padding, _associated_data(ticket))
+        padded = b"".join((salt, content, padding))
+        return self._cipher(ticket).encrypt(_NONCE, padded, _associated_data(ticket))
 
     def decrypt(self, ticket: Ticket, ciphertext: bytes) -> bytes:
         """Return the content of a secret. Raises CorruptRecord."""
@@ -152,7 +157,7 @@ class TicketCodec:
                 "the stored secret does not belong to its ticket, and has been erased: create it "
                 "again, and find out who can write to the nodes' databases"
             ) from None
-        return padded.rstrip(b"\0")[:-1]
+        return padded.rstrip(b"\0")[SALT_BYTES:-1]
 
     def _cipher(self, ticket: Ticket) -> AESGCM:
         # The derived key authenticates the cluster and the tenant.

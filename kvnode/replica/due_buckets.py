@@ -5,17 +5,16 @@ nothing left to erase is not read again, even after a restart.
 
 Rules
 -----
-1. A batch that changes a bucket of tombstones makes that bucket due at once.
+1. A batch that changes a bucket of tombstones makes that bucket due at once. From cluster format 8
+   on, it need not if all those tombstones are erased, as those of takes are.
 2. The list is *complete* once every bucket has been read under the current recovery window.
 3. Earlier releases do not maintain the list. So it stays complete across a restart only if the
    node's previous incarnation left it complete.
 """
 
-from collections.abc import Iterable
 from math import inf
 from typing import Final
 
-from kvnode.model.codec import DELETED
 from kvnode.storage.commit import Engine
 from kvnode.storage.identity import decode_identity
 from kvnode.storage.keys import (
@@ -40,12 +39,6 @@ class DueBuckets:
         self._incarnation = 0
         #: The encoded recovery window for which the list is complete; None if it is incomplete.
         self._complete_for: bytes | None = None
-
-    def note_changes(self, buckets: Iterable[tuple[TimeBucket, int]]) -> None:
-        """Make the buckets of tombstones among these (bucket, digest) pairs due (rule 1)."""
-        for bucket, digest in buckets:
-            if bucket.family is DELETED:
-                self.set_due(bucket, 0 if digest else inf)
 
     def set_due(self, bucket: TimeBucket, due_ms: float) -> None:
         """Store when a bucket is due next, in the current batch. inf stands for never."""

@@ -17,12 +17,16 @@ Rules
    default, so regular work must not visit them all.
 4. Leaves are updated lazily, once per write batch or when they are read. ``pop_changed_digests``
    returns each changed leaf and bucket once, to be stored in the same batch as the records.
+5. A bucket's digest is the XOR of two *parts*, which are stored in separate rows. A record's digest
+   may go into the *unsealed part* only if it confirms no guess of any content. Any digest may go
+   into the *sealed part*, so a record need not leave a bucket through the part that it entered.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.7 (Merkle trees, there without XOR); Bellare
 and Micciancio, "A New Paradigm for Collision-Free Hashing", EUROCRYPT 1997 (XOR of hashes).
 """
 
 import struct
+import sys
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
@@ -118,22 +122,27 @@ add_leaves: Final = _xor_records_into_leaves if core is None else core.add_leave
 class _BucketSeries:
     """The non-empty time buckets of one family in one partition, oldest first."""
 
-    __slots__ = ("digests", "numbers", "total_digest")
+    __slots__ = ("digests", "numbers", "total_digest", "unsealed_parts")
 
     def __init__(self) -> None:
-        self.numbers, self.digests = array("Q"), array("Q")
+        self.numbers, self.digests, self.unsealed_parts = array("Q"), array("Q"), array("Q")
         #: The XOR of ``digests``.
         self.total_digest = 0
 
-    def digest_of(self, number: int) -> int:
+    def digest_and_unsealed_part(self, number: int) -> tuple[int, int]:
         position = bisect_left(self.numbers, number)
-        is_present = position < len(self.numbers) and self.numbers[position] == number
-        return self.digests[position] if is_present else 0
+        if position < len(self.numbers) and self.numbers[position] == number:
+            return self.digests[position], self.unsealed_parts[position]
+        return 0, 0
 
     def digest_before(self, number: int) -> int:
         return reduce(xor, self.digests[: bisect_left(self.numbers, number)], 0)
 
-    def xor_into(self, number: int, digest: int) -> None:
+    def xor_into(self, number: int, digest: int, unsealed: int) -> int:
+        """Change a bucket's digest and its unsealed part, and return the change of that part.
+
+        The result differs from ``unsealed`` if the bucket becomes empty, which clears both parts.
+        """
         numbers, digests = self.numbers, self.digests
         self.total_digest ^= digest
         position = bisect_left(numbers, number)
@@ -141,10 +150,14 @@ class _BucketSeries:
             if digest:
                 numbers.insert(position, number)
                 digests.insert(position, digest)
+                self.unsealed_parts.insert(position, unsealed)
         elif digests[position] == digest:
             del numbers[position], digests[position]
+            return self.unsealed_parts.pop(position)
         else:
             digests[position] ^= digest
+            self.unsealed_parts[position] ^= unsealed
+        return unsealed
 
 
 class MerkleForest:
@@ -166,8 +179,12 @@ class MerkleForest:
             family: [_BucketSeries() for _ in range(partitions)] for family in LifetimeFamily
         }
         self._changed_leaves: dict[int, None] = {}
+        #: The buckets whose sealed part has changed, and those whose unsealed part has.
         self._changed_buckets: dict[TimeBucket, None] = {}
+        self._changed_unsealed_parts: dict[TimeBucket, None] = {}
         self._total_digest = 0
+        #: The XOR of all buckets' unsealed parts.
+        self.unsealed_total = 0
         #: The id and header of each LASTING record that was added or removed since the leaves were
         #: last updated.
         self._unhashed_record_headers: list[bytes] = []
@@ -175,47 +192,51 @@ class MerkleForest:
     # Updating -----------------------------------------------------------------------------
 
     def add_or_remove_record(
-        self, document_id: bytes, encoded: bytes, lifetime: RecordLifetime
+        self, document_id: bytes, encoded: bytes, lifetime: RecordLifetime, *, sealed: bool = True
     ) -> None:
         """Add a record to the trees, or remove it if it is already in them."""
         if lifetime.family is LASTING:
             self.add_or_remove_non_expiring_records([document_id + encoded[:HEADER_BYTES]])
             return
         self.xor_into_bucket_digest(
-            self.bucket_of(document_id, lifetime), digest_of(document_id, encoded)
+            self.bucket_of(document_id, lifetime), digest_of(document_id, encoded), sealed=sealed
         )
 
-    def xor_into_bucket_digest(self, bucket: TimeBucket, digest: int) -> None:
-        """XOR a record's digest into a time bucket. That adds the record, or removes it again."""
-        self.load_bucket_digest(bucket, digest)
-        self._changed_buckets[bucket] = None
-
-    def xor_into_bucket_digests(
-        self, family: LifetimeFamily, rows: Iterable[tuple[int, int, int]]
+    def xor_into_bucket_digest(
+        self, bucket: TimeBucket, digest: int, *, sealed: bool = True
     ) -> None:
-        """Call ``xor_into_bucket_digest`` for each (partition, bucket number, digest)."""
-        series, changed = self._buckets[family], self._changed_buckets
-        for partition, number, digest in rows:
-            changed[TimeBucket(family, partition, number)] = None
-            series[partition].xor_into(number, digest)
-            self._total_digest ^= digest
+        """XOR a record's digest into a time bucket. That adds the record, or removes it again.
+
+        Args:
+            sealed: Which part takes the digest (rule 5).
+        """
+        series = self._buckets[bucket.family][bucket.partition]
+        unsealed_change = series.xor_into(bucket.number, digest, 0 if sealed else digest)
+        self._total_digest ^= digest
+        if unsealed_change:
+            self.unsealed_total ^= unsealed_change
+            self._changed_unsealed_parts[bucket] = None
+        if sealed or unsealed_change != digest:
+            self._changed_buckets[bucket] = None
 
     def load_bucket_digest(self, bucket: TimeBucket, digest: int) -> None:
         """XOR ``digest`` into a time bucket's digest, without scheduling a write to disk."""
-        self._buckets[bucket.family][bucket.partition].xor_into(bucket.number, digest)
+        series = self._buckets[bucket.family][bucket.partition]
+        self.unsealed_total ^= series.xor_into(bucket.number, digest, 0)
         self._total_digest ^= digest
 
-    def load_bucket_rows(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
-        """Load the rows under BUCKET_DIGEST_PREFIX, in key order, into an empty forest."""
+    def load_bucket_rows(self, rows: Iterable[tuple[bytes, bytes]], *, sealed: bool) -> None:
+        """Load the rows of one part of all buckets, in key order."""
         for _, group in groupby(rows, key=lambda row: row[0][:_BUCKET_NUMBER_OFFSET]):
             keys, values = zip(*group, strict=True)
             first = parse_bucket_key(keys[0])
             series = self._buckets[first.family][first.partition]
-            series.numbers.extend([int.from_bytes(key[_BUCKET_NUMBER_OFFSET:]) for key in keys])
-            # A corrupt digest of any length only has to fail the check of the stored total.
-            series.digests.extend([int.from_bytes(value[:DIGEST_BYTES]) for value in values])
-            series.total_digest = reduce(xor, series.digests)
-            self._total_digest ^= series.total_digest
+            for key, value in zip(keys, values, strict=True):
+                # A corrupt digest of any length only has to fail the check of the stored total.
+                digest = int.from_bytes(value[:DIGEST_BYTES])
+                number = int.from_bytes(key[_BUCKET_NUMBER_OFFSET:])
+                self.unsealed_total ^= series.xor_into(number, digest, 0 if sealed else digest)
+                self._total_digest ^= digest
 
     def add_or_remove_non_expiring_records(self, rows: Sequence[bytes]) -> None:
         """Add records to the Merkle trees, or remove them if they are already present.
@@ -247,9 +268,9 @@ class MerkleForest:
             lifetime.family, partition, lifetime.expires_or_purge_at_ms // self.bucket_ms
         )
 
-    def mark_leaf_changed(self, tail: int) -> None:
-        """Mark a leaf as changed, so that the next batch stores it."""
-        self._changed_leaves[tail] = None
+    def mark_leaves_changed(self, tails: Iterable[int]) -> None:
+        """Mark leaves as changed, so that the next batch stores them."""
+        self._changed_leaves |= dict.fromkeys(tails)
 
     def set_leaf_digest(self, tail: int, digest: int) -> None:
         """Set the digest of leaf number ``tail``, without scheduling a write to disk."""
@@ -260,21 +281,34 @@ class MerkleForest:
         self._leaves[tail] = digest
 
     def pop_changed_digests(self) -> tuple[list[tuple[int, int]], list[tuple[TimeBucket, int]]]:
-        """Return the new digests of the leaves and buckets that changed since the last call."""
+        """Return the leaves' digests and the sealed parts that changed since the last call."""
         self._update_leaf_digests()
         # This runs for every commit, so it loops in C, and skips buckets if none have changed.
         tails, buckets = self._changed_leaves, []
         leaves = [*zip(tails, map(self._leaves.__getitem__, tails), strict=True)]
         tails.clear()
         if self._changed_buckets:
-            buckets = [(bucket, self.digest_of_bucket(bucket)) for bucket in self._changed_buckets]
+            buckets = [
+                (at, xor(*self.digest_and_unsealed_part(at))) for at in self._changed_buckets
+            ]
             self._changed_buckets.clear()
         return leaves, buckets
+
+    def pop_changed_unsealed_parts(self) -> list[tuple[TimeBucket, int]]:
+        """Return the buckets' unsealed parts that changed since the last call."""
+        if not self._changed_unsealed_parts:
+            return []
+        changed, self._changed_unsealed_parts = self._changed_unsealed_parts, {}
+        return [(bucket, self.digest_and_unsealed_part(bucket)[1]) for bucket in changed]
 
     def pack_leaf_digests(self, first: int, count: int) -> bytes:
         """Return the digests of ``count`` leaves, starting at leaf ``first``, packed as bytes."""
         self._update_leaf_digests()
-        return digests_to_bytes(self._leaves[first : first + count])
+        # Takes rewrite up to 16 chunks a second, and ``digests_to_bytes`` needs 20 times as long.
+        digests = self._leaves[first : first + count]
+        if sys.byteorder == "little":
+            digests.byteswap()
+        return digests.tobytes()
 
     def differing_leaves(self, first: int, digests: "array[int]") -> list[int]:
         """Return the numbers of the leaves whose digests differ from those in ``digests``.
@@ -319,7 +353,11 @@ class MerkleForest:
 
     def digest_of_bucket(self, bucket: TimeBucket) -> int:
         """Return a bucket's digest, which is 0 for an empty bucket."""
-        return self._buckets[bucket.family][bucket.partition].digest_of(bucket.number)
+        return self.digest_and_unsealed_part(bucket)[0]
+
+    def digest_and_unsealed_part(self, bucket: TimeBucket) -> tuple[int, int]:
+        series = self._buckets[bucket.family][bucket.partition]
+        return series.digest_and_unsealed_part(bucket.number)
 
     def digest_of_buckets(
         self, family: LifetimeFamily, partition: int, first: int, stop: int

@@ -154,8 +154,7 @@ class MerkleLeafStore:
         for slot, logged in list(self._leaves_by_slot.items()):
             if not leaves.isdisjoint(logged):
                 self._engine.delete(merkle_leaf_change_key(slot))
-                for tail in self._leaves_by_slot.pop(slot):
-                    forest.mark_leaf_changed(tail)
+                forest.mark_leaves_changed(self._leaves_by_slot.pop(slot))
         for tail in sorted(leaves):
             chunk, index = divmod(tail, _LEAVES_PER_SNAPSHOT_CHUNK)
             start = index * DIGEST_BYTES

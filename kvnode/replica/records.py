@@ -11,12 +11,18 @@ Rules
 2. The counts and the Merkle digests are written only once per batch, just before it is committed.
 3. The XOR of all digests is stored as a checksum of the Merkle trees. If it does not match at
    start-up, the trees are rebuilt from the records before the node serves.
+4. Each sealed row needs a key, which must be generated and destroyed. So from cluster format 8 on,
+   whatever confirms no guess of content has unsealed rows of its own: the counts, and the digests
+   of erased tombstones and of secrets (``kvnode.replica.hashtree``, rule 5). A secret's checksum
+   covers a random salt, which is erased with its record (``docservice.tickets``, rule 6).
 """
 
 import contextlib
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
+from math import inf
+from operator import itemgetter, xor
 from typing import Final
 
 from kvnode.errors import (
@@ -36,6 +42,7 @@ from kvnode.model.codec import (
     attributes_of,
     has_create,
     has_tombstone,
+    is_erased,
     lifetime_of,
     verify,
 )
@@ -48,6 +55,7 @@ from kvnode.replica.leaf_store import MerkleLeafStore
 from kvnode.replica.scrub_state import ScrubState
 from kvnode.replica.subject_index import SubjectIndex
 from kvnode.runtime.ports import SCAN_PAGE_BYTES, Entropy, is_last_page
+from kvnode.state.cluster_state import ClusterFormat
 from kvnode.storage.keys import (
     BUCKET_DIGEST_PREFIX,
     EXPIRY_INDEX_PREFIX,
@@ -55,8 +63,10 @@ from kvnode.storage.keys import (
     MERKLE_LEAF_SNAPSHOT_PREFIX,
     RECORD_PREFIX,
     RECORD_TOTALS_KEY,
+    UNSEALED_DIGEST_PREFIX,
+    UNSEALED_TOTALS_KEY,
     TimeBucket,
-    bucket_digest_key,
+    bucket_key,
     document_id_of,
     expiry_index_key,
     expiry_index_prefix,
@@ -69,17 +79,25 @@ from kvnode.storage.keys import (
 )
 from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.storage.sealing.engine import SealingEngine
-from kvnode.topology.ids import DOCUMENT_ID_BYTES, DocumentId, creation_time_ms, partition_of
+from kvnode.topology.formats import UNSEALED_DIGESTS_FORMAT
+from kvnode.topology.ids import (
+    DOCUMENT_ID_BYTES,
+    DocumentId,
+    creation_time_ms,
+    is_secret_id,
+    partition_of,
+)
 
-#: The totals row: record count, tombstone count, timestamp of the newest id, XOR of all digests,
-#: and bucket_ms.
+#: A totals row: record count, tombstone count, timestamp of the newest id, XOR of all sealed or all
+#: unsealed digests, and bucket_ms. The counts in the unsealed row are current if that row exists.
 _RECORD_TOTALS_ROW: Final = FixedSizeRowStruct(">QQQQQ")
 #: The value of an expiry index entry: the record's ``deleted_at_ms``.
 _EXPIRY_INDEX_VALUE_FORMAT: Final = struct.Struct(">Q")
 #: An erased document's id, its new record, and its expiry and deletion times.
 ErasedRecord = tuple[bytes, bytes, int, int]
 #: Each delete changes a bucket's row, and most are in the latest bucket of their partition.
-_cached_bucket_digest_key: Final = lru_cache(4096)(bucket_digest_key)
+_cached_bucket_key: Final = lru_cache(4096)(bucket_key)
+_id_of_pair: Final = itemgetter(0)
 
 
 class RecordStore:
@@ -96,8 +114,10 @@ class RecordStore:
         entropy: Entropy,
         partitions: int,
         bucket_ms: int,
+        cluster_format: ClusterFormat,
     ) -> None:
         self._engine = engine
+        self._format = cluster_format
         self._erasure_marks = erasure_marks
         self._entropy = entropy
         self.forest = MerkleForest(partitions, bucket_ms)
@@ -125,6 +145,8 @@ class RecordStore:
         self.on_old_digests: Callable[[], None] = lambda: None
         #: The number of records that the current batch changes.
         self._changed_record_count = 0
+        #: The XOR of the sealed digests in the stored totals; None if that row must be written.
+        self._stored_sealed_total: int | None = None
         engine.set_before_commit_hook(self._write_digests_and_totals)
 
     # One record ---------------------------------------------------------------------------
@@ -164,7 +186,6 @@ class RecordStore:
         first_retained_ttl_bucket: Callable[[], int],
         on_erased: Callable[[Sequence[ErasedRecord]], None],
         *,
-        cluster_format: int,
         is_verified: bool,
         index_subjects: Callable[[bytes, bytes | None, bytes], bool],
     ) -> Sequence[int]:
@@ -181,7 +202,6 @@ class RecordStore:
                 buckets may have been purged.
             first_retained_ttl_bucket: Returns the first time bucket in which TTL records are kept.
             on_erased: Called with the documents whose content was dropped.
-            cluster_format: Only records that this format allows are merged.
             is_verified: Whether the records have already been verified.
             index_subjects: Gets the id, the stored record and the new one, if the subject index
                 may change. It updates the index, or returns False to leave the record unmerged.
@@ -202,22 +222,32 @@ class RecordStore:
             self.forest.bucket_ms,
             first_bucket,
             first_retained_ttl_bucket,
-            cluster_format,
+            self._format.number,
             index_subjects,
         )
         if changes:
             self._changed_record_count += len(rows)
             self.count += len(rows) - len(deleted)
             self.deleted_count += len(deleted)
-            self.forest.add_or_remove_non_expiring_records(rows)
+            if rows:
+                self.forest.add_or_remove_non_expiring_records(rows)
             if deleted:
-                self.forest.xor_into_bucket_digests(DELETED, deleted)
-            for partition, number, digest, count in expiring:
-                self._changed_record_count += count
-                self.count += count
-                self.forest.xor_into_bucket_digest(TimeBucket(EXPIRING, partition, number), digest)
+                self._add_tombstone_digests(deleted, erased)
+            if expiring:
+                # The core sums these up by bucket, so one other document decides for all.
+                are_secrets = all(map(is_secret_id, map(_id_of_pair, pairs)))
+                sealed = not are_secrets or self._format.number < UNSEALED_DIGESTS_FORMAT
+                for partition, number, digest, count in expiring:
+                    self._changed_record_count += count
+                    self.count += count
+                    bucket = TimeBucket(EXPIRING, partition, number)
+                    self.forest.xor_into_bucket_digest(bucket, digest, sealed=sealed)
             self._engine.note_absent(
-                [key for key, value in changes.items() if _is_plain_create(key, value)]
+                [
+                    key
+                    for key, value in changes.items()
+                    if key.startswith(RECORD_PREFIX) and not has_tombstone(value)
+                ]
             )
             self._engine.put_all(changes)
             for key in obsolete_keys:
@@ -225,6 +255,19 @@ class RecordStore:
             if erased:
                 on_erased(erased)
         return others  # type: ignore[no-any-return]
+
+    def _add_tombstone_digests(
+        self, rows: Sequence[tuple[int, int, int]], erased: Sequence[ErasedRecord]
+    ) -> None:
+        """Add the fast path's (partition, bucket number, digest) rows to the parts of rule 4."""
+        if self._format.number < UNSEALED_DIGESTS_FORMAT:
+            erased = ()
+        are_all_erased = len(erased) == len(rows)
+        harmless = () if are_all_erased else {digest_of(*record[:2]) for record in erased}
+        for partition, number, digest in rows:
+            bucket = TimeBucket(DELETED, partition, number)
+            sealed = not (are_all_erased or digest in harmless)
+            self.forest.xor_into_bucket_digest(bucket, digest, sealed=sealed)
 
     def put(
         self, document_id: bytes, encoded: bytes, lifetime: RecordLifetime, before: bytes | None
@@ -286,7 +329,7 @@ class RecordStore:
             return
         tail = leaf_number_of(document_id)
         forest.set_leaf_digest(tail, forest.digest_of_leaf_range(LeafRange(tail, 1)) ^ mask)
-        forest.mark_leaf_changed(tail)
+        forest.mark_leaves_changed([tail])
 
     def correct_leaf_digest(self, tail: int, digest: int) -> bool:
         """Set a Merkle leaf's digest to ``digest``, and return whether that changed it.
@@ -302,7 +345,7 @@ class RecordStore:
         if is_right or not self._engine.is_range_durable(start, stop):
             return False
         self.forest.set_leaf_digest(tail, digest)
-        self.forest.mark_leaf_changed(tail)
+        self.forest.mark_leaves_changed([tail])
         # The wrong digest may cover a record that is gone.
         self._erasure_marks.note_dropped_content()
         self.note_dropped_from_leaf(tail)
@@ -370,7 +413,7 @@ class RecordStore:
         """Record that content was dropped which the earlier digests of a Merkle leaf may cover.
 
         That is the content of any document without a TTL. A bucket needs no such note, because its
-        only row is replaced in the batch that changes it.
+        sealed row is replaced in the batch that changes it.
         """
         self._leaf_log.note_dropped_content(tail)
         self.on_old_digests()
@@ -389,8 +432,8 @@ class RecordStore:
         """Write a row of the Merkle trees or of the totals again, from memory."""
         self._engine.delete(key)
         if key.startswith(BUCKET_DIGEST_PREFIX):
-            if digest := self.forest.digest_of_bucket(parse_bucket_key(key)):
-                self._engine.put(key, digest.to_bytes(8, "big"))
+            if part := xor(*self.forest.digest_and_unsealed_part(parse_bucket_key(key))):
+                self._engine.put(key, part.to_bytes(DIGEST_BYTES))
         else:
             self._leaf_log.must_write_snapshot = True
             self._store_digests()
@@ -417,8 +460,16 @@ class RecordStore:
         self.delete_expiry_entry(document_id, bucket)
         self.forest.xor_into_bucket_digest(bucket, digest_of(document_id, b""))
 
+    def _toggle_digest(self, document_id: bytes, encoded: bytes, lifetime: RecordLifetime) -> None:
+        """Add a record to the Merkle trees, or remove it, in the part that rule 4 allows."""
+        is_harmless = (
+            is_secret_id(document_id) if lifetime.family is EXPIRING else is_erased(encoded)
+        )
+        sealed = not is_harmless or self._format.number < UNSEALED_DIGESTS_FORMAT
+        self.forest.add_or_remove_record(document_id, encoded, lifetime, sealed=sealed)
+
     def _add_to_indexes(self, document_id: bytes, encoded: bytes, lifetime: RecordLifetime) -> None:
-        self.forest.add_or_remove_record(document_id, encoded, lifetime)
+        self._toggle_digest(document_id, encoded, lifetime)
         self.deleted_count += lifetime.family is DELETED
         if lifetime.family is not LASTING:
             self._add_expiry_entry(document_id, lifetime)
@@ -430,7 +481,7 @@ class RecordStore:
     def _remove_from_indexes(
         self, document_id: bytes, encoded: bytes, lifetime: RecordLifetime
     ) -> None:
-        self.forest.add_or_remove_record(document_id, encoded, lifetime)
+        self._toggle_digest(document_id, encoded, lifetime)
         self.deleted_count -= lifetime.family is DELETED
         if lifetime.family is not LASTING:
             self._engine.delete(self._expiry_index_key(document_id, lifetime))
@@ -550,11 +601,14 @@ class RecordStore:
             stored = self._engine.get(RECORD_TOTALS_KEY)
         except LostKey:
             return False
+        unsealed = self._engine.get(UNSEALED_TOTALS_KEY)
         if stored is None:
-            return True
+            return unsealed is None
+        *_, sealed_total, _ = _RECORD_TOTALS_ROW.unpack(stored)
         self.count, self.deleted_count, newest_ms, total, bucket_ms = _RECORD_TOTALS_ROW.unpack(
-            stored
+            unsealed or stored
         )
+        unsealed_total = total if unsealed else 0
         if bucket_ms != self.forest.bucket_ms:
             raise CannotStart(
                 f"lifecycle.purge_bucket_s is {self.forest.bucket_ms / 1000:g}, but this database "
@@ -562,9 +616,9 @@ class RecordStore:
                 "the old value"
             )
         self._id_filter = IdFilter(newest_ms)
-        self.forest.load_bucket_rows(
-            scan_prefix_skipping_corruption(self._engine, BUCKET_DIGEST_PREFIX)
-        )
+        for prefix in (BUCKET_DIGEST_PREFIX, UNSEALED_DIGEST_PREFIX):
+            rows = scan_prefix_skipping_corruption(self._engine, prefix)
+            self.forest.load_bucket_rows(rows, sealed=prefix == BUCKET_DIGEST_PREFIX)
         lost_chunks: list[tuple[bytes, bytes]] = []
         chunks = [
             value
@@ -586,7 +640,7 @@ class RecordStore:
         if any(map(self._erasure_marks.is_marked, (OLD_DIGESTS, MERKLE_LEAF_SNAPSHOT_PREFIX))):
             self._leaf_log.note_drops_in_any_leaf()
         # Without one chunk, the later ones are loaded into the wrong leaves.
-        return not lost_chunks and bool(self.forest.total_digest == total)
+        return not lost_chunks and self._totals() == (sealed_total, unsealed_total)
 
     def rebuild_indexes(self) -> Iterator[None]:
         """Rebuild the counts, Merkle trees and expiry index from the records.
@@ -602,6 +656,7 @@ class RecordStore:
         newest_ms = self._id_filter.newest_ms
         for prefix in (
             BUCKET_DIGEST_PREFIX,
+            UNSEALED_DIGEST_PREFIX,
             MERKLE_LEAF_SNAPSHOT_PREFIX,
             MERKLE_LEAF_CHANGES_PREFIX,
         ):
@@ -713,8 +768,9 @@ class RecordStore:
     def _store_digests(self) -> None:
         """Have the next batch store the changed digests, even if it changes no record."""
         self._changed_record_count += 1
+        self._stored_sealed_total = None
         # A batch is committed only if it contains a change.
-        self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
+        self._engine.put(RECORD_TOTALS_KEY, self._encode_totals(self._totals()[0]))
 
     def _write_digests_and_totals(self) -> int:
         changed, self._changed_record_count = self._changed_record_count, 0
@@ -723,27 +779,36 @@ class RecordStore:
         leaves, buckets = self.forest.pop_changed_digests()
         self._leaf_log.put(self.forest, leaves)
         if buckets:
-            self.due_buckets.note_changes(buckets)
-            self._engine.put_all(
-                {
-                    _cached_bucket_digest_key(at): digest.to_bytes(8, "big")
-                    for at, digest in buckets
-                    if digest
-                }
-            )
-            for bucket, digest in buckets:
-                if not digest:
-                    self._engine.delete(bucket_digest_key(bucket))
-        self._engine.put(RECORD_TOTALS_KEY, self._encode_totals())
+            self._put_parts(BUCKET_DIGEST_PREFIX, buckets)
+            for bucket, _ in buckets:
+                # A tombstone that has something to erase always changes the sealed part.
+                if bucket.family is DELETED:
+                    is_empty = not self.forest.digest_of_bucket(bucket)
+                    self.due_buckets.set_due(bucket, inf if is_empty else 0)
+        if buckets := self.forest.pop_changed_unsealed_parts():
+            self._put_parts(UNSEALED_DIGEST_PREFIX, buckets)
+        sealed_total, unsealed_total = self._totals()
+        if has_unsealed_rows := self._format.number >= UNSEALED_DIGESTS_FORMAT:
+            self._engine.put(UNSEALED_TOTALS_KEY, self._encode_totals(unsealed_total))
+        if sealed_total != self._stored_sealed_total or not has_unsealed_rows:
+            self._stored_sealed_total = sealed_total
+            self._engine.put(RECORD_TOTALS_KEY, self._encode_totals(sealed_total))
         return changed
 
-    def _encode_totals(self) -> bytes:
-        forest, newest_ms = self.forest, self._id_filter.newest_ms
-        return _RECORD_TOTALS_ROW.pack(
-            self.count, self.deleted_count, newest_ms, forest.total_digest, forest.bucket_ms
-        )
+    def _put_parts(self, prefix: bytes, parts: Iterable[tuple[TimeBucket, int]]) -> None:
+        rows = {}
+        for bucket, part in parts:
+            if part:
+                rows[_cached_bucket_key(prefix, bucket)] = part.to_bytes(DIGEST_BYTES)
+            else:
+                self._engine.delete(_cached_bucket_key(prefix, bucket))
+        self._engine.put_all(rows)
 
+    def _totals(self) -> tuple[int, int]:
+        """Return the XOR of all sealed digests, and that of all unsealed ones."""
+        unsealed = self.forest.unsealed_total
+        return self.forest.total_digest ^ unsealed, unsealed
 
-def _is_plain_create(key: bytes, value: bytes) -> bool:
-    """Return whether a change of the fast path stores a record under a new id."""
-    return key.startswith(RECORD_PREFIX) and not has_tombstone(value)
+    def _encode_totals(self, total: int) -> bytes:
+        newest_ms, bucket_ms = self._id_filter.newest_ms, self.forest.bucket_ms
+        return _RECORD_TOTALS_ROW.pack(self.count, self.deleted_count, newest_ms, total, bucket_ms)

@@ -44,6 +44,9 @@ IDENTITY_KEY: Final = b"i"
 REPLACED_DATABASE_MARKER_KEY: Final = b"d"
 RECORD_TOTALS_KEY: Final = b"n"
 BUCKET_DIGEST_PREFIX: Final = b"t"
+#: The parts of those two kinds of rows that say nothing about content (``kvnode.replica.records``).
+UNSEALED_TOTALS_KEY: Final = b"H"
+UNSEALED_DIGEST_PREFIX: Final = b"G"
 MERKLE_LEAF_SNAPSHOT_PREFIX: Final = b"l"
 MERKLE_LEAF_CHANGES_PREFIX: Final = b"m"
 EXPIRY_INDEX_PREFIX: Final = b"e"
@@ -208,10 +211,6 @@ def merkle_leaf_snapshot_key(chunk: int) -> bytes:
 
 def merkle_leaf_change_key(slot: int) -> bytes:
     return MERKLE_LEAF_CHANGES_PREFIX + slot.to_bytes(2, "big")
-
-
-def bucket_digest_key(bucket: TimeBucket) -> bytes:
-    return BUCKET_DIGEST_PREFIX + _encode_bucket(bucket)
 
 
 def bucket_key(prefix: bytes, bucket: TimeBucket) -> bytes:

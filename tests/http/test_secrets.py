@@ -3,12 +3,13 @@
 import json
 from base64 import b64encode
 from contextlib import nullcontext
+from operator import xor
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from docservice.tickets import TicketCodec
+from docservice.tickets import SALT_BYTES, TicketCodec
 from kvnode.errors import ClockWrong
 from kvnode.model.attributes import Home
 from kvnode.model.record import CONTENT_BYTES_MAX
@@ -176,14 +177,29 @@ async def test_invalid_create_stores_nothing(served, fields, code):
     assert not served.store.records
 
 
+async def test_ticket_and_content_do_not_determine_the_stored_ciphertext(served):
+    """Otherwise a secret's unsealed Merkle digest would confirm a guess after its take."""
+    codec, salts = TicketCodec(SECRET, CLUSTER_ID, ""), set()
+    for _ in range(3):
+        ticket = codec.parse_ticket((await create(served))["ticket"], "login")
+        stored = served.store.records[ticket.address.document_id].create.content
+        # GCM is a stream cipher, so the XOR with the ciphertext of a zero salt is the salt.
+        unsalted = codec.encrypt(ticket, b"ann", bytes(SALT_BYTES))
+        salt = bytes(map(xor, stored[:SALT_BYTES], unsalted))
+        assert codec.encrypt(ticket, b"ann", salt) == stored
+        assert salt != ticket.random
+        salts.add(salt)
+    assert len(salts) == 3
+
+
 async def test_largest_secret_fits_in_a_record():
     async with serving(documents=DocumentSettings(content_bytes_max=CONTENT_BYTES_MAX)) as served:
-        content = "x" * (CONTENT_BYTES_MAX - 80)
+        content = "x" * (CONTENT_BYTES_MAX - 96)
         assert (await take(served, await create(served, content=content))).json(dict)[
             "content"
         ] == content
         problem = (await try_create(served, content=content + "x")).problem
-        assert problem.detail == "content is 999,921 bytes, and the limit is 999,920 bytes"
+        assert problem.detail == "content is 999,905 bytes, and the limit is 999,904 bytes"
 
 
 async def test_create_before_the_upgrade_is_finalized_names_the_remedy(served):

@@ -21,6 +21,7 @@ from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.erasure_marks import ErasureMarks
 from kvnode.replica.records import RecordStore
 from kvnode.runtime.system import SystemClock, SystemEntropy
+from kvnode.state.cluster_state import ClusterFormat
 from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.topology.ids import id_from_idempotency_key, uuid7
 from scripts.bench.ageing import hook
@@ -101,9 +102,8 @@ class AgedCluster(Stele):
         engine.stop_throttling_compactions()
         clock = ClockGuard(SystemClock(), lifecycle)
         marks = ErasureMarks(engine, clock, partitions, lifecycle.erasure_deadline_s)
-        store = RecordStore(
-            engine, marks, SystemEntropy(), partitions, round(lifecycle.purge_bucket_s * 1000)
-        )
+        bucket_ms, cluster_format = round(lifecycle.purge_bucket_s * 1000), ClusterFormat(engine)
+        store = RecordStore(engine, marks, SystemEntropy(), partitions, bucket_ms, cluster_format)
         store.load_from_disk()
         for number, (document_id, record) in enumerate(records, 1):
             encoded = encode(document_id, record)

@@ -100,14 +100,14 @@ def test_a_month_of_takes_leaves_tombstones_and_expiry_leaves_none():
 def test_every_secret_waits_as_ciphertext_and_then_leaves_a_tombstone():
     workload = Workload(0, 0, 0, 1, content_bytes=20, retention_s=1_000, secrets_per_s=2)
     usage = node_usage(workload._replace(secret_ttl_s=10), 3)
-    assert (usage.tombstones, usage.disk_bytes) == (2_000, 20 * (80 + 240) + 2_000 * 220)
+    assert (usage.tombstones, usage.disk_bytes) == (2_000, 20 * (96 + 240) + 2_000 * 220)
     assert usage.cores > node_usage(Workload(0, 0, 0, 1), 3).cores
 
 
 @pytest.mark.parametrize("size", [1, 63, 64, 1024])
 def test_modelled_size_of_a_secret_is_that_of_its_ciphertext(size):
     ticket = Ticket(SecretAddress(secret_id(1, bytes(10)), 2, Home("a", 0)), bytes(16), "login")
-    ciphertext = TicketCodec(bytes(32), bytes(16), "").encrypt(ticket, bytes(size))
+    ciphertext = TicketCodec(bytes(32), bytes(16), "").encrypt(ticket, bytes(size), bytes(16))
     assert ciphertext_bytes(size) == len(ciphertext)
 
 

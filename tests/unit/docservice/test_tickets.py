@@ -26,6 +26,7 @@ from kvnode.topology.ids import (
 )
 
 SECRET, CLUSTER_ID = bytes(range(32)), bytes(range(16))
+SALT = bytes(range(100, 116))
 CODEC = TicketCodec(SECRET, CLUSTER_ID, "shop")
 NOW_MS = 1_767_225_600_000
 HOME = Home("a", 0)
@@ -58,7 +59,7 @@ def test_ticket_handle_and_content_round_trip(ticket, content):
     assert re.fullmatch("stele_h_[0-9A-Za-z]{58,102}", handle)
     assert CODEC.parse_ticket(text, ticket.purpose) == ticket
     assert CODEC.parse_handle(handle) == ticket.address
-    ciphertext = CODEC.encrypt(ticket, content)
+    ciphertext = CODEC.encrypt(ticket, content, SALT)
     assert len(ciphertext) <= len(content) + ENCRYPTION_OVERHEAD_BYTES_MAX
     assert CODEC.decrypt(ticket, ciphertext) == content
 
@@ -69,7 +70,7 @@ def test_issued_tickets_and_their_ciphertext_stay_valid():
         "stele_t_35ZFjAfe0rFhw2d0qpyjbkKmrHmhrxblbEDubJHqVNi2qoPlFpLfxihSVyJB0ObDxtwH1vbsXVYBEPsR"
     )
     assert HANDLE == "stele_h_OaPTn8bLcV9bLIvuPPtvSZIFLTZ8cMiXROhYObJgIwDxxcWSrpTSQNM2ZI"
-    assert CODEC.encrypt(TICKET, b"ann")[-16:].hex() == "e2eca31ad8b799a8e7b1a9184221d3a6"
+    assert CODEC.encrypt(TICKET, b"ann", SALT)[-16:].hex() == "096f8d7abe00890e9776d07d7aed3176"
 
 
 def _edits(text):
@@ -109,7 +110,7 @@ def test_another_tenant_or_cluster_rejects_both_and_cannot_decrypt(other):
     with pytest.raises(InvalidTicket):
         codec.parse_handle(HANDLE)
     with pytest.raises(CorruptRecord):
-        codec.decrypt(TICKET, CODEC.encrypt(TICKET, b"ann"))
+        codec.decrypt(TICKET, CODEC.encrypt(TICKET, b"ann", SALT))
 
 
 @given(st.text().filter("login".__ne__))
@@ -147,11 +148,11 @@ def test_cluster_secret_is_not_enough_to_build_the_ticket_of_a_stored_secret(gue
 )
 def test_content_is_bound_to_its_ticket(changed):
     with pytest.raises(CorruptRecord):
-        CODEC.decrypt(changed, CODEC.encrypt(TICKET, b"ann"))
+        CODEC.decrypt(changed, CODEC.encrypt(TICKET, b"ann", SALT))
 
 
 def test_short_contents_have_the_same_stored_size():
-    assert len({len(CODEC.encrypt(TICKET, b"x" * size)) for size in range(64)}) == 1
+    assert len({len(CODEC.encrypt(TICKET, b"x" * size, SALT)) for size in range(64)}) == 1
 
 
 _prefixes = st.sampled_from(["stele_t_", "stele_h_", "stele_", ""])

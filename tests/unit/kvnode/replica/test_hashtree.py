@@ -193,7 +193,8 @@ def test_wrong_number_of_child_digests_is_rejected():
 @settings(max_examples=60, deadline=None)
 def test_digest_of_a_range_of_buckets_is_the_xor_of_its_changes(changes, first, stop):
     forest, family = MerkleForest(PARTITIONS, BUCKET_MS), LifetimeFamily.DELETED
-    forest.xor_into_bucket_digests(family, [(1, *change) for change in changes])
+    for at, (number, digest) in enumerate(changes):
+        forest.xor_into_bucket_digest(TimeBucket(family, 1, number), digest, sealed=at % 3 > 0)
     in_range = [digest for number, digest in changes if first <= number < stop]
     assert forest.digest_of_buckets(family, 1, first, stop) == reduce(xor, in_range, 0)
     assert all(map(forest.digest_of_bucket, forest.all_buckets()))

@@ -89,7 +89,7 @@ def commit(forest, log):
 
 def change(forest, tail, digest):
     forest.set_leaf_digest(tail, digest)
-    forest.mark_leaf_changed(tail)
+    forest.mark_leaves_changed([tail])
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ from functools import reduce
 from itertools import combinations_with_replacement
 from operator import xor
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -19,12 +20,15 @@ from kvnode.replica.hashtree import LeafRange, digest_of, leaf_number_of
 from kvnode.replica.records import RecordStore
 from kvnode.storage.keys import (
     RECORD_PREFIX,
+    UNSEALED_DIGEST_PREFIX,
+    UNSEALED_TOTALS_KEY,
     TimeBucket,
     document_id_of,
     merkle_leaf_change_key,
     record_key,
 )
-from kvnode.topology.ids import DocumentId, partition_of, uuid7
+from kvnode.topology.formats import NEWEST_FORMAT
+from kvnode.topology.ids import DocumentId, is_secret_id, partition_of, secret_id, uuid7
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
 from tests.support.replicas import erasure_marks_of, memory_engine, seeded_entropy
@@ -37,7 +41,8 @@ STEPS = 120
 
 
 class Store:
-    def __init__(self, random):
+    def __init__(self, random, cluster_format=NEWEST_FORMAT, checksum=b"c" * 32):
+        self.format, self.checksum = SimpleNamespace(number=cluster_format), checksum
         self.random, self.entropy = random, seeded_entropy()
         self.disk = MemoryDisk()
         self.held = {}
@@ -45,24 +50,37 @@ class Store:
             uuid7(number, bytes(8) + TAILS[number % 5].to_bytes(2, "big")) for number in range(9)
         ]
         keyed = [DocumentId(bytes([number]) * 14 + b"\0\1") for number in range(3)]
-        self.ids = [*minted, *keyed]
+        secrets = [secret_id(number, bytes(10)) for number in range(2)]
+        self.ids = [*minted, *keyed, *secrets]
         self.start()
 
     def start(self):
         self.loop = HandCrankedLoop()
         self.engine = memory_engine(self.loop, self.disk)
-        self.records = RecordStore(
-            self.engine, erasure_marks_of(self.engine), self.entropy, PARTITIONS, BUCKET_MS
-        )
+        self.records = self.new_record_store()
         assert self.records.load_from_disk(), "the hash trees belong to the records"
+
+    def new_record_store(self):
+        marks = erasure_marks_of(self.engine)
+        return RecordStore(self.engine, marks, self.entropy, PARTITIONS, BUCKET_MS, self.format)
+
+    def change_some(self):
+        for _ in range(self.random.choice([1, 1, 5])):
+            self.random.choice([self.put, self.put, self.put, self.remove, self.forget])()
+
+    def unsealed_digest_rows(self):
+        prefixes = UNSEALED_DIGEST_PREFIX, UNSEALED_TOTALS_KEY
+        return {key: value for key, value in self.disk.values.items() if key.startswith(prefixes)}
 
     def drawn(self, document_id):
         """Return a random record of any family. Few end times are used, so some coincide."""
         draw = self.random.choice
-        create = Create(draw([b"", b"x"]), 1, draw([0, 5, 9, 10, 25]), b"c" * 32)
-        tombstone = Tombstone(draw([3, 4]), draw([9, 10, 25]))
-        record = draw([Record(create), Record(create, tombstone), Record(None, tombstone)])
-        return encode(document_id, record)
+        checksum = b"s" * 32 if is_secret_id(document_id) else self.checksum
+        create = Create(draw([b"", b"x"]), 1, draw([0, 5, 9, 10, 25]), checksum)
+        times_ms = draw([3, 4]), draw([9, 10, 25])
+        tombstone, erasing = Tombstone(*times_ms), Tombstone(*times_ms, True)
+        parts = draw([(create, None), (create, tombstone), (None, tombstone), (None, erasing)])
+        return encode(document_id, Record(*parts))
 
     def put(self):
         document_id = self.random.choice(self.ids)
@@ -234,10 +252,12 @@ def in_pages(read):
 @pytest.mark.parametrize("seed", range(3))
 def test_counts_indexes_and_digests_match_the_reference_model(seed):
     random = Random(seed)
-    store = Store(random)
-    for _ in range(STEPS):
-        for _ in range(random.choice([1, 1, 5])):
-            random.choice([store.put, store.put, store.put, store.remove, store.forget])()
+    store = Store(random, cluster_format=7)
+    for step in range(STEPS):
+        if step == STEPS // 4:
+            assert not store.unsealed_digest_rows(), "release 0.5 must find all digests"
+            store.format.number = NEWEST_FORMAT
+        store.change_some()
         if random.random() < 0.3:
             store.damage()
         store.loop.run_all()
@@ -249,6 +269,33 @@ def test_counts_indexes_and_digests_match_the_reference_model(seed):
     store.check()
     store.restart()
     store.check()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_unsealed_digests_do_not_depend_on_the_content_of_documents(seed):
+    stores = [Store(Random(seed), checksum=byte * 32) for byte in (b"a", b"b")]
+    row_counts = set()
+    for _ in range(STEPS):
+        for store in stores:
+            store.change_some()
+            store.loop.run_all()
+        first, second = (store.unsealed_digest_rows() for store in stores)
+        assert first == second
+        row_counts.add(len(first))
+    assert max(row_counts) > 3
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_start_notices_the_loss_of_any_row_with_a_digest(seed):
+    store = Store(Random(seed))
+    while len(store.unsealed_digest_rows()) < 3:
+        store.change_some()
+        store.loop.run_all()
+    for key, value in [*store.disk.values.items()]:
+        if key.startswith((b"t", b"n", UNSEALED_DIGEST_PREFIX, UNSEALED_TOTALS_KEY)):
+            store.disk.apply({key: None})
+            assert not store.new_record_store().load_from_disk()
+            store.disk.apply({key: value})
 
 
 @pytest.mark.parametrize("stored", range(6))
@@ -292,9 +339,7 @@ def test_tree_rebuild_skips_corrupt_records():
     for _ in store.records.rebuild_indexes():
         assert len(store.engine._pending) <= 1, "it waits in time if the disk is slow"
         store.loop.run_all()
-        interrupted = RecordStore(
-            store.engine, erasure_marks_of(store.engine), store.entropy, PARTITIONS, BUCKET_MS
-        )
+        interrupted = store.new_record_store()
         assert not interrupted.load_from_disk(), "the next start begins again"
         store.engine.set_before_commit_hook(store.records._write_digests_and_totals)
     assert store.records.count == len(store.ids)

@@ -34,6 +34,7 @@ from kvnode.storage.keys import (
     HINT_PREFIX,
     RECORD_PREFIX,
     RECORD_TOTALS_KEY,
+    UNSEALED_TOTALS_KEY,
     TimeBucket,
     document_id_of,
     expiry_index_key,
@@ -243,8 +244,8 @@ class ReplicaLife(RuleBasedStateMachine):
     def the_count_is_that_of_the_records(self):
         """The count is written in the same batch as each new record, so a crash can't skew it."""
         values = self.life.disk.values
-        count = int.from_bytes(values.get(RECORD_TOTALS_KEY, b"")[:8], "big")
-        deleted = int.from_bytes(values.get(RECORD_TOTALS_KEY, b"")[8:16], "big")
+        totals = values.get(UNSEALED_TOTALS_KEY) or values.get(RECORD_TOTALS_KEY, b"")
+        count, deleted = int.from_bytes(totals[:8]), int.from_bytes(totals[8:16])
         records = [
             decode(document_id_of(key), value)
             for key, value in values.items()

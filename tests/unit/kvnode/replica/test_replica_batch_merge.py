@@ -20,14 +20,16 @@ from kvnode.replica import records as stored
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.response_types import FetchResult
 from kvnode.storage.keys import (
+    DUE_BUCKET_PREFIX,
     EXPIRY_INDEX_PREFIX,
     MERKLE_LEAF_CHANGES_PREFIX,
     PENDING_ERASURE_PREFIX,
     document_id_of,
     record_key,
 )
+from kvnode.storage.sealing.values import SEALED_PREFIXES, has_content
 from kvnode.topology.formats import NEWEST_FORMAT
-from kvnode.topology.ids import uuid7
+from kvnode.topology.ids import secret_id, uuid7
 from tests.native.building import needs_core
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
@@ -54,6 +56,8 @@ OF_ANN = Create(
     b"x", 10**12, 10**13, bytes(32), attributes=encode_attributes(StoredAttributes(subjects=(ANN,)))
 )
 WITH_SUBJECT = MINTED[0], Record(OF_ANN), None
+ERASURE = Record(tombstone=Tombstone(10**12 + 1, 10**13, True))
+SECRET = secret_id(5, bytes(10))
 DELETION = MINTED[0], Record(tombstone=Tombstone(2, 3)), None
 
 batches = st.lists(
@@ -127,6 +131,7 @@ class Merged:
 @example(told=[[NEW], [DELETION, DELETION]], sender_purged=None)
 @example(told=[[WITH_ATTRIBUTES], [DELETION]], sender_purged=None)
 @example(told=[[NEW], [DELETION]], sender_purged=0)
+@example(told=[WITH_TTL, [DELETION, (MINTED[1], ERASURE, None)]], sender_purged=None)
 @example(told=[WITH_TTL, WITH_TTL, [DELETION]], sender_purged=None)
 @given(told=st.lists(batches | damaged, max_size=3), sender_purged=st.none() | st.integers(0, 1))
 @settings(max_examples=30, deadline=None)
@@ -151,7 +156,7 @@ def test_batch_merge_equals_merging_records_one_by_one(condition, told, sender_p
         if len(dict(pairs)) == len(pairs):
             assert whole.answers == single.answers
         else:
-            ignored = [PENDING_ERASURE_PREFIX]
+            ignored = [PENDING_ERASURE_PREFIX, DUE_BUCKET_PREFIX]
         assert whole.rows(*ignored) == single.rows(*ignored)
 
 
@@ -180,6 +185,43 @@ def test_core_merges_each_kind_of_delete_as_python_does(erased, attributes):
             merge([(KEYED, encode(KEYED, deletion))], None)
             side.loop.run_all()
         assert (whole.answers, whole.rows()) == (single.answers, single.rows())
+
+
+@pytest.mark.parametrize("merge", [Merged.merge_all, Merged.merge_each])
+@pytest.mark.parametrize(
+    ("document_ids", "sealed_by_create", "sealed_by_take"),
+    [([SECRET], b"Tr", b""), ([MINTED[0]], b"Tnrt", b"n"), ([SECRET, MINTED[0]], b"Tnrrt", b"n")],
+    ids=["secret", "document", "both"],
+)
+def test_login_seals_only_what_confirms_a_guess(
+    merge, document_ids, sealed_by_create, sealed_by_take
+):
+    side = Merged(CONDITIONS[0])
+
+    def sealed_by(ids, record):
+        before = dict(side.disk.values)
+        side.answers.clear()
+        merge(side, [(document_id, encode(document_id, record)) for document_id in ids], None)
+        side.loop.run_all()
+        changed = sorted(side.disk.values.items() - before.items())
+        return bytes(
+            row[0][0] for row in changed if row[0][0] in SEALED_PREFIXES and has_content(*row)
+        )
+
+    sealed_by([MINTED[1]], ERASURE)
+    assert sealed_by(document_ids, Record(OF_ANN)) == sealed_by_create
+    assert sealed_by(document_ids, ERASURE) == sealed_by_take
+
+
+@pytest.mark.parametrize("merge", [Merged.merge_all, Merged.merge_each])
+@pytest.mark.parametrize("erased", [False, True])
+def test_only_a_tombstone_with_content_makes_its_bucket_due(merge, erased):
+    side = Merged(CONDITIONS[0])
+    for record in (Record(OF_ANN), Record(tombstone=Tombstone(10**12 + 1, 10**13, erased))):
+        side.answers.clear()
+        merge(side, [(MINTED[0], encode(MINTED[0], record))], None)
+        side.loop.run_all()
+    assert len(side.replica.records.due_buckets.numbers_due(0, 0)) == (not erased)
 
 
 @needs_core

@@ -52,7 +52,7 @@ from kvnode.topology.settings import ClusterSettings, ReplicationSettings
 from kvnode.views import routes
 from kvnode.views.findings import describe_finding
 from kvnode.views.formatting import LARGE_CLUSTER_THRESHOLD, format_count, format_list
-from kvnode.views.pasting import copy_node_file_command
+from kvnode.views.pasting import copy_database_commands, copy_node_file_command
 
 _INSTALL_ADVICE: Final = "Install Stele and its service on each new host (see docs/deploy.md)."
 
@@ -163,7 +163,7 @@ def new(
         {"file": str(file), "host": host.nodes[0].host, "nodes": [node.id for node in host.nodes]}
         for file, host in zip(files, hosts, strict=True)
     ]
-    lines = _describe_new_cluster(directory, files, hosts, None if specs else source)
+    lines = _describe_new_cluster(directory, files, hosts, source, is_moved=bool(specs))
     # Suggested commands must address the new cluster.
     call.var = ClusterDirectory(directory)
     lines += [f"\n{warning}" for warning in _too_few_copies_warnings(settings)]
@@ -197,13 +197,18 @@ def _describe_restore(cluster: ClusterDirectory, has_old_secret: bool) -> str:
 
 
 def _describe_new_cluster(
-    directory: Path, files: Sequence[Path], hosts: Sequence[Host], converted: Path | None
+    directory: Path,
+    files: Sequence[Path],
+    hosts: Sequence[Host],
+    converted: Path | None,
+    *,
+    is_moved: bool,
 ) -> list[Printable]:
     """Describe a new cluster's files, and the commands to run next.
 
     Args:
-        converted: The directory of the local cluster that ``--from`` converted. It is None if no
-            cluster was converted, or if the nodes move to other hosts.
+        converted: The directory of the local cluster that ``--from`` converted, if any.
+        is_moved: Whether the nodes of that cluster move to other hosts.
     """
     pairs = list(zip(files, hosts, strict=True))
     # For a large cluster, show one host as an example. `-o json` lists them all.
@@ -226,6 +231,17 @@ def _describe_new_cluster(
         steps = [
             line for file, host in pairs for line in _deploy_commands(file, host.nodes[0].host)
         ]
+    elif is_moved:
+        instructions = (
+            f"{_INSTALL_ADVICE}\nThen stop the cluster, copy each node's database and file to its "
+            "host, and start the nodes. Without its database, a node would start empty:"
+        )
+        steps = [f"{stele_executable_command()} down --var {quote_path(converted)}"]
+        for file, host in pairs:
+            (node,) = host.nodes
+            database = quote_path(ClusterDirectory(converted).node_directory(node.id))
+            steps += copy_database_commands(database, node.host)
+            steps += _deploy_commands(file, node.host)
     else:
         instructions = "Stop the cluster, then run each node in its own terminal:"
         program, databases = stele_executable_command(), quote_path(converted / "nodes")
@@ -279,7 +295,8 @@ def add(
     if not call.var.is_remote:
         raise UsageError(
             f"cannot add a host, because {call.var.root} is a local cluster. Add a node with "
-            f"`stele layout stage --add {spec.name}`."
+            f"`stele layout stage --add {spec.name}`, or move the cluster to hosts first (see "
+            "docs/add-remove-nodes.md)."
         )
     with call.var.lock_cluster_files():
         file, names = members.add_host(call.cluster, spec, per_host, call.console)

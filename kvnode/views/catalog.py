@@ -366,7 +366,8 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
         "openness": FindingType(
             Severity.WARNING,
             symptom=(
-                "accepts requests without authentication: the cluster file sets insecure = true"
+                "accepts requests without authentication: it runs with insecure = true or "
+                "--insecure"
             ),
             advice=(
                 "allow only trusted machines to reach its ports, or create a secure cluster with "

@@ -92,9 +92,21 @@ def copy_node_file_command(file: str, host: str) -> str:
     """Return the command that installs a node file on a host. A new pod gets the current one."""
     if _POD_DNS_NAME_PATTERN.fullmatch(host):
         return _ssh_or_kubectl_command("restart", host)
-    target = shlex.quote(f"root@[{host}]" if ":" in host else f"root@{host}")
     source = shlex.quote(f"./{file}" if file.startswith("-") else file)
-    return f"scp {source} {target}:{DEFAULT_NODE_FILE_PATH}"
+    return f"scp {source} {_scp_target(host)}:{DEFAULT_NODE_FILE_PATH}"
+
+
+def copy_database_commands(quoted_directory: str, host: str) -> list[str]:
+    """Return the commands that install a stopped node's directory on its host."""
+    return [
+        f"{ssh_command(host)} mkdir -p /var/lib/stele",
+        f"scp -rp {quoted_directory} {_scp_target(host)}:/var/lib/stele/",
+        f"{ssh_command(host)} chown -R stele: /var/lib/stele",
+    ]
+
+
+def _scp_target(host: str) -> str:
+    return shlex.quote(f"root@[{host}]" if ":" in host else f"root@{host}")
 
 
 def ssh_command(host: str) -> str:

@@ -21,7 +21,7 @@ def follow_tutorial(directory, source):
     page = (README.parent / "docs/tutorial.md").read_text("utf-8")
     block = re.search(r"Without a checkout.*?\n\n((?: {4}[^\n]*\n)+)", page, re.DOTALL)
     create, activate, install, start = (line.strip() for line in block[1].splitlines())
-    _bash(directory, [create, activate, install.replace("SOURCE", shlex.quote(str(source)))])
+    bash(directory, [create, activate, install.replace("SOURCE", shlex.quote(str(source)))])
 
     (directory / "patient.toml").write_text(_PATIENT)
     examples = examples_of(page)
@@ -29,7 +29,7 @@ def follow_tutorial(directory, source):
     for example in examples:
         lines += [f"echo '{_SEPARATOR}'", example.code]
     # Bash would replace itself with its last command, which would then have to reap the nodes.
-    started, *outputs = _bash(directory, [*lines, "true"], ISOLATED).split(_SEPARATOR)
+    started, *outputs = bash(directory, [*lines, "true"], ISOLATED).split(_SEPARATOR)
     assert any(example.output for example in examples)
     for example, printed in zip(examples, outputs, strict=True):
         if example.output is not None:
@@ -37,7 +37,7 @@ def follow_tutorial(directory, source):
     return "".join([started, *outputs])
 
 
-def _bash(directory, lines, prefix=()):
+def bash(directory, lines, prefix=()):
     """Run commands in a shell that cannot find this environment's programs or modules."""
     environment = {
         name: value

@@ -71,7 +71,8 @@ from kvnode.storage.recovery.replacement import (
     truncate_torn_writes,
 )
 from kvnode.storage.recovery.unreadable import open_when_readable
-from kvnode.storage.sealing.page_files import MISMATCH_MARKER_NAME
+from kvnode.storage.sealing.node_keys import NO_NODE_KEYS, NodeKeys
+from kvnode.storage.sealing.page_files import MISMATCH_MARKER_NAME, require_node_keys
 from kvnode.topology.formats import OLDEST_SERVED_FORMAT
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import NodeSettings, StorageSettings
@@ -110,6 +111,8 @@ def _open_storage_engine(
     log: Log,
     write_buffer_bytes: int = WRITE_BUFFER_BYTES,
     bad_pages: frozenset[int] = frozenset(),
+    *,
+    node_keys: NodeKeys = NO_NODE_KEYS,
 ) -> LevelDBEngine:
     """Open the node's database, or replace it with an empty one if it is corrupt.
 
@@ -164,8 +167,10 @@ def _open_storage_engine(
             write_buffer_bytes=write_buffer_bytes,
             bad_pages=bad_pages,
             now_s=SystemClock().monotonic_with_suspend_s,
+            node_keys=node_keys,
         )
 
+    require_node_keys(directory, node_keys)
     _check_sstables_after_crash(directory, log)
     try:
         return recover_and_open()
@@ -309,7 +314,8 @@ async def _open_served_database(
         await _require_served_format(process, own, listen, found)
     identity = DatabaseIdentity.new(settings, own.id)
     arguments = directory, identity, settings.storage, disk, log, process.write_buffer_bytes
-    engine = await open_when_readable(partial(_open_storage_engine, *arguments), log)
+    open_engine = partial(_open_storage_engine, *arguments, node_keys=NodeKeys(process.secret))
+    engine = await open_when_readable(open_engine, log)
     try:
         stored = decode_identity(engine.get(IDENTITY_KEY))
         if stored.format_version < OLDEST_SERVED_FORMAT:

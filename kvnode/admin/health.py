@@ -467,9 +467,7 @@ def _stray_file_findings(node: Node) -> Iterator[Finding]:
 def _sealing_findings(node: Node) -> Iterator[Finding]:
     """Report the rows that are not sealed yet, and the rewrite of the tables that held them."""
     own, status = node.own_settings.id, node.background.sealing.status()
-    if status.unsealed_row_count:
-        yield make_finding("unsealed", own, count=status.unsealed_row_count)
-    elif status.progress is not None:
+    if status.progress is not None:
         values = FindingValues(progress=status.progress)
         if node.replica.disk_low:
             values["kind"] = "paused"

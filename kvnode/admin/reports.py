@@ -117,6 +117,7 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
             else None
         ),
         capacity=node.capacity.usage_report(),
+        node_keys=node.background.wrapping.status(),
         certificates=(
             node.certificates.warnings(node.clock.wall_ms() / 1000) if node.certificates else []
         ),

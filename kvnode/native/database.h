@@ -48,6 +48,7 @@ class Database : public std::enable_shared_from_this<Database> {
   std::unique_ptr<leveldb::DB> leveldb;
   // The engine owns these descriptors, and keeps them open for as long as it reads the database.
   KeyFiles key_files{-1, -1};
+  NodeKeys node_keys;
 
  private:
   leveldb::Status GetUncachedRecord(const std::string& key, std::string* record);

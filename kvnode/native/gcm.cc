@@ -4,6 +4,7 @@
 #include <openssl/err.h>
 #include <openssl/evp.h>
 
+#include <algorithm>
 #include <climits>
 #include <memory>
 #include <stdexcept>
@@ -25,12 +26,12 @@ void Require(bool succeeded) {
   if (succeeded) return;
   // Python's ssl module may share this thread's queue of errors.
   ERR_clear_error();
-  throw std::runtime_error("OpenSSL failed to run AES-GCM");
+  throw std::runtime_error("OpenSSL failed to run AES");
 }
 
 // The library context is private, so no configuration file and no other user of OpenSSL in this
-// process can change the cipher. Neither is ever freed, because threads may outlive `main`.
-const EVP_CIPHER* FetchCipher() {
+// process can change a cipher. Neither is ever freed, because threads may outlive `main`.
+OSSL_LIB_CTX* NewLibrary() {
 #ifndef STELE_SHARED_OPENSSL
   // The system's configuration may name modules that were built for another copy of the library.
   // A shared copy is also Python's, which needs that configuration.
@@ -38,7 +39,12 @@ const EVP_CIPHER* FetchCipher() {
 #endif
   OSSL_LIB_CTX* const library = OSSL_LIB_CTX_new();
   Require(library != nullptr);
-  const EVP_CIPHER* const cipher = EVP_CIPHER_fetch(library, "AES-128-GCM", nullptr);
+  return library;
+}
+
+const EVP_CIPHER* FetchCipher(const char* name) {
+  static OSSL_LIB_CTX* const library = NewLibrary();
+  const EVP_CIPHER* const cipher = EVP_CIPHER_fetch(library, name, nullptr);
   Require(cipher != nullptr);
   return cipher;
 }
@@ -47,7 +53,7 @@ const EVP_CIPHER* FetchCipher() {
 EVP_CIPHER_CTX* ContextOfThread() {
   using Context = std::unique_ptr<EVP_CIPHER_CTX, decltype(&EVP_CIPHER_CTX_free)>;
   thread_local const Context context = [] {
-    static const EVP_CIPHER* const cipher = FetchCipher();
+    static const EVP_CIPHER* const cipher = FetchCipher("AES-128-GCM");
     Context created(EVP_CIPHER_CTX_new(), EVP_CIPHER_CTX_free);
     Require(created != nullptr &&
             EVP_CipherInit_ex2(created.get(), cipher, nullptr, nullptr, 1, nullptr) == 1);
@@ -112,14 +118,37 @@ bool Decrypt(const Secret& secret, const Slice& associated, const Slice& encrypt
   return gcm.HasTag(BytesOf(encrypted.data() + ciphertext.size()));
 }
 
+Unwrapper::Unwrapper(const char* wrapping_key) : context_(nullptr, EVP_CIPHER_CTX_free) {
+  if (std::count(wrapping_key, wrapping_key + kKeyBytes, 0) == kKeyBytes) return;
+  static const EVP_CIPHER* const cipher = FetchCipher("AES-256-ECB");
+  context_.reset(EVP_CIPHER_CTX_new());
+  Require(context_ != nullptr && EVP_CipherInit_ex2(context_.get(), cipher, BytesOf(wrapping_key),
+                                                    nullptr, 1, nullptr) == 1);
+}
+
+Secret Unwrapper::Unwrap(const Secret& slot) const {
+  if (context_ == nullptr) return slot;
+  // OpenSSL asks for the space of one more block, although it encrypts a complete block at once.
+  Byte block[2 * sizeof(Secret)];
+  int size;
+  Require(EVP_CipherUpdate(context_.get(), block, &size, BytesOf(slot.data()), sizeof slot) == 1 &&
+          size == sizeof slot);
+  Secret secret;
+  std::copy_n(block, secret.size(), secret.begin());
+  return secret;
+}
+
 bool CipherPassesSelfTest() try {
-  // The tag depends on the whole ciphertext. It was computed with Python's `cryptography`.
+  // The tag depends on the whole ciphertext. Both were computed with Python's `cryptography`.
   const Slice tag("\x12\x8a\x04\x2c\x1b\x99\x38\xc7\xae\xb2\xd3\x13\x8c\x8e\x00\xd4", kTagBytes);
+  const Slice block("\xa4\x84\x50\xb4\x2c\x6f\xaf\x09\xc0\xa6\x58\x35\x0a\xc3\xf1\xef", 16);
   const Secret secret{'s', 'e', 'c', 'r', 'e', 't'};
   const std::string plaintext(1001, 'x');
   std::string encrypted(plaintext.size() + kTagBytes, 0), decrypted(plaintext.size(), 0);
   Encrypt(secret, "row", plaintext, encrypted.data());
-  return Slice(&encrypted[plaintext.size()], kTagBytes) == tag &&
+  const Secret unwrapped = Unwrapper(plaintext.data()).Unwrap(secret);
+  return Slice(unwrapped.data(), unwrapped.size()) == block &&
+         Slice(&encrypted[plaintext.size()], kTagBytes) == tag &&
          !Decrypt(secret, "other row", encrypted, decrypted.data()) &&
          Decrypt(secret, "row", encrypted, decrypted.data()) && decrypted == plaintext;
 } catch (const std::exception&) {

@@ -1,12 +1,15 @@
 // AES-128-GCM from OpenSSL, for keys that encrypt only one message. The nonce is 12 zero bytes.
+// Also the single block of AES-256 that unwraps such a key.
 
 #ifndef STELE_NATIVE_GCM_H_
 #define STELE_NATIVE_GCM_H_
 
 #include <leveldb/slice.h>
+#include <openssl/types.h>
 
 #include <array>
 #include <cstddef>
+#include <memory>
 
 namespace stele {
 
@@ -22,7 +25,20 @@ void Encrypt(const Secret& secret, const leveldb::Slice& associated,
 bool Decrypt(const Secret& secret, const leveldb::Slice& associated,
              const leveldb::Slice& encrypted, char* to);
 
-// Returns whether both functions give a known result. A wrong one would lose every document.
+// Turns a slot of the key files into its sealing key. Only one thread at a time may call it.
+class Unwrapper {
+ public:
+  static constexpr size_t kKeyBytes = 32;
+
+  // A key of zeros stands for a page that is not wrapped. Both methods throw if OpenSSL fails.
+  explicit Unwrapper(const char* wrapping_key);
+  Secret Unwrap(const Secret& slot) const;
+
+ private:
+  std::unique_ptr<EVP_CIPHER_CTX, void (*)(EVP_CIPHER_CTX*)> context_;
+};
+
+// Returns whether each cipher gives a known result. A wrong one would lose every document.
 bool CipherPassesSelfTest();
 
 }  // namespace stele

@@ -31,7 +31,25 @@ bool IsSealed(const Slice& stored) {
   return stored.size() >= kSealingBytes && stored.starts_with({kMagic.data(), kMagic.size()});
 }
 
-bool Unseal(const KeyFiles& files, const Slice& key, const Slice& sealed, std::string* plaintext) {
+void NodeKeys::Replace(Slice wrapping_keys) {
+  std::vector<Unwrapper> unwrappers;
+  while (wrapping_keys.size() >= Unwrapper::kKeyBytes) {
+    unwrappers.emplace_back(wrapping_keys.data());
+    wrapping_keys.remove_prefix(Unwrapper::kKeyBytes);
+  }
+  const std::lock_guard<std::mutex> lock(mutex_);
+  unwrappers_.swap(unwrappers);
+}
+
+bool NodeKeys::Unwrap(size_t index, const Secret& slot, Secret* secret) {
+  const std::lock_guard<std::mutex> lock(mutex_);
+  if (index >= unwrappers_.size()) return false;
+  *secret = unwrappers_[index].Unwrap(slot);
+  return true;
+}
+
+bool Unseal(const KeyFiles& files, NodeKeys* node_keys, const Slice& key, const Slice& sealed,
+            std::string* plaintext) {
   if (!IsSealed(sealed)) return false;
   const uint64_t slot = NumberAt<uint32_t>(sealed.data() + kMagic.size());
   const uint64_t offset = slot / kKeysPerPage * kPageBytes + slot % kKeysPerPage * sizeof(Secret);
@@ -39,10 +57,16 @@ bool Unseal(const KeyFiles& files, const Slice& key, const Slice& sealed, std::s
   const Slice encrypted(sealed.data() + kHeadBytes, sealed.size() - kHeadBytes);
   plaintext->resize(sealed.size() - kSealingBytes);
   return std::any_of(files.begin(), files.end(), [&](int descriptor) {
-    Secret secret;
-    return pread(descriptor, secret.data(), sizeof secret, static_cast<off_t>(offset)) ==
-               sizeof secret &&
-           Decrypt(secret, associated, encrypted, plaintext->data());
+    Secret stored, secret;
+    if (pread(descriptor, stored.data(), sizeof stored, static_cast<off_t>(offset)) !=
+        sizeof stored) {
+      return false;
+    }
+    // Reading the page's trailer would cost every read a second system call.
+    for (size_t index = 0; node_keys->Unwrap(index, stored, &secret); index++) {
+      if (Decrypt(secret, associated, encrypted, plaintext->data())) return true;
+    }
+    return false;
   });
 }
 

@@ -49,6 +49,7 @@ from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.probation import ProbationReview
 from kvnode.services.repair.scrub import Scrub
 from kvnode.services.repair.sealing import SealingCheck
+from kvnode.services.repair.wrapping import Wrapping
 from kvnode.services.service import Service
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import ClusterSettings
@@ -115,6 +116,7 @@ class BackgroundServices(ServiceBase):
         )
         self.scrub = Scrub(context)
         self.sealing = SealingCheck(context, self.local_erasure.rewriter.start)
+        self.wrapping = Wrapping(context)
         self.probation_review = ProbationReview(context, self.ledger)
         self.catch_up = CatchUp(context, self.ledger, unreachable_peers)
         # Cross-region replication.
@@ -219,7 +221,7 @@ class BackgroundServices(ServiceBase):
             self.departure,
             OldDigestEraser(self._context),
         ]
-        return [*local, *(cross_region if self.shipping_by_region else ()), *erasing]
+        return [*local, *(cross_region if self.shipping_by_region else ()), *erasing, self.wrapping]
 
 
 def background_rates(settings: ClusterSettings) -> dict[str, int]:

@@ -78,6 +78,8 @@ SUBJECT_TRIE_PREFIX: Final = b"T"
 INCOMPLETE_SUBJECT_PREFIX: Final = b"U"
 #: The state of the key files, and the keys to destroy (``kvnode.storage.sealing.key_ring``).
 KEY_RING_PREFIX: Final = b"K"
+#: Where that state is once all pages are wrapped.
+WRAPPED_KEY_RING_KEY: Final = b"Kw"
 #: The progress of sealing old rows (``kvnode.services.repair.sealing``).
 SEALING_PROGRESS_KEY: Final = b"J"
 ERASURE_ORDER_PREFIX: Final = b"O"

@@ -20,7 +20,7 @@ import concurrent.futures
 import ctypes
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -54,15 +54,23 @@ from kvnode.storage.disk import sync_directory
 from kvnode.storage.mounts import MediumRisk, inspect_mount
 from kvnode.storage.notes import DiskFullNote, read_disk_full_notes, write_disk_full_note
 from kvnode.storage.places import (
+    is_old_database,
     name_remaining,
     places_outside_database,
+    still_exists,
     unjudged_system_directories,
 )
 from kvnode.storage.recovery.logcheck import Table
 from kvnode.storage.recovery.replacement import truncate_torn_writes
 from kvnode.storage.recovery.unreadable import UnreadableTables
 from kvnode.storage.sealing.engine import SealingEngine
-from kvnode.storage.sealing.page_files import DiskPageFile, has_key_files, open_key_files
+from kvnode.storage.sealing.node_keys import NO_NODE_KEYS, NodeKey, NodeKeys
+from kvnode.storage.sealing.page_files import (
+    DiskPageFile,
+    has_key_files,
+    key_ids_in,
+    open_key_files,
+)
 from kvnode.storage.strays import StrayFinder
 from kvnode.storage.tables import (
     file_numbers,
@@ -111,6 +119,7 @@ class LevelDBEngine(SealingEngine):
         bad_pages: See ``KeyFile.load``.
 
     Raises:
+        NodeKeyMissing: LevelDB has been opened by then, so call ``require_node_keys`` first.
         DatabaseCorrupt, CannotStart: See ``kvnode.storage.database.open_database``. The same
             errors report key files that do not belong to the database, or cannot be read.
     """
@@ -128,8 +137,9 @@ class LevelDBEngine(SealingEngine):
         only_to_read: bool = False,
         bad_pages: frozenset[int] = frozenset(),
         now_s: Callable[[], float] | None = None,
+        node_keys: NodeKeys = NO_NODE_KEYS,
     ) -> None:
-        super().__init__(loop, failed, now_s or SystemClock().monotonic_with_suspend_s)
+        super().__init__(loop, failed, now_s or SystemClock().monotonic_with_suspend_s, node_keys)
         self._unreadable_tables = UnreadableTables(self.run_in_background)
         self._directory = directory
         self._write_buffer_bytes = write_buffer_bytes
@@ -146,6 +156,9 @@ class LevelDBEngine(SealingEngine):
         ] = {}
         self._is_closing = False
         self._key_files: list[DiskPageFile] = []
+        self._shared_node_keys: Sequence[NodeKey] = node_keys.in_order(wraps=False)
+        #: The result of ``keys_of_old_databases``. Those databases never change.
+        self._keys_of_old_databases: dict[Path, set[int] | None] = {}
         try:
             self._open_database(read_only=False)
         except CannotStart as error:
@@ -196,6 +209,12 @@ class LevelDBEngine(SealingEngine):
         """Let the native core open sealed rows. The files stay open until the engine is closed."""
         if leveldb is core and self._key_files:
             self._database.use_key_files(*(file.descriptor for file in self._key_files))
+            wrapping_keys = (key.wrapping_key for key in self._shared_node_keys)
+            self._database.use_node_keys(b"".join(wrapping_keys))
+
+    def _share_node_keys(self, keys: Sequence[NodeKey]) -> None:
+        self._shared_node_keys = keys
+        self._share_key_files()
 
     def _open_writable(self) -> leveldb.DB:
         return open_database(self._directory, write_buffer_bytes=self._write_buffer_bytes)
@@ -461,6 +480,20 @@ class LevelDBEngine(SealingEngine):
             raise OSError(f"cannot search {self._directory} for old databases: {self._places}")
         return name_remaining(self._places)
 
+    async def keys_of_old_databases(self) -> dict[str, set[int] | None]:
+        if isinstance(self._places, OSError):
+            self._places = await self.run_key_file_io(partial(_places_or_error, self._directory))
+        if isinstance(self._places, OSError):
+            return {str(self._directory): None}
+        known = self._keys_of_old_databases
+        places = [
+            path for path in self._places if is_old_database(str(path)) and still_exists(path)
+        ]
+        for place in places:
+            if place not in known:
+                known[place] = await self.run_key_file_io(partial(key_ids_in, place))
+        return {name: known[place] for place in places for name in name_remaining([place])}
+
     def medium_risks(self) -> list[MediumRisk]:
         if self._loop.time() >= self._medium_checked_at_s + _MEDIUM_CHECK_INTERVAL_S:
             self._medium_checked_at_s = self._loop.time()
@@ -546,7 +579,8 @@ class LevelDBEngine(SealingEngine):
                 self._set_out_of_space(False)
             super().on_commit_finished(error)
             return
-        self._is_writable = False
+        # A batch that lacks keys has not reached LevelDB.
+        self._is_writable &= not self.stored_batch_in_flight
         if self._has_retried_on_full_disk:
             self._wait_for_space(error)
         else:
@@ -599,10 +633,12 @@ class LevelDBEngine(SealingEngine):
         """Reopen the database and retry the batch in flight, or keep waiting for space."""
         if self.has_failed:
             return
+        if self._space_check_timer is not None:
+            self._space_check_timer.cancel()
         try:
             if not self.out_of_space:
                 self._release_space()
-            if has_space_to_open(self._directory):
+            if not self._is_writable and has_space_to_open(self._directory):
                 self._close_database()
                 # The page cache is intact, so only the last batch can be torn.
                 truncate_torn_writes(self._directory, synced=True)
@@ -612,10 +648,13 @@ class LevelDBEngine(SealingEngine):
             return
         if not self._is_writable:
             self._wait_for_space(error)
-        elif self.stored_batch_in_flight:
+        elif self.batch_in_flight:
             # The time spent waiting for space must not count as disk latency.
             self._commit_started_s = self._loop.time()
-            self._start_writing_stored(self.stored_batch_in_flight)
+            if self.stored_batch_in_flight:
+                self._start_writing_stored(self.stored_batch_in_flight)
+            else:
+                self._start_writing_batch()
         else:
             self._set_out_of_space(False)
 
@@ -626,6 +665,8 @@ class LevelDBEngine(SealingEngine):
             super().on_commit_finished(ClosedWhileDiskFull())
         else:
             self._set_out_of_space(True)
+            if self._space_check_timer is not None:
+                self._space_check_timer.cancel()
             self._space_check_timer = self._loop.call_later(
                 SPACE_CHECK_INTERVAL_S, self._reopen_after_disk_full, error
             )

@@ -585,8 +585,8 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice="free up space; the node then seals them by itself",
             cause=(
-                "The key files could not grow. Such rows can be erased too, but only by rewriting "
-                "the files that hold them."
+                "The key files of a node of release 0.5 could not grow. Such rows can be erased "
+                "too, but only by rewriting the files that hold them."
             ),
             degrades_cluster=False,
         ),

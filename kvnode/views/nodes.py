@@ -14,6 +14,7 @@ from msgspec import UNSET, UnsetType
 from kvnode.views.expiry import CertificateWarning
 from kvnode.views.findings import Finding
 from kvnode.views.layout import LayoutView
+from kvnode.views.node_keys import NodeKeysView
 from kvnode.views.rates import Traffic
 from kvnode.views.traces import TraceView
 
@@ -231,6 +232,8 @@ class NodeStatus(msgspec.Struct):
     disconnected_s_by_peer: dict[str, float] | UnsetType = msgspec.field(
         default=UNSET, name="apart"
     )
+    #: The keys that wrap the node's key files. Releases before 0.6 omit them.
+    node_keys: NodeKeysView | UnsetType = UNSET
 
 
 class HintedHandoffView(msgspec.Struct):

@@ -90,7 +90,10 @@ STATE = {
         "FILE_IDENTITY_KEY OWN_INCARNATION_PREFIX PENDING_ERASURE_PREFIX",
         "These describe the lost disks. With them, every new disk would look rolled back.",
     ),
-    **rows("KEY_RING_PREFIX SEALING_PROGRESS_KEY", "Each node seals its rows with its own keys."),
+    **rows(
+        "KEY_RING_PREFIX WRAPPED_KEY_RING_KEY SEALING_PROGRESS_KEY",
+        "Each node seals its rows with its own keys.",
+    ),
     **rows("CLOCK_CHECKPOINT_KEY CLOCK_JUMPED_KEY", "The outage would look like a clock jump."),
 }
 

@@ -313,28 +313,29 @@ async def test_keys_are_destroyed_on_a_full_disk(disk):
 
 
 @pytest.mark.usefixtures("library")
-async def test_rows_that_get_no_key_on_a_full_disk_are_kept_and_later_erased_by_a_rewrite(disk):
+@pytest.mark.parametrize("has_ballast", [True, False])
+async def test_batch_that_gets_no_keys_waits_for_space_and_is_never_unsealed(disk, has_ballast):
     create_database(directory := disk / "a1", {})
-    rows, writer = secrets(range(2000)), Writer(directory, disk / "ballast", waits=True)
+    (disk / "ballast").write_bytes(bytes(4 * MIB * has_ballast))
+    writer = Writer(directory, disk / "ballast", waits=True)
     engine, unprotected = writer.engine, []
+    rows = secrets(range(2 * engine.reserved_slot_count))
     engine.on_unprotected_drop = unprotected.append
     engine.start_sealing()
     await engine.wait_until_durable()
     fill(disk / "others")
     engine.put_all(rows)
     async with asyncio.timeout(PATIENCE_S):
-        checked = asyncio.Event()
-        engine.on_check_needed = checked.set
-        await checked.wait()
-        (disk / "others").unlink()
+        if not has_ballast:
+            await writer._ran_out
+            assert engine.is_short_of_keys
+            assert readable(directory) == set()
+            (disk / "others").unlink()
         await engine.wait_until_durable()
-    assert {key: engine.get(key) for key in rows} == rows
+    assert (engine.out_of_space, engine.is_short_of_keys) == (False, False)
     assert readable(directory) == {*rows.values()}
     for key in rows:
         engine.delete(key)
     await engine.destroy_dropped_keys()
-    assert 0 < len(unprotected) == engine.unsealed_write_count < len(rows)
-    assert readable(directory) == {rows[key] for key in unprotected}
-    await engine.erase_deleted_from_disk(b"h", b"i")
-    assert readable(directory) == set()
+    assert (unprotected, readable(directory)) == ([], set())
     await engine.close()

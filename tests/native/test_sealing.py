@@ -22,8 +22,9 @@ from kvnode.storage.keys import record_key
 from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.sealing import values
 from kvnode.storage.sealing.engine import SealingEngine
-from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, PAGE_BYTES, KeyFile, KeyFileVersion
+from kvnode.storage.sealing.key_file import KeyFile, KeyFileVersion
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES, open_key_files
+from kvnode.storage.sealing.pages import KEYS_PER_PAGE, PAGE_BYTES
 from kvnode.storage.sealing.values import (
     KEY_BYTES,
     reference_in,

@@ -18,7 +18,7 @@ from kvnode.replica.hints import decode_hint
 from kvnode.replica.outbox import ENTRY_ROW
 from kvnode.replica.quarantine import decode_quarantine_row
 from kvnode.storage import keys
-from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, PAGE_BYTES
+from kvnode.storage.sealing.pages import KEYS_PER_PAGE, PAGE_BYTES
 from kvnode.storage.sealing.values import KEY_BYTES, slot_of
 from tests.simulation.atlas import readable
 from tests.simulation.checker.checks import Violation
@@ -26,7 +26,6 @@ from tests.simulation.clients import PATIENCE_S, TIMEOUT_S
 
 #: The name under which ``SimCluster.met`` counts the databases that rule 3 lets nodes set aside.
 PUT_ASIDE = "database set aside for its key files"
-_UNSEALED = "rows written without keys on a full disk"
 KINDS = (
     "page in one copy",
     "page in one copy, stopped",
@@ -43,7 +42,6 @@ COUNTED_KEY_FAULTS = (
     *dict.fromkeys(f"key files: {kind.partition(', ')[0]}" for kind in KINDS),
     *(f"key of a row {prefix} lost" for prefix in "rhtT"),
     PUT_ASIDE,
-    _UNSEALED,
 )
 _SETTLED_S = TIMEOUT_S + PATIENCE_S
 _CRASHES_WHILE_FULL = 2
@@ -92,7 +90,6 @@ class KeyFaults:
             await asyncio.sleep(self._chance.uniform(*_FULL_S))
             machine.disk.key_files.is_full = machine.space.is_low_on_space = False
             cluster.note(f"the disk of {name} has room")
-            cluster.met[_UNSEALED] += bool(machine.engine.unsealed_write_count)
 
     def _bring_up(self, machine):
         del self._cluster.in_repair[machine.name]

@@ -33,6 +33,7 @@ from kvnode.security.identity import CERTIFICATE_BACKDATING_S, CertificateSubjec
 from kvnode.storage.identity import DatabaseIdentity, ReplacedDatabaseMarker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY, record_key
 from kvnode.storage.recovery.unreadable import open_when_readable
+from kvnode.storage.sealing.node_keys import NodeKeys
 from kvnode.topology.ids import NodeId
 from tests.simulation.disk import SimDisk, SimSpace
 from tests.simulation.ports import SimClock, SimEntropy
@@ -309,6 +310,7 @@ class NodeMachine(Machine):
             key_latency_s=self._key_latency_s,
             now_s=self.clock.monotonic_with_suspend_s,
             bad_pages=bad_pages,
+            node_keys=NodeKeys(SECRET),
         )
 
     def _latency_s(self):

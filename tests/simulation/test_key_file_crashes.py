@@ -3,7 +3,8 @@
 from functools import partial
 from random import Random
 
-from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, PAGE_BYTES, KeyFile, KeyFileVersion
+from kvnode.storage.sealing.key_file import KeyFile, KeyFileVersion
+from kvnode.storage.sealing.pages import KEYS_PER_PAGE, PAGE_BYTES
 from tests.support.key_files import MemoryKeyFiles
 
 

@@ -12,7 +12,7 @@ from kvnode.model.codec import encode
 from kvnode.model.record import Record
 from kvnode.storage.keys import key_vote_key, record_key
 from kvnode.storage.read_errors import BAD_SECTOR_AFTER_S
-from kvnode.storage.sealing.key_file import KEYS_PER_PAGE
+from kvnode.storage.sealing.pages import KEYS_PER_PAGE
 from kvnode.storage.sealing.values import slot_of
 from kvnode.topology.settings import AntiEntropySettings, GossipSettings, LifecycleSettings
 from tests.simulation.cluster import settings_of

@@ -2,7 +2,8 @@
 
 import errno
 
-from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, PAGE_BYTES
+from kvnode.storage.sealing.node_keys import NOT_WRAPPED
+from kvnode.storage.sealing.pages import KEYS_PER_PAGE, PAGE_BYTES, SLOTS, decode_trailer
 from kvnode.storage.sealing.values import KEY_BYTES, reference_to, slot_of
 
 _SECTOR_BYTES = 512
@@ -66,7 +67,11 @@ class MemoryPageFile:
         offset, at = number * PAGE_BYTES, index * KEY_BYTES
         cached = bytes(self.content[offset + at : offset + at + KEY_BYTES])
         on_disk = self.unsynced[offset][at : at + KEY_BYTES] if offset in self.unsynced else cached
-        matches = [reference_to(slot, secret) == reference for secret in {cached, on_disk}]
+        keys = self._files.node_keys.values()
+        matches = [
+            any(reference_to(slot, key.unwrap(stored)) == reference for key in reversed(keys))
+            for stored in {cached, on_disk}
+        ]
         return all(matches) if durably else any(matches)
 
 
@@ -79,7 +84,19 @@ class MemoryKeyFiles:
         self.is_full = False
         #: Called with a page's number and its old and new bytes, before it is written.
         self.on_overwrite = lambda number, before, after: None
+        #: By id, every node key that an engine has had, so that no check passes for lack of one.
+        self.node_keys = {NOT_WRAPPED.id: NOT_WRAPPED}
         self._steps_left = None
+
+    def unwrap(self, page):
+        """Return the sealing keys of a valid page, joined."""
+        return self.node_keys[decode_trailer(page).key_id].unwrap(page[: SLOTS.size])
+
+    def readings_of(self, page):
+        """Return all that ``unwrap`` could mean for a page, which may be invalid."""
+        if decode_trailer(page):
+            return [self.unwrap(page)]
+        return [key.unwrap(page[: SLOTS.size]) for key in self.node_keys.values()]
 
     def step(self):
         if self._steps_left == 0:

@@ -12,6 +12,7 @@ opened. So a search for a secret fails for as long as its key exists.
 
 from bisect import bisect_left, insort
 from collections import deque
+from errno import ENOSPC
 from itertools import islice
 from math import inf
 from random import Random
@@ -20,7 +21,9 @@ from kvnode.errors import CorruptBlock, ReadFailed
 from kvnode.runtime.ports import CorruptionTolerantScanResult
 from kvnode.storage.keys import KEY_RING_PREFIX, SEALING_PROGRESS_KEY
 from kvnode.storage.sealing.engine import SealingEngine
-from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, PAGE_BYTES
+from kvnode.storage.sealing.key_ring import FULL_DISK_RETRY_INTERVAL_S
+from kvnode.storage.sealing.node_keys import NO_NODE_KEYS
+from kvnode.storage.sealing.pages import KEYS_PER_PAGE, PAGE_BYTES
 from kvnode.storage.sealing.values import (
     KEY_BYTES,
     SEALED_PREFIXES,
@@ -42,6 +45,7 @@ class DiskImage(dict):
     sealed: dict
     ring_rows: dict
     key_files: tuple
+    node_keys: dict
 
 
 class MemoryDisk:
@@ -126,11 +130,14 @@ class MemoryDisk:
         return is_damaged or any(f.has_key(reference, durably=True) for f in self.key_files.copies)
 
     def _check_no_live_key_is_destroyed(self, number, before, after):
-        for index, at in enumerate(range(0, KEYS_PER_PAGE * KEY_BYTES, KEY_BYTES)):
-            if (secret := before[at : at + KEY_BYTES]) != after[at : at + KEY_BYTES]:
-                key = self._rows_by_key.get(reference_to(number * KEYS_PER_PAGE + index, secret))
-                is_live = key is not None and self.key_of(key) is not None
-                assert not is_live, f"I49: the key of the live row {key!r} is destroyed"
+        old_pages, new_page = self.key_files.readings_of(before), self.key_files.unwrap(after)
+        for old_page in old_pages:
+            for index, at in enumerate(range(0, KEYS_PER_PAGE * KEY_BYTES, KEY_BYTES)):
+                if (secret := old_page[at : at + KEY_BYTES]) != new_page[at : at + KEY_BYTES]:
+                    reference = reference_to(number * KEYS_PER_PAGE + index, secret)
+                    key = self._rows_by_key.get(reference)
+                    is_live = key is not None and self.key_of(key) is not None
+                    assert not is_live, f"I49: the key of the live row {key!r} is destroyed"
 
     def rows_without_key(self):
         """Return the rows that can no longer be opened."""
@@ -175,7 +182,7 @@ class MemoryDisk:
         """Return a copy of the disk, for ``replace``."""
         image = DiskImage(self.values)
         image.sealed, image.ring_rows = dict(self.sealed), dict(self.ring_rows)
-        image.key_files = self.key_files.image()
+        image.key_files, image.node_keys = self.key_files.image(), self.key_files.node_keys
         return image
 
     def __deepcopy__(self, _):
@@ -194,6 +201,7 @@ class MemoryDisk:
         self.sealed = dict(values.sealed) if is_image else {}
         self.ring_rows = dict(values.ring_rows) if is_image else {}
         self.key_files.restore(values.key_files if is_image else (b"", b""))
+        self.key_files.node_keys |= values.node_keys if is_image else {}
         self.key_file_work = None
         self._rows_by_key = {reference_in(row[1]): key for key, row in self.sealed.items()}
         self._old_values_by_key.clear()
@@ -245,6 +253,9 @@ class MemoryEngine(SealingEngine):
         key_latency_s: Returns how long a piece of work on the key files takes.
     """
 
+    #: Faults that strike a random page should mostly strike one that is in use.
+    reserved_slot_count = KEYS_PER_PAGE
+
     def __init__(
         self,
         disk,
@@ -256,9 +267,11 @@ class MemoryEngine(SealingEngine):
         key_latency_s=None,
         now_s=None,
         bad_pages=frozenset(),
+        node_keys=NO_NODE_KEYS,
     ):
-        super().__init__(loop, failed, now_s or loop.time)
+        super().__init__(loop, failed, now_s or loop.time, node_keys)
         self._disk = disk
+        self._share_node_keys(node_keys.all)
         self._commit_latency_s = commit_latency_s
         self._key_file_queue = KeyFileQueue(self, disk, loop, key_latency_s or commit_latency_s)
         disk.engine = self
@@ -324,6 +337,18 @@ class MemoryEngine(SealingEngine):
             self.on_commit_finished(error)
         else:
             self.on_commit_finished(None)
+
+    def on_commit_finished(self, error):
+        """Let a batch that lacks keys wait for space, as ``LevelDBEngine`` does."""
+        lacks_keys = getattr(error, "errno", None) == ENOSPC and not self.stored_batch_in_flight
+        self.out_of_space = lacks_keys
+        if lacks_keys:
+            self._loop.call_later(FULL_DISK_RETRY_INTERVAL_S, self._start_writing_batch)
+        else:
+            super().on_commit_finished(error)
+
+    def _share_node_keys(self, keys):
+        self._disk.key_files.node_keys |= {key.id: key for key in keys}
 
     def _has_key_files(self):
         return any(self._disk.key_files.image())

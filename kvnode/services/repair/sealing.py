@@ -59,8 +59,6 @@ class SealingStatus(msgspec.Struct, frozen=True):
     #: None unless that work is in progress.
     progress: float | None = None
     rewrite_progress: float | None = None
-    #: The rows that were written without a key on a full disk, until a pass has sealed them.
-    unsealed_row_count: int = 0
     broken_page_count: int = 0
     has_read_errors: bool = False
     #: The totals since the process started.
@@ -75,8 +73,8 @@ class _Pass(msgspec.Struct):
     census: KeyCensus
     #: Whether the census will have every row (rule 3).
     is_complete: bool
-    #: The engine's counts of lost keys and unsealed writes at the start.
-    counts_at_start: tuple[int, int]
+    #: The engine's count of lost keys at the start.
+    lost_keys_at_start: int
     #: The next key of the subject index and of the other rows; None once that step has finished.
     index_position: bytes | None
     position: bytes | None
@@ -113,8 +111,8 @@ class SealingCheck(ServiceBase):
         self._resume_at = stored[_PROGRESS_ROW.size :]
         self._pass: _Pass | None = None
         self._step: Callable[[_Pass], Awaitable[None]] = self._move_index
-        #: The engine's counts of lost keys and unsealed writes that a pass has dealt with.
-        self._handled_counts = 0, 0
+        #: The engine's count of lost keys that a pass has dealt with.
+        self._handled_lost_keys = 0
         self._retry_interval_s = self._not_before_s = 0.0
         #: How many rows this process has sealed, and how many rows of the last pass had no key.
         self.sealed_row_count = 0
@@ -141,11 +139,9 @@ class SealingCheck(ServiceBase):
             or self._subjects.has_plain_rows
             or self._replica.disk_low
         )
-        unsealed_count = engine.unsealed_write_count - self._handled_counts[1]
         return SealingStatus(
             progress=progress if has_old_rows else None,
             rewrite_progress=None if not rewrite or rewrite.is_done else rewrite.fraction_done(),
-            unsealed_row_count=unsealed_count,
             lost_key_count=len(engine.lost_rows.missing_keys),
             broken_page_count=len(file.broken_pages) if file else 0,
             has_read_errors=engine.has_read_errors,
@@ -167,8 +163,6 @@ class SealingCheck(ServiceBase):
                 self._log.error("sealing.keys_lost", rows=count)
             await self._disk.wait_until_durable()
             return RunOutcome.BUSY
-        if self._engine.unsealed_write_count != self._handled_counts[1] and self._ended_ms:
-            self._save_progress(0, b"")
         if self._disk.out_of_space or (self._replica.disk_low and not self._ended_ms):
             return self._sleeper.sleep(_RETRY_INTERVAL_S)
         if self._pass is None and (wait_s := self._time_until_next_pass_s(key_ring)) > 0:
@@ -202,13 +196,10 @@ class SealingCheck(ServiceBase):
         if marks.ranges_to_rewrite() and oldest_ms is not None and oldest_ms <= self._ended_ms:
             self._rewrite = self._start_rewrite()
 
-    def _counts(self) -> tuple[int, int]:
-        return self._engine.lost_key_count, self._engine.unsealed_write_count
-
     def _has_problem(self, key_ring: KeyRing) -> bool:
         return bool(
             not self._ended_ms
-            or self._counts() != self._handled_counts
+            or self._engine.lost_key_count != self._handled_lost_keys
             or self.lost_row_count
             or key_ring.file.broken_pages
             or self._subjects.incomplete
@@ -224,11 +215,11 @@ class SealingCheck(ServiceBase):
 
     async def _start_pass(self, key_ring: KeyRing) -> None:
         await key_ring.check_pages()
-        counts = self._counts()
+        lost_keys = self._engine.lost_key_count
         census = await key_ring.start_census()
         index_position = SUBJECT_INDEX_PREFIX if self._subjects.has_plain_rows else None
         start = self._resume_at
-        self._pass = _Pass(key_ring, census, not start, counts, index_position, start)
+        self._pass = _Pass(key_ring, census, not start, lost_keys, index_position, start)
         self._step = self._move_index
 
     async def _move_index(self, state: _Pass) -> None:
@@ -285,12 +276,11 @@ class SealingCheck(ServiceBase):
         self._pass, self.lost_row_count = None, state.lost_count
         if state.lost_count:
             self._log.error("sealing.keys_lost", rows=state.lost_count)
-        is_all_sealed = state.counts_at_start[1] == self._engine.unsealed_write_count
-        if is_all_sealed and not self._ended_ms and self._replica.erasure_marks.ranges_to_rewrite():
+        if not self._ended_ms and self._replica.erasure_marks.ranges_to_rewrite():
             self._log.info("sealing.completed", rows=self.sealed_row_count)
             self._rewrite = self._start_rewrite()
-        self._save_progress(self._clock.now_ms() if is_all_sealed else 0, b"")
-        self._handled_counts = state.counts_at_start
+        self._save_progress(self._clock.now_ms(), b"")
+        self._handled_lost_keys = state.lost_keys_at_start
         longer_s = min(
             max(2 * self._retry_interval_s, _RETRY_INTERVAL_S),
             self._settings.antientropy.effective_scrub_interval_s,

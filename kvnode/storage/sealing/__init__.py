@@ -4,6 +4,8 @@ LevelDB never overwrites, so a dropped value stays in its files until they are c
 small keys can be overwritten in place, at a cost that does not depend on the size of the database.
 
     values.py      which rows are sealed, and the format of a sealed value
+    node_keys.py   the keys that wrap those keys, and are not on the data disk
+    pages.py       the format of a page of keys
     key_file.py    the two copies of the keys, and how they are overwritten safely
     page_files.py  the real files behind those copies
     spares.py      the queue of spare keys, with their ages

@@ -2,8 +2,8 @@
 
 Rules
 -----
-1. Once sealing has started, every row with content is written sealed. Unsealed rows stay readable:
-   they are from an older format, or from a time when the disk was too full for more keys.
+1. Once sealing has started, every row with content is written sealed. A batch that cannot get its
+   keys waits, as on any full disk. The unsealed rows of older releases stay readable.
 2. When a batch replaces or deletes a sealed value, the value's key is destroyed. If the value is
    unsealed or unreadable, or its key is lost, no key protects it. It is then reported to
    ``on_unprotected_drop``, within the batch, so that its tables get rewritten. Callers therefore
@@ -12,9 +12,12 @@ Rules
    replaced.
 4. A batch is sealed once. A retry on a full disk writes the same bytes.
 5. A row that the disk fails to read is neither corrupt nor absent (``kvnode.storage.read_errors``).
+6. No page of keys is wrapped before the database durably has WRAPPING_FORMAT. An older release
+   would otherwise start on the database, and consider every row lost.
 """
 
 import asyncio
+import errno
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
@@ -33,15 +36,13 @@ from kvnode.errors import (
 from kvnode.runtime.ports import CorruptionTolerantScanResult
 from kvnode.storage.commit import DiskErasureFailed, Engine, KeyValueChanges
 from kvnode.storage.disk import DISK_FULL_ERRNOS
-from kvnode.storage.keys import KEY_RING_PREFIX, RECORD_PREFIX
-from kvnode.storage.sealing.key_file import (
-    KeyFile,
-    KeyFileVersion,
-    PageFile,
-    has_destroyed_keys,
-)
-from kvnode.storage.sealing.key_ring import KeyRing
+from kvnode.storage.identity import decode_identity
+from kvnode.storage.keys import IDENTITY_KEY, RECORD_PREFIX
+from kvnode.storage.sealing.key_file import KeyFile, KeyFileVersion, KeyUsage, has_destroyed_keys
+from kvnode.storage.sealing.key_ring import STATE_KEYS, KeyRing
 from kvnode.storage.sealing.lost_rows import LostRows
+from kvnode.storage.sealing.node_keys import NO_NODE_KEYS, NodeKey, NodeKeys, require_keys
+from kvnode.storage.sealing.pages import KEYS_PER_PAGE, PageFile, needed_key_ids
 from kvnode.storage.sealing.values import (
     OVERHEAD_BYTES,
     SEALED_PREFIXES,
@@ -53,6 +54,7 @@ from kvnode.storage.sealing.values import (
     slot_of,
     unseal,
 )
+from kvnode.topology.formats import WRAPPING_FORMAT
 
 #: The limit on the rows whose protection is cached.
 _CACHED_ROWS_MAX: Final = 16_384
@@ -83,23 +85,33 @@ class SealingEngine(Engine):
 
     Args:
         now_s: The clock by which spare keys age. It must count the time of a suspend.
+        node_keys: The keys that wrap the key files. Without any, they are not wrapped.
     """
+
+    #: The slots that stay free for a full disk. A large batch of deletes needs about this many.
+    reserved_slot_count = 16 * KEYS_PER_PAGE
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
         failed: Callable[[BaseException], None],
         now_s: Callable[[], float],
+        node_keys: NodeKeys = NO_NODE_KEYS,
     ) -> None:
         super().__init__(loop, failed)
         self.now_s = now_s
-        #: None until sealing has started.
+        self.node_keys = node_keys
+        self.is_sealing = self.is_wrapping = False
+        #: None until sealing has started, and the disk has allowed the key files to be opened.
         self.key_ring: KeyRing | None = None
         #: The keys of a database that is only read, whatever state they are in.
         self._unchecked_keys: KeyFile | None = None
         self.on_unprotected_drop: Callable[[bytes], None] = lambda _: None
-        #: Called when sealing starts, when a row is left unsealed, and when a lost key is noticed.
+        #: Called when sealing starts, and when a lost key is noticed.
         self.on_check_needed: Callable[[], None] = lambda: None
+        #: Whether the key files cannot grow. The remaining keys should be left to deletes.
+        self.is_short_of_keys = False
+        self.on_key_shortage_changed: Callable[[], None] = lambda: None
         #: The batch in flight, as it is stored.
         self.stored_batch_in_flight: KeyValueChanges = {}
         #: For some rows, the protection of the newest value that has left the pending batch. This
@@ -109,8 +121,6 @@ class SealingEngine(Engine):
         self._keys_to_seal: list[bytes] = []
         self._dropped = b""
         self._keys_to_write_unchanged: list[bytes] = []
-        #: How many rows were written unsealed, because the disk was too full for more keys.
-        self.unsealed_write_count = 0
         #: How often a row did not open, or a page of keys was found broken.
         self.lost_key_count = 0
         self.lost_rows = LostRows(self)
@@ -146,11 +156,11 @@ class SealingEngine(Engine):
     def sync_log(self) -> None:
         """Make the committed batches survive a power cut, whatever the setting ``fsync`` is."""
 
-    # Starting and stopping.
+    async def keys_of_old_databases(self) -> dict[str, set[int] | None]:
+        """Return ``page_files.key_ids_in`` for each database that is set aside. Raises OSError."""
+        return {}
 
-    @property
-    def is_sealing(self) -> bool:
-        return self.key_ring is not None
+    # Starting and stopping.
 
     def _load_keys(
         self, *, only_to_read: bool = False, bad_pages: frozenset[int] = frozenset()
@@ -161,12 +171,17 @@ class SealingEngine(Engine):
         """
         try:
             if only_to_read:
-                self._unchecked_keys = KeyFile(self._open_key_files(), KeyFileVersion(b""))
-            elif self.get_stored(KEY_RING_PREFIX) is not None:
-                files = self._open_key_files()
-                self.key_ring = KeyRing(self, self._loop, files, bad_pages=bad_pages)
-            elif self._has_key_files() and has_destroyed_keys(self._open_key_files()):
-                raise KeyFilesMismatch("its key files are newer than its tables")
+                files, keys = self._open_key_files(), self.node_keys.in_order(wraps=True)
+                require_keys(needed_key_ids(files), keys)
+                self._unchecked_keys = KeyFile(files, KeyFileVersion(b""), keys)
+                self._share_node_keys(keys)
+            elif any(self.get_stored(key) is not None for key in STATE_KEYS):
+                self._open_key_ring(bad_pages)
+                self.is_sealing = True
+            elif self._has_key_files():
+                require_keys(needed_key_ids(files := self._open_key_files()), self.node_keys.all)
+                if has_destroyed_keys(files):
+                    raise KeyFilesMismatch("its key files are newer than its tables")
         except ReadFailed as error:
             raise DatabaseUnreadable(str(error)) from error
         except CorruptBlock as error:
@@ -174,19 +189,64 @@ class SealingEngine(Engine):
         except OSError as error:
             raise CannotStart(f"cannot use the database's key files: {error}") from error
 
+    def _open_key_ring(self, bad_pages: frozenset[int] = frozenset()) -> None:
+        if self._allows_wrapping():
+            self.sync_log()
+            self.is_wrapping = True
+        keys = self.node_keys.in_order(wraps=self.is_wrapping)
+        self.key_ring = KeyRing(self, self._loop, self._open_key_files(), keys, bad_pages=bad_pages)
+        self._share_node_keys(keys)
+
     def start_sealing(self) -> None:
         """Seal all rows from the pending batch on. On a full or failing disk, call this again."""
+        self.is_sealing = True
         if self.key_ring is None:
             try:
-                self.key_ring = KeyRing(self, self._loop, self._open_key_files())
+                self._open_key_ring()
             except (ReadFailed, DatabaseUnreadable):
-                # Rows stay unsealed until the next call, as on a full disk.
+                # A batch with rows to seal waits, as on a full disk.
                 return
             except OSError as error:
                 if error.errno not in DISK_FULL_ERRNOS:
                     self.fail(error)
             else:
                 self.on_check_needed()
+
+    # Node keys.
+
+    def _allows_wrapping(self) -> bool:
+        """Apply rule 6 to the committed rows. Raises CannotStart for an unknown format."""
+        identity = self.get_stored(IDENTITY_KEY)
+        is_allowed = not identity or decode_identity(identity).format_version >= WRAPPING_FORMAT
+        return is_allowed and bool(self.node_keys.listed)
+
+    async def start_wrapping_if_allowed(self) -> None:
+        """Wrap the pages that are written from now on, if rule 6 allows it. Raises OSError."""
+        if not self.is_wrapping and self._allows_wrapping():
+            await self.run_key_file_io(self.sync_log)
+            self.is_wrapping = True
+            self.use_node_keys(self.node_keys)
+
+    def use_node_keys(self, node_keys: NodeKeys) -> None:
+        """Replace the node keys. They must include those that ``key_usage`` reports."""
+        self.node_keys, keys = node_keys, node_keys.in_order(wraps=self.is_wrapping)
+        # Readers must have a key before any page does.
+        self._share_node_keys(keys)
+        if self.key_ring is not None:
+            self.key_ring.file.keys = keys
+
+    def _share_node_keys(self, keys: Sequence[NodeKey]) -> None:
+        """Pass the keys to whatever else opens rows."""
+
+    async def key_usage(self) -> KeyUsage:
+        """Return which node keys the pages need. Raises OSError."""
+        if self.key_ring is None:
+            return KeyUsage({}, (), is_certain=not self.is_sealing)
+        usage = await self.key_ring.key_usage()
+        if self.key_ring.has_state_to_move:
+            # A batch is committed only if it contains a change. The empty key never exists.
+            self.delete(b"")
+        return usage
 
     def fail(self, error: BaseException) -> None:
         """Stop writing, because the key files cannot be written."""
@@ -239,10 +299,11 @@ class SealingEngine(Engine):
             return None
         slot, has_read_error = slot_of(reference_in(stored)), False
         for copy in (0, 1):
-            if (secret := file.read_key(slot, copy)) is None:
-                has_read_error = True
-            elif (value := unseal(key, stored, secret)) is not None:
-                return value
+            secrets = file.candidates(slot, copy)
+            has_read_error |= secrets is None
+            for secret in secrets or ():
+                if (value := unseal(key, stored, secret)) is not None:
+                    return value
         if has_read_error:
             if self.key_ring is not None:
                 self.key_ring.note_read_error(slot)
@@ -255,6 +316,11 @@ class SealingEngine(Engine):
     def note_lost_keys(self) -> None:
         self.lost_key_count += 1
         self.on_check_needed()
+
+    def note_key_shortage(self, is_short: bool) -> None:
+        if is_short != self.is_short_of_keys:
+            self.is_short_of_keys = is_short
+            self.on_key_shortage_changed()
 
     def size_of_lost_row(self, key: bytes) -> int:
         """Return the size that a durable row had before it was sealed."""
@@ -313,7 +379,7 @@ class SealingEngine(Engine):
 
     def _prepare_batch(self) -> None:
         """Find out what the pending batch replaces. No other batch is in flight."""
-        known, is_sealing = self._protections, self.key_ring is not None
+        known, is_sealing = self._protections, self.is_sealing
         self._keys_to_seal = to_seal = []
         dropped, unprotected = [], []
         for key, value in self._pending.items():
@@ -347,6 +413,9 @@ class SealingEngine(Engine):
         return reference if self.may_have_key(reference) else _UNPROTECTED
 
     def _start_writing_batch(self) -> None:
+        """Seal and write the batch in flight. If that lacks keys, the engine calls this again."""
+        if self.key_ring is None and self._keys_to_seal:
+            self.start_sealing()
         if self.key_ring is None:
             self._seal_and_write()
         else:
@@ -355,19 +424,19 @@ class SealingEngine(Engine):
     def _seal_and_write(self) -> None:
         if self.has_failed:
             return
-        changes, known = self.batch_in_flight, self._protections
+        changes, known, ring = self.batch_in_flight, self._protections, self.key_ring
+        spares = None if ring is None else ring.take_spares(len(self._keys_to_seal))
+        if spares is None and self._keys_to_seal:
+            self.on_commit_finished(OSError(errno.ENOSPC, "the key files cannot grow"))
+            return
         self.stored_batch_in_flight = stored = changes.copy()
         if len(known) >= _CACHED_ROWS_MAX:
             known.clear()
-        if self.key_ring is not None:
-            spares = self.key_ring.take_spares(len(self._keys_to_seal))
-            for key, spare in zip(self._keys_to_seal, spares, strict=False):
+        if ring is not None:
+            for key, spare in zip(self._keys_to_seal, spares or (), strict=True):
                 stored[key] = seal(key, changes[key] or b"", spare)
                 known[key] = spare[0]
-            if len(spares) < len(self._keys_to_seal):
-                self.unsealed_write_count += len(self._keys_to_seal) - len(spares)
-                self.on_check_needed()
-            self.key_ring.add_rows(stored, self._dropped)
+            ring.add_rows(stored, self._dropped)
         while self._keys_to_write_unchanged and b"" in changes:
             key = self._keys_to_write_unchanged.pop()
             try:

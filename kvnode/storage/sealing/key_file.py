@@ -1,8 +1,7 @@
 """``KeyFile``: an array of random keys, the only data of a node that is overwritten in place.
 
-    page := key(16)*254 file_id(8) number(4) generation(8) destroyed_before(8) crc(4)
-
-A free slot is all zeros. Each change has a higher *generation* than the previous one.
+``kvnode.storage.sealing.pages`` has the format. The methods take and return unwrapped keys, except
+for ``read_key``.
 
 Rules
 -----
@@ -19,45 +18,43 @@ Rules
 6. A page is *unreadable*, and not broken, if it has no valid copy and the disk reports an error for
    a copy. Nothing is written to it. It becomes broken only if the error lasts while the disk reads
    other pages of the same file (``kvnode.storage.read_errors``).
+7. A page is written with the first of ``keys``, and read with the key that it names. If that key is
+   missing, nothing is compared or changed, because the files may be intact.
+8. Some slots stay free while the files can grow, so that deletes find keys on a full disk.
 
-Only one thread at a time may call the methods, except for ``read_key``.
+Only one thread at a time may call the methods, except for ``read_key`` and ``candidates``.
 """
 
 import os
-import struct
 from array import array
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Final, NamedTuple, Protocol
-
-from crc32c import crc32c
+from typing import Final, NamedTuple
 
 from kvnode.errors import DatabaseUnreadable, KeyFilesLost, KeyFilesMismatch
 from kvnode.storage.disk import DISK_FULL_ERRNOS
 from kvnode.storage.read_errors import is_bad_sector
+from kvnode.storage.sealing.node_keys import NOT_WRAPPED, NodeKey, require_keys
+from kvnode.storage.sealing.pages import (
+    KEYS_PER_PAGE,
+    PAGE_BYTES,
+    SLOTS,
+    PageFile,
+    Trailer,
+    decode_trailer,
+    encode_page,
+    next_generation,
+    scan_pages,
+    try_read,
+)
 from kvnode.storage.sealing.values import KEY_BYTES, KeyReference, SpareKey, reference_to, slot_of
 from kvnode.views.formatting import format_count
 
-PAGE_BYTES: Final = 4096
-KEYS_PER_PAGE: Final = 254
-_KEYS: Final = struct.Struct(f"{KEY_BYTES}s" * KEYS_PER_PAGE)
-_TRAILER: Final = struct.Struct(">8sIQQ")
-_CRC_BYTES: Final = 4
 _FREE: Final = bytes(KEY_BYTES)
 #: A page is refilled once this many of its slots are free. Keys that are handed out together mostly
 #: die together, so this lets one page write destroy many keys.
 _FREE_SLOTS_TO_REFILL_MIN: Final = 64
 _PAGES_PER_SYNC_MAX: Final = 1024
-
-
-class PageFile(Protocol):
-    """One copy of the keys. Every method raises OSError."""
-
-    def read(self, offset: int, size: int) -> bytes: ...
-    def write(self, offset: int, page: bytes) -> None: ...
-    def sync(self) -> None: ...
-    def size(self) -> int: ...
-    def truncate(self, size: int) -> None: ...
-    def drop_cache(self) -> None: ...
 
 
 class KeyFileVersion(NamedTuple):
@@ -74,8 +71,20 @@ class _Page(NamedTuple):
     content: bytes
     generation: int
     destroyed_before: int
+    key_id: int
     #: The copy that is invalid or older, if any.
     stale_copy: int | None
+
+
+class KeyUsage(NamedTuple):
+    """The node keys that the pages need."""
+
+    #: By the id of a node key, the number of pages whose best copy has it.
+    page_counts: Mapping[int, int]
+    #: The pages that ``KeyFile.rewrap`` must visit.
+    outdated_pages: Sequence[int]
+    #: Whether both copies of every page are valid, durable and equal.
+    is_certain: bool
 
 
 class KeyCensus:
@@ -102,15 +111,23 @@ class KeyCensus:
 class KeyFile:
     """Both copies of a node's keys. Call ``load`` first."""
 
-    def __init__(self, files: Sequence[PageFile], version: KeyFileVersion) -> None:
+    def __init__(
+        self,
+        files: Sequence[PageFile],
+        version: KeyFileVersion,
+        keys: Sequence[NodeKey] = (NOT_WRAPPED,),
+    ) -> None:
         self._files = files
+        #: Any thread may replace these, provided that it keeps those that ``usage`` reports.
+        self.keys = keys
         #: The last change that is durable in both copies.
         self.version = version
         #: The generation of the last change that was attempted.
         self._last_generation = version.generation
         self._destroyed_before = 0
-        #: For each page, its generation and its number of free slots.
+        #: For each page, its generation, its node key and its number of free slots.
         self._generations = array("Q", bytes(8 * version.page_count))
+        self._key_ids = array("I", [NOT_WRAPPED.id]) * version.page_count
         self._free_counts = bytearray(version.page_count)
         self.broken_pages: frozenset[int] = frozenset()
         self.unreadable_pages: frozenset[int] = frozenset()
@@ -120,6 +137,10 @@ class KeyFile:
         self._bad_pages: frozenset[int] = frozenset()
         #: For each page whose last write has failed, the copy that may not be durable.
         self._unsynced_copies: dict[int, int] = {}
+        #: The pages whose copies may differ.
+        self._unequal_pages: set[int] = set()
+        #: Whether the last call of ``generate`` could not grow the files (rule 8).
+        self.is_full = False
         #: The keys that were generated since the running census started; None without a census.
         self._newer_than_census: KeyCensus | None = None
         #: How many copies of a page were replaced by the other copy.
@@ -139,6 +160,11 @@ class KeyFile:
         number, index = divmod(slot, KEYS_PER_PAGE)
         return self._read(copy, number, index * KEY_BYTES, KEY_BYTES)
 
+    def candidates(self, slot: int, copy: int) -> list[bytes] | None:
+        """Return the keys that ``read_key`` may stand for; None if the disk reports an error."""
+        stored = self.read_key(slot, copy)
+        return None if stored is None else [key.unwrap(stored) for key in self.keys]
+
     def load(self, dropped_before: int, *, bad_pages: frozenset[int] = frozenset()) -> None:
         """Check that the files belong to the database's state, and make both copies equal.
 
@@ -148,6 +174,7 @@ class KeyFile:
 
         Raises:
             DatabaseUnreadable: Too little can be read to decide. Nothing was changed.
+            NodeKeyMissing: A page has a key that is not in ``keys``. Nothing was changed.
             DatabaseCorrupt: The files do not belong to this state. Nothing was changed.
             OSError: The files cannot be read or written.
         """
@@ -165,10 +192,9 @@ class KeyFile:
         # A broken page may be the one that had the latest generation.
         if not self.broken_pages and max(self._generations, default=0) < self.version.generation:
             raise KeyFilesMismatch("its key files are older than its tables")
+        # No durable row has a key from the pages that the database does not know.
+        self._truncate()
         for file in self._files:
-            # No durable row has a key from the pages that the database does not know.
-            if file.size() > count * PAGE_BYTES:
-                file.truncate(count * PAGE_BYTES)
             # A killed process may have left a valid page that is not durable yet.
             file.sync()
         self.repair(stale)
@@ -176,9 +202,10 @@ class KeyFile:
     def _read_all_pages(self, stored_count: int, bad_pages: frozenset[int]) -> list[int]:
         """Read the files at a start, and return the pages that have a stale copy.
 
-        Raises DatabaseUnreadable.
+        Raises DatabaseUnreadable or NodeKeyMissing.
         """
         stale: list[int] = []
+        key_ids: set[int] = set()
         #: For each copy, its latest generation and the pages that it fails to read.
         latest, failing = [0, 0], [set[int](), set[int]()]
         unknown: set[int] = set()
@@ -191,6 +218,7 @@ class KeyFile:
                 elif page and content == page.content:
                     latest[copy] = max(latest[copy], page.generation)
             if page:
+                key_ids.add(page.key_id)
                 self._destroyed_before = max(self._destroyed_before, page.destroyed_before)
                 self._last_generation = max(self._last_generation, page.generation)
                 stale += [number] * (
@@ -198,6 +226,7 @@ class KeyFile:
                 )
             elif None in copies:
                 unknown.add(number)
+        require_keys(key_ids, self.keys)
         for copy in (0, 1):
             # The other file may have been rolled back, and lack keys that this one has.
             if latest[1 - copy] < self.version.generation:
@@ -214,7 +243,7 @@ class KeyFile:
         """Return whether any page names this database, whether its checksum is right or not."""
         file_id = self.version.file_id
         return any(
-            file.read(number * PAGE_BYTES + _KEYS.size, len(file_id)) == file_id
+            file.read(number * PAGE_BYTES + SLOTS.size, len(file_id)) == file_id
             for file in self._files
             for number in range(self.version.page_count)
         )
@@ -225,20 +254,28 @@ class KeyFile:
             pages = {number: page for number in number_group if (page := self._read_page(number))}
             self._replace_stale_copies(pages)
 
-    def generate(self, count: int) -> list[SpareKey]:
-        """Durably create at least ``count`` keys, or fewer if the disk is full. Raises OSError."""
+    def generate(self, count: int, reserved_slots: int = 0) -> list[SpareKey]:
+        """Durably create at least ``count`` keys, or fewer if the disk is full. Raises OSError.
+
+        Args:
+            reserved_slots: How many slots stay free, unless the disk is full.
+        """
         spares: list[SpareKey] = []
+        self.is_full = False
         try:
-            self._refill(spares, count, _FREE_SLOTS_TO_REFILL_MIN)
+            self._refill(spares, count, _FREE_SLOTS_TO_REFILL_MIN, reserved_slots)
             try:
-                self._grow(spares, count)
+                self._grow(spares, count, reserved_slots)
             except OSError as error:
                 if error.errno not in DISK_FULL_ERRNOS:
                     raise
-                self._refill(spares, count, 1)
+                self.is_full = True
+                self._truncate()
+                self._refill(spares, count, 1, 0)
         except OSError as error:
             if error.errno not in DISK_FULL_ERRNOS:
                 raise
+            self.is_full = True
         if self._newer_than_census is not None:
             for reference, _ in spares:
                 self._newer_than_census.add(reference)
@@ -269,6 +306,23 @@ class KeyFile:
         self._change([number for number in by_page if number < self.version.page_count], clear)
         skipped = by_page.keys() & self.unusable_pages
         return {reference for number in skipped for reference in by_page[number]}
+
+    # Node keys ----------------------------------------------------------------------------
+
+    def usage(self) -> KeyUsage:
+        counts, first = Counter(self._key_ids), self.keys[0].id
+        outdated = set(self._unequal_pages)
+        if counts.keys() - {first}:
+            outdated.update(n for n, key_id in enumerate(self._key_ids) if key_id != first)
+        unusable = self.unusable_pages
+        counts -= Counter(self._key_ids[number] for number in unusable)
+        has_extra_pages = any(file.size() > self._size_bytes for file in self._files)
+        is_certain = not (self._unequal_pages or unusable or has_extra_pages)
+        return KeyUsage(counts, sorted(outdated - unusable), is_certain)
+
+    def rewrap(self, numbers: Sequence[int]) -> None:
+        """Give both copies of some pages the first node key, unless broken. Raises OSError."""
+        self._change(numbers, lambda *_: None)
 
     # The census ---------------------------------------------------------------------------
 
@@ -308,10 +362,12 @@ class KeyFile:
         keys = [_FREE] * KEYS_PER_PAGE
         for index, slot in enumerate(range(number * KEYS_PER_PAGE, (number + 1) * KEYS_PER_PAGE)):
             for copy in (0, 1):
-                if (secret := self.read_key(slot, copy)) is None:
+                # The page's own claim about its node key may be corrupt.
+                if (secrets := self.candidates(slot, copy)) is None:
                     return None
-                if reference_to(slot, secret) in wanted:
-                    keys[index] = secret
+                for secret in secrets:
+                    if reference_to(slot, secret) in wanted:
+                        keys[index] = secret
         return keys
 
     # Read errors --------------------------------------------------------------------------
@@ -333,33 +389,51 @@ class KeyFile:
             file.drop_cache()
         others = [number for number in range(count) if number not in failing]
         return all(
-            any(_read(file, number * PAGE_BYTES, PAGE_BYTES) for number in others)
+            any(try_read(file, number * PAGE_BYTES, PAGE_BYTES) for number in others)
             for file in self._files
         )
 
     def _read(self, copy: int, number: int, offset: int, size: int) -> bytes | None:
         """Read from one copy of a page. A bad sector reads as empty, and other errors as None."""
-        content = _read(self._files[copy], number * PAGE_BYTES + offset, size)
+        content = try_read(self._files[copy], number * PAGE_BYTES + offset, size)
         return b"" if content is None and number in self._bad_pages else content
 
     # Pages --------------------------------------------------------------------------------
 
-    def _refill(self, spares: list[SpareKey], count: int, free_min: int) -> None:
+    @property
+    def _size_bytes(self) -> int:
+        return self.version.page_count * PAGE_BYTES
+
+    def _truncate(self) -> None:
+        """Remove the pages that an unfinished ``_grow`` has left."""
+        count = self.version.page_count
+        self._unsynced_copies = {n: copy for n, copy in self._unsynced_copies.items() if n < count}
+        self._unequal_pages = {number for number in self._unequal_pages if number < count}
+        for file in self._files:
+            if file.size() > self._size_bytes:
+                file.truncate(self._size_bytes)
+
+    def _refill(self, spares: list[SpareKey], count: int, free_min: int, reserved: int) -> None:
         """Fill the free slots of existing pages, until ``spares`` has ``count`` keys."""
         is_eligible = self._free_counts.translate(bytes(n >= free_min for n in range(256)))
         numbers, missing, number = [], count - len(spares), -1
+        available = sum(self._free_counts) - reserved
         while missing > 0 and (number := is_eligible.find(1, number + 1)) >= 0:
+            if (available := available - self._free_counts[number]) < 0:
+                break
             numbers.append(number)
             missing -= self._free_counts[number]
         added: list[SpareKey] = []
         self._change(numbers, lambda number, keys: added.extend(_fill(number, keys)))
         spares += added
 
-    def _grow(self, spares: list[SpareKey], count: int) -> None:
-        """Append pages, until ``spares`` has ``count`` keys."""
-        first, added_count = self.version.page_count, -((len(spares) - count) // KEYS_PER_PAGE)
-        pages = {number: [_FREE] * KEYS_PER_PAGE for number in range(first, first + added_count)}
-        added = [spare for number, keys in pages.items() for spare in _fill(number, keys)]
+    def _grow(self, spares: list[SpareKey], count: int, reserved: int) -> None:
+        """Append pages, until ``spares`` has ``count`` keys and ``reserved`` slots are free."""
+        first, filled_count = self.version.page_count, _pages_for(count - len(spares))
+        stop = first + filled_count + _pages_for(reserved - sum(self._free_counts))
+        pages = {number: [_FREE] * KEYS_PER_PAGE for number in range(first, stop)}
+        filled = range(first, first + filled_count)
+        added = [spare for number in filled for spare in _fill(number, pages[number])]
         self._write(pages)
         spares += added
 
@@ -368,11 +442,13 @@ class KeyFile:
         for number_group in _groups(numbers):
             pages = {number: page for number in number_group if (page := self._read_page(number))}
             self._replace_stale_copies(pages)
-            changed = {}
+            changed, node_keys = {}, self.keys
+            require_keys((page.key_id for page in pages.values()), node_keys)
             for number, page in pages.items():
-                before = list(_KEYS.unpack_from(page.content))
+                node_key = next(key for key in node_keys if key.id == page.key_id)
+                before = list(SLOTS.unpack(node_key.unwrap(page.content[: SLOTS.size])))
                 edit(number, keys := before.copy())
-                if keys != before:
+                if keys != before or node_key is not node_keys[0]:
                     changed[number] = keys
             self._write(changed)
 
@@ -396,13 +472,13 @@ class KeyFile:
         return best
 
     def _parse(self, number: int, content: bytes, other_copy: int | None) -> _Page | None:
-        if not _has_valid_checksum(content):
+        if (trailer := decode_trailer(content)) is None:
             return None
-        file_id, stored_number, generation, before = _TRAILER.unpack_from(content, _KEYS.size)
+        file_id, stored_number, generation, before, key_id = trailer
         is_outdated = number < self.version.page_count and generation < self._generations[number]
         if (file_id, stored_number) != (self.version.file_id, number) or is_outdated:
             return None
-        return _Page(content, generation, before, other_copy)
+        return _Page(content, generation, before, key_id, other_copy)
 
     def _note_page(self, number: int, page: _Page | None, *, is_unreadable: bool) -> None:
         was_broken, was_unreadable = number in self.broken_pages, number in self.unreadable_pages
@@ -416,9 +492,13 @@ class KeyFile:
             return
         if number in self._bad_pages:
             self._bad_pages -= {number}
+        if page.stale_copy is not None:
+            self._unequal_pages.add(number)
+        else:
+            self._unequal_pages.discard(number)
         if was_broken or was_unreadable or page.generation != self._generations[number]:
-            self._generations[number] = page.generation
-            self._free_counts[number] = _KEYS.unpack_from(page.content).count(_FREE)
+            self._generations[number], self._key_ids[number] = page.generation, page.key_id
+            self._free_counts[number] = SLOTS.unpack_from(page.content).count(_FREE)
 
     def _replace_stale_copies(self, pages: Mapping[int, _Page]) -> None:
         for copy in (0, 1):
@@ -426,10 +506,11 @@ class KeyFile:
             file = self._files[copy]
             corrupt_count = sum(
                 pages[number].generation <= self.version.generation
-                or not _has_valid_checksum(_read(file, number * PAGE_BYTES, PAGE_BYTES) or b"")
+                or not decode_trailer(try_read(file, number * PAGE_BYTES, PAGE_BYTES) or b"")
                 for number in stale
             )
             self._write_copy(copy, stale)
+            self._unequal_pages.difference_update(stale)
             self.corrupt_copy_count += corrupt_count
             self.repaired_page_count += len(stale)
 
@@ -437,23 +518,25 @@ class KeyFile:
         """Write pages to both copies, one after the other (rule 1)."""
         if not keys_by_page:
             return
-        generation = self._last_generation = self._last_generation + 1
-        file_id, _, count = self.version
+        node_key, (file_id, _, count) = self.keys[0], self.version
+        generation = self._last_generation = next_generation(self._last_generation, node_key)
         contents = {}
         for number, keys in keys_by_page.items():
-            trailer = _TRAILER.pack(file_id, number, generation, self._destroyed_before)
-            body = b"".join(keys) + trailer
-            contents[number] = body + crc32c(body).to_bytes(_CRC_BYTES)
+            trailer = Trailer(file_id, number, generation, self._destroyed_before, node_key.id)
+            contents[number] = encode_page(keys, trailer, node_key)
+        self._unequal_pages.update(contents)
         for copy in (0, 1):
             self._write_copy(copy, contents)
+        self._unequal_pages.difference_update(contents)
         added_count = max(0, max(contents) + 1 - count)
         self._generations.extend([0] * added_count)
+        self._key_ids.extend([0] * added_count)
         self._free_counts.extend(bytes(added_count))
         self.version = KeyFileVersion(file_id, generation, count + added_count)
         self.broken_pages = self.broken_pages.difference(contents)
         self._bad_pages = self._bad_pages.difference(contents)
         for number, keys in keys_by_page.items():
-            self._generations[number] = generation
+            self._generations[number], self._key_ids[number] = generation, node_key.id
             self._free_counts[number] = keys.count(_FREE)
 
     def _write_copy(self, copy: int, contents: Mapping[int, bytes]) -> None:
@@ -473,12 +556,10 @@ def has_destroyed_keys(files: Sequence[PageFile]) -> bool:
 
     Raises DatabaseUnreadable.
     """
-    for number in range(max(file.size() for file in files) // PAGE_BYTES):
-        copies = [_read(file, number * PAGE_BYTES, PAGE_BYTES) for file in files]
-        valid = [page for page in copies if page and _has_valid_checksum(page)]
-        if any(_TRAILER.unpack_from(page, _KEYS.size)[-1] for page in valid):
+    for number, page in enumerate(scan_pages(files)):
+        if any(trailer.destroyed_before for trailer in page.trailers):
             return True
-        if None in copies and not valid:
+        if page.has_read_error and not page.trailers:
             raise _unreadable({number})
     return False
 
@@ -490,22 +571,13 @@ def _unreadable(pages: set[int]) -> DatabaseUnreadable:
     )
 
 
-def _has_valid_checksum(page: bytes) -> bool:
-    crc = crc32c(page[:-_CRC_BYTES]).to_bytes(_CRC_BYTES)
-    return len(page) == PAGE_BYTES and crc == page[-_CRC_BYTES:]
-
-
-def _read(file: PageFile, offset: int, size: int) -> bytes | None:
-    """Return None for any error: which one a failing disk reports depends on its file system."""
-    try:
-        return file.read(offset, size)
-    except OSError:
-        return None
+def _pages_for(slot_count: int) -> int:
+    return max(0, -(-slot_count // KEYS_PER_PAGE))
 
 
 def _fill(number: int, keys: list[bytes]) -> Iterator[SpareKey]:
     """Put a random key into each free slot of a page."""
-    random = _KEYS.unpack(os.urandom(_KEYS.size))
+    random = SLOTS.unpack(os.urandom(SLOTS.size))
     for index, secret in enumerate(keys):
         if secret == _FREE:
             keys[index] = random[index]

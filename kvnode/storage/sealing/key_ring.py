@@ -1,6 +1,6 @@
 """``KeyRing`` hands out spare keys and destroys dropped ones, in step with the database's batches.
 
-    "K"           -> file_id(8) generation(8) page_count(8) first(8)
+    "K" or "Kw"   -> file_id(8) generation(8) page_count(8) first(8)
     "K" number(8) -> reference*                        the keys that one batch has dropped
 
 The rows of dropped keys are numbered without gaps, from ``first`` on.
@@ -17,6 +17,8 @@ Rules
 5. A key in a broken or unreadable page cannot be destroyed yet. It stays listed until it can.
 6. A copy of the key files has the spare keys too, and opens whatever they seal later. So no spare
    key is used after SPARE_AGE_MAX_S. ``renew_spares`` replaces it earlier, so that no batch waits.
+7. The state moves from "K" to "Kw" once every page is wrapped. Release 0.5 then finds no keys of
+   its own, and rejects the database's format without writing to the key files.
 """
 
 import asyncio
@@ -30,16 +32,12 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 
 from kvnode.storage.commit import DiskErasureFailed, KeyValueChanges
 from kvnode.storage.disk import DISK_FULL_ERRNOS
-from kvnode.storage.keys import KEY_RING_PREFIX, dropped_keys_key
+from kvnode.storage.keys import KEY_RING_PREFIX, WRAPPED_KEY_RING_KEY, dropped_keys_key
 from kvnode.storage.read_errors import RECHECK_INTERVAL_S
 from kvnode.storage.rows import FixedSizeRowStruct
-from kvnode.storage.sealing.key_file import (
-    KEYS_PER_PAGE,
-    KeyCensus,
-    KeyFile,
-    KeyFileVersion,
-    PageFile,
-)
+from kvnode.storage.sealing.key_file import KeyCensus, KeyFile, KeyFileVersion, KeyUsage
+from kvnode.storage.sealing.node_keys import NOT_WRAPPED, NodeKey
+from kvnode.storage.sealing.pages import KEYS_PER_PAGE, PageFile
 from kvnode.storage.sealing.spares import Spares
 from kvnode.storage.sealing.values import (
     REFERENCE_BYTES,
@@ -58,6 +56,9 @@ _SPARE_KEYS_MAX: Final = 32_768
 SPARE_AGE_MAX_S: Final = 50.0
 #: How often ``renew_spares`` should be called.
 SPARE_RENEWAL_INTERVAL_S: Final = 5.0
+#: How often a full disk is tried again.
+FULL_DISK_RETRY_INTERVAL_S: Final = 1.0
+STATE_KEYS: Final = (WRAPPED_KEY_RING_KEY, KEY_RING_PREFIX)
 _PAGES_PER_CHECK: Final = 64
 _POSTPONING_ERRNOS: Final = {*DISK_FULL_ERRNOS, errno.EMFILE, errno.ENFILE}
 _STATE_ROW: Final = FixedSizeRowStruct(">8sQQQ")
@@ -73,6 +74,9 @@ class _Destruction(NamedTuple):
 class KeyRingHost(Protocol):
     """What a ``KeyRing`` needs from its engine."""
 
+    #: How many slots stay free for a full disk.
+    reserved_slot_count: int
+
     @property
     def now_s(self) -> Callable[[], float]: ...
 
@@ -81,12 +85,17 @@ class KeyRingHost(Protocol):
     def sync_log(self) -> None: ...
     def fail(self, error: BaseException) -> None: ...
     def note_lost_keys(self) -> None: ...
+    def note_key_shortage(self, is_short: bool) -> None: ...
 
 
 class KeyRing:
     """The keys of one database. The constructor blocks, and reads all of them once.
 
+    Args:
+        keys: See ``KeyFile.keys``.
+
     Raises:
+        NodeKeyMissing: The key files need another node key.
         DatabaseCorrupt: The key files do not belong to the database.
         DatabaseUnreadable: The disk reports errors for the key files (``KeyFile.load``).
         CorruptBlock: The database's rows about its keys are unreadable.
@@ -98,15 +107,21 @@ class KeyRing:
         host: KeyRingHost,
         loop: asyncio.AbstractEventLoop,
         files: Sequence[PageFile],
+        keys: Sequence[NodeKey],
         *,
         bad_pages: frozenset[int] = frozenset(),
     ) -> None:
         self._host, self._loop = host, loop
-        #: The state row, as of the last batch.
-        self._stored_state = host.get_stored(KEY_RING_PREFIX)
-        file_id, generation, page_count, first = _STATE_ROW.unpack(
-            self._stored_state or _STATE_ROW.pack(os.urandom(8), 0, 0, 0)
+        #: The key and the value of the state row as of the last batch, if there is one.
+        self._stored_state = next(
+            ((key, row) for key in STATE_KEYS if (row := host.get_stored(key)) is not None), None
         )
+        new_key = KEY_RING_PREFIX if keys[0] is NOT_WRAPPED else WRAPPED_KEY_RING_KEY
+        self._state_key, state = self._stored_state or (
+            new_key,
+            _STATE_ROW.pack(os.urandom(8), 0, 0, 0),
+        )
+        file_id, generation, page_count, first = _STATE_ROW.unpack(state)
         #: The first row of dropped keys that the database has, and the first that is not destroyed.
         self._first_stored: int = first
         self._destroyed_before: int = first
@@ -117,7 +132,7 @@ class KeyRing:
         self._dropped_in_flight = b""
         #: The dropped keys in broken or unreadable pages (rule 5).
         self._postponed: set[KeyReference] = set()
-        self.file = KeyFile(files, KeyFileVersion(file_id, generation, page_count))
+        self.file = KeyFile(files, KeyFileVersion(file_id, generation, page_count), keys)
         #: The broken pages, and all unusable ones, after the last work on the files.
         self._broken_pages = self._unusable_pages = frozenset[int]()
         #: The pages in which the read of a key has failed since the last check.
@@ -125,6 +140,7 @@ class KeyRing:
         #: Stays set until the check that it starts has finished.
         self._recheck_timer: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._full_disk_timer: asyncio.TimerHandle | None = None
         self._is_destroying = self._is_refilling = self._is_closed = False
         self._refilled_at_s = -inf
         self._spare_target = _SPARE_KEYS_MIN
@@ -143,7 +159,9 @@ class KeyRing:
                 raise
         self._destroy_soon()
         self._spares = Spares()
-        self._spares.add(host.now_s(), self.file.generate(self._spare_target))
+        keys_at_start = self.file.generate(self._spare_target, host.reserved_slot_count)
+        self._spares.add(host.now_s(), keys_at_start)
+        self._note_free_space()
         self._recheck_soon()
 
     @property
@@ -163,8 +181,10 @@ class KeyRing:
     def may_have_key(self, reference: KeyReference) -> bool:
         """Return whether either copy still has a key, or cannot be read."""
         slot = slot_of(reference)
-        secrets = (self.file.read_key(slot, copy) for copy in (0, 1))
-        return any(secret is None or reference_to(slot, secret) == reference for secret in secrets)
+        return any(
+            secrets is None or any(reference_to(slot, secret) == reference for secret in secrets)
+            for secrets in (self.file.candidates(slot, copy) for copy in (0, 1))
+        )
 
     # One batch ----------------------------------------------------------------------------
 
@@ -178,8 +198,10 @@ class KeyRing:
             self._waiting = count, done
             self._refill()
 
-    def take_spares(self, count: int) -> list[SpareKey]:
-        """Return ``count`` keys, or fewer if the disk is full."""
+    def take_spares(self, count: int) -> list[SpareKey] | None:
+        """Return ``count`` keys, or None if the disk is too full for that many."""
+        if self._spares.count < count:
+            return None
         taken = self._spares.take(count)
         if count and 2 * self._spares.count < self._spare_target:
             self._refill()
@@ -194,8 +216,10 @@ class KeyRing:
         if dropped:
             batch[dropped_keys_key(self._dropped_before)] = dropped
         state = _STATE_ROW.pack(*self.file.version, self._destroyed_before)
-        if state != self._stored_state:
-            batch[KEY_RING_PREFIX] = self._stored_state = state
+        if (self._state_key, state) != self._stored_state:
+            if self._stored_state is not None:
+                batch[self._stored_state[0]] = None
+            batch[self._state_key], self._stored_state = state, (self._state_key, state)
             for number in range(self._first_stored, self._destroyed_before):
                 batch[dropped_keys_key(number)] = None
             self._first_stored = self._destroyed_before
@@ -219,6 +243,10 @@ class KeyRing:
         if self._is_refilling:
             return
         self._is_refilling, now_s = True, self._loop.time()
+        # On a full disk, the new keys need the slots of the dropped ones.
+        frees_slots = self.file.is_full
+        if frees_slots and self._dropped and not self._is_destroying:
+            self._destroy()
         if now_s - self._refilled_at_s < _REFILL_INTERVAL_S:
             self._spare_target = min(2 * self._spare_target, _SPARE_KEYS_MAX)
         elif now_s - self._refilled_at_s > 8 * _REFILL_INTERVAL_S:
@@ -235,23 +263,57 @@ class KeyRing:
                 # They have sealed nothing, so they can wait for a census.
                 if error.errno not in DISK_FULL_ERRNOS:
                     raise
-            return self.file.generate(count)
+            return self.file.generate(count, self._host.reserved_slot_count)
 
         # The age counts from before the work, because a pause may follow it.
-        self._run(replace).add_done_callback(partial(self._refilled, count, self._host.now_s()))
+        refilled = partial(self._refilled, count, self._host.now_s(), frees_slots)
+        self._run(replace).add_done_callback(refilled)
 
     def _refilled(
-        self, count: int, started_s: float, refill: "asyncio.Future[list[SpareKey]]"
+        self,
+        count: int,
+        started_s: float,
+        frees_slots: bool,
+        refill: "asyncio.Future[list[SpareKey]]",
     ) -> None:
         self._is_refilling = False
         if refill.exception() is not None:
             return
         self._spares.add(started_s, refill.result())
+        self._note_free_space()
         if self._waiting is not None:
             (wanted, done), self._waiting = self._waiting, None
             self._spares.retire_older_than(self._host.now_s() - SPARE_AGE_MAX_S)
-            is_full = len(refill.result()) < count and not self._spares.retired
+            # The dropped keys, and the retired ones, free their slots for the next attempt.
+            can_free_slots = self._spares.retired or (self._dropped and not frees_slots)
+            is_full = len(refill.result()) < count and not can_free_slots
             self.call_with_spares(0 if is_full else wanted, done)
+
+    def _note_free_space(self) -> None:
+        self._host.note_key_shortage(self.file.is_full)
+        if self._full_disk_timer is not None:
+            self._full_disk_timer.cancel()
+        if self.file.is_full and not self._is_closed:
+            self._full_disk_timer = self._loop.call_later(FULL_DISK_RETRY_INTERVAL_S, self._refill)
+
+    # Node keys ----------------------------------------------------------------------------
+
+    @property
+    def has_state_to_move(self) -> bool:
+        """Whether the next batch moves the state row (rule 7)."""
+        return self._stored_state is not None and self._stored_state[0] != self._state_key
+
+    async def key_usage(self) -> KeyUsage:
+        """Return what the pages need, once the queued work has finished. Raises OSError."""
+        usage = await asyncio.shield(self._run(self.file.usage))
+        is_wrapped = NOT_WRAPPED.id not in (self.file.keys[0].id, *usage.page_counts)
+        if is_wrapped and usage.is_certain:
+            self._state_key = WRAPPED_KEY_RING_KEY
+        return usage
+
+    async def rewrap(self, numbers: Sequence[int]) -> None:
+        """See ``KeyFile.rewrap``."""
+        await asyncio.shield(self._run(partial(self.file.rewrap, numbers)))
 
     # Destruction --------------------------------------------------------------------------
 
@@ -280,7 +342,7 @@ class KeyRing:
     def stop(self) -> None:
         """Start no more work on the files, which are about to be closed."""
         self._is_closed = True
-        for timer in (self._timer, self._recheck_timer):
+        for timer in (self._timer, self._recheck_timer, self._full_disk_timer):
             if timer is not None:
                 timer.cancel()
 

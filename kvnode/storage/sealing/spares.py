@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Container, Iterator
 
-from kvnode.storage.sealing.key_file import KEYS_PER_PAGE
+from kvnode.storage.sealing.pages import KEYS_PER_PAGE
 from kvnode.storage.sealing.values import KeyReference, SpareKey, slot_of
 
 

@@ -8,8 +8,9 @@ from kvnode.services.repair.sealing import SealingCheck
 from kvnode.storage.keys import HINT_PREFIX
 from kvnode.storage.sealing import engine, key_file, key_ring
 from kvnode.storage.sealing.engine import SealingEngine
-from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, PAGE_BYTES, KeyCensus, KeyFile
+from kvnode.storage.sealing.key_file import KeyCensus, KeyFile
 from kvnode.storage.sealing.key_ring import KeyRing
+from kvnode.storage.sealing.pages import KEYS_PER_PAGE, PAGE_BYTES
 from kvnode.storage.sealing.values import KEY_BYTES, reference_to, slot_of
 from tests.simulation.ablations import ablation, collect_tests, instead
 

@@ -145,7 +145,6 @@ def test_healthy_node_has_no_findings():
         ),
         (sealing(progress=0.0), "sealing", "note", {"progress": 0.0}),
         (sealing(rewrite_progress=0.5), "sealing-rewrite", "note", {"progress": 0.5}),
-        (sealing(progress=0.0, unsealed_row_count=2), "unsealed", "warning", {"count": 2}),
         (sealing(broken_page_count=1), "keys-broken", "warning", {"count": 1}),
         (sealing(lost_key_count=3), "keys-lost", "warning", {"count": 3}),
         (sealing(repaired_page_count=1), "keys-repaired", "note", {"count": 1}),

@@ -88,18 +88,6 @@ async def test_census_leaves_a_dropped_key_to_the_destruction_that_records_its_b
     assert not node.disk.key_files.has_key(reference)
 
 
-async def test_rows_that_a_full_disk_left_unsealed_are_sealed_later():
-    node = Node()
-    assert await node.check_sealing()
-    node.disk.key_files.is_full = True
-    node.engine.put_all(rows := {b"c%d" % number: b"secret" for number in range(600)})
-    await node.engine.wait_until_durable()
-    assert not all(map(node.disk.key_of, rows))
-    node.disk.key_files.is_full = False
-    assert await node.check_sealing()
-    assert all(map(node.disk.key_of, rows))
-
-
 @pytest.mark.parametrize("prefix", [b"T", b"l", b"m", b"n"])
 @pytest.mark.parametrize("restarts", [True, False])
 async def test_derived_row_without_a_key_is_rebuilt(prefix, restarts):

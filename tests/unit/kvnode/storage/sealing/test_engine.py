@@ -13,13 +13,14 @@ from kvnode.errors import CorruptBlock, DatabaseCorrupt, LostKey, ReadFailed
 from kvnode.runtime.ports import is_last_page
 from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.sealing.census import seal_and_check
-from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, KeyCensus
+from kvnode.storage.sealing.key_file import KeyCensus
 from kvnode.storage.sealing.key_ring import (
     DESTRUCTION_INTERVAL_S,
     SPARE_AGE_MAX_S,
     SPARE_RENEWAL_INTERVAL_S,
 )
 from kvnode.storage.sealing.page_files import open_key_files
+from kvnode.storage.sealing.pages import KEYS_PER_PAGE
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.key_files import MemoryKeyFiles, MemoryPageFile, lose_key
 from tests.support.memory import MemoryDisk
@@ -61,6 +62,7 @@ def test_rows_survive_crashes_and_each_dropped_value_is_erased_or_reported(seed)
             disk.stop_key_file_work(chance)
             if chance.random() < 0.5:
                 disk.key_files.lose_power(chance)
+    disk.key_files.is_full = False
     loop.run_all()
     assert not disk.rows_without_key()
     assert disk.old_values.keys() <= reported
@@ -269,5 +271,5 @@ def test_idle_engine_renews_its_spare_keys_in_place_so_that_no_batch_waits():
         loop.run_until(loop.now_s + SPARE_RENEWAL_INTERVAL_S)
         ring.call_with_spares(1, done := Mock())
         done.assert_called_once()
-    assert ring.file.version.page_count == 1
+    assert ring.file.version.page_count == 2, "the spare keys and the reserve"
     assert ring.file.written_bytes - written_before < 1_500_000

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 
 from kvnode.errors import DatabaseCorrupt, DatabaseUnreadable
 from kvnode.storage.read_errors import BAD_SECTOR_AFTER_S, RECHECK_INTERVAL_S
-from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, PAGE_BYTES, KeyFile, KeyFileVersion
+from kvnode.storage.sealing.key_file import KeyFile, KeyFileVersion
+from kvnode.storage.sealing.pages import KEYS_PER_PAGE, PAGE_BYTES
 from kvnode.storage.sealing.values import slot_of
 from tests.support.key_files import MemoryKeyFiles
 

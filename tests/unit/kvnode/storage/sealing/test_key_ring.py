@@ -8,7 +8,8 @@ import pytest
 
 from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.sealing.census import seal_and_check
-from kvnode.storage.sealing.key_file import KEYS_PER_PAGE, KeyFile
+from kvnode.storage.sealing.key_file import KeyFile
+from kvnode.storage.sealing.pages import KEYS_PER_PAGE
 from kvnode.storage.sealing.values import slot_of
 from tests.support.key_files import MemoryPageFile, lose_key
 from tests.support.memory import MemoryDisk
@@ -105,7 +106,7 @@ async def test_unreadable_page_may_have_any_key_and_supplies_no_spare_ones():
         await engine.key_ring.check_pages()
         assert engine.key_ring.may_have_key(disk.key_of(b"h1"))
         assert engine.has_keys_to_destroy
-        assert engine.key_ring.take_spares(1) == []
+        assert engine.key_ring.take_spares(1) is None
 
 
 async def test_postponed_key_is_destroyed_although_no_batch_lists_it_again():

@@ -196,9 +196,9 @@ erasure: $(INSTALLED_DEV) ## Check that erased content leaves all files, despite
 	@$(BIN)/python -m scripts.erasure
 
 .PHONY: drill
-drill: $(INSTALLED_DEV) ## Rehearse a restore in a temporary cluster: make drill BACKUP=dir
+drill: $(INSTALLED_DEV) ## Rehearse a restore in a temporary cluster: make drill BACKUP=dir KEY=backup.key
 	@[ -n "$(BACKUP)" ] || { echo "make drill: BACKUP is not set. Example: make drill BACKUP=/backup/stele" >&2; exit 2; }
-	@$(BIN)/python -m scripts.drill "$(BACKUP)"
+	@$(BIN)/python -m scripts.drill "$(BACKUP)" $(if $(KEY),--backup-key "$(KEY)")
 
 .PHONY: disaster
 disaster: $(INSTALLED_DEV) ## Measure a restore of a million documents

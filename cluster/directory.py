@@ -74,6 +74,7 @@ _CLUSTER_FILE_REWRITE_TEMP_NAME: Final = "cluster.toml.rewritten"
 _SECRET_FILE: Final = "cluster.secret"  # noqa: S105 (a file's name)
 _INHERITED_CA_KEY_FILE: Final = "cluster.inherited"
 OPERATOR_CREDENTIALS_FILE: Final = "operator.stele"
+BACKUP_KEY_FILE: Final = "backup.key"
 #: Suffixes of the files that ``--var`` accepts in place of a directory: an operator file, or
 #: cluster.toml for a cluster without TLS.
 _CLUSTER_FILE_SUFFIXES: Final = (".stele", ".toml")
@@ -152,6 +153,11 @@ class ClusterDirectory:
     @property
     def secret_file(self) -> Path:
         return self.root / _SECRET_FILE
+
+    @property
+    def backup_key_file(self) -> Path:
+        """The default key of backups. It outlives a local cluster, because its backups do."""
+        return self.cluster_file.with_name(BACKUP_KEY_FILE)
 
     @property
     def inherited_ca_key_file(self) -> Path:

@@ -18,6 +18,7 @@ from typing import Annotated, Final
 import typer
 from msgspec.structs import replace
 
+from cluster.backup.keys import add_key
 from scripts.command import run
 from scripts.stage.cluster import ClusterError, LocalCluster
 from scripts.stage.load import check_ledger, idle_load
@@ -39,11 +40,11 @@ def _directory_bytes(directory: Path) -> int:
     return sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())
 
 
-def _back_up(cluster: LocalCluster, backup: Path, count: int) -> list[Operation]:
+def _back_up(cluster: LocalCluster, backup: Path, key_option: str, count: int) -> list[Operation]:
     """Fill the cluster and back it up. Returns the history of all requests."""
 
     def back_up(label: str) -> None:
-        seconds = cluster.show("backup", str(backup))
+        seconds = cluster.show("backup", str(backup), key_option)
         size_mb = _directory_bytes(backup) / 1e6
         say(f"backed up {label} in {seconds:.0f} s; the backup has {size_mb:,.0f} MB")
 
@@ -75,13 +76,15 @@ def disaster(
     """Back up a temporary cluster, delete it, restore the backup, and verify every document."""
     with tempfile.TemporaryDirectory(prefix="stele-disaster-") as root:
         target = Path(root) / "backup"
+        add_key(key_file := Path(root) / "backup.key")
+        key_option = f"--backup-key={key_file}"
         try:
             with (
                 tempfile.TemporaryDirectory(dir=root) as first,
                 closing(LocalCluster(Path(first), config=_SOURCE_CONFIG)) as cluster,
             ):
                 cluster.up()
-                history = _back_up(cluster, target, documents)
+                history = _back_up(cluster, target, key_option, documents)
             with (
                 tempfile.TemporaryDirectory(dir=root) as second,
                 closing(
@@ -90,7 +93,7 @@ def disaster(
             ):
                 cluster.stele("up", *cluster.up_options, "--like", str(target))
                 cluster.wait_connected()
-                seconds = cluster.show("restore", str(target))
+                seconds = cluster.show("restore", str(target), key_option)
                 say(f"restored in {seconds:.0f} s into a different topology")
                 cluster.wait_replicated()
                 violations = check_ledger(cluster.target(), history)

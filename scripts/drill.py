@@ -1,4 +1,4 @@
-"""Practise a restore: ``make drill BACKUP=/backup/stele``, ``python -m scripts.drill BACKUP``.
+"""Practise a restore: ``make drill BACKUP=/backup/stele KEY=backup.key``.
 
 The script starts a small temporary cluster on loopback, restores the backup into it, compares every
 document, and removes the cluster. Running clusters are not affected.
@@ -12,6 +12,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
@@ -20,8 +21,10 @@ from typing import Annotated, Final
 import typer
 
 from cluster.backup.exporting import live_documents
-from cluster.backup.manifest import BackupError
+from cluster.backup.keys import NO_KEYS, read_keys
+from cluster.backup.manifest import require_keys
 from cluster.backup.reading import Backup, open_backup
+from cluster.errors import CommandError
 from kvnode.views.backup import BackupLine
 from kvnode.views.formatting import format_time
 from scripts.command import run
@@ -34,6 +37,7 @@ ballast_bytes = 0
 partitions = {partitions}
 """
 _DIFFERENCES_SHOWN_MAX: Final = 10
+_KEY_ADVICE: Final = "Run `make drill BACKUP=DIR KEY=FILE`."
 
 
 def differences(expected: Backup, found: Backup, now_ms: int) -> Iterator[str]:
@@ -62,16 +66,22 @@ def _partitions(backup: Backup, side: int) -> Iterator[tuple[int, int, dict[str,
 def drill(
     backup: Annotated[Path, typer.Argument(help="Backup directory.")],
     nodes: Annotated[int, typer.Option(help="Number of nodes in the temporary cluster.")] = 3,
+    backup_key: Annotated[
+        Path | None, typer.Option(envvar="STELE_BACKUP_KEY", help="The backup's key file.")
+    ] = None,
 ) -> None:
     """Restore a backup into a temporary cluster, and verify every document."""
     try:
-        expected = open_backup(backup)
-    except BackupError as error:
+        keys = read_keys(backup_key) if backup_key else replace(NO_KEYS, advice=_KEY_ADVICE)
+        expected = open_backup(backup, keys)
+        require_keys(expected.storage, expected.manifest)
+    except CommandError as error:
         typer.echo(f"drill: {error}", err=True)
         raise typer.Exit(2) from error
     manifest = expected.manifest
     typer.echo(f"the backup is complete up to {format_time(manifest.complete_to_ms)} UTC")
     config = _CONFIG.format(partitions=manifest.partitions)
+    key_option = [f"--backup-key={backup_key.resolve()}"] if backup_key else []
     try:
         with (
             tempfile.TemporaryDirectory(prefix="stele-drill-") as root,
@@ -80,9 +90,9 @@ def drill(
             cluster.stele("up", *cluster.up_options, "--like", str(backup.resolve()))
             cluster.wait_connected()
             # The comparison uses stored ids, so it needs no tenants, and thus no secret.
-            seconds = cluster.show("restore", str(backup.resolve()), "--new-identity")
-            cluster.show("backup", "again")
-            found = open_backup(Path(root) / "again")
+            seconds = cluster.show("restore", str(backup.resolve()), "--new-identity", *key_option)
+            cluster.show("backup", "again", *key_option)
+            found = open_backup(Path(root) / "again", keys)
             mismatches = list(differences(expected, found, time.time_ns() // 1_000_000))
     except ClusterError as error:
         typer.echo(f"drill: {error}", err=True)

@@ -10,11 +10,14 @@ all layers and their files.
     s3_leftovers.py  removes old versions and unfinished uploads from a bucket
     locations.py   chooses the storage for a path or URL
     manifest.py    lists the files of a backup
+    keys.py        the key file                  encryption.py  age streams
+    spool.py       temporary files that leave no plaintext
     reading.py     reads the newest state of each document, and verifies files
 
     taking.py      performs one backup run         index.py       lists a backup's records
     comparing.py   finds what the backup lacks     nodes.py       queries the nodes over HTTP
     writing.py     writes and merges layers        erasing.py     removes erased content
+    reencrypting.py  encrypts an old backup, and rotates keys
     integrity.py   stops a run if the backup has lost a file
     generations.py decides whether the cluster's record of a key is older than the backup's
     forgetting.py  updates a backup after an erasure     scope.py  recognises the erased documents

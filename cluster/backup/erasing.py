@@ -29,7 +29,6 @@ Rules
    cluster has no record to compare them with.
 """
 
-import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from itertools import dropwhile, groupby
@@ -44,8 +43,8 @@ from cluster.backup.index import Index, RecordDigests, filter_index_file
 from cluster.backup.manifest import BackupFile, BackupLayer, LayerPart, Manifest
 from cluster.backup.reading import Backup, document_id_of, read_lines, verify_size_and_checksum
 from cluster.backup.scope import ErasureScope
-from cluster.backup.storage import DATA_FILE_SUFFIX, INDEX_SUFFIX, BackupError
-from cluster.backup.writing import commit_file, earliest_nonzero_time, write_file
+from cluster.backup.storage import BackupError, next_revision_name
+from cluster.backup.writing import commit_file, create_file, earliest_nonzero_time, write_file
 from cluster.zstd import zstd
 from kvnode.replica.hashtree import digest_of, leaf_number_of
 from kvnode.services.backup.lines import line_to_record, required_record_version
@@ -58,7 +57,6 @@ from kvnode.views.backup import (
     MerkleTreeRange,
 )
 
-_FILE_REVISION_PATTERN: Final = re.compile(r"(.*?)(?:\.r(\d+))?")
 #: The digests of some versions of a document. A tuple takes a quarter of the memory of a set.
 _Digests = tuple[int, ...]
 _KEEP_NO_VERSIONS: Final[_Digests] = ()
@@ -311,9 +309,9 @@ class ContentRemover:
 
     def _rewrite_data_file(self, part: LayerPart) -> LayerPart:
         self._verify_file_checksum(part.data)
-        name, count = _next_file_revision_name(part.data.name, DATA_FILE_SUFFIX), 0
+        name, count = next_revision_name(part.data.name), 0
         version = part.record_version
-        with self._storage.create_file(name) as file:
+        with create_file(self._storage, name) as file:
             compressor = zstd.ZstdCompressor()
             for line, text, is_obsolete in self._lines_with_obsolete_flag(part):
                 self.removed_content_count += is_obsolete
@@ -348,8 +346,7 @@ class ContentRemover:
         self._verify_file_checksum(index)
         ids, last = self._digests_to_keep_by_id, self._current_bucket
         content = filter_index_file(self._storage, index, ids, last, self._records_to_keep)
-        name = _next_file_revision_name(index.name, INDEX_SUFFIX)
-        return write_file(self._storage, name, content)
+        return write_file(self._storage, next_revision_name(index.name), content)
 
     def _records_to_keep(
         self, tree_range: MerkleTreeRange, records: RecordDigests
@@ -401,10 +398,3 @@ def _record_digest(line: BackupLine) -> int:
         raise BackupError(
             f"the backup has an invalid line: {error}. Check it with `stele backup verify`."
         ) from error
-
-
-def _next_file_revision_name(name: str, suffix: str) -> str:
-    """Return the next name of a rewritten file: 000.index, then 000.r1.index, then 000.r2.index."""
-    match = _FILE_REVISION_PATTERN.fullmatch(name.removesuffix(suffix))
-    assert match is not None
-    return f"{match[1]}.r{int(match[2] or 0) + 1}{suffix}"

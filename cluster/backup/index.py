@@ -291,13 +291,12 @@ def filter_index_file(
 def _read_sections(storage: Storage, file: BackupFile) -> list[_Section]:
     entry_bytes = _TREE_RANGE_ENTRY_STRUCT.size
     try:
+        size = storage.content_size(file.name) if file.recipients else file.bytes
         (count,) = _RANGE_COUNT_STRUCT.unpack(
             storage.read_at(file.name, 0, _RANGE_COUNT_STRUCT.size)
         )
-        table = storage.read_at(
-            file.name, _RANGE_COUNT_STRUCT.size, min(count * entry_bytes, file.bytes)
-        )
-        has_size = len(storage.read_at(file.name, max(0, file.bytes - 1), 2)) == 1
+        table = storage.read_at(file.name, _RANGE_COUNT_STRUCT.size, min(count * entry_bytes, size))
+        has_size = len(storage.read_at(file.name, max(0, size - 1), 2)) == 1
     except (FileNotFoundError, struct.error) as error:
         raise _unusable_index_error(storage, file.name, f"can't be read ({error})") from error
     if not has_size or len(table) != count * entry_bytes:
@@ -309,7 +308,7 @@ def _read_sections(storage: Storage, file: BackupFile) -> list[_Section]:
         sliced = [column[start:stop] for column in columns]
         sections.append(_Section(file.name, partition, family, sliced, offset))
         start, offset = stop, offset + sections[-1].size_bytes
-    if offset != file.bytes:
+    if offset != size:
         raise _unusable_index_error(storage, file.name, "is corrupt")
     return sections
 

@@ -15,6 +15,8 @@ from cluster.backup.storage import (
     MANIFEST_FILE,
     BackupError,
     Storage,
+    is_data_or_index_file,
+    plain_name,
 )
 from kvnode.views.formatting import format_count
 
@@ -44,9 +46,9 @@ def require_intact_files(storage: Storage, manifest: Manifest, names: set[str]) 
 def require_no_lost_manifest(storage: Storage) -> None:
     """Raise BackupError if a location without a manifest has more than a first run can leave."""
     paths = [
-        name.split("/", 1)
+        plain_name(name).split("/", 1)
         for name in storage.layer_file_sizes()
-        if name.endswith((DATA_FILE_SUFFIX, INDEX_SUFFIX))
+        if is_data_or_index_file(name)
     ]
     layers, files = {layer for layer, _ in paths}, {file for _, file in paths}
     if len(layers) > 1 or files.difference(_FIRST_PART_FILES):

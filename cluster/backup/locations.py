@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 from typing import Final
 
+from cluster.backup.keys import NO_KEYS, BackupKeys
 from cluster.backup.storage import BackupError, DirectoryStorage, Storage
 
 #: Where a backup is: a storage backend, a directory, or a string with a path or an S3 URL.
@@ -17,13 +18,16 @@ def is_url(location: str) -> bool:
     return _URL_PATTERN.fullmatch(location) is not None
 
 
-def storage_at(location: Location) -> Storage:
-    """Return the storage backend for a path or S3 URL, without any IO. Raises BackupError."""
+def storage_at(location: Location, keys: BackupKeys = NO_KEYS) -> Storage:
+    """Return the storage backend for a path or S3 URL, without any IO. Raises BackupError.
+
+    A location that is a storage backend already keeps its own keys.
+    """
     if isinstance(location, Storage):
         return location
     url = _URL_PATTERN.fullmatch(str(location))
     if url is None:
-        return DirectoryStorage(Path(location))
+        return DirectoryStorage(Path(location), keys)
     scheme, bucket, prefix = url.groups()
     if scheme.lower() != "s3" or not bucket:
         raise BackupError(
@@ -38,4 +42,4 @@ def storage_at(location: Location) -> Storage:
             f"{location} needs S3 support (the s3 extra), which is not installed. Run `pip "
             "install '.[s3]'` in a checkout of Stele."
         ) from error
-    return S3(bucket, prefix)
+    return S3(bucket, prefix, keys)

@@ -12,31 +12,38 @@ from typing import IO, Annotated, Final, Literal
 import msgspec
 
 from cluster.backup.locations import Location, storage_at
+from cluster.backup.storage import ENCRYPTED_SUFFIX, Storage
 from cluster.backup.storage import MANIFEST_FILE as MANIFEST_FILE  # noqa: PLC0414 (re-exported)
 from cluster.backup.storage import BackupError as BackupError  # noqa: PLC0414 (re-exported)
-from cluster.backup.storage import Storage
 from kvnode.state.registry_kinds import validate_entry
 from kvnode.topology.settings import COPIES_MAX, PARTITIONS_MAX
 from kvnode.views.backup import AccessEntry, BackupClusterInfo, ClusterConfiguration
+from kvnode.views.formatting import format_list
 from kvnode.views.former_disks import encode_former_disk
 
 #: The newest format version that this release reads. A backup is written with the lowest version
-#: that supports all its records, so older releases can use it until it has a newer record.
-MANIFEST_VERSION_MAX: Final = 4
+#: that supports it, so older releases can use it until it has a newer record or is encrypted.
+MANIFEST_VERSION_MAX: Final = 5
+#: The versions before this one equal the newest record version in the backup.
+_FIRST_ENCRYPTED_VERSION: Final = 5
 
 #: A later time could not be printed, because its year has five digits.
 _Time = Annotated[int, msgspec.Meta(ge=0, lt=253_402_300_800_000)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+#: An age public key. Messages quote it, so it must not have control characters.
+_Recipient = Annotated[str, msgspec.Meta(pattern=r"\Aage1[0-9a-z]{58}\Z")]
 
 
-class BackupFile(msgspec.Struct, frozen=True):
-    """A file of a backup, with the size and checksum for verifying it."""
+class BackupFile(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A file of a backup, with the size and checksum of its stored bytes."""
 
     #: The path relative to the backup's directory.
     name: str
     bytes: int
     #: In hexadecimal digits.
     sha256: str
+    #: The public keys to which the file is encrypted, sorted; none if it is not encrypted.
+    recipients: tuple[_Recipient, ...] = ()
 
 
 class LayerPart(msgspec.Struct, frozen=True):
@@ -121,6 +128,24 @@ class Manifest(msgspec.Struct, frozen=True):
     rotations: _Count = 0
     #: None if the last run, or the nodes that it read, were of a release that did not save it.
     configuration: ClusterConfiguration | None = None
+    #: The recipients of all files after the last run that finished. While a run changes them, some
+    #: files have others.
+    recipients: tuple[_Recipient, ...] = ()
+
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether a run needs a key. Some files may not be encrypted yet."""
+        return bool(self.recipients) or any(file.recipients for file in self.files())
+
+    @property
+    def is_fully_encrypted(self) -> bool:
+        return self.is_encrypted and all(file.recipients for file in self.files())
+
+    @property
+    def record_version(self) -> int:
+        """The newest record version in the backup."""
+        parts = (part for layer in self.layers for part in layer.parts)
+        return max((part.record_version for part in parts), default=1)
 
     def time_for_expiry_ms(self, host_ms: int) -> int:
         """Return this host's time, or the backup's if that is later and so the host is behind."""
@@ -163,6 +188,26 @@ def describe_cluster_mismatch(
         f"{storage} has a backup of cluster {manifest.cluster_id}, which does not match this "
         f"cluster ({cluster_info.cluster_id}): the id, secret or partitioning differs"
     )
+
+
+def describe_missing_key(storage: Storage, manifest: Manifest) -> str:
+    """Return a message unless the storage's keys open all files of a backup, or else ""."""
+    keys = storage.keys
+    needed = [file.recipients for file in manifest.files() if file.recipients]
+    missing = [names for names in needed or [manifest.recipients] if not keys.can_decrypt(names)]
+    if not missing:
+        return ""
+    lack = f"{keys.source} has no matching private key" if keys else "there is no key file"
+    return (
+        f"{storage} is encrypted to {format_list(missing[0])}, but {lack}, so nothing was changed. "
+        f"{keys.advice}"
+    )
+
+
+def require_keys(storage: Storage, manifest: Manifest) -> None:
+    """Raise BackupError unless the storage's keys open all files of a backup."""
+    if problem := describe_missing_key(storage, manifest):
+        raise BackupError(problem)
 
 
 def checksum_file(name: str, file: IO[bytes]) -> BackupFile:
@@ -238,6 +283,9 @@ def _layer_problems(manifest: Manifest) -> Iterator[str]:
                 f"{part.data.name} has record version {part.record_version}, but the backup has "
                 f"version {manifest.version}"
             )
+    for file in manifest.files():
+        if file.name.endswith(ENCRYPTED_SUFFIX) != bool(file.recipients):
+            yield f"the name of {file.name!r} does not match its recipients"
 
 
 def _shape_problems(configuration: ClusterConfiguration) -> Iterator[str]:
@@ -274,11 +322,11 @@ def describe_invalid_access(manifest: Manifest) -> str:
 def write_manifest(location: Location, manifest: Manifest) -> Manifest:
     """Replace the manifest atomically, which makes the listed files part of the backup.
 
-    The manifest gets the lowest format version that supports all backed-up records. Returns the
-    manifest as written.
+    The manifest gets the lowest format version that supports its records and its encryption.
+    Returns the manifest as written.
     """
-    versions = (part.record_version for layer in manifest.layers for part in layer.parts)
-    manifest = msgspec.structs.replace(manifest, version=max(versions, default=1))
+    version = max(manifest.record_version, _FIRST_ENCRYPTED_VERSION * manifest.is_encrypted)
+    manifest = msgspec.structs.replace(manifest, version=version)
     content = msgspec.json.format(msgspec.json.encode(manifest), indent=1)
     storage_at(location).write_or_replace_file(MANIFEST_FILE, content + b"\n")
     return manifest

@@ -12,7 +12,6 @@ Rules
 """
 
 import heapq
-import shutil
 import tarfile
 import zlib
 from collections.abc import Iterator
@@ -22,12 +21,12 @@ from io import BufferedReader
 from itertools import chain, groupby
 from lzma import LZMAError
 from operator import itemgetter
-from pathlib import Path
-from tempfile import TemporaryFile
-from typing import IO, Final
+from pathlib import PurePosixPath
+from typing import Final
 
 import msgspec
 
+from cluster.backup.keys import NO_KEYS, BackupKeys
 from cluster.backup.locations import Location, storage_at
 from cluster.backup.manifest import (
     MANIFEST_FILE,
@@ -36,8 +35,10 @@ from cluster.backup.manifest import (
     Manifest,
     checksum_file,
     read_manifest,
+    require_keys,
 )
-from cluster.backup.storage import BackupError, Storage
+from cluster.backup.spool import Spool, SpoolError
+from cluster.backup.storage import BackupError, Storage, UnpackedStorage
 from cluster.zstd import zstd
 from kvnode.topology.ids import DocumentId, parse_document_id, partition_of
 from kvnode.views.backup import BackupLine
@@ -46,6 +47,8 @@ from kvnode.views.backup import BackupLine
 _ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 #: How much of one partition's lines is held in memory.
 _PARTITION_MEMORY_BYTES_MAX: Final = 16 * 1024 * 1024
+#: The advice when temporary files cannot be written.
+TEMP_FILE_WRITE_ERROR_ADVICE: Final = "free some space there, or set TMPDIR to another directory"
 
 decode_backup_line: Final = msgspec.json.Decoder(BackupLine).decode
 
@@ -72,6 +75,7 @@ class Backup:
         """
         manifest, first = self.manifest, 0
         while True:
+            require_keys(self.storage, manifest)
             try:
                 for partition, lines in self._read_partitions(manifest, first):
                     first = partition + 1
@@ -121,7 +125,7 @@ class Backup:
         ]
         # Within a partition, ``merge`` yields the lines of earlier layers first.
         ordered = heapq.merge(*layers, key=itemgetter(0))
-        with TemporaryFile() as spool:
+        with Spool() as spool:
             for partition, rows in groupby(ordered, key=itemgetter(0)):
                 if partition >= first:
                     yield partition, _newest_record_per_document(rows, spool)
@@ -142,29 +146,27 @@ class Backup:
 
 
 def _newest_record_per_document(
-    rows: Iterator[tuple[int, BackupLine, bytes]], spool: IO[bytes]
+    rows: Iterator[tuple[int, BackupLine, bytes]], spool: Spool
 ) -> Iterator[BackupLine]:
     """Return only the last line for each document id in ``rows``.
 
     Lines that exceed the memory limit are kept in the temporary file ``spool``.
     """
-    #: A line, or its offset in the spool.
-    last: dict[str, BackupLine | int] = {}
+    #: A line, or its offset and size in the spool.
+    last: dict[str, BackupLine | tuple[int, int]] = {}
     size = 0
-    spool.seek(0)
+    if spool.size:
+        spool.clear()
     for _, line, text in rows:
         size += len(text)
         if size <= _PARTITION_MEMORY_BYTES_MAX:
             last[line.id] = line
         else:
-            last[line.id] = spool.tell()
-            spool.write(text.rstrip() + b"\n")
-
-    def read_spooled_line(offset: int) -> BackupLine:
-        spool.seek(offset)
-        return decode_backup_line(spool.readline())
-
-    return (read_spooled_line(line) if isinstance(line, int) else line for line in last.values())
+            last[line.id] = spool.size, spool.write(text)
+    return (
+        decode_backup_line(spool.read_at(*line)) if isinstance(line, tuple) else line
+        for line in last.values()
+    )
 
 
 def read_lines(
@@ -172,15 +174,22 @@ def read_lines(
 ) -> Iterator[tuple[int, BackupLine, bytes]]:
     """Yield (partition, decoded line, JSON) for each line of a data file. Raises BackupError."""
     try:
-        with storage.open(file.name) as compressed, zstd.open(compressed, "rb") as stream:
+        with storage.open_content(file.name) as compressed, zstd.open(compressed, "rb") as stream:
             for text in stream:
                 line = decode_backup_line(text)
                 yield partition_of(document_id_of(line), partitions), line, text
+    except SpoolError as error:
+        raise _spool_error(error) from error
     except (OSError, EOFError, zstd.ZstdError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         raise BackupError(
             f"{storage}/{file.name} can't be read ({reason}); check it with `stele backup verify`."
         ) from error
+
+
+def _spool_error(error: SpoolError) -> BackupError:
+    """Describe a failure of a temporary file, which must not pass for corruption of the backup."""
+    return BackupError(f"{error.filename}: {error.strerror}; {TEMP_FILE_WRITE_ERROR_ADVICE}.")
 
 
 def document_id_of(line: BackupLine) -> DocumentId:
@@ -198,16 +207,21 @@ def verify_size_and_checksum(storage: Storage, file: BackupFile) -> str:
     try:
         with storage.open(file.name) as stream:
             actual = checksum_file(file.name, stream)
+    except SpoolError as error:
+        raise _spool_error(error) from error
     except OSError as error:
         return f"can't be read ({error.strerror or error})"
     if actual.bytes != file.bytes:
         return f"has {actual.bytes:,} bytes instead of {file.bytes:,}"
-    return "" if actual == file else "does not match its SHA-256"
+    return "" if actual.sha256 == file.sha256 else "does not match its SHA-256"
 
 
-def open_backup(location: Location) -> Backup:
-    """Open the backup in a directory or at an S3 URL. Raises BackupError."""
-    storage = storage_at(location)
+def open_backup(location: Location, keys: BackupKeys = NO_KEYS) -> Backup:
+    """Open the backup in a directory or at an S3 URL. Raises BackupError.
+
+    Its manifest and its checksums need no keys.
+    """
+    storage = storage_at(location, keys)
     manifest = read_manifest(storage)
     if manifest is None:
         raise BackupError(
@@ -217,11 +231,12 @@ def open_backup(location: Location) -> Backup:
     return Backup(storage, manifest, may_change_concurrently=True)
 
 
-def unpack_tar_backup(stream: BufferedReader, directory: Path) -> Backup:
-    """Extract a backup from a tar stream into an empty directory, and open it.
+def unpack_tar_backup(stream: BufferedReader, location: str, keys: BackupKeys = NO_KEYS) -> Backup:
+    """Copy a backup from a tar stream into a spool, and open it. Messages call it ``location``.
 
     The stream may be compressed, and the backup may be in a subdirectory. Raises BackupError.
     """
+    storage, directories = UnpackedStorage(location, keys), set[PurePosixPath]()
     packed = stream.peek(len(_ZSTD_MAGIC)).startswith(_ZSTD_MAGIC)
     try:
         with (
@@ -229,13 +244,17 @@ def unpack_tar_backup(stream: BufferedReader, directory: Path) -> Backup:
             tarfile.open(fileobj=unpacked, mode="r|*") as members,
         ):
             for member in members:
-                _extract_member(members, member, directory)
+                # Backups contain nothing but regular files.
+                path = _member_path(member)
+                if member.isreg() and (content := members.extractfile(member)):
+                    storage.add_to_cache(str(path), content)
+                    if path.name == MANIFEST_FILE:
+                        directories.add(path.parent)
     except (tarfile.TarError, EOFError, zlib.error, LZMAError, zstd.ZstdError) as error:
         raise BackupError(
             f"the input is not a complete tar archive of a backup: {error}. Check whether it was "
             "truncated, or use another copy."
         ) from error
-    directories = [path.parent for path in directory.rglob(MANIFEST_FILE)]
     if not directories:
         raise BackupError(
             f"the input has no {MANIFEST_FILE}: it is not a backup, or it is truncated."
@@ -244,21 +263,15 @@ def unpack_tar_backup(stream: BufferedReader, directory: Path) -> Backup:
         raise BackupError(
             f"the input contains {len(directories)} backups. Unpack it, and pass one of them."
         )
-    return open_backup(directories[0])
+    (storage.directory,) = directories
+    return open_backup(storage)
 
 
-def _extract_member(members: tarfile.TarFile, member: tarfile.TarInfo, directory: Path) -> None:
-    """Extract an archive member if it is a regular file. Backups contain nothing else."""
-    # Before Python 3.11.4, ``tarfile`` follows names and links out of the target directory.
-    name = member.name.lstrip("/")
-    if ".." in Path(name).parts:
+def _member_path(member: tarfile.TarInfo) -> PurePosixPath:
+    path = PurePosixPath(member.name.lstrip("/"))
+    if ".." in path.parts:
         raise BackupError(
             f"the tar archive has a path outside the backup: {member.name!r}. Use an archive that "
             "Stele wrote."
         )
-    source = members.extractfile(member) if member.isreg() else None
-    if source is not None:
-        path = directory / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        with path.open("wb") as target:
-            shutil.copyfileobj(source, target)
+    return path

@@ -28,7 +28,6 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from math import inf
-from tempfile import TemporaryFile
 from typing import IO, Any, Final
 
 import boto3
@@ -37,8 +36,10 @@ from boto3.s3.transfer import TransferConfig
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 
+from cluster.backup.keys import NO_KEYS, BackupKeys
 from cluster.backup.s3_advice import advice_for_exception, advice_for_response
 from cluster.backup.s3_leftovers import LeftoverRemover
+from cluster.backup.spool import Spool
 from cluster.backup.storage import (
     ALL_LAYER_DIRECTORY_SUFFIXES,
     MANIFEST_FILE,
@@ -75,8 +76,8 @@ class S3(RemoteStorage):
         "file from a copy of the backup"
     )
 
-    def __init__(self, bucket: str, prefix: str) -> None:
-        super().__init__()
+    def __init__(self, bucket: str, prefix: str, keys: BackupKeys = NO_KEYS) -> None:
+        super().__init__(keys)
         self._bucket = bucket
         self._prefix = f"{prefix.strip('/')}/".lstrip("/")
         #: When the last successful renewal of the lock started. The clock includes suspension, in
@@ -103,7 +104,7 @@ class S3(RemoteStorage):
     def open(self, name: str) -> IO[bytes]:
         # Readers keep a file of each layer open for a long time, and an idle download would time
         # out.
-        file = TemporaryFile()  # noqa: SIM115 (the caller closes it)
+        file = Spool().as_file()
         try:
             with self._translate_errors(name):
                 body = self._client.get_object(**self._bucket_and_key_arguments(name))["Body"]

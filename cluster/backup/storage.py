@@ -6,29 +6,38 @@ Rules
 -----
 1. A file is written once, and it is durable when ``commit_file`` returns. Only
    ``write_or_replace_file`` overwrites a file, and it does so atomically.
-2. Temporary files have no name, so a process that is killed leaves no document content behind.
+2. Temporary files are spools (``cluster.backup.spool``), which leave no document content behind.
+3. A file is encrypted if and only if its name ends with ENCRYPTED_SUFFIX. ``open_content`` and
+   ``read_at`` decrypt it. All other methods handle the stored bytes.
 """
 
+import errno
 import fcntl
 import os
+import re
 import shutil
 import tarfile
 import time
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
+from functools import cached_property
 from io import BytesIO
-from pathlib import Path
-from tempfile import TemporaryFile
-from typing import IO, Final
+from pathlib import Path, PurePosixPath
+from typing import IO, Final, NoReturn
 
+from cluster.backup.encryption import DecryptionError, decrypt
+from cluster.backup.keys import NO_KEYS, BackupKeys
+from cluster.backup.spool import Spool, SpooledFile
 from cluster.errors import EXIT_USAGE, CommandError
 from kvnode.storage.disk import SYSTEM_FILE_NAMES, replace_file, sync_directory
 
 DATA_FILE_SUFFIX: Final = ".jsonl.zst"
 INDEX_SUFFIX: Final = ".index"
+#: Follows one of the two suffixes above.
+ENCRYPTED_SUFFIX: Final = ".age"
 LAYER_DIRECTORY_SUFFIX: Final = ".records"
 MANIFEST_FILE: Final = "manifest.json"
 #: The suffixes of layer directories. Only older releases wrote ".deletions" layers, which hold
@@ -37,6 +46,7 @@ ALL_LAYER_DIRECTORY_SUFFIXES: Final = (LAYER_DIRECTORY_SUFFIX, ".deletions")
 _LOCK_FILE: Final = ".records.lock"
 #: NFS, SMB and FUSE give such a name to a deleted file that some process still has open.
 _DELETED_OPEN_FILE_PREFIXES: Final = (".nfs", ".__nfs", ".__smb", ".smbdelete", ".fuse_hidden")
+_REVISION_PATTERN: Final = re.compile(r"(.*?)(?:\.r(\d+))?")
 
 
 class BackupError(CommandError):
@@ -47,6 +57,24 @@ class BackupError(CommandError):
 
 class BackupLocked(Exception):
     """Another process holds the backup's lock."""
+
+
+def plain_name(name: str) -> str:
+    """Return the name that a file would have without encryption."""
+    return name.removesuffix(ENCRYPTED_SUFFIX)
+
+
+def is_data_or_index_file(name: str) -> bool:
+    return plain_name(name).endswith((DATA_FILE_SUFFIX, INDEX_SUFFIX))
+
+
+def next_revision_name(name: str) -> str:
+    """Return the next plain name of a rewritten file: 000.index, 000.r1.index, 000.r2.index."""
+    name = plain_name(name)
+    suffix = INDEX_SUFFIX if name.endswith(INDEX_SUFFIX) else DATA_FILE_SUFFIX
+    match = _REVISION_PATTERN.fullmatch(name.removesuffix(suffix))
+    assert match is not None
+    return f"{match[1]}.r{int(match[2] or 0) + 1}{suffix}"
 
 
 @dataclass
@@ -66,16 +94,61 @@ class Storage(ABC):
     #: How to get a lost or corrupt file back.
     recovery_advice = "Copy the file back from a copy of the backup"
 
+    def __init__(self, keys: BackupKeys = NO_KEYS) -> None:
+        #: With keys, all new data and index files are encrypted.
+        self.keys = keys
+        self._cached_files: dict[str, SpooledFile] = {}
+
     @abstractmethod
     def open(self, name: str) -> IO[bytes]:
         """Open a file for reading. Raises FileNotFoundError if it does not exist."""
 
-    @abstractmethod
-    def read_at(self, name: str, offset: int, size: int) -> bytes:
-        """Read up to ``size`` bytes of an index file, starting at ``offset``.
+    def open_content(self, name: str) -> IO[bytes]:
+        """Like ``open``, but decrypt an encrypted file. Raises BackupError if that fails."""
+        if not name.endswith(ENCRYPTED_SUFFIX):
+            return self.open(name)
+        # pyrage decrypts only a whole stream at once, and readers keep a file of each layer open.
+        with ExitStack() as on_error, self.open(name) as stored:
+            content = on_error.enter_context(Spool().as_file())
+            try:
+                decrypt(stored, content, self.keys)
+            except DecryptionError as error:
+                raise BackupError(
+                    f"{self}/{name} can't be decrypted ({error}); check it with `stele backup "
+                    "verify`."
+                ) from error
+            content.seek(0)
+            on_error.pop_all()
+        return content
 
-        This is cheap even for remote storage, which caches index files locally.
+    def read_at(self, name: str, offset: int, size: int) -> bytes:
+        """Read up to ``size`` bytes of an index file's content, starting at ``offset``.
+
+        This is cheap even for remote or encrypted files, which are cached locally.
         """
+        return self._cached_file(name).read_at(offset, size)
+
+    def content_size(self, name: str) -> int:
+        """Return the size of an index file's content."""
+        return self._cached_file(name).size
+
+    def add_to_cache(self, name: str, content: IO[bytes]) -> None:
+        """Keep the rest of ``content`` for ``read_at``."""
+        start = self._cache.size
+        shutil.copyfileobj(content, self._cache)
+        self._cached_files[name] = SpooledFile(self._cache, start, self._cache.size - start)
+
+    def _cached_file(self, name: str) -> SpooledFile:
+        if name not in self._cached_files:
+            with self.open_content(name) as content:
+                self.add_to_cache(name, content)
+        return self._cached_files[name]
+
+    @cached_property
+    def _cache(self) -> Spool:
+        spool = Spool()
+        weakref.finalize(self, spool.close)
+        return spool
 
     @abstractmethod
     def create_file(self, name: str) -> IO[bytes]:
@@ -123,7 +196,8 @@ class Storage(ABC):
 class DirectoryStorage(Storage):
     """A backup in a directory, which may be on a network share."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, keys: BackupKeys = NO_KEYS) -> None:
+        super().__init__(keys)
         self.path = self.temp_directory = path
 
     def __str__(self) -> str:
@@ -133,6 +207,8 @@ class DirectoryStorage(Storage):
         return (self.path / name).open("rb")
 
     def read_at(self, name: str, offset: int, size: int) -> bytes:
+        if name.endswith(ENCRYPTED_SUFFIX):
+            return super().read_at(name, offset, size)
         # An erasure reads every tree range, and a buffered file takes several times as long.
         descriptor = os.open(f"{self.path}/{name}", os.O_RDONLY)
         try:
@@ -193,8 +269,7 @@ class DirectoryStorage(Storage):
                 continue
             # Some shares add directories of their own, such as @eaDir.
             for path in list(layer.iterdir()):
-                is_ours = path.name.endswith((DATA_FILE_SUFFIX, INDEX_SUFFIX))
-                if is_ours and f"{layer.name}/{path.name}" not in keep:
+                if is_data_or_index_file(path.name) and f"{layer.name}/{path.name}" not in keep:
                     path.unlink()
                     sync_directory(layer)
 
@@ -236,46 +311,27 @@ class RemoteStorage(Storage):
     New files are written to a temporary file first, and index files are cached locally.
     """
 
-    def __init__(self) -> None:
-        self._cache_file = TemporaryFile()  # noqa: SIM115 (closed by the finalizer)
-        weakref.finalize(self, self._cache_file.close)
-        #: By file name, the offset and length of its content in the cache.
-        self._cached_offset_and_size_by_name: dict[str, tuple[int, int]] = {}
-
     @abstractmethod
     def _upload(self, name: str, file: IO[bytes], size: int) -> None:
         """Upload the content of ``file``, whose read position is 0, under ``name``."""
 
-    def read_at(self, name: str, offset: int, size: int) -> bytes:
-        if name not in self._cached_offset_and_size_by_name:
-            with self.open(name) as file:
-                self._add_to_cache(name, file)
-        start, length = self._cached_offset_and_size_by_name[name]
-        self._cache_file.seek(start + offset)
-        return self._cache_file.read(max(0, min(size, length - offset)))
-
     def create_file(self, name: str) -> IO[bytes]:  # noqa: ARG002 (the name is needed on commit)
-        return TemporaryFile()
+        return Spool().as_file()
 
     def commit_file(self, name: str, file: IO[bytes]) -> None:
         if name.endswith(INDEX_SUFFIX):
             file.seek(0)
-            self._add_to_cache(name, file)
+            self.add_to_cache(name, file)
         size = file.seek(0, os.SEEK_END)
         file.seek(0)
         self._upload(name, file, size)
-
-    def _add_to_cache(self, name: str, file: IO[bytes]) -> None:
-        start = self._cache_file.seek(0, os.SEEK_END)
-        shutil.copyfileobj(file, self._cache_file)
-        self._cached_offset_and_size_by_name[name] = start, self._cache_file.tell() - start
 
 
 class TarStreamStorage(RemoteStorage):
     """A new backup, written to a tar stream. ``write_deferred_files`` appends the manifest."""
 
-    def __init__(self, archive: tarfile.TarFile) -> None:
-        super().__init__()
+    def __init__(self, archive: tarfile.TarFile, keys: BackupKeys = NO_KEYS) -> None:
+        super().__init__(keys)
         self._archive = archive
         self._files_to_write_at_finish: dict[str, bytes] = {}
         self._written_sizes: dict[str, int] = {}
@@ -311,3 +367,27 @@ class TarStreamStorage(RemoteStorage):
         member.uid, member.gid = os.getuid(), os.getgid()
         self._archive.addfile(member, file)
         self._written_sizes[name] = size
+
+
+class UnpackedStorage(Storage):
+    """The files of a tar stream, which ``add_to_cache`` collects. They can only be read."""
+
+    def __init__(self, location: str, keys: BackupKeys = NO_KEYS) -> None:
+        super().__init__(keys)
+        self._location = location
+        #: The backup's directory within the archive.
+        self.directory = PurePosixPath()
+
+    def __str__(self) -> str:
+        return self._location
+
+    def open(self, name: str) -> IO[bytes]:
+        if (file := self._cached_files.get(str(self.directory / name))) is None:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), f"{self}/{name}")
+        return file.open()
+
+    def _reject(self, *_: object, **__: object) -> NoReturn:
+        raise BackupError(f"{self} is a tar file, which cannot be updated. Unpack it first.")
+
+    read_at = create_file = commit_file = write_or_replace_file = lock = _reject
+    top_level_names = layer_file_sizes = remove_unused_layer_files = _reject

@@ -23,6 +23,9 @@ Rules
    before it deletes files, and again before it reports success.
 8. A run on a cluster that has lost data does not advance the time up to which the backup is
    complete. The operator uses that time to decide which erasures and revocations to repeat.
+9. A run on an encrypted backup needs the keys of all files, and checks that before any change. It
+   ends by rewriting the files that have other recipients (``cluster.backup.reencrypting``). The
+   manifest's own recipients change last, so that the run which finishes the change reports it.
 """
 
 import asyncio
@@ -54,9 +57,11 @@ from cluster.backup.manifest import (
     Manifest,
     describe_cluster_mismatch,
     read_manifest,
+    require_keys,
     write_manifest,
 )
 from cluster.backup.nodes import BackupClient
+from cluster.backup.reencrypting import reencrypt_parts
 from cluster.backup.scope import ErasureScope
 from cluster.backup.storage import (
     ALL_LAYER_DIRECTORY_SUFFIXES,
@@ -109,6 +114,8 @@ class BackupRunResult(msgspec.Struct, frozen=True):
     scope_findings: ScopeFindings
     #: Whether the backup kept its earlier configuration, because the cluster may have lost its own.
     has_kept_configuration: bool = False
+    #: Set if the run has finished a change of recipients: the earlier ones, or none for plaintext.
+    replaced_recipients: tuple[str, ...] | None = None
 
 
 async def take_backup(
@@ -137,6 +144,7 @@ async def take_backup(
             configuration=before.configuration or nodes.cluster_info.configuration,
             secure=before.secure or nodes.cluster_info.secure,
             rotations=max(before.rotations, nodes.cluster_info.rotations),
+            recipients=before.recipients if before.files() else storage.keys.recipients,
         )
         _remove_unused_files(storage, before)
         index = Index(storage, before.layers)
@@ -178,13 +186,21 @@ async def take_backup(
             manifest = _write_manifest_and_prune_files(index, manifest, remover.rewrite_layers())
             erased += remover.removed_content_count
         manifest = _merge_small_layers(index, manifest)
+        for changed in reencrypt_parts(storage, manifest):
+            manifest = write_manifest(storage, changed)
+            _remove_unused_files(storage, manifest)
         require_all_files(storage, manifest)
         if scope is not None or not is_first:
             check = partial(require_intact_files, storage, manifest)
             retained = storage.remove_retained_copies(check)
-    return BackupRunResult(
-        layer, manifest, writer.record_count, writer.size_bytes, erased, retained, findings, is_kept
-    )
+        replaced = None
+        if manifest.recipients != storage.keys.recipients:
+            replaced = manifest.recipients
+            manifest = write_manifest(
+                storage, replace(manifest, recipients=storage.keys.recipients)
+            )
+    sizes = writer.record_count, writer.size_bytes
+    return BackupRunResult(layer, manifest, *sizes, erased, retained, findings, is_kept, replaced)
 
 
 async def _read_all_partitions(
@@ -278,14 +294,16 @@ def _read_or_create_manifest(storage: Storage, cluster_info: BackupClusterInfo) 
         )
     if mismatch := describe_cluster_mismatch(storage, manifest, cluster_info):
         raise BackupError(f"{mismatch}; choose another location.")
+    require_keys(storage, manifest)
     return manifest
 
 
 def check_is_backup_of(storage: Storage, cluster_info: BackupClusterInfo) -> None:
-    """Raise BackupError unless a location has files of this cluster's backup. Raises OSError."""
+    """Raise BackupError unless a run can update this cluster's backup there. Raises OSError."""
     if manifest := read_manifest(storage):
         if mismatch := describe_cluster_mismatch(storage, manifest, cluster_info):
             raise BackupError(f"{mismatch}; pass the location of this cluster's backup.")
+        require_keys(storage, manifest)
         return
     with suppress(FileNotFoundError):
         # An interrupted first run leaves content, but no manifest.

@@ -26,16 +26,17 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from itertools import groupby
 from pathlib import Path
-from tempfile import SpooledTemporaryFile
 from typing import IO, Final
 
 import msgspec
 from msgspec.structs import replace
 
+from cluster.backup.encryption import encrypt
 from cluster.backup.index import KEY_SUMMARIES_FAMILY, Index, IndexWriter, RecordDigests
 from cluster.backup.manifest import BackupFile, BackupLayer, LayerPart, Manifest, checksum_file
 from cluster.backup.reading import Backup, decode_backup_line
-from cluster.backup.storage import DATA_FILE_SUFFIX, INDEX_SUFFIX, Storage
+from cluster.backup.spool import Spool
+from cluster.backup.storage import DATA_FILE_SUFFIX, ENCRYPTED_SUFFIX, INDEX_SUFFIX, Storage
 from cluster.zstd import zstd
 from kvnode.services.backup.lines import required_record_version
 from kvnode.views.backup import MerkleTreeRange
@@ -44,7 +45,7 @@ from kvnode.views.backup import MerkleTreeRange
 DATA_FILE_TARGET_BYTES: Final = 32 * 1024 * 1024
 UNMERGED_LAYERS_MAX: Final = 16
 #: The amount of JSON that a ``PartitionGroupBuffer`` buffers before it compresses the JSON into
-#: zstd frames. Compressed frames beyond this size are spooled to disk.
+#: zstd frames, which go to a spool.
 _ZSTD_FRAME_INPUT_BYTES: Final = 2 * 1024 * 1024
 #: The number of groups into which a merge divides the partitions, to limit memory use.
 _PARTITION_GROUPS_PER_MERGE: Final = 64
@@ -79,9 +80,7 @@ class PartitionGroupBuffer:
         #: By partition, the lines that are not compressed yet.
         self._buffers: defaultdict[int, bytearray] = defaultdict(bytearray)
         self._buffered_bytes = 0
-        self._spool = SpooledTemporaryFile(  # noqa: SIM115 (``close`` closes it)
-            _ZSTD_FRAME_INPUT_BYTES, dir=str(self.temp_directory) if self.temp_directory else None
-        )
+        self._spool = Spool(self.temp_directory)
         #: By partition, the offset and length of each frame in the spool.
         self._frame_offsets_and_lengths: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
         self._document_ids: set[str] = set()
@@ -107,7 +106,7 @@ class PartitionGroupBuffer:
     def _spill_buffers_to_temp_file(self) -> None:
         for partition, lines in self._buffers.items():
             frame = zstd.compress(lines)
-            self._frame_offsets_and_lengths[partition].append((self._spool.tell(), len(frame)))
+            self._frame_offsets_and_lengths[partition].append((self._spool.size, len(frame)))
             self._spool.write(frame)
         self._buffers.clear()
         self._buffered_bytes = 0
@@ -118,8 +117,7 @@ class PartitionGroupBuffer:
             self._spill_buffers_to_temp_file()
             for partition, frames in sorted(self._frame_offsets_and_lengths.items()):
                 for offset, length in frames:
-                    self._spool.seek(offset)
-                    frame = self._spool.read(length)
+                    frame = self._spool.read_at(offset, length)
                     if partition in self._superseded_line_counts:
                         frame = zstd.compress(
                             self._drop_superseded_lines(partition, zstd.decompress(frame))
@@ -197,7 +195,7 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
         data, self._data_file = self._data_file, None
         try:
             if group.record_count or group.changed_tree_ranges:
-                data = data or self.storage.create_file(self._part_name + DATA_FILE_SUFFIX)
+                data = data or create_file(self.storage, self._part_name + DATA_FILE_SUFFIX)
                 data.writelines(group.drain_compressed_frames())
         except BaseException:
             if data is not None:
@@ -248,8 +246,27 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
         self.on_part_committed()
 
 
+def create_file(storage: Storage, name: str) -> IO[bytes]:
+    """Open a new file for writing. The caller passes it to ``commit_file``, and then closes it."""
+    # pyrage encrypts only a whole stream at once.
+    return Spool(storage.temp_directory).as_file() if storage.keys else storage.create_file(name)
+
+
 def commit_file(storage: Storage, name: str, file: IO[bytes]) -> BackupFile:
-    """Make a new file durable, and return its entry for the manifest."""
+    """Make a new file durable, encrypted if there are keys. Returns its entry for the manifest."""
+    if not storage.keys:
+        return _store_file(storage, name, file)
+    if name.endswith(INDEX_SUFFIX):
+        # The run reads its own index files, and a tar stream could not return them.
+        file.seek(0)
+        storage.add_to_cache(name + ENCRYPTED_SUFFIX, file)
+    with storage.create_file(name + ENCRYPTED_SUFFIX) as encrypted:
+        encrypt(file, encrypted, storage.keys)
+        described = _store_file(storage, name + ENCRYPTED_SUFFIX, encrypted)
+    return replace(described, recipients=storage.keys.recipients)
+
+
+def _store_file(storage: Storage, name: str, file: IO[bytes]) -> BackupFile:
     described = checksum_file(name, file)
     storage.commit_file(name, file)
     return described
@@ -257,7 +274,7 @@ def commit_file(storage: Storage, name: str, file: IO[bytes]) -> BackupFile:
 
 def write_file(storage: Storage, name: str, content: bytes) -> BackupFile:
     """Write a new file durably, and return its entry for the manifest."""
-    with storage.create_file(name) as file:
+    with create_file(storage, name) as file:
         file.write(content)
         return commit_file(storage, name, file)
 

@@ -22,28 +22,35 @@ from cluster.admin import api
 from cluster.admin.cluster import Cluster, ClusterUnreachable
 from cluster.backup.comparing import compare_with_cluster
 from cluster.backup.exporting import is_live_document
+from cluster.backup.keys import BackupKeys
 from cluster.backup.locations import is_url, storage_at
-from cluster.backup.manifest import MANIFEST_FILE, BackupLayer, Manifest, describe_invalid_access
+from cluster.backup.manifest import (
+    MANIFEST_FILE,
+    BackupLayer,
+    Manifest,
+    describe_invalid_access,
+    require_keys,
+)
 from cluster.backup.nodes import BackupClient
-from cluster.backup.reading import open_backup
+from cluster.backup.reading import TEMP_FILE_WRITE_ERROR_ADVICE, Backup, open_backup
 from cluster.backup.storage import Storage, TarStreamStorage
 from cluster.backup.taking import BackupRunResult, take_backup
+from cluster.commands.backup_keys import BackupKeyOption, create_key, describe_key_change, find_keys
 from cluster.commands.options import Invocation, path
 from cluster.commands.restore_helm import reject_backup_of_other_cluster
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, translate_keyboard_interrupt
 from cluster.terminal import create_console, print_stderr, print_text, progress_bars
 from kvnode.config.commands import quote_path
 from kvnode.views import routes
-from kvnode.views.backup import encode_last_backup_time
+from kvnode.views.backup import encode_encrypted_backup_time, encode_last_backup_time
 from kvnode.views.findings import describe_finding
 from kvnode.views.formatting import format_count, format_size, format_time
 
 #: The target that means standard output.
 _STDOUT_PATH: Final = "-"
 _VERIFY_SUBCOMMAND: Final = "verify"
+_NEW_KEY_SUBCOMMAND: Final = "new-key"
 _RESUME_ADVICE: Final = "run the same command to continue"
-#: The advice when temporary files cannot be written.
-TEMP_FILE_WRITE_ERROR_ADVICE: Final = "free some space there, or set TMPDIR to another directory"
 
 
 def location(argument: str) -> str:
@@ -71,6 +78,7 @@ def backup(
             "--live", help="When verifying, also compare the backup with the running cluster."
         ),
     ] = False,
+    key_file: BackupKeyOption = None,
 ) -> None:
     """Back up a running cluster, or verify a backup.
 
@@ -79,31 +87,44 @@ def backup(
     interruption, run the same command to continue. Waiting secrets are never backed up.
 
     `stele backup verify TARGET` checks the backup's manifest and checksums.
+
+    With a key, all files except the manifest are encrypted, including those of earlier runs.
+    `stele backup new-key FILE` creates a key file, or adds a key to it for a rotation.
     """
+    if len(arguments) == 2 and arguments[0] == _NEW_KEY_SUBCOMMAND:
+        if live or arguments[1] == _STDOUT_PATH:
+            raise UsageError("invalid arguments. Use `stele backup new-key FILE`.")
+        create_key(call, Path(arguments[1]))
+        return
     verifying = len(arguments) == 2 and arguments[0] == _VERIFY_SUBCOMMAND
     if not verifying and (len(arguments) != 1 or live):
         raise UsageError(
             "invalid arguments. Use `stele backup TARGET` or `stele backup verify TARGET`. Only "
             "`verify` accepts --live."
         )
+    keys = find_keys(call, key_file)
     if verifying:
-        _verify_backup(call, storage_at(arguments[-1]), live=live)
+        _verify_backup(call, storage_at(arguments[-1], keys), live=live)
         return
     started_s, cluster = time.monotonic(), call.cluster
     if arguments[-1] == _STDOUT_PATH:
         # Standard output carries the backup, so messages go to standard error.
         call.is_json, call.console = False, create_console(stderr=True)
-        target, result = _back_up_to_stdout(cluster, call.console)
+        target, result = _back_up_to_stdout(cluster, keys, call.console)
     else:
-        target = storage_at(arguments[-1])
+        target = storage_at(arguments[-1], keys)
         with explain_write_errors(target, f"fix that, then {_RESUME_ADVICE}"):
             if release := call.var.helm_release:
                 reject_backup_of_other_cluster(release, cluster, target, arguments[-1])
             result = run_backup(cluster, target, call.console, interrupt_advice=_RESUME_ADVICE)
     record_backup_run(cluster, result)
     _warn_if_operator_file_expires(call)
-    for problem in result.retained_copies.problems if result.erased_record_count else ():
-        print_stderr(f"stele: {problem}.")
+    if result.erased_record_count or result.replaced_recipients is not None:
+        for problem in result.retained_copies.problems:
+            print_stderr(f"stele: {problem}.")
+    if result.retained_copies.problems and result.replaced_recipients is not None:
+        state = "have the earlier keys" if result.replaced_recipients else "are not encrypted"
+        print_stderr(f"stele: any such copies from before this run {state}.")
     _print_result(
         call, result, str(target) if arguments[-1] == _STDOUT_PATH else arguments[-1], started_s
     )
@@ -119,19 +140,23 @@ def _warn_if_operator_file_expires(call: Invocation) -> None:
 def record_backup_run(cluster: Cluster, run: BackupRunResult) -> None:
     """Record a complete run, unless the cluster still needs a restore from that backup."""
     if run.new_layer.is_complete and not run.has_kept_configuration:
-        record_backup_time(cluster, run.new_layer.complete_to_ms)
+        record_backup_time(cluster, run.manifest, run.new_layer.complete_to_ms)
 
 
-def record_backup_time(cluster: Cluster, complete_to_ms: int) -> None:
+def record_backup_time(cluster: Cluster, manifest: Manifest, complete_to_ms: int) -> None:
     """Record a backup in the cluster, for receipts and for ``stele doctor``."""
-    entry = encode_last_backup_time(complete_to_ms)
+    entries = [encode_last_backup_time(complete_to_ms)]
+    if manifest.is_fully_encrypted:
+        entries.append(encode_encrypted_backup_time(complete_to_ms))
     try:
-        cluster.send_to_any(routes.RESTORE_ACCESS(body=[entry]))
+        cluster.send_to_any(routes.RESTORE_ACCESS(body=entries))
     except (api.RequestRejected, ClusterUnreachable) as error:
         print_stderr(f"stele: cannot record this backup for `stele doctor`: {error}")
 
 
-def _back_up_to_stdout(cluster: Cluster, console: Console) -> tuple[Storage, BackupRunResult]:
+def _back_up_to_stdout(
+    cluster: Cluster, keys: BackupKeys, console: Console
+) -> tuple[Storage, BackupRunResult]:
     """Write a full backup to standard output, as a tar file."""
     if sys.stdout.isatty():
         raise UsageError("standard output is a terminal. Redirect it: `stele backup - > FILE`.")
@@ -142,7 +167,7 @@ def _back_up_to_stdout(cluster: Cluster, console: Console) -> tuple[Storage, Bac
             explain_write_errors(Path(gettempdir()), TEMP_FILE_WRITE_ERROR_ADVICE),
             tarfile.open(fileobj=pipe, mode="w|") as archive,
         ):
-            stream = TarStreamStorage(archive)
+            stream = TarStreamStorage(archive, keys)
             result = run_backup(cluster, stream, console)
             stream.write_deferred_files()
             return stream, result
@@ -200,6 +225,8 @@ def _print_result(call: Invocation, result: BackupRunResult, target: str, starte
         "kept_configuration": result.has_kept_configuration,
         "erased": result.erased_record_count,
         "retained_copies": result.retained_copies.problems,
+        "recipients": manifest.recipients,
+        "replaced_recipients": result.replaced_recipients,
     }
     rate = result.written_record_count / seconds
     lines = [
@@ -213,6 +240,7 @@ def _print_result(call: Invocation, result: BackupRunResult, target: str, starte
         erased = format_count(result.erased_record_count, "record")
         where = ", but only from its current files" * bool(result.retained_copies.problems)
         lines.append(f"removed the erased, expired or purged content of {erased}{where}")
+    lines += describe_key_change(result)
     if removed := result.retained_copies.removed_count:
         lines.append(f"deleted {format_count(removed, 'old version')} of its files")
     call.print_final_result(value, *lines)
@@ -248,30 +276,36 @@ def _restore_advice(call: Invocation, location: str) -> str:
 def _verify_backup(call: Invocation, storage: Storage, *, live: bool) -> None:
     """Verify a backup's checksums and, if ``live`` is set, compare the backup with the cluster."""
     opened_backup = open_backup(storage)
+    # Hosts that only keep a copy can check it without being able to read it.
+    is_readable = bool(storage.keys) or not opened_backup.manifest.is_encrypted
+    if is_readable or live:
+        require_keys(storage, opened_backup.manifest)
     faults = {file.name: fault for file, fault in opened_backup.verify_files() if fault}
     if fault := describe_invalid_access(opened_backup.manifest):
         faults[MANIFEST_FILE] = fault
-    differences, alive, deleted = None, 0, 0
-    at_ms = opened_backup.manifest.time_for_expiry_ms(now_ms())
+    differences = None
     if live and not faults:
         with BackupClient(call.cluster) as nodes, progress_bars(call.console) as start_bar:
             report = start_bar("comparing", nodes.cluster_info.partitions)
             differences = asyncio.run(compare_with_cluster(nodes, opened_backup, report))
-    for line in opened_backup.newest_records() if not faults else ():
-        deleted += line.deleted_at_ms is not None
-        alive += is_live_document(line, at_ms)
+    alive, deleted = (
+        (0, 0)
+        if faults
+        else _count_documents_and_tombstones(opened_backup, is_readable=is_readable)
+    )
     value = {
         "target": str(storage),
         "sound": not faults,
         "faults": faults,
         "documents": alive,
         "deletions": deleted,
+        "encrypted": opened_backup.manifest.is_fully_encrypted,
+        "content_checked": is_readable and not faults,
         **backup_completeness_json(opened_backup.manifest),
     }
     lines = [f"{name} {fault}" for name, fault in faults.items()]
     if not faults:
-        files = format_count(len(opened_backup.manifest.files()), "file")
-        lines += [f"the backup is intact: {files} with {format_count(alive, 'document')}"]
+        lines += [_describe_intact(opened_backup.manifest, alive, is_readable=is_readable)]
         lines += [describe_completeness(opened_backup.manifest)]
     if differences is not None:
         value["live"] = differences
@@ -307,6 +341,23 @@ def _verify_backup(call: Invocation, storage: Storage, *, live: bool) -> None:
         print_stderr(f"stele: {problem}.")
     if problem or incomplete:
         raise typer.Exit(EXIT_DEGRADED)
+
+
+def _count_documents_and_tombstones(backup: Backup, *, is_readable: bool) -> tuple[int, int]:
+    if not is_readable:
+        return backup.manifest.documents, backup.manifest.deletions
+    alive, deleted, at_ms = 0, 0, backup.manifest.time_for_expiry_ms(now_ms())
+    for line in backup.newest_records():
+        deleted += line.deleted_at_ms is not None
+        alive += is_live_document(line, at_ms)
+    return alive, deleted
+
+
+def _describe_intact(manifest: Manifest, documents: int, *, is_readable: bool) -> str:
+    files = format_count(len(manifest.files()), "file")
+    if not is_readable:
+        return f"the checksums of {files} match, but nothing was decrypted, because there is no key"
+    return f"the backup is intact: {files} with {format_count(documents, 'document')}"
 
 
 def describe_completeness(manifest: Manifest) -> str:

@@ -7,8 +7,10 @@ from typing import Annotated, Final
 import typer
 
 from cluster.backup.forgetting import BackupErasure
+from cluster.backup.keys import NO_KEYS, BackupKeys
 from cluster.backup.scope import ErasedItem
 from cluster.commands.backup import location
+from cluster.commands.backup_keys import BackupKeyOption, find_keys
 from cluster.commands.erase_backup import check_backup_target, erase_from_backup
 from cluster.commands.erase_selection import Selection
 from cluster.commands.options import EncodingOption, Invocation, TenantOption, path
@@ -88,6 +90,7 @@ def erase(
             "repeated.",
         ),
     ] = None,
+    key_file: BackupKeyOption = None,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Only show what would be erased.")
     ] = False,
@@ -166,11 +169,12 @@ def erase(
         target.missing_ok |= missing_ok
         if isinstance(target, TenantTarget):
             target.unattributed_ok |= unattributed_ok
+    backup_keys = find_keys(call, key_file) if backups else NO_KEYS
     for backup in backups or ():
-        check_backup_target(call.cluster, backup)
+        check_backup_target(call.cluster, backup, backup_keys)
         if not dry_run:
             erasure.backups.append(BackupErasure(backup, [f"{backup} has not been updated."]))
-    error = _run(call, erasure, timeout_s) or _clean_backups(call, erasure)
+    error = _run(call, erasure, timeout_s) or _clean_backups(call, erasure, backup_keys)
     receipt = erasure.build_receipt()
     repeat = _advise_on_repeating(call, selection, receipt)
     value, parts = _present(call, receipt, repeat if advice.is_worth_repeating(receipt) else "")
@@ -212,7 +216,7 @@ def _run(call: Invocation, erasure: Erasure, timeout_s: float) -> CommandError |
         return erasure.run(timeout_s, report)
 
 
-def _clean_backups(call: Invocation, erasure: Erasure) -> Interrupted | None:
+def _clean_backups(call: Invocation, erasure: Erasure, keys: BackupKeys) -> Interrupted | None:
     """Erase the targets from the named backups. Returns the interruption, if there was one."""
     if not erasure.backups:
         return None
@@ -230,7 +234,7 @@ def _clean_backups(call: Invocation, erasure: Erasure) -> Interrupted | None:
     try:
         for index, backup in enumerate(receipt.backups):
             erasure.backups[index] = erase_from_backup(
-                call.cluster, backup.target, call.console, items, latest_ms
+                call.cluster, backup.target, keys, call.console, items, latest_ms
             )
     except KeyboardInterrupt:
         erasure.observations.backup_error = INTERRUPTED

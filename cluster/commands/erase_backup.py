@@ -9,13 +9,15 @@ from rich.console import Console
 
 from cluster.admin.cluster import Cluster
 from cluster.backup.forgetting import BackupErasure, erase_in_backup
+from cluster.backup.keys import BackupKeys
 from cluster.backup.locations import is_url, storage_at
 from cluster.backup.nodes import BackupClient
 from cluster.backup.scope import ErasedItem, build_scope
 from cluster.backup.taking import check_is_backup_of
 from cluster.commands.backup import explain_write_errors, now_ms, record_backup_run
+from cluster.commands.backup_keys import describe_key_change
 from cluster.errors import CommandError, UsageError
-from cluster.terminal import progress_bars
+from cluster.terminal import print_stderr, progress_bars
 from kvnode.views import routes
 from kvnode.views.backup import StoredNames, StoredNamesRequest
 
@@ -24,14 +26,14 @@ def is_tar_backup(target: str) -> bool:
     return target == "-" or (not is_url(target) and Path(target).is_file())
 
 
-def check_backup_target(cluster: Cluster, target: str) -> None:
+def check_backup_target(cluster: Cluster, target: str, keys: BackupKeys) -> None:
     """Raise CommandError unless ``target`` is a backup of this cluster that can be updated."""
     if is_tar_backup(target):
         raise UsageError(
             f"--backup {target} is not a directory or an S3 URL. A tar file cannot be updated: "
             "delete it after the erasure, and take a new backup."
         )
-    storage = storage_at(target)
+    storage = storage_at(target, keys)
     with explain_write_errors(storage, "nothing was erased"):
         check_is_backup_of(storage, cluster.send_to_any(routes.BACKUP_INFO()))
 
@@ -39,6 +41,7 @@ def check_backup_target(cluster: Cluster, target: str) -> None:
 def erase_from_backup(
     cluster: Cluster,
     target: str,
+    keys: BackupKeys,
     console: Console,
     erased: Iterable[ErasedItem],
     erased_at_ms: int,
@@ -54,7 +57,7 @@ def erase_from_backup(
         return cluster.send_to_any(routes.STORED_NAMES(body=request))
 
     try:
-        storage = storage_at(target)
+        storage = storage_at(target, keys)
         with (
             explain_write_errors(storage, "fix that"),
             BackupClient(cluster) as nodes,
@@ -68,4 +71,6 @@ def erase_from_backup(
         problem = f"{target} may still have the content: {str(error).rstrip('.')}"
         return BackupErasure(target, [f"{problem}. Then repeat this command."])
     record_backup_run(cluster, run)
+    if change := describe_key_change(run):
+        print_stderr("\n".join([f"{target} has other keys than before:", *change]))
     return replace(erasure, target=target)

@@ -12,18 +12,20 @@ import msgspec
 import typer
 
 from cluster.backup.exporting import ExportFormat, live_documents, loses_key, open_export
+from cluster.backup.keys import generate_key, parse_keys
+from cluster.backup.manifest import require_keys
 from cluster.backup.nodes import BackupClient
 from cluster.backup.origin import Origin
-from cluster.backup.reading import Backup, open_backup
+from cluster.backup.reading import TEMP_FILE_WRITE_ERROR_ADVICE, Backup, open_backup
 from cluster.backup.storage import DirectoryStorage
 from cluster.commands.backup import (
-    TEMP_FILE_WRITE_ERROR_ADVICE,
     explain_write_errors,
     location,
     now_ms,
     run_backup,
     warn_if_incomplete,
 )
+from cluster.commands.backup_keys import BackupKeyOption, find_keys
 from cluster.commands.export_selection import Selection
 from cluster.commands.options import Invocation, path
 from cluster.commands.restore import STDIN_OR_STDOUT_PATH, open_backup_source
@@ -91,6 +93,7 @@ def export(
             parser=location,
         ),
     ] = None,
+    key_file: BackupKeyOption = None,
     file_format: Annotated[
         ExportFormat | None,
         typer.Option("--format", help="Output format (default: from TARGET's extension)."),
@@ -154,7 +157,7 @@ def export(
     # Standard output may carry the documents, so messages go to standard error.
     call.console = create_console(stderr=True)
     counts = _ExportCounts()
-    with _open_records(call, source, selection) as (origin, at_ms, records, warn_of_gaps):
+    with _open_records(call, source, key_file, selection) as (origin, at_ms, records, warn_of_gaps):
         if selection.tenant and origin.secure is False:
             raise UsageError("the cluster is not secure, so it has no tenants. Omit --tenant.")
         subject_hash = selection.hash_subject(origin, lambda: call.cluster)
@@ -253,7 +256,7 @@ def _export_format_from_file_extension(target: Path) -> ExportFormat:
 
 @contextmanager
 def _open_records(
-    call: Invocation, source: str | None, selection: Selection
+    call: Invocation, source: str | None, key_file: Path | None, selection: Selection
 ) -> Iterator[tuple[Origin, int, Iterable[BackupLine], Callable[[], bool]]]:
     """Yield the origin, the time, records that include the selected ones, and a check for gaps.
 
@@ -274,7 +277,7 @@ def _open_records(
                 origin = Origin(info.cluster_id, info.secret_id, info.secure)
                 yield origin, at_ms, selection.fetch_subject(nodes, call.cluster), lambda: False
                 return
-    with _open_given_or_temporary_backup(call, source) as backup:
+    with _open_given_or_temporary_backup(call, source, key_file) as backup:
         at_ms = at_ms or backup.manifest.time_for_expiry_ms(now_ms())
         layers = backup.manifest.newest_layer_of_each_kind
         warn_of_gaps = partial(warn_if_incomplete, layers, call.console)
@@ -282,19 +285,24 @@ def _open_records(
 
 
 @contextmanager
-def _open_given_or_temporary_backup(call: Invocation, source: str | None) -> Iterator[Backup]:
+def _open_given_or_temporary_backup(
+    call: Invocation, source: str | None, key_file: Path | None
+) -> Iterator[Backup]:
     """Open the backup at ``source``, or take a temporary backup of the cluster if it is None."""
     if source is not None:
-        with open_backup_source(source) as backup:
+        with open_backup_source(source, find_keys(call, key_file)) as backup:
+            require_keys(backup.storage, backup.manifest)
             yield backup
         return
     with tempfile.TemporaryDirectory(prefix="stele-export-") as directory:
+        # The key exists only in memory, so the files are unreadable even if the command is killed.
+        storage = DirectoryStorage(Path(directory), parse_keys(generate_key(), "a temporary key"))
         with explain_write_errors(Path(directory), TEMP_FILE_WRITE_ERROR_ADVICE):
-            result = run_backup(call.cluster, DirectoryStorage(Path(directory)), call.console)
+            result = run_backup(call.cluster, storage, call.console)
         if result.new_layer.doubtful:
             raise UsageError(
                 "cannot export, because too few replicas of some documents are available. Try "
                 "again once `stele status` shows all nodes as ready, or export a backup with "
                 "--from."
             )
-        yield open_backup(Path(directory))
+        yield open_backup(storage)

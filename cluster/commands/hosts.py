@@ -15,7 +15,7 @@ from cluster.admin.api import NoResponse, RequestRejected
 from cluster.admin.cluster import Cluster
 from cluster.admin.operator_file import CA_KEY_FILE, OperatorFile
 from cluster.commands.copies import advise_more_copies
-from cluster.commands.like import is_backup, read_identity
+from cluster.commands.like import inherit_backup_key, is_backup, read_identity
 from cluster.commands.options import (
     Invocation,
     OptionalNodesArgument,
@@ -25,7 +25,12 @@ from cluster.commands.options import (
     WaitOption,
 )
 from cluster.commands.tables import AutoFitTable, Printable
-from cluster.directory import OPERATOR_CREDENTIALS_FILE, ClusterDirectory, nodes_by_name
+from cluster.directory import (
+    BACKUP_KEY_FILE,
+    OPERATOR_CREDENTIALS_FILE,
+    ClusterDirectory,
+    nodes_by_name,
+)
 from cluster.errors import UsageError
 from cluster.hosts import members
 from cluster.hosts.ca_key import CaKeyFile
@@ -125,7 +130,7 @@ def new(
 
     The command creates a certificate authority. For each host it writes a node file, which has that
     host's settings and credentials. It also writes operator.stele, which has your admin
-    credentials. It does not start any nodes.
+    credentials, and backup.key, which encrypts backups. It does not start any nodes.
 
     With --from, it converts an existing local cluster into a secure one. The nodes keep their
     names, settings and documents. Without --node they stay on this host, for which
@@ -156,8 +161,10 @@ def new(
     else:
         raise UsageError("no hosts given. Pass them as --node a1=10.0.0.1 --node a2=10.0.0.2.")
     signing = signing or CaKeyFile.generate(identity, directory.name)
+    backup_key = inherit_backup_key(old_cluster if source is None else ClusterDirectory(source))
+    names = parse_certificate_names(name or ())
     files = create_cluster_directory(
-        directory, settings, hosts, identity.secret, parse_certificate_names(name or ()), signing
+        directory, settings, hosts, identity.secret, names, signing, backup_key
     )
     entries = [
         {"file": str(file), "host": host.nodes[0].host, "nodes": [node.id for node in host.nodes]}
@@ -216,6 +223,7 @@ def _describe_new_cluster(
     pairs = pairs[: len(pairs) - more]
     entries = [
         (str(directory / CA_KEY_FILE), "signs certificates; keep it secret, and back it up"),
+        (str(directory / BACKUP_KEY_FILE), "encrypts backups; keep a copy apart from them"),
         (str(directory / CA_CERTIFICATE_FILE), "lets applications verify the cluster"),
         (str(directory / OPERATOR_CREDENTIALS_FILE), "gives operator access from any machine"),
         *(

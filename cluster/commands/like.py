@@ -1,7 +1,9 @@
 """The option ``--like``, which gives a new cluster the identity that a restore needs."""
 
+import os
 from pathlib import Path
 
+from cluster.backup.keys import generate_key, read_key_text
 from cluster.backup.locations import is_url
 from cluster.backup.manifest import MANIFEST_FILE
 from cluster.directory import ClusterDirectory
@@ -35,3 +37,10 @@ def read_identity(like: str) -> ClusterIdentity:
             "--like, or the location of its backup."
         )
     return read_cluster_id_and_secret(directory)
+
+
+def inherit_backup_key(old: ClusterDirectory | None) -> str:
+    """Return the text of the old cluster's key file, which a restore needs, or else a new key."""
+    if old is not None and os.path.lexists(old.backup_key_file):
+        return read_key_text(old.backup_key_file)
+    return generate_key()

@@ -23,20 +23,30 @@ from cluster.backup.identity import (
     count_identity_losses,
     loses_tenants,
 )
+from cluster.backup.keys import NO_KEYS, BackupKeys
 from cluster.backup.locations import is_url
-from cluster.backup.manifest import Manifest, describe_cluster_mismatch
+from cluster.backup.manifest import (
+    Manifest,
+    describe_cluster_mismatch,
+    describe_missing_key,
+    require_keys,
+)
 from cluster.backup.nodes import BackupClient
-from cluster.backup.reading import Backup, open_backup, unpack_tar_backup
+from cluster.backup.reading import (
+    TEMP_FILE_WRITE_ERROR_ADVICE,
+    Backup,
+    open_backup,
+    unpack_tar_backup,
+)
 from cluster.backup.restoring import (
     RecordToRestore,
     RestoreError,
     Restorer,
     documents_then_tombstones,
 )
-from cluster.backup.storage import INDEX_SUFFIX
+from cluster.backup.storage import INDEX_SUFFIX, plain_name
 from cluster.commands import restore_helm
 from cluster.commands.backup import (
-    TEMP_FILE_WRITE_ERROR_ADVICE,
     backup_completeness_json,
     describe_completeness,
     explain_write_errors,
@@ -44,6 +54,7 @@ from cluster.commands.backup import (
     record_backup_time,
     warn_if_incomplete,
 )
+from cluster.commands.backup_keys import BackupKeyOption, find_keys
 from cluster.commands.erase import replay
 from cluster.commands.erase_backup import is_tar_backup
 from cluster.commands.options import Invocation, path
@@ -146,6 +157,7 @@ def restore(
             help="Give up after this many seconds without progress.",
         ),
     ] = 60.0,
+    key_file: BackupKeyOption = None,
 ) -> None:
     """Restore a backup into a cluster of any size.
 
@@ -160,13 +172,15 @@ def restore(
     receipts = _list_receipts(source, receipts or [], more_receipts or [])
     cluster_info = cluster.send_to_any(routes.BACKUP_INFO())
     started_s = time.monotonic()
-    with open_backup_source(source) as backup:
+    with open_backup_source(source, find_keys(call, key_file)) as backup:
         manifest = backup.manifest
-        if receipts and not new_identity and manifest.cluster_id != cluster_info.cluster_id:
-            # The receipts would be rejected too, but not for a reason that names the release.
+        is_other_cluster = not new_identity and manifest.cluster_id != cluster_info.cluster_id
+        if is_other_cluster and (receipts or describe_missing_key(backup.storage, manifest)):
+            # The receipts or the key would be rejected too, but not for the underlying reason.
             _reject_other_helm_release(call, source, "id")
+        require_keys(backup.storage, manifest)
         erasure = read_receipts(cluster, receipts) if receipts else None
-        _check_record_version_supported(cluster_info, manifest.version)
+        _check_record_version_supported(cluster_info, manifest.record_version)
         check_backup_intact(backup)
         losses = count_identity_losses(backup, cluster_info)
         if not new_identity:
@@ -177,7 +191,7 @@ def restore(
         configuration = restore_configuration(call, manifest, configure)
         trust_empty_founders(cluster)
         if manifest.complete_to_ms:
-            record_backup_time(cluster, manifest.complete_to_ms)
+            record_backup_time(cluster, manifest, manifest.complete_to_ms)
         phases, count = documents_then_tombstones(backup), manifest.documents + manifest.deletions
         share = _THROTTLED_BUSY_TIME_FRACTION if gently else 1.0
         total = send_documents(call, phases, count, retry_for_s=retry_for_s, share=share)
@@ -287,11 +301,11 @@ def load_exported_documents_with_ids(
 
 
 @contextmanager
-def open_backup_source(argument: str | Path) -> Iterator[Backup]:
+def open_backup_source(argument: str | Path, keys: BackupKeys = NO_KEYS) -> Iterator[Backup]:
     """Open the backup in a directory, in S3, in a tar file, or on standard input."""
     source = Path(argument)
     if is_url(str(argument)) or (source != STDIN_OR_STDOUT_PATH and not source.is_file()):
-        yield open_backup(argument)
+        yield open_backup(argument, keys)
         return
     piped: Any = getattr(sys.stdin, "buffer", None)
     if source == STDIN_OR_STDOUT_PATH and (piped is None or sys.stdin.isatty()):
@@ -299,17 +313,19 @@ def open_backup_source(argument: str | Path) -> Iterator[Backup]:
             "there is no backup on standard input. Pipe a backup into the command, or pass its "
             "path."
         )
-    with tempfile.TemporaryDirectory(prefix="stele-restore-") as directory:
-        packed = nullcontext(piped) if source == STDIN_OR_STDOUT_PATH else source.open("rb")
-        with packed as stream, explain_write_errors(Path(directory), TEMP_FILE_WRITE_ERROR_ADVICE):
-            backup = unpack_tar_backup(stream, Path(directory))
-        yield backup
+    is_piped = source == STDIN_OR_STDOUT_PATH
+    with (
+        nullcontext(piped) if is_piped else source.open("rb") as stream,
+        explain_write_errors(Path(tempfile.gettempdir()), TEMP_FILE_WRITE_ERROR_ADVICE),
+    ):
+        backup = unpack_tar_backup(stream, "the input" if is_piped else str(source), keys)
+    yield backup
 
 
 def check_backup_intact(backup: Backup) -> None:
     """Verify a backup's data files before a restore, so that no corrupt data is restored."""
     for file, corruption_description in backup.verify_files():
-        if corruption_description and not file.name.endswith(INDEX_SUFFIX):
+        if corruption_description and not plain_name(file.name).endswith(INDEX_SUFFIX):
             raise UsageError(
                 f"{backup.storage}/{file.name} {corruption_description}, so nothing was restored. "
                 "Use another copy of the backup. To restore everything except this file, remove "

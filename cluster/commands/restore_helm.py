@@ -35,6 +35,14 @@ def advise_on_identity(release: HelmRelease, location: str) -> str:
     )
 
 
+def advise_on_key(release: HelmRelease) -> str:
+    """Return how to give the release's Jobs the key that a backup needs."""
+    return (
+        f"Put the backup's key into the Secret {release.name}-cluster, or into the Secret that "
+        f"existingSecret or restore.identitySecret names; see {cite_runbook('The backup key')}."
+    )
+
+
 def reject_backup_of_other_cluster(
     release: HelmRelease, cluster: Cluster, storage: Storage, location: str
 ) -> None:

@@ -2,6 +2,7 @@
 
     ca.key            the CA's key and the cluster's secrets; needed to add nodes, and to renew or
                       rotate certificates
+    backup.key        encrypts and decrypts backups (``cluster.backup.keys``)
     ca.crt            the CA certificate, with which applications verify the cluster
     operator.stele    gives an operator access from any machine
     NAME.stele        everything that a host needs to run its nodes
@@ -29,7 +30,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from cluster.admin.operator_file import CA_KEY_FILE, OperatorFile
-from cluster.directory import OPERATOR_CREDENTIALS_FILE, ClusterDirectory
+from cluster.directory import BACKUP_KEY_FILE, OPERATOR_CREDENTIALS_FILE, ClusterDirectory
 from cluster.errors import UsageError
 from cluster.hosts.ca_key import CaKeyFile
 from cluster.hosts.plan import Host
@@ -103,12 +104,14 @@ def create_cluster_directory(
     secret: str,
     names: Sequence[str] = (),
     signing: CaKeyFile | None = None,
+    backup_key: str = "",
 ) -> list[Path]:
     """Create the directory of a new cluster, and return the files of its hosts.
 
     Args:
         names: Host names to add to every node's certificate, such as a load balancer's.
         signing: An existing certificate authority. By default a new one is generated.
+        backup_key: The text of ``backup.key``, if the cluster gets one.
     """
     if root.exists():
         raise UsageError(f"{root} already exists. Choose another name, or remove it.")
@@ -119,6 +122,8 @@ def create_cluster_directory(
             ClusterIdentity(settings.cluster_id, secret), root.name
         )
         signing.write(draft / CA_KEY_FILE)
+        if backup_key:
+            replace_file(draft / BACKUP_KEY_FILE, backup_key, private=True)
         (draft / CA_CERTIFICATE_FILE).write_text(signing.trust.authority, encoding="ascii")
         write_credentials_file(
             draft / OPERATOR_CREDENTIALS_FILE,

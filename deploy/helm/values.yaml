@@ -45,7 +45,8 @@ config: ""
 tokens: {}
 
 # A Secret with the cluster's id, secret and certificate authority, in the keys ca.key and
-# operator.stele. The chart only reads it. By default the chart generates a new identity.
+# operator.stele, and with backup.key, without which backups are not encrypted. The chart only reads
+# it. By default the chart generates a new identity.
 existingSecret: ""
 
 tls:

@@ -116,6 +116,9 @@ def report_status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
             if node.access.backup_complete_until_s
             else None
         ),
+        backup_encrypted=(
+            0 < node.access.backup_complete_until_s <= node.access.encrypted_backup_complete_until_s
+        ),
         capacity=node.capacity.usage_report(),
         node_keys=node.background.wrapping.status(),
         certificates=(

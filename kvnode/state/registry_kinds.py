@@ -14,7 +14,7 @@ import msgspec
 
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.storage.rows import FixedSizeRowStruct
-from kvnode.views.backup import LAST_BACKUP_TIME_KEY, RESTORED_COPIES_KEY
+from kvnode.views.backup import ENCRYPTED_BACKUP_TIME_KEY, LAST_BACKUP_TIME_KEY, RESTORED_COPIES_KEY
 from kvnode.views.former_disks import FORMER_DISK_KEY_PREFIX, REMAINS_BYTES_MAX, FormerDisk
 from kvnode.views.nodes import HOST_LENGTH_MAX, NodeAddress, Quota
 
@@ -50,6 +50,8 @@ class RegistryValues:
         self.former_disks: dict[bytes, FormerDisk] = {}
         #: The time up to which the latest complete backup covers all writes; 0 if unknown.
         self.backup_complete_until_s = 0
+        #: The same time for the latest encrypted backup.
+        self.encrypted_backup_complete_until_s = 0
         #: The replication factor of a backup that was restored into fewer copies, or else 0.
         self.restored_copies = 0
         #: The values of ``stele config set``, by key (``kvnode.config.overrides``).
@@ -135,6 +137,10 @@ def _apply_setting(values: RegistryValues, entry: DecodedEntry) -> None:
 
 def _apply_backup_time(values: RegistryValues, entry: DecodedEntry) -> None:
     values.backup_complete_until_s = entry.time_s
+
+
+def _apply_encrypted_backup_time(values: RegistryValues, entry: DecodedEntry) -> None:
+    values.encrypted_backup_complete_until_s = entry.time_s
 
 
 def _apply_restored_copies(values: RegistryValues, entry: DecodedEntry) -> None:
@@ -239,6 +245,15 @@ LAST_BACKUP_TIME: Final = Kind(
     expires_at_s=_after_longest_token,
     is_needed_without_tokens=True,
 )
+#: The same time for the latest encrypted backup. Older commands never write it, so their backups
+#: count as not encrypted.
+ENCRYPTED_BACKUP_TIME: Final = Kind(
+    ENCRYPTED_BACKUP_TIME_KEY,
+    FixedSizeRowStruct(">Q"),
+    _apply_encrypted_backup_time,
+    expires_at_s=_after_longest_token,
+    is_needed_without_tokens=True,
+)
 #: The timestamp, and the replication factor of a restored backup; 0 once fewer were accepted.
 RESTORED_COPIES: Final = Kind(
     RESTORED_COPIES_KEY,
@@ -251,7 +266,7 @@ KINDS: Final = {
     kind.prefix: kind
     for kind in (
         *(REVOCATION, ISSUED_TOKENS, QUOTA, NODE_ADDRESS),
-        *(FORMER_DISK, SETTING, LAST_BACKUP_TIME, RESTORED_COPIES),
+        *(FORMER_DISK, SETTING, LAST_BACKUP_TIME, ENCRYPTED_BACKUP_TIME, RESTORED_COPIES),
     )
 }
 

@@ -41,6 +41,8 @@ RECORDS_PER_RESTORE_BATCH_MAX: Final = 256
 REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
 #: The key of the entry that records the time of the latest backup.
 LAST_BACKUP_TIME_KEY: Final = b"b"
+#: The key of the entry that records the time of the latest encrypted backup.
+ENCRYPTED_BACKUP_TIME_KEY: Final = b"e"
 #: The key of the entry that records the replication factor of a restored backup.
 RESTORED_COPIES_KEY: Final = b"c"
 
@@ -406,6 +408,11 @@ def encode_last_backup_time(complete_to_ms: int) -> AccessEntry:
     That backup contains all writes made before the Unix time ``complete_to_ms``.
     """
     return LAST_BACKUP_TIME_KEY, (complete_to_ms // 1000).to_bytes(8, "big")
+
+
+def encode_encrypted_backup_time(complete_to_ms: int) -> AccessEntry:
+    """Encode that the backup of ``encode_last_backup_time`` is encrypted."""
+    return ENCRYPTED_BACKUP_TIME_KEY, encode_last_backup_time(complete_to_ms)[1]
 
 
 def encode_restored_copies(copies: int, now_ms: int) -> AccessEntry:

@@ -46,6 +46,7 @@ FindingCode = Literal[
     "keys-unusable", "unsealed", "sealing", "sealing-rewrite",
     "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files", "disk-unreadable",
     "access-log",
+    "backup-unencrypted",
 ]  # fmt: skip
 
 #: How to replace an operator file that is beside ca.key, or that is somewhere else.
@@ -1089,6 +1090,15 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             symptom="have no known complete backup",
             advice="take a backup with `stele backup DIRECTORY`",
             cause="This secure cluster holds documents, and no node knows of a backup.",
+        ),
+        "backup-unencrypted": FindingType(
+            Severity.NOTE,
+            symptom="were last backed up without encryption",
+            advice=(
+                "create backup.key, keep a copy, and install it wherever backups run; "
+                'see "Encryption" in docs/backup.md'
+            ),
+            cause="The latest backup ran without a key file, or with an older release.",
         ),
     },
     "Regions and layout changes": {

@@ -347,7 +347,7 @@ def _zone_redundancy_findings(
 
 
 def _backup_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
-    """Report a backup that is too old or missing."""
+    """Report a backup that is too old, missing or not encrypted."""
     statuses = [view.status for view in views if view.status]
     ages_s = [status.backup_age_s for status in statuses if status.backup_age_s is not UNSET]
     known_s = [age_s for age_s in ages_s if isinstance(age_s, float)]
@@ -355,6 +355,9 @@ def _backup_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
         yield make_finding("backup", "documents", for_s=min(known_s))
     elif ages_s and not known_s and any(status.documents_estimate for status in statuses):
         yield make_finding("no-backup", "documents")
+    # Nodes of older releases do not record the encryption.
+    if known_s and all(status.backup_encrypted is False for status in statuses):
+        yield make_finding("backup-unencrypted", "documents")
 
 
 # Nodes that reject each other's handshakes, or are running but disconnected

@@ -208,6 +208,8 @@ class NodeStatus(msgspec.Struct):
     capacity: ClientCapacityView | None = None
     #: The age of the latest complete backup; None if none is known. Older releases omit it.
     backup_age_s: float | UnsetType | None = UNSET
+    #: Whether that backup is known to be encrypted. Older releases omit it.
+    backup_encrypted: bool | UnsetType = UNSET
     #: The replication factor that is in effect; 0 from releases that use the file's.
     copies: int = 0
     #: The replication factor of a backup that was restored into fewer copies, or else 0.

@@ -22,6 +22,8 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from cluster.backup.keys import read_keys
+from cluster.backup.reading import open_backup, read_lines
 from kvnode.storage.mounts import MEDIUM_RISK_CODES
 from scripts.hosts import stolen
 from scripts.hosts.deployment import Hosts, run_on_hosts, target_at
@@ -46,6 +48,7 @@ _TIMEOUT_S: Final = 120.0
 _LOAD_FINDINGS: Final = frozenset({"lag", "commits", "erasure-overdue"}) | MEDIUM_RISK_CODES
 _RUNBOOK_HEADING: Final = "## After the loss of all disks"
 _SUBJECT: Final = "user:42"
+_PERSONAL_TEXT: Final = f"about {_SUBJECT}"
 _SSH_START_PATTERN: Final = re.compile(r"ssh root@(\S+) systemctl start stele")
 
 
@@ -111,13 +114,31 @@ class Story:
 
     def back_up(self) -> None:
         self._stele("tenant limit shop --requests-per-s 100000")
-        self._stele(f"put --tenant shop --key person --subject {_SUBJECT} large.txt")
+        (self._hosts.office / "person.txt").write_text(_PERSONAL_TEXT)
+        self._stele(f"put --tenant shop --key person --subject {_SUBJECT} person.txt")
         advice = self._doctor("no-backup")["no-backup"].replace("DIRECTORY", "backup")
         self._follow(advice)
         self._doctor()
         # The second backup has every acknowledged write, so the restore can be checked exactly.
         self._load.run(Stop())
         self._follow(advice)
+        self._expect_person_in_backup(is_expected=True)
+
+    def _expect_person_in_backup(self, *, is_expected: bool) -> None:
+        """Check that the backup is encrypted, and whether any layer has the person's content."""
+        office = self._hosts.office
+        backup = open_backup(office / "backup", read_keys(office / "prod" / "backup.key"))
+        if not backup.manifest.is_fully_encrypted:
+            raise ClusterError("the backup is not encrypted")
+        is_found = any(
+            line.content == _PERSONAL_TEXT
+            for layer in backup.manifest.layers
+            for part in layer.parts
+            for _, line, _ in read_lines(backup.storage, part.data, backup.manifest.partitions)
+        )
+        say(f"the encrypted backup {'has' if is_found else 'lacks'} the person's content")
+        if is_found != is_expected:
+            raise ClusterError(f"the backup should {'have' if is_expected else 'lack'} it")
 
     def restore_elsewhere(self, history: list[Operation]) -> bool:
         """Restore the backup into a new cluster on one host. Returns whether all is there."""
@@ -168,6 +189,7 @@ class Story:
                 hosts.run_as_operator(
                     f"{command.replace('/backup/stele', 'backup')} --cluster {hosts.cluster}"
                 )
+        self._expect_person_in_backup(is_expected=False)
         if changed := [name for name, now in self.cluster_state().items() if now != state[name]]:
             raise ClusterError(f"the restore has changed the {', '.join(changed)}")
         say(f"equal to those at the backup: {', '.join(state)}")

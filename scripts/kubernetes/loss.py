@@ -33,13 +33,16 @@ connection.request(method, path, body, {"Authorization": f"Bearer {token}", **he
 response = connection.getresponse()
 print(json.dumps([response.status, response.read().decode()]))
 """
-#: Prints the people whose content is in any layer of the backup.
+#: Prints the people whose content is in any layer of the backup. Fails if a file is not encrypted.
 _SEARCH_BACKUP: Final = """
-import importlib, pathlib, re, sys
+import importlib, pathlib, pyrage, re, sys
 package = "backports" if sys.version_info < (3, 14) else "compression"
 zstd = importlib.import_module(f"{package}.zstd")
-files = pathlib.Path("/backup").rglob("*.zst")
-text = "".join(zstd.open(file, "rt", encoding="utf-8").read() for file in files)
+keys = re.findall("AGE-SECRET-KEY-.*", pathlib.Path("/operator/backup.key").read_text())
+identities = [*map(pyrage.x25519.Identity.from_str, keys)]
+files = pathlib.Path("/backup").glob("*/*.records/*")
+plain = {file: pyrage.decrypt(file.read_bytes(), identities) for file in files}
+text = "".join(zstd.decompress(plain[file]).decode() for file in plain if ".zst" in file.name)
 print(*re.findall("about (user:[0-9]+)", text))
 """
 
@@ -91,7 +94,7 @@ def _expect_in_backup(release: Release, *people: str) -> None:
     """Check that the backup's files have the content of exactly these people."""
     found = set(release.run_job("backup", "python", "-c", _SEARCH_BACKUP).split())
     expect(found == set(people), f"the backup has the content of {people}, not {found}")
-    say(f"the backup's files have the content of {', '.join(people)} only")
+    say(f"the backup's encrypted files have the content of {', '.join(people)} only")
 
 
 def _restart_nodes(release: Release) -> None:

@@ -117,7 +117,7 @@ def new_identity(release: Release) -> dict[str, str]:
         return release.kubectl("exec", "identity", "--", "cat", f"/tmp/identity/{name}")  # noqa: S108
 
     until("the identity exists", partial(read, "ca.key"))
-    files = {name: read(name) for name in ("ca.key", "operator.stele")}
+    files = {name: read(name) for name in ("ca.key", "operator.stele", "backup.key")}
     release.kubectl("delete", "pod", "identity")
     return files
 

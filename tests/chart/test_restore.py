@@ -35,6 +35,7 @@ def commands_of(tmp_path, monkeypatch):
         formats = {"format": cluster_format, "newest_format": 6}
         store.load.return_value = Cluster(files, State(accepted={}, renewed_s=4e9, **state))
         store.published_id.return_value = ""
+        store.identity.return_value = None
         admin.layout.return_value = Layout(1, dict.fromkeys(range(3), "z"), known_by={0, 1, 2})
         admin.request.return_value = {"revoked": []}
         store.save = lambda cluster: setattr(store.load, "return_value", cluster)
@@ -66,6 +67,31 @@ def test_upgrade_is_finalized_again_after_the_loss_of_all_volumes(commands_of):
     commands = commands_of(release, cluster_format=5, new_volumes=True, finalized_format=6)
     assert commands == ["upgrade status --output=json", "upgrade finalize"]
     assert commands_of(RELEASE, cluster_format=5, new_volumes=True) == []
+
+
+@pytest.mark.parametrize(
+    ("values", "supplied", "stored"),
+    [
+        ({}, None, "generated"),
+        ({"identity_secret": "original"}, {"backup.key": "inherited"}, "inherited"),
+        ({"existing_secret": "identity"}, {}, None),
+    ],
+)
+def test_generated_backup_key_is_stored_only_in_a_secret_that_the_operator_saves(
+    tmp_path, monkeypatch, values, supplied, stored
+):
+    places = [parse_host_spec(RELEASE.place(n, "z")) for n in range(3)]
+    create_cluster_directory(tmp_path / "docs", *plan_secure_cluster("ab" * 16, places), "cd" * 32)
+    files = {path.name: path.read_text() for path in (tmp_path / "docs").iterdir()}
+    store = MagicMock(published_id=lambda: "")
+    store.identity.return_value = None if supplied is None else ("ab" * 16, supplied)
+    created = files | {"backup.key": "generated"}
+    monkeypatch.setattr(cli, "create", lambda *given: created | (given[-1] or {}))
+    monkeypatch.setattr(controller, "Store", lambda *_: store)
+    reconciliation = controller.Reconciliation(MagicMock(), replace(RELEASE, **values))
+    reconciliation._seen = controller.Observed(3, {}, 0.0, "r", {})
+    reconciliation._create()
+    assert store.save.call_args.args[0].files.get("backup.key") == stored
 
 
 def test_restore_into_a_new_release_replays_the_receipts(commands_of):

@@ -14,6 +14,7 @@ from urllib.request import urlopen
 
 import pytest
 
+from cluster.backup.keys import add_key
 from cluster.backup.locations import storage_at
 from cluster.backup.storage import BackupLocked, RetainedCopies
 from scripts.stage.search import search, traces_of
@@ -203,3 +204,31 @@ def test_erasure_deletes_old_versions_and_uploads_or_reports_them(minio, shared,
     assert bool(search(tmp_path / "versions", traces_of(secret.encode()))) == is_locked
     assert not minio.list_multipart_uploads(Bucket="backups", Prefix=killed["Key"]).get("Uploads")
     cluster.stele("backup", "verify", URL)
+
+
+@pytest.mark.parametrize("is_locked", [False, True])
+def test_encryption_deletes_plain_versions_or_reports_them(minio, shared, tmp_path, is_locked):
+    cluster, key = shared(nodes=1), f"--backup-key={tmp_path / 'backup.key'}"
+    minio.create_bucket(Bucket="backups", ObjectLockEnabledForBucket=True)
+    if is_locked:
+        rule = {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 1}}
+        lock = {"ObjectLockEnabled": "Enabled", "Rule": rule}
+        minio.put_object_lock_configuration(Bucket="backups", ObjectLockConfiguration=lock)
+    (tmp_path / "text").write_text(text := f"<text in a bucket, locked: {is_locked}>")
+    cluster.stele("put", str(tmp_path / "text"), "--subject", "encrypted")
+    cluster.stele("backup", URL)
+    add_key(tmp_path / "backup.key")
+    warnings = " ".join(cluster.stele("backup", URL, key).stderr.split())
+    assert ("old versions" in warnings, "are not encrypted" in warnings) == (is_locked,) * 2
+    plain = [
+        found["Key"]
+        for found in minio.list_object_versions(Bucket="backups")["Versions"]
+        if ".records/" in found["Key"] and not found["Key"].endswith(".age")
+    ]
+    assert len(plain) == 2 * is_locked
+    cluster.stele("backup", URL, exit_code=2)
+    cluster.stele("backup", "verify", URL, "--live", key)
+    cluster.stele("restore", URL, key)
+    assert text in cluster.stele("export", "-", "--from", URL, key).stdout
+    cluster.stele("erase", "--subject", "encrypted", "--backup", URL, key, exit_code=is_locked)
+    assert text not in cluster.stele("export", "-", "--from", URL, key).stdout

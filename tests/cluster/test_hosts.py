@@ -13,6 +13,7 @@ import pytest
 from playwright.sync_api import expect
 
 from cluster.admin import api
+from cluster.backup.keys import read_keys
 from cluster.backup.reading import open_backup, unpack_tar_backup
 from kvnode.security.tokens import Scope
 from kvnode.storage.mounts import MEDIUM_RISK_CODES
@@ -166,14 +167,15 @@ def test_remote_cluster_can_be_backed_up_to_a_directory_or_a_stream(hosts, tmp_p
     assert compared["documents"] == taken["documents"] >= 2
     assert not any(compared["live"].values())
     stream = [sys.executable, "-m", "cluster", "--cluster", str(hosts.prod), "backup", "-"]
-    (tmp_path / "unpacked").mkdir()
     packed = subprocess.run(stream, check=True, stdout=subprocess.PIPE).stdout
     with subprocess.Popen(stream, stdout=subprocess.PIPE) as unread:
         unread.stdout.close()
         assert unread.wait(WITHIN_S) == 1
-    unpack_tar_backup(BufferedReader(BytesIO(packed)), tmp_path / "unpacked")
-    for place in (target, tmp_path / "unpacked"):
-        contents = {line.id: line.content for line in open_backup(place).newest_records()}
+    keys = read_keys(hosts.var.backup_key_file)
+    unpacked = unpack_tar_backup(BufferedReader(BytesIO(packed)), "the stream", keys)
+    for backup in (open_backup(target, keys), unpacked):
+        assert backup.manifest.is_fully_encrypted
+        contents = {line.id: line.content for line in backup.newest_records()}
         assert (contents[first], contents[second]) == ("first", "second")
     restored = json.loads(hosts.stele("restore", str(target), "-o", "json"))
     assert (restored["known"], restored["restored"]) == (taken["documents"], 0)

@@ -405,7 +405,7 @@ def test_tickets_still_work_once_and_no_restore_revives_them(stage):
     stage.api("shop", "POST", "/secrets/withdraw", {"handle": withdrawn.handle})
     assert CONTENT in stage.take(early).body
     hosts.stele("backup", "backup")
-    assert read_manifest(hosts.root / "backup").version == 4
+    assert read_manifest(hosts.root / "backup").record_version == 4
     assert CONTENT in stage.take(late).body
     assert [stage.take(secret).status for secret in stage.secrets] == [410, 410]
     assert search(hosts.root, stage.traces) == []

@@ -62,6 +62,7 @@ STATE = {
     REGISTRY + b"b": lambda hosts: query(hosts, "erase --subject user:2 --dry-run")[
         "last_backup_at"
     ],
+    REGISTRY + b"e": lambda hosts: fetch(hosts, routes.STATUS).backup_encrypted,
     REGISTRY + b"c": "Each restore compares the copies with its own backup.",
     keys.REGION_STATE_PREFIX: "A region that was gone may run again, with nothing stale on it.",
     keys.ERASURE_ORDER_PREFIX: "Orders wait for the lost disks. The backup has their tombstones.",

@@ -161,6 +161,20 @@ def test_every_pod_tells_stele_its_release_and_only_jobs_tell_it_the_backup():
             assert {"name": "backup", "mountPath": "/backup"} in container["volumeMounts"]
 
 
+@pytest.mark.parametrize(
+    ("values", "secret"), [([], "docs-cluster"), (["existingSecret=mine"], "mine")]
+)
+def test_only_backup_jobs_mount_the_backup_key_and_nothing_else_of_its_secret(values, secret):
+    items = [{"key": "backup.key", "path": "backup.key"}]
+    for spec in pod_specs(rendered("backup.size=1Gi", *values)):
+        volumes = {volume["name"]: volume for volume in spec["volumes"]}
+        if spec["containers"][0]["name"] in ("backup", "restore", "verify"):
+            source = volumes["operator"]["projected"]["sources"][1]
+            assert source == {"secret": {"name": secret, "optional": True, "items": items}}
+        else:
+            assert f'"{secret}"' not in json.dumps(volumes)
+
+
 def test_only_the_backup_is_scheduled():
     jobs = {
         name: found["spec"] for (kind, name), found in rendered(S3).items() if kind == "CronJob"

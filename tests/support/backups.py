@@ -4,6 +4,7 @@ import hashlib
 
 import msgspec
 
+from cluster.backup.keys import generate_key, parse_keys
 from cluster.backup.manifest import (
     MANIFEST_VERSION_MAX,
     BackupFile,
@@ -46,6 +47,16 @@ def write_backup(directory, *layers, cluster_id="5e" * 16, secret_id="", complet
     )
     write_manifest(DirectoryStorage(directory), manifest)
     return directory
+
+
+def new_keys(*combined):
+    """Return the keys of a file with one new key, or with these keys in this order."""
+    text = "".join(f"{key}\n" for keys in combined for key in keys.identities)
+    return parse_keys(text or generate_key(), "a test's key")
+
+
+def stored_files(directory):
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
 def _partition(text):

@@ -27,7 +27,15 @@ from .release import Release, zone_name
 from .reporting import Reporter, log, serve_metrics
 from .rotation import Stage, describe_obstacles, is_forced
 from .settings import copies_of, with_copies
-from .state import Cluster, State, check_can_create, check_claims, has_key, stamp_of
+from .state import (
+    BACKUP_KEY_FILE,
+    Cluster,
+    State,
+    check_can_create,
+    check_claims,
+    has_key,
+    stamp_of,
+)
 from .store import Store
 from .tokens import LIFETIME_DAYS, Change, changes_for, read_token, rights_of
 
@@ -266,6 +274,9 @@ class Reconciliation:
             for region in created.regions - {release.own_region}
             for node in created.nodes_of(region)
         }
+        if derived:
+            # This Secret may be lost at any time, so it must not hold the only copy of a key.
+            others.add(BACKUP_KEY_FILE)
         self._save(
             replace(created, files={k: v for k, v in created.files.items() if k not in others}),
             derived=derived,
@@ -372,7 +383,11 @@ class Reconciliation:
 
     def _restore(self) -> None:
         if source := self._release.restore_from:
-            result = cli.run(self._cluster.files, "restore", source, *self._release.restore_options)
+            # The key is read again, so that the operator can add it after a failed attempt.
+            files, (_, identity) = dict(self._cluster.files), self._store.identity() or ("", {})
+            if BACKUP_KEY_FILE in identity:
+                files[BACKUP_KEY_FILE] = identity[BACKUP_KEY_FILE]
+            result = cli.run(files, "restore", source, *self._release.restore_options)
             if result.error:
                 raise Blocked(f"{result.error} Fix `restore`, or clear restore.from to skip it.")
             log(result.output.strip())

@@ -17,6 +17,8 @@ from .settings import Tables, configured, keys_of, to_toml, with_settings_of
 OPERATOR_FILE: Final = "operator.stele"
 #: The files that hold a cluster's id, secret and certificate authority.
 IDENTITY_FILES: Final = ("ca.key", OPERATOR_FILE)
+#: Backup Jobs mount this key of the cluster's Secret, or of `existingSecret`. It may be absent.
+BACKUP_KEY_FILE: Final = "backup.key"
 #: Two keys of the pods' Secret: the release that owns it, and the names of the accepted settings.
 OWNER_FILE: Final = "owner"
 ACCEPTED_FILE: Final = "accepted-keys.json"

@@ -1,6 +1,6 @@
 """Reads and writes the release's Secrets.
 
-    NAME-cluster    the cluster's files and the controller's state; no pod mounts it
+    NAME-cluster    the cluster's files and the controller's state; Jobs mount only backup.key
     NAME-nodes      the part of it that pods mount
     NAME-token-APP  an application's token
 
@@ -26,6 +26,7 @@ from .release import Release
 from .rotation import Stage
 from .settings import Tables
 from .state import (
+    BACKUP_KEY_FILE,
     IDENTITY_FILES,
     OPERATOR_FILE,
     OWNER_FILE,
@@ -156,6 +157,8 @@ class Store:
                 f"existingSecret={name} belongs to {owner}. To restore its backup into a separate "
                 f"cluster, set restore.identitySecret={name} instead."
             )
+        if BACKUP_KEY_FILE in data:
+            files[BACKUP_KEY_FILE] = data[BACKUP_KEY_FILE]
         return cluster_id, files
 
 

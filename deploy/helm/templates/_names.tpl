@@ -22,6 +22,19 @@ Service name, and leaves room for suffixes within the 52 characters of a CronJob
 {{- $name }}
 {{- end }}
 
+{{- /* The Secret with ca.key and backup.key. A release of chart 0.1.0 keeps its Secret's name. */}}
+{{- define "stele.identitySecret" -}}
+{{- $name := include "stele.fullname" . }}
+{{- $isLegacy := dig "data" "ca.key" "" (lookup "v1" "Secret" .Release.Namespace $name) }}
+{{- if .Values.existingSecret }}
+{{- .Values.existingSecret }}
+{{- else if and $isLegacy (ne $name (.Values.restore.identitySecret | default "")) }}
+{{- $name }}
+{{- else }}
+{{- $name }}-cluster
+{{- end }}
+{{- end }}
+
 {{- /* Selects all pods of the cluster. Selectors are immutable, so these must never change. */}}
 {{- define "stele.selector" -}}
 app.kubernetes.io/name: stele

@@ -58,6 +58,7 @@ restartPolicy, and optionally:
   release   JSON for STELE_RELEASE; also mounts the chart's scripts
   account   the suffix of its service account
   operator  whether it gets operator.stele
+  backupKey whether it also gets backup.key, if the cluster has one
   s3        whether it gets the S3 settings
   claim     a volume claim to mount at /backup
   receipts  whether to mount restore.receiptsSecret, if it is set, at /receipts
@@ -164,7 +165,18 @@ spec:
     {{- if .release }}
     - {name: scripts, configMap: {name: {{ $name }}-scripts}}
     {{- end }}
-    {{- if .operator }}
+    {{- if .backupKey }}
+    - name: operator
+      projected:
+        defaultMode: 0440
+        sources:
+          - secret: {name: {{ $name }}-nodes, items: [{key: operator.stele, path: operator.stele}]}
+          {{- /* A run on an encrypted backup fails without the key, so it can be optional. */}}
+          - secret:
+              name: {{ include "stele.identitySecret" $root | quote }}
+              optional: true
+              items: [{key: backup.key, path: backup.key}]
+    {{- else if .operator }}
     - name: operator
       secret:
         secretName: {{ $name }}-nodes

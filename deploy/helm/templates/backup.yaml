@@ -70,7 +70,8 @@ spec:
         {{- include "stele.jobPod" (dict
           "root" $ "component" $component "restartPolicy" "Never" "account" "backup"
           "deadline" $deadline
-          "operator" true "claim" $claim "s3" (not $claim) "receipts" (eq $component "restore")
+          "operator" true "backupKey" true
+          "claim" $claim "s3" (not $claim) "receipts" (eq $component "restore")
           "env" (dict "STELE_HELM_BACKUP" ($backup.url | default "/backup/stele"))
           "command" (list "sh" "-c" $command)
         ) | nindent 8 }}

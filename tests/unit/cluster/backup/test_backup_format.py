@@ -193,7 +193,7 @@ def test_corrupt_file_is_reported_by_name(tmp_path):
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        ({"version": 5}, "Use a newer stele"),
+        ({"version": 6}, "Use a newer stele"),
         ({"layers": "none"}, "is not a valid backup manifest"),
         (
             {"layers": [{"complete_to_ms": 0, "finished_ms": 0, "parts": ["x"]}]},

@@ -189,6 +189,22 @@ def test_outdated_backup_is_reported_only_in_a_secure_cluster(ages_s, code):
     assert [one.code for one in findings(views, replace(SETTINGS, secure=True))] == code
 
 
+@pytest.mark.parametrize(
+    ("states", "codes"),
+    [
+        ([False] * 3, ["backup-unencrypted"]),
+        ([False, True, False], []),
+        ([False, UNSET, False], []),
+    ],
+)
+def test_backup_without_encryption_is_reported_if_all_nodes_agree(states, codes):
+    views = sound()
+    for name, state in zip(views, states, strict=True):
+        says(views, name, backup_age_s=60.0, backup_encrypted=state)
+    assert findings(views) == []
+    assert [one.code for one in findings(views, replace(SETTINGS, secure=True))] == codes
+
+
 def test_blocked_rpc_ports_are_reported_before_their_symptoms():
     """All nodes are running, but none can reach another."""
     views = sound()

@@ -1,0 +1,54 @@
+"""A spool returns what was written, and its file reveals none of it."""
+
+import os
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.backup import spool as module
+from cluster.backup.spool import Spool, SpooledFile, SpoolError
+
+_OFFSETS = st.integers(0, 250)
+
+
+@given(st.lists(st.binary(max_size=50) | st.tuples(_OFFSETS, _OFFSETS) | st.none()))
+def test_reads_at_any_offset_return_what_was_written(steps):
+    with Spool() as spool:
+        written = b""
+        for step in steps:
+            if step is None:
+                spool.clear()
+                written = b""
+            elif isinstance(step, bytes):
+                spool.write(step)
+                written += step
+            else:
+                start, size = step
+                assert spool.read_at(start, size) == written[start : start + size]
+                with SpooledFile(spool, start, size).open() as file:
+                    assert file.read() == written[start : start + size]
+        spool.seek(0)
+        assert spool.read() == written
+
+
+def test_file_has_no_name_and_no_plaintext_and_never_reuses_a_key_stream(tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "_MEMORY_BYTES_MAX", 1)
+    blocks = []
+    with Spool(tmp_path) as spool:
+        for _ in range(2):
+            spool.clear()
+            spool.write(b"sixteen byte run" * 4)
+            spool.seek(0)
+            spool.write(b"sixteen byte run" * 4)
+            spool._file.flush()
+            blocks += [os.pread(spool._file.fileno(), 16, 16 * number) for number in range(8)]
+        assert not any(tmp_path.iterdir())
+    assert len({*blocks, b"sixteen byte run"}) == 17
+
+
+def test_error_names_the_directory(tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "_MEMORY_BYTES_MAX", 1)
+    with Spool(tmp_path / "gone") as spool, pytest.raises(SpoolError) as raised:
+        spool.write(b"too much")
+    assert raised.value.filename == str(tmp_path / "gone")

@@ -14,6 +14,7 @@ from typing import Final, TypeVar
 
 from cluster.audit import search as auditor
 from cluster.zstd import zstd
+from scripts.stage.backups import decrypt_backup_file
 from scripts.stage.cluster import ClusterError
 
 _BASE64_FIELD: Final = re.compile(rb'"attributes": ?"([^"]+)"')
@@ -73,15 +74,20 @@ def find_in_files(
     """
     result = auditor.audit(directory, find, longest)
     found = {path: file.plaintext | file.sealed for path, file in result.files.items()}
+    encrypted = {path for path in found if path.suffix == ".age"}
+    for path in encrypted:
+        content = decrypt_backup_file(path, directory)
+        pieces = _decode_backup(content) if path.stem.endswith(".zst") else [content]
+        found[path].update(*map(find, pieces))
     for path, reason in result.not_checked.items():
         if reason == auditor.COMPRESSED and path.suffix == ".zst":
-            found[path].update(*map(find, _decode_backup(path)))
-        elif reason not in _HARMLESS:
+            found[path].update(*map(find, _decode_backup(path.read_bytes())))
+        elif reason not in _HARMLESS and path not in encrypted:
             raise ClusterError(f"cannot search {path}: {reason}")
     return found
 
 
-def _decode_backup(path: Path) -> Iterator[bytes]:
-    yield (lines := zstd.decompress(path.read_bytes()))
+def _decode_backup(compressed: bytes) -> Iterator[bytes]:
+    yield (lines := zstd.decompress(compressed))
     yield b"".join(map(base64.b64decode, _BASE64_FIELD.findall(lines)))
     yield bytes.fromhex(b"".join(_HEX_FIELD.findall(lines)).decode())

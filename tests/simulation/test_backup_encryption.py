@@ -7,10 +7,12 @@ from itertools import count
 import pytest
 
 from cluster.backup import reading, spool, writing
-from cluster.backup.keys import NO_KEYS
+from cluster.backup.keys import NO_KEYS, add_key
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError, DirectoryStorage
 from kvnode.topology.ids import format_document_id
+from scripts.stage.cluster import ClusterError
+from scripts.stage.search import search
 from tests.simulation.run import simulated
 from tests.simulation.support.backups import backed_up, states
 from tests.support.backups import new_keys, stored_files
@@ -149,3 +151,16 @@ async def test_corrupt_file_gets_no_valid_checksum_from_the_encryption(cluster, 
     with pytest.raises(BackupError, match="does not match its SHA-256"):
         await run(cluster, tmp_path, NEW)
     assert [file for file, fault in open_backup(tmp_path).verify_files() if fault] == [data]
+
+
+@simulated()
+async def test_search_finds_encrypted_content_or_fails_for_lack_of_the_key(cluster, tmp_path):
+    (tmp_path / "prod").mkdir()
+    backup, key_file = tmp_path / "backup", tmp_path / "prod/backup.key"
+    traces = {"content": b"<text>", "id": await create(cluster, "<text>")}
+    await run(cluster, backup, add_key(key_file))
+    assert [name for _, name in search(backup, traces)] == ["id", "content"]
+    key_file.unlink()
+    add_key(key_file)
+    with pytest.raises(ClusterError, match="cannot search"):
+        search(backup, traces)

@@ -20,6 +20,7 @@ from kvnode.admin.metrics.families import MetricCollector
 from kvnode.admin.metrics.node import node_metrics
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.admin.traces import PEER_TIMEOUT_S, TraceEndpoints
+from kvnode.capacity.limits import fit_write_buffer_to_ballast
 from kvnode.config.clusterfile import find_node
 from kvnode.config.commands import console_command_rewriter
 from kvnode.config.credentials import read_credentials
@@ -100,6 +101,9 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
         type=Path,
         help="File with the cluster secret. Required unless --cluster-file includes the secret.",
     )
+    run.add_argument("--log-copy", type=Path, help="A file that gets every log line too.")
+    run.add_argument("--public", action="store_true", help="Listen on all IPv4 addresses.")
+    run.add_argument("--insecure", action="store_true", help="Allow --public without TLS.")
     return parser.parse_args(argv)
 
 
@@ -313,7 +317,10 @@ async def _open_served_database(
     if found is not None and found.format_version < OLDEST_SERVED_FORMAT:
         await _require_served_format(process, own, listen, found)
     identity = DatabaseIdentity.new(settings, own.id)
-    arguments = directory, identity, settings.storage, disk, log, process.write_buffer_bytes
+    buffer_bytes = fit_write_buffer_to_ballast(
+        process.write_buffer_bytes, settings.storage.ballast_bytes
+    )
+    arguments = directory, identity, settings.storage, disk, log, buffer_bytes
     open_engine = partial(_open_storage_engine, *arguments, node_keys=NodeKeys(process.secret))
     engine = await open_when_readable(open_engine, log)
     try:
@@ -383,6 +390,8 @@ async def _run_node(arguments: argparse.Namespace, program: LogAndSignals) -> No
     given = read_credentials(
         arguments.cluster_file, arguments.node, arguments.secret_file, program.log
     )
+    if arguments.public:
+        given = given.on_all_addresses(insecure=arguments.insecure)
     process = DocumentServiceProcess(
         program, given.settings, given.secret, given.certificates, tables=True
     )
@@ -446,7 +455,9 @@ def main() -> int:
     with suppress(ConfigError):
         arguments.node = arguments.node or credentials_owner_name(arguments.cluster_file)
     serve = partial(_run_node, arguments)
-    return run_program("node", arguments.node or "", serve, refusal=ConfigError)
+    return run_program(
+        "node", arguments.node or "", serve, refusal=ConfigError, log_copy=arguments.log_copy
+    )
 
 
 if __name__ == "__main__":

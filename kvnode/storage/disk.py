@@ -81,11 +81,13 @@ class DiskGuard:
         try:
             self.free_bytes = self._measure_free_bytes()
             has_ballast = self._ballast_path.exists()
+            # The setting may have been raised since the file was allocated.
+            is_complete = has_ballast and self._ballast_path.stat().st_size >= self._ballast_bytes
             spare_bytes = 0 if self.is_out_of_space else self.free_bytes - self._ballast_bytes
             if has_ballast and self.free_bytes < self._ballast_bytes // 2:
                 self._ballast_path.unlink()
                 self.free_bytes = self._measure_free_bytes()
-            elif not has_ballast and spare_bytes > max(
+            elif not is_complete and spare_bytes > max(
                 self._min_free_bytes, self._ballast_bytes // 2
             ):
                 self._allocate_ballast()

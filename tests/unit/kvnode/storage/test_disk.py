@@ -102,6 +102,12 @@ def test_releasing_the_ballast_frees_space_for_deletes(tmp_path):
     assert (disk.ballast_held_bytes, disk.is_low_on_space) == (2 * UNIT, False)
 
 
+def test_ballast_grows_when_its_setting_is_raised(tmp_path):
+    for size in (UNIT, 4 * UNIT):
+        DiskGuard(tmp_path, ballast_bytes=size, low_bytes=0).refresh_free_space()
+        assert (tmp_path / BALLAST_FILE_NAME).stat().st_size == size
+
+
 def test_ballast_file_is_not_sparse(tmp_path):
     """Deleting a sparse file would free no space."""
     guard = DiskGuard(tmp_path, ballast_bytes=64 * UNIT, low_bytes=0)

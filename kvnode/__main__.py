@@ -172,6 +172,7 @@ def _open_storage_engine(
             bad_pages=bad_pages,
             now_s=SystemClock().monotonic_with_suspend_s,
             node_keys=node_keys,
+            owner=identity,
         )
 
     require_node_keys(directory, node_keys)

@@ -51,6 +51,7 @@ from kvnode.storage.database import (
     open_database,
 )
 from kvnode.storage.disk import sync_directory
+from kvnode.storage.identity import DatabaseIdentity
 from kvnode.storage.mounts import MediumRisk, inspect_mount
 from kvnode.storage.notes import DiskFullNote, read_disk_full_notes, write_disk_full_note
 from kvnode.storage.places import (
@@ -117,6 +118,7 @@ class LevelDBEngine(SealingEngine):
             callback, the engine fails on a full disk instead of waiting for space.
         only_to_read: Accept key files that do not match the tables. Nothing may be written.
         bad_pages: See ``KeyFile.load``.
+        owner: The node that the database must belong to.
 
     Raises:
         NodeKeyMissing: LevelDB has been opened by then, so call ``require_node_keys`` first.
@@ -138,6 +140,7 @@ class LevelDBEngine(SealingEngine):
         bad_pages: frozenset[int] = frozenset(),
         now_s: Callable[[], float] | None = None,
         node_keys: NodeKeys = NO_NODE_KEYS,
+        owner: DatabaseIdentity | None = None,
     ) -> None:
         super().__init__(loop, failed, now_s or SystemClock().monotonic_with_suspend_s, node_keys)
         self._unreadable_tables = UnreadableTables(self.run_in_background)
@@ -190,7 +193,7 @@ class LevelDBEngine(SealingEngine):
         # A compaction can take minutes, and keys must not wait for it.
         self._key_file_executor = ThreadPoolExecutor(1, thread_name_prefix="key-files")
         try:
-            self._load_keys(only_to_read=only_to_read, bad_pages=bad_pages)
+            self._load_keys(only_to_read=only_to_read, bad_pages=bad_pages, owner=owner)
         except CannotStart:
             self._close_files()
             raise

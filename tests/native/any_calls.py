@@ -152,6 +152,8 @@ def unseal_anything(random, database):
         batch.write()
         found = core.read_live(Create, b"ab", 1, 8, database, bytes(16), 5, (document_id, b"", b""))
         assert found is None or stored == intact
+    called(random, database.use_node_keys)
+    database.use_node_keys(bytes(32))
     database.use_key_files(-1, -1)
     os.close(keys)
     called(random, core.seal)

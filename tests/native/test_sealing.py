@@ -23,6 +23,7 @@ from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.sealing import values
 from kvnode.storage.sealing.engine import SealingEngine
 from kvnode.storage.sealing.key_file import KeyFile, KeyFileVersion
+from kvnode.storage.sealing.node_keys import NodeKey, NodeKeys
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES, open_key_files
 from kvnode.storage.sealing.pages import KEYS_PER_PAGE, PAGE_BYTES
 from kvnode.storage.sealing.values import (
@@ -106,12 +107,12 @@ def test_opens_what_python_opens_and_no_tampered_value(stored_keys, value, numbe
 
 
 @asynccontextmanager
-async def open_engine(directory):
+async def open_engine(directory, **options):
     if not (directory / "CURRENT").exists():
         create_database(directory, {})
     failures = []
     loop = asyncio.get_running_loop()
-    engine = LevelDBEngine(directory, loop, fsync="os", failed=failures.append)
+    engine = LevelDBEngine(directory, loop, fsync="os", failed=failures.append, **options)
     try:
         yield engine
     finally:
@@ -148,6 +149,23 @@ async def test_reads_before_and_after_sealing_starts_and_after_a_restart(directo
         assert [read_natively(engine) for _ in range(3)] == [b"sealed"] * 3
     async with open_engine(directory) as engine:
         assert read_natively(engine) == b"sealed"
+
+
+async def test_reads_pages_of_every_listed_node_key_and_of_no_other(directory):
+    first, second = NodeKey(b"1" * 32), NodeKey(b"2" * 32)
+    async with open_engine(directory) as engine:
+        engine.start_sealing()
+        await store(engine, b"sealed")
+    async with open_engine(directory, node_keys=NodeKeys(None, [first])) as engine:
+        stored = engine.get_stored(KEY)
+        for own in ([first], [second, first]):
+            engine.use_node_keys(NodeKeys(None, own))
+            assert engine.native_database.unseal(KEY, stored), "before the pass"
+            await engine.key_ring.rewrap((await engine.key_usage()).outdated_pages)
+            assert engine.native_database.unseal(KEY, stored), "after the pass"
+        assert read_natively(engine) == b"sealed"
+        engine.native_database.use_node_keys(first.wrapping_key + bytes(32))
+        assert engine.native_database.unseal(KEY, stored) is None
 
 
 async def test_reads_after_a_full_disk_has_made_the_engine_reopen_its_database(directory):

@@ -36,7 +36,7 @@ from kvnode.errors import (
 from kvnode.runtime.ports import CorruptionTolerantScanResult
 from kvnode.storage.commit import DiskErasureFailed, Engine, KeyValueChanges
 from kvnode.storage.disk import DISK_FULL_ERRNOS
-from kvnode.storage.identity import decode_identity
+from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY, RECORD_PREFIX
 from kvnode.storage.sealing.key_file import KeyFile, KeyFileVersion, KeyUsage, has_destroyed_keys
 from kvnode.storage.sealing.key_ring import STATE_KEYS, KeyRing
@@ -163,13 +163,20 @@ class SealingEngine(Engine):
     # Starting and stopping.
 
     def _load_keys(
-        self, *, only_to_read: bool = False, bad_pages: frozenset[int] = frozenset()
+        self,
+        *,
+        only_to_read: bool = False,
+        bad_pages: frozenset[int] = frozenset(),
+        owner: DatabaseIdentity | None = None,
     ) -> None:
         """Load the keys of a database that has any. Raises DatabaseCorrupt or CannotStart.
 
         With ``only_to_read``, the key files are neither checked nor changed.
         """
         try:
+            if owner is not None:
+                # A page that this node wraps would lock the real owner out.
+                decode_identity(self.get_stored(IDENTITY_KEY)).require_same_node_and_cluster(owner)
             if only_to_read:
                 files, keys = self._open_key_files(), self.node_keys.in_order(wraps=True)
                 require_keys(needed_key_ids(files), keys)

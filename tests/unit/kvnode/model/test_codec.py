@@ -46,6 +46,7 @@ from kvnode.storage.keys import (
     prefix_end_key,
     record_key,
 )
+from kvnode.storage.sealing.node_keys import NodeKey, derive_node_key
 from kvnode.storage.sealing.values import reference_to, seal
 from kvnode.topology.ids import NodeId, parse_document_id, partition_of
 from tests.support.pages import example_bytes
@@ -341,6 +342,10 @@ def test_format_doc_example_matches_the_encoder():
     ]
     secret, sealed = example_bytes(page, "### Sealed example")
     assert seal(record_key(document_id), record, (reference_to(300, secret), secret)) == sealed
+    cluster_secret, derived, wrapping_key, key_id, slot = example_bytes(page, "### Wrapped example")
+    key = derive_node_key(cluster_secret)
+    assert (key, key.wrapping_key, key.name) == (NodeKey(derived), wrapping_key, key_id.hex())
+    assert key.unwrap(slot) == secret
 
 
 def test_error_for_a_corrupt_record_does_not_depend_on_its_content():

@@ -273,3 +273,34 @@ def test_idle_engine_renews_its_spare_keys_in_place_so_that_no_batch_waits():
         done.assert_called_once()
     assert ring.file.version.page_count == 2, "the spare keys and the reserve"
     assert ring.file.written_bytes - written_before < 1_500_000
+
+
+def test_reserved_slots_keep_deletes_going_while_the_key_files_cannot_grow():
+    disk, loop = MemoryDisk(), HandCrankedLoop()
+    engine = sealing_engine(loop, disk)
+    disk.key_files.is_full, rows = True, []
+    while not engine.is_short_of_keys:
+        engine.put(key := b"h%d" % len(rows), b"a secret")
+        rows.append(key)
+        loop.run_until(loop.now_s + 0.01)
+    # A delete replaces sealed digests, and may store a sealed hint.
+    for _ in range(20):
+        engine.delete(rows.pop())
+        engine.put_all({b"t%d" % number: b"digest" for number in range(100)})
+        loop.run_until(loop.now_s + 0.02)
+        assert (engine.is_all_durable(), engine.out_of_space) == (True, False)
+    disk.key_files.is_full = False
+    loop.run_until(loop.now_s + 2)
+    assert (engine.is_short_of_keys, disk.unsealed_rows()) == (False, [])
+
+
+def test_batch_waits_if_the_key_files_cannot_even_be_created():
+    disk, loop = MemoryDisk(), HandCrankedLoop()
+    engine = memory_engine(loop, disk, commit_s=0.001)
+    with patch.object(engine, "_open_key_files", side_effect=OSError(errno.ENOSPC, "full")):
+        engine.start_sealing()
+        engine.put(b"h", b"a secret")
+        loop.run_until(5)
+        assert (disk.values, engine.out_of_space) == ({}, True)
+    loop.run_until(10)
+    assert (engine.get(b"h"), disk.unsealed_rows()) == (b"a secret", [])

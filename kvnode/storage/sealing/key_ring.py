@@ -19,14 +19,17 @@ Rules
    key is used after SPARE_AGE_MAX_S. ``renew_spares`` replaces it earlier, so that no batch waits.
 7. The state moves from "K" to "Kw" once every page is wrapped. Release 0.5 then finds no keys of
    its own, and rejects the database's format without writing to the key files.
+8. One thread does all work on the key files, and batches wait for its new keys. So no step of that
+   work visits more than a few pages, however many keys an erasure drops.
 """
 
 import asyncio
 import errno
 import os
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import chain
 from math import inf
 from typing import Final, NamedTuple, Protocol, TypeVar
 
@@ -60,15 +63,17 @@ SPARE_RENEWAL_INTERVAL_S: Final = 5.0
 FULL_DISK_RETRY_INTERVAL_S: Final = 1.0
 STATE_KEYS: Final = (WRAPPED_KEY_RING_KEY, KEY_RING_PREFIX)
 _PAGES_PER_CHECK: Final = 64
+_PAGES_PER_DESTRUCTION: Final = 128
 _POSTPONING_ERRNOS: Final = {*DISK_FULL_ERRNOS, errno.EMFILE, errno.ENFILE}
 _STATE_ROW: Final = FixedSizeRowStruct(">8sQQQ")
 
 _T = TypeVar("_T")
 
 
-class _Destruction(NamedTuple):
+class _DestructionStep(NamedTuple):
     written_bytes: int
     postponed: set[KeyReference]
+    is_last: bool
 
 
 class KeyRingHost(Protocol):
@@ -319,10 +324,7 @@ class KeyRing:
 
     async def destroy_dropped(self) -> None:
         """Destroy the keys that the durable batches have dropped. Raises DiskErasureFailed."""
-        try:
-            if self._has_work:
-                await asyncio.shield(self._destroy())
-        except OSError as error:
+        if self._has_work and (error := await asyncio.shield(self._destroy())):
             raise DiskErasureFailed(f"the key files cannot be overwritten: {error}") from error
         if self.file.unreadable_pages:
             raise DiskErasureFailed("the disk cannot read the key files: check the disk")
@@ -356,27 +358,53 @@ class KeyRing:
         if self._has_work and not self._is_destroying:
             self._destroy()
 
-    def _destroy(self, spares: Sequence[KeyReference] = ()) -> "asyncio.Future[_Destruction]":
+    def _destroy(
+        self, spares: Sequence[KeyReference] = ()
+    ) -> "asyncio.Future[BaseException | None]":
+        """Start destroying the dropped keys. The future's result is the error, if any."""
         rows, before, retried = [*self._dropped], self._dropped_before, {*self._postponed}
 
-        def destroy() -> _Destruction:
-            written_bytes = self.file.written_bytes
-            self._host.sync_log()
-            postponed = self.file.destroy([*_references_in(rows), *retried, *spares], before)
-            return _Destruction(self.file.written_bytes - written_bytes, postponed)
+        steps = self._destroy_in_steps(rows, [*retried, *spares], before)
+        done: asyncio.Future[BaseException | None] = self._loop.create_future()
+        postponed: set[KeyReference] = set()
 
-        def finished(destruction: "asyncio.Future[_Destruction]") -> None:
+        def run_step() -> None:
+            self._run(partial(next, steps)).add_done_callback(step_finished)
+
+        def step_finished(future: "asyncio.Future[_DestructionStep]") -> None:
+            if (error := future.exception()) is None:
+                step = future.result()
+                self.destruction_bytes += step.written_bytes
+                postponed.update(step.postponed)
+                if step.is_last:
+                    self._postponed = self._postponed - retried | postponed
+                    self._note_destroyed(before)
+                elif self._is_closed:
+                    error = OSError(errno.EBADF, "the node is stopping")
+                else:
+                    run_step()
+                    return
             self._is_destroying = False
-            if destruction.exception() is None:
-                self.destruction_bytes += destruction.result().written_bytes
-                self._postponed = self._postponed - retried | destruction.result().postponed
-                self._note_destroyed(before)
             self._destroy_soon()
+            done.set_result(error)
 
         self._is_destroying = True
-        destruction = self._run(destroy)
-        destruction.add_done_callback(finished)
-        return destruction
+        run_step()
+        return done
+
+    def _destroy_in_steps(
+        self, rows: Sequence[bytes], others: Sequence[KeyReference], before: int
+    ) -> Iterator[_DestructionStep]:
+        """Run outside the event loop. New keys can be generated between the steps (rule 8)."""
+        self._host.sync_log()
+        by_page: dict[int, list[KeyReference]] = {}
+        for reference in (*_references_in(rows), *others):
+            by_page.setdefault(slot_of(reference) // KEYS_PER_PAGE, []).append(reference)
+        while True:
+            written_bytes = self.file.written_bytes
+            pages = [by_page.popitem()[1] for _ in range(min(len(by_page), _PAGES_PER_DESTRUCTION))]
+            postponed = self.file.destroy(chain.from_iterable(reversed(pages)), before)
+            yield _DestructionStep(self.file.written_bytes - written_bytes, postponed, not by_page)
 
     def _note_destroyed(self, before: int) -> None:
         while self._destroyed_before < before:

@@ -2,7 +2,7 @@
 
 import asyncio
 import errno
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -11,6 +11,7 @@ from kvnode.storage.sealing.census import seal_and_check
 from kvnode.storage.sealing.key_file import KeyFile
 from kvnode.storage.sealing.pages import KEYS_PER_PAGE
 from kvnode.storage.sealing.values import slot_of
+from tests.support.handcranked import HandCrankedLoop
 from tests.support.key_files import MemoryPageFile, lose_key
 from tests.support.memory import MemoryDisk
 from tests.support.replicas import memory_engine
@@ -120,3 +121,25 @@ async def test_postponed_key_is_destroyed_although_no_batch_lists_it_again():
     await engine.key_ring.check_pages()
     await engine.key_ring.destroy_dropped()
     assert not disk.key_files.has_key(dropped)
+
+
+def test_new_keys_do_not_wait_until_a_mass_erasure_has_destroyed_its_keys():
+    disk, loop = MemoryDisk(), HandCrankedLoop()
+    engine = memory_engine(loop, disk, commit_s=0.01)
+    engine.start_sealing()
+    engine.put_all(rows := {b"h%04d" % number: b"secret" for number in range(8 * KEYS_PER_PAGE)})
+    loop.run_all()
+    one_in_each_page = [*rows][::KEYS_PER_PAGE]
+    dropped = [*map(disk.key_of, one_in_each_page)]
+    for key in one_in_each_page:
+        engine.delete(key)
+    with patch("kvnode.storage.sealing.key_ring._PAGES_PER_DESTRUCTION", 1):
+        while all(map(disk.key_files.has_key, dropped)):
+            loop.run_until(loop.now_s + 0.005)
+        engine.key_ring.call_with_spares(1000, has_keys := Mock())
+        while not has_keys.called:
+            loop.run_until(loop.now_s + 0.005)
+        assert any(map(disk.key_files.has_key, dropped)), "the new keys have waited for all"
+        loop.run_all()
+    assert not any(map(disk.key_files.has_key, dropped))
+    assert not engine.has_keys_to_destroy

@@ -19,7 +19,7 @@ Rules
 import asyncio
 import errno
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from math import inf
 from typing import Final, TypeVar
@@ -33,11 +33,11 @@ from kvnode.errors import (
     LostKey,
     ReadFailed,
 )
-from kvnode.runtime.ports import CorruptionTolerantScanResult
+from kvnode.runtime.ports import SCAN_PAGE_BYTES, CorruptionTolerantScanResult
 from kvnode.storage.commit import DiskErasureFailed, Engine, KeyValueChanges
 from kvnode.storage.disk import DISK_FULL_ERRNOS
 from kvnode.storage.identity import DatabaseIdentity, decode_identity
-from kvnode.storage.keys import IDENTITY_KEY, RECORD_PREFIX
+from kvnode.storage.keys import IDENTITY_KEY, RECORD_PREFIX, prefix_end_key
 from kvnode.storage.sealing.key_file import KeyFile, KeyFileVersion, KeyUsage, has_destroyed_keys
 from kvnode.storage.sealing.key_ring import STATE_KEYS, KeyRing
 from kvnode.storage.sealing.lost_rows import LostRows
@@ -58,6 +58,7 @@ from kvnode.topology.formats import WRAPPING_FORMAT
 
 #: The limit on the rows whose protection is cached.
 _CACHED_ROWS_MAX: Final = 16_384
+_ROWS_PER_SCAN: Final = 1024
 
 _T = TypeVar("_T")
 
@@ -316,6 +317,20 @@ class SealingEngine(Engine):
                 self.key_ring.note_read_error(slot)
             raise ReadFailed("the disk cannot read the key files: check the disk")
         return None
+
+    def references_of_all_rows(self) -> Iterator[KeyReference]:
+        """Yield the keys that the committed rows name. Raises CorruptBlock or ReadFailed."""
+        for prefix in SEALED_PREFIXES:
+            start = bytes((prefix,))
+            stop = prefix_end_key(start)
+            while True:
+                page, gaps = self.scan_stored(start, stop, _ROWS_PER_SCAN, SCAN_PAGE_BYTES)
+                if gaps:
+                    raise CorruptBlock("some rows cannot be read")
+                if not page:
+                    break
+                yield from (reference_in(row) for key, row in page if is_sealed(key, row))
+                start = page[-1][0] + b"\x00"
 
     def may_have_key(self, reference: KeyReference) -> bool:
         return self.key_ring is not None and self.key_ring.may_have_key(reference)

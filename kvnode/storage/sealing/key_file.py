@@ -155,6 +155,10 @@ class KeyFile:
     def unusable_pages(self) -> frozenset[int]:
         return self.broken_pages | self.unreadable_pages
 
+    @property
+    def free_slot_count(self) -> int:
+        return sum(self._free_counts)
+
     def read_key(self, slot: int, copy: int) -> bytes | None:
         """Return what one copy has in a slot, unchecked; None if the disk reports an error."""
         number, index = divmod(slot, KEYS_PER_PAGE)
@@ -417,7 +421,7 @@ class KeyFile:
         """Fill the free slots of existing pages, until ``spares`` has ``count`` keys."""
         is_eligible = self._free_counts.translate(bytes(n >= free_min for n in range(256)))
         numbers, missing, number = [], count - len(spares), -1
-        available = sum(self._free_counts) - reserved
+        available = self.free_slot_count - reserved
         while missing > 0 and (number := is_eligible.find(1, number + 1)) >= 0:
             if (available := available - self._free_counts[number]) < 0:
                 break
@@ -430,7 +434,7 @@ class KeyFile:
     def _grow(self, spares: list[SpareKey], count: int, reserved: int) -> None:
         """Append pages, until ``spares`` has ``count`` keys and ``reserved`` slots are free."""
         first, filled_count = self.version.page_count, _pages_for(count - len(spares))
-        stop = first + filled_count + _pages_for(reserved - sum(self._free_counts))
+        stop = first + filled_count + _pages_for(reserved - self.free_slot_count)
         pages = {number: [_FREE] * KEYS_PER_PAGE for number in range(first, stop)}
         filled = range(first, first + filled_count)
         added = [spare for number in filled for spare in _fill(number, pages[number])]

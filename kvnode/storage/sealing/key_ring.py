@@ -33,6 +33,7 @@ from itertools import chain
 from math import inf
 from typing import Final, NamedTuple, Protocol, TypeVar
 
+from kvnode.errors import CorruptBlock
 from kvnode.storage.commit import DiskErasureFailed, KeyValueChanges
 from kvnode.storage.disk import DISK_FULL_ERRNOS
 from kvnode.storage.keys import KEY_RING_PREFIX, WRAPPED_KEY_RING_KEY, dropped_keys_key
@@ -87,6 +88,7 @@ class KeyRingHost(Protocol):
 
     def get_stored(self, key: bytes) -> bytes | None: ...
     def run_key_file_io(self, call: Callable[[], _T]) -> "asyncio.Future[_T]": ...
+    def references_of_all_rows(self) -> Iterator[KeyReference]: ...
     def sync_log(self) -> None: ...
     def fail(self, error: BaseException) -> None: ...
     def note_lost_keys(self) -> None: ...
@@ -165,9 +167,37 @@ class KeyRing:
         self._destroy_soon()
         self._spares = Spares()
         keys_at_start = self.file.generate(self._spare_target, host.reserved_slot_count)
+        # The search reads every row, so it waits until half of the reserve is gone.
+        is_short = 2 * self.file.free_slot_count < host.reserved_slot_count
+        if self.file.is_full and is_short and page_count and self._free_leftover_slots():
+            keys_at_start = self.file.generate(self._spare_target, host.reserved_slot_count)
         self._spares.add(host.now_s(), keys_at_start)
         self._note_free_space()
         self._recheck_soon()
+
+    def _free_leftover_slots(self) -> bool:
+        """Destroy all keys that no row names. Returns False if the rows cannot all be read.
+
+        The spare keys of a crashed process may fill every slot of files that cannot grow. A regular
+        census would wait behind the first batch that needs a key.
+        """
+        census = KeyCensus(broken_pages=frozenset())
+        try:
+            for reference in self._host.references_of_all_rows():
+                census.add(reference)
+        except CorruptBlock:
+            return False
+        for reference in _references_in(self._dropped):
+            census.add(reference)
+        self.file.start_census()
+        try:
+            self._host.sync_log()
+            self.file.destroy_unused(census, range(self.file.version.page_count))
+        except OSError as error:
+            if error.errno not in DISK_FULL_ERRNOS:
+                raise
+        self.file.end_census()
+        return True
 
     @property
     def _dropped_before(self) -> int:

@@ -17,6 +17,7 @@ its types, and the ``stele`` command starts quickly. ``kvnode.admin`` serves the
     settings.py     a node's settings, and the findings from comparing them
     credentials.py  the stage of a rotation, and the tokens in use
     access_log.py   a line of the access log, and the request for its hashes
+    node_keys.py    the keys that wrap a node's key files
     former_disks.py the disks that have left the cluster
 
     cluster.py      node states and replication lag, derived from all responses

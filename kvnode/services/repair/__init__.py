@@ -10,6 +10,7 @@
     vote_copier.py   restores the votes of such a replica from its peers
     scrub.py         verifies every record's checksum, and replaces corrupt records
     sealing.py       seals old rows, finds lost sealing keys, and destroys unused ones
+    wrapping.py      keeps the key files wrapped with the newest node key
 
 Invariant: a hint is deleted only when its target has durably acknowledged it, or when a repair has
 been scheduled in its place.

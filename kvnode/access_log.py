@@ -48,8 +48,8 @@ class Actor(msgspec.Struct, frozen=True, gc=False):
 
     via: Literal["http", "redis", "admin", "console"]
     client: str
-    #: The name of the token, or of the operator whose certificate was presented.
     token: str = ""
+    #: The operator who has presented a certificate, or whose command has issued the token.
     operator: str = ""
     #: The load balancer that has reported ``client``.
     proxy: str = ""
@@ -57,7 +57,7 @@ class Actor(msgspec.Struct, frozen=True, gc=False):
     def authenticated_as(self, grant: Grant) -> "Actor":
         if grant.is_from_certificate:
             return Actor(self.via, self.client, "", grant.name, self.proxy)
-        return Actor(self.via, self.client, grant.name, "", self.proxy)
+        return Actor(self.via, self.client, grant.name, grant.operator, self.proxy)
 
 
 class Access(msgspec.Struct, gc=False):

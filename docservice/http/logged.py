@@ -109,8 +109,6 @@ class LoggedApplication(DocumentApplication):
             return result
         assert result is not None
         logged.caller = result
-        if result.permissions is not None:
-            logged.token_name = result.permissions.name
         return result.with_trail(logged.trail)
 
 
@@ -122,6 +120,7 @@ class _LoggedRequest(msgspec.Struct):
     trail: Trail
     client: str
     proxy: str
+    #: Set only if the request was rejected.
     token_name: str = ""
     caller: Caller | None = None
     serve: Callable[[_OnReply], None] | None = None
@@ -154,11 +153,13 @@ class _LoggedRequest(msgspec.Struct):
         if (operations := OPERATIONS_BY_ROUTE.get(route)) is None:
             return
         trail.operation = trail.operation or operations.get(request.method, _OTHER_OPERATION)
+        token, operator = self.token_name, ""
         if caller is not None:
-            trail.tenant = caller.document_service.tenant
+            if (grant := caller.permissions) is not None:
+                token, operator, trail.tenant = grant.name, grant.operator, grant.tenant
             if not trail.accesses and (named := _document_in_target(request.target, caller)):
                 trail.add(named)
-        actor = Actor("http", self.client, self.token_name, "", self.proxy)
+        actor = Actor("http", self.client, token, operator, self.proxy)
         if log.relayed_actors:
             actor = log.relayed_actors.get(request.headers.get(FORWARDED_FOR, ""), actor)
         if reply is None:

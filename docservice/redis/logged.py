@@ -102,15 +102,15 @@ class LoggedDispatcher(Dispatcher):
             running = run(client, keys, arguments)
         except Exception as error:  # noqa: BLE001 (every exception becomes an error reply)
             name, known = self._service.identify(client.token, error)
+            actor = Actor("redis", client.address(), name)
             if known is not None:
-                _note_named_keys(trail, known, command, arguments)
-            self._write(Actor("redis", client.address(), name), trail, error)
+                actor = _identify(client, known, trail)
+                for key in arguments[1 : None if command.takes_many_keys else 2]:
+                    trail.add(known.key_service.id_of_key(to_idempotency_key(key)))
+            self._write(actor, trail, error)
             return self.reject(error, command, self._now_s() - started_s)
         assert isinstance(running, Coroutine), "only GET does not return a coroutine"
-        grant = caller.permissions
-        trail.tenant = grant.tenant if grant else ""
-        actor = Actor("redis", client.address(), grant.name if grant else "")
-        logging = self._await_and_write(running, actor, trail)
+        logging = self._await_and_write(running, _identify(client, caller, trail), trail)
         return self._await_reply(command, logging, caller.quota_account, started_s)
 
     async def _await_and_write(
@@ -132,9 +132,10 @@ class LoggedDispatcher(Dispatcher):
         self._service.access_log.write(actor, trail, outcome)
 
 
-def _note_named_keys(
-    trail: Trail, caller: Caller, command: KeyCommand, arguments: list[bytes]
-) -> None:
-    trail.tenant = caller.permissions.tenant if caller.permissions else ""
-    for key in arguments[1 : None if command.takes_many_keys else 2]:
-        trail.add(caller.key_service.id_of_key(to_idempotency_key(key)))
+def _identify(client: Client, caller: Caller, trail: Trail) -> Actor:
+    """Return who has sent a command, and note the tenant."""
+    actor = Actor("redis", client.address())
+    if caller.permissions is None:
+        return actor
+    trail.tenant = caller.permissions.tenant
+    return actor.authenticated_as(caller.permissions)

@@ -25,7 +25,7 @@ from kvnode.security.tokens import (
 )
 from kvnode.state.registry_kinds import RegistryEntry
 from kvnode.views import routes
-from kvnode.views.credentials import IssuedToken
+from kvnode.views.credentials import COMMAND_TOKEN_NAME, IssuedToken
 from kvnode.views.nodes import (
     IssuedTokensSummary,
     NodeAddress,
@@ -136,6 +136,9 @@ def issue_token(node: Node, request: _TokenRequest, operator: Grant | None = Non
     grant = Grant(
         request.name, request.tenant, request.scopes, issued_s, int(expires_s), generation
     )
+    if operator is not None and request.name == COMMAND_TOKEN_NAME:
+        # All operators' commands share this name.
+        grant = msgspec.structs.replace(grant, operator=operator.operator or operator.name)
     try:
         token = node.token_signer.sign(grant)
     except ValueError as error:

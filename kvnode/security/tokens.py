@@ -40,6 +40,7 @@ ALGORITHM: Final = "EdDSA"
 AUDIENCE: Final = "stele"
 _ISSUER_PREFIX: Final = "stele:"
 _CONSOLE_CLAIM: Final = "console"
+_OPERATOR_CLAIM: Final = "operator"
 #: This is below the HTTP API's header line limit. An identity provider may list up to 200 groups in
 #: a token, which then has 11 KB.
 TOKEN_LENGTH_MAX: Final = 14 * 1024
@@ -98,6 +99,8 @@ class Grant(msgspec.Struct, frozen=True):
     holds_ca_key: bool = False
     #: Whether the client has presented a certificate, such as an operator file's, and no token.
     is_from_certificate: bool = False
+    #: For the access log, the operator whose command uses this token. It grants nothing.
+    operator: str = ""
 
     def permits(self, scope: Scope) -> bool:
         """Return whether the grant has a scope, or others that include it."""
@@ -204,6 +207,8 @@ class TokenSigner:
             claims["tenant"] = grant.tenant
         if grant.is_self_renewing:
             claims[_CONSOLE_CLAIM] = True
+        if grant.operator:
+            claims[_OPERATOR_CLAIM] = grant.operator
         return jwt.encode(
             claims, self._keys[grant.generation], ALGORITHM, headers={"kid": self._issuer}
         )
@@ -251,7 +256,7 @@ class TokenVerifier:
         signer = str(header.get("kid", ""))
         if self._external_issuer is not None and not signer.startswith(_ISSUER_PREFIX):
             grant = self._external_issuer.verify(token, header, now_s)
-            return replace(grant, generation=max(self._keys), is_self_renewing=True)
+            return replace(grant, generation=max(self._keys), is_self_renewing=True, operator="")
         if header.get("alg") != ALGORITHM:
             raise TokenRejected(
                 TokenRejectionReason.ALGORITHM,
@@ -313,6 +318,7 @@ def verify_with_key(
         int(standard.iat),
         expires_s,
         is_self_renewing=_CONSOLE_CLAIM in claims,
+        operator=str(claims.get(_OPERATOR_CLAIM, "")),
     )
 
 

@@ -5,8 +5,8 @@ first, because its client may be sending a request at that moment. A 408 means t
 (RFC 9110, section 15.5.9), so the client may retry even a create without a key.
 """
 
-from email.utils import formatdate
 from typing import Any, Final
+from wsgiref.handlers import format_date_time
 
 from docservice.http.server.messages import Application
 from docservice.http.server.parser import ParserConfig
@@ -36,6 +36,7 @@ class Listener(ClientListener):
         self.keep_alive_header_suffix = b""
         self.http10_keep_alive_header_suffix = b""
         self.close_header_suffix = b""
+        self._date_s = -1
 
     def replace_application(self, app: Application[Any]) -> None:
         """Serve further requests with another application, also on open connections."""
@@ -48,8 +49,11 @@ class Listener(ClientListener):
         The order matters, because a timeout may send a response.
         """
         self.app.run_periodic_tasks()
-        line = f"Date: {formatdate(self.clock.now_ms() / 1000, usegmt=True)}\r\n".encode()
-        self.keep_alive_header_suffix = line + b"\r\n"
-        self.http10_keep_alive_header_suffix = line + b"Connection: keep-alive\r\n\r\n"
-        self.close_header_suffix = line + b"Connection: close\r\n\r\n"
+        # Formatting the date on every tick would be a tenth of an idle node's work.
+        if (date_s := self.clock.now_ms() // 1000) != self._date_s:
+            self._date_s = date_s
+            line = f"Date: {format_date_time(date_s)}\r\n".encode()
+            self.keep_alive_header_suffix = line + b"\r\n"
+            self.http10_keep_alive_header_suffix = line + b"Connection: keep-alive\r\n\r\n"
+            self.close_header_suffix = line + b"Connection: close\r\n\r\n"
         super().run_periodic_checks()

@@ -65,7 +65,7 @@ _TABLES: Final = {
     "node-loss": ["node-loss"],
     "codes": ["codes"],
     "erasure": ["erasure"],
-    "sealing": list(sealing.ROWS_BY_NAME),
+    "sealing": [*sealing.ROWS_BY_NAME, sealing.START_ROW],
     "calls": list(counting.ROWS_BY_NAME),
 }
 #: The tables that are measured if the command line names no row.
@@ -119,6 +119,9 @@ def bench(  # noqa: C901, PLR0912 (one branch for each table)
     ] = None,
     secure: Annotated[
         bool, typer.Option("--secure", help="Also measure the operations with TLS and tokens.")
+    ] = False,
+    access_log: Annotated[
+        bool, typer.Option("--access-log", help="Also measure sealing with the access log on.")
     ] = False,
     with_peers: Annotated[
         bool, typer.Option("--peers", help="Compare with PostgreSQL, Valkey, etcd and C.")
@@ -204,8 +207,11 @@ def bench(  # noqa: C901, PLR0912 (one branch for each table)
         )
         if name in names
     ]
-    if sealing.ROWS_BY_NAME.keys() & names:
-        work.append(partial(sealing.measure_requests, names=names, say=_say, plan=plan(_SEALING)))
+    if set(_TABLES["sealing"]) & set(names):
+        sealed = partial(sealing.measure_requests, names=names, say=_say, access_log=access_log)
+        work.append(partial(sealed, plan=plan(_SEALING)))
+    elif access_log:
+        raise typer.BadParameter("--access-log applies to the table sealing; add --only sealing.")
     if "node-loss" in names:
         work.append(partial(measure_node_loss, versions=versions))
     if counting.ROWS_BY_NAME.keys() & names:

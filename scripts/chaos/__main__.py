@@ -2,7 +2,7 @@
 
 Destructive faults hit one node at a time, and if the plan has any, clients use quorums. Every
 acknowledged write must therefore survive, and all replicas must be equal at the end. With an odd
-seed, the cluster reuses deleted keys.
+seed, the cluster reuses deleted keys. Every second pair of seeds turns the access log on.
 
 Exit codes: 0 no violation; 1 a violation or a failure; 2 bad arguments; 130 interrupted. In every
 case, all started processes are stopped.
@@ -103,6 +103,8 @@ def chaos(
     say(f"seed {seed}, {len(names)} nodes, {duration:g} s, {len(planned)} faults")
     directory, passed = Path(tempfile.mkdtemp(prefix=f"stele-chaos-{seed}-")), True
     config = _CONFIG + redis_config(nodes) + (REUSE_CONFIG if seed % 2 else "")
+    if seed % 4 >= 2:
+        config += f'[log]\naccess = "{directory / "access.log"}"\n'
     try:
         with closing(
             ProxiedCluster(

@@ -141,10 +141,12 @@ def test_drill_restores_a_backup(python, tmp_path):
 @pytest.mark.long
 @pytest.mark.cluster
 def test_erasure_benchmark_reports_its_tables(python):
-    sizes = "--rounds", "2", "--requests", "50", "--documents", "200"
+    sizes = "--rounds", "2", "--requests", "50", "--documents", "200", "--access-log"
     output = python("-m", "scripts.bench", "--only", "erasure", "--only", "sealing", *sizes)
     assert "| erase a person, s " in output
     assert "| create with subject, W=1 " in output
+    assert "| start of a node " in output
+    assert "| with log x without " in output
 
 
 @pytest.mark.long

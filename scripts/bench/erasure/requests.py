@@ -1,7 +1,7 @@
 """Measures the CPU time of the requests that seal and open rows, under load on three nodes.
 
 A key is destroyed up to a second after its request. So unlike in other tables, each burst is
-followed by a pause, whose CPU time counts too.
+followed by a pause, whose CPU time counts too. The last row is the start of one of the nodes.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -24,16 +24,20 @@ from scripts.bench.requests import (
     http,
     succeeds,
 )
-from scripts.bench.results import Line, Table, machine
+from scripts.bench.results import ROOT, Line, Table, machine
 from scripts.bench.rounds import CONNECTIONS, Lane, interleave, measure_idle, ratio
-from scripts.bench.servers import Work
+from scripts.bench.servers import Servers, Work
 from scripts.bench.traffic import Plan
+from scripts.bench.versions import THIS_TREE
 
 _DOCUMENTS_PER_SUBJECT: Final = 10
 _SUBJECTS_AT_A_TIME: Final = 1_000
 _KEYS_DESTROYED_WITHIN_S: Final = 1.1
 #: Reads are cheap, so their bursts are this many times as long.
 _READS_PER_WRITE: Final = 4
+#: The name of the cluster that runs this tree with the access log on.
+_WITH_LOG: Final = "with log"
+START_ROW: Final = "sealing-start"
 
 
 def _creates_with_subject(material: Material) -> Iterator[Request]:
@@ -63,16 +67,24 @@ async def measure_requests(
     names: Sequence[str],
     say: Callable[[str], None],
     plan: Plan,
+    access_log: bool = False,
 ) -> Table:
-    """Measure the named rows in an empty directory. Raises ClusterError."""
+    """Measure the named rows in an empty directory. Raises ClusterError.
+
+    With ``access_log``, a further cluster of this tree writes its access log to a file.
+    """
     notes, lines = list(machine(directory)), []
     taken = (plan.rounds + 1) * (plan.requests + 3 * CONNECTIONS)
     texts = list(contents(max(documents or 0, taken), Random(1)))
+    variants = {version: (source, "") for version, source in plan.versions.items()}
+    if access_log:
+        variants[_WITH_LOG] = ROOT, f'[log]\naccess = "{directory / "access.log"}"\n'
     with ExitStack() as running:
-        loaded = {}
-        for number, (version, source) in enumerate(plan.versions.items()):
+        loaded, clusters = {}, {}
+        for number, (version, (source, config)) in enumerate(variants.items()):
             say(f"{version}: loading {len(texts):,} documents ...")
-            cluster = running.enter_context(closing(Stele(directory / str(number), source)))
+            cluster = clusters[version] = Stele(directory / str(number), source, config=config)
+            running.enter_context(closing(cluster))
             cluster.up()
             servers, nodes = cluster.serving()
             servers.deferred_s = _KEYS_DESTROYED_WITHIN_S
@@ -87,20 +99,43 @@ async def measure_requests(
                 ]
                 burst = plan.requests * (_READS_PER_WRITE if title == READ_1.title else 1)
                 await interleave(lanes, plan.rounds, burst)
-                lines.append(_line(title, *lanes))
+                lines.append(_line(title, {lane.name: lane.cpu_us for lane in lanes}))
+        if START_ROW in names:
+            say("start ...")
+            lines.append(_line("start of a node", _measure_starts(clusters, plan.rounds)))
     method = (
         "Microseconds of CPU time per request, summed over three nodes, minus their idle use. A "
         f"round has {plan.requests:,} writes or {_READS_PER_WRITE * plan.requests:,} reads over "
         f"{3 * CONNECTIONS} connections, and lasts until the dropped keys are destroyed. "
         f"{len(texts):,} documents of 1 KB loaded. Each subject gets {_DOCUMENTS_PER_SUBJECT}."
     )
-    compared = [column for name in list(plan.versions)[1:] for column in (name, f"x {name}")]
+    compared = list(lines[0])[3:]
     return Table("sealing", lines, [method, *notes], terminal_only=compared)
 
 
-def _line(title: str, ours: Lane, *others: Lane) -> Line:
-    line: Line = {"request": title, "rounds": len(ours.cpu_us), "CPU us": fmean(ours.cpu_us)}
-    for lane in others:
-        line[lane.name] = fmean(lane.cpu_us)
-        line[f"x {lane.name}"] = str(ratio(ours.cpu_us, lane.cpu_us))
+def _measure_starts(clusters: Mapping[str, Stele], rounds: int) -> dict[str, list[float]]:
+    """Restart a node of each cluster in each round, and return its CPU time until it is ready."""
+    cpu_us: dict[str, list[float]] = {name: [] for name in clusters}
+    random = Random(1)
+    for _ in range(rounds + 1):
+        for name in random.sample(list(clusters), len(clusters)):
+            cluster = clusters[name]
+            cluster.stop(node := cluster.nodes[0])
+            cluster.stele("start", node)
+            cpu_us[name].append(Servers([cluster.running()[node]]).cpu_s() * 1e6)
+    # The first start has to recover the writes of the other rows.
+    return {name: measured[1:] for name, measured in cpu_us.items()}
+
+
+def _line(title: str, cpu_us: Mapping[str, Sequence[float]]) -> Line:
+    """Compare this tree, without and with the access log, with the other versions."""
+    versions = dict(cpu_us)
+    with_log, ours = versions.pop(_WITH_LOG, None), versions.pop(THIS_TREE)
+    line: Line = {"request": title, "rounds": len(ours), "CPU us": fmean(ours)}
+    for name, theirs in versions.items():
+        line[name], line[f"x {name}"] = fmean(theirs), str(ratio(ours, theirs))
+    if with_log is not None:
+        line[_WITH_LOG] = fmean(with_log)
+        for name, theirs in (versions or {"without": ours}).items():
+            line[f"{_WITH_LOG} x {name}"] = str(ratio(with_log, theirs))
     return line

@@ -7,7 +7,7 @@
     loading/       documents from files         encodings.py     converts text files to UTF-8
     backup/        backup, restore and export   edge/            load balancer configuration
     errors.py      failures and exit codes      concurrency.py   limits concurrent tasks
-    audit/         searches a node's files
+    audit/         searches a node's files    access_search.py searches access logs
 
 Invariant: nodes import nothing from this package. ``kvnode.config`` defines the files that nodes
 read, and ``kvnode.views`` defines their responses to operators.

@@ -82,6 +82,7 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _CommandGroup]]] = {
     "Monitoring": {
         "top": "top.show_top",
         "events": "logs.follow_events",
+        "access-log": "access_log.search",
         "ring": "inspection.show_ring",
         "hints": "inspection.show_hints",
         "owners": "inspection.show_owners",

@@ -10,6 +10,7 @@
     export.py          export                    clocks.py       clocks
     audit.py           audit                     secrets.py      secret
     serve.py           serve
+    access_log.py      access-log
     repair.py          repair, replace, drain, trust, recover
     layout.py          layout, leave, forget     regions.py      region
     hosts.py           cluster, add, renew       service.py      run, unit

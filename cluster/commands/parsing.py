@@ -29,6 +29,7 @@ _SELECTING_OPTIONS: Final = frozenset(
     {
         "--key",
         "--tenant",
+        *("access-log --subject", "access-log --id", "access-log --by"),
         "erase --column",
         "erase --generation",
         "export --since",
@@ -43,7 +44,7 @@ _READING_COMMANDS: Final = frozenset(
         *("status", "doctor", "logs", "top", "events", "ring", "hints", "owners", "traces"),
         *("trace", "get", "export", "backup", "config get", "layout plan", "upgrade status"),
         *("rotate status", "token list", "edge config", "prometheus targets", "prometheus config"),
-        "secret status",
+        *("secret status", "access-log"),
     }
 )
 _MINUS_SIGN_PATTERN: Final = re.compile(r"^-(?=\.?\d[\d_.eE+-]*$)")

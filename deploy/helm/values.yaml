@@ -34,6 +34,7 @@ resources:
 
 # Settings in the cluster file's TOML syntax, such as "[http]\ntrusted_proxies = [\"10.0.0.9\"]".
 # To set deleted keys again at once, add "[documents]\nreuse_deleted_keys = true".
+# To write the access log to the pods' output, add "[log]\naccess = \"-\"".
 # A change restarts the nodes one at a time. A setting that is removed reverts to its default.
 # `stele config set` cannot override these settings. replication.copies can be raised, without a
 # restart, but never lowered.

@@ -30,6 +30,7 @@ ARGUMENTS = {
     **dict.fromkeys(("start", "stop", "logs", "drain", "leave", "forget", "wiped"), "a2"),
     **dict.fromkeys(("operator new", "operator revoke", "tenant limit"), "shop"),
     **dict.fromkeys(("token new", "token revoke"), "shop"),
+    "access-log": "--hash --key kept",
     "add": "a3=127.0.1.4,region=a --no-wait",
     "backup": "new-backup",
     "config set": "log.documents_per_s 5",

@@ -229,6 +229,7 @@ def admin_bodies(tenant, name):
     return {
         **dict.fromkeys((routes.RECOVER, routes.TENANT_RECOVER, routes.REPAIR), b""),
         routes.LOOKUP: document,
+        routes.HASH_FOR_ACCESS_LOG: document,
         routes.ERASE: {"key": f"unused {name}", "tenant": tenant},
         routes.ERASE_DOCUMENTS: erasure | dry | {"page": 0, "documents": [document]},
         routes.ERASE_SUBJECT: dry | {"subject": SUBJECT, "tenant": tenant},
@@ -318,6 +319,7 @@ COMMANDS = {
     "secret take": ("NAME --purpose login --tenant TENANT",),
     **dict.fromkeys(("secret status", "secret withdraw"), ("NAME --tenant TENANT",)),
     **dict.fromkeys(("status", "doctor", "ring", "hints", "traces", "repair"), ("",)),
+    "access-log": ("--hash --id NAME --tenant TENANT",),
     "events": ("--no-follow",),
     "top": ("--once --interval 0.1",),
 }

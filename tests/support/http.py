@@ -397,6 +397,7 @@ async def serving(
     documents=None,
     eraser=None,
     record_token_use=lambda *_: None,
+    access_log=None,
 ):
     """A listener on a free port, which is stopped when the block is left.
 
@@ -448,6 +449,7 @@ async def serving(
         authenticator=authenticator,
         local_replica=own,
         counts=calls,
+        access_log=access_log,
     )
     listener = await serve_documents(
         service,

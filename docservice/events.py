@@ -11,6 +11,7 @@ Rules
    tenant.
 """
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 
 from kvnode.model.record import NEVER_EXPIRES_MS, Create
@@ -18,6 +19,7 @@ from kvnode.runtime.log import Log, LogRateLimiter
 from kvnode.runtime.ports import Clock
 from kvnode.store import ResultWithAckCounts, WriteResult
 from kvnode.topology.ids import format_document_id, is_secret_id
+from kvnode.views.rates import DOCUMENT_ERASURES, TAKES
 
 #: Returns log fields that identify a request. It is called only if a line is written, and fields
 #: without a value are left out.
@@ -25,10 +27,14 @@ GetLogFields = Callable[[], Mapping[str, str | None]]
 
 
 class DocumentEventLogger:
-    """Writes the events ``document.created`` and ``document.deleted``."""
+    """Writes the events ``document.created`` and ``document.deleted``.
 
-    def __init__(self, log: Log, clock: Clock, lines_per_s: int) -> None:
-        self._log = log
+    Args:
+        removals: Counts all takes and erasing deletes, whether or not they are logged.
+    """
+
+    def __init__(self, log: Log, clock: Clock, lines_per_s: int, removals: Counter[str]) -> None:
+        self._log, self._removals = log, removals
         self._now_s = clock.monotonic_s
         self._create_log_sampler, self._delete_log_sampler = (
             LogRateLimiter(lines_per_s),
@@ -68,6 +74,10 @@ class DocumentEventLogger:
         taken: bool = False,
     ) -> None:
         """Log an acknowledged delete or take. Deletes of unknown documents are logged too."""
+        if taken:
+            self._removals[TAKES] += 1
+        elif erased and not is_secret_id(document_id):
+            self._removals[DOCUMENT_ERASURES] += 1
         unlogged = self._delete_log_sampler.try_admit_event(self._now_s())
         if unlogged is not None:
             fields = _common_log_fields(tenant, document_id, stored, get_log_fields, unlogged)

@@ -12,6 +12,7 @@ token's signature is verified again only after the keys have changed
 (``kvnode.capacity.tokenchecks``).
 """
 
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -105,6 +106,8 @@ class Service:
         self.local_replica = local_replica
         #: The metrics of calls to the store, if they are collected.
         self.store_metrics = counts
+        #: The clients' successful takes and erasing deletes, for ``Traffic.removals``.
+        self.removals: Counter[str] = Counter()
         #: Encodes and decodes session tokens.
         self.session_tokens = SessionTokenCodec(secret)
         self.authenticator = authenticator
@@ -133,7 +136,8 @@ class Service:
     def apply_settings(self, settings: ClusterSettings) -> None:
         """Rebuild all tenants' services. Requests in flight finish with the previous ones."""
         self.settings = settings
-        events = DocumentEventLogger(self._log, self._clock, settings.log.documents_per_s)
+        lines_per_s = settings.log.documents_per_s
+        events = DocumentEventLogger(self._log, self._clock, lines_per_s, self.removals)
         #: The default tenant's documents. Adapters use the ``document_service`` of a caller.
         self.documents = self._new_document_service(settings, events=events)
         #: The caller of all requests in a cluster without tokens; otherwise None.

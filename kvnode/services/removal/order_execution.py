@@ -51,6 +51,9 @@ from kvnode.services.service import RunOutcome, Sleeper, run_slices
 from kvnode.topology.ids import DocumentId, partition_of
 
 _RECORDS_PER_SLICE: Final = 64
+#: Erasing a record takes ten times as long as checking it. A client's write needs about ten turns
+#: of the event loops, and waits for a slice in each, so a slice must not exceed a millisecond.
+_ERASURES_PER_SLICE: Final = 8
 #: The delay before a new order is started, so that orders which arrive together share a commit.
 _BATCHING_INTERVAL_S: Final = 0.004
 #: How often an order that waits for votes, a rebuild, a repair or the rewrite is checked.
@@ -129,6 +132,7 @@ class OrderExecutor(ServiceBase):
         self._scans: deque[Iterator[None]] = deque()
         self._waiting_for_retry: list[_Job] = []
         self._waiting_for_rewrite: deque[_Job] = deque()
+        self._erased_in_slice = 0
         self._sleeper = Sleeper()
         self._orders.on_added.append(self._start)
         self._orders.on_reopened.append(self._reopen)
@@ -318,7 +322,7 @@ class OrderExecutor(ServiceBase):
                 remaining.add(partition_of(document_id, partitions))
             else:
                 self._replica.records.remove_subject_row_if_stale(prefix, document_id)
-            if obstacle or number % _RECORDS_PER_SLICE == 0:
+            if self._ends_slice() or obstacle or number % _RECORDS_PER_SLICE == 0:
                 yield obstacle
         if gaps:
             # The retry scans all records.
@@ -339,7 +343,11 @@ class OrderExecutor(ServiceBase):
             for page in self._replica.records.pages_of_partition(
                 partition, _RECORDS_PER_SLICE, gaps
             ):
-                obstacles = [self._erase_record(job, *pair) for pair in page]
+                obstacles = []
+                for pair in page:
+                    obstacles.append(self._erase_record(job, *pair))
+                    if self._ends_slice():
+                        yield ""
                 obstacle = (
                     UNREADABLE_ROWS
                     if gaps or UNREADABLE_ROWS in obstacles
@@ -351,6 +359,12 @@ class OrderExecutor(ServiceBase):
                 remaining.discard(partition)
             if not job.is_dry_run and job.state.erased_counts.get(partition) != erased_before:
                 self._orders.save(job.state)
+
+    def _ends_slice(self) -> bool:
+        """Return whether so many records have been erased that clients must get a turn."""
+        if is_full := self._erased_in_slice >= _ERASURES_PER_SLICE:
+            self._erased_in_slice = 0
+        return is_full
 
     def _erase_record(
         self, job: _Job, document_id: DocumentId, scanned: bytes | None = None
@@ -371,6 +385,7 @@ class OrderExecutor(ServiceBase):
                 if may_be_stale and not replica.states.may_read(partition):
                     return REBUILDING
                 self._context.eraser.erase_covered_record(document_id, record)
+                self._erased_in_slice += 1
         except StoreError:
             return UNREADABLE_ROWS
         counted = 0 if order.subject_prefix else partition

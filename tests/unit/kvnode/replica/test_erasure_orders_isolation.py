@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from itertools import pairwise
 from unittest.mock import patch
 
 import pytest
@@ -125,6 +126,28 @@ async def test_small_erasure_does_not_wait_for_another_tenants_large_one():
         [(_, erased_count)] = poll(large.id).erased_counts
         await running
     assert erased_count < 50
+
+
+@pytest.mark.parametrize(
+    "order",
+    [order_for(ANN, 0, "shop"), ErasureOrder(bytes(16), "shop", NOW_MS, NOW_MS)],
+    ids=["subject", "tenant"],
+)
+async def test_large_erasure_lets_the_event_loop_turn_after_a_few_records(order):
+    """Each turn that a client's request needs waits for one slice."""
+    node, attributes = Node(), StoredAttributes(tenant="shop", subjects=(ANN,))
+    create = Create(b"x", NOW_MS, 0, bytes(32), bytes(16), encode_attributes(attributes))
+    for number in range(150):
+        node.replica.merge_verified(new_id(number), encode(new_id(number), Record(create)))
+    await node.replica.disk.wait_until_durable()
+    node.replica.erasure_orders.add(order)
+    running, counts = asyncio.ensure_future(node.run_erasures()), [0]
+    while counts[-1] < 150 and not running.done():
+        await asyncio.sleep(0)
+        counts.append(node.replica.records.deleted_count)
+    await running
+    assert counts[-1] == 150
+    assert max(after - before for before, after in pairwise(counts)) <= 8
 
 
 def test_tenants_within_their_limits_leave_erasures_for_others(monkeypatch):

@@ -29,7 +29,11 @@ BackupKeyOption = Annotated[
 
 def find_keys(call: Invocation, key_file: Path | None) -> BackupKeys:
     """Return the keys of ``--backup-key``, or else the cluster's, if any. Raises UsageError."""
-    default = call.var.backup_key_file
+    try:
+        default = call.var.backup_key_file
+    except PermissionError:
+        # A command that writes a backup needs the cluster, and reports this itself.
+        return read_keys(key_file) if key_file else NO_KEYS
     # A file that cannot be read, such as a dangling link, is an error and not the absence of a key.
     keys = read_keys(key_file or default) if key_file or os.path.lexists(default) else NO_KEYS
     if release := call.var.helm_release:

@@ -57,12 +57,9 @@ class Caller(msgspec.Struct, frozen=True):
     key_hasher: KeyHasher
     permissions: Grant | None = None
     quota_account: QuotaAccount | None = None
-    #: If the access log is on, the request's handler notes here which documents it has touched.
+    #: With the access log on, each request has its own copy of the caller, and its handler notes
+    #: here which documents it has touched.
     trail: Trail | None = None
-
-    def with_trail(self, trail: Trail) -> "Caller":
-        """Return a copy for one request."""
-        return msgspec.structs.replace(self, trail=trail)
 
 
 class _CachedToken(msgspec.Struct):

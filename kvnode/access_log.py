@@ -105,7 +105,9 @@ class AccessLog:
         self.line_count = self.lost_count = 0
         self._append, self._now_ms, self._entropy = sink.append, clock.now_ms, entropy
         self._run_id = entropy.random_bytes(_RUN_ID_BYTES).hex()
-        self._origin = f'"node":{_quote(process)},"run":"{hasher.key_id}-{self._run_id}"'
+        origin = f'"node":{_quote(process)},"run":"{hasher.key_id}-{self._run_id}"'
+        #: A line from its timestamp's milliseconds up to its number.
+        self._text_by_ms = [f'{ms:03}Z",{origin},"n":' for ms in range(1000)]
         self._second, self._second_text = -1, ""
         self._format_actor = lru_cache(_CACHED_NAMES_MAX)(_format_actor)
         self._quote = lru_cache(_CACHED_NAMES_MAX)(_quote)
@@ -123,18 +125,18 @@ class AccessLog:
         request_id = request_id or f"{self._run_id}-{self.line_count + 1:x}"
         for access in trail.accesses or (Access(),):
             self.line_count += 1
-            tenant, hashes = access.tenant or trail.tenant, ""
+            tenant, document = access.tenant or trail.tenant, ""
             if access.document_id:
-                hashes = f',"document":"{hasher.hash_document(tenant, access.document_id)}"'
+                document = f',"document":"{hasher.hash_document(tenant, access.document_id)}"'
+            subjects = "" if access.subjects is None else ',"subjects":[]'
             if access.subjects:
                 listed = '","'.join(map(hasher.hash_subject, access.subjects))
-                hashes += f',"subjects":["{listed}"]'
-            elif access.subjects is not None:
-                hashes += ',"subjects":[]'
+                subjects = f',"subjects":["{listed}"]'
             text += (
                 f'{start}{self.line_count},{who},"tenant":{self._quote(tenant)},'
                 f'"op":"{access.operation or trail.operation}",'
-                f'"outcome":"{access.outcome or outcome}","request":"{request_id}"{hashes}}}\n'
+                f'"outcome":"{access.outcome or outcome}","request":"{request_id}"'
+                f"{document}{subjects}}}\n"
             )
         self.lost_count += self._append(text.encode())
 
@@ -159,11 +161,11 @@ class AccessLog:
 
     def _line_start(self) -> str:
         """Return a line up to its number."""
-        second, ms = divmod(self._now_ms(), 1000)
-        if second != self._second:
+        now_ms = self._now_ms()
+        if (second := now_ms // 1000) != self._second:
             time = f"{datetime.fromtimestamp(second, UTC):%Y-%m-%dT%H:%M:%S}"
             self._second, self._second_text = second, f'{LINE_PREFIX}"timestamp":"{time}.'
-        return f'{self._second_text}{ms:03}Z",{self._origin},"n":'
+        return self._second_text + self._text_by_ms[now_ms % 1000]
 
 
 def _format_actor(actor: Actor) -> str:

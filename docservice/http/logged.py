@@ -17,6 +17,7 @@ from functools import lru_cache
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from docservice.http.api import AuthenticationResult
 from docservice.http.application import OPERATIONS_BY_ROUTE, DocumentApplication, split_target
@@ -75,10 +76,12 @@ class LoggedApplication(DocumentApplication):
         self._starting: _LoggedRequest | None = None
 
     def respond(self, exchange: HttpExchange, header_suffix: bytes) -> HandlerResult[Reply]:
-        logged = self._starting = _LoggedRequest(
-            self._access_log, exchange.request, Trail(), *self._addresses(exchange)
-        )
-        result = DocumentApplication.respond(self, exchange, header_suffix)
+        request, peer = exchange.request, exchange.client_address()
+        logged = self._starting = _LoggedRequest(self._access_log, request, Trail(), peer)
+        if FORWARDED_FOR in request.headers:
+            logged.client = self._forwarded_client(peer, request.headers[FORWARDED_FOR])
+            logged.proxy = "" if logged.client == peer else peer
+        result = super().respond(exchange, header_suffix)
         self._starting = None
         assert not isinstance(result, bytes), "only the fast path of reads returns bytes"
         if callable(result):
@@ -86,30 +89,25 @@ class LoggedApplication(DocumentApplication):
             return logged.start
         return logged.await_reply(result)
 
-    def _addresses(self, exchange: HttpExchange) -> tuple[str, str]:
-        """Return the addresses of the client, and of the load balancer if there is one."""
-        peer, forwarded = exchange.client_address(), exchange.request.headers.get(FORWARDED_FOR)
-        if forwarded is None:
-            return peer, ""
+    def _forwarded_client(self, peer: str, forwarded: str) -> str:
         is_short = len(forwarded) <= _CACHED_HEADER_LENGTH_MAX
-        client = (self._cached_client_address if is_short else self._proxies.resolve)(
-            peer, forwarded
-        )
-        return client, "" if client == peer else peer
+        return (self._cached_client_address if is_short else self._proxies.resolve)(peer, forwarded)
 
     def _authenticate_and_check_quota(
         self, exchange: HttpExchange, route: str
     ) -> AuthenticationResult:
         logged = self._starting
         assert logged is not None
-        result = DocumentApplication._authenticate_and_check_quota(self, exchange, route)  # noqa: SLF001
+        result = self._service.anonymous_caller or super()._authenticate_and_check_quota(
+            exchange, route
+        )
         if isinstance(result, Exception):
             token = bearer_token(exchange.request.headers)
             logged.token_name, logged.caller = self._service.identify(token, result)
             return result
         assert result is not None
         logged.caller = result
-        return result.with_trail(logged.trail)
+        return replace(result, trail=logged.trail)
 
 
 class _LoggedRequest(msgspec.Struct):
@@ -119,7 +117,7 @@ class _LoggedRequest(msgspec.Struct):
     request: Request
     trail: Trail
     client: str
-    proxy: str
+    proxy: str = ""
     #: Set only if the request was rejected.
     token_name: str = ""
     caller: Caller | None = None

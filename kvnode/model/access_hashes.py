@@ -12,6 +12,7 @@ from typing import Final
 
 from kvnode.model.subjects import SubjectHasher
 from kvnode.topology.ids import (
+    DOCUMENT_ID_BYTES,
     derive_tenant_id_xor_mask,
     id_from_idempotency_key,
     xor_id_with_tenant_mask,
@@ -37,8 +38,12 @@ class AccessHasher:
 
     def hash_document(self, tenant: str, document_id: bytes) -> str:
         """Hash a document's id, as its tenant sees it."""
+        if tenant:
+            # Calling ``switch_id_mask`` would add half to the cost.
+            stored = int.from_bytes(document_id) ^ self._mask_of(tenant)
+            document_id = stored.to_bytes(DOCUMENT_ID_BYTES)
         digest = self._documents.copy()
-        digest.update(self.switch_id_mask(tenant, document_id) if tenant else document_id)
+        digest.update(document_id)
         return digest.hexdigest()
 
     def hash_subject(self, stored_hash: bytes) -> str:

@@ -82,16 +82,18 @@ class LineAppender:
 
     def append(self, lines: bytes) -> int:
         """Write lines that each end with a line feed, and return how many were dropped."""
-        write, start = self._write, 0
+        write, start, size = self._write, 0, len(lines)
         try:
             while write is not None and self._unfinished:
                 self._unfinished = self._unfinished[write(self._unfinished) :]
-            while write is not None and start < len(lines):
-                end = len(lines)
+            while write is not None:
+                end = size
                 if end - start > _ATOMIC_WRITE_BYTES_MAX:
                     last = lines.rfind(b"\n", start, start + _ATOMIC_WRITE_BYTES_MAX)
                     end = max(last, lines.index(b"\n", start)) + 1
                 start += write(lines[start:end])
+                if start == size:
+                    return 0
                 if start < end:
                     self.failure = "it is full"
                     return lines.count(b"\n", self._repair_partial_line(lines, start))

@@ -24,6 +24,7 @@ from kvnode.capacity.limits import fit_write_buffer_to_ballast
 from kvnode.config.clusterfile import find_node
 from kvnode.config.commands import console_command_rewriter
 from kvnode.config.credentials import read_credentials
+from kvnode.config.key_list import build_node_keys, find_key_list, key_placement_findings
 from kvnode.config.nodefile import credentials_owner_name
 from kvnode.config.overrides import read_pinned_keys
 from kvnode.errors import (
@@ -307,6 +308,7 @@ async def _open_served_database(
     own: NodeSettings,
     listen: str,
     disk: DiskGuard,
+    node_keys: NodeKeys,
 ) -> LevelDBEngine:
     """Open the node's database, and raise an older format to the cluster's. Raises CannotStart."""
     settings, log, found = process.settings, process.log, None
@@ -322,7 +324,7 @@ async def _open_served_database(
         process.write_buffer_bytes, settings.storage.ballast_bytes
     )
     arguments = directory, identity, settings.storage, disk, log, buffer_bytes
-    open_engine = partial(_open_storage_engine, *arguments, node_keys=NodeKeys(process.secret))
+    open_engine = partial(_open_storage_engine, *arguments, node_keys=node_keys)
     engine = await open_when_readable(open_engine, log)
     try:
         stored = decode_identity(engine.get(IDENTITY_KEY))
@@ -338,7 +340,7 @@ async def _open_served_database(
 
 
 async def _build_node(
-    arguments: argparse.Namespace, process: DocumentServiceProcess, listen: str
+    arguments: argparse.Namespace, process: DocumentServiceProcess, listen: str, node_keys: NodeKeys
 ) -> Node:
     """Open the node's database, and build the node on it. Raises CannotStart or ConfigError."""
     settings, log = process.settings, process.log
@@ -352,7 +354,7 @@ async def _build_node(
         own,
         build_initial_rings(settings),
         process.secret,
-        engine=await _open_served_database(directory, process, own, listen, disk),
+        engine=await _open_served_database(directory, process, own, listen, disk, node_keys),
         disk=disk,
         clock=process.clock,
         entropy=process.entropy,
@@ -371,10 +373,13 @@ def _restart(
     arguments: argparse.Namespace, program: LogAndSignals, operator: str
 ) -> dict[str, str]:
     """Serve ``POST /admin/restart``. Raises AdminRequestRefused."""
-    name = arguments.node
+    name, file, directory = arguments.node, arguments.cluster_file, arguments.directory
     try:
-        read_credentials(arguments.cluster_file, name, arguments.secret_file, program.log)
-    except ConfigError as error:
+        given = read_credentials(file, name, arguments.secret_file, program.log)
+        key_list = find_key_list(given.settings.storage, file, name, directory)
+        own_keys = key_list.read() if key_list else ()
+        require_node_keys(directory, build_node_keys(given.secret, own_keys))
+    except (CannotStart, ConfigError) as error:
         raise AdminRequestRefused(f"{name} could not start again: {error}".rstrip(".")) from error
     if not program.signals.request_restart():
         raise AdminRequestRefused(f"{name} is starting or stopping already; wait, and try again")
@@ -396,10 +401,16 @@ async def _run_node(arguments: argparse.Namespace, program: LogAndSignals) -> No
     process = DocumentServiceProcess(
         program, given.settings, given.secret, given.certificates, tables=True
     )
-    node = await _build_node(arguments, process, given.listen_host)
+    name, file, directory = arguments.node, arguments.cluster_file, arguments.directory
+    key_list = find_key_list(given.settings.storage, file, name, directory)
+    node_keys = build_node_keys(given.secret, key_list.read() if key_list else ())
+    node = await _build_node(arguments, process, given.listen_host, node_keys)
+    node.read_own_keys = key_list.follow if key_list else None
+    key_file = key_list.path if key_list else arguments.secret_file or file
+    node.key_placement_findings = key_placement_findings(name, key_file, directory)
     settings, home = node.settings, arguments.cluster_file.parent
     try:
-        await _start_node(node, arguments.directory, program.log)
+        await _start_node(node, directory, program.log)
         requester = Requester(node.transport, node.clock, PEER_TIMEOUT_S)
         traces = TraceEndpoints(node.tracer, requester, node.all_peers)
         calls = CoordinatorMetrics(node.settings.replication.copies)

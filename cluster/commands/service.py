@@ -109,6 +109,9 @@ def unit(
 
     If the data directory is a mount point when you run this command, the unit requires that mount.
     The nodes then never start without their disk.
+
+    If storage.node_keys in the node file names a file in /run/credentials/stele.service, the unit
+    loads that credential from /etc/credstore.
     """
     if not file.is_absolute() or file.parent.name != DEFAULT_NODE_FILE.parent.name:
         raise UsageError(
@@ -119,16 +122,33 @@ def unit(
     disks = [
         path for path in (DATA_DIRECTORY, *sorted(DATA_DIRECTORY.glob("*"))) if path.is_mount()
     ]
-    text = systemd_unit_text(str(Path(sys.executable).with_name("stele")), file, disks)
+    program = str(Path(sys.executable).with_name("stele"))
+    text = systemd_unit_text(program, file, disks, _credential_sources(file))
     call.write({"unit": text}, text)
 
 
+def _credential_sources(file: Path) -> list[Path]:
+    """Return the lists of node keys that systemd must pass to the nodes of a node file."""
+    from kvnode.config.key_list import credential_source, key_list_path  # noqa: PLC0415 (slow)
+
+    # The unit is usually installed before the node file, and any user may print it.
+    if not os.access(file, os.R_OK):
+        return []
+    settings, bundle = read_node_file(file)
+    paths = (key_list_path(settings.storage, file, own.name) for own in bundle.credentials)
+    return sorted({source for path in paths if path and (source := credential_source(path))})
+
+
 def systemd_unit_text(
-    program: str, file: Path = DEFAULT_NODE_FILE, mounted: Sequence[Path] = ()
+    program: str,
+    file: Path = DEFAULT_NODE_FILE,
+    mounted: Sequence[Path] = (),
+    credentials: Sequence[Path] = (),
 ) -> str:
     """Return the text of the systemd unit.
 
-    The service starts only if each path in ``mounted`` is a mount point.
+    The service starts only if each path in ``mounted`` is a mount point. It gets each file in
+    ``credentials`` as a credential of the same name.
     """
     names = {
         _EXECUTABLE_PATH_IN_UNIT_TEMPLATE: program,
@@ -143,4 +163,7 @@ def systemd_unit_text(
     checks = "".join(f"ExecStartPre=+mountpoint {disk}\n" for disk in mounted)
     if checks:
         checks = f"# Without its data disk, a node would be rebuilt on the system disk.\n{checks}"
-    return re.sub("(?m)^ExecStartPre=.*\n", lambda line: line[0] + checks, text)
+    loads = "".join(f"LoadCredential={source.name}:{source}\n" for source in credentials)
+    if loads:
+        loads = f"# The node keys. systemd reads them only when the service starts.\n{loads}"
+    return re.sub("(?m)^ExecStartPre=.*\n", lambda line: line[0] + checks + loads, text)

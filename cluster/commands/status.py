@@ -5,6 +5,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 import typer
+from msgspec import UNSET
 from rich.text import Text
 
 from cluster.admin import api
@@ -49,12 +50,14 @@ from kvnode.views.formatting import (
     format_list,
     format_size,
 )
+from kvnode.views.key_usage import KeyUsage, describe_key_usage, summarise_key_usage
 from kvnode.views.nodes import NodeStatus
 from kvnode.views.settings import settings_findings
 
 _WATCH_INTERVAL_S: Final = 1.0
 #: This many findings fit on one screen below the table.
 _SHOWN_FINDINGS_MAX: Final = 10
+_SHOWN_KEYS_MAX: Final = 10
 #: Replication lag is shown per pair of regions. With more pairs than this, only the lagging pairs
 #: are shown.
 _SHOWN_REGION_PAIRS_MAX: Final = 6
@@ -75,6 +78,19 @@ class HealthSnapshot(NamedTuple):
     load_balancer: LoadBalancerView | None
     findings: Sequence[Finding]
     members_without_address: Sequence[str] = ()
+    #: Whether the operator has selected only some nodes.
+    is_subset: bool = False
+
+    @property
+    def key_usage(self) -> list[KeyUsage]:
+        reports = {
+            view.node.id: view.status.node_keys
+            for view in self.node_statuses
+            if view.status and view.status.node_keys is not UNSET
+        }
+        names = [view.node.id for view in self.node_statuses]
+        names += () if self.is_subset else self.members_without_address
+        return summarise_key_usage({name: reports.get(name) for name in names})
 
     @property
     def state(self) -> ClusterHealth:
@@ -93,6 +109,8 @@ def show_status(
 
     Large clusters are summarised by zone. Exits with code 1 if the cluster is degraded, and with
     code 3 if no node responds.
+
+    If nodes have their own keys, it also shows which of those are still in use.
     """
 
     def select() -> Sequence[NodeSettings] | None:
@@ -135,7 +153,7 @@ def check_cluster_health(
         findings = survey.collect_findings(cluster, views, edge, extra_findings)
         return HealthSnapshot(views, edge, findings, roster.without_address)
     findings = diagnose_node_subset(views, [edge.problem] if edge and edge.problem else [])
-    return HealthSnapshot(views, edge, findings, roster.without_address)
+    return HealthSnapshot(views, edge, findings, roster.without_address, is_subset=True)
 
 
 def _settings_and_certificate_findings(
@@ -228,6 +246,7 @@ def format_status(
         output.append(
             f"{var.cluster_file} has no address for member {format_list(newer)}; {advice}"
         )
+    output += _format_key_usage(snapshot)
     pairs = region_replication_states(views)
     if behind := [
         pair
@@ -240,6 +259,23 @@ def format_status(
         in_rotation = format_list(edge.nodes_in_rotation)
         output.append(f"{LOAD_BALANCER_NAME} {edge.url} {activity} {in_rotation}".rstrip())
     return output
+
+
+def _format_key_usage(snapshot: HealthSnapshot) -> list[str]:
+    """Return a line for each node key, unless the nodes have only the default one."""
+    usages = snapshot.key_usage
+    if all(usage.is_derived for usage in usages):
+        return []
+    names = [view.node.id for view in snapshot.node_statuses]
+    scope = f"{format_list(names)}; others were not checked" if snapshot.is_subset else "all nodes"
+    lines = [
+        describe_key_usage(usage, scope)
+        for usage in usages
+        if not (usage.is_derived and usage.is_unused)
+    ]
+    if (hidden := len(lines) - _SHOWN_KEYS_MAX) > 0:
+        lines[_SHOWN_KEYS_MAX:] = [f"and {format_count(hidden, 'more node key')}; use -o json"]
+    return lines
 
 
 def _node_table(
@@ -353,6 +389,7 @@ def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, ob
         "edge": edge,
         "regions": region_replication_states(snapshot.node_statuses),
         "nodes": nodes,
+        "node_keys": snapshot.key_usage,
         "findings": findings_json(snapshot.findings, var),
     }
 

@@ -105,8 +105,12 @@ def prepare_load_balancer_files(var: ClusterDirectory) -> "LoadBalancerTlsFiles"
 def _settings_with_absolute_paths(var: ClusterDirectory) -> ClusterSettings:
     """Paths are relative to the file that has them, and the node files are in another directory."""
     settings = read_cluster_file(var.cluster_file)
-    certificate, key = (
+    certificate, key, node_keys = (
         path and str(var.root.resolve() / path)
-        for path in (settings.tls.certificate, settings.tls.key)
+        for path in (settings.tls.certificate, settings.tls.key, settings.storage.node_keys)
     )
-    return replace(settings, tls=TlsSettings(certificate=certificate, key=key))
+    return replace(
+        settings,
+        tls=TlsSettings(certificate=certificate, key=key),
+        storage=replace(settings.storage, node_keys=node_keys),
+    )

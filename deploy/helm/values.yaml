@@ -50,6 +50,16 @@ tokens: {}
 # it. By default the chart generates a new identity.
 existingSecret: ""
 
+# The nodes' own keys, which encrypt their volumes in place of the key from the cluster secret. See
+# docs/encryption.md. Nodes follow changes of the Secret without a restart. Once this is set, they
+# cannot start without it.
+nodeKeys:
+  # A Secret with one key on each line, the newest first. The chart only reads it.
+  secret: ""
+  # The Secret's entry with the list. For a separate list per node, put {node} into the name. That
+  # stands for the node's id, and each new node then needs an entry before it can start.
+  key: node-keys
+
 tls:
   # A kubernetes.io/tls Secret, for example from cert-manager, with the certificate that clients
   # see. Nodes reload it when it changes. By default they use a certificate of the cluster's own CA.

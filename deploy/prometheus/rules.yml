@@ -276,6 +276,13 @@ groups:
         annotations:
           summary: "both key files of {{ $labels.node }} are damaged"
           do: "Check the disk's health, and keep the other replicas up. `stele doctor` shows whether the documents were repaired. If it recurs, run `stele replace {{ $labels.node }}`."
+      - alert: SteleNodeKeysAtRisk
+        expr: stele_trouble{check="node-keys"} == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} could not start again with its list of node keys"
+          do: "The list is unusable, or lacks a key in use. Do not stop the node, which has the keys in memory. `stele doctor` gives the cause."
 
   - name: stele-regions
     rules:

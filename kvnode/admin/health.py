@@ -26,6 +26,7 @@ from kvnode.views.doctor import DISCONNECT_WARNING_AFTER_S, LAYOUT_STUCK_AFTER_S
 from kvnode.views.expiry import certificate_findings
 from kvnode.views.findings import Finding, Severity, describe_finding, make_finding
 from kvnode.views.formatting import format_count, format_tenant
+from kvnode.views.key_usage import key_list_findings, wrapping_findings
 from kvnode.views.nodes import DECLARED_GONE_REASON, DrainState
 from kvnode.views.templates import FindingValues
 
@@ -67,6 +68,7 @@ _INFORMATIONAL_CHECKS: Final = frozenset(
         "damage",
         "keys",
         "sealing",
+        "wrapping",
         "orphans",
         "comparisons",
         "downtime",
@@ -184,7 +186,7 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
         replica.quarantine.counts[state]
         for state in (QuarantineState.ORPHAN, QuarantineState.AWAITING_CHECK)
     )
-    lag_s = node.background_throttle.lag_s
+    lag_s, node_keys = node.background_throttle.lag_s, background.wrapping.status()
     contradicted = background.removal_verifier.surviving_copy_count
     # These have their own finding.
     orphans -= len(replica.quarantine.corrupt_orphan_ids)
@@ -243,6 +245,8 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
         "damage": list(_corruption_findings(node)),
         "keys": list(_key_file_findings(node)),
         "sealing": list(_sealing_findings(node)),
+        "node-keys": list(key_list_findings(own, node_keys)),
+        "wrapping": [*wrapping_findings(own, node_keys), *node.key_placement_findings],
         "orphans": [
             *finding_if("orphans", orphans, count=orphans),
             *finding_if("quarantine", quarantined, count=quarantined),

@@ -9,6 +9,7 @@
     tomlfile.py      parses TOML, and explains errors
     encodings.py     detects a file's text encoding
     secret.py        reads the cluster secret
+    key_list.py      reads a node's own keys
     nodefile.py      reads the credentials in node files and operator files
     writing.py       writes secret files, node files and operator files
     credentials.py   loads the settings, secret and certificates of a process

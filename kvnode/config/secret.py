@@ -18,6 +18,8 @@ import msgspec
 from kvnode.errors import ConfigError
 
 SECRET_BYTES: Final = 32
+#: The file with a local cluster's secret, beside its cluster file.
+LOCAL_SECRET_FILE: Final = "cluster.secret"  # noqa: S105 (a file's name)
 
 
 def file_permission_problem(path: Path, file_stat: os.stat_result) -> str:

@@ -58,6 +58,7 @@ _KEYS_UNKNOWN_TO_OLDER_RELEASES: Final = frozenset(
         "documents.reuse_deleted_keys",
         "http.allowed_hosts",
         "log.access",
+        "storage.node_keys",
     }
 )
 #: Example values for the keys that are unset by default.
@@ -110,6 +111,11 @@ SETTING_DESCRIPTIONS: Final = {
         "LevelDB's write buffers shrink to fit, which costs more compaction."
     ),
     "storage.disk_low_bytes": "A node with less free disk space than this rejects creates (507).",
+    "storage.node_keys": (
+        "The path of a file with the node's own keys, which then encrypt its data in place of the "
+        "key from the cluster secret. It is relative to this file, and {node} stands for the "
+        "node's id."
+    ),
     "hints.window_s": (
         "Hinted handoff drops hints older than this; anti-entropy repair then fills the gap."
     ),

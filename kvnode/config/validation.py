@@ -5,8 +5,10 @@ The same checks apply to the settings of a new cluster and to a file that was ed
 
 import json
 import math
+import re
 from collections import Counter
 from collections.abc import Iterator
+from typing import Final
 
 import msgspec
 
@@ -20,6 +22,8 @@ from kvnode.topology.settings import (
     is_ip_network,
     is_loopback,
 )
+
+_NODE_KEY_PATTERN: Final = re.compile(r"\s*([0-9a-fA-F]{64}\s*)+")
 
 
 def find_settings_problems(settings: ClusterSettings) -> Iterator[str]:
@@ -68,6 +72,13 @@ def _setting_value_problems(settings: ClusterSettings) -> Iterator[str]:
                 f"replication.{name} = {quorum} can never be met with replication.copies = "
                 f"{replication.copies}; use 1 to {replication.copies}, or raise copies."
             )
+    if _NODE_KEY_PATTERN.fullmatch(settings.storage.node_keys):
+        yield (
+            "storage.node_keys has a key, but must have the path of a file with keys; move the key "
+            "into such a file."
+        )
+    elif "\0" in settings.storage.node_keys:
+        yield "storage.node_keys contains a null character; write the path of a file."
     partitions = replication.partitions
     if partitions & (partitions - 1):
         yield (

@@ -42,6 +42,7 @@ from kvnode.errors import (
     CannotStart,
     CorruptBlock,
     CorruptRecord,
+    NodeKeyMissing,
     ReadFailed,
     StoreError,
     UnsupportedFormat,
@@ -83,7 +84,8 @@ from kvnode.storage.places import SetAside
 from kvnode.storage.recovery.powercut import find_corruption_and_torn_writes, truncate_torn_batches
 from kvnode.storage.recovery.replacement import RECOVERED_MARKER_NAME
 from kvnode.storage.sealing.engine import SealingEngine
-from kvnode.storage.sealing.page_files import MISMATCH_MARKER_NAME
+from kvnode.storage.sealing.node_keys import NO_NODE_KEYS, NodeKeys
+from kvnode.storage.sealing.page_files import MISMATCH_MARKER_NAME, require_node_keys
 from kvnode.topology.ids import is_secret_id
 from kvnode.topology.rings import build_initial_rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings
@@ -117,14 +119,26 @@ def find_recoverable_databases(directory: Path, *, synced: bool) -> Sequence[Pat
     return found
 
 
-def recover_old_databases(directory: Path, settings: ClusterSettings, own: NodeSettings) -> None:
+def recover_old_databases(
+    directory: Path,
+    settings: ClusterSettings,
+    own: NodeSettings,
+    node_keys: NodeKeys = NO_NODE_KEYS,
+) -> None:
     """Merge each database that was wrongly replaced as corrupt into the node's current one.
 
-    The node must be stopped. Raises CannotStart.
+    The node must be stopped. Nothing is merged if a node key is missing. Raises CannotStart.
     """
     synced, copy = settings.storage.fsync == "always", SetAside.RECOVERY_COPY.path(directory)
     try:
-        for aside in reversed(find_recoverable_databases(directory, synced=synced)):
+        recoverable = find_recoverable_databases(directory, synced=synced)
+        require_node_keys(directory, node_keys)
+        for aside in recoverable:
+            try:
+                require_node_keys(aside, node_keys)
+            except NodeKeyMissing as error:
+                raise NodeKeyMissing(f"cannot recover {aside}: {error}") from error
+        for aside in reversed(recoverable):
             shutil.rmtree(copy, ignore_errors=True)
             needed_bytes = sum(path.stat().st_size for path in aside.iterdir())
             if shutil.disk_usage(directory).free < needed_bytes:
@@ -135,7 +149,7 @@ def recover_old_databases(directory: Path, settings: ClusterSettings, own: NodeS
             ignored = shutil.ignore_patterns("LOCK", "LOG*")
             shutil.copytree(aside, copy, copy_function=_link_or_copy, ignore=ignored)
             truncate_torn_batches(copy, synced=synced)
-            asyncio.run(_open_and_merge_databases(copy, directory, settings, own))
+            asyncio.run(_open_and_merge_databases(copy, directory, settings, own, node_keys))
             (aside / RECOVERED_MARKER_NAME).touch()
             sync_directory(aside)
     except (OSError, CorruptRecord) as error:
@@ -154,7 +168,7 @@ def _link_or_copy(source: str, target: str) -> None:
 
 
 async def _open_and_merge_databases(
-    old: Path, directory: Path, settings: ClusterSettings, own: NodeSettings
+    old: Path, directory: Path, settings: ClusterSettings, own: NodeSettings, node_keys: NodeKeys
 ) -> None:
     loop, merging = asyncio.get_running_loop(), asyncio.current_task()
     failures: list[BaseException] = []
@@ -169,7 +183,13 @@ async def _open_and_merge_databases(
         for files in (directory, old):
             engines.append(
                 LevelDBEngine(
-                    files, loop, fsync="always", failed=on_engine_failure, only_to_read=files == old
+                    files,
+                    loop,
+                    fsync="always",
+                    failed=on_engine_failure,
+                    only_to_read=files == old,
+                    node_keys=node_keys,
+                    owner=DatabaseIdentity.new(settings, own.id),
                 )
             )
             opened.push_async_callback(engines[-1].close)
@@ -211,6 +231,9 @@ async def merge_databases(
     # Otherwise the old database's records that need its format would be rejected.
     node_state.format.upgrade_to(known.format_version)
     node_state.load_from_disk()
+    # The recovered rows need wrapped keys, and those need the format to be durable.
+    await replica.disk.wait_until_durable()
+    await new.start_wrapping_if_allowed()
     if not replica.load_from_disk():
         await replica.rebuild_merkle_trees()
     # This is no start of the node, so the incarnation does not show which release ran last.

@@ -11,8 +11,11 @@ recovers them.
 
 import argparse
 import json
+import os
 import sys
+from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from kvnode.config.clusterfile import find_node, read_cluster_file
 from kvnode.errors import CannotStart, ConfigError
@@ -23,6 +26,10 @@ from kvnode.storage.commit import KeyValueChanges
 from kvnode.storage.database import create_database
 from kvnode.storage.identity import DatabaseIdentity, ReplacedDatabaseMarker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
+from kvnode.topology.settings import StorageSettings
+
+if TYPE_CHECKING:
+    from kvnode.storage.sealing.node_keys import NodeKeys
 
 
 def _parse_arguments(argv: list[str]) -> argparse.Namespace:
@@ -47,6 +54,17 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
         action="append",
         dest="directories",
         help="Data directory. Give one for each --node.",
+    )
+    parser.add_argument(
+        "--secret-file",
+        type=Path,
+        help="For --take-back: the file with the cluster secret, unless --cluster-file includes "
+        "the secret or is in a local cluster's directory.",
+    )
+    parser.add_argument(
+        "--node-keys",
+        help="For --take-back: a list with further node keys, or - for standard input. It stands "
+        "in for the list that the cluster file names, if that does not exist.",
     )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument(
@@ -86,6 +104,8 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
     arguments.node, arguments.directory = arguments.nodes[0], arguments.directories[0]
     if len(arguments.nodes) > 1 and arguments.act not in (None, _migrate_databases):
         parser.error("--find-aside and --take-back accept only one --node")
+    if (arguments.secret_file or arguments.node_keys) and arguments.act is not _recover_databases:
+        parser.error("only --take-back needs keys; omit --secret-file and --node-keys")
     return arguments
 
 
@@ -130,13 +150,52 @@ def _recover_databases(arguments: argparse.Namespace) -> None:
     """
     from kvnode.replica.old_databases import recover_old_databases  # noqa: PLC0415
     from kvnode.storage.recovery.replacement import replace_if_corrupt, truncate_torn_writes  # noqa: PLC0415
+    from kvnode.storage.sealing.page_files import require_node_keys  # noqa: PLC0415
 
     settings = read_cluster_file(arguments.cluster_file)
     node, directory = find_node(settings, arguments.node), arguments.directory
     identity = DatabaseIdentity.new(settings, node.id)
+    node_keys = _read_node_keys(arguments, settings.storage)
+    require_node_keys(directory, node_keys)
     truncate_torn_writes(directory, synced=settings.storage.fsync == "always")
     replace_if_corrupt(directory, identity, SystemClock().wall_ms())
-    recover_old_databases(directory, settings, node)
+    recover_old_databases(directory, settings, node, node_keys)
+
+
+def _read_node_keys(arguments: argparse.Namespace, storage: StorageSettings) -> "NodeKeys":
+    """Return keys of which the first is the node's first, so that it can open the result."""
+    from kvnode.config import key_list  # noqa: PLC0415
+    from kvnode.storage.sealing.node_keys import NodeKey  # noqa: PLC0415
+
+    given: list[bytes] = []
+    if arguments.node_keys == "-":
+        given = key_list.read_keys_from(sys.stdin.buffer, "standard input")
+    elif arguments.node_keys:
+        with Path(arguments.node_keys).open("rb") as file:
+            given = key_list.read_keys_from(file, arguments.node_keys)
+    further = [*map(NodeKey, given)]
+    own: Sequence[NodeKey] = ()
+    if listed := key_list.find_key_list(
+        storage, arguments.cluster_file, arguments.node, arguments.directory
+    ):
+        own = further if further and not os.access(listed.path, os.F_OK) else listed.read()
+    return key_list.build_node_keys(_read_cluster_secret(arguments), own, further)
+
+
+def _read_cluster_secret(arguments: argparse.Namespace) -> bytes:
+    from kvnode.config.nodefile import read_trust_bundle  # noqa: PLC0415
+    from kvnode.config.secret import LOCAL_SECRET_FILE, read_secret  # noqa: PLC0415
+
+    if arguments.secret_file:
+        return read_secret(arguments.secret_file)
+    if (bundle := read_trust_bundle(arguments.cluster_file)) and bundle.secret:
+        return bundle.secret_bytes
+    if (local := arguments.cluster_file.with_name(LOCAL_SECRET_FILE)).exists():
+        return read_secret(local)
+    raise ConfigError(
+        f"{arguments.cluster_file} does not include the cluster secret, from which the node key is "
+        "derived. Pass the node file, or add --secret-file."
+    )
 
 
 def main() -> int:

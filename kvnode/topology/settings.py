@@ -79,7 +79,7 @@ class DocumentSettings(_SettingsTable, frozen=True, kw_only=True):
 
 
 class StorageSettings(_SettingsTable, frozen=True, kw_only=True):
-    """``[storage]``: the fsync policy and the free space thresholds."""
+    """``[storage]``: the fsync policy, the free space thresholds and the node's own keys."""
 
     fsync: Literal["always", "interval", "os"] = "always"
     #: The ballast is reserved disk space. It must cover two write buffers of 64 MiB: LevelDB
@@ -87,6 +87,8 @@ class StorageSettings(_SettingsTable, frozen=True, kw_only=True):
     ballast_bytes: _ByteCount = 160 * 1024 * 1024
     #: A node with less free disk space than this rejects new documents.
     disk_low_bytes: _ByteCount = 256 * 1024 * 1024
+    #: The path of the list of node keys (``kvnode.config.key_list``), and never a key.
+    node_keys: str = ""
 
 
 class HintSettings(_SettingsTable, frozen=True, kw_only=True):

@@ -21,6 +21,7 @@ its types, and the ``stele`` command starts quickly. ``kvnode.admin`` serves the
     former_disks.py the disks that have left the cluster
 
     cluster.py      node states and replication lag, derived from all responses
+    key_usage.py    which node keys are still in use
     poller.py       the state of repeated polling, for the console and live commands
     doctor.py       the findings and the overall state of a cluster
     tables.py       tables that both the console and commands show

@@ -44,6 +44,8 @@ FindingCode = Literal[
     "token-expiring", "rotation-unfinished", "rotation-lagging", "rotation-missed",
     "clock-unconfirmed", "region-blocks-takes", "keys-broken", "keys-lost", "keys-repaired",
     "keys-unusable", "unsealed", "sealing", "sealing-rewrite",
+    "node-keys-unreadable", "node-key-removed", "node-key-aside", "node-key-beside-data",
+    "unwrapped",
     "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files", "disk-unreadable",
     "access-log",
     "backup-unencrypted",
@@ -590,6 +592,62 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "too, but only by rewriting the files that hold them."
             ),
             degrades_cluster=False,
+        ),
+        "node-keys-unreadable": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: f"cannot use its list of node keys ({format_values(v['why'])})",
+            advice="repair the list before the node stops, because it cannot start without it",
+            cause=(
+                "The file that `storage.node_keys` names is missing or invalid. The node keeps "
+                "serving with the keys that it has read. See "
+                "[a missing key](encryption.md#a-missing-key)."
+            ),
+        ),
+        "node-key-removed": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"still needs the node key {format_values(v['keys'])}, which has left its list"
+            ),
+            advice="put the key back, and do not stop the node until this finding is gone",
+            cause=(
+                "A key was removed before it was unused. The node has it in memory, and wraps its "
+                "pages with the first key of the list. It cannot start until that has finished."
+            ),
+        ),
+        "node-key-aside": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"lacks the node key {format_values(v['keys'])} for the old database "
+                f"{format_values(v['file'])}"
+            ),
+            advice="put the key back if you want to recover that database; otherwise remove it",
+            cause="A database that is set aside stays wrapped with the keys that it had.",
+        ),
+        "node-key-beside-data": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                "has its node key on the same file system as its data, in "
+                f"{format_values(v['file'])}"
+            ),
+            advice="to protect the data from theft and snapshots, give it a disk of its own",
+            advice_by_kind={
+                "local": "a local cluster does not protect its data at rest, so encrypt the disk"
+            },
+            cause=(
+                "The node file, or the node's own list of keys, would be in every copy of the "
+                "disk. See [encryption at rest](encryption.md)."
+            ),
+        ),
+        "unwrapped": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"has {format_counts(v['count'], 'page')} of keys without encryption at rest"
+            ),
+            advice="wait; the node wraps them in the background",
+            advice_by_kind={
+                "format": "once all nodes run this release, run `stele upgrade finalize`"
+            },
+            cause="Nodes encrypt their key files with the node key from cluster format 8 on.",
         ),
         "sealing": FindingType(
             Severity.NOTE,

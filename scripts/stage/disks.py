@@ -7,6 +7,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from kvnode.storage.mounts import MEDIUM_RISK_CODES
+
+#: The findings that depend on the disks of the machine that runs a test.
+DISK_FINDINGS: Final = MEDIUM_RISK_CODES | {"node-key-beside-data"}
 _CHUNK_BYTES: Final = 64 * 1024
 
 

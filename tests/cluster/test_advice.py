@@ -25,20 +25,22 @@ from cluster.directory import ClusterDirectory
 from cluster.hosts.files import ClusterFiles
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.nodefile import read_trust_bundle
+from kvnode.config.secret import read_secret
 from kvnode.config.writing import write_credentials_file
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.security.authority import CERTIFICATE_VALIDITY_DAYS, CertificateAuthority
 from kvnode.storage.keys import RECORD_PREFIX, quarantine_key, record_key
-from kvnode.storage.mounts import MEDIUM_RISK_CODES
+from kvnode.storage.sealing.node_keys import NodeKeys
 from kvnode.topology.ids import parse_document_id
 from scripts.stage.cluster import ClusterError, wait_until
+from scripts.stage.disks import DISK_FINDINGS
 from tests.cluster.hosts import WITHIN_S, Hosts
 from tests.contract.databases import opened_rows, put_sealed
 from tests.support.clusters import QUICK, Cluster, typed
 
 pytestmark = pytest.mark.cluster
 #: These depend on the speed and the disk of the machine.
-LOAD_FINDINGS = {"lag", "commits", *MEDIUM_RISK_CODES}
+LOAD_FINDINGS = {"lag", "commits", *DISK_FINDINGS}
 
 
 class Operator:
@@ -361,7 +363,8 @@ def test_corrupt_only_copies_are_restored_or_given_up(tmp_path):
         unsaved = operator.stele("put", content=b"unsaved").split()[0]
         operator.stele("down")
         directory, changes = operator.var.node_directory("a1"), {}
-        records = opened_rows(directory, RECORD_PREFIX)
+        node_keys = NodeKeys(read_secret(operator.var.secret_file))
+        records = opened_rows(directory, RECORD_PREFIX, node_keys)
         for number, document_id in enumerate(map(parse_document_id, (*saved, unsaved))):
             key = record_key(document_id)
             changes[key] = corrupt = records[key].replace(b"saved", b"waved")
@@ -369,7 +372,7 @@ def test_corrupt_only_copies_are_restored_or_given_up(tmp_path):
                 # The scrub does this only after a purge, which takes too long here.
                 header = bytes(8) + bytes([QuarantineState.ORPHAN])
                 changes |= {quarantine_key(document_id): header + corrupt, key: None}
-        put_sealed(directory, changes)
+        put_sealed(directory, changes, node_keys)
         operator.start_all()
         restore = operator.wait_for("found 1 corrupt record and has repaired only 0")[0]
         advice = operator.wait_for("has quarantined 2 corrupt records")

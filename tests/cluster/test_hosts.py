@@ -16,9 +16,9 @@ from cluster.admin import api
 from cluster.backup.keys import read_keys
 from cluster.backup.reading import open_backup, unpack_tar_backup
 from kvnode.security.tokens import Scope
-from kvnode.storage.mounts import MEDIUM_RISK_CODES
 from scripts.browser import chromium, open_page
 from scripts.stage.cluster import complete_lines, wait_until
+from scripts.stage.disks import DISK_FINDINGS
 from tests.cluster.hosts import PLACES, WITHIN_S, Hosts, ask, start_document_service
 
 pytestmark = pytest.mark.cluster
@@ -44,7 +44,7 @@ def test_commands_work_against_a_remote_cluster(hosts):
 
     def is_healthy():
         findings = json.loads(hosts.stele("doctor", "-o", "json", exit_code=None))["findings"]
-        return {finding["code"] for finding in findings} <= MEDIUM_RISK_CODES
+        return {finding["code"] for finding in findings} <= DISK_FINDINGS
 
     # A busy node may be reported for a moment.
     wait_until(is_healthy)

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from kvnode.storage.mounts import MEDIUM_RISK_CODES
 from scripts.stage.cluster import call, wait_until
+from scripts.stage.disks import DISK_FINDINGS
 
 pytestmark = pytest.mark.cluster
 
@@ -32,7 +32,7 @@ def doctor(cluster):
     done = cluster.stele("doctor", "-o", "json", exit_code=None)
     findings: list[dict[str, str]] = json.loads(done.stdout)["findings"]
     assert done.returncode == any(one["severity"] != "note" for one in findings)
-    return [one for one in findings if one["code"] not in MEDIUM_RISK_CODES]
+    return [one for one in findings if one["code"] not in DISK_FINDINGS]
 
 
 def found(cluster, severities):

@@ -11,6 +11,7 @@ from kvnode.storage.database import create_database
 from kvnode.storage.identity import DatabaseIdentity
 from kvnode.storage.keys import IDENTITY_KEY, scan_prefix
 from kvnode.storage.leveldb import LevelDBEngine
+from kvnode.storage.sealing.node_keys import NO_NODE_KEYS
 from tests.support.torn import write
 
 OWN = DatabaseIdentity("00" * 16, "a1", 256)
@@ -32,11 +33,11 @@ def build(directory, rounds, seed):
     return held
 
 
-def put_sealed(directory, rows):
+def put_sealed(directory, rows, node_keys=NO_NODE_KEYS):
     """Seal rows into a closed database. None deletes a row."""
 
     async def put():
-        engine = _open(directory)
+        engine = _open(directory, node_keys)
         engine.start_sealing()
         for key, value in rows.items():
             engine.delete(key) if value is None else engine.put(key, value)
@@ -45,11 +46,11 @@ def put_sealed(directory, rows):
     asyncio.run(put())
 
 
-def opened_rows(directory, prefix):
+def opened_rows(directory, prefix, node_keys=NO_NODE_KEYS):
     """Return the plaintext of the rows with a prefix in a closed database."""
 
     async def read():
-        engine = _open(directory)
+        engine = _open(directory, node_keys)
         try:
             return dict(scan_prefix(engine, prefix))
         finally:
@@ -58,5 +59,11 @@ def opened_rows(directory, prefix):
     return asyncio.run(read())
 
 
-def _open(directory):
-    return LevelDBEngine(directory, asyncio.get_running_loop(), fsync="always", failed=pytest.fail)
+def _open(directory, node_keys):
+    return LevelDBEngine(
+        directory,
+        asyncio.get_running_loop(),
+        fsync="always",
+        failed=pytest.fail,
+        node_keys=node_keys,
+    )

@@ -44,7 +44,7 @@ ADDED = (
     *("extraVolumes[0].name=more", "extraVolumes[0].secret.secretName=more", "jobs.podLabels.g=h"),
     *("extraVolumeMounts[0].name=more", "extraVolumeMounts[0].mountPath=/more"),
     *("livenessProbe.timeoutSeconds=9", "upgrade.finalizeFormat=5"),
-    *("restore.inPlace=true", "restore.receiptsSecret=erased"),
+    *("restore.inPlace=true", "restore.receiptsSecret=erased", "nodeKeys.secret=own-keys"),
 )
 ACCOUNTS = {"docs-node", "docs-members", "docs-backup"}
 
@@ -271,6 +271,20 @@ def test_receipts_are_mounted_and_replayed_only_in_the_pods_that_restore(values,
         assert {"name": "receipts", "mountPath": "/receipts"} in container["volumeMounts"]
     for options in (restore_command(manifests), controller_release(manifests).restore_options):
         assert options[-1] == "--replay=/receipts/..data"
+
+
+@pytest.mark.parametrize("key", [None, "{node}.keys"])
+def test_only_the_nodes_mount_their_keys_and_in_a_way_that_the_kubelet_updates(key):
+    manifests = rendered("nodeKeys.secret=own", f"--set-json=nodeKeys.key={json.dumps(key)}")
+    (spec,) = (spec for spec in pod_specs(manifests) if '"own", "defaultMode"' in json.dumps(spec))
+    (node,) = spec["containers"]
+    assert {"name": "node-keys", "mountPath": "/node-keys", "readOnly": True} in node[
+        "volumeMounts"
+    ]
+    assert controller_release(manifests).tables()["storage"] == {
+        "node_keys": f"/node-keys/{key or 'node-keys'}"
+    }
+    assert "node-keys" not in json.dumps(rendered()["StatefulSet", "docs"])
 
 
 def test_helm_lint_passes():

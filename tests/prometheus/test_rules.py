@@ -102,6 +102,8 @@ SteleKeysLost 1s 9s 12s critical
 SteleKeysLost 1s 9s 12s critical
     stele_lost_keys_total 0x9 0x99
     stele_broken_key_pages 0x9 1x99
+SteleNodeKeysAtRisk 1s 38s 41s critical
+    stele_trouble{check="node-keys",weight="warning"} 0x9 1x99
 SteleRegionCutOff 1s 9s 13s critical region node_region
     stele_region_connected_nodes{region="b"} 3x9 0x99
     stele_region_connected_nodes{region="b",node="a2"} 3x9 0x99

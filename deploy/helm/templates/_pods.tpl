@@ -314,6 +314,10 @@ spec:
       volumeMounts:
         - {name: data, mountPath: /var/lib/stele}
         - {name: operator, mountPath: /operator}
+        {{- if ($v.nodeKeys).secret }}
+        {{- /* With a subPath, the kubelet would never update the file. */}}
+        - {name: node-keys, mountPath: /node-keys, readOnly: true}
+        {{- end }}
         {{- include "stele.nodeMounts" . | nindent 8 }}
   volumes:
     # The controller creates this Secret once the pods are scheduled.
@@ -330,6 +334,9 @@ spec:
     - {name: scratch, emptyDir: {medium: Memory}}
     {{- with $v.tls.existingSecret }}
     - {name: tls, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
+    {{- end }}
+    {{- with ($v.nodeKeys).secret }}
+    - {name: node-keys, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
     {{- end }}
     {{- with $v.auth.jwks.secret }}
     - {name: jwks, secret: {secretName: {{ quote . }}}}

@@ -106,6 +106,9 @@ jobs:
 {{- if or .Values.auth.jwks.secret .Values.auth.jwks.configMap }}
 {{- $_ := set $settings "auth" (dict "jwks" (printf "/jwks/%s" .Values.auth.jwks.key)) }}
 {{- end }}
+{{- if (.Values.nodeKeys).secret }}
+{{- $_ := set $settings "storage" (dict "node_keys" (printf "/node-keys/%s" (.Values.nodeKeys.key | default "node-keys"))) }}
+{{- end }}
 {{- /* The controller raises the replication factor. Restarting nodes with one copy would fail requests. */}}
 {{- $config := regexReplaceAll `(?m)^[ \t]*(replication\.)?copies[ \t]*=[ \t]*[0-9]+[ \t]*(#.*)?\r?$` (.Values.config | default "") "" }}
 {{- dict "name" (include "stele.fullname" .) "namespace" .Release.Namespace "config" $config "settings" $settings | toJson }}

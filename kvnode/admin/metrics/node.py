@@ -136,6 +136,18 @@ def _storage_metrics(node: Node) -> Iterator[Metric]:
         "Pages of one key file that were repaired from the other.",
         sealing.repaired_page_count,
     )
+    node_keys = node.background.wrapping.status()
+    yield gauge(
+        "stele_unwrapped_key_pages",
+        "Pages of keys that no node key encrypts yet.",
+        node_keys.unwrapped_pages,
+    )
+    yield gauge(
+        "stele_node_key_needed",
+        "0 once the node has checked that it no longer needs a node key, and otherwise 1.",
+        {(key.name, key.source): int(key.is_needed) for key in node_keys.keys},
+        by=("key", "source"),
+    )
     yield gauge(
         "stele_fenced_partitions",
         "Partitions that this node does not serve until they are rebuilt.",

@@ -16,6 +16,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from kvnode.clocks.guard import ClockGuard
+from kvnode.config.secret import read_secret
 from kvnode.model.codec import encode, lifetime_of
 from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica.erasure_marks import ErasureMarks
@@ -23,6 +24,7 @@ from kvnode.replica.records import RecordStore
 from kvnode.runtime.system import SystemClock, SystemEntropy
 from kvnode.state.cluster_state import ClusterFormat
 from kvnode.storage.leveldb import LevelDBEngine
+from kvnode.storage.sealing.node_keys import NodeKeys
 from kvnode.topology.ids import id_from_idempotency_key, uuid7
 from scripts.bench.ageing import hook
 from scripts.bench.clusters import Stele
@@ -97,7 +99,8 @@ class AgedCluster(Stele):
 
         settings, loop = self.var.settings(), asyncio.get_running_loop()
         partitions, lifecycle = settings.replication.partitions, settings.lifecycle
-        engine = LevelDBEngine(self.var.node_directory(node), loop, fsync="os", failed=fail)
+        directory, keys = self.var.node_directory(node), NodeKeys(read_secret(self.var.secret_file))
+        engine = LevelDBEngine(directory, loop, fsync="os", failed=fail, node_keys=keys)
         assert engine.is_sealing, "a new cluster seals its rows"
         engine.stop_throttling_compactions()
         clock = ClockGuard(SystemClock(), lifecycle)

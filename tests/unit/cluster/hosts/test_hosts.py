@@ -305,6 +305,22 @@ def test_systemd_unit_requires_the_data_disks_to_be_mounted(tmp_path, monkeypatc
     assert out.count(f"ExecStartPre=+mountpoint {tmp_path}/a1-2\n") == out.count("mountpoint") == 1
 
 
+def test_systemd_unit_loads_the_credential_that_the_node_file_names(prod, tmp_path, capsys):
+    file = tmp_path / "stele" / "node.stele"
+    file.parent.mkdir()
+    file.touch(0o600)
+    file.write_text(text := (prod.root / "a1.stele").read_text())
+    assert "Credential" not in stele(capsys, "unit", str(file))[0]
+    setting = 'node_keys = "/run/credentials/stele.service/{node}.keys"'
+    file.write_text(text.replace('# node_keys = ""', setting))
+    assert (
+        "\nLoadCredential=a1.keys:/etc/credstore/a1.keys\n" in stele(capsys, "unit", str(file))[0]
+    )
+    file.write_text(text.replace('# node_keys = ""', f'node_keys = "{"ab" * 32}"'))
+    error = stele(capsys, "unit", str(file), exit_code=2)[1]
+    assert ("must have the path" in error, "abab" in error) == (True, False)
+
+
 def test_host_name_selects_all_of_its_nodes(tmp_path):
     """An operator who services a host drains all of its nodes."""
     settings, hosts = plan_secure_cluster(ID, THREE, per_host=2)

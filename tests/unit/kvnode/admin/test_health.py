@@ -36,6 +36,7 @@ from kvnode.views.findings import (
     make_finding,
 )
 from kvnode.views.formatting import LISTED_NAMES_MAX
+from kvnode.views.node_keys import NodeKeysView, NodeKeyView
 from kvnode.views.pasting import RemoteCommandRewriter, rewrite_commands_for_cluster
 from kvnode.views.rejections import advice_for_rejection
 from kvnode.views.templates import FindingValues
@@ -53,6 +54,12 @@ def sealing(**values):
     return {"background.sealing.status": lambda: SealingStatus(**values)}
 
 
+def node_keys(*older, is_wrapping=True, unwrapped_pages=0, **values):
+    keys = [NodeKeyView("aaaaaa", "own", 1, True), *older]
+    view = NodeKeysView(is_wrapping, keys, unwrapped_pages, True, **values)
+    return {"background.wrapping.status": lambda: view}
+
+
 def node():
     return Fake(
         own_settings=Fake(id="a1"),
@@ -66,6 +73,7 @@ def node():
         certificates=None,
         database_replaced_reason="",
         database_damage="",
+        key_placement_findings=(),
         unwiped_nodes=list,
         transport=Fake(connected=lambda peer: peer != "a3"),
         rings=Fake(region_of={"a2": "a", "a3": "a", "b1": "b"}),
@@ -96,6 +104,7 @@ def node():
         background=Fake(
             scrub=scrub(),
             sealing=Fake(status=SealingStatus),
+            wrapping=Fake(status=node_keys()["background.wrapping.status"]),
             removal_verifier=Fake(surviving_copy_count=0),
             purge=Fake(vetoes={}),
             own_erasure_overdue_s=0.0,
@@ -145,6 +154,19 @@ def test_healthy_node_has_no_findings():
         ),
         (sealing(progress=0.0), "sealing", "note", {"progress": 0.0}),
         (sealing(rewrite_progress=0.5), "sealing-rewrite", "note", {"progress": 0.5}),
+        (node_keys(list_problem="gone."), "node-keys-unreadable", "warning", {"why": "gone"}),
+        (
+            node_keys(NodeKeyView("bbbbbb", "unlisted", 2, True)),
+            *("node-key-removed", "warning", {"keys": ["bbbbbb"]}),
+        ),
+        (
+            node_keys(NodeKeyView("bbbbbb", "unlisted", 0, True, ["damaged-1"])),
+            *("node-key-aside", "note", {"keys": "bbbbbb", "file": ["damaged-1"]}),
+        ),
+        (
+            node_keys(is_wrapping=False, unwrapped_pages=3),
+            *("unwrapped", "note", {"count": 3, "kind": "format"}),
+        ),
         (sealing(broken_page_count=1), "keys-broken", "warning", {"count": 1}),
         (sealing(lost_key_count=3), "keys-lost", "warning", {"count": 3}),
         (sealing(repaired_page_count=1), "keys-repaired", "note", {"count": 1}),

@@ -8,6 +8,7 @@
     backup/        backup, restore and export   edge/            load balancer configuration
     errors.py      failures and exit codes      concurrency.py   limits concurrent tasks
     audit/         searches a node's files    access_search.py searches access logs
+    key_sources.py finds the node keys for an audit
 
 Invariant: nodes import nothing from this package. ``kvnode.config`` defines the files that nodes
 read, and ``kvnode.views`` defines their responses to operators.

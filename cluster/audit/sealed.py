@@ -14,21 +14,20 @@ from typing import BinaryIO, Final
 
 from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algorithms, modes
 
+from cluster.audit.node_keys import KEY_BYTES, KEYS_PER_PAGE, PAGE_BYTES, Unwrapper, read_trailers
+
 #: The magic bytes, the key's slot, and the key's name.
 _HEAD: Final = re.compile(rb"\xff\xff\xff\xff\xff(?=([^\xff]...)(.{8}))", re.DOTALL)
 _HEAD_BYTES: Final = 17
-_KEY_BYTES: Final = 16
-_PAGE_BYTES: Final = 4096
-_KEYS_PER_PAGE: Final = 254
-_PAGE_NUMBER_AT: Final = _KEYS_PER_PAGE * _KEY_BYTES + 8
 #: GCM's first counter block for a nonce of zeros (NIST SP 800-38D).
 _COUNTER: Final = modes.CTR((2).to_bytes(16))
 
 
 class Keys:
-    """The keys in some key files, which are read on demand. Checksums are ignored."""
+    """The sealing keys in some key files, which are read on demand. Checksums are ignored."""
 
-    def __init__(self) -> None:
+    def __init__(self, node_keys: Iterable[bytes]) -> None:
+        self._unwrapper = Unwrapper(node_keys)
         self._descriptors: list[int] = []
         #: The file and the position of each page that was written to the wrong place, by number.
         self._misplaced: dict[int, list[tuple[int, int]]] = {}
@@ -36,18 +35,26 @@ class Keys:
     def add(self, file: BinaryIO) -> None:
         """Use a key file, which must stay open. Raises OSError."""
         self._descriptors.append(descriptor := file.fileno())
-        for position in range(os.fstat(descriptor).st_size // _PAGE_BYTES):
-            stored = os.pread(descriptor, 4, position * _PAGE_BYTES + _PAGE_NUMBER_AT)
-            if (number := int.from_bytes(stored)) != position:
+        for position, number, _ in read_trailers(file):
+            if number != position:
                 self._misplaced.setdefault(number, []).append((descriptor, position))
 
+    def missing_node_keys(self, file: BinaryIO) -> set[str] | None:
+        """Return the node keys that a key file needs now, and that were not given.
+
+        Returns None if no page shows which key it needs. Raises OSError.
+        """
+        names = {name for _, _, name in read_trailers(file)}
+        return names - self._unwrapper.names - {""} if names else None
+
     def find(self, slot: int, name: bytes) -> bytes | None:
-        number, index = divmod(slot, _KEYS_PER_PAGE)
+        number, index = divmod(slot, KEYS_PER_PAGE)
         places = ((descriptor, number) for descriptor in self._descriptors)
         for descriptor, position in chain(places, self._misplaced.get(number, ())):
-            key = os.pread(descriptor, _KEY_BYTES, position * _PAGE_BYTES + index * _KEY_BYTES)
-            if blake2b(key, digest_size=8).digest() == name and len(key) == _KEY_BYTES:
-                return key
+            stored = os.pread(descriptor, KEY_BYTES, position * PAGE_BYTES + index * KEY_BYTES)
+            for key in self._unwrapper.candidates(stored):
+                if blake2b(key, digest_size=8).digest() == name:
+                    return key
         return None
 
 

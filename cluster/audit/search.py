@@ -2,24 +2,30 @@
 
 import os
 import stat
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, Final, Generic, TypeVar
 
 from cluster.audit import files
+from cluster.audit.node_keys import starts_with_valid_page
 from cluster.audit.sealed import Decrypter, Keys
 
 COMPRESSED: Final = "the file is compressed"
 CORRUPT_TABLE: Final = "the table is corrupt, so any compressed blocks were not searched"
+ENCRYPTED: Final = "the file is encrypted with age"
 KEEPS_CHANGING: Final = "files were replaced faster than they could be searched"
 KEY_FILE_MISSING: Final = "a key file is missing, so a copy of it may open more values"
 NO_DATABASE: Final = "the directory has no database"
+NO_VALID_PAGE: Final = (
+    "no page of the key files is intact, so the node key that they need is unknown"
+)
 _LINK: Final = "links to directories are not followed"
 _KEY_FILES: Final = ("KEYS.0", "KEYS.1")
 #: The first bytes of zstd, gzip, xz and zip files.
 _COMPRESSED_MAGICS: Final = (b"\x28\xb5\x2f\xfd", b"\x1f\x8b\x08", b"\xfd7zXZ\0", b"PK\x03\x04")
+_AGE_MAGICS: Final = (b"age-encryption.org/", b"-----BEGIN AGE ENCRYPTED")
 _ROUNDS_MAX: Final = 50
 
 T = TypeVar("T", bound=Hashable)
@@ -47,9 +53,16 @@ class AuditResult(Generic[T]):
     files: dict[Path, FileResult[T]]
     #: The reason for each file or directory that was not searched completely.
     not_checked: dict[Path, str]
+    #: The names of the node keys that key files need, and that the audit lacked.
+    missing_node_keys: set[str]
 
 
-def audit(directory: Path, find: Callable[[bytes], Iterable[T]], longest: int) -> AuditResult[T]:
+def audit(
+    directory: Path,
+    find: Callable[[bytes], Iterable[T]],
+    longest: int,
+    node_keys: Sequence[bytes] = (),
+) -> AuditResult[T]:
     """Apply ``find`` to everything that the files below a directory reveal.
 
     The directory's node may be running. It moves values to new files, and gives them new keys in a
@@ -58,6 +71,7 @@ def audit(directory: Path, find: Callable[[bytes], Iterable[T]], longest: int) -
     Args:
         find: Returns the matches in a piece of a file.
         longest: The length of the longest match, by which the pieces overlap.
+        node_keys: These are tried on every key file. One that needs another key is not checked.
     """
     results: dict[Path, FileResult[T]] = {}
     for _ in range(_ROUNDS_MAX):
@@ -65,7 +79,9 @@ def audit(directory: Path, find: Callable[[bytes], Iterable[T]], longest: int) -
         results = {path: results[path] for path in paths if path in results}
         has_changed = False
         with ExitStack() as stack:
-            keys = _open_keys(paths, stack, problems)
+            keys = Keys(node_keys)
+            key_files = _open_key_files(paths, keys, stack, problems)
+            missing = _check_node_keys(key_files, keys, problems)
             for path in sorted(paths, key=_is_log):
                 if path in results and results[path].is_complete_table:
                     continue
@@ -75,11 +91,15 @@ def audit(directory: Path, find: Callable[[bytes], Iterable[T]], longest: int) -
                     has_changed = True
                 except OSError as error:
                     problems[path] = error.strerror or str(error)
-        if not has_changed and {*filter(_is_log, _list_files(directory)[0])} <= {*paths}:
+            # The node may have wrapped its pages with a new key in the meantime.
+            missing |= _check_node_keys(key_files, keys, problems)
+        if missing or (
+            not has_changed and {*filter(_is_log, _list_files(directory)[0])} <= {*paths}
+        ):
             break
     else:
         problems[directory] = KEEPS_CHANGING
-    return AuditResult(results, _find_gaps(directory, results) | problems)
+    return AuditResult(results, _find_gaps(directory, results) | problems, missing)
 
 
 def _list_files(directory: Path) -> tuple[list[Path], dict[Path, str]]:
@@ -108,15 +128,45 @@ def _list_files(directory: Path) -> tuple[list[Path], dict[Path, str]]:
     return sorted(paths), problems
 
 
-def _open_keys(paths: Iterable[Path], stack: ExitStack, problems: dict[Path, str]) -> Keys:
-    keys = Keys()
+def _open_key_files(
+    paths: Iterable[Path], keys: Keys, stack: ExitStack, problems: dict[Path, str]
+) -> dict[Path, BinaryIO]:
+    """Add the key files and their copies, whatever their names, to ``keys``, and return them."""
+    opened: dict[Path, BinaryIO] = {}
     for path in paths:
-        if path.name.startswith("KEYS"):
-            try:
-                keys.add(stack.enter_context(path.open("rb")))
-            except OSError as error:
-                problems[path] = error.strerror or str(error)
-    return keys
+        try:
+            with ExitStack() as closing:
+                file = closing.enter_context(path.open("rb"))
+                if path.name.startswith("KEYS") or starts_with_valid_page(file):
+                    stack.push(closing.pop_all())
+                    keys.add(file)
+                    opened[path] = file
+        except FileNotFoundError:
+            # The search of this file fails too, and that repeats the round.
+            continue
+        except OSError as error:
+            problems[path] = error.strerror or str(error)
+    return opened
+
+
+def _check_node_keys(
+    key_files: dict[Path, BinaryIO], keys: Keys, problems: dict[Path, str]
+) -> set[str]:
+    """Note each key file that may be unreadable for lack of a node key, and return those keys."""
+    missing: dict[Path, set[str] | None] = {}
+    for path, file in key_files.items():
+        try:
+            if os.fstat(file.fileno()).st_size:
+                missing[path] = keys.missing_node_keys(file)
+        except OSError as error:
+            problems[path] = error.strerror or str(error)
+    known = {path.parent for path, names in missing.items() if names is not None}
+    for path, names in missing.items():
+        if names:
+            problems[path] = f"the audit lacks the node key {', '.join(sorted(names))}"
+        elif path.parent not in known:
+            problems[path] = NO_VALID_PAGE
+    return {name for names in missing.values() for name in names or ()}
 
 
 def _is_log(path: Path) -> bool:
@@ -152,8 +202,10 @@ def _search_file(
                 search(files.decompressed_blocks)
             except files.CorruptTable:
                 result.problem = CORRUPT_TABLE
-        elif file.read(8).startswith(_COMPRESSED_MAGICS):
+        elif (start := file.read(32)).startswith(_COMPRESSED_MAGICS):
             result.problem = COMPRESSED
+        elif start.startswith(_AGE_MAGICS):
+            result.problem = ENCRYPTED
     result.opened_count, result.keyless_count = decrypter.opened_count, decrypter.keyless_count
     return result
 

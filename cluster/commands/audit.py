@@ -7,9 +7,10 @@ from typing import Annotated, Final
 import typer
 
 from cluster.audit import search
-from cluster.commands.options import Reporter, path
+from cluster.commands.options import Invocation, path
 from cluster.errors import UsageError
-from kvnode.views.formatting import format_count
+from cluster.key_sources import find_node_keys
+from kvnode.views.formatting import format_count, format_list
 
 _STDIN: Final = Path("-")
 _INPUT_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -20,7 +21,7 @@ _LIMITS: Final = (
 
 
 def audit(
-    call: Reporter,
+    call: Invocation,
     directory: Annotated[
         Path,
         typer.Argument(
@@ -40,6 +41,14 @@ def audit(
     lines: Annotated[
         bool, typer.Option("--lines", help="Search for each line of the file separately.")
     ] = False,
+    keys: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--keys",
+            metavar="PATH",
+            help="A node file, a cluster's directory, or a list of node keys. May be repeated.",
+        ),
+    ] = None,
 ) -> None:
     """Search a node's files for a text, to verify an erasure.
 
@@ -47,16 +56,21 @@ def audit(
     every live or dropped value whose sealing key is still in the directory. It changes nothing, and
     the node may be running. Run it before the erasure too, to see that it finds the text.
 
+    It needs the node keys, and fails without them. It takes them from this host's node file, from
+    the cluster's directory, and from the lists that these name. Pass any others with --keys.
+
     The text must match byte for byte. A text of fewer than six bytes may match by chance. The exit
     code is 0 only if the text was not found and every file was checked.
     """
     if not directory.is_dir():
         raise UsageError(f"{directory} is not a directory. Pass a node's data directory.")
     texts = _read_texts(file or _STDIN, by_line=lines)
+    sources = find_node_keys(directory, keys or (), [call.var.root])
     result = search.audit(
         directory,
         lambda piece: [number for number, text in texts.items() if text in piece],
         max(map(len, texts.values())),
+        sources.keys,
     )
     files = result.files.values()
     found = sorted(
@@ -72,6 +86,7 @@ def audit(
         "found": [{"text": text, "file": name, "sealed": sealed} for text, name, sealed in found],
         "complete": not gaps,
         "not_checked": [{"path": name, "reason": reason} for name, reason in gaps],
+        "missing_node_keys": (missing := sorted(result.missing_node_keys)),
         "files": len(files),
         "bytes": sum(searched.size_bytes for searched in files),
         "opened_values": opened_count,
@@ -87,7 +102,13 @@ def audit(
         ),
         *(f"Not checked: {name}: {reason}." for name, reason in gaps),
     ]
-    if not found:
+    if missing:
+        report += [
+            *sources.problems,
+            f"The audit failed, because it lacks the node key {format_list(missing)}. Pass the "
+            "node file or the node's list of keys with --keys.",
+        ]
+    elif not found:
         report += ["Not found, but the search was incomplete." if gaps else "Not found.", _LIMITS]
     call.print_final_result(value, *report, exit_code=bool(found or gaps))
 

@@ -19,7 +19,7 @@ DEFAULT_NODE_FILE_PATH: Final = "/etc/stele/node.stele"
 _CLUSTER_OPTION_PATTERN: Final = re.compile(r"--var|--cluster")
 #: The commands that have no option ``--cluster``.
 COMMANDS_WITHOUT_CLUSTER: Final = (
-    *("audit", "capacity", "cluster new", "config check", "prometheus backup", "run", "unit"),
+    *("capacity", "cluster new", "config check", "prometheus backup", "run", "unit"),
     "upgrade migrate",
 )
 

@@ -13,6 +13,7 @@ import msgspec
 import plyvel
 
 from cluster.audit.sealed import Decrypter, Keys
+from cluster.key_sources import find_node_keys
 from cluster.zstd import zstd
 from kvnode.config.secret import read_secret
 from kvnode.model.attributes import StoredAttributes, encode_attributes
@@ -175,7 +176,7 @@ def _in_parallel(places: Mapping[str, Path], examine: Callable[[Path], T]) -> di
 def _contents_in(directory: Path) -> list[str]:
     """Return the content of each live record in a stopped node's database."""
     with closing(plyvel.DB(str(directory))) as database, (directory / "KEYS.0").open("rb") as file:
-        keys = Keys()
+        keys = Keys(find_node_keys(directory).keys)
         keys.add(file)
 
         def opened(value: bytes) -> bytes:

@@ -60,7 +60,7 @@ def _run_under_load(net: Network, directory: Path) -> bool:
             # The final checks send thousands of requests. An empty host at the lost address rejects
             # their connections at once, so that they do not each wait for a timeout.
             hosts.add("vacant", _INITIAL_NODES["a2"])
-            files = Files(hosts.data_directories, _ERASURE_DEADLINE_S)
+            files = Files(hosts.data_directories, _ERASURE_DEADLINE_S, keys=[hosts.office / "prod"])
             return monitor.end(files=files) and not monitor.failures
 
 

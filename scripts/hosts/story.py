@@ -24,12 +24,12 @@ from msgspec.structs import replace
 
 from cluster.backup.keys import read_keys
 from cluster.backup.reading import open_backup, read_lines
-from kvnode.storage.mounts import MEDIUM_RISK_CODES
 from scripts.hosts import stolen
 from scripts.hosts.deployment import Hosts, run_on_hosts, target_at
 from scripts.hosts.network import Network
 from scripts.package import ROOT
 from scripts.stage.cluster import ClusterError, wait_until
+from scripts.stage.disks import DISK_FINDINGS
 from scripts.stage.final import Files
 from scripts.stage.load import Load, check_ledger, running_load
 from scripts.stage.play import LoadMonitor
@@ -45,7 +45,7 @@ _ERASURE_DEADLINE_S: Final = 30
 _LARGE_TEXT: Final = "0123456789" * 2_000
 _TIMEOUT_S: Final = 120.0
 #: These findings depend on the speed and the disk of the machine that runs all hosts.
-_LOAD_FINDINGS: Final = frozenset({"lag", "commits", "erasure-overdue"}) | MEDIUM_RISK_CODES
+_LOAD_FINDINGS: Final = frozenset({"lag", "commits", "erasure-overdue"}) | DISK_FINDINGS
 _RUNBOOK_HEADING: Final = "## After the loss of all disks"
 _SUBJECT: Final = "user:42"
 _PERSONAL_TEXT: Final = f"about {_SUBJECT}"
@@ -289,7 +289,11 @@ def _tell(net: Network, directory: Path) -> bool:
             monitor.run_step("a backup is taken", story.back_up)
             # The final checks take all documents.
             backed_up, state = list(load.history), story.cluster_state()
-            has_failed |= not monitor.end(files=Files(hosts.data_directories, _ERASURE_DEADLINE_S))
+            has_failed |= not monitor.end(
+                files=Files(
+                    hosts.data_directories, _ERASURE_DEADLINE_S, keys=[hosts.office / "prod"]
+                )
+            )
             has_failed |= monitor.failures.total() > excused
             story.erase_person()
             story.lose_all_disks()

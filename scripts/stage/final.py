@@ -39,6 +39,8 @@ class Files(NamedTuple):
     deadline_s: float
     #: Selects the operations whose document is orphaned in a directory's quarantine.
     quarantined: Callable[[Path, Sequence[Operation]], list[Operation]] = lambda *_: []
+    #: The sources of the node keys, unless the cluster is local.
+    keys: Sequence[Path] = ()
 
 
 def final_checks(load: Load, files: Files | None) -> list[Violation]:
@@ -59,7 +61,7 @@ def final_checks(load: Load, files: Files | None) -> list[Violation]:
     # purged. So two documents are erased last. They have no key, whose vote would mark a range.
     purge_s = target.retention_s if target.retention_s < _PURGE_WAIT_MAX_S else 0.0
     time.sleep(purge_s + files.deadline_s)
-    violations += checker.check_search(creates, _marks_in(*files.directories()))
+    violations += checker.check_search(creates, _marks_in(files.directories(), files.keys))
     load.send_each(kinds.ERASE_BY_ID, spared[:1])
     load.run(Probe(spared[1:]))
     return violations + _wait_for_erasure(load, files)
@@ -90,7 +92,7 @@ def _wait_for_erasure(load: Load, files: Files) -> list[Violation]:
         for node in files.directories():
             quarantined = {op.value[:MARK_BYTES] for op in files.quarantined(node, load.history)}
             violations += checker.check_erasure(
-                erased, str(node), _marks_in(node), quarantined, exempt
+                erased, str(node), _marks_in([node], files.keys), quarantined, exempt
             )
         if violations and waited_s > files.deadline_s + _ERASURE_GRACE_S:
             return violations
@@ -101,5 +103,6 @@ def _wait_for_erasure(load: Load, files: Files) -> list[Violation]:
         time.sleep(_SEARCH_INTERVAL_S)
 
 
-def _marks_in(*directories: Path) -> set[str]:
-    return {mark.decode() for path in directories for mark in find_in_database(path, MARK_PATTERN)}
+def _marks_in(directories: Sequence[Path], keys: Sequence[Path]) -> set[str]:
+    found = (find_in_database(path, MARK_PATTERN, keys) for path in directories)
+    return {mark.decode() for marks in found for mark in marks}

@@ -2,17 +2,21 @@
 
 A search of the raw bytes proves nothing, because a node's rows are sealed (``cluster.audit``).
 Backups are decoded too: they are compressed with zstd, and have fields in Base64 and hexadecimal.
-Finding nothing proves little unless the same search has found the content while it was live.
+
+No search passes for lack of a key. It fails if a key file names a node key that it does not have.
+As a control, it also fails if a database has sealing keys and sealed values, but none of them
+opens. Even so, finding nothing proves little unless the same search has found the live content.
 """
 
 import base64
 import hashlib
 import re
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, TypeVar
 
 from cluster.audit import search as auditor
+from cluster.key_sources import find_node_keys
 from cluster.zstd import zstd
 from scripts.stage.backups import decrypt_backup_file
 from scripts.stage.cluster import ClusterError
@@ -41,22 +45,24 @@ def traces_of(content: bytes, fingerprint: bytes = b"") -> dict[str, bytes]:
     return traces
 
 
-def search(directory: Path, traces: Mapping[str, bytes]) -> list[tuple[Path, str]]:
+def search(
+    directory: Path, traces: Mapping[str, bytes], keys: Sequence[Path] = ()
+) -> list[tuple[Path, str]]:
     """Return (file, name of the trace) for each trace in each file below a directory."""
 
     def find(piece: bytes) -> list[str]:
         return [name for name, trace in traces.items() if trace in piece]
 
-    found = find_in_files(directory, find, max(map(len, traces.values()), default=1))
+    found = find_in_files(directory, find, max(map(len, traces.values()), default=1), keys)
     return [(path, name) for path in sorted(found) for name in traces if name in found[path]]
 
 
-def find_in_database(directory: Path, pattern: bytes) -> set[bytes]:
+def find_in_database(directory: Path, pattern: bytes, keys: Sequence[Path] = ()) -> set[bytes]:
     """Return the matches of a regular expression in a node's files.
 
     Erasure does not cover corrupt databases that the node has moved aside, so those are skipped.
     """
-    found = find_in_files(directory, re.compile(pattern).findall, _MATCH_BYTES_MAX)
+    found = find_in_files(directory, re.compile(pattern).findall, _MATCH_BYTES_MAX, keys)
     return {
         match
         for path, matches in found.items()
@@ -66,13 +72,15 @@ def find_in_database(directory: Path, pattern: bytes) -> set[bytes]:
 
 
 def find_in_files(
-    directory: Path, find: Callable[[bytes], Iterable[T]], longest: int
+    directory: Path, find: Callable[[bytes], Iterable[T]], longest: int, keys: Sequence[Path] = ()
 ) -> dict[Path, set[T]]:
-    """Return the matches in each file, sealed or not. The arguments are those of ``audit``.
+    """Return the matches in each file, sealed or not. Raises ClusterError if that is impossible.
 
-    Raises ClusterError if a file cannot be searched.
+    Args:
+        keys: As for ``stele audit --keys``. A local cluster's keys are found without this, and so
+            are those below the directory. The other arguments are those of ``audit``.
     """
-    result = auditor.audit(directory, find, longest)
+    result = auditor.audit(directory, find, longest, find_node_keys(directory, keys).keys)
     found = {path: file.plaintext | file.sealed for path, file in result.files.items()}
     encrypted = {path for path in found if path.suffix == ".age"}
     for path in encrypted:
@@ -84,7 +92,18 @@ def find_in_files(
             found[path].update(*map(find, _decode_backup(path.read_bytes())))
         elif reason not in _HARMLESS and path not in encrypted:
             raise ClusterError(f"cannot search {path}: {reason}")
+    _require_opened_values(result)
     return found
+
+
+def _require_opened_values(result: auditor.AuditResult[T]) -> None:
+    """Check the control. A node always has live sealed rows, such as its count of records."""
+    for database in {path.parent for path in result.files if path.name == "KEYS.0"}:
+        files = [file for path, file in result.files.items() if path.parent == database]
+        is_sealed = any(file.keyless_count for file in files)
+        is_set_aside = database.name.startswith("damaged-")
+        if is_sealed and not (is_set_aside or any(file.opened_count for file in files)):
+            raise ClusterError(f"the control fails: no sealed value in {database} opens")
 
 
 def _decode_backup(compressed: bytes) -> Iterator[bytes]:

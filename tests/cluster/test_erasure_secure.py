@@ -29,7 +29,7 @@ def test_erase_command_removes_only_the_given_tenants_document(tmp_path):
             # Logs and the list of tokens name tenants too, but not in this form.
             recorded = encode_attributes(StoredAttributes(tenant=tenant))[1:]
             traces = traces_of(contents[tenant]) | {"tenant": recorded}
-            found = search(tmp_path / "disks", traces | KEY_TRACE)
+            found = search(tmp_path / "disks", traces | KEY_TRACE, [hosts.prod])
             assert {"content", "key", "tenant"} <= {name for _, name in found}
             receipt = json.loads(hosts.stele("erase", *name, "--tenant", tenant, "-o", "json"))
             assert (receipt["id"], receipt["tenant"]) == (ids[tenant], tenant)

@@ -69,7 +69,8 @@ LASTING = {
 
 
 def commands_with_a_cluster(command, *path):
-    if any(parameter.name == "var" for parameter in command.params):
+    # An audit takes only keys from the cluster's directory, and has its own test.
+    if path != ("audit",) and any(parameter.name == "var" for parameter in command.params):
         yield " ".join(path)
     for name, subcommand in getattr(command, "commands", {}).items():
         yield from commands_with_a_cluster(subcommand, *path, name)
@@ -209,7 +210,6 @@ def test_a_later_member_that_is_down_is_reported(hosts, monkeypatch, is_old_rele
 
 
 def test_audit_needs_neither_a_node_nor_a_valid_file(hosts):
-    """It has no option for a cluster, so the tests above skip it."""
     hosts.stele("put", "--key", "audited", content=b"the audited text")
     words = ["--cluster", ".", "audit", str(hosts.root / "disks")]
     for state in ("outdated", "revoked", "stopped"):

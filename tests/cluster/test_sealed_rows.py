@@ -13,6 +13,7 @@ from http.client import HTTPException
 import pytest
 
 from cluster.audit.search import audit
+from cluster.key_sources import find_node_keys
 from scripts.stage.cluster import call, wait_until
 from tests.cluster.documents import check_readable
 from tests.support.clusters import QUICK
@@ -25,7 +26,8 @@ PAGE_BYTES = 4096
 
 def opened_on(cluster, node):
     """Return the secrets that a node's keys open. None may be in plaintext."""
-    result = audit(cluster.var.node_directory(node), SECRET.findall, 15)
+    directory = cluster.var.node_directory(node)
+    result = audit(directory, SECRET.findall, 15, find_node_keys(directory).keys)
     assert result.not_checked == {}
     assert not [path for path, file in result.files.items() if file.plaintext]
     return {secret.decode() for file in result.files.values() for secret in file.sealed}

@@ -374,7 +374,7 @@ def test_operator_with_all_files_finds_documents_but_no_secret(stage):
     assert found == {"disks", "backup"}
     # The search does open the secrets' rows, and the backup has none of them.
     purpose = {"purpose": msgspec.msgpack.encode({"purpose": PURPOSE})[1:]}
-    assert search(hosts.disk("a1"), purpose)
+    assert search(hosts.disk("a1"), purpose, [hosts.prod])
     assert search(hosts.root / "backup", purpose) == []
     assert search(hosts.root, stage.traces) == []
     assert stage.secrets[0].id in (hosts.root / "a1.log").read_text()

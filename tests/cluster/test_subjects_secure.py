@@ -37,7 +37,8 @@ def test_erasure_is_complete_only_once_no_node_has_the_tenants_documents(tmp_pat
         secret, cluster_id = bytes.fromhex(hosts.signing.secret), bytes.fromhex(node.cluster_id)
         subject_hash = SubjectHasher(secret, cluster_id, "shop").hash(SUBJECT)
         traces = traces_of(CONTENTS["shop"]) | {"hash": subject_hash}
-        assert {"content", "hash"} <= {name for _, name in search(hosts.disk("a3"), traces)}
+        found = search(hosts.disk("a3"), traces, [hosts.prod])
+        assert {"content", "hash"} <= {name for _, name in found}
 
         hosts.running["a3"].kill()
         hosts.running["a3"].wait()

@@ -221,7 +221,7 @@ def test_nodes_and_document_services_do_not_import_the_cli(imports):
 def test_the_auditor_shares_no_code_with_the_engine(imports):
     auditor = ["cluster.audit"]
     used = {b.split(".")[0] for a, b in imports if within(a, auditor) and not within(b, auditor)}
-    assert used - sys.stdlib_module_names == {"cryptography"}
+    assert used - sys.stdlib_module_names == {"crc32c", "cryptography"}
 
 
 def test_only_adapters_perform_io(imports):

@@ -13,6 +13,7 @@ from secrets import token_hex
 from typing import Final
 
 from cluster.audit.sealed import Decrypter, Keys
+from cluster.key_sources import find_node_keys
 from docservice.client import Client, How
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES
 from scripts.stage.cluster import ClusterError, LocalCluster, wait_until
@@ -31,7 +32,7 @@ class _Disk:
         self._key_files = [
             files.enter_context((directory / name).open("rb")) for name in KEY_FILE_NAMES
         ]
-        self._keys = Keys()
+        self._keys = Keys(find_node_keys(directory).keys)
         for file in self._key_files:
             self._keys.add(file)
 

@@ -13,17 +13,19 @@ from random import Random
 import pytest
 
 from cluster.audit import files, search
+from cluster.audit.node_keys import Unwrapper, derive_node_key
 from cluster.audit.search import audit
 from kvnode.storage.database import create_database, open_database
+from kvnode.storage.sealing.node_keys import NodeKey, NodeKeys
 from tests.contract.databases import put_sealed
 
 SECRET = b"the password is swordfish"
 PAGE_BYTES = 4096
 
 
-def find(directory, text=SECRET):
+def find(directory, text=SECRET, node_keys=()):
     """Return the suffix of each file that has a text, and whether the text is sealed there."""
-    result = audit(directory, lambda piece: [True] * (text in piece), len(text))
+    result = audit(directory, lambda piece: [True] * (text in piece), len(text), node_keys)
     return [
         (path.suffix, bool(file.sealed))
         for path, file in result.files.items()
@@ -121,6 +123,7 @@ def test_everything_that_was_not_searched_is_reported(node, tmp_path, monkeypatc
     table.write_bytes(table.read_bytes()[:-48] + b"\xfe" * 40 + table.read_bytes()[-8:])
     (node / "KEYS.1").unlink()
     (node / "copy.gz").write_bytes(b"\x1f\x8b\x08")
+    (node / "copy.age").write_bytes(b"age-encryption.org/v1\n")
     (node / "link").symlink_to(tmp_path)
     (node / "dangling").symlink_to("nothing")
     os.mkfifo(node / "pipe")
@@ -136,6 +139,7 @@ def test_everything_that_was_not_searched_is_reported(node, tmp_path, monkeypatc
         table.name: search.CORRUPT_TABLE,
         "KEYS.1": search.KEY_FILE_MISSING,
         "copy.gz": search.COMPRESSED,
+        "copy.age": search.ENCRYPTED,
         "link": "links to directories are not followed",
         "dangling": "No such file or directory",
         "CURRENT": "Permission denied",
@@ -180,3 +184,74 @@ def test_read_error_at_any_moment_is_a_gap_and_never_a_clean_result(node, monkey
             break
         assert "Input/output error" in result.not_checked.values()
     assert number > 10
+
+
+OLD, NEW = b"o" * 32, b"n" * 32
+
+
+def listing(*keys):
+    return NodeKeys(None, [*map(NodeKey, keys)])
+
+
+def missing(directory, *node_keys):
+    result = audit(directory, lambda _: (), 1, node_keys)
+    assert bool(result.not_checked) == bool(result.missing_node_keys)
+    return result.missing_node_keys
+
+
+@pytest.fixture
+def wrapped(tmp_path):
+    create_database(tmp_path / "a1", {})
+    put_sealed(tmp_path / "a1", {b"hint": SECRET}, listing(OLD))
+    return tmp_path / "a1"
+
+
+def test_a_wrapped_directory_is_searched_only_with_its_node_key(wrapped):
+    assert (find(wrapped, node_keys=[NEW, OLD]), missing(wrapped, OLD)) == ([(".log", True)], set())
+    assert find(wrapped, node_keys=[NEW]) == []
+    assert missing(wrapped) == missing(wrapped, NEW) == {NodeKey(OLD).name}
+
+
+@pytest.mark.parametrize(
+    ("name", "is_broken"), [("keys.bak", False), ("damaged-1/KEYS.0", False), ("KEYS.1", True)]
+)
+def test_the_node_keys_are_tried_on_copies_and_broken_pages(wrapped, name, is_broken):
+    copy = bytearray((wrapped / "KEYS.0").read_bytes())
+    for end in range(PAGE_BYTES, len(copy) + 1, PAGE_BYTES):
+        copy[end - 1] ^= is_broken
+    put_sealed(wrapped, {b"hint": None}, listing(NEW, OLD))
+    assert find(wrapped, node_keys=[NEW, OLD]) == []
+    for path in wrapped.glob("KEYS.*"):
+        path.write_bytes(b"")
+    (wrapped / name).parent.mkdir(exist_ok=True)
+    (wrapped / name).write_bytes(copy)
+    assert find(wrapped, node_keys=[NEW, OLD]) == [(".ldb", True)]
+    assert missing(wrapped, NEW) == {NodeKey(OLD).name}
+
+
+def test_key_files_without_any_trailer_prove_nothing_but_still_open(wrapped):
+    for path in wrapped.glob("KEYS.*"):
+        pages = bytearray(path.read_bytes())
+        for end in range(PAGE_BYTES, len(pages) + 1, PAGE_BYTES):
+            pages[end - 32 : end] = b"?" * 32
+        path.write_bytes(pages)
+    assert gaps(wrapped) == dict.fromkeys(("KEYS.0", "KEYS.1"), search.NO_VALID_PAGE)
+    assert find(wrapped, node_keys=[OLD]) == [(".log", True)]
+
+
+def test_a_rotation_during_the_search_is_reported(wrapped, monkeypatch):
+    search_file, rotations = search._search_file, [listing(NEW, OLD)]
+
+    def rotate_and_search(*arguments):
+        while rotations:
+            put_sealed(wrapped, {b"hint": b"other"}, rotations.pop())
+        return search_file(*arguments)
+
+    monkeypatch.setattr(search, "_search_file", rotate_and_search)
+    assert missing(wrapped, OLD) == {NodeKey(NEW).name}
+
+
+def test_the_auditor_unwraps_the_example_of_the_format():
+    unwrapper = Unwrapper([derive_node_key(bytes(range(32)))])
+    slot = bytes.fromhex("d4b164c3aa354a6b6416687557f8cb7d")
+    assert (unwrapper.names, next(unwrapper.candidates(slot))) == ({"5206f8"}, bytes(range(16)))

@@ -1,10 +1,12 @@
 """``stele audit`` reports what it found and what it could not check, and never prints the text."""
 
 import json
+import shutil
 
 import pytest
 
 from kvnode.storage.database import create_database
+from kvnode.storage.sealing.node_keys import NodeKey, NodeKeys
 from tests.contract.databases import put_sealed
 from tests.support.clusters import typed
 
@@ -58,9 +60,42 @@ def test_a_copy_without_its_key_files_does_not_pass(audit, tmp_path):
     [
         (["a2"], b"text", "not a directory"),
         (["a1"], b"\n", "is empty"),
+        (["a1", "--keys", "nothing"], b"text", "Cannot read nothing"),
+        (["a1", "--keys", "a1"], b"text", "a1 has no key"),
+        (["a1", "--keys", "a1/CURRENT"], b"text", "is not a list of node keys"),
         (["a1", "swordfish"], b"", "cannot read the file with the text"),
     ],
 )
 def test_invalid_input_is_rejected(audit, words, text, reason):
     code, output = audit(*words, text=text)
     assert (code, reason in output) == (2, True)
+
+
+@pytest.mark.parametrize("own", [[], [b"k" * 32]], ids=["derived", "own"])
+def test_a_wrapped_directory_needs_its_keys_which_a_cluster_directory_provides(
+    audit, tmp_path, own
+):
+    secret, var = b"s" * 32, tmp_path / "other"
+    keys, directory = NodeKeys(secret, [*map(NodeKey, own)]), var / "nodes" / "a1"
+    directory.parent.mkdir(parents=True)
+    create_database(directory, {})
+    put_sealed(directory, {b"h1": b"swordfish"}, keys)
+    (var / "cluster.secret").write_text(secret.hex())
+    (var / "cluster.toml").write_text('[storage]\nnode_keys = "../{node}.keys"\n')
+    (tmp_path / "a1.keys").write_text("".join(key.hex() for key in own))
+    shutil.copytree(directory, tmp_path / "copy")
+
+    code, output = audit("copy", text=b"absent")
+    assert (code, "ot found" in output) == (1, False)
+    assert f"lacks the node key {keys.listed[0].name}" in output
+    result = json.loads(audit("copy", "-o", "json", text=b"absent")[1])
+    assert (result["complete"], result["missing_node_keys"]) == (False, [keys.listed[0].name])
+    for words in (
+        ["other"],
+        ["other/nodes/a1"],
+        ["copy", "--cluster", "other"],
+        ["copy", "--keys", "other"],
+        ["copy", "--keys", "a1.keys" if own else "other/cluster.secret"],
+    ):
+        assert "whose sealing key still exists" in audit(*words, text=b"swordfish")[1]
+        assert audit(*words, text=b"absent")[0] == 0

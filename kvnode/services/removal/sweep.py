@@ -14,8 +14,12 @@ Rules
    rebuilt) keeps its tombstones until it has been repaired against the other replicas
    (``kvnode.replica.lifecycle``). It did not take part in the purge, so it may be the only replica
    that knows of a delete.
+3. Partitions take turns. A turn makes one pass over each bucket that was removable at its start,
+   and may last many runs. So a bucket is read once, however large it is, and a partition that keeps
+   gaining removable records can't starve the others.
 """
 
+from collections import deque
 from typing import Final
 
 from kvnode.model.codec import DELETED, EXPIRING, LifetimeFamily
@@ -55,23 +59,22 @@ class Sweep(DeadlineService):
         #: For each partition, the number of records removed since its last compaction.
         self.removed_count_by_partition: dict[int, int] = {}
         self._next_partition = 0
-        #: The unfinished bucket, and the last id that was removed from it. A scan from the bucket's
+        #: The buckets that are left in the current partition's turn (rule 3).
+        self._turn: deque[TimeBucket] = deque()
+        #: The last id that was removed from the first of those buckets. A scan from the bucket's
         #: start would step over LevelDB's deletion marker for each removed entry.
-        self._cursor: tuple[TimeBucket, bytes] | None = None
+        self._cursor = b""
 
     async def run_once(self) -> RunOutcome:
-        left = _RECORDS_PER_RUN
+        left, turns_left = _RECORDS_PER_RUN, self._rings.partitions
         first_retained_ttl_bucket = self._replica.lifecycle.first_retained_ttl_bucket()
-        for _ in range(self._rings.partitions):
-            first_kept_buckets = self._oldest_time_buckets_to_keep(
-                self._next_partition, first_retained_ttl_bucket
-            )
-            for bucket in self._removable_buckets(self._next_partition, first_kept_buckets):
-                if left <= 0:
-                    await self._replica.disk.wait_until_durable()
-                    return RunOutcome.BUSY
-                left -= self._remove_from_bucket(bucket, first_kept_buckets, left)
-            self._next_partition = (self._next_partition + 1) % self._rings.partitions
+        while left > 0 and (self._turn or turns_left):
+            if self._turn:
+                left -= self._continue_turn(first_retained_ttl_bucket, left)
+            else:
+                partition, turns_left = self._next_partition, turns_left - 1
+                self._turn.extend(self._removable_buckets(partition, first_retained_ttl_bucket))
+                self._next_partition = (partition + 1) % self._rings.partitions
         if left < _RECORDS_PER_RUN:
             await self._replica.disk.wait_until_durable()
             return RunOutcome.BUSY
@@ -91,13 +94,8 @@ class Sweep(DeadlineService):
 
     def has_removable_records(self, partition: int) -> bool:
         """Return whether a partition has expired records or purged tombstones left to remove."""
-        lifecycle = self._replica.lifecycle
-        return bool(
-            self._removable_buckets(
-                partition,
-                self._oldest_time_buckets_to_keep(partition, lifecycle.first_retained_ttl_bucket()),
-            )
-        )
+        first_retained_ttl_bucket = self._replica.lifecycle.first_retained_ttl_bucket()
+        return bool(self._removable_buckets(partition, first_retained_ttl_bucket))
 
     def _oldest_time_buckets_to_keep(
         self, partition: int, first_retained_ttl_bucket: int
@@ -109,25 +107,31 @@ class Sweep(DeadlineService):
         return {EXPIRING: first_retained_ttl_bucket, DELETED: 0 if state.fenced else first_deleted}
 
     def _removable_buckets(
-        self, partition: int, first_kept_buckets: dict[LifetimeFamily, int]
+        self, partition: int, first_retained_ttl_bucket: int
     ) -> list[TimeBucket]:
         forest = self._replica.records.forest
+        first_kept_buckets = self._oldest_time_buckets_to_keep(partition, first_retained_ttl_bucket)
         return [
             TimeBucket(family, partition, number)
             for family, first in first_kept_buckets.items()
             for number in forest.bucket_numbers_before(family, partition, first)
         ]
 
-    def _remove_from_bucket(
-        self, bucket: TimeBucket, first_kept_buckets: dict[LifetimeFamily, int], limit: int
-    ) -> int:
-        """Remove up to ``limit`` records from a time bucket.
+    def _continue_turn(self, first_retained_ttl_bucket: int, limit: int) -> int:
+        """Remove up to ``limit`` records from the first bucket of the current turn.
 
         If the bucket is already empty, its Merkle tree digest is reset instead. Returns the amount
         of work done, counted in records.
         """
-        records = self._replica.records
-        found = self._next_entries(bucket, limit)
+        records, bucket = self._replica.records, self._turn[0]
+        first_kept_buckets = self._oldest_time_buckets_to_keep(
+            bucket.partition, first_retained_ttl_bucket
+        )
+        # Since the turn started, the partition may have been fenced, or the clock corrected.
+        if bucket.number >= first_kept_buckets[bucket.family]:
+            self._end_bucket()
+            return 0
+        found = records.expiry_entries_in_bucket(bucket, self._cursor, limit)
         removed, removal_time_ms = 0, self._replica.lifecycle.time_passed_on_all_clocks_ms()
         for document_id, _ in found:
             removed += self._replica.remove_if_expired_or_purged(
@@ -137,7 +141,8 @@ class Sweep(DeadlineService):
                 deleted=first_kept_buckets[DELETED],
             )
             self.remember_removed_id_to_verify(bucket.family, document_id, removal_time_ms)
-        corrected = not found and records.correct_bucket_digest(bucket, 0)
+        # An entry may have been added before the cursor. The partition's next turn finds it.
+        corrected = not found and not self._cursor and records.correct_bucket_digest(bucket, 0)
         # The digest of the empty bucket still included corrupt or missing records.
         if corrected:
             self._log.warning("bucket.corrected", partition=bucket.partition)
@@ -146,19 +151,15 @@ class Sweep(DeadlineService):
         else:
             self.expired_count += removed
         self.add_to_removed_record_count(bucket.partition, removed)
+        if len(found) == limit:
+            self._cursor = found[-1][0]
+        else:
+            self._end_bucket()
         return len(found) + corrected
 
-    def _next_entries(self, bucket: TimeBucket, limit: int) -> list[tuple[DocumentId, int]]:
-        """Return the next entries of a bucket's expiry index, or none if the bucket is empty."""
-        read_page, found = self._replica.records.expiry_entries_in_bucket, []
-        if self._cursor is not None and self._cursor[0] == bucket:
-            found = read_page(bucket, self._cursor[1], limit)
-            self._cursor = None
-        # An entry may have been added before the cursor.
-        found = found or read_page(bucket, b"", limit)
-        if len(found) == limit:
-            self._cursor = bucket, found[-1][0]
-        return found
+    def _end_bucket(self) -> None:
+        self._turn.popleft()
+        self._cursor = b""
 
     def add_to_removed_record_count(self, partition: int, count: int) -> None:
         self.removed_count_by_partition[partition] = (

@@ -1,6 +1,7 @@
 """The sweep removes exactly the expired and purged records, and reclaims their space."""
 
 import asyncio
+from itertools import chain
 from random import Random
 from types import SimpleNamespace
 
@@ -275,6 +276,69 @@ async def test_each_sweep_step_removes_a_limited_number_of_records(monkeypatch):
     assert len(disk.events) == 0
     assert await disk.sweep.run_once() is RunOutcome.IDLE
     assert min(limits) > 0, "clients wait while it looks at what it has no time for"
+
+
+def id_in(partition, number):
+    return DocumentId(number.to_bytes(14) + (partition * 0x10000 // PARTITIONS).to_bytes(2))
+
+
+def store_expired(disk, document_id, bucket=0):
+    disk.clock.began_ms = 0
+    expires_at_ms = bucket * BUCKET_MS + 2000
+    disk.owner.join(document_id, Record(Create(b"x", 1, expires_at_ms, b"c" * 32, b"f" * 16)))
+    disk.clock.began_ms = NOW_MS
+
+
+@pytest.mark.parametrize("in_bucket", [32, 50, 500])
+async def test_sweep_reads_each_bucket_once_with_several_partitions(monkeypatch, in_bucket):
+    """LevelDB steps over a deletion marker for each removed entry after the start of a scan."""
+    disk, markers = Disk(0, count=0), []
+    ids = [[id_in(partition, n) for n in range(in_bucket)] for partition in range(PARTITIONS)]
+    for document_id in chain(*ids):
+        store_expired(disk, document_id)
+    await disk.purge()
+    read_page = disk.replica.records.expiry_entries_in_bucket
+
+    def noted(bucket, after, limit):
+        ahead = [one for one in ids[bucket.partition] if one > after]
+        markers.append(len(ahead) - disk.held(ahead))
+        return read_page(bucket, after, limit)
+
+    monkeypatch.setattr(disk.replica.records, "expiry_entries_in_bucket", noted)
+    await disk.all_units()
+    assert disk.held(chain(*ids)) == 0
+    assert sum(markers) == 0
+
+
+@pytest.mark.parametrize("new_buckets", [False, True])
+async def test_partition_that_keeps_gaining_records_does_not_starve_the_others(new_buckets):
+    disk, waiting = Disk(0, count=0), id_in(1, 0)
+    store_expired(disk, waiting)
+    for run in range(5):
+        for number in range(40):
+            # Each run's ids sort before those of the previous run.
+            store_expired(disk, id_in(0, 1000 - 40 * run - number), run * new_buckets)
+        await disk.replica.disk.wait_until_durable()
+        await disk.sweep.run_once()
+    assert disk.held([waiting]) == 0
+    await disk.all_units()
+    assert disk.replica.records.count == 0
+    assert "bucket.corrected" not in disk.events
+
+
+async def test_partition_that_is_fenced_during_its_turn_keeps_its_other_tombstones():
+    disk = Disk(0)
+    purged = disk.over[LifetimeFamily.DELETED]
+    await disk.purge()
+    while disk.held(purged) == len(purged):
+        await disk.sweep.run_once()
+    left = disk.held(purged)
+    await disk.purge(fenced=True)
+    await disk.all_units()
+    assert disk.held(purged) == left
+    await disk.purge()
+    await disk.all_units()
+    assert disk.held(purged) == 0, "their index entries were kept too"
 
 
 #: When these tests' documents were removed, allowing for the maximum clock skew.

@@ -90,6 +90,9 @@ class Capacity:
         #: Returns the number of connections, including those that are being rejected or closed. The
         #: listener sets this.
         self.connection_count: Callable[[], int] = lambda: 0
+        #: Given the time and the pause before the listener's next check, returns a similar pause
+        #: that ends when the process wakes up anyway. The node sets this.
+        self.align_pause_s: Callable[[float, float], float] = lambda _, pause_s: pause_s
         self.evicted_connection_count = 0
         self.rejection_counts = dict.fromkeys(Resource, 0)
         self._last_rejection_at_s = dict.fromkeys(Resource, -inf)

@@ -20,6 +20,7 @@ Sources: proc(5), getrlimit(2); the kernel's admin-guide/cgroup-v2.rst and cgrou
 LevelDB, util/env_posix.cc (``MaxOpenFiles``).
 """
 
+import os
 import resource
 from collections.abc import Iterator
 from pathlib import Path
@@ -65,6 +66,7 @@ class MemoryMonitor:
 
     def __init__(self, proc: Path = _PROC_DIRECTORY, groups: Path = _CGROUP_DIRECTORY) -> None:
         self._proc_directory = proc
+        self._meminfo = proc / "meminfo"
         #: For each cgroup with a limit: the limit, its ``memory.stat``, and the entries that count.
         self._cgroup_limits = list(_cgroups_with_memory_limit(proc, groups))
         limits = (
@@ -83,9 +85,10 @@ class MemoryMonitor:
         return max(0, min(available)) if available else None
 
     def _available_bytes_per_limit(self) -> Iterator[int]:
-        for line in _read_lines(self._proc_directory / "meminfo"):
+        for line in _read_lines(self._meminfo):
             if line.startswith("MemAvailable:"):
                 yield int(line.split()[1]) * 1024
+                break
         for limit, stat, entries in self._cgroup_limits:
             usage = dict(line.split() for line in _read_lines(stat))
             yield limit - sum(int(usage.get(name, 0)) for name in entries)
@@ -137,7 +140,9 @@ def _cgroups_with_memory_limit(
 
 def _read_lines(path: Path) -> list[str]:
     try:
-        return path.read_text().splitlines()
+        # An idle node does this every second, and a buffered text file costs more than the read.
+        with path.open("rb", buffering=0) as file:
+            return os.fsdecode(file.read()).splitlines()
     except OSError:
         return []
 

@@ -343,7 +343,6 @@ class ClientListener:
             connection.check_deadlines()
 
     def _on_timer(self) -> None:
-        self._tick_timer = asyncio.get_running_loop().call_later(
-            self._tick_interval_s, self._on_timer
-        )
+        pause_s = self.capacity.align_pause_s(self.clock.monotonic_s(), self._tick_interval_s)
+        self._tick_timer = asyncio.get_running_loop().call_later(pause_s, self._on_timer)
         self.run_periodic_checks()

@@ -41,6 +41,7 @@ SUSPECT_PEER_TIMEOUT_S: Final = 1.9
 FRAME_TIMEOUT_S: Final = 10.0
 #: If both ends watch a link, the acceptor waits this much longer, so that only the dialer probes.
 _ACCEPTOR_EXTRA_PROBE_DELAY_S: Final = 0.2
+_ACCEPTOR_ROUNDING_MAX_S: Final = 0.15
 #: A timer that fires later than this indicates that the process was paused.
 _PROCESS_PAUSE_THRESHOLD_S: Final = 0.5
 #: The shortest time between two checks, in case a timer fires too early.
@@ -93,6 +94,7 @@ class LivenessMonitor:
         self._clock = clock
         self._connection = connection
         self._coalescing = coalescing
+        self._probes_first = probes_first
         self._silence_before_probe_s = (
             HEARTBEAT_INTERVAL_S
             if probes_first
@@ -269,7 +271,11 @@ class ProbeMonitor(LivenessMonitor):
         from_s = self._silence_start_s()
         if self._last_probe_at_s >= from_s:
             return self._last_probe_at_s + PROBE_TIMEOUT_S
-        return self._coalesced_due_time_s(from_s + self._silence_before_probe_s)
+        due_s = from_s + self._silence_before_probe_s
+        coalesced_s = self._coalesced_due_time_s(due_s)
+        # Rounding must not cancel the acceptor's extra delay, or both ends would probe.
+        is_too_early = not self._probes_first and due_s - coalesced_s > _ACCEPTOR_ROUNDING_MAX_S
+        return due_s if is_too_early else coalesced_s
 
     def _schedule_check(self) -> None:
         due_times_s = []

@@ -17,8 +17,11 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from kvnode.runtime.ports import Clock
 
-#: The interval at which a node's coalesced timers fire.
-COALESCING_INTERVAL_S: Final = 0.1
+#: The interval at which a node's coalesced timers fire. An idle node must wake up this often
+#: anyway, to detect pauses (``kvnode.services.repair.catchup``).
+COALESCING_INTERVAL_S: Final = 0.25
+#: A timer may fire this much too early, and must not be set for the same moment again.
+_TIMER_ERROR_S: Final = 0.01
 
 
 class TimerCoalescer:
@@ -39,11 +42,13 @@ class TimerCoalescer:
     def align_delay_s(self, now_s: float, pause_s: float) -> float:
         """Round a delay, so that the timer fires together with the other coalesced timers.
 
-        A delay below 1.5 * COALESCING_INTERVAL_S is not rounded, because it could become zero.
+        A delay grows by at most a fifth, so that a late timer is not mistaken for a pause of the
+        process. A delay that could become zero is not rounded.
         """
-        if pause_s < 1.5 * COALESCING_INTERVAL_S:
+        longest_s = pause_s + min(pause_s / 5, COALESCING_INTERVAL_S / 2)
+        if longest_s < COALESCING_INTERVAL_S + _TIMER_ERROR_S:
             return pause_s
-        return self.round_down_to_interval(now_s + pause_s + COALESCING_INTERVAL_S / 2) - now_s
+        return self.round_down_to_interval(now_s + longest_s) - now_s
 
 
 class DeadlineEntry(Protocol):

@@ -46,7 +46,8 @@ class SystemEntropy:
     def __init__(self) -> None:
         self._random_buffer = b""
         self._used_bytes = 0
-        self._random = random.SystemRandom()
+        #: Seeded by the kernel. Jitter need not be unpredictable, so it takes no system call.
+        self._random = random.Random()  # noqa: S311
 
     def random_bytes(self, count: int) -> bytes:
         end = self._used_bytes + count

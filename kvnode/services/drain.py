@@ -14,13 +14,14 @@ Rules
 4. A process that is shutting down (``mark_stopping``) can't be returned to service.
 """
 
+import asyncio
 from collections.abc import Callable
 from typing import Final
 
 from kvnode.errors import AdminRequestRefused
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.jobs import Job, JobState
-from kvnode.services.service import RunOutcome
+from kvnode.services.service import RunOutcome, Sleeper
 from kvnode.views.nodes import DrainState
 
 PROGRESS_CHECK_INTERVAL_S: Final = 0.25
@@ -45,6 +46,7 @@ class NodeDrain(ServiceBase):
         #: The number of completed requests at the last check.
         self._completed_request_count: int | None = None
         self._last_request_at_s = 0.0
+        self._sleeper = Sleeper()
 
     @property
     def state(self) -> DrainState:
@@ -73,6 +75,7 @@ class NodeDrain(ServiceBase):
             self._completed_request_count = None
             self._log.info("node.draining", job=self._job.id)
             self._update_progress(self._job)
+            self._sleeper.wake()
         return self._job
 
     def return_to_service(self) -> None:
@@ -84,9 +87,10 @@ class NodeDrain(ServiceBase):
         else:
             self._end_drain()
 
-    async def run_once(self) -> RunOutcome:
-        if self._job is not None and self._job.state is JobState.RUNNING:
-            self._update_progress(self._job)
+    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+        if self._job is None or self._job.state is not JobState.RUNNING:
+            return self._sleeper.sleep()
+        self._update_progress(self._job)
         return RunOutcome.IDLE
 
     def _end_drain(self) -> None:

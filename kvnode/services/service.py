@@ -6,6 +6,9 @@ from enum import Enum, auto
 from typing import Final, Protocol
 
 _SLICES_PER_RUN: Final = 256
+#: The longest sleep of a service whose work has many sources. Each source wakes the service, so
+#: this only limits the harm of a source that does not.
+FALLBACK_POLL_S: Final = 30.0
 
 
 class RunOutcome(Enum):
@@ -42,7 +45,11 @@ def wake(future: "asyncio.Future[None]") -> None:
 
 
 class Sleeper:
-    """Lets a service sleep until work arrives."""
+    """Lets a service sleep until work arrives.
+
+    A wake-up that comes while the service is running ends its next sleep, so none is lost. The
+    runner calls a woken service after half its interval.
+    """
 
     def __init__(self) -> None:
         self._future: asyncio.Future[None] | None = None

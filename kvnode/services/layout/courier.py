@@ -28,13 +28,21 @@ class LayoutCourier(ServiceBase):
 
     _retry_at_s = -inf
 
-    async def deliver_if_disconnected(self) -> None:
-        """Make one attempt, if the cluster has grown from one copy and an attempt is due."""
-        layout, now_s = self._rings.layouts[self._region], self._clock.monotonic_s()
-        if (
+    @property
+    def is_on_duty(self) -> bool:
+        """Whether the cluster has grown from one copy, and this node is one of the couriers."""
+        layout = self._rings.layouts[self._region]
+        return (
             self._rings.initial_copies == 1
             and layout.epoch > 1
             and self._node in layout.ids[1 : 1 + _COURIERS_MAX]
+        )
+
+    async def deliver_if_disconnected(self) -> None:
+        """Make one attempt, if this node is on duty and an attempt is due."""
+        layout, now_s = self._rings.layouts[self._region], self._clock.monotonic_s()
+        if (
+            self.is_on_duty
             and now_s >= self._retry_at_s
             and not self._transport.connected(layout.ids[0])
         ):

@@ -19,7 +19,7 @@ from math import inf
 from typing import Final
 
 from kvnode.services.context import ServiceBase, ServiceContext
-from kvnode.services.service import RunOutcome, wake
+from kvnode.services.service import RunOutcome, Sleeper
 from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.places import is_old_database
 from kvnode.topology.layout import RebalancePhase
@@ -55,7 +55,7 @@ class Departure(ServiceBase):
         self._report = report
         self._finished_epoch = 0
         self._give_up_at_s = inf
-        self._layout_changed: asyncio.Future[None] | None = None
+        self._sleeper = Sleeper()
 
     @property
     def is_pending(self) -> bool:
@@ -70,13 +70,11 @@ class Departure(ServiceBase):
 
     def layout_changed(self) -> None:
         self._give_up_at_s = inf
-        if self._layout_changed is not None:
-            wake(self._layout_changed)
+        self._sleeper.wake()
 
     async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
         if not self.is_pending:
-            self._layout_changed = asyncio.get_running_loop().create_future()
-            return self._layout_changed
+            return self._sleeper.sleep()
         epoch = self._rings.layouts[self._region].epoch
         if not self._has_handed_over() or self._drop_leftover_rows():
             await self._disk.wait_until_durable()

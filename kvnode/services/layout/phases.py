@@ -33,6 +33,7 @@ Rules
    to a node does not grow with the size of the cluster.
 """
 
+import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
@@ -45,7 +46,7 @@ from kvnode.rpc.dispatch import route_with_sender
 from kvnode.rpc.operations import MALFORMED_RESPONSE_CODE, Op
 from kvnode.rpc.request_types import LayoutMessage, PhaseProgress
 from kvnode.services.context import BACKGROUND_REQUEST_TIMEOUT_S, ServiceBase, ServiceContext
-from kvnode.services.service import RunOutcome
+from kvnode.services.service import RunOutcome, Sleeper
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Layout, RebalancePhase, next_phase_layout
 from kvnode.topology.rings import LayoutVersion
@@ -113,6 +114,11 @@ class LayoutPhaseService(ServiceBase):
         self._member_since_epoch = self.own_region_layout.epoch
         #: For each peer and region, the epoch that the peer last reported.
         self._peer_epochs: dict[NodeId, dict[str, int]] = {}
+        self._sleeper = Sleeper()
+
+    def recheck_writes_allowed(self) -> None:
+        """Allow writes again soon, if a reason outside the layout no longer forbids them."""
+        self._sleeper.wake()
 
     @property
     def own_region_layout(self) -> Layout:
@@ -211,7 +217,7 @@ class LayoutPhaseService(ServiceBase):
         longest_s = max(timeout_s, BACKGROUND_REQUEST_TIMEOUT_S)
         self._request_duration_max_s = longest_s + _DEADLINE_OVERRUN_MARGIN_S
 
-    async def run_once(self) -> RunOutcome:
+    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
         now_s = self._clock.monotonic_s()
         layout = self.own_region_layout
         if not layout.is_stable and self._node in layout.ids:
@@ -226,6 +232,9 @@ class LayoutPhaseService(ServiceBase):
         ):
             self._last_announced_at_s = now_s
             self._announce_layout_round_robin()
+        if self.own_region_layout.is_stable:
+            due_s = self._last_announced_at_s + _STABLE_LAYOUT_ANNOUNCE_INTERVAL_S
+            return self._sleeper.sleep(due_s - now_s)
         return RunOutcome.IDLE
 
     def _announce_layout_round_robin(self) -> None:
@@ -317,6 +326,7 @@ class LayoutPhaseService(ServiceBase):
         layouts = self._rings.layouts
         if any(region in layouts and layouts[region].epoch < epochs[region] for region in epochs):
             self._peer_with_newer_layout = peer
+            self._sleeper.wake()
 
     def handlers(self) -> Mapping[int, Handler]:
         return route_with_sender(Op.LAYOUT, self._handle_layout)
@@ -425,6 +435,7 @@ class LayoutPhaseService(ServiceBase):
         self._on_layout_adopted(before, layout)
         self._context.set_writes_allowed(self.may_coordinate_writes)
         self._transport.apply_peer_bans()
+        self._sleeper.wake()
         self._disk.call_when_durable(self._on_layout_durable, deferrable=False)
 
     def _on_layout_durable(self) -> None:

@@ -36,6 +36,7 @@ Rules for restarts and upgrades
    node has them.
 """
 
+import asyncio
 from collections.abc import Callable
 from typing import Final
 
@@ -44,7 +45,7 @@ from kvnode.runtime.ports import SCAN_PAGE_BYTES
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.integrity import is_record_from_newer_release
 from kvnode.services.repair.ledger import RepairLedger
-from kvnode.services.service import RunOutcome
+from kvnode.services.service import RunOutcome, Sleeper
 from kvnode.topology.ids import NodeId, PartitionId, partition_of
 from kvnode.topology.layout import Layout, RebalancePhase
 
@@ -91,6 +92,7 @@ class PartitionTransfer(ServiceBase):
         self._may_have_stale_copies = True
         #: For each partition, the id up to which only records of a newer release remain (rule 7).
         self._last_skipped_id_by_partition: dict[PartitionId, bytes] = {}
+        self._sleeper = Sleeper()
         self.layout_changed()
 
     @property
@@ -133,6 +135,7 @@ class PartitionTransfer(ServiceBase):
             True,
             {},
         )
+        self._sleeper.wake()
 
     def transfer_progress(self) -> tuple[int, int]:
         """Return how many partitions this node has moved in this layout phase, and the total."""
@@ -235,7 +238,7 @@ class PartitionTransfer(ServiceBase):
                 for peer in self._peers_left_to_repair_with(partition):
                     self._ledger.request_repair(partition, peer)
 
-    async def run_once(self) -> RunOutcome:
+    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
         self._request_repairs()
         if self._unowned_partitions_with_records is None:
             self._unowned_partitions_with_records = self._find_unowned_partitions_with_records()
@@ -253,6 +256,8 @@ class PartitionTransfer(ServiceBase):
                 if self._store_as_hint(copy.document_id, copy.encoded_record):
                     self._replica.quarantine.remove(copy)
             await self._disk.wait_until_durable()
+        if self._layout.is_stable and not self._may_have_stale_copies:
+            return self._sleeper.sleep()
         if (
             self._layout.phase is not RebalancePhase.RETIRE
             or self._ignore_repairs_up_to_sequence is None

@@ -13,6 +13,7 @@ Rules
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.7.
 """
 
+import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -24,14 +25,14 @@ from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.jobs import Job, JobState
 from kvnode.services.repair.exchange import RepairAborted, RepairSession, RepairStats
 from kvnode.services.repair.ledger import RepairLedger
-from kvnode.services.service import RunOutcome
+from kvnode.services.service import FALLBACK_POLL_S, RunOutcome, Sleeper
 from kvnode.topology.ids import NodeId, PartitionId
 
 #: Partitions compared per call of ``run_once``.
 _PARTITIONS_PER_RUN: Final = 16
 #: The most attempts per partition and round. Concurrent writes can make a partition differ again.
 _ATTEMPTS_PER_PARTITION_MAX: Final = 3
-#: How often the service checks for due work.
+#: How often the service checks whether a peer is ready for a repair that is due.
 _POLL_INTERVAL_S: Final = 0.25
 
 
@@ -85,6 +86,8 @@ class AntiEntropy(ServiceBase):
         #: The peers that the operator's repair job is still waiting for.
         self._peers_left_in_repair_job: dict[NodeId, None] = {}
         self._stats_at_job_start = RepairStats()
+        self._sleeper = Sleeper()
+        ledger.watch_urgent_repairs(self._sleeper.wake)
         self.layout_changed()
 
     def layout_changed(self) -> None:
@@ -115,6 +118,7 @@ class AntiEntropy(ServiceBase):
             )
             rounds[peer] = round_
         self.rounds = rounds
+        self._sleeper.wake()
 
     def repair_now(self) -> Job:
         """Start a repair round with every peer, and return the job that tracks these rounds.
@@ -138,6 +142,7 @@ class AntiEntropy(ServiceBase):
             )
             self._stats_at_job_start = msgspec.structs.replace(self.totals)
         self._update_repair_job_progress(self._repair_job)
+        self._sleeper.wake()
         return self._repair_job
 
     def _active_peers(self) -> list[NodeId]:
@@ -166,7 +171,7 @@ class AntiEntropy(ServiceBase):
         if not self._peers_left_in_repair_job:
             self._jobs.end(job)
 
-    async def run_once(self) -> RunOutcome:
+    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
         now_s = self._clock.monotonic_s()
         if not self._background_throttle.allowed_bytes(self.name, now_s):
             return RunOutcome.THROTTLED
@@ -192,7 +197,15 @@ class AntiEntropy(ServiceBase):
             if peer in self.rounds:
                 self.rounds[peer] = self.rounds.pop(peer)
                 return RunOutcome.BUSY
-        return RunOutcome.IDLE
+        waits_s = [
+            round_.next_round_at_s - now_s
+            for round_ in self.rounds.values()
+            if round_.shared_partitions
+        ]
+        sleep_s = min([FALLBACK_POLL_S, *waits_s])
+        if has_priority_work or sleep_s <= self.interval_s:
+            return RunOutcome.IDLE
+        return self._sleeper.sleep(sleep_s)
 
     async def _continue_round(self, peer: NodeId, round_: PeerRepairSchedule) -> None:
         if not round_.remaining_partitions:

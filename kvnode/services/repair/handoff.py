@@ -40,7 +40,7 @@ from kvnode.services.backoff import Backoff
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.delivery import deliver_records_to_replicas
 from kvnode.services.integrity import is_record_corrupt
-from kvnode.services.service import RunOutcome
+from kvnode.services.service import RunOutcome, Sleeper
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
 
 #: The most hints in one batch.
@@ -87,6 +87,8 @@ class Handoff(ServiceBase):
         self._last_delivery_target: NodeId | None = None
         #: The time at which ``flush`` gives up, once this node is stopping.
         self._flush_deadline_s = inf
+        self._sleeper = Sleeper()
+        self._hints.on_first_hint = self._sleeper.wake
 
     def peer_connected(self, node: NodeId) -> None:
         """Reset the backoff of a target that has reconnected, because it has likely recovered."""
@@ -102,7 +104,14 @@ class Handoff(ServiceBase):
         state = self._target_states.get(target)
         return max(0.0, state.backoff.retry_at_s - self._clock.monotonic_s()) if state else 0.0
 
-    async def run_once(self) -> RunOutcome:
+    async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
+        work = await self._deliver_some_hints()
+        # While there are hints, polling notices that a target is up, or that a hint has expired.
+        if work is RunOutcome.IDLE and not self._hints.stored_count:
+            return self._sleeper.sleep()
+        return work
+
+    async def _deliver_some_hints(self) -> RunOutcome:
         work = self._start_hint_deliveries()
         in_flight = {
             target: state.delivery_task
@@ -126,7 +135,7 @@ class Handoff(ServiceBase):
         self._flush_deadline_s = self._clock.monotonic_s() + timeout_s
         while self._clock.monotonic_s() < self._flush_deadline_s:
             try:
-                work = await self.run_once()
+                work = await self._deliver_some_hints()
             except ReadFailed:
                 break
             if work is RunOutcome.IDLE:

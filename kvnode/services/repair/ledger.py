@@ -37,7 +37,7 @@ Rules
 """
 
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from hashlib import blake2b
 from math import inf
 from typing import Final
@@ -92,6 +92,13 @@ class RepairLedger(ServiceBase):
             blake2b(f"{self._node}/{partition}".encode(), digest_size=8).digest()
             for partition in range(self._rings.partitions)
         ]
+        self._on_repair_requested: Callable[[], None] = lambda: None
+
+    def watch_urgent_repairs(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` whenever ``has_urgent_repairs`` may become true."""
+        self._on_repair_requested = callback
+        self._states.on_rebuild_needed = callback
+        self._replica.hints.on_repair_scheduled = callback
 
     def in_repair_order(self, partitions: Iterable[PartitionId]) -> list[PartitionId]:
         """Return partitions in the order in which this node repairs them (rule 7)."""
@@ -107,6 +114,7 @@ class RepairLedger(ServiceBase):
     def request_repair(self, partition: int, peer: NodeId) -> None:
         """Request a repair of a partition with a peer ahead of the regular schedule."""
         self._requested_partitions.setdefault(peer, {})[partition] = None
+        self._on_repair_requested()
 
     def layout_changed(self) -> None:
         """Discard all completed and requested repairs, after a layout change (module rule 3)."""

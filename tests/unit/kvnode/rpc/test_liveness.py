@@ -131,9 +131,9 @@ def test_timer_coalescing_shifts_timers_only_slightly(phase_s, one_s, now_s, pau
     coalescing = TimerCoalescer(phase_s)
     assert now_s - COALESCING_INTERVAL_S <= coalescing.round_down_to_interval(now_s) <= now_s
     moved_s = coalescing.align_delay_s(now_s, pause_s)
-    assert abs(moved_s - pause_s) <= COALESCING_INTERVAL_S / 2 + 1e-6
-    assert moved_s >= pause_s * 0.6
-    if pause_s >= 2 * COALESCING_INTERVAL_S:
+    assert -COALESCING_INTERVAL_S < moved_s - pause_s <= COALESCING_INTERVAL_S / 2 + 1e-6
+    assert min(pause_s, 0.01) - 1e-6 <= moved_s <= pause_s * 1.2 + 1e-6
+    if pause_s >= 0.9 * COALESCING_INTERVAL_S:
         steps = (coalescing.round_down_to_interval(one_s) - now_s - moved_s) / COALESCING_INTERVAL_S
         assert steps == pytest.approx(round(steps), abs=1e-3)
 

@@ -117,7 +117,7 @@ async def test_manual_repair_starts_at_once_and_reports_progress():
         assert await region.service.run_once() is RunOutcome.BUSY
         seen.append(job.items_done)
     assert seen == [16, 32, 48, 64]
-    assert await region.service.run_once() is RunOutcome.IDLE
+    assert asyncio.isfuture(await region.service.run_once()), "it sleeps"
     assert job.extra_progress_fields == {"peers": [], "pushed": 20, "pulled": 0}
 
 

@@ -13,7 +13,6 @@ from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.response_types import FetchResponse, FetchResult
 from kvnode.services.delivery import record_from_response
 from kvnode.services.repair import handoff
-from kvnode.services.service import RunOutcome
 from kvnode.storage.keys import hint_key, record_key
 from kvnode.topology.ids import DocumentId, NodeId
 from kvnode.topology.settings import HintSettings
@@ -274,7 +273,7 @@ async def test_every_hint_is_delivered_to_its_target(count):
     told = [fields["hints"] for event, fields in region.events if event == "hint.delivered"]
     assert (sum(told), max(told)) == (count + 5, min(count, 128))
     assert {event for event, _ in region.events} == {"hint.delivered"}
-    assert await region.handoff.run_once() is RunOutcome.IDLE
+    assert asyncio.isfuture(await region.handoff.run_once()), "it sleeps"
 
 
 @virtually

@@ -42,6 +42,8 @@ _TOMBSTONES: Final = 1_000_000
 _SHARES: Final = {"none": 0.0, "a tenth": 0.1, "all": 1.0}
 _ROUNDS: Final = 3
 _BUCKET_RECORDS_MAX: Final = 14_000
+#: With one partition, the benchmark would miss the cost of alternating between partitions.
+_SWEPT_PARTITIONS: Final = 2
 _ORDERS_MAX: Final = 50_000
 _BACKED_UP_CHANGES: Final = 100
 _RETENTION_MS: Final = RETAINED_BUCKETS * HOUR_MS
@@ -91,11 +93,10 @@ async def measure_history(directory: Path, tombstones: int | None) -> Table:
     notes, tombstones, results = list(machine(directory)), tombstones or _TOMBSTONES, _Results()
     in_bucket, orders = min(tombstones // 4, _BUCKET_RECORDS_MAX), min(tombstones, _ORDERS_MAX)
     await _with_tombstones(directory, tombstones, results)
+    await _removals(directory, in_bucket, results)
     for number, size in product(range(_ROUNDS), ("a tenth", "all")):
-        place, share = directory / f"{number}-{size[-3:]}", _SHARES[size]
-        place.mkdir()
-        await _removal(place, round(share * in_bucket), 2 * in_bucket, size, results)
-        await _with_orders(place / "orders", round(share * orders), size, results)
+        place = directory / f"orders-{number}-{size[-3:]}"
+        await _with_orders(place, round(_SHARES[size] * orders), size, results)
     step_s, service = results.longest_step
     method = [
         f"All is {tombstones:,} tombstones of taken codes over 30 days, {in_bucket:,} records in "
@@ -108,6 +109,18 @@ async def measure_history(directory: Path, tombstones: int | None) -> Table:
         f"The longest step of a background service took {1000 * step_s:.0f} ms (`{service}`).",
     ]
     return Table("history", [*results.lines()], [*method, *notes])
+
+
+async def measure_sweep(directory: Path, in_bucket: int | None) -> Table:
+    """Measure only the rows about removal. Raises ClusterError."""
+    notes, results = list(machine(directory)), _Results()
+    in_bucket = in_bucket or _BUCKET_RECORDS_MAX
+    await _removals(directory, in_bucket, results)
+    method = (
+        f"All is {in_bucket:,} records in each bucket, on one node with {_SWEPT_PARTITIONS} "
+        f"partitions. Each figure and ratio is the median of {_ROUNDS} interleaved rounds."
+    )
+    return Table("sweep", [*results.lines()], [method, *notes])
 
 
 async def _with_tombstones(directory: Path, count: int, results: _Results) -> None:
@@ -192,17 +205,26 @@ def _incremental_backup_s(cluster: AgedCluster, key_prefix: str) -> float:
     return cpu_s() - before_s
 
 
+async def _removals(directory: Path, in_bucket: int, results: _Results) -> None:
+    for number, size in product(range(_ROUNDS), ("a tenth", "all")):
+        place = directory / f"removal-{number}-{size[-3:]}"
+        place.mkdir()
+        count = _SWEPT_PARTITIONS * in_bucket
+        await _removal(place, round(_SHARES[size] * in_bucket), count, size, results)
+
+
 async def _removal(
     directory: Path, in_bucket: int, count: int, size: str, results: _Results
 ) -> None:
     """Measure the removal of ``count`` expired documents, and then of as many tombstones."""
     ended_ms = (now_ms() // HOUR_MS - 2) * HOUR_MS
-    span_ms = count // in_bucket * HOUR_MS
+    span_ms = count // (_SWEPT_PARTITIONS * in_bucket) * HOUR_MS
     times_ms = [ended_ms - span_ms + span_ms * number // count for number in range(count)]
     expired = partial(documents, times_ms, 8, ttl_ms=1)
     purged = partial(taken_codes, count, ended_ms - span_ms, span_ms, _RETENTION_MS)
     for name, records in (("sweep per document", expired), ("purge per tombstone", purged)):
-        with closing(AgedCluster(directory / name.split()[0], 1, _CONFIG, 1)) as cluster:
+        place = directory / name.split()[0]
+        with closing(AgedCluster(place, 1, _CONFIG, _SWEPT_PARTITIONS)) as cluster:
             await cluster.start_with(records)
             wait_until(partial(_is_empty, cluster), TIMEOUT_S)
             used_s = results.usage(cluster).service_s("sweep", "purge")

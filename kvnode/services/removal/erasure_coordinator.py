@@ -37,6 +37,7 @@ Rule for polls
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from typing import Final, NamedTuple
@@ -79,6 +80,7 @@ from kvnode.topology.ids import NodeId
 from kvnode.views.erasure import ErasureStatus, NodeErasureReceipt, UnwipedNode
 from kvnode.views.erasure_targets import SubjectTarget
 from kvnode.views.observations import Attempt, Observations, OrderLog
+from kvnode.views.rates import SUBJECT_ERASURES, TENANT_ERASURES
 from kvnode.views.verdict import judge
 
 #: The share of an application's remaining time that one round of requests may take.
@@ -123,6 +125,8 @@ class ErasureCoordinator(ServiceBase):
         super().__init__(context)
         self._local = local
         self._list_unwiped_nodes = list_unwiped_nodes
+        #: The erasures that this node has started, by their key in ``Traffic.removals``.
+        self.request_counts: Counter[str] = Counter()
 
     def unwiped_gone_nodes(self) -> list[NodeId]:
         """Return the members that get no requests, but may have documents (rule 1)."""
@@ -438,9 +442,10 @@ class ErasureCoordinator(ServiceBase):
         return await self._summarize(order, outcomes, deadline_s)
 
     def log_order(self, order: ErasureOrder, by: str) -> None:
-        """Log that an order was issued. The subject is personal data, so it is left out."""
+        """Log and count an issued order. The subject is personal data, so it is left out."""
         tenant = {"tenant": order.tenant} if order.tenant else {}
         kind = "subject" if order.subject_prefix else "tenant"
+        self.request_counts[SUBJECT_ERASURES if order.subject_prefix else TENANT_ERASURES] += 1
         self._log.info("erasure.ordered", erasure=order.id.hex(), kind=kind, by=by, **tenant)
 
     def handlers(self, tasks: RequestTasks) -> Mapping[int, Handler]:

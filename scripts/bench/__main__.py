@@ -15,8 +15,8 @@ import typer
 import uvloop
 
 from scripts.bench import scaling
-from scripts.bench.ageing import codes
-from scripts.bench.ageing.history import measure_history
+from scripts.bench.ageing import codes, cold_reads, idle
+from scripts.bench.ageing.history import measure_history, measure_sweep
 from scripts.bench.ageing.logins import measure_logins
 from scripts.bench.ageing.soak import measure_soak
 from scripts.bench.counting import table as counting
@@ -64,6 +64,8 @@ _TABLES: Final = {
     "scaling": list(scaling.ROWS_BY_NAME),
     "node-loss": ["node-loss"],
     "codes": ["codes"],
+    "idle": ["idle"],
+    "cold-reads": ["cold-reads"],
     "erasure": ["erasure"],
     "sealing": [*sealing.ROWS_BY_NAME, sealing.START_ROW],
     "calls": list(counting.ROWS_BY_NAME),
@@ -80,6 +82,7 @@ _STANDALONE_TABLES: Final[dict[str, _Measure]] = {
     "databases": measure_databases,
     "growth": measure_growth,
     "history": measure_history,
+    "sweep": measure_sweep,
     "logins": measure_logins,
     "large": measure_large,
     "uploads": measure_uploads,
@@ -97,7 +100,7 @@ def _say(message: str) -> None:
     typer.echo(message, err=True)
 
 
-def bench(  # noqa: C901, PLR0912 (one branch for each table)
+def bench(  # noqa: C901, PLR0912, PLR0915 (one branch for each table)
     rounds: Annotated[
         int | None, typer.Option(min=ROUNDS_MIN, help="Measured rounds (3 to 60 by default).")
     ] = None,
@@ -204,6 +207,14 @@ def bench(  # noqa: C901, PLR0912 (one branch for each table)
         for name, measure, default_rounds in (
             ("codes", codes.measure_codes, codes.ROUNDS),
             ("erasure", erasure.measure_erasure, erasure.ROUNDS),
+        )
+        if name in names
+    ]
+    work += [
+        partial(measure, versions=versions, rounds=rounds or default_rounds)
+        for name, measure, default_rounds in (
+            ("idle", idle.measure_idle, idle.ROUNDS),
+            ("cold-reads", cold_reads.measure_cold_reads, cold_reads.ROUNDS),
         )
         if name in names
     ]

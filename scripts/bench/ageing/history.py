@@ -120,7 +120,8 @@ async def measure_sweep(directory: Path, in_bucket: int | None) -> Table:
         f"All is {in_bucket:,} records in each bucket, on one node with {_SWEPT_PARTITIONS} "
         f"partitions. Each figure and ratio is the median of {_ROUNDS} interleaved rounds."
     )
-    return Table("sweep", [*results.lines()], [method, *notes])
+    rows = [{name: cell for name, cell in row.items() if name != "none"} for row in results.lines()]
+    return Table("sweep", rows, [method, *notes])
 
 
 async def _with_tombstones(directory: Path, count: int, results: _Results) -> None:

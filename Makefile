@@ -269,8 +269,8 @@ repair-cost: $(INSTALLED_DEV) ## Measure anti-entropy repair with a million docu
 	@$(BIN)/python -m scripts.bench --only repair
 
 .PHONY: erasure-cost
-erasure-cost: $(INSTALLED_DEV) ## Measure the cost of erasure; ONLY=cost or ONLY=isolation runs one part
-	@for part in $(or $(ONLY),cost isolation); do $(BIN)/python -m scripts.bench.erasure.$$part || exit; done
+erasure-cost: $(INSTALLED_DEV) ## Measure the cost of erasure; ONLY=cost, isolation or tenant runs one part
+	@for part in $(or $(ONLY),cost isolation tenant); do $(BIN)/python -m scripts.bench.erasure.$$part || exit; done
 
 .PHONY: hardening-cost
 hardening-cost: $(INSTALLED_DEV) ## Measure the cost of the native core's hardening flags

@@ -12,6 +12,7 @@
     peers/         the same operations in PostgreSQL, Valkey, etcd and a minimal C program
     ageing/        background work and logins in a cluster that has run for a month
     erasure/       erasure beside cold data, and the requests that seal rows
+    backup.py      a full backup with and without encryption
     counting/      the Python calls and bytecodes of one request
 
 ``latency.py``, ``large.py``, ``uploads.py``, ``regions.py``, ``repair.py``, ``subjects.py``,

@@ -14,7 +14,7 @@ import msgspec
 import typer
 import uvloop
 
-from scripts.bench import scaling
+from scripts.bench import backup, scaling
 from scripts.bench.ageing import codes, cold_reads, idle
 from scripts.bench.ageing.history import measure_history, measure_sweep
 from scripts.bench.ageing.logins import measure_logins
@@ -66,6 +66,7 @@ _TABLES: Final = {
     "codes": ["codes"],
     "idle": ["idle"],
     "cold-reads": ["cold-reads"],
+    "backup": ["backup"],
     "erasure": ["erasure"],
     "sealing": [*sealing.ROWS_BY_NAME, sealing.START_ROW],
     "calls": list(counting.ROWS_BY_NAME),
@@ -121,7 +122,7 @@ def bench(  # noqa: C901, PLR0912, PLR0915 (one branch for each table)
         typer.Option(metavar="COMMIT", help="Compare this tree with another version."),
     ] = None,
     secure: Annotated[
-        bool, typer.Option("--secure", help="Also measure the operations with TLS and tokens.")
+        bool, typer.Option("--secure", help="Also measure operations or codes with TLS and tokens.")
     ] = False,
     access_log: Annotated[
         bool, typer.Option("--access-log", help="Also measure sealing with the access log on.")
@@ -205,7 +206,7 @@ def bench(  # noqa: C901, PLR0912, PLR0915 (one branch for each table)
     work += [
         partial(measure, say=_say, versions=versions, rounds=rounds or default_rounds)
         for name, measure, default_rounds in (
-            ("codes", codes.measure_codes, codes.ROUNDS),
+            ("codes", partial(codes.measure_codes, secure=secure), codes.ROUNDS),
             ("erasure", erasure.measure_erasure, erasure.ROUNDS),
         )
         if name in names
@@ -223,6 +224,9 @@ def bench(  # noqa: C901, PLR0912, PLR0915 (one branch for each table)
         work.append(partial(sealed, plan=plan(_SEALING)))
     elif access_log:
         raise typer.BadParameter("--access-log applies to the table sealing; add --only sealing.")
+    if "backup" in names:
+        count = plan((backup.ROUNDS, 0)).rounds
+        work.append(partial(backup.measure_backup, versions=versions, rounds=count))
     if "node-loss" in names:
         work.append(partial(measure_node_loss, versions=versions))
     if counting.ROWS_BY_NAME.keys() & names:

@@ -386,6 +386,9 @@ class LocalCluster:
     def view(self, node: str, name: str) -> dict[str, Any]:
         return call("GET", f"{self.ops_url(node)}/admin/{name}", tls=self._tls).json
 
+    def metrics(self, node: str) -> bytes:
+        return call("GET", f"{self.ops_url(node)}/metrics", tls=self._tls).body
+
     def logs(self) -> str:
         return "".join(
             f"--- {node}\n{self.var.log_file(node).read_text(errors='replace')}"

@@ -27,6 +27,7 @@ SMALLEST_RUNS = {
     "bench": ("--only default --rounds 2 --requests 50 --documents 100", "|", ""),
     "bench.clients": ("--documents 20 --rounds 2", "`stele get`", ""),
     "bench.erasure.cost": ("--documents 1000 --baseline-s 1", "after the erasure", ""),
+    "bench.erasure.tenant": ("--documents 1000 --baseline-s 1 --stall-s 60", "during the", ""),
     "chaos": ("--duration 5 --seed 0 --faults kill", "PASSED", ""),
     "chaos.keys": ("--keys 2 --rounds 4", "PASSED", "envoy"),
     "chaos.takes": ("--documents 20", "No document had two winners.", ""),

@@ -7,12 +7,15 @@ Rules
    round ends when no cluster has a record or unerased content left, so it includes expiry, purge
    and erasure. All work outside a store's bursts counts as deferred.
 3. A round is much shorter than the scrub's interval, so it includes no scrub.
+4. The sealed rows are counted in LevelDB's logs, so that any version can be measured. That happens
+   before the first round, with codes that are all taken.
 """
 
 import asyncio
+import ssl
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from itertools import pairwise
@@ -24,6 +27,7 @@ from typing import Final
 
 import msgspec
 
+from kvnode.storage.sealing.values import MAGIC
 from scripts.bench.ageing.logins import LIFECYCLE_CONFIG, TTL_S, is_used, wait_for_record_count
 from scripts.bench.clusters import Stele
 from scripts.bench.load import Endpoint, LoadError, connected, high_priority
@@ -32,17 +36,22 @@ from scripts.bench.peers.hosting import CodeRecipe, Host
 from scripts.bench.requests import Request, contents, http, succeeds
 from scripts.bench.results import Line, Table, machine
 from scripts.bench.rounds import ratio
-from scripts.bench.servers import Servers
+from scripts.bench.servers import Servers, endpoints
 from scripts.bench.versions import THIS_TREE
+from scripts.stage.cluster import LocalCluster
+from scripts.stage.mixed import MixedCluster
 
 CODES: Final = 2_400
 ROUNDS: Final = 3
 _CLIENTS_PER_ENDPOINT: Final = 4
 _BURST_CODES: Final = 300
-_IDLE_POLLS: Final = 5
+_IDLE_WAITS: Final = 5
+_QUIET_S: Final = 3.0
 _CONFIG: Final = "[documents]\nreuse_deleted_keys = true\n" + LIFECYCLE_CONFIG
 _ELECTION: Final = "Prefer: election"
 _PURPOSE: Final = "login"
+_TENANT: Final = "bench"
+_WITH_TLS: Final = ", with TLS"
 #: Yields the requests of the code with a number. Each may depend on the previous one's response.
 _Life = Callable[[int], Iterator[Request]]
 
@@ -80,7 +89,7 @@ def _life_of_code(recipe: CodeRecipe, number: int) -> Iterator[Request]:
         yield recipe.take(key)
 
 
-def _life_of_secret(number: int) -> Iterator[Request]:
+def _life_of_secret(number: int, token: str = "") -> Iterator[Request]:
     user, tickets = f"user-{number}", list[str]()
 
     def keep_ticket(received: bytes) -> bool | None:
@@ -89,15 +98,18 @@ def _life_of_secret(number: int) -> Iterator[Request]:
         return succeeded
 
     body = {"content": f"12345678 {user}", "ttl_seconds": TTL_S, "subjects": [user]}
-    yield Request(http("POST", "/secrets", body | {"purpose": _PURPOSE}), keep_ticket)
+    yield Request(http("POST", "/secrets", body | {"purpose": _PURPOSE}, token=token), keep_ticket)
     if tickets and is_used(number):
         take = {"ticket": tickets[0], "purpose": _PURPOSE}
-        yield Request(http("POST", "/secrets/take", take, headers=[_nonce()]), succeeds)
+        yield Request(
+            http("POST", "/secrets/take", take, token=token, headers=[_nonce()]), succeeds
+        )
 
 
+_KEYED_RECIPE: Final = "a key per code"
 _TICKET_RECIPE: Final = "a secret"
 _LIVES: Final[dict[str, _Life]] = {
-    "a key per code": partial(_life_of_code, CodeRecipe([], _create, _take)),
+    _KEYED_RECIPE: partial(_life_of_code, CodeRecipe([], _create, _take)),
     "a key per user": partial(_life_of_code, CodeRecipe([], _withdraw_and_put, _take)),
     _TICKET_RECIPE: _life_of_secret,
 }
@@ -143,6 +155,11 @@ class _Lane:
         self.requests_us: list[float] = []
         self.total_us: list[float] = []
         self._started_s = 0.0
+        #: What the benchmark's polls add to the servers' idle use.
+        self.polling_cores = 0.0
+        #: Only Stele's lanes have these.
+        self.cluster: LocalCluster | None = None
+        self.sealed_rows: float | None = None
 
     def _busy_s(self) -> float:
         return self.servers.cpu_s() - self.servers.idle_cores * time.monotonic()
@@ -150,20 +167,37 @@ class _Lane:
     def start_round(self) -> None:
         self._started_s = self._busy_s()
 
-    async def send(self, numbers: range) -> None:
+    async def send(self, numbers: Sequence[int]) -> None:
         """Send the requests of these codes. Raises LoadError."""
         async with connected(self._endpoints, _CLIENTS_PER_ENDPOINT) as load:
             before_s = self._busy_s()
             (await load.send(_Clients(map(self._life, numbers)))).require_success()
             self.requests_us.append(1e6 * (self._busy_s() - before_s) / len(numbers))
 
-    async def finish_round(self, codes: int) -> None:
+    async def warm_up(self) -> None:
+        """Send some logins, and count the rows that they seal (rule 4). Raises LoadError."""
+        numbers, before = [*filter(is_used, range(-_BURST_CODES, 0))], self._count_sealed_rows()
+        await self.send(numbers)
+        self.requests_us.clear()
+        if self.cluster is not None:
+            await self.servers.settle()
+            self.sealed_rows = (self._count_sealed_rows() - before) / len(numbers)
+
+    def _count_sealed_rows(self) -> int:
+        if self.cluster is None:
+            return 0
+        directories = map(self.cluster.var.node_directory, self.cluster.nodes)
+        logs = (log for directory in directories for log in directory.glob("[0-9]*.log"))
+        return sum(log.read_bytes().count(MAGIC) for log in logs)
+
+    async def finish_round(self, codes: int, polled_s: float) -> None:
         """Run the store's clean-up, and count all work of the round."""
         if self._clean_up:
             async with connected(self._endpoints[:1], 1) as load:
                 (await load.send(iter(self._clean_up))).require_success()
             await self.servers.settle()
-        self.total_us.append(1e6 * (self._busy_s() - self._started_s) / codes)
+        busy_s = self._busy_s() - self._started_s - self.polling_cores * polled_s
+        self.total_us.append(1e6 * busy_s / codes)
 
 
 async def measure_codes(
@@ -173,30 +207,38 @@ async def measure_codes(
     say: Callable[[str], None],
     versions: Mapping[str, Path],
     rounds: int,
+    secure: bool = False,
 ) -> Table:
-    """Measure each recipe on each version, and the installed stores. Raises ClusterError."""
+    """Measure each recipe on each version, and the installed stores. Raises ClusterError.
+
+    With ``secure``, this tree's secrets and the other stores are also measured with TLS.
+    """
     notes, codes = list(machine(directory)), codes or CODES
     with ExitStack() as running:
         lanes: list[_Lane] = []
-        clusters: list[Stele] = []
         for version, source in versions.items():
             for title, life in _LIVES.items():
                 if title == _TICKET_RECIPE and not (source / "docservice/secrets.py").exists():
                     continue
-                cluster = Stele(directory / f"cluster-{len(clusters)}", source, config=_CONFIG)
-                clusters.append(running.enter_context(closing(cluster)))
-                cluster.up()
+                cluster = Stele(directory / f"cluster-{len(lanes)}", source, config=_CONFIG)
+                running.enter_context(closing(cluster)).up()
                 name = f"{'Stele' if version == THIS_TREE else version}, {title}"
                 lanes.append(_Lane(name, *cluster.serving(), life))
-        lanes += await _start_peers(Host(directory, [*contents(1, Random(1))], running), say)
+                lanes[-1].cluster = cluster
+        texts = [*contents(1, Random(1))]
+        lanes += await _start_peers(Host(directory, texts, running), say)
+        if secure:
+            lanes.append(_start_secure_stele(directory / "secure", running))
+            lanes += await _start_peers(Host(directory, texts, running, is_secure=True), say)
         lanes = await _warm_up(lanes, say)
+        clusters = [lane.cluster for lane in lanes if lane.cluster]
         await _measure_rounds(lanes, clusters, codes, rounds)
     method = (
         f"Milliseconds of CPU time per code, summed over three servers, minus their idle use; the "
         f"mean of {rounds} rounds of {codes:,} codes from {3 * _CLIENTS_PER_ENDPOINT} clients. "
         "The stores have no other documents. One code in five expires. The ratio is the median "
-        "within a round, ± its standard error.",
-        _compare_secret(lanes),
+        "within a round, ± its standard error. The sealed rows are those of a code that is taken.",
+        *_comparisons(lanes),
         "Stele's deferred work is the expiry, the purge and the erasure from the files. That of "
         "PostgreSQL is a `DELETE` of the expired codes and a `VACUUM`, and that of Valkey is the "
         "expiry. Neither removes the codes from its files, and Valkey has no index of subjects.",
@@ -204,6 +246,23 @@ async def measure_codes(
     lines = [_line(lane, lanes[0]) for lane in lanes]
     compared = [f"{version}, {title}" for version in [*versions][1:] for title in _LIVES]
     return Table("codes", lines, [*method, *notes], terminal_only=compared)
+
+
+def _start_secure_stele(directory: Path, running: ExitStack) -> _Lane:
+    """Start a cluster with TLS on all links, whose client has a tenant's token."""
+    directory.mkdir()
+    cluster = running.enter_context(closing(MixedCluster(directory, regions=1, config=_CONFIG)))
+    cluster.create({}, secure=True)
+    target = cluster.target([_TENANT])
+    tls = ssl.create_default_context(cafile=target.ca)
+    lane = _Lane(
+        f"Stele, {_TICKET_RECIPE}{_WITH_TLS}",
+        Servers(cluster.running().values()),
+        [endpoint._replace(tls=tls) for endpoint in endpoints(cluster)],
+        partial(_life_of_secret, token=Path(target.tokens[_TENANT]).read_text("ascii").strip()),
+    )
+    lane.cluster = cluster
+    return lane
 
 
 async def _start_peers(host: Host, say: Callable[[str], None]) -> list[_Lane]:
@@ -216,19 +275,21 @@ async def _start_peers(host: Host, say: Callable[[str], None]) -> list[_Lane]:
             for store in stores:
                 if recipe := store.codes:
                     life = partial(_life_of_code, recipe)
-                    lanes += [
-                        _Lane(store.name, store.servers, recipe.endpoints, life, recipe.clean_up)
-                    ]
+                    name = store.name + _WITH_TLS * (host.tls is not None)
+                    lanes += [_Lane(name, store.servers, recipe.endpoints, life, recipe.clean_up)]
     return lanes
 
 
-def _compare_secret(lanes: Sequence[_Lane]) -> str:
+def _comparisons(lanes: Sequence[_Lane]) -> Iterator[str]:
+    """Compare this tree's secret and its key per code with a key per code in each version."""
     keyed, secret = lanes[0], lanes[[*_LIVES].index(_TICKET_RECIPE)]
-    return (
-        f"A secret takes {ratio(secret.total_us, keyed.total_us)} of the total of a key per code, "
-        f"and {ratio(secret.requests_us, keyed.requests_us)} of its requests' time. The second "
-        f"figure is the median of {len(keyed.requests_us)} pairs of bursts."
-    )
+    for base in (lane for lane in lanes if lane.name.endswith(_KEYED_RECIPE)):
+        for lane in (secret,) if base is keyed else (secret, keyed):
+            yield (
+                f'"{lane.name}" takes {ratio(lane.total_us, base.total_us)} of the total of '
+                f'"{base.name}", and {ratio(lane.requests_us, base.requests_us)} of its requests\' '
+                f"time. The second figure is the median of {len(base.requests_us)} pairs of bursts."
+            )
 
 
 async def _warm_up(lanes: Sequence[_Lane], say: Callable[[str], None]) -> list[_Lane]:
@@ -236,26 +297,25 @@ async def _warm_up(lanes: Sequence[_Lane], say: Callable[[str], None]) -> list[_
     accepting = []
     for lane in lanes:
         try:
-            await lane.send(range(-100, 0))
+            await lane.warm_up()
         except LoadError as error:
             if lane.name.startswith("Stele"):
                 raise
             say(f"skipping {lane.name}: {error}")
         else:
-            lane.requests_us.clear()
             accepting.append(lane)
     return accepting
 
 
 async def _measure_rounds(
-    lanes: Sequence[_Lane], clusters: Sequence[Stele], codes: int, rounds: int
+    lanes: Sequence[_Lane], clusters: Sequence[LocalCluster], codes: int, rounds: int
 ) -> None:
     await wait_for_record_count(clusters, 0)
-    started_s, before_s = time.monotonic(), [lane.servers.cpu_s() for lane in lanes]
-    for _ in range(_IDLE_POLLS):
-        await wait_for_record_count(clusters, 0)
-    for lane, cpu_s in zip(lanes, before_s, strict=True):
-        lane.servers.idle_cores = (lane.servers.cpu_s() - cpu_s) / (time.monotonic() - started_s)
+    # The polls cost the nodes as much as idling does, and more with TLS.
+    polled = await _cores_during(lanes, lambda: wait_for_record_count(clusters, 0))
+    quiet = await _cores_during(lanes, lambda: asyncio.sleep(_QUIET_S))
+    for lane, polled_cores, quiet_cores in zip(lanes, polled, quiet, strict=True):
+        lane.servers.idle_cores, lane.polling_cores = quiet_cores, polled_cores - quiet_cores
     random, bursts = Random(1), max(1, codes // _BURST_CODES)
     for number in range(rounds):
         for lane in lanes:
@@ -266,9 +326,20 @@ async def _measure_rounds(
                 for lane in random.sample(lanes, len(lanes)):
                     await lane.send(range(first, end))
         await asyncio.sleep(TTL_S)
+        started_s = time.monotonic()
         await wait_for_record_count(clusters, 0)
+        polled_s = time.monotonic() - started_s
         for lane in lanes:
-            await lane.finish_round(codes)
+            await lane.finish_round(codes, polled_s)
+
+
+async def _cores_during(lanes: Sequence[_Lane], wait: Callable[[], Awaitable[None]]) -> list[float]:
+    """Return the cores that each lane's servers use during several waits."""
+    started_s, before_s = time.monotonic(), [lane.servers.cpu_s() for lane in lanes]
+    for _ in range(_IDLE_WAITS):
+        await wait()
+    elapsed_s, pairs = time.monotonic() - started_s, zip(lanes, before_s, strict=True)
+    return [(lane.servers.cpu_s() - cpu_s) / elapsed_s for lane, cpu_s in pairs]
 
 
 def _line(lane: _Lane, first: _Lane) -> Line:
@@ -277,5 +348,6 @@ def _line(lane: _Lane, first: _Lane) -> Line:
         "requests": fmean(lane.requests_us) / 1000,
         "deferred work": (fmean(lane.total_us) - fmean(lane.requests_us)) / 1000,
         "total": fmean(lane.total_us) / 1000,
+        "rows sealed": "" if lane.sealed_rows is None else lane.sealed_rows,
         "first row to this": "" if lane is first else str(ratio(first.total_us, lane.total_us)),
     }

@@ -35,7 +35,7 @@ from scripts.bench.ageing.cluster import (
     taken_codes,
 )
 from scripts.bench.results import Line, Table, machine
-from scripts.stage.cluster import LocalCluster, call
+from scripts.stage.cluster import LocalCluster
 
 _TOMBSTONES: Final = 1_000_000
 _TOMBSTONES_PER_COLD_DOCUMENT: Final = 20
@@ -210,6 +210,5 @@ async def wait_for_record_count(clusters: Sequence[LocalCluster], count: int) ->
 
 def _has_work(cluster: LocalCluster, node: str, count: int) -> bool:
     records = cluster.view(node, "lifecycle")["records"]
-    metrics = call("GET", f"{cluster.ops_url(node)}/metrics").body
-    (age_s,) = _UNERASED_AGE.findall(metrics)
+    (age_s,) = _UNERASED_AGE.findall(cluster.metrics(node))
     return bool(records > count or float(age_s))

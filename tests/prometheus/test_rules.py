@@ -56,8 +56,6 @@ SteleNodeRestarting 1m 6m 7m warning
     process_start_time_seconds{job="other"} 0+60x9
 SteleNodeDoubted 1s 9s 41s warning node_region
     stele_members{state="suspect",region="a"} 0x9 1x99
-SteleAccessLogLosesLines 1m 4m 6m warning
-    stele_access_log_lost_lines_total 0x4 3x9
 SteleNodesApart 1s 9s 13s warning
     stele_trouble{check="links",weight="note"} 0x9 1x99
 SteleNotReady 10s 200s 230s warning
@@ -83,6 +81,8 @@ SteleClocksJumped 1s 38s 41s critical
     stele_trouble{check="jump",weight="warning"} 0x9 1x99
 SteleProviderAway 1s 120s 131s warning
     stele_trouble{check="provider",weight="warning"} 0x9 1x199
+SteleAccessLogLosesLines 1m 4m 6m warning
+    stele_access_log_lost_lines_total 0x4 3x9
 SteleCertificateEnds 1s 9s 13s warning
     stele_certificate_expires_timestamp_seconds{certificate="node"} 2592010x99
     stele_certificate_expires_timestamp_seconds{certificate="clients"} 2592010x99

@@ -47,6 +47,7 @@ from kvnode.views.erasure import (
     NodeErasureReceipt,
 )
 from kvnode.views.formatting import format_iso_time, format_tenant
+from kvnode.views.rates import DOCUMENT_ERASURES
 from kvnode.views.verdict import combine_node_reports
 
 _REQUEST_TIMEOUT_S: Final = 4.0
@@ -127,6 +128,7 @@ async def write_deletes(node: Node, plan: DocumentPlan, by: str) -> None:
         report = plan.report
         optional = {"tenant": report.tenant, "generation": report.generation}
         fields = {name: value for name, value in optional.items() if value}
+        node.erasures.request_counts[DOCUMENT_ERASURES] += 1
         node.log.info(
             "erasure.requested", document=report.id, by=by, result=report.result, **fields
         )

@@ -144,6 +144,8 @@ def test_console_takes_lists_and_erases(secure, browser):
     assert "stele-receipt-" in press(page, "Erase subject", "#answer", "Keep the receipt")
     press(page, "Check progress", "#answer", "Keep the receipt")
     assert press(page, "List all", "#answer", "Documents on this page: 0.") == "[]"
+    for name in ("takes", "document erasures", "subject erasures"):
+        page.wait_for_selector(f'#counters dt:text-is("{name}") + dd:not(:text-is("0"))')
     assert complaints == []
 
 

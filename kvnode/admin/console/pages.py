@@ -173,7 +173,7 @@ class Console:
         operators: OperatorAuthenticator | None = None,
     ) -> None:
         self._node = node
-        self._get_traffic_totals = traffic
+        self._get_request_totals = traffic
         self._events = events
         self._traces = traces
         #: Returns the rewriter for the current members, because their hosts can change.
@@ -225,6 +225,9 @@ class Console:
             router.add_post("/ui/subjects/documents", self._proxy_document_request)
             SignInPage(self._authenticator, self._node.own_settings.id).add_routes(app)
         router.add_get("/ui/{file}", self._send_static_file)
+
+    def _get_traffic_totals(self) -> Traffic:
+        return self._get_request_totals().with_removals(self._node.erasures.request_counts)
 
     async def _record_traffic_history(self) -> None:
         """Record this node's traffic and replication lag every HISTORY_INTERVAL_S seconds."""

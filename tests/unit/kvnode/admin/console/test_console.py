@@ -246,6 +246,7 @@ async def listening():
         clock=Unguarded(SystemClock()),
         certificates=None,
         access=ClusterRegistry(),
+        erasures=SimpleNamespace(request_counts={}),
     )
     traces = SimpleNamespace(list_traces=AsyncMock(return_value=TracesView("a1", [])))
     app = web.Application()

@@ -119,6 +119,16 @@ def find_recoverable_databases(directory: Path, *, synced: bool) -> Sequence[Pat
     return found
 
 
+def require_keys_to_recover(directory: Path, node_keys: NodeKeys, *, synced: bool) -> None:
+    """Check for a missing node key, and change no file. Raises CannotStart or OSError."""
+    require_node_keys(directory, node_keys)
+    for aside in find_recoverable_databases(directory, synced=synced):
+        try:
+            require_node_keys(aside, node_keys)
+        except NodeKeyMissing as error:
+            raise NodeKeyMissing(f"cannot recover {aside}: {error}") from error
+
+
 def recover_old_databases(
     directory: Path,
     settings: ClusterSettings,
@@ -127,18 +137,11 @@ def recover_old_databases(
 ) -> None:
     """Merge each database that was wrongly replaced as corrupt into the node's current one.
 
-    The node must be stopped. Nothing is merged if a node key is missing. Raises CannotStart.
+    The node must be stopped. Call ``require_keys_to_recover`` first. Raises CannotStart.
     """
     synced, copy = settings.storage.fsync == "always", SetAside.RECOVERY_COPY.path(directory)
     try:
-        recoverable = find_recoverable_databases(directory, synced=synced)
-        require_node_keys(directory, node_keys)
-        for aside in recoverable:
-            try:
-                require_node_keys(aside, node_keys)
-            except NodeKeyMissing as error:
-                raise NodeKeyMissing(f"cannot recover {aside}: {error}") from error
-        for aside in reversed(recoverable):
+        for aside in reversed(find_recoverable_databases(directory, synced=synced)):
             shutil.rmtree(copy, ignore_errors=True)
             needed_bytes = sum(path.stat().st_size for path in aside.iterdir())
             if shutil.disk_usage(directory).free < needed_bytes:

@@ -148,16 +148,16 @@ def _recover_databases(arguments: argparse.Namespace) -> None:
 
     If the current database is corrupt, it is first replaced with an empty one, as at start-up.
     """
-    from kvnode.replica.old_databases import recover_old_databases  # noqa: PLC0415
+    from kvnode.replica.old_databases import recover_old_databases, require_keys_to_recover  # noqa: PLC0415
     from kvnode.storage.recovery.replacement import replace_if_corrupt, truncate_torn_writes  # noqa: PLC0415
-    from kvnode.storage.sealing.page_files import require_node_keys  # noqa: PLC0415
 
     settings = read_cluster_file(arguments.cluster_file)
     node, directory = find_node(settings, arguments.node), arguments.directory
     identity = DatabaseIdentity.new(settings, node.id)
     node_keys = _read_node_keys(arguments, settings.storage)
-    require_node_keys(directory, node_keys)
-    truncate_torn_writes(directory, synced=settings.storage.fsync == "always")
+    synced = settings.storage.fsync == "always"
+    require_keys_to_recover(directory, node_keys, synced=synced)
+    truncate_torn_writes(directory, synced=synced)
     replace_if_corrupt(directory, identity, SystemClock().wall_ms())
     recover_old_databases(directory, settings, node, node_keys)
 

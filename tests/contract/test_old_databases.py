@@ -9,19 +9,26 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
+from cluster.audit.search import audit
 from kvnode.__main__ import _open_storage_engine
-from kvnode.errors import CannotStart
+from kvnode.config.template import render_cluster_file
+from kvnode.config.writing import create_secret
+from kvnode.errors import CannotStart, NodeKeyMissing
 from kvnode.replica import old_databases
 from kvnode.replica.old_databases import find_recoverable_databases, recover_old_databases
-from kvnode.storage.database import open_database
-from kvnode.storage.keys import idempotency_vote_key
+from kvnode.storage import __main__ as tool
+from kvnode.storage.database import create_database, open_database
+from kvnode.storage.keys import IDENTITY_KEY, idempotency_vote_key
 from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.places import SetAside
 from kvnode.storage.recovery import replacement
 from kvnode.storage.recovery.replacement import replace_if_corrupt
+from kvnode.storage.sealing.node_keys import NodeKey, NodeKeys
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES
-from kvnode.topology.settings import ClusterSettings, NodeSettings
+from kvnode.topology.formats import SEALING_FORMAT, WRAPPING_FORMAT
+from kvnode.topology.settings import ClusterSettings, NodeSettings, ReplicationSettings
 from tests.contract.databases import NOW_MS, OWN, build, opened_rows, put_sealed
 from tests.support.torn import files_of, put_files, write
 
@@ -165,3 +172,47 @@ def test_database_whose_key_files_are_from_another_moment_is_recovered(tmp_path,
     recover_old_databases(directory, SETTINGS, A1)
     assert opened_rows(directory, BEFORE) == {BEFORE: b"vote"}
     assert opened_rows(directory, SINCE) == {}
+
+
+def test_a_wrapped_database_is_recovered_only_with_its_key_and_stays_wrapped(tmp_path, monkeypatch):
+    """The key is no longer in the node's list, so it must not wrap any page of the result."""
+    secret, old, directory = b"s" * 32, b"o" * 32, tmp_path / "a1"
+    identity = replace(OWN, format_version=WRAPPING_FORMAT)
+    create_database(directory, {IDENTITY_KEY: identity.encode()})
+    put_sealed(directory, {BEFORE: b"vote"}, NodeKeys(secret, [NodeKey(old)]))
+    (log,) = directory.glob("*.log")
+    log.write_bytes(log.read_bytes() + b"crc.\x88\x13\x01" + bytes(5000))
+    # As in an upgraded cluster, the empty database has an older format.
+    assert replace_if_corrupt(directory, replace(OWN, format_version=SEALING_FORMAT), NOW_MS)
+    (tmp_path / "cluster.toml").write_text(
+        render_cluster_file(replace(SETTINGS, replication=ReplicationSettings(copies=1)))
+    )
+    create_secret(tmp_path / "cluster.secret", secret.hex())
+    (tmp_path / "old").write_text(old.hex())
+    monkeypatch.chdir(tmp_path)
+
+    def take_back(*options):
+        words = [
+            "--take-back",
+            "--cluster-file",
+            "cluster.toml",
+            "--node",
+            "a1",
+            "--directory",
+            "a1",
+        ]
+        arguments = tool._parse_arguments([*words, *options])
+        arguments.act(arguments)
+
+    def contents():
+        return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+    before = contents()
+    with pytest.raises(NodeKeyMissing, match=f"damaged-.* needs the node key {NodeKey(old).name}"):
+        take_back()
+    assert contents() == before
+    take_back("--node-keys", "old")
+    derived = NodeKeys(secret)
+    found = audit(directory, lambda piece: [True] * (b"vote" in piece), 4).files.values()
+    assert not any(file.plaintext or file.sealed for file in found)
+    assert opened_rows(directory, BEFORE[:1], derived) == {BEFORE: b"vote"}

@@ -54,6 +54,7 @@ SEPARATE_RUNS = {
 }
 #: The remaining scripts, each with the file that runs it.
 RUN_BY = {
+    "bench.ageing.cold_database": "scripts/bench/ageing/cold_reads.py",
     "bench.bare": "scripts/bench/servers.py",
     "corebuild": "Makefile",
     "corebuild.conda_install": "scripts/corebuild/conda.py",
@@ -154,7 +155,14 @@ def test_erasure_benchmark_reports_its_tables(python):
 @pytest.mark.cluster
 @pytest.mark.parametrize(
     ("table", "row"),
-    [("history", "sweep per document"), ("logins", "deferred work"), ("codes", "Stele, a secret")],
+    [
+        ("history", "sweep per document"),
+        ("logins", "deferred work"),
+        ("codes", "Stele, a secret"),
+        ("sweep", "sweep per document"),
+        ("idle", "this tree"),
+        ("cold-reads", "this tree"),
+    ],
 )
 def test_ageing_benchmark_reports_its_table(table, row, python):
     # PostgreSQL runs as another user, who cannot enter pytest's directories.

@@ -17,7 +17,8 @@ Rules for erasing old digests
 4. The snapshot and the log keep a leaf's earlier digests. Such a digest confirms a guess of a
    document that has been erased since, so the rows that have it must be dropped too.
 5. Each slot that lists the leaf is deleted, and the next batch logs that slot's leaves again. So
-   is each obsolete slot, whose leaves are not tracked.
+   is each obsolete slot, whose leaves are not tracked. If the leaves are many, the batch writes a
+   snapshot instead. A slot with all of them would be hit again by nearly every later erasure.
 6. The leaf's chunk is written again, unless its digest there is zero or current. The chunk keeps
    its number, because rule 3 still ends at the current digest of each leaf.
 """
@@ -37,6 +38,8 @@ from kvnode.storage.rows import FixedSizeRowStruct
 LEAF_CHANGE_LOG_SLOTS: Final = 4096
 #: How many obsolete slots one batch may delete. Each needs a lookup, which blocks clients.
 OBSOLETE_SLOTS_PER_BATCH: Final = 128
+#: Logging this many leaves again costs about as much CPU time as a snapshot.
+_RELOGGED_LEAVES_MAX: Final = 2048
 #: The number of leaves in each row of a snapshot.
 _LEAVES_PER_SNAPSHOT_CHUNK: Final = 4096
 _BATCH_NUMBER_ROW: Final = FixedSizeRowStruct(">Q")
@@ -151,18 +154,31 @@ class MerkleLeafStore:
         The caller must ``put`` the forest's changed leaves in the same batch.
         """
         leaves, self._leaves_to_erase = self._leaves_to_erase, set()
+        unlogged = array("H")
         for slot, logged in list(self._leaves_by_slot.items()):
             if not leaves.isdisjoint(logged):
                 self._engine.delete(merkle_leaf_change_key(slot))
-                forest.mark_leaves_changed(self._leaves_by_slot.pop(slot))
-        for tail in sorted(leaves):
-            chunk, index = divmod(tail, _LEAVES_PER_SNAPSHOT_CHUNK)
-            start = index * DIGEST_BYTES
-            stored = int.from_bytes(self._chunks.get(chunk, b"")[start : start + DIGEST_BYTES])
-            if stored and stored != forest.digest_of_leaf_range(LeafRange(tail, 1)):
-                self._write_chunk(forest, chunk)
+                unlogged += self._leaves_by_slot.pop(slot)
+        if len(unlogged) > _RELOGGED_LEAVES_MAX:
+            self.must_write_snapshot = True
+        else:
+            forest.mark_leaves_changed(unlogged)
+            self._replace_outdated_chunks(forest, leaves)
         for slot in list(islice(self._obsolete_slots, OBSOLETE_SLOTS_PER_BATCH)):
             del self._obsolete_slots[slot]
             self._engine.delete(merkle_leaf_change_key(slot))
         self._must_delete_obsolete_slots = bool(self._obsolete_slots)
         return self._must_delete_obsolete_slots
+
+    def _replace_outdated_chunks(self, forest: MerkleForest, leaves: Iterable[int]) -> None:
+        """Write the chunks again that have an earlier digest of one of these leaves (rule 6)."""
+        written = set()
+        for tail in sorted(leaves):
+            chunk, index = divmod(tail, _LEAVES_PER_SNAPSHOT_CHUNK)
+            if chunk in written:
+                continue
+            start = index * DIGEST_BYTES
+            stored = int.from_bytes(self._chunks.get(chunk, b"")[start : start + DIGEST_BYTES])
+            if stored and stored != forest.digest_of_leaf_range(LeafRange(tail, 1)):
+                self._write_chunk(forest, chunk)
+                written.add(chunk)

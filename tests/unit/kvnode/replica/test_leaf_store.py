@@ -93,20 +93,24 @@ def change(forest, tail, digest):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("relogged_max", [1, 100])
 @settings(max_examples=60, deadline=None)
 @given(
-    st.lists(
+    steps=st.lists(
         st.tuples(
             st.sampled_from(["add", "add", "drop", "erase", "restart"]), _tails, st.booleans()
         ),
         max_size=30,
     )
 )
-def test_no_row_keeps_a_digest_of_dropped_content_and_a_restart_finds_every_leaf(steps):
+def test_no_row_keeps_a_digest_of_dropped_content_and_a_restart_finds_every_leaf(
+    relogged_max, steps
+):
     """Batches have several changes, and a restart may come before the digests are dropped."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(leaf_store, "LEAF_CHANGE_LOG_SLOTS", _SLOTS)
         patch.setattr(leaf_store, "OBSOLETE_SLOTS_PER_BATCH", 1)
+        patch.setattr(leaf_store, "_RELOGGED_LEAVES_MAX", relogged_max)
         rows, earlier, revealing = Rows(), {}, []
         forest, log = rows.restored()
         for number, (step, tail, commits) in enumerate([*steps, ("erase", 0, True)]):
@@ -130,6 +134,22 @@ def test_no_row_keeps_a_digest_of_dropped_content_and_a_restart_finds_every_leaf
                 earlier.setdefault(tail, []).append(digest)
             if commits:
                 commit(forest, log)
+
+
+def test_takes_do_not_log_the_leaves_of_a_bulk_load_again_and_again():
+    rows = Rows()
+    forest, log = rows.restored()
+    for tail in range(3000):
+        change(forest, tail, 1)
+    commit(forest, log)
+    for tail in range(3):
+        change(forest, tail, 0)
+        log.note_dropped_content(tail)
+        assert not log.drop_old_digests(forest)
+        commit(forest, log)
+        logged = [row for key, row in rows.items() if key.startswith(MERKLE_LEAF_CHANGES_PREFIX)]
+        assert sum(map(len, logged)) < 100
+        assert rows.restored()[0].pack_leaf_digests(0, 4096) == forest.pack_leaf_digests(0, 4096)
 
 
 @pytest.mark.parametrize(("is_in_snapshot", "chunks"), [(False, 0), (True, 1)])

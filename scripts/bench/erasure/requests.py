@@ -4,6 +4,7 @@ A key is destroyed up to a second after its request. So unlike in other tables, 
 followed by a pause, whose CPU time counts too. The last row is the start of one of the nodes.
 """
 
+import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from itertools import count
@@ -37,6 +38,10 @@ _KEYS_DESTROYED_WITHIN_S: Final = 1.1
 _READS_PER_WRITE: Final = 4
 #: The name of the cluster that runs this tree with the access log on.
 _WITH_LOG: Final = "with log"
+#: A new node reads all its records once, and the releases differ in when: after one or ten minutes.
+#: So a comparison puts off the later passes, and lets the earlier ones find an empty database.
+_NO_LATER_PASSES: Final = "[antientropy]\ninterval_s = 86400\n"
+_FIRST_PASSES_WITHIN_S: Final = 70
 START_ROW: Final = "sealing-start"
 
 
@@ -82,10 +87,14 @@ async def measure_requests(
     with ExitStack() as running:
         loaded, clusters = {}, {}
         for number, (version, (source, config)) in enumerate(variants.items()):
-            say(f"{version}: loading {len(texts):,} documents ...")
-            cluster = clusters[version] = Stele(directory / str(number), source, config=config)
-            running.enter_context(closing(cluster))
+            cluster = Stele(directory / str(number), source, config=_NO_LATER_PASSES + config)
+            clusters[version] = running.enter_context(closing(cluster))
             cluster.up()
+        if len(clusters) > 1:
+            say("waiting for the nodes' first passes ...")
+            await asyncio.sleep(_FIRST_PASSES_WITHIN_S)
+        for version, cluster in clusters.items():
+            say(f"{version}: loading {len(texts):,} documents ...")
             servers, nodes = cluster.serving()
             servers.deferred_s = _KEYS_DESTROYED_WITHIN_S
             loaded[version] = servers, nodes, await cluster.load(nodes, texts)

@@ -1,6 +1,7 @@
 """Scenarios that lose all volumes or the whole release, and recover with the manual's commands."""
 
 import json
+import secrets
 import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -226,11 +227,30 @@ def _recover(release: Release, shell: Shell) -> None:
     _expect_in_backup(release, "user:7")
 
 
+def _create_node_keys(release: Release) -> None:
+    release.create("Secret", "node-keys", stringData={"node-keys": f"{secrets.token_hex(32)}\n"})
+    release.values["nodeKeys"] = {"secret": "node-keys"}
+
+
+def _expect_own_node_keys(release: Release) -> None:
+    """Check that the mounted list wraps every page of every node."""
+    nodes = json.loads(release.stele("status", "--output=json"))["nodes"]
+    for view in (node["status"]["node_keys"] for node in nodes):
+        own, derived = view["keys"]
+        is_wrapped = own["pages"] and not (derived["pages"] or view["unwrapped_pages"])
+        expect(is_wrapped, f"a node's own key wraps all of its pages, not {view}")
+    say(f"the mounted node key wraps all pages of {len(nodes)} nodes")
+
+
 def uninstalled(setup: Setup) -> bool:
     """Lose the release, its Secrets and its nodes' volumes, and recover by the manual."""
     with namespace("uninstalled", setup) as release, operator_shell(release) as shell:
+        _create_node_keys(release)
         before = _lose_release(release, shell)
+        # The nodes' keys are lost too. A restore needs only the backup's key.
+        _create_node_keys(release)
         _recover(release, shell)
+        _expect_own_node_keys(release)
         return _is_restored(release, before)
 
 

@@ -3,7 +3,8 @@
 __main__.py   the list of checks: ``make upgrade-check``
 rolling.py    a cluster of the last release is upgraded and rolled back under load
 large.py      twelve nodes are upgraded under load, and keep their partitions
-sealing.py    a large cluster is upgraded, and seals its rows while nodes are killed
+sealing.py    a large cluster is upgraded, and converts its files while nodes are killed
+wrapping.py   those kills, during the wrapping of the key files and during rotations
 stopped.py    a stopped cluster of an older release is opened, and its backup is restored
-refusal.py    this tree's processes do not join a running cluster of an older release
+refusal.py    this tree does not join an older cluster, and the last release opens no wrapped files
 """

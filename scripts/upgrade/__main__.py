@@ -22,7 +22,8 @@ _RELEASE_0_2: Final = RELEASES["823ab657"]
 _RELEASE_0_3: Final = RELEASES["398e5d28"]
 #: The last release that does not seal its rows.
 _RELEASE_0_4: Final = RELEASES["f115b4ac"]
-_SEALING: Final = "sealing"
+#: The checks with many documents, and the release that stores those.
+_FOUNDERS: Final = {"sealing": _RELEASE_0_4, "wrapping": LAST_RELEASE}
 _CHECKS: Final[dict[str, Callable[[Path, Path, int], bool]]] = {
     LAST_RELEASE.commit: partial(check_rolling_upgrade, ()),
     "format6": partial(check_rolling_upgrade, (_RELEASE_0_4,)),
@@ -35,7 +36,7 @@ _CHECKS: Final[dict[str, Callable[[Path, Path, int], bool]]] = {
         if release != LAST_RELEASE
     },
 }
-_NAMES: Final = (*_CHECKS, _SEALING)
+_NAMES: Final = (*_CHECKS, *_FOUNDERS)
 
 
 def main(
@@ -45,14 +46,16 @@ def main(
     ] = None,
     regions: Annotated[int, typer.Option(min=1, max=2, help="Number of regions.")] = 2,
     documents: Annotated[
-        int, typer.Option(min=1_000, help=f"Number of documents in the check {_SEALING}.")
+        int, typer.Option(min=1_000, help=f"Number of documents in {' and '.join(_FOUNDERS)}.")
     ] = 50_000,
     releases: Annotated[
         Path | None, typer.Option(help="Directory that caches the built releases.")
     ] = None,
 ) -> None:
     """Test a rolling upgrade and a rollback, and the migration of older clusters."""
-    checks = _CHECKS | {_SEALING: partial(check_sealing, _RELEASE_0_4, documents)}
+    checks = _CHECKS | {
+        name: partial(check_sealing, founder, documents) for name, founder in _FOUNDERS.items()
+    }
     if unknown := [name for name in names or () if name not in checks]:
         raise typer.BadParameter(f"there is no check {unknown[0]}; see --help.")
     with TemporaryDirectory(prefix="stele-upgrade-") as scratch:

@@ -1,13 +1,19 @@
-"""Checks that this tree's processes do not join a running cluster of an older release."""
+"""Checks that this tree joins no older cluster, and that the last release rejects wrapped files."""
 
 import hashlib
 import os
+import shutil
 import subprocess
+from contextlib import closing
 from pathlib import Path
 
-from kvnode.storage.database import can_open_read_only
+from kvnode.storage.database import can_open_read_only, open_database
+from kvnode.storage.keys import WRAPPED_KEY_RING_KEY
 from kvnode.storage.migration import read_identity
-from kvnode.topology.formats import OLDEST_SERVED_FORMAT
+from kvnode.storage.places import SetAside
+from kvnode.storage.recovery.replacement import truncate_torn_writes
+from kvnode.storage.sealing.page_files import KEY_FILE_NAMES
+from kvnode.topology.formats import OLDEST_SERVED_FORMAT, WRAPPING_FORMAT
 from scripts.stage.cluster import wait_until
 from scripts.stage.expect import expect
 from scripts.stage.mixed import TIMEOUT_S, MixedCluster
@@ -59,6 +65,46 @@ def check_isolation(cluster: MixedCluster, old: Environment) -> None:
     cluster.spawn(node, old)
     cluster.wait_settled(TIMEOUT_S)
     say("a node of this tree rejected its peers, and both sides logged the remedy")
+
+
+def check_wrapped_directory_is_rejected(cluster: MixedCluster, node: str, old: Environment) -> None:
+    """Start the last release on a stopped node that has wrapped pages. It must exit.
+
+    That release opens LevelDB before it reads the format, which moves the log into a table. Until
+    all pages are wrapped, it also adds spare keys to the key files.
+    """
+    directory = cluster.var.node_directory(node)
+    rows, files = _rows(directory), _digests(directory)
+    code = cluster.spawn(node, old).wait(TIMEOUT_S)
+    message = str(cluster.log(node)[-1].get("detail"))
+    is_explained = f"has format version {WRAPPING_FORMAT}" in message
+    expect(code == 1 and is_explained, f"the format is rejected, not {code} {message!r}")
+    expect(not SetAside.DAMAGED.find(directory), f"the database of {node} is not set aside")
+    expect(_rows(directory) == rows, f"the rows of {node} are unchanged")
+    found = _digests(directory)
+    changed = [name for name in KEY_FILE_NAMES if found[name] != files[name]]
+    is_wrapped = WRAPPED_KEY_RING_KEY in rows
+    expect(not (is_wrapped and changed), f"the key files of {node} are unchanged")
+    say(
+        f"the last release rejected {node}, which was {'' if is_wrapped else 'partly '}wrapped; "
+        f"it changed no row, and {' and '.join(changed) or 'no key file'}"
+    )
+
+
+def _rows(directory: Path) -> dict[bytes, int]:
+    """Return a hash of each row of a stopped node, as it is stored."""
+    copy = shutil.copytree(directory, directory.with_name("copy"))
+    truncate_torn_writes(copy, synced=True)
+    with closing(open_database(copy)) as database:
+        hashes, rows = {}, database.raw_iterator(verify_checksums=True)
+        with closing(rows):
+            rows.seek(b"")
+            while rows.valid():
+                key, value = rows.item()
+                hashes[key] = hash(value)
+                rows.next()
+    shutil.rmtree(copy)
+    return hashes
 
 
 def _expect_new_processes_rejected(cluster: MixedCluster, node: str) -> None:

@@ -1,6 +1,8 @@
-"""Upgrades a large cluster of format 6 under load, and kills its nodes while they seal their rows.
+"""Upgrades a large cluster under load, and kills its nodes while they convert their files.
 
-Most documents are *cold*: release 0.4 stores them, and the workload never touches them. Each
+Nodes of format 6 seal their rows. Those of format 7 wrap their key files, and rotate their keys.
+
+Most documents are *cold*: the old release stores them, and the workload never touches them. Each
 belongs to a person, and people are looked up and erased at every step.
 """
 
@@ -19,10 +21,12 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from cluster.audit.search import audit
+from cluster.key_sources import find_node_keys
 from docservice.http.bodies import BULK_OPERATIONS_MAX
 from kvnode.storage.database import open_database
 from kvnode.storage.keys import SUBJECT_INDEX_PREFIX
 from kvnode.storage.sealing.values import SEALED_PREFIXES, has_content, is_sealed
+from kvnode.topology.formats import SEALING_FORMAT
 from scripts.stage.checker import erased_marks
 from scripts.stage.cluster import LocalCluster, call, redis_config
 from scripts.stage.expect import expect
@@ -32,6 +36,7 @@ from scripts.stage.play import LoadMonitor
 from scripts.stage.releases import LAST_RELEASE, Release, install_release
 from scripts.stage.report import say
 from scripts.stage.workload.history import MARK_BYTES, MARK_PATTERN
+from scripts.upgrade import wrapping
 
 _NEW: Final = os.environ
 _DOCUMENTS_PER_PERSON: Final = 10
@@ -127,14 +132,25 @@ def check_sealing(
         cluster.create(first, secure=False)
         people.store(cluster)
         cluster.show_with(first, "backup", str(old_backup))
-        cluster.restart_all(old)
-        expect(all(_has_plaintext(cluster, node) for node in cluster.nodes), "plaintext is found")
+        erase = partial(people.erase_next, cluster)
+        conversion: dict[str, Callable[[], object]]
+        if founder.format < SEALING_FORMAT:
+            cluster.restart_all(old)
+            expect(all(_has_plaintext(cluster, n) for n in cluster.nodes), "plaintext is found")
+            conversion = {
+                "sealing and kills": partial(_finalize_and_kill, cluster, people, timeout_s),
+                "the last rewrite": partial(_wait_for_rewrite, cluster, people, timeout_s),
+            }
+        else:
+            conversion = {
+                "wrapping and kills": partial(wrapping.finalize_and_kill, cluster, old, erase),
+                "rotations and kills": partial(wrapping.rotate_and_kill, cluster, erase),
+            }
         steps: dict[str, Callable[[], object]] = {
             "upgrade": partial(cluster.roll, _NEW, *cluster.nodes),
             "rollback": partial(cluster.roll, old, *cluster.nodes),
             "second upgrade": partial(cluster.roll, _NEW, *cluster.nodes),
-            "sealing and kills": partial(_finalize_and_kill, cluster, people, timeout_s),
-            "the last rewrite": partial(_wait_for_rewrite, cluster, people, timeout_s),
+            **conversion,
         }
         target = replace(
             cluster.target(), release=founder.version, consistency="quorum", pause_s=_PAUSE_S
@@ -143,7 +159,7 @@ def check_sealing(
             monitor = LoadMonitor({"clients": load})
             for name, action in steps.items():
                 monitor.run_step(name, action)
-                people.erase_next(cluster)
+                erase()
             say("the files are audited after the workload's checks, once the nodes have stopped")
             passed = monitor.end(partial(cluster.wait_converged, TIMEOUT_S))
         _wait(partial(people.are_erasures_complete, cluster), TIMEOUT_S, "the erasures complete")
@@ -152,6 +168,7 @@ def check_sealing(
         erased = {mark.encode() for mark in erased_marks(load.history, target)}
         for node in cluster.nodes:
             _check_files(cluster.var.node_directory(node), people.live(), erased)
+        _check_without_keys(cluster.var.node_directory(cluster.nodes[0]))
         _check_restore(cluster, old_backup, _People(document_count))
         _check_restore(cluster, new_backup, people)
     return passed and not monitor.failures
@@ -209,7 +226,8 @@ def _has_plaintext(cluster: LocalCluster, node: str) -> bool:
 
 def _check_files(directory: Path, live: Iterable[int], erased: Collection[bytes]) -> None:
     """Check that a stopped node has exactly the live documents, and has them only sealed."""
-    result, node = audit(directory, _ANY_MARK.findall, MARK_BYTES), directory.name
+    node, node_keys = directory.name, find_node_keys(directory).keys
+    result = audit(directory, _ANY_MARK.findall, MARK_BYTES, node_keys)
     expect(not result.not_checked, f"all files are searched, not {result.not_checked}")
     plain = [path.name for path, file in result.files.items() if file.plaintext]
     expect(not plain, f"{node} has no plaintext, but it has in {plain}")
@@ -233,6 +251,13 @@ def _check_files(directory: Path, live: Iterable[int], erased: Collection[bytes]
                 rows.next()
     expect(not unsealed, f"{node} has no unsealed rows, but it has some under {unsealed}")
     say(f"{node}: no plaintext; all {len(cold):,} cold documents open, and no erased one")
+
+
+def _check_without_keys(directory: Path) -> None:
+    result = audit(directory, _ANY_MARK.findall, MARK_BYTES, ())
+    opened = sum(file.opened_count for file in result.files.values())
+    expect(not opened, f"no row opens without the node keys, but {opened:,} do")
+    expect(result.missing_node_keys, "an audit without the node keys reports that it lacks them")
 
 
 def _check_restore(source: LocalCluster, backup: Path, people: _People) -> None:

@@ -19,6 +19,7 @@ _SMALL = 0.5
 _COARSE = 0.4
 _ERASING = 0.5
 _REUSING = 0.5
+_OWN_KEYS = 0.7
 _ERASURE_DEADLINE_S = 4.0
 
 
@@ -42,6 +43,10 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     hints_alone: bool = False
     #: Whether links count as encrypted, and nodes have certificate files issued by an operator.
     secure: bool = False
+    #: Whether the cluster has the format before wrapping, until an operator finalizes the upgrade.
+    unfinalized: bool = False
+    #: The share of the nodes that start with a list of node keys.
+    own_keys_share: float = 0.0
 
 
 USUAL = Conditions()
@@ -64,6 +69,8 @@ def conditions_of(seed, plan, features):
         programs="programs" in features,
         hints_alone="hints_alone" in features,
         secure="returns" in features,
+        unfinalized="finalizing" in features,
+        own_keys_share=_OWN_KEYS * ("own_keys" in features),
         erasure_deadline_s=_ERASURE_DEADLINE_S if drawn("early erasure", _ERASING) else None,
         reuses_deleted_keys=drawn("reuse of deleted keys", _REUSING) is not None,
     )

@@ -5,7 +5,8 @@ from itertools import islice
 
 from kvnode.storage.identity import decode_replaced_database_marker
 from kvnode.storage.keys import IDENTITY_KEY, RECORD_PREFIX, REPLACED_DATABASE_MARKER_KEY, hint_key
-from tests.support.memory import MemoryDisk
+from tests.simulation.key_checks import check_commit, check_page
+from tests.support.memory import DiskImage, MemoryDisk
 from tests.support.torn import found_after_power_cut
 
 _FREE_BYTES = 1 << 30
@@ -18,6 +19,8 @@ class SimDisk(MemoryDisk):
     """The durable bytes of one node. Every commit is shown to the observers of the cluster."""
 
     def __init__(self, name, on_commit):
+        #: Each is called with every piece of work on the key files, before it runs.
+        self.key_file_observers = []
         super().__init__()
         self.name = name
         #: None: commits succeed. Otherwise they fail, and this says whether their changes are still
@@ -26,6 +29,42 @@ class SimDisk(MemoryDisk):
         self.on_commit = on_commit
         #: The sealed form of the commit that is being shown; None if a test has written it.
         self.stored_changes = None
+        #: Whether a fault has brought back an old copy of a key file.
+        self.has_old_key_files = False
+        self._set_aside_key_files = []
+        self.key_files.on_overwrite = self._check_page
+
+    @property
+    def key_file_work(self):
+        return self._key_file_work
+
+    @key_file_work.setter
+    def key_file_work(self, call):
+        self._key_file_work = call
+        for observer in self.key_file_observers if call else ():
+            observer(call)
+
+    def _check_page(self, number, before, after):
+        check_page(self, number, after)
+        self._check_no_live_key_is_destroyed(number, before, after)
+
+    def replace(self, values):
+        super().replace(values)
+        self.has_old_key_files, self._set_aside_key_files = isinstance(values, DiskImage), []
+
+    def set_aside(self, values, key_files):
+        """Replace the database, and keep its key files as a node does with a corrupt one."""
+        kept = [*self._set_aside_key_files, key_files]
+        self.replace(values)
+        self._set_aside_key_files = kept
+
+    def set_aside_key_files(self):
+        """Return both key files of each database that is set aside."""
+        return self._set_aside_key_files
+
+    def all_bytes(self):
+        """Return a value that differs after any change to the files of a stopped node."""
+        return dict(self.values), dict(self.ring_rows), self.key_files.image()
 
     def apply(self, changes, stored=None):
         """Make one batch durable as a whole. Raises OSError."""
@@ -35,6 +74,7 @@ class SimDisk(MemoryDisk):
             raise OSError(errno.EIO, "the disk fails")
 
     def _commit(self, changes, stored):
+        check_commit(self, changes, stored)
         self.stored_changes = stored
         self.on_commit(self, changes)
         super().apply(changes, stored)

@@ -31,6 +31,7 @@ from tests.simulation.conditions import conditions_of
 from tests.simulation.convergence import converge, delivered, ended, fenced, level, sealed
 from tests.simulation.flow import WINDOW_BYTES
 from tests.simulation.interruptions import InterruptedElections
+from tests.simulation.key_operators import Finalizer, FullDisks, Rotations, wrapped
 from tests.simulation.loop import TEST, Order
 from tests.simulation.nemesis import (
     BrokenLink,
@@ -43,7 +44,7 @@ from tests.simulation.nemesis import (
 from tests.simulation.operators import Backups, SettingsChanges
 from tests.simulation.plan import Plan
 from tests.simulation.programs import Programs
-from tests.simulation.progress import probe
+from tests.simulation.progress import probe, probe_full_disks
 from tests.simulation.read_errors import ReadErrors
 from tests.simulation.returning import Returns
 from tests.simulation.run import simulate
@@ -97,7 +98,10 @@ def random_history(kind, seed, plan=None, **shares):
             await _converge(cluster)
             await works(cluster)
         await _use_everything(cluster, clients)
+        if "full_disks" in features:
+            await probe_full_disks(cluster, plan)
         await sealed(cluster)
+        await wrapped(cluster)
         if "total_loss" in features:
             await lose_all_disks(cluster, plan)
 
@@ -150,7 +154,8 @@ def _faults(cluster, plan, chance):
     if "copies" in features:
         most = min(4, len(cluster.settings.region_nodes(REGION)))
         faults.append(Raises(cluster, chance.randint(3, most)))
-    return faults
+    kinds = {"finalizing": Finalizer, "own_keys": Rotations, "full_disks": FullDisks}
+    return faults + [kind(cluster, plan) for feature, kind in kinds.items() if feature in features]
 
 
 async def _live(cluster, clients, faults, for_s):

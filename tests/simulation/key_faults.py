@@ -79,6 +79,7 @@ class KeyFaults:
         cluster.met[f"key files: {what}"] += 1
         self._inject(machine, what, old)
         machine.disk.key_files_changed()
+        machine.disk.has_old_key_files |= old is not None
         if is_stopped:
             self._bring_up(machine)
         # Each crash leaves the spare keys behind, until no slot is free.

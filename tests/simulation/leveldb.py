@@ -38,6 +38,7 @@ from kvnode.storage.database import create_database, open_database
 from kvnode.storage.identity import decode_identity, decode_replaced_database_marker
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY
 from kvnode.storage.leveldb import LevelDBEngine
+from kvnode.storage.places import SetAside
 from kvnode.storage.recovery.mapped import FATAL_SIGNAL_FILE_NAME
 from kvnode.storage.recovery.replacement import mark_corrupt
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES, open_key_files
@@ -45,7 +46,7 @@ from tests.simulation import cluster
 from tests.simulation.disk import SimDisk
 from tests.simulation.machine import NodeMachine
 from tests.simulation.read_errors import START_FILES
-from tests.support.memory import KeyFileQueue
+from tests.support.memory import KeyFileQueue, MemoryEngine
 from tests.support.torn import (
     PADDING_KEY,
     PAGE_BYTES,
@@ -134,6 +135,19 @@ class LevelDBDisk(SimDisk):
         if self.engine is not None and not self.engine._database.closed:
             self.engine._close_files()
         self.engine = self.key_file_work = None
+
+    def set_aside_key_files(self):
+        return [
+            [
+                path.read_bytes() if path.exists() else b""
+                for path in map(old.joinpath, KEY_FILE_NAMES)
+            ]
+            for old in SetAside.DAMAGED.find(self.directory)
+        ]
+
+    def all_bytes(self):
+        self.close()
+        return {path: path.read_bytes() for path in self.directory.rglob("*") if path.is_file()}
 
     def release_ballast(self):
         """Free some space, as ``DiskGuard`` does by deleting the ballast."""
@@ -352,9 +366,8 @@ class LevelDBMachine(NodeMachine):
         super().__init__(*arguments)
         self._fullness = self.loop.stream(f"full disk/{self.name}")
 
-    def _open_engine(self, log, bad_pages):
+    def _open_engine(self, node_keys, log, bad_pages):
         disk = self.mounted
-        disk.stop_key_file_work(self._key_file_chance)
         disk.close()
         replaced_count = len(self.events("database.replaced"))
         # The fault handler belongs to the whole interpreter.
@@ -373,6 +386,7 @@ class LevelDBMachine(NodeMachine):
                 disk,
                 log,
                 bad_pages=bad_pages,
+                node_keys=node_keys,
             )
         engine._on_failure = self._engine_failed
         engine._writer = _Writer(self, engine)
@@ -476,6 +490,7 @@ def on_leveldb(*, full_one_in=40):
         patch("kvnode.storage.leveldb.open_key_files", mirrored_key_files),
         patch("kvnode.storage.leveldb.open_database", failing_database),
         patch.object(LevelDBEngine, "_open_database", open_for_the_core_too),
+        patch.object(LevelDBEngine, "reserved_slot_count", MemoryEngine.reserved_slot_count),
     ):
         try:
             yield

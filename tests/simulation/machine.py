@@ -26,16 +26,25 @@ from kvnode.capacity.capacity import Capacity
 from kvnode.client import ClusterClient
 from kvnode.clocks.guard import ClockGuard
 from kvnode.config.running import RunningSettings
-from kvnode.errors import CannotStart, CorruptBlock, Damage, DatabaseCorrupt, ReadFailed
+from kvnode.errors import (
+    CannotStart,
+    CorruptBlock,
+    Damage,
+    DatabaseCorrupt,
+    NodeKeyMissing,
+    ReadFailed,
+)
 from kvnode.model.codec import decode
 from kvnode.node import Node
 from kvnode.security.identity import CERTIFICATE_BACKDATING_S, CertificateSubject, subject_uri
-from kvnode.storage.identity import DatabaseIdentity, ReplacedDatabaseMarker
+from kvnode.storage.identity import DatabaseIdentity, ReplacedDatabaseMarker, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_DATABASE_MARKER_KEY, record_key
 from kvnode.storage.recovery.unreadable import open_when_readable
 from kvnode.storage.sealing.node_keys import NodeKeys
+from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.ids import NodeId
 from tests.simulation.disk import SimDisk, SimSpace
+from tests.simulation.key_checks import checking_start, keys_in
 from tests.simulation.ports import SimClock, SimEntropy
 from tests.support.memory import MemoryEngine
 
@@ -187,6 +196,11 @@ class NodeMachine(Machine):
         #: Set by a fault after which the next start may do so, and called with whether it does.
         self.on_next_start = None
         self.space = SimSpace()
+        #: The node's list of keys, which is on another disk; None if it has none.
+        self.own_keys = None
+        self.is_key_list_readable = True
+        #: Called when a start has failed for lack of a key. The supervisor then tries again.
+        self.on_key_missing = None
         #: Seconds (least, most) that a commit takes.
         self.commit_latency_s = COMMIT_LATENCY_S
         #: The node of the newest process, even if that is dead; None until it answers requests.
@@ -200,11 +214,16 @@ class NodeMachine(Machine):
         self._latencies = loop.stream(f"disk/{own.id}")
         self._key_file_chance = loop.stream(f"key files/{own.id}")
         self._power = loop.stream(f"power/{own.id}")
+        self.create_database(NEWEST_FORMAT)
+
+    def create_database(self, format_version):
+        """Give the machine an empty database. Any later one has the same format at first."""
         identity = DatabaseIdentity(
-            settings.cluster_id,
-            own.id,
-            settings.replication.partitions,
-            initial_placement=settings.initial_placement,
+            self.settings.cluster_id,
+            self.own.id,
+            self.settings.replication.partitions,
+            format_version=format_version,
+            initial_placement=self.settings.initial_placement,
         )
         self._identity = identity.encode()
         #: The initial contents of the machine's own disk.
@@ -217,6 +236,12 @@ class NodeMachine(Machine):
         shown = self.papers.shown_by(self.own, self.settings.cluster_id)
         self.loop.network.certificates[self.name] = shown
 
+    async def _read_own_keys(self):
+        if not self.is_key_list_readable:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        self.mounted.key_files.learn(self.own_keys)
+        return self.own_keys
+
     def _build_components(self, node, *arguments):
         Node._build_components(node, *arguments)
         self.on_built(node)
@@ -225,8 +250,12 @@ class NodeMachine(Machine):
         """Run a node as ``kvnode.__main__`` does, without the listener for operators."""
         self.node = None
         log = self._new_log()
+        if not self.is_key_list_readable:
+            await self._exit_and_restart()
+            return
+        open_engine = partial(self._open_checked, NodeKeys(SECRET, self.own_keys or ()), log)
         try:
-            self.engine = await open_when_readable(partial(self._open_engine, log), log)
+            self.engine = await open_when_readable(open_engine, log)
             self._report_start(is_put_aside=False)
             node = Node(
                 self.settings,
@@ -242,20 +271,27 @@ class NodeMachine(Machine):
                 release="1.0",
                 certificates=self.papers,
             )
+            node.read_own_keys = self._read_own_keys if self.engine.node_keys.own else None
             # A node serves its peers before its start has finished, so it is watched from here on.
             node._build_components = partial(self._build_components, node)
             await node.start()
+        except AssertionError as error:
+            # Nothing awaits this task, but an error in a callback ends the run.
+            self.loop.call_soon(_raise, error)
+            return
         except ReadFailed:
-            # The process exits, and its supervisor starts it again.
-            await self._restart_after_read_error()
+            await self._exit_and_restart()
             return
         except (CorruptBlock, DatabaseCorrupt) as error:
             self.exit()
             self._start_anew(str(error), getattr(error, "damage", Damage.OTHER))
             return
         except CannotStart as error:
-            if os.strerror(errno.EIO) in str(error):
-                await self._restart_after_read_error()
+            lacks_key = isinstance(error, NodeKeyMissing) and self.mounted is self.disk
+            if is_retried := lacks_key and self.on_key_missing is not None:
+                self.on_key_missing()
+            if is_retried or os.strerror(errno.EIO) in str(error):
+                await self._exit_and_restart()
                 return
             self.refusals.append(str(error))
             self.exit()
@@ -299,9 +335,15 @@ class NodeMachine(Machine):
             capacity=node.capacity,
         )
 
-    def _open_engine(self, _, bad_pages):
+    def _open_checked(self, node_keys, log, bad_pages):
+        self.mounted.stop_key_file_work(self._key_file_chance)
+        self.mounted.key_files.learn(node_keys.all)
+        with checking_start(self.mounted, node_keys):
+            return self._open_engine(node_keys, log, bad_pages)
+
+    def _open_engine(self, node_keys, _, bad_pages):
         """Open what is on the disk. Raises CannotStart."""
-        return MemoryEngine(
+        engine = MemoryEngine(
             self.mounted,
             self.loop,
             commit_latency_s=self._latency_s,
@@ -310,8 +352,16 @@ class NodeMachine(Machine):
             key_latency_s=self._key_latency_s,
             now_s=self.clock.monotonic_with_suspend_s,
             bad_pages=bad_pages,
-            node_keys=NodeKeys(SECRET),
+            node_keys=node_keys,
+            owner=decode_identity(self._identity),
         )
+        if node_keys.own:
+            engine.keys_of_old_databases = self._keys_of_old_databases
+        return engine
+
+    async def _keys_of_old_databases(self):
+        old = enumerate(self.mounted.set_aside_key_files())
+        return {f"damaged-{number}": keys_in(files) for number, files in old}
 
     def _latency_s(self):
         return self._latencies.uniform(*self.commit_latency_s)
@@ -334,12 +384,16 @@ class NodeMachine(Machine):
     def _start_anew(self, reason, damage=Damage.OTHER):
         """Move a corrupt database aside and start again, as ``kvnode.__main__`` does."""
         self.put_aside.append(reason)
+        key_files = self.mounted.key_files.image()
         self._report_start(is_put_aside=True)
         replaced = ReplacedDatabaseMarker(0, reason, "damaged", damage)
-        self.mounted.replace(self.empty | {REPLACED_DATABASE_MARKER_KEY: replaced.encode()})
+        self.mounted.set_aside(
+            self.empty | {REPLACED_DATABASE_MARKER_KEY: replaced.encode()}, key_files
+        )
         self.start()
 
-    async def _restart_after_read_error(self):
+    async def _exit_and_restart(self):
+        """Exit, and let the supervisor start the node again."""
         if self.engine is not None:
             self.engine.has_failed = True
         await asyncio.sleep(_RESTART_DELAY_S)
@@ -426,6 +480,10 @@ class ServiceMachine(Machine):
         follow_settings(
             self, self._client, self._client.config, self._client.clock_guard, entropy, self.region
         )
+
+
+def _raise(error):
+    raise error
 
 
 def follow_settings(machine, store, config, clock, entropy, region, local_replica=None):

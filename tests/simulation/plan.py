@@ -14,7 +14,7 @@ Rules
 import msgspec
 
 #: Every sequence but the conditions.
-FAULTS = ("b", "e", "f", "g", "k", "l", "n0", "n1", "n2", "p", "r", "s", "t", "u", "y", "z")
+FAULTS = (*"befgklpqrstuvwxyz", "n0", "n1", "n2")
 
 
 class Trouble:

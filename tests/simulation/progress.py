@@ -5,6 +5,7 @@ Rules
 I36  Every key that a client has used can be read or set, unless a delete holds it
      (``checker.generations``). Every live document can be taken. Replicas settle all their votes
      without the help of a request.
+I98  Deletes, takes and erasures work while no node's key files can grow, even after crashes.
 
 The probes are ordinary requests, so the history records them and the other checks apply to them.
 They set free keys and take all documents, so they come last.
@@ -12,12 +13,14 @@ They set free keys and take all documents, so they come last.
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from itertools import cycle
 
 from docservice.keys import redis_quorums
 from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.errors import IdempotencyKeyDeleted, StoreError
 from kvnode.model.record import Status
+from kvnode.node import DISK_CHECK_INTERVAL_S
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from kvnode.storage.keys import KEY_VOTE_PREFIX, document_id_of, record_key
 from kvnode.topology.ids import is_secret_id
@@ -34,6 +37,9 @@ _SETTLED_S = 20.0
 #: How long a failing probe is repeated. An interrupted take has lost its reservations by then.
 _RETRIED_S = TAKE_TIMEOUT_MAX_S + 1.0
 _PAUSE_S = 1.0
+_CRASHES_WHILE_FULL = (0, 1, 2, 5)
+#: The key of erased content is destroyed by then, even on a replica that has missed the request.
+_DESTROYED_S = 30.0
 
 
 async def probe(cluster):
@@ -62,6 +68,58 @@ async def probe(cluster):
     await asyncio.gather(*(_insist(cluster, take, document_id) for document_id in documents))
 
 
+async def probe_full_disks(cluster, plan):
+    crashes = cluster.loop.stream("crashes on full disks").choice(_CRASHES_WHILE_FULL)
+    if plan.line("q").admits("all disks are full", cluster.now_s()):
+        await remove_from_full_disks(cluster, crashes)
+
+
+async def fill_all_disks(cluster, crashes):
+    """Keep all key files from growing. Each crash leaves its spare keys behind in their slots."""
+    cluster.note("all disks are full")
+    for machine in cluster.nodes.values():
+        machine.disk.key_files.is_full = machine.space.is_low_on_space = True
+    for _ in range(crashes):
+        cluster.power_off(*cluster.rings.nodes)
+        await cluster.restart(*cluster.rings.nodes)
+
+
+async def remove_from_full_disks(cluster, crashes):
+    """Fill all disks, remove a document in each way, and free the disks again (I98)."""
+    chance, members = cluster.loop.stream("probe of full disks"), [*cluster.rings.nodes]
+    removals = (cluster.delete, partial(cluster.delete, erase=True), cluster.take)
+    created = [
+        await cluster.create(members[0], f"removed from full disks, {number}", write=3)
+        for number in range(len(removals))
+    ]
+    await fill_all_disks(cluster, crashes)
+    for number, (remove, one) in enumerate(zip(removals, created, strict=True)):
+        row, disks = record_key(one.document_id), [cluster.nodes[name].disk for name in members]
+        keys = [(disk, key) for disk in disks if (key := disk.key_of(row))]
+
+        def found(keys=keys):
+            return [disk.name for disk, key in keys if disk.key_files.has_key(key)]
+
+        def attempt(document_id, remove=remove):
+            return _attempt(cluster, remove(chance.choice(members), document_id))
+
+        assert found(), "the search does not find the keys of a live document"
+        await _insist(cluster, attempt, one.document_id, "I98")
+        if number:
+            await cluster.until(
+                lambda: not found(), _DESTROYED_S, lambda: f"I98: {found()} keep erased content"
+            )
+        cluster.met["full disk: document removed"] += 1
+    for machine in cluster.nodes.values():
+        machine.disk.key_files.is_full = machine.space.is_low_on_space = False
+    await cluster.until_none(
+        lambda: [
+            f"I98: {one.name} stays full" for one in cluster.alive() if one.serving.replica.disk_low
+        ],
+        2 * DISK_CHECK_INTERVAL_S,
+    )
+
+
 def is_stuck(operation, statuses):
     """Whether a probe failed without a valid reason.
 
@@ -77,24 +135,24 @@ def is_stuck(operation, statuses):
     return not (is_gone and (has_ended or not statuses))
 
 
-async def _insist(cluster, attempt, subject):
+async def _insist(cluster, attempt, subject, invariant="I36"):
     give_up_s = cluster.now_s() + _RETRIED_S
     while True:
         operation = await attempt(subject)
         if not is_stuck(operation, _statuses(cluster, operation.document_id)):
             return
         if operation.invoked_s >= give_up_s:
-            cluster.watch.violations += _judge_stuck(cluster, operation)
+            cluster.watch.violations += _judge_stuck(cluster, operation, invariant)
             return
         await asyncio.sleep(_PAUSE_S)
 
 
-def _judge_stuck(cluster, operation):
+def _judge_stuck(cluster, operation, invariant):
     reason = str(operation.answer)
     if operation.kind is Kind.CREATE and "that erasure" in reason:
         return cluster.erasers.receipts.judge_blocked(operation.content, reason)
     what = f"still fails after {_RETRIED_S:g} s without a fault"
-    return [Violation.of("I36", what, operation)]
+    return [Violation.of(invariant, what, operation)]
 
 
 async def _attempt(cluster, request):

@@ -12,6 +12,7 @@ from functools import update_wrapper
 import pytest
 from msgspec.structs import replace
 
+from kvnode.topology.formats import WRAPPING_FORMAT
 from kvnode.topology.ids import DocumentId
 from tests.simulation import commands
 from tests.simulation.checker import history
@@ -20,6 +21,7 @@ from tests.simulation.checker.waits import judge_waits, recording_decisions
 from tests.simulation.cluster import SimCluster, settings_of
 from tests.simulation.conditions import USUAL, in_force
 from tests.simulation.erasers import Erasers
+from tests.simulation.key_operators import new_node_key
 from tests.simulation.loop import Order, SimLoop
 from tests.simulation.messages import messages
 from tests.simulation.ports import START_MS
@@ -92,6 +94,11 @@ def simulate(scenario, seed, settings=None, *, order=Order.PROCESSES, conditions
             machine.clock.coarsen(conditions.tick_ms)
     for node in cluster.nodes.values():
         node.serves_http = conditions.programs
+        if conditions.unfinalized:
+            node.create_database(WRAPPING_FORMAT - 1)
+        chance = loop.stream(f"node keys/{node.name}")
+        if chance.random() < conditions.own_keys_share:
+            node.own_keys = [new_node_key(chance)]
         if conditions.secure:
             node.secure(START_MS / 1000 - DAY_S)
 

@@ -29,6 +29,7 @@ from kvnode.topology.layout import RebalancePhase
 from tests.simulation.checker.history import Kind, NoAnswer
 from tests.simulation.checker.secrets import Action
 from tests.simulation.key_faults import COUNTED_KEY_FAULTS
+from tests.simulation.key_operators import COUNTED_IN_PASSES
 
 _ERRORS = (
     NoAnswer,
@@ -85,6 +86,8 @@ _COUNTED_BY_FEATURE = {
     "settings": ("setting changed",),
     "total_loss": ("all disks lost, and restored",),
     "key_files": COUNTED_KEY_FAULTS,
+    **COUNTED_IN_PASSES,
+    "full_disks": ("full disk: short of keys", "full disk: document removed"),
     "subject_reads": ("subject read completely", "subject read incompletely"),
     "clocks": ("long clock fault",),
     "broken_link": ("one link broken",),

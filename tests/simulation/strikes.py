@@ -185,8 +185,8 @@ class Strikes(Trouble):
         await asyncio.sleep(_SWAPPED_S)
         for one in (name, other):
             is_starting = not nodes[one].process.dead and nodes[one].node is None
-            if is_starting and "read_errors" in self._cluster.features:
-                # It has not been able to read the disk yet.
+            if is_starting and self._cluster.features & {"read_errors", "finalizing", "own_keys"}:
+                # It has not been able to read the disk, or its list of keys, yet.
                 self._cluster.kill(one)
             assert nodes[one].process.dead, f"{one} has started with a disk that is not its own"
             nodes[one].mounted = nodes[one].disk

@@ -43,6 +43,8 @@ SHARES = {
     "settings": 0.2,
     "layouts": 0.1,
     "copies": 0.03,
+    "finalizing": 0.1,
+    "own_keys": 0.06,
     # The cluster. With "purges", retention times are seconds. With "drain", the history lasts until
     # every deleted document has left every disk.
     "regions": 0.22,
@@ -61,6 +63,7 @@ SHARES = {
     "absences": 0.15,
     "key_files": 0.7,
     "read_errors": 0.2,
+    "full_disks": 0.08,
     "clocks": 0.2,
     "returns": 0.05,
     "region_faults": 0.5,
@@ -96,6 +99,14 @@ _EXCLUDED["clocks"] |= {"drain"}
 # The checks of disks assume that layouts, region states and erasures are never forgotten.
 for _name in ("layouts", "copies", "erasures", "returns", "gone"):
     _EXCLUDED[_name] = {*_EXCLUDED.get(_name, ()), "total_loss"}
+_NODE_KEYS = {"finalizing", "own_keys", "full_disks"}
+_EXCLUDED["hints_alone"] |= _NODE_KEYS
+# A former host runs under its successor's name, and has neither its list nor its faults.
+_EXCLUDED["returns"] |= _NODE_KEYS
+# Secrets need the newest format from the start.
+_EXCLUDED["secrets"] = {"finalizing"}
+# The checks of programs expect no 507.
+_EXCLUDED["full_disks"] = {"programs"}
 
 _ONLY_TRANSIENT = dict.fromkeys((*_LASTING, "erasures"), 0) | {"transient": 1}
 _NO_SPECIAL = {"hints_alone": 0, "returns": 0, "copies": 0}
@@ -122,6 +133,10 @@ PRESETS = {
     | {"keys": 0.05, "documents": 0.15, "sessions": 0, "each_quorum": 0, "homes": 0}
     | {"regions": 0.5, "gone": 0.4, "clocks": 0.3, "disks": 0.35, "layouts": 0.15, "purges": 0.4}
     | {"erasures": 0.3, "backups": 0.35, "interruptions": 0, "total_loss": 0.4},
+    "wrapping": _NO_SPECIAL
+    | {"own_keys": 0.8, "finalizing": 0.6, "full_disks": 0.35, "secrets": 0.1, "programs": 0}
+    | {"read_errors": 0.35, "disks": 0.3, "erasures": 0.35, "transient": 0.5, "regions": 0.1}
+    | {"layouts": 0.04, "clocks": 0.05, "backups": 0.05, "drain": 0.05, "long": 0.05},
 }
 
 
@@ -186,5 +201,5 @@ def draw_settings(features, chance):
 
 def needs_antientropy(features):
     """Whether hints and read repair alone may leave replicas different."""
-    # No read repairs a secret.
-    return bool(features & (_LASTING - {"returns"} | {"secrets"}))
+    # No read repairs a secret, and a full disk accepts no hints.
+    return bool(features & (_LASTING - {"returns"} | {"secrets", "full_disks"}))

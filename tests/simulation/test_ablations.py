@@ -26,6 +26,7 @@ from tests.simulation.ablations import (
     layouts,
     leveldb,
     lifetimes,
+    node_keys,
     read_errors,
     receipts,
     regions,
@@ -46,7 +47,7 @@ REGISTERED = (
     *(applications, backups, client_deletes, clocks, copies, crashes, erasing_generations),
     *(erasure, exports, failback, final_search, fixes, formats, homes, keys, layouts, leveldb),
     *(lifetimes, receipts, regions, requests, reuse, sessions, stale_reads, subject_api, takes),
-    *(read_errors, repeats, sealing, secrets),
+    *(node_keys, read_errors, repeats, sealing, secrets),
     waits,
 )
 # In an order that doesn't depend on who imports them.

@@ -28,7 +28,8 @@ FINDINGS = {
     "both files missing": {"keys-unusable"},
     "both files rolled back": {"keys-unusable"},
     "tables rolled back": {"keys-unusable"},
-    "full, stopped": {"unsealed"},
+    # It counts as low on space, and its keys stay healthy.
+    "full, stopped": set(),
 }
 
 

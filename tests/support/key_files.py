@@ -88,6 +88,9 @@ class MemoryKeyFiles:
         self.node_keys = {NOT_WRAPPED.id: NOT_WRAPPED}
         self._steps_left = None
 
+    def learn(self, node_keys):
+        self.node_keys |= {key.id: key for key in node_keys}
+
     def unwrap(self, page):
         """Return the sealing keys of a valid page, joined."""
         return self.node_keys[decode_trailer(page).key_id].unwrap(page[: SLOTS.size])

@@ -268,6 +268,7 @@ class MemoryEngine(SealingEngine):
         now_s=None,
         bad_pages=frozenset(),
         node_keys=NO_NODE_KEYS,
+        owner=None,
     ):
         super().__init__(loop, failed, now_s or loop.time, node_keys)
         self._disk = disk
@@ -276,7 +277,7 @@ class MemoryEngine(SealingEngine):
         self._key_file_queue = KeyFileQueue(self, disk, loop, key_latency_s or commit_latency_s)
         disk.engine = self
         disk.stop_key_file_work(chance or Random(0))
-        self._load_keys(bad_pages=bad_pages)
+        self._load_keys(bad_pages=bad_pages, owner=owner)
         disk.forget_unreadable_old_values()
 
     def is_all_durable(self):
@@ -348,7 +349,7 @@ class MemoryEngine(SealingEngine):
             super().on_commit_finished(error)
 
     def _share_node_keys(self, keys):
-        self._disk.key_files.node_keys |= {key.id: key for key in keys}
+        self._disk.key_files.learn(keys)
 
     def _has_key_files(self):
         return any(self._disk.key_files.image())

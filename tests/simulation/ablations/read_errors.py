@@ -24,8 +24,8 @@ def _errors(*arguments):
 
 def _read_as_empty(patch):
     """An unreadable page is rebuilt from the slots that can be read."""
-    read = key_file._read
-    patch.setattr(key_file, "_read", lambda *arguments: read(*arguments) or b"")
+    read = key_file.try_read
+    patch.setattr(key_file, "try_read", lambda *arguments: read(*arguments) or b"")
 
 
 @ablation(_LOST, _errors("memory", "both key files", "always", 1, False))

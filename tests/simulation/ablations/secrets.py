@@ -86,7 +86,7 @@ def id_does_not_depend_on_the_ticket(document_id, ticket_random):
 )
 def content_is_not_encrypted(patch):
     for name in ("encrypt", "decrypt"):
-        patch.setattr(TicketCodec, name, lambda _self, _ticket, content: content)
+        patch.setattr(TicketCodec, name, lambda _self, _ticket, content, *_salt: content)
 
 
 @instead(secrets, "home_in", "I92: ", _checker_rejects(_GONE))

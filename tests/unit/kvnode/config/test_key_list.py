@@ -10,9 +10,10 @@ import pytest
 
 from kvnode.config import key_list
 from kvnode.config.key_list import KeyListFile, find_key_list, key_placement_findings
+from kvnode.config.validation import find_settings_problems
 from kvnode.errors import ConfigError
 from kvnode.storage.sealing.node_keys import NodeKey
-from kvnode.topology.settings import StorageSettings
+from kvnode.topology.settings import ClusterSettings, StorageSettings
 
 NEW, OLD = "ab" * 32, "cd" * 32
 KEYS = [NodeKey(bytes.fromhex(key)) for key in (NEW, OLD)]
@@ -109,3 +110,11 @@ def test_a_key_on_the_data_file_system_is_reported_even_if_systemd_copies_it(tmp
     assert kinds(Path("/proc/self/status")) == []
     monkeypatch.setattr(key_list, "CREDENTIAL_STORE", tmp_path)
     assert kinds(key_list.CREDENTIALS_DIRECTORY / "node-keys") == ["host"]
+
+
+def test_the_setting_cannot_put_a_key_into_a_node_file():
+    storage = StorageSettings(node_keys="ab" * 32)
+    problems = find_settings_problems(
+        ClusterSettings(cluster_id="0" * 32, node=(), storage=storage)
+    )
+    assert [one for one in problems if "node_keys has a key" in one], "a key is accepted as a path"

@@ -253,7 +253,7 @@ def test_disk_erasure_leaves_only_current_values_after_any_write_sequence(bench,
 
 def test_destroying_a_key_erases_a_sealed_value_without_a_rewrite(bench):
     bench.engine.start_sealing()
-    bench.engine.put(b"hint", SECRET)
+    bench.engine.put_all({b"hint": SECRET, b"hint that stays": b"the control"})
     bench.settle()
     bench.reopen()
     assert holders(bench) == [".ldb"]
@@ -261,7 +261,7 @@ def test_destroying_a_key_erases_a_sealed_value_without_a_rewrite(bench):
     assert not any(SECRET in table for table in tables.values())
     bench.engine.delete(b"hint")
     bench.run(bench.engine.destroy_dropped_keys())
-    assert holders(bench) == []
+    assert (holders(bench), holders(bench, b"the control")) == ([], [".ldb"])
     assert {path: path.read_bytes() for path in tables} == tables
 
 

@@ -334,8 +334,9 @@ async def test_batch_that_gets_no_keys_waits_for_space_and_is_never_unsealed(dis
         await engine.wait_until_durable()
     assert (engine.out_of_space, engine.is_short_of_keys) == (False, False)
     assert readable(directory) == {*rows.values()}
+    _, control = rows.popitem()
     for key in rows:
         engine.delete(key)
     await engine.destroy_dropped_keys()
-    assert (unprotected, readable(directory)) == ([], set())
+    assert (unprotected, readable(directory)) == ([], {control})
     await engine.close()

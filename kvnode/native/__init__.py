@@ -4,6 +4,7 @@
     database.cc        the Python classes for LevelDB, compatible with plyvel
     writer.cc          the thread that writes batches
     env.cc, pace.h     throttles compactions, so that requests get the disk and the CPU
+    seeks.cc           keeps ordinary reads from starting compactions
     manifest.cc        compacts LevelDB's MANIFEST while the database is open
     readonly.h         opens a database without writing, for a full disk
     http.cc            parses the head of an HTTP request

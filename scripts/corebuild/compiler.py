@@ -32,6 +32,8 @@ _HARDENING_FLAGS: Final = (
     ),
 )
 _HARDENING_LINK_FLAGS: Final = ("-Wl,-z,relro,-z,now,-z,noexecstack",)
+#: The functions of LevelDB whose calls go to kvnode/native/seeks.cc.
+_WRAPPED_SYMBOLS: Final = ("_ZN7leveldb7Version11UpdateStatsERKNS0_8GetStatsE",)
 _LOCAL_INCLUDE: Final = re.compile(rb'^\s*#\s*include\s*"([^"]+)"', re.MULTILINE)
 _KEEP_UNUSED_S: Final = 30 * 24 * 3600
 
@@ -77,7 +79,7 @@ class Compiler:
         """Raise ``BuildError`` unless this toolchain builds a library that can be loaded here."""
         objects = self.compile([_PROBE])
         with TemporaryDirectory(dir=self._objects) as scratch:
-            self.link(objects, Path(scratch, "probe.so"))
+            self.link(objects, Path(scratch, "probe.so"), wrapped=())
 
     def compile(self, sources: Sequence[Path]) -> list[Path]:
         """Return an object file for each source, from the cache if possible."""
@@ -102,11 +104,14 @@ class Compiler:
                 return draft.replace(cached)
         return self._compile(source, fingerprint)  # It was edited meanwhile.
 
-    def link(self, objects: Sequence[Path], target: Path) -> None:
+    def link(
+        self, objects: Sequence[Path], target: Path, wrapped: Sequence[str] = _WRAPPED_SYMBOLS
+    ) -> None:
         """Link a shared library, copy its bundled libraries beside it, and check that it loads."""
         flags = [*self._link_flags, "-pthread", "-Wl,--exclude-libs,ALL"]
         if self.toolchain.is_static:
             flags += ["-static-libstdc++", "-static-libgcc"]
+            flags += [f"-Wl,--wrap={symbol}" for symbol in wrapped]
         if self.toolchain.bundled:
             flags.append(f"-Wl,--disable-new-dtags,-rpath,$ORIGIN/{BUNDLE}")
             (target.parent / BUNDLE).mkdir()

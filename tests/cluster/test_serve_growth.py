@@ -178,10 +178,12 @@ def test_served_node_grows_into_three_hosts_under_load(tmp_path):
 
         # The first host is lost, so everything must come from the other two.
         site.hosts[f"root@{NETWORK}1"].send_signal(signal.SIGKILL)
-        with stele.Client(urls[1:], **access) as store:
-            found = {one: store.get(one, consistency="quorum").content for one in app.documents}
+        with stele.Client(urls[1:], how=stele.How("quorum"), **access) as store:
+            found = {one: store.get(one).content for one in app.documents}
             assert found == app.documents
             for ticket, content in app.waiting:
                 assert store.secrets.take(ticket, purpose="login").content == content
             for ticket in app.used:
-                assert store.secrets.status(ticket, purpose="login") == "taken"
+                with pytest.raises(stele.Deleted) as used:
+                    store.secrets.take(ticket, purpose="login")
+                assert used.value.cause == "taken"

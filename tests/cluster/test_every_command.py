@@ -209,12 +209,16 @@ def test_a_later_member_that_is_down_is_reported(hosts, monkeypatch, is_old_rele
     assert "a2 cannot be queried" in run(hosts, "outdated", "rotate status")[1]
 
 
-def test_audit_needs_neither_a_node_nor_a_valid_file(hosts):
+def test_audit_needs_neither_a_node_nor_a_valid_operator_file(hosts):
     hosts.stele("put", "--key", "audited", content=b"the audited text")
     words = ["--cluster", ".", "audit", str(hosts.root / "disks")]
-    for state in ("outdated", "revoked", "stopped"):
+    # This directory has only an operator file, and so no node key.
+    code, out, _ = typed(words, hosts.root / "revoked", b"an absent text")
+    assert (code, "lacks the node key" in out) == (1, True)
+    for state, keys in {"outdated": [], "revoked": ["--keys", "../prod"], "stopped": []}.items():
         for text, code in ((b"the audited text", 1), (b"an absent text", 0)):
-            assert typed(words, hosts.root / state, text)[0] == code
+            result = typed([*words, *keys], hosts.root / state, text)
+            assert (result[0], "Found the text" in result[1]) == (code, bool(code))
 
 
 def test_a_node_serves_every_declared_route(hosts):

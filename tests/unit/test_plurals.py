@@ -24,11 +24,13 @@ EXCEEDED_LIMIT = re.compile("limit (is|of)|at most")
 NEVER_ONE = {
     "cluster/backup/reading.py": {"backups"},
     "cluster/backup/s3_advice.py": {"minutes"},
+    "cluster/local/foreground.py": {"nodes"},
     "cluster/planner.py": {"nodes"},
     "docservice/http/headers.py": {"times"},
     "kvnode/admin/access.py": {"days"},
     "kvnode/admin/console/sections.py": {"nodes"},
     "kvnode/services/layout/changes.py": {"partitions"},
+    "kvnode/storage/sealing/node_keys.py": {"keys"},
     "kvnode/topology/layout.py": {"owners"},
     "kvnode/views/layout.py": {"copies"},
 }

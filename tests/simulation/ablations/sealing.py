@@ -12,6 +12,7 @@ from kvnode.storage.sealing.key_file import KeyCensus, KeyFile
 from kvnode.storage.sealing.key_ring import KeyRing
 from kvnode.storage.sealing.pages import KEYS_PER_PAGE, PAGE_BYTES
 from kvnode.storage.sealing.values import KEY_BYTES, reference_to, slot_of
+from tests.simulation import key_checks
 from tests.simulation.ablations import ablation, collect_tests, instead
 
 crashes = collect_tests("tests/simulation/test_key_file_crashes.py")
@@ -176,7 +177,10 @@ def error_of_a_key_file_is_ignored(*_):
     partial(faults.test_erasure_covers_a_hint_that_does_not_open, 0),
 )
 def hints_not_sealed(patch):
-    patch.setattr(engine, "SEALED_PREFIXES", engine.SEALED_PREFIXES.replace(HINT_PREFIX, b""))
+    prefixes = engine.SEALED_PREFIXES.replace(HINT_PREFIX, b"")
+    # The check of each commit uses the same list, and must not be the only one that notices.
+    for module in (engine, key_checks):
+        patch.setattr(module, "SEALED_PREFIXES", prefixes)
 
 
 @instead(SealingEngine, "_prepare_batch", "no rewrite starts", _old_rows(is_killed=False))

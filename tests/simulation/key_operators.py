@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from random import Random
 
-from kvnode.errors import AdminRequestRefused
+from kvnode.errors import AdminRequestRefused, ReadFailed
 from kvnode.services.repair.wrapping import POLL_INTERVAL_S
 from kvnode.storage.sealing.node_keys import NOT_WRAPPED, NodeKey
 from kvnode.storage.sealing.pages import PAGE_BYTES
@@ -213,7 +213,7 @@ class Finalizer(_Operator):
         self._tell(f"{machine.name} is asked to finalize the upgrade")
         if machine.node is not None:
             # The caller tries again.
-            with suppress(NoAnswer, AdminRequestRefused):
+            with suppress(NoAnswer, AdminRequestRefused, ReadFailed):
                 await run_on(machine, machine.node.upgrade.enable_newest_format)
 
 

@@ -164,7 +164,7 @@ def test_docs_page_takes_lists_and_erases(secure, browser):
     press(page, "Create", "#code", "201")
     listed = json.loads(press(page, "Read all", "#code", "200"))
     assert [found["content"] for found in listed["documents"]] == ["kept"]
-    press(page, "Erase all", "#code", "202")
+    press(page, "Erase subject", "#code", "202")
     assert json.loads(press(page, "Check progress", "#code", "200"))["unreadable"]
     press(page, "Create secret", "#code", "201")
     assert json.loads(press(page, "Status", "#code", "200"))["status"] == "waiting"

@@ -43,7 +43,9 @@ async def measure_backup(
     variants: dict[str, tuple[Path, Path | None]] = {_ENCRYPTED: (ROOT, key_file)}
     variants |= {f"{name}, plain": (tree, None) for name, tree in versions.items()}
     costs: dict[str, list[_Cost]] = {name: [] for name in variants}
-    with closing(Stele(directory / "cluster")) as cluster:
+    # An older command rejects a cluster of a newer format, so the last version runs the nodes.
+    nodes_version, nodes_tree = [*versions.items()][-1]
+    with closing(Stele(directory / "cluster", nodes_tree)) as cluster:
         cluster.up()
         await fill(endpoints(cluster), contents(documents, Random(1)))
         await cluster.serving()[0].settle()
@@ -53,9 +55,12 @@ async def measure_backup(
             names.append(names.pop(0))
             for name in names:
                 costs[name].append(_back_up(cluster, *variants[name], documents))
-        cluster.python_path = [ROOT]
+        cluster.python_path = [nodes_tree]
     rows = [_line(name, found[1:], costs[_ENCRYPTED][1:]) for name, found in costs.items()]
-    method = f"Medians of {rounds} full backups of {documents:,} documents of 1 KB, on 3 nodes."
+    method = (
+        f"Medians of {rounds} full backups of {documents:,} documents of 1 KB, from 3 nodes of "
+        f"{nodes_version}."
+    )
     return Table("backup", rows, [method, *notes])
 
 

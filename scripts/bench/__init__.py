@@ -13,6 +13,7 @@
     ageing/        background work and logins in a cluster that has run for a month
     erasure/       erasure beside cold data, and the requests that seal rows
     backup.py      a full backup with and without encryption
+    rotation.py    the rotation of a node key
     counting/      the Python calls and bytecodes of one request
 
 ``latency.py``, ``large.py``, ``uploads.py``, ``regions.py``, ``repair.py``, ``subjects.py``,

@@ -34,6 +34,7 @@ from scripts.bench.regions import measure_regions
 from scripts.bench.repair import measure_repair
 from scripts.bench.requests import ROWS
 from scripts.bench.results import ROOT, PageError, Table, is_in_docs, machine, write_to_docs
+from scripts.bench.rotation import measure_rotation
 from scripts.bench.rounds import BULK_WEIGHT, DOCUMENTS, ROUNDS_MIN
 from scripts.bench.subjects import measure_subjects
 from scripts.bench.tables import balancers_table, default_table, requests_table
@@ -84,6 +85,7 @@ _STANDALONE_TABLES: Final[dict[str, _Measure]] = {
     "growth": measure_growth,
     "history": measure_history,
     "sweep": measure_sweep,
+    "rotation": measure_rotation,
     "logins": measure_logins,
     "large": measure_large,
     "uploads": measure_uploads,

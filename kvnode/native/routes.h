@@ -1,5 +1,5 @@
 // Finds the route of the two most common request targets. The Python counterpart is
-// `_split_route_path_and_query` in docservice/http/application.py.
+// `split_target` in docservice/http/application.py.
 
 #ifndef STELE_NATIVE_ROUTES_H_
 #define STELE_NATIVE_ROUTES_H_

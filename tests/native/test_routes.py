@@ -3,7 +3,7 @@
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from docservice.http.application import _split_route_path_and_query
+from docservice.http.application import split_target
 from docservice.http.replies import DOCUMENT_BY_ID_ROUTE, DOCUMENTS_ROUTE
 from kvnode.native import core
 from tests.native.building import needs_core
@@ -25,11 +25,11 @@ def split_natively(target):
 @example(f"{ID[2:]}é?é", True)
 def test_native_router_splits_a_url_like_python_or_falls_back_to_python(rest, is_below_documents):
     target = "/documents/" * is_below_documents + rest
-    assert split_natively(target) in (None, _split_route_path_and_query(target))
+    assert split_natively(target) in (None, split_target(target))
 
 
 def test_core_routes_reads_by_id_reads_by_key_and_creates():
     for target in (f"/documents/{ID}", f"/documents/{ID}?r=2", "/documents?key=a", "/documents"):
         route, path, query = split_natively(target)
-        assert route is _split_route_path_and_query(target)[0], "routes are compared by identity"
-        assert (route, path, query) == _split_route_path_and_query(target)
+        assert route is split_target(target)[0], "routes are compared by identity"
+        assert (route, path, query) == split_target(target)

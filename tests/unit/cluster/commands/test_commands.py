@@ -367,7 +367,7 @@ def test_documented_commands_exist():
     program = typer.main.get_command(entry.app)
     unknown = set()
     for page in PAGES:
-        words = r"(?:^    |`)stele (?:--cluster \S+ )?([a-z]+)(?: ([a-z]+)\b)?"
+        words = r"(?:^    |`)stele (?:--cluster \S+ )?([a-z][a-z-]*)(?: ([a-z][a-z-]*)\b)?"
         for name, second in re.findall(words, page.read_text(), flags=re.MULTILINE):
             command = program.commands.get(name)
             its = getattr(command, "commands", None)

@@ -45,7 +45,7 @@ def test_repeated_option_is_rejected_only_if_it_selects_something(root):
     assert count > 200
     assert {name for _, name in rejected} == {
         *("--cluster", "--region", "--directory", "--tenant", "--key"),
-        *("--since", "--until", "--column", "--generation"),
+        *("--since", "--until", "--column", "--generation", "--subject", "--id", "--by"),
     }
     changing = {command for command, name in rejected if name == "--cluster"}
     assert {"up", "clean", "put", "take", "rm", "erase", "restore", "layout commit"} <= changing

@@ -8,6 +8,7 @@ It lists the requests that name the document or concern a purge of its partition
 responses.
 """
 
+from kvnode.model.codec import decode
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder
 from kvnode.rpc.operations import OPERATIONS, Op
 from kvnode.topology.ids import partition_of
@@ -38,6 +39,17 @@ def messages(cluster, document_id):
         took = f"{(sent.arrived_s - sent.at_s) * 1000:.1f} ms" if sent.arrived_s else "never came"
         damage = "" if sent.sound else ", damaged"
         yield sent.at_s, f"{sent.flow.source} to {sent.flow.target}: {what}, {took}{damage}"
+
+
+def ids_by_sent_content(cluster, document_ids):
+    """Return which of some documents a MERGE has sent with each content."""
+    return {
+        create.content: document_id
+        for _, message in _decoded(cluster.loop.network.sent)
+        if OPERATIONS[message[0]] is Op.MERGE
+        for document_id, encoded in zip(message[-1][::2], message[-1][1::2], strict=True)
+        if document_id in document_ids and (create := decode(document_id, encoded).create)
+    }
 
 
 def _decoded(everything):

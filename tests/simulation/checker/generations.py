@@ -163,8 +163,16 @@ class _Key:
                 document.writes += [op] * (op.kind is Kind.CREATE)
         for document in self.documents.values():
             ends_s = [s for op, _, s in self._deletes_stored(document) if _may_remove(op, document)]
+            ends_s += self._erasures_of_hints_s(document)
             document.may_end_s = min([document.earliest_expiry_s(self.bounds), *ends_s])
             document.removals = [op for op in self.deletes if _must_remove(op, document)]
+
+    def _erasures_of_hints_s(self, document):
+        """Return from when orders may drop a write that only hints had, without a tombstone."""
+        if not document.writes or any(op.counted for op in document.writes):
+            return []
+        content = document.create.content.decode()
+        return [op.invoked_s for op in self.deletes if op.is_implied and op.if_match == content]
 
     def _deletes_stored(self, document):
         """Yield each delete with each tombstone by which it may affect a document, and its time."""

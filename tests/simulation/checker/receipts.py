@@ -35,6 +35,7 @@ from kvnode.topology.ids import DocumentId
 from tests.simulation.checker.generations import is_expiry, names
 from tests.simulation.checker.history import Kind, Operation, Violation
 from tests.simulation.erasure_marks import CONTENT_PREFIXES
+from tests.simulation.messages import ids_by_sent_content
 
 #: A conflict's row has only this much of a fingerprint.
 _TRACE_BYTES = 8
@@ -257,12 +258,18 @@ class ReceiptWatch:
 
     def implied_deletes(self):
         """Return a delete with an unknown outcome for each document that an erasure may remove."""
-        implied = list(self._set_deletes)
+        implied, watch = list(self._set_deletes), self._cluster.watch
+        # An order turns a create into a tombstone as it arrives, so no disk may ever have had it.
+        unseen = watch.applied_tombstones.keys() - {
+            *watch.contents.values(),
+            *(op.document_id for op in self._cluster.history if op.kind is Kind.CREATE),
+        }
+        sent = ids_by_sent_content(self._cluster, unseen) if unseen and self.orders else {}
         for content, requests in self._requests_by_content().items():
             # The client of a failed create has not learned the id.
-            stored_id = self._cluster.watch.contents.get(content.encode())
+            stored_id = watch.contents.get(content.encode()) or sent.get(content.encode())
             document_id = requests[0].document_id or stored_id
-            stored = self._cluster.watch.stored_s.get(document_id, ())
+            stored = watch.stored_s.get(document_id, ())
             known = [part for part in stored if isinstance(part, Create)]
             known += [op.answer.stored_document for op in requests if op.acknowledged]
             own = [create for create in known if create.content.decode() == content]

@@ -15,6 +15,7 @@ namespace {
 
 using leveldb::Slice;
 using Byte = unsigned char;
+using Context = std::unique_ptr<EVP_CIPHER_CTX, decltype(&EVP_CIPHER_CTX_free)>;
 
 constexpr std::array<Byte, 12> kNonce{};
 constexpr std::array<Byte, sizeof(Secret)> kBlankKey{};
@@ -51,7 +52,6 @@ const EVP_CIPHER* FetchCipher(const char* name) {
 
 // Creating a context takes longer than sealing a row, and takes locks. So each thread keeps one.
 EVP_CIPHER_CTX* ContextOfThread() {
-  using Context = std::unique_ptr<EVP_CIPHER_CTX, decltype(&EVP_CIPHER_CTX_free)>;
   thread_local const Context context = [] {
     static const EVP_CIPHER* const cipher = FetchCipher("AES-128-GCM");
     Context created(EVP_CIPHER_CTX_new(), EVP_CIPHER_CTX_free);
@@ -118,20 +118,26 @@ bool Decrypt(const Secret& secret, const Slice& associated, const Slice& encrypt
   return gcm.HasTag(BytesOf(encrypted.data() + ciphertext.size()));
 }
 
-Unwrapper::Unwrapper(const char* wrapping_key) : context_(nullptr, EVP_CIPHER_CTX_free) {
+struct Unwrapper::Cipher {
+  const Context context{EVP_CIPHER_CTX_new(), EVP_CIPHER_CTX_free};
+};
+
+Unwrapper::Unwrapper(const char* wrapping_key) {
   if (std::count(wrapping_key, wrapping_key + kKeyBytes, 0) == kKeyBytes) return;
-  static const EVP_CIPHER* const cipher = FetchCipher("AES-256-ECB");
-  context_.reset(EVP_CIPHER_CTX_new());
-  Require(context_ != nullptr && EVP_CipherInit_ex2(context_.get(), cipher, BytesOf(wrapping_key),
-                                                    nullptr, 1, nullptr) == 1);
+  static const EVP_CIPHER* const aes = FetchCipher("AES-256-ECB");
+  cipher_ = std::make_shared<Cipher>();
+  EVP_CIPHER_CTX* const context = cipher_->context.get();
+  Require(context != nullptr &&
+          EVP_CipherInit_ex2(context, aes, BytesOf(wrapping_key), nullptr, 1, nullptr) == 1);
 }
 
 Secret Unwrapper::Unwrap(const Secret& slot) const {
-  if (context_ == nullptr) return slot;
+  if (cipher_ == nullptr) return slot;
   // OpenSSL asks for the space of one more block, although it encrypts a complete block at once.
   Byte block[2 * sizeof(Secret)];
   int size;
-  Require(EVP_CipherUpdate(context_.get(), block, &size, BytesOf(slot.data()), sizeof slot) == 1 &&
+  Require(EVP_CipherUpdate(cipher_->context.get(), block, &size, BytesOf(slot.data()),
+                           sizeof slot) == 1 &&
           size == sizeof slot);
   Secret secret;
   std::copy_n(block, secret.size(), secret.begin());

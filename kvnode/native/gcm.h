@@ -5,7 +5,6 @@
 #define STELE_NATIVE_GCM_H_
 
 #include <leveldb/slice.h>
-#include <openssl/types.h>
 
 #include <array>
 #include <cstddef>
@@ -35,7 +34,9 @@ class Unwrapper {
   Secret Unwrap(const Secret& slot) const;
 
  private:
-  std::unique_ptr<EVP_CIPHER_CTX, void (*)(EVP_CIPHER_CTX*)> context_;
+  // OpenSSL's headers stay out of this one, because sha256.h must be the first to include them.
+  struct Cipher;
+  std::shared_ptr<Cipher> cipher_;
 };
 
 // Returns whether each cipher gives a known result. A wrong one would lose every document.

@@ -119,7 +119,7 @@ EXEMPTIONS: Final = {
     "old_disk": Exemption(
         "an old copy of a disk brings erased content back to that disk",
         "deletion.md",
-        "snapshots, exports, tar files, copies of a backup | Stele cannot reach them.",
+        "a copy opens every row that was live when it was made",
     ),
     "quarantined": Exemption(
         "a real node's files hold an erased document whose own id is orphaned in its quarantine",

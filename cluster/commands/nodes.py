@@ -245,7 +245,7 @@ def restart(
         typer.Option(
             "--at-once",
             help="Stop the nodes together, even if requests then fail. Use this for a change after "
-            "which restarted nodes cannot connect to the others, such as a new secret.",
+            "which restarted nodes cannot connect to the others.",
         ),
     ] = False,
 ) -> None:

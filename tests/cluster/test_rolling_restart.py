@@ -5,6 +5,7 @@ import re
 import pytest
 
 from cluster.local import launch
+from kvnode.storage.disk import replace_file
 from scripts.stage.cluster import call
 from tests.support.clusters import QUICK, typed
 
@@ -15,8 +16,13 @@ def steps_in(printed):
     return re.findall(r"(?m)^(stopped .*|.* ready)$", printed)
 
 
-def test_nodes_restart_in_turn_and_a_broken_one_spares_the_rest(make_cluster, monkeypatch):
-    cluster = make_cluster(nodes=3, config=QUICK)
+def test_nodes_restart_in_turn_and_a_broken_one_spares_the_rest(
+    make_cluster, monkeypatch, tmp_path
+):
+    # With keys of their own, the nodes open their data even after the cluster secret has changed.
+    replace_file(key_list := tmp_path / "node-keys", "cd" * 32, private=True)
+    config = QUICK.replace("[storage]", f'[storage]\nnode_keys = "{key_list}"')
+    cluster = make_cluster(nodes=3, config=config)
     cluster.up()
     assert "--all" in cluster.stele("restart", exit_code=2).stderr
     file = cluster.var.cluster_file

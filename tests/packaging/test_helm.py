@@ -319,7 +319,7 @@ def test_invalid_values_are_rejected(values, message):
 def test_controller_parses_the_rendered_values():
     release = controller_release(rendered(*ADDED))
     assert release.place(1, "z", "us") == "us-1=docs-1.docs-nodes.us.svc,zone=z,region=us"
-    assert release.tables().keys() == {"redis", "tls", "auth"}
+    assert release.tables().keys() == {"redis", "tls", "auth", "storage"}
     assert "docs.prod.svc.cluster.local" in release.names
     assert release.finalize_format == 5
 

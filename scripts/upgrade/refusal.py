@@ -87,7 +87,7 @@ def check_wrapped_directory_is_rejected(cluster: MixedCluster, node: str, old: E
     expect(not (is_wrapped and changed), f"the key files of {node} are unchanged")
     say(
         f"the last release rejected {node}, which was {'' if is_wrapped else 'partly '}wrapped; "
-        f"it changed no row, and {' and '.join(changed) or 'no key file'}"
+        f"it changed no row, and wrote to {' and '.join(changed) or 'no key file'}"
     )
 
 

@@ -114,6 +114,11 @@ class MemoryKeyFiles:
             call()
         except Crash:
             return True
+        except OSError as error:
+            # A process that had lived on would have postponed the work.
+            if error.errno != errno.ENOSPC:
+                raise
+            return True
         finally:
             self._steps_left = None
         return False

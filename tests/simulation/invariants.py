@@ -22,7 +22,7 @@ Rules
    (I22).
 6. When a client learns that a write succeeded, at least as many distinct nodes as the answer says
    have it on disk, and as many of them as replicas (I18). A hint counts even if it was dropped for
-   its age right after it was acknowledged.
+   its age, or passed on for a former owner, right after it was acknowledged.
 7. A watermark that a node sends to another region is true (I20): of every write that the node has
    logged before that time, a majority of the owners there has everything that was in the log's
    batch, unless it has ended.
@@ -715,6 +715,7 @@ class DiskWatch:
             # know yet that it is becoming an owner.
             if old is not None and not self._is_with_an_owner(document_id, old):
                 self._violated("I23", f"{what} for one that owns nothing yet or now", document_id)
+            self._note_hint_gone(disk, document_id, encoded)
             return
         too_old = self._wall_ms[disk.name]() - held_at_ms > self._window_ms
         if quarantine_key(document_id) in self._disks[target].values or (
@@ -731,10 +732,7 @@ class DiskWatch:
         if too_old:
             if old is not None and not self._is_with_an_owner(document_id, old):
                 self._violated("I1", f"{what} for its age, and no owner has it", document_id)
-            for deleted in (False, True):
-                if _has(document_id, encoded, deleted=deleted):
-                    gone = self._given_up.setdefault((document_id, deleted), [])
-                    gone.append((self._true_s(), disk.name))
+            self._note_hint_gone(disk, document_id, encoded)
         elif old is not None:
             met = peer_incarnation_key(target)
             if _is_news(changes.get(met, disk.values.get(met)), self._disks[target].values):
@@ -752,6 +750,12 @@ class DiskWatch:
         over = old is not None and self._expired(disk, old)
         if changes.get(debt, disk.values.get(debt)) is None and not over:
             self._violated("I15", f"{what}, and says nowhere that it is lost", document_id)
+
+    def _note_hint_gone(self, disk, document_id, encoded):
+        for deleted in (False, True):
+            if _has(document_id, encoded, deleted=deleted):
+                gone = self._given_up.setdefault((document_id, deleted), [])
+                gone.append((self._true_s(), disk.name))
 
     def _is_with_an_owner(self, document_id, wanted):
         """Whether an owner has a record on disk, or had it on a disk that was replaced."""
@@ -861,7 +865,7 @@ class DiskWatch:
             if (value := disk.values.get(hint_key(NodeId(target), document_id))) is not None
             and _has_write(document_id, decode_hint(value)[1], operation)
         ]
-        # The hint existed when its holder acknowledged it, and expired before the client got the
+        # The hint existed when its holder acknowledged it, and was gone before the client got the
         # response.
         gone = self._given_up.get((document_id, deleted), [])
         holders += [name for at_s, name in gone if at_s >= operation.invoked_s]

@@ -1,6 +1,6 @@
 """Every kind of new document gets the record that released nodes build, and later its name."""
 
-from hashlib import sha256
+from hashlib import blake2b, sha256
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +10,8 @@ from docservice.creation import NewDocument, new_documents, prepare_document, se
 from kvnode.model.attributes import Attributes, decode_attributes, encode_attributes
 from kvnode.model.codec import decode, encode
 from kvnode.model.record import Record
+from tests.support.pages import example_bytes
+from tests.support.project import ROOT
 
 #: The digests are those of the ids and records that release 0.2.0 builds.
 RELEASED = {
@@ -65,3 +67,14 @@ def test_expiry_time_can_shorten_the_ttl_and_keeps_the_fingerprint(
         for new in (original, replace(original, expires_at_ms=requested_ms))
     )
     assert copy == replace(first, expires_at_ms=expires_at_ms)
+
+
+@every_builder
+def test_format_page_defines_the_fingerprint(build):
+    page = ROOT / "kvnode/storage/FORMAT.md"
+    plain, attributes, typed = example_bytes(page, "#### Fingerprint example")
+    for given, hashed, shown in ((None, b"", plain), ("text/plain", attributes, typed)):
+        new = NewDocument("Hello, stele!", 3600, "greeting", Attributes(given))
+        defined = sha256(b"Hello, stele!").digest() + (3600).to_bytes(8) + hashed
+        assert blake2b(defined, digest_size=16).digest() == shown
+        assert built(build, new, "shop")[1][0][1].fingerprint == shown

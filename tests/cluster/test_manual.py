@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.clusters import QUICK
-from tests.support.pages import README, examples_of, matches_output
+from tests.support.pages import README, WORKED_PAGES, Walkthrough
 
 pytestmark = [
     pytest.mark.cluster,
@@ -22,12 +22,6 @@ pytestmark = [
 
 #: The examples do not retry, so a busy machine must not make a request time out.
 PATIENT = "[http]\nrequest_timeout_ms = 30000\n"
-SEPARATOR = "-- end of example --"
-#: For each language: its interpreter, and a statement that prints the separator.
-LANGUAGES = {
-    "sh": (["bash", "-e", "-o", "pipefail", "-c"], f"echo '{SEPARATOR}'\n"),
-    "python": ([sys.executable, "-c"], f"print('{SEPARATOR}')\n"),
-}
 
 
 @pytest.fixture
@@ -47,29 +41,21 @@ def with_ports_of(cluster, text):
     return re.sub(r"(?:localhost|127\.0\.0\.1):(8\d\d\d)", address, text)
 
 
-# The tutorial is last, because it stops the cluster.
-@pytest.mark.parametrize("page", ["README.md", "docs/recipes.md", "docs/tutorial.md"])
+@pytest.mark.parametrize("page", WORKED_PAGES)
 def test_examples_print_what_the_page_shows(site, page):
-    examples = examples_of(with_ports_of(site, (README.parent / page).read_text("utf-8")))
-    assert any(example.output for example in examples)
-    assert {example.language for example in examples} <= set(LANGUAGES)
+    walkthrough = Walkthrough(with_ports_of(site, (README.parent / page).read_text("utf-8")))
     environment = {name: value for name, value in os.environ.items() if "STELE_" not in name}
     environment["PATH"] = f"{Path(sys.prefix, 'bin')}:{os.environ['PATH']}"
     environment["no_proxy"] = "127.0.0.1"
-    for language, (interpreter, print_separator) in LANGUAGES.items():
-        # Later examples use the variables of earlier ones, so they all run in one process.
-        steps = [example for example in examples if example.language == language]
-        done = subprocess.run(
-            [*interpreter, "".join(step.code + print_separator for step in steps)],
-            cwd=site.directory,
-            env=environment,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=600,
-        )
-        assert done.returncode == 0, done.stdout + done.stderr
-        for step, printed in zip(steps, done.stdout.split(SEPARATOR)[:-1], strict=True):
-            if step.output is not None:
-                assert matches_output(step.output, printed), f"{step.code}\n{printed}"
+    done = subprocess.run(
+        ["bash", "-e", "-o", "pipefail", "-c", "\n".join(walkthrough.lines)],
+        cwd=site.directory,
+        env=environment,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=600,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    walkthrough.check(done.stdout)

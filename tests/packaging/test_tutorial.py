@@ -1,4 +1,4 @@
-"""The tutorial works without a checkout, after an installation from a wheel or a git URL."""
+"""The README's demo, the recipes and the tutorial work from a wheel or a git URL alone."""
 
 import shutil
 import subprocess
@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from scripts.package import build_wheels, copy_tree
-from tests.support.tutorial import ISOLATED, follow_tutorial
+from tests.support.tutorial import ISOLATED, follow_manual
 
 pytestmark = [
     pytest.mark.cluster,
@@ -23,11 +23,11 @@ def tree(tmp_path_factory):
     return copy_tree(tmp_path_factory.mktemp("tree"))
 
 
-def test_tutorial_works_with_a_wheel(tree, tmp_path, tmp_path_factory):
+def test_examples_work_with_a_wheel(tree, tmp_path, tmp_path_factory):
     wheel = build_wheels(tree, tmp_path_factory.mktemp("wheels"))["stele"]
     shutil.rmtree(tree)
-    follow_tutorial(tmp_path, wheel)
+    follow_manual(tmp_path, wheel)
 
 
-def test_tutorial_works_with_a_git_url(tree, tmp_path):
-    follow_tutorial(tmp_path, f"git+file://{tree}")
+def test_examples_work_with_a_git_url(tree, tmp_path):
+    follow_manual(tmp_path, f"git+file://{tree}")

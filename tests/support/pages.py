@@ -1,6 +1,7 @@
 """Finds the pages of the documentation, and extracts their anchors and worked examples."""
 
 import re
+import shlex
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -48,6 +49,37 @@ def examples_of(text):
         for (language, code), (next_language, next_block) in pairwise([*blocks, ("end", "")])
         if language
     ]
+
+
+_SEPARATOR = "-- end of example --"
+#: The pages whose examples run on the tutorial's cluster. The tutorial is last, as it stops that.
+WORKED_PAGES = ("README.md", "docs/recipes.md", "docs/tutorial.md")
+
+
+class Walkthrough:
+    """Shell lines that run a page's examples, and the check of what they have printed.
+
+    Later examples use the variables of earlier ones, so those of a language share one process.
+    """
+
+    def __init__(self, text):
+        examples = examples_of(text)
+        shell = [example for example in examples if example.language == "sh"]
+        python = [example for example in examples if example.language == "python"]
+        self._steps = shell + python
+        assert len(self._steps) == len(examples), "an example is in another language"
+        assert any(example.output for example in examples)
+        self.lines = [f"{step.code}echo '{_SEPARATOR}'" for step in shell]
+        program = "".join(f"{step.code}print('{_SEPARATOR}')\n" for step in python)
+        self.lines.append(f"python -c {shlex.quote(program)}")
+
+    def check(self, printed):
+        """Check the start of the output, and return the rest."""
+        *outputs, rest = printed.split(_SEPARATOR, len(self._steps))
+        for step, output in zip(self._steps, outputs, strict=True):
+            if step.output is not None:
+                assert matches_output(step.output, output), f"{step.code}\n{output}"
+        return rest
 
 
 def matches_output(shown, printed):

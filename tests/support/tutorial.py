@@ -1,4 +1,4 @@
-"""Follows the tutorial as a user who has no checkout, with the commands of the page itself."""
+"""Follows the manual as a user who has no checkout, with the commands of the pages themselves."""
 
 import os
 import re
@@ -7,34 +7,31 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.pages import README, examples_of, matches_output
+from tests.support.pages import README, WORKED_PAGES, Walkthrough
 
 #: New namespaces free the tutorial's ports, and end its processes if a step fails.
 ISOLATED = ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]
-_SEPARATOR = "-- end of example --"
 #: The examples do not retry, so a busy machine must not make a request time out.
 _PATIENT = "[http]\nrequest_timeout_ms = 30000\n"
 
 
-def follow_tutorial(directory, source):
+def follow_manual(directory, source):
     """Install Stele from a wheel or a git URL in an empty directory, and check each example."""
     page = (README.parent / "docs/tutorial.md").read_text("utf-8")
     block = re.search(r"Without a checkout.*?\n\n((?: {4}[^\n]*\n)+)", page, re.DOTALL)
     create, activate, install, start = (line.strip() for line in block[1].splitlines())
     bash(directory, [create, activate, install.replace("SOURCE", shlex.quote(str(source)))])
+    # The README names the environment of a checkout.
+    (directory / ".venv").symlink_to("venv")
 
     (directory / "patient.toml").write_text(_PATIENT)
-    examples = examples_of(page)
-    lines = ["ip link set lo up", activate, f"{start} --config patient.toml"]
-    for example in examples:
-        lines += [f"echo '{_SEPARATOR}'", example.code]
+    pages = [Walkthrough((README.parent / name).read_text("utf-8")) for name in WORKED_PAGES]
+    lines = ["ip link set lo up", activate, f"{start} --config patient.toml >&2"]
+    lines += [line for page in pages for line in page.lines]
     # Bash would replace itself with its last command, which would then have to reap the nodes.
-    started, *outputs = bash(directory, [*lines, "true"], ISOLATED).split(_SEPARATOR)
-    assert any(example.output for example in examples)
-    for example, printed in zip(examples, outputs, strict=True):
-        if example.output is not None:
-            assert matches_output(example.output, printed), f"{example.code}\n{printed}"
-    return "".join([started, *outputs])
+    printed = bash(directory, [*lines, "true"], ISOLATED)
+    for page in pages:
+        printed = page.check(printed)
 
 
 def bash(directory, lines, prefix=()):

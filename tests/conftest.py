@@ -95,7 +95,7 @@ def pytest_itemcollected(item):
 
 
 def pytest_collection_modifyitems(items):
-    """Run real-process tests in three groups of similar length, because they are timing-sensitive.
+    """Run real-process tests in four groups of similar length, because they are timing-sensitive.
 
     They run first, followed by the tests that compile code. Otherwise one of them would finish long
     after all other tests.
@@ -107,6 +107,7 @@ def pytest_collection_modifyitems(items):
         if item.get_closest_marker("cluster"):
             uses = {*item.fixturenames, item.path.parent.name}
             line = "two" if uses & {"two", "edge"} else "shared" if "shared" in uses else "own"
+            line = "scripts" if line == "own" and "scripts" in uses else line
             item.add_marker(pytest.mark.xdist_group(f"real processes: {line}"))
 
 

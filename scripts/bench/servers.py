@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import count, islice
+from pathlib import Path
 from secrets import token_hex
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
@@ -75,6 +76,12 @@ class Servers:
         await self.settle(self._pause_s, 5.0)
         idle_s = self.idle_cores * (time.monotonic() - started_s)
         return responses, (self.cpu_s() - before_s - idle_s) * 1e6
+
+
+def anonymous_bytes(pid: int) -> int:
+    """Return a process's resident memory without its mapped files. Raises OSError, IndexError."""
+    status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8")
+    return 1024 * int(status.partition("RssAnon:")[2].split()[0])
 
 
 def cpu_clock(pid: int) -> int:

@@ -149,7 +149,7 @@ def main() -> int:
         cases = [
             (name, level, label)
             for label, level in {**levels, f"Redis {reads}": None}.items()
-            for name in BEHAVIOURS
+            for name in clients.behaviours_at(level)
             if arguments.only in f"{label} {name}"
         ]
         if not cases:

@@ -11,10 +11,18 @@ from contextlib import nullcontext, suppress
 from itertools import count
 from typing import Final
 
+from docservice.tickets import ENCRYPTION_OVERHEAD_BYTES_MAX
 from kvnode.model.record import CONTENT_BYTES_MAX
 from scripts.memory.nodes import Target
 
 LARGE: Final = os.urandom(CONTENT_BYTES_MAX)
+_LARGE_SECRET: Final = json.dumps(
+    {
+        "content": "s" * (CONTENT_BYTES_MAX - ENCRYPTION_OVERHEAD_BYTES_MAX),
+        "purpose": "overload",
+        "ttl_seconds": 600,
+    }
+).encode()
 #: The key of a large document that every case may read.
 SHARED_KEY: Final = "large"
 _SMALL: Final = b"s" * 1000
@@ -46,6 +54,7 @@ class Client:
     ) -> None:
         self._connecting = connecting or nullcontext()
         self._target, self._level, self.keys = target, level, keys
+        self._last_body = b""
         self._reader: asyncio.StreamReader
         self._writer: asyncio.StreamWriter | None = None
 
@@ -103,7 +112,7 @@ class Client:
                 return line.decode().strip() if line.startswith((b"-", b"$-1")) else ""
             head = (await self._reader.readuntil(b"\r\n\r\n")).lower()
             length = head.partition(b"content-length: ")[2].partition(b"\r\n")[0]
-            body = await self._reader.readexactly(int(length or 0))
+            body = self._last_body = await self._reader.readexactly(int(length or 0))
             return "" if head.startswith(b"http/1.1 2") else str(json.loads(body)["code"])
 
     def is_stale_read(self, failure: str) -> bool:
@@ -140,6 +149,14 @@ class Client:
         if self._level is None:
             return _redis_command("GETDEL", key)
         return self._http("POST", f"/documents/take?key={key}")
+
+    async def create_large_secret(self) -> bytes:
+        """Store a secret, and return the request that takes it, or b"" if it was rejected."""
+        if await self.call(self._http("POST", "/secrets", len(_LARGE_SECRET)), _LARGE_SECRET):
+            return b""
+        take = {"ticket": json.loads(self._last_body)["ticket"], "purpose": "overload"}
+        body = json.dumps(take).encode()
+        return self._http("POST", "/secrets/take", len(body)) + body
 
     def delete(self, key: str) -> bytes:
         if self._level is None:
@@ -209,6 +226,15 @@ async def _burst(client: Client) -> None:
         await asyncio.Event().wait()
 
 
+async def _secrets(client: Client) -> None:
+    """Store a large secret at full speed, take it, and never read the response."""
+    await client.connect()
+    if take := await client.create_large_secret():
+        await client.connect(reads=False)
+        await client.send(take)
+        await asyncio.Event().wait()
+
+
 Behaviour = Callable[[Client], Awaitable[None]]
 BEHAVIOURS: Final[dict[str, Behaviour]] = {
     "slow readers": _slow_reader,
@@ -216,7 +242,13 @@ BEHAVIOURS: Final[dict[str, Behaviour]] = {
     "pipelines": _pipeline,
     "batch readers": _slow_batch_reader,
     "burst": _burst,
+    "secrets": _secrets,
 }
+
+
+def behaviours_at(level: str | None) -> list[str]:
+    """Return the behaviours to run at an HTTP level, or on Redis. Secrets have no levels."""
+    return [name for name in BEHAVIOURS if name != "secrets" or level == "quorum"]
 
 
 async def overload(behaviour: Behaviour, client: Client) -> None:

@@ -6,7 +6,8 @@ deadline are shortened, and the measurement lasts until every code and session h
 
 import asyncio
 import re
-from collections.abc import Sequence
+import sys
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
@@ -117,8 +118,8 @@ async def measure_logins(directory: Path, tombstones: int | None) -> Table:
         "follow the last request. The bytes written include those sent to sockets. Idle use is "
         "subtracted.",
         "The predictions are those of `stele capacity`. Its total includes later compactions.",
-        f"These coefficients in `cluster/sizing.py` would fit this run: {fitting}.",
     ]
+    print(f"measured coefficients for cluster/sizing.py: {fitting}", file=sys.stderr)
     return Table("logins", rows, [*method, *notes])
 
 
@@ -186,12 +187,19 @@ def is_used(number: int) -> bool:
     return bool(number % _UNUSED_CODE_PERIOD)
 
 
-def log_in(store: Client, number: int) -> None:
-    """Send the requests of one login."""
+def log_in(store: Client, number: int, *, with_secret: bool = False) -> None:
+    """Send the requests of one login, whose code is a secret or a document with a key."""
     user, code, session = (f"{kind}/{number}" for kind in ("user", "code", "session"))
-    store.create(f"12345678 {user}", key=code, ttl_seconds=TTL_S, subjects=[user], home="a")
+    content = f"12345678 {user}"
+    take: Callable[[], object]
+    if with_secret:
+        made = store.secrets.create(content, purpose="login", ttl_seconds=TTL_S, subjects=[user])
+        take = partial(store.secrets.take, made.ticket, purpose="login")
+    else:
+        store.create(content, key=code, ttl_seconds=TTL_S, subjects=[user], home="a")
+        take = partial(store.take, key=code)
     if is_used(number):
-        store.take(key=code)
+        take()
         subjects = [user, f"sessions/{user}"]
         store.create(user, key=session, ttl_seconds=TTL_S, subjects=subjects, how=_QUORUM)
         store.get(key=session, how=_QUORUM)

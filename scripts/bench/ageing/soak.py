@@ -29,7 +29,7 @@ from scripts.bench.ageing.cluster import AgedCluster
 from scripts.bench.ageing.logins import LIFECYCLE_CONFIG, log_in
 from scripts.bench.requests import contents
 from scripts.bench.results import Line, Table, machine
-from scripts.bench.servers import Servers, endpoints, fill
+from scripts.bench.servers import Servers, anonymous_bytes, endpoints, fill
 from scripts.stage.cluster import ClusterError
 from scripts.stage.quantile import quantile
 
@@ -108,7 +108,8 @@ class _Soak:
                 if self._stopped.wait(due_s - time.monotonic()):
                     return
                 try:
-                    log_in(store, number)
+                    # Consecutive numbers go to different clients, so each sends both kinds.
+                    log_in(store, number, with_secret=bool(number // _CLIENTS % 2))
                 except SteleError as error:
                     self.errors.append(str(error))
                     print(f"login {number:,} failed: {error}", file=sys.stderr)
@@ -119,9 +120,7 @@ class _Soak:
         cluster = self._cluster
         try:
             for node, pid in self._pids.items():
-                status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8")
-                memory_bytes = 1024 * int(status.partition("RssAnon:")[2].split()[0])
-                self.samples[MEMORY].append((at, memory_bytes / _MB))
+                self.samples[MEMORY].append((at, anonymous_bytes(pid) / _MB))
                 self.samples[DISK].append((at, _disk_bytes(cluster.var.node_directory(node)) / _MB))
                 self.samples[RECORDS].append((at, cluster.view(node, "lifecycle")["records"]))
         except (OSError, IndexError) as error:
@@ -155,7 +154,8 @@ async def measure_soak(directory: Path, minutes: float, rate_per_s: float | None
         problems.append(f"{len(soak.errors):,} of the logins failed, first with: {soak.errors[0]}")
     tolerances = ", ".join(f"{figure.name} {figure.tolerance_fraction:.0%}" for figure in _FIGURES)
     method = [
-        f"{len(soak.samples[LATENCY]):,} logins at {rate_per_s:g} a second, beside "
+        f"{len(soak.samples[LATENCY]):,} logins at {rate_per_s:g} a second, half of them with a "
+        "secret, beside "
         f"{_COLD_DOCUMENTS:,} documents of 1 KB. The three nodes used {cores:.2f} cores together. "
         "Records, anonymous memory and disk are the peaks of any node.",
         f"The tolerated growth from the second third to the last is: {tolerances}. The disk may "

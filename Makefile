@@ -238,14 +238,14 @@ kubernetes: $(INSTALLED_DEV) ## Test the Helm chart on the cluster in KUBECONFIG
 ##@ Benchmarks and documentation
 
 .PHONY: bench
-bench: $(INSTALLED_DEV) ## Measure throughput and CPU time per request: make bench ONLY=requests AGAINST=main DOCUMENTS=5000 ROUNDS=8 SECURE=1 ACCESS_LOG=1 PEERS=1 LATENCY=10 SOAK=60 RATE=2000 PAGE=1
+bench: $(INSTALLED_DEV) ## Measure throughput and CPU time per request: make bench ONLY=requests AGAINST=main DOCUMENTS=5000 ROUNDS=8 SECURE=1 ACCESS_LOG=1 NODES=1 PEERS=1 LATENCY=10 SOAK=60 RATE=2000 PAGE=1
 	@PYTHONDONTWRITEBYTECODE= $(BIN)/python -m scripts.bench \
 	  $(foreach commit,$(AGAINST),--against "$(commit)") \
 	  $(foreach name,$(ONLY),--only "$(name)") $(if $(DOCUMENTS),--documents $(DOCUMENTS)) \
 	  $(if $(ROUNDS),--rounds $(ROUNDS)) \
 	  $(if $(SECURE),--secure) $(if $(PEERS),--peers) $(if $(LATENCY),--latency "$(LATENCY)") \
 	  $(if $(SOAK),--soak "$(SOAK)") $(if $(RATE),--rate $(RATE)) $(if $(PAGE),--page) \
-	  $(if $(ACCESS_LOG),--access-log)
+	  $(if $(ACCESS_LOG),--access-log) $(if $(NODES),--nodes $(NODES))
 
 .PHONY: redis-bench
 redis-bench: $(INSTALLED_DEV) ## Compare the Redis port with HTTP and with Valkey

@@ -129,6 +129,9 @@ def bench(  # noqa: C901, PLR0912, PLR0915 (one branch for each table)
     access_log: Annotated[
         bool, typer.Option("--access-log", help="Also measure sealing with the access log on.")
     ] = False,
+    nodes: Annotated[
+        int | None, typer.Option(min=1, max=9, help="Nodes for the table sealing (3 by default).")
+    ] = None,
     with_peers: Annotated[
         bool, typer.Option("--peers", help="Compare with PostgreSQL, Valkey, etcd and C.")
     ] = False,
@@ -165,6 +168,8 @@ def bench(  # noqa: C901, PLR0912, PLR0915 (one branch for each table)
     if on_page and not with_peers:
         by_default = ["scaling", "peers", "default", "node-loss"]
     names = _row_names(only or by_default, on_page=on_page)
+    if against and (soak is not None or _STANDALONE_TABLES.keys() >= set(names)):
+        raise typer.BadParameter("this benchmark measures only this tree; omit --against.")
     documents = documents or (_QUICK_DOCUMENTS if quick else None)
     directory.mkdir(parents=True, exist_ok=True)
     versions = {THIS_TREE: ROOT}
@@ -223,9 +228,10 @@ def bench(  # noqa: C901, PLR0912, PLR0915 (one branch for each table)
     ]
     if set(_TABLES["sealing"]) & set(names):
         sealed = partial(sealing.measure_requests, names=names, say=_say, access_log=access_log)
-        work.append(partial(sealed, plan=plan(_SEALING)))
-    elif access_log:
-        raise typer.BadParameter("--access-log applies to the table sealing; add --only sealing.")
+        work.append(partial(sealed, plan=plan(_SEALING), node_count=nodes or 3))
+    elif access_log or nodes:
+        option = "--access-log" if access_log else "--nodes"
+        raise typer.BadParameter(f"{option} applies to the table sealing; add --only sealing.")
     if "backup" in names:
         count = plan((backup.ROUNDS, 0)).rounds
         work.append(partial(backup.measure_backup, versions=versions, rounds=count))

@@ -27,6 +27,7 @@ from kvnode.runtime.system import SystemClock, SystemEntropy
 from kvnode.state.node_state import NodeState
 from kvnode.storage.database import create_database
 from kvnode.storage.leveldb import LevelDBEngine
+from kvnode.storage.sealing.node_keys import NodeKeys
 from kvnode.topology.ids import DOCUMENT_ID_BYTES, DocumentId, uuid7
 from kvnode.topology.settings import ClusterSettings, ReplicationSettings
 from scripts.bench.requests import CONTENT_BYTES
@@ -34,6 +35,7 @@ from scripts.bench.results import Line, Table, machine
 
 _SIZES: Final = (10_000, 300_000, 3_000_000)
 _PARTITIONS: Final = 256
+_NODE_KEYS: Final = NodeKeys(bytes(32))
 #: Documents per commit while a database is filled, and while creates are measured.
 _FILL_BATCH: Final = 1000
 _CREATE_BATCH: Final = 25
@@ -66,7 +68,7 @@ def _run(
 async def fill_database(directory: Path, documents: int) -> Line:
     """Fill a new database, with the ids of its documents in a file beside it."""
     create_database(directory / "database", {})
-    engine, replica = _open_replica(directory, fsync="os")
+    engine, replica = await _open_replica(directory, fsync="os")
     random = Random(documents)
     with (directory / "ids").open("wb") as ids:
         for _ in range(0, documents, _FILL_BATCH):
@@ -81,7 +83,7 @@ async def fill_database(directory: Path, documents: int) -> Line:
 async def measure(directory: Path, documents: int) -> Line:
     """Open a filled database, and return its row of the table."""
     started_s = time.monotonic()
-    engine, replica = _open_replica(directory, fsync="always")
+    engine, replica = await _open_replica(directory, fsync="always")
     start_s, memory_bytes = time.monotonic() - started_s, _memory_bytes()
     size_bytes = sum(file.stat().st_size for file in (directory / "database").iterdir())
     random, ids = Random(1), (directory / "ids").read_bytes()
@@ -113,9 +115,13 @@ async def measure(directory: Path, documents: int) -> Line:
     }
 
 
-def _open_replica(directory: Path, *, fsync: str) -> tuple[LevelDBEngine, Replica]:
+async def _open_replica(directory: Path, *, fsync: str) -> tuple[LevelDBEngine, Replica]:
     loop = asyncio.get_running_loop()
-    engine = LevelDBEngine(directory / "database", loop, fsync=fsync, failed=_disk_failed)
+    engine = LevelDBEngine(
+        directory / "database", loop, fsync=fsync, failed=_disk_failed, node_keys=_NODE_KEYS
+    )
+    await engine.start_wrapping_if_allowed()
+    assert engine.is_wrapping
     engine.start_sealing()
     settings = ClusterSettings(
         cluster_id="0" * 32, replication=ReplicationSettings(partitions=_PARTITIONS), node=()

@@ -1,4 +1,4 @@
-"""Measures the CPU time of the requests that seal and open rows, under load on three nodes.
+"""Measures the CPU time of the requests that seal and open rows, under load on real nodes.
 
 A key is destroyed up to a second after its request. So unlike in other tables, each burst is
 followed by a pause, whose CPU time counts too. The last row is the start of one of the nodes.
@@ -27,7 +27,7 @@ from scripts.bench.requests import (
 )
 from scripts.bench.results import ROOT, Line, Table, machine
 from scripts.bench.rounds import CONNECTIONS, Lane, interleave, measure_idle, ratio
-from scripts.bench.servers import Servers, Work
+from scripts.bench.servers import Servers, Work, anonymous_bytes
 from scripts.bench.traffic import Plan
 from scripts.bench.versions import THIS_TREE
 
@@ -73,6 +73,7 @@ async def measure_requests(
     say: Callable[[str], None],
     plan: Plan,
     access_log: bool = False,
+    node_count: int = 3,
 ) -> Table:
     """Measure the named rows in an empty directory. Raises ClusterError.
 
@@ -87,7 +88,9 @@ async def measure_requests(
     with ExitStack() as running:
         loaded, clusters = {}, {}
         for number, (version, (source, config)) in enumerate(variants.items()):
-            cluster = Stele(directory / str(number), source, config=_NO_LATER_PASSES + config)
+            cluster = Stele(
+                directory / str(number), source, nodes=node_count, config=_NO_LATER_PASSES + config
+            )
             clusters[version] = running.enter_context(closing(cluster))
             cluster.up()
         if len(clusters) > 1:
@@ -109,15 +112,22 @@ async def measure_requests(
                 burst = plan.requests * (_READS_PER_WRITE if title == READ_1.title else 1)
                 await interleave(lanes, plan.rounds, burst)
                 lines.append(_line(title, {lane.name: lane.cpu_us for lane in lanes}))
+        memory_mb = {
+            version: max(map(anonymous_bytes, servers.pids)) / 1e6
+            for version, (servers, _, _) in loaded.items()
+        }
         if START_ROW in names:
             say("start ...")
             lines.append(_line("start of a node", _measure_starts(clusters, plan.rounds)))
     method = (
-        "Microseconds of CPU time per request, summed over three nodes, minus their idle use. A "
-        f"round has {plan.requests:,} writes or {_READS_PER_WRITE * plan.requests:,} reads over "
-        f"{3 * CONNECTIONS} connections, and lasts until the dropped keys are destroyed. "
+        f"Microseconds of CPU time per request, summed over {node_count} nodes, minus their idle "
+        f"use. A round has {plan.requests:,} writes or {_READS_PER_WRITE * plan.requests:,} reads "
+        f"over {node_count * CONNECTIONS} connections, and lasts until the dropped keys are "
+        "destroyed. "
         f"{len(texts):,} documents of 1 KB loaded. Each subject gets {_DOCUMENTS_PER_SUBJECT}."
     )
+    memory = ", ".join(f"{size_mb:.0f} MB in {name}" for name, size_mb in memory_mb.items())
+    notes.insert(0, f"The largest node's anonymous memory after the last round: {memory}.")
     compared = list(lines[0])[3:]
     return Table("sealing", lines, [method, *notes], terminal_only=compared)
 

@@ -93,7 +93,7 @@ EXEMPTIONS: Final = {
     ),
     "slow_clock": Exemption(
         "an erasure removes a later document from a clock that was behind by more than the margin",
-        "consistency.md",
+        "reference/erasure.md",
         "If its clock is further behind, it accepts such a create, and erases the document later.",
     ),
     "remaining": Exemption(
@@ -108,7 +108,7 @@ EXEMPTIONS: Final = {
     ),
     "blocked_subject": Exemption(
         "an erasure blocks its subject if all nodes had started with their clocks ahead",
-        "consistency.md",
+        "reference/erasure.md",
         "An erasure then blocks the subject's or tenant's creates until that date.",
     ),
     "erased_rival": Exemption(

@@ -45,6 +45,7 @@ class Table(msgspec.Struct, frozen=True):
     #: A sentence for the README.
     headline: str = ""
     #: The columns and rows that pages leave out: other versions, and figures shown elsewhere.
+    #: A note that quotes such a name is left out too.
     terminal_only: list[str] = []
     #: Why the result is not acceptable, if the benchmark has a verdict.
     failure: str = ""
@@ -55,7 +56,9 @@ class Table(msgspec.Struct, frozen=True):
             for row in self.rows
             if next(iter(row.values())) not in self.terminal_only
         ]
-        return msgspec.structs.replace(self, rows=rows)
+        quoted = [f'"{name}"' for name in self.terminal_only]
+        notes = [note for note in self.notes if not any(name in note for name in quoted)]
+        return msgspec.structs.replace(self, rows=rows, notes=notes)
 
     def __str__(self) -> str:
         """Format the table as Markdown, aligned so that it is also readable in a terminal."""

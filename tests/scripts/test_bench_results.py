@@ -109,3 +109,10 @@ def test_quantile_uses_the_nearest_rank(values, share):
     assert found in ordered
     assert sum(value <= found for value in ordered) >= share * len(ordered)
     assert sum(value < found for value in ordered) < max(share * len(ordered), 1)
+
+
+def test_page_omits_the_rows_and_notes_of_other_versions():
+    rows = [{"version": "new", "us": 1}, {"version": "old", "us": 2}]
+    notes = ["No old documents.", 'It takes half of the time of "old".']
+    shown = Table("costs", rows, notes, terminal_only=["old"]).for_page()
+    assert (shown.rows, shown.notes) == (rows[:1], notes[:1])

@@ -42,6 +42,7 @@ _WITH_LOG: Final = "with log"
 #: So a comparison puts off the later passes, and lets the earlier ones find an empty database.
 _NO_LATER_PASSES: Final = "[antientropy]\ninterval_s = 86400\n"
 _FIRST_PASSES_WITHIN_S: Final = 70
+_MEMORY_INTERVAL_S: Final = 0.25
 START_ROW: Final = "sealing-start"
 
 
@@ -96,6 +97,10 @@ async def measure_requests(
         if len(clusters) > 1:
             say("waiting for the nodes' first passes ...")
             await asyncio.sleep(_FIRST_PASSES_WITHIN_S)
+        memory_mb: dict[str, list[float]] = {version: [] for version in clusters}
+        pids = {version: [*cluster.running().values()] for version, cluster in clusters.items()}
+        sampling = asyncio.create_task(_sample_memory(pids, memory_mb))
+        running.callback(sampling.cancel)
         for version, cluster in clusters.items():
             say(f"{version}: loading {len(texts):,} documents ...")
             servers, nodes = cluster.serving()
@@ -112,24 +117,34 @@ async def measure_requests(
                 burst = plan.requests * (_READS_PER_WRITE if title == READ_1.title else 1)
                 await interleave(lanes, plan.rounds, burst)
                 lines.append(_line(title, {lane.name: lane.cpu_us for lane in lanes}))
-        memory_mb = {
-            version: max(map(anonymous_bytes, servers.pids)) / 1e6
-            for version, (servers, _, _) in loaded.items()
-        }
+        sampling.cancel()
         if START_ROW in names:
             say("start ...")
             lines.append(_line("start of a node", _measure_starts(clusters, plan.rounds)))
     method = (
-        f"Microseconds of CPU time per request, summed over {node_count} nodes, minus their idle "
+        "Microseconds of CPU time per request, summed over all nodes, minus their idle "
         f"use. A round has {plan.requests:,} writes or {_READS_PER_WRITE * plan.requests:,} reads "
         f"over {node_count * CONNECTIONS} connections, and lasts until the dropped keys are "
         "destroyed. "
         f"{len(texts):,} documents of 1 KB loaded. Each subject gets {_DOCUMENTS_PER_SUBJECT}."
     )
-    memory = ", ".join(f"{size_mb:.0f} MB in {name}" for name, size_mb in memory_mb.items())
-    notes.insert(0, f"The largest node's anonymous memory after the last round: {memory}.")
+    memory = "; ".join(
+        f"{version} {sizes_mb[0]:.0f} MB and {max(sizes_mb):.0f} MB"
+        for version, sizes_mb in memory_mb.items()
+    )
+    say(f"A node's anonymous memory when empty, and at its peak: {memory}.")
     compared = list(lines[0])[3:]
     return Table("sealing", lines, [method, *notes], terminal_only=compared)
+
+
+async def _sample_memory(
+    pids: Mapping[str, Sequence[int]], memory_mb: Mapping[str, list[float]]
+) -> None:
+    """Sample each cluster's largest node. One sample would show how full its write buffer is."""
+    while True:
+        for version, of_nodes in pids.items():
+            memory_mb[version].append(max(map(anonymous_bytes, of_nodes)) / 1e6)
+        await asyncio.sleep(_MEMORY_INTERVAL_S)
 
 
 def _measure_starts(clusters: Mapping[str, Stele], rounds: int) -> dict[str, list[float]]:

@@ -149,7 +149,7 @@ def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
 
     If a process is already running, for example because an older release started it, the supervisor
     starts to supervise it. The node of ``stele serve`` is the exception, because Ctrl-C must stop
-    it for good. The processes may start even if this call is interrupted.
+    it permanently. The processes may start even if this call is interrupted.
     """
     var.supervisor_lock_file.parent.mkdir(exist_ok=True)
     if processes.supervisor_pid(var) is None:

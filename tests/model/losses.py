@@ -21,13 +21,13 @@ class Loss(Enum):
     FAILED_DELETE = (
         "a delete with an unknown outcome removes the next value",
         "failures",
-        "A failed delete of an unused key can likewise remove the key's first value.",
+        "A failed delete of an unused key can likewise remove its first value.",
     )
     WEAK_DELETE = (
         "a delete that only one replica has stored removes the next value",
         "weak",
-        "If the other replicas never had that document, or once it has expired, they accept a put, "
-        "which the delete can remove when it arrives.",
+        "The other replicas never had that document, or it expires, so they accept your next put. "
+        "When the network heals, the delete can remove that value.",
     )
     REMOTE_DELETE = (
         "a delete removes a value that another region accepts before the delete arrives",
@@ -38,8 +38,7 @@ class Loss(Enum):
     HOME_TAKE = (
         "a take at home removes a value that a cut-off region accepts",
         "homes",
-        "A take at [home](#home-regions) is like a delete in this respect only for a region that "
-        "is down or cut off",
+        "A take at [home](#home-regions) has this limit only in a region that is down or cut off",
     )
     FAILED_TAKE = (
         "a take with an unknown outcome removes the next value",
@@ -49,7 +48,7 @@ class Loss(Enum):
     CREATE_MISSED_DELETE = (
         "a create at W=1 is lost to a delete that its replica had missed",
         "weak",
-        "A create at level `one` is also lost if its replica has missed the key's delete.",
+        "**A create is lost** if its node has missed the key's delete.",
     )
     DELAYED_PURGE = (
         "a value is lost to a delete whose purge is overdue",
@@ -76,7 +75,7 @@ class Loss(Enum):
     DELETED_WITH_RIVAL = (
         "a delete of one generation removes the earlier rival of its document",
         "regions-release",
-        "If you delete a later rival before it has lost, the earlier document goes with it.",
+        "If you delete the later document before it has lost, the earlier one goes with it.",
     )
 
     # Values that outlive an acknowledged delete.
@@ -88,13 +87,14 @@ class Loss(Enum):
     HIDDEN_GENERATION = (
         "a delete at W=1 finds only a losing rival, and misses a later generation",
         "weak-race",
-        "A delete at W=1 that finds only a losing rival misses a later generation.",
+        "Your delete through that node removes its own document and gets 204, but the key still "
+        "has the others' value.",
     )
     HIDDEN_BY_RIVAL = (
         "a delete of one generation finds only a later rival, and misses its own document",
         "regions-release",
-        "The delete takes that rival for the key's next value and gets 204, and the earlier "
-        "document wins when it arrives.",
+        "in the region that has only the later one, you get 204, but the earlier one arrives and "
+        "stays.",
     )
 
     def __init__(self, what, scope, sentence):

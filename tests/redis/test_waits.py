@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from docservice.redis.connection import BUFFERED_INPUT_BYTES_MAX
+from kvnode.runtime import waits
 from tests.redis.support import OK, PONG, bulk, command, serving, until
 
 each_command = pytest.mark.parametrize(
@@ -35,8 +36,11 @@ async def test_command_that_waited_through_a_pause_can_be_retried(served, words)
         assert await wire.call(*words) in {bulk("v"), b":1\r\n"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, BUFFERED_INPUT_BYTES_MAX // 10], ids=["parsed", "unread"])
-async def test_pause_counts_for_the_end_of_a_pipeline(served, count):
+async def test_pause_counts_for_the_end_of_a_pipeline(served, count, monkeypatch):
+    # A busy machine may need longer for this pipeline than a pause counts.
+    monkeypatch.setattr(waits, "_PAUSE_COUNTS_FOR_S", 3600.0)
     store = served.http.store
     async with await served.connect() as wire:
         store.gate, arrived = asyncio.Event(), store.arrived

@@ -88,6 +88,7 @@ async def test_python_clients(tmp_path, problem):
                     assert ("ca=" in str(raised.value)) == ("authority" in problem)
 
 
+@pytest.mark.slow
 @pytest.mark.needs("node")
 @pytest.mark.parametrize(
     ("problem", "remedy"),

@@ -111,6 +111,7 @@ def test_results_errors_and_logs_show_no_ticket_handle_or_content(url, content, 
     assert revealed_by(repr([request.target for request in proxy.requests])) == []
 
 
+@pytest.mark.slow
 @pytest.mark.needs("node")
 def test_console_log_shows_no_content_checksum_attribute_or_key(url):
     command = ["node", "--input-type=module", "-e", JAVASCRIPT, url, *PRIVATE[:4]]

@@ -312,6 +312,7 @@ async def test_keys_are_destroyed_on_a_full_disk(disk):
     await engine.close()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("library")
 @pytest.mark.parametrize("has_ballast", [True, False])
 async def test_batch_that_gets_no_keys_waits_for_space_and_is_never_unsealed(disk, has_ballast):

@@ -50,6 +50,7 @@ def test_the_files_stay_small_and_always_describe_the_database(library, tmp_path
     assert bench.failures == []
 
 
+@pytest.mark.slow
 def test_the_info_log_is_emptied_without_any_erasure(library, tmp_path, monkeypatch):
     monkeypatch.setattr(leveldb, "REOPEN_SLACK_BYTES", MIB // 16)
     monkeypatch.setattr(leveldb, "REOPEN_CHECK_INTERVAL_S", 0.0)

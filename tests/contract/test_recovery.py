@@ -452,6 +452,7 @@ def test_start_that_meets_a_read_error_in_a_row_keeps_the_database(tmp_path):
     assert not (tmp_path / replacement.CORRUPTION_MARKER_NAME).exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lasting", [False, True])
 @virtually
 async def test_start_waits_for_a_table_and_replaces_the_database_only_for_a_bad_sector(

@@ -142,6 +142,7 @@ async def test_late_delete_of_an_id_without_a_key_is_applied(served):
         assert (await wire.receive()).status == 204
 
 
+@pytest.mark.slow
 @each_request
 @pytest.mark.parametrize("resets", [False, True])
 async def test_request_erases_nothing_once_its_client_has_left(served, erasing, resets):

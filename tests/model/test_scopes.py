@@ -8,7 +8,7 @@ from tests.model.search import Search
 from tests.support.project import ROOT
 
 #: Each of these takes about a second of CPU time, or less.
-_QUICK = ("clock", "failures", "homes", "regions-order", "resend", "unread", "weak")
+_QUICK = ("clock", "unread")
 
 
 @pytest.mark.parametrize(

@@ -118,6 +118,7 @@ async def test_recovery_by_release_0_3_can_be_repeated(cluster, monkeypatch):
     assert await on(cluster, "a3", recover) == first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead_s", [0, HOUR_S])
 @simulated(SETTINGS)
 async def test_replay_spares_a_later_document_that_has_inherited_a_future_date(cluster, ahead_s):

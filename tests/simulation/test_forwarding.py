@@ -108,6 +108,7 @@ async def test_failed_create_is_not_applied_only_if_the_replica_did_nothing(
     assert await key.get("a1") == ("first" if outcome == "unknown" else None)
 
 
+@pytest.mark.slow
 @simulated(settings_of(4, regions="ab"))
 async def test_put_that_the_replica_may_not_reuse_sets_an_expired_key(cluster):
     key, quorums = Key(cluster), object_quorums(cluster.settings)

@@ -378,6 +378,7 @@ async def test_replicas_reject_a_take_request_if_its_coordinator_has_an_outdated
     assert await take(cluster, "b1", document_id) == "won"
 
 
+@pytest.mark.slow
 @simulated(settings_of(regions="ab", partitions=1))
 async def test_take_needs_a_region_again_once_it_is_back(cluster):
     say(cluster, "a1", "b", gone=True)

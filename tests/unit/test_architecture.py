@@ -212,6 +212,7 @@ def test_no_module_imports_a_higher_layer(imports):
     assert [(a, b) for a, b in ours if a not in PACKAGES and layer(b) > layer(a)] == []
 
 
+@pytest.mark.slow
 def test_nodes_and_document_services_do_not_import_the_cli(imports):
     """This holds for their entry points too, which the layers do not restrict."""
     command = ["cluster"]
@@ -472,6 +473,7 @@ def wall_clock_reads(modules):
     return {place for module, tree in modules.items() for place in reads(tree, module, module)}
 
 
+@pytest.mark.slow
 def test_no_decision_reads_the_wall_clock(modules):
     allowed = " ".join(WALL_CLOCK_READERS.values()).split()
     found = wall_clock_reads(modules)

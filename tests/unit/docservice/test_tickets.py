@@ -158,6 +158,7 @@ def test_short_contents_have_the_same_stored_size():
 _prefixes = st.sampled_from(["stele_t_", "stele_h_", "stele_", ""])
 
 
+@pytest.mark.slow
 @settings(max_examples=500)
 @given(_prefixes, st.text() | st.text(DIGITS, max_size=200), st.text(max_size=3))
 def test_arbitrary_text_is_rejected_without_any_other_error(prefix, text, purpose):

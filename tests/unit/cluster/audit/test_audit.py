@@ -72,6 +72,7 @@ def test_a_value_is_found_across_log_blocks_and_chunks(node, size):
     assert find(node, value) == [(".ldb", True)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chunk_bytes", [1, 7, 16, 17, 18, 61])
 def test_the_result_does_not_depend_on_where_a_chunk_ends(node, monkeypatch, chunk_bytes):
     rows = {b"h%d" % number: b"<secret %d>" % number for number in range(10)}
@@ -163,6 +164,7 @@ def test_memory_does_not_grow_with_the_files(node):
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_flushed", [False, True])
 def test_read_error_at_any_moment_is_a_gap_and_never_a_clean_result(node, monkeypatch, is_flushed):
     if is_flushed:

@@ -62,6 +62,7 @@ def test_write_that_is_lost_without_an_exception_is_detected(monkeypatch):
         through(decrypt, stored)
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_file():
     with Spool() as plain, Spool() as stored, Spool() as again:
         plain.writelines([bytes(CHUNK)] * 256)

@@ -28,6 +28,7 @@ def parse(root, *words):
     return root.main([*words], "stele", standalone_mode=False)
 
 
+@pytest.mark.slow
 def test_repeated_option_is_rejected_only_if_it_selects_something(root):
     rejected, count = set(), 0
     for path, command in walk(root):

@@ -101,6 +101,7 @@ def test_freed_memory_returns_to_the_kernel_after_a_burst_or_a_rejection_and_not
     assert not capacity.is_machine_low_on_memory
 
 
+@pytest.mark.slow
 def test_release_shrinks_a_fragmented_heap():
     """Runs in a subprocess, whose heap is tuned as a node's is."""
     program = """

@@ -143,6 +143,7 @@ async def test_write_counts_an_acknowledgement_only_from_nodes_that_stored_the_r
             ], "one hint for each that lacks it, and none for others"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("here", [A1])
 @many
 async def test_batched_creates_behave_like_single_creates(region, random):
@@ -174,6 +175,7 @@ async def test_batched_creates_behave_like_single_creates(region, random):
             assert result.required == quorum
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("here", [A1])
 @many
 async def test_creates_with_idempotency_keys_behave_the_same_in_a_batch_as_individually(
@@ -267,6 +269,7 @@ async def test_error_in_a_delete_batch_reaches_every_caller():
     await asyncio.gather(delete(), delete())
 
 
+@pytest.mark.slow
 @heres
 @many
 async def test_quorum_read_returns_a_record_only_once_a_quorum_stores_it(region, random):
@@ -345,6 +348,7 @@ async def test_delete_is_acknowledged_once_every_healthy_replica_has_it(region, 
         assert took_s < PATIENT_S or len(well) < quorum
 
 
+@pytest.mark.slow
 @heres
 @many
 async def test_session_read_finds_the_version_the_client_has_seen_if_a_live_replica_has_it(
@@ -674,6 +678,7 @@ async def test_healthy_requests_take_the_fast_path(monkeypatch):
         assert isinstance(found, UniformWriteResults), "they are one write"
 
 
+@pytest.mark.slow
 @heres
 @many
 async def test_write_continues_after_the_client_cancels(region, random):

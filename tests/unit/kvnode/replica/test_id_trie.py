@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -21,6 +22,7 @@ def entries_after(trie, after):
     return found
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32), st.sampled_from([0, 1, 15]))
 @settings(max_examples=12, deadline=None)
 def test_trie_is_a_sorted_set_that_leaves_no_row_behind(seed, shared_bytes):

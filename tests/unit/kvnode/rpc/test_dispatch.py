@@ -439,6 +439,7 @@ def with_another(field):
             yield [*field[:at], changed, *field[at + 1 :]], changed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("op", CHECKED, ids=lambda op: op.name)
 def test_field_of_the_wrong_type_is_rejected(op):
     """The sender has a bug. The value must not reach a database or a client."""

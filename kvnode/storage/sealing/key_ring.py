@@ -77,6 +77,17 @@ class _DestructionStep(NamedTuple):
     is_last: bool
 
 
+class _Destruction(NamedTuple):
+    """A running destruction of the dropped keys, up to the row ``before``."""
+
+    steps: Iterator[_DestructionStep]
+    before: int
+    #: The keys that were postponed when it started, and those that it has had to postpone.
+    retried: set[KeyReference]
+    postponed: set[KeyReference]
+    done: "asyncio.Future[BaseException | None]"
+
+
 class KeyRingHost(Protocol):
     """What a ``KeyRing`` needs from its engine."""
 
@@ -393,34 +404,35 @@ class KeyRing:
     ) -> "asyncio.Future[BaseException | None]":
         """Start destroying the dropped keys. The future's result is the error, if any."""
         rows, before, retried = [*self._dropped], self._dropped_before, {*self._postponed}
-
         steps = self._destroy_in_steps(rows, [*retried, *spares], before)
-        done: asyncio.Future[BaseException | None] = self._loop.create_future()
-        postponed: set[KeyReference] = set()
-
-        def run_step() -> None:
-            self._run(partial(next, steps)).add_done_callback(step_finished)
-
-        def step_finished(future: "asyncio.Future[_DestructionStep]") -> None:
-            if (error := future.exception()) is None:
-                step = future.result()
-                self.destruction_bytes += step.written_bytes
-                postponed.update(step.postponed)
-                if step.is_last:
-                    self._postponed = self._postponed - retried | postponed
-                    self._note_destroyed(before)
-                elif self._is_closed:
-                    error = OSError(errno.EBADF, "the node is stopping")
-                else:
-                    run_step()
-                    return
-            self._is_destroying = False
-            self._destroy_soon()
-            done.set_result(error)
-
+        destruction = _Destruction(steps, before, retried, set(), self._loop.create_future())
         self._is_destroying = True
-        run_step()
-        return done
+        self._run_next_step(destruction)
+        return destruction.done
+
+    def _run_next_step(self, destruction: _Destruction) -> None:
+        # Two closures that call each other would be a reference cycle, which keeps the rows.
+        step = self._run(partial(next, destruction.steps))
+        step.add_done_callback(partial(self._step_finished, destruction))
+
+    def _step_finished(
+        self, destruction: _Destruction, future: "asyncio.Future[_DestructionStep]"
+    ) -> None:
+        if (error := future.exception()) is None:
+            step = future.result()
+            self.destruction_bytes += step.written_bytes
+            destruction.postponed.update(step.postponed)
+            if step.is_last:
+                self._postponed = self._postponed - destruction.retried | destruction.postponed
+                self._note_destroyed(destruction.before)
+            elif self._is_closed:
+                error = OSError(errno.EBADF, "the node is stopping")
+            else:
+                self._run_next_step(destruction)
+                return
+        self._is_destroying = False
+        self._destroy_soon()
+        destruction.done.set_result(error)
 
     def _destroy_in_steps(
         self, rows: Sequence[bytes], others: Sequence[KeyReference], before: int

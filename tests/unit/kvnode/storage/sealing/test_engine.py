@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import gc
 from random import Random
 from unittest.mock import Mock, patch
 
@@ -82,6 +83,20 @@ def test_key_is_destroyed_a_second_after_its_row_and_nothing_is_rewritten():
     assert disk.old_values == {b"h": [b"a secret"]}
     loop.run_until(loop.now_s + DESTRUCTION_INTERVAL_S)
     assert disk.old_values == {}
+
+
+async def test_sealing_and_destroying_keys_leaves_no_reference_cycles():
+    """The garbage collector rarely runs, so a node's memory would grow with every erasure."""
+    engine = sealing_engine()
+    gc.collect()
+    gc.disable()
+    try:
+        for number in range(5):
+            engine.put(b"h", b"%d" % number)
+            await engine.destroy_dropped_keys()
+        assert gc.collect() == 0
+    finally:
+        gc.enable()
 
 
 @pytest.mark.parametrize("is_in_flight", [True, False])

@@ -117,7 +117,9 @@ async def measure_requests(
                 burst = plan.requests * (_READS_PER_WRITE if title == READ_1.title else 1)
                 await interleave(lanes, plan.rounds, burst)
                 lines.append(_line(title, {lane.name: lane.cpu_us for lane in lanes}))
-        sampling.cancel()
+        if not sampling.cancel():
+            # It has failed, so its peak would be too low.
+            sampling.result()
         if START_ROW in names:
             say("start ...")
             lines.append(_line("start of a node", _measure_starts(clusters, plan.rounds)))

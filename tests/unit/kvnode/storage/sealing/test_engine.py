@@ -88,14 +88,16 @@ def test_key_is_destroyed_a_second_after_its_row_and_nothing_is_rewritten():
 async def test_sealing_and_destroying_keys_leaves_no_reference_cycles():
     """The garbage collector rarely runs, so a node's memory would grow with every erasure."""
     engine = sealing_engine()
-    gc.collect()
     gc.disable()
+    # Hide the objects of earlier tests, whose finalisers may leave more garbage.
+    gc.freeze()
     try:
         for number in range(5):
             engine.put(b"h", b"%d" % number)
             await engine.destroy_dropped_keys()
         assert gc.collect() == 0
     finally:
+        gc.unfreeze()
         gc.enable()
 
 

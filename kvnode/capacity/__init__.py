@@ -5,6 +5,7 @@
     heap.py          returns freed memory to the kernel
     output.py        a connection's unsent output, for clients and for peers
     listener.py      the client ports: connection limit, deadlines and draining
+    accepting.py     accepts waiting clients in batches
     scheduler.py     lets connections take turns while requests read large documents
     sockets.py       writes responses to a client's socket, and closes it
     tokenchecks.py   caches token verification, and rate-limits invalid tokens

@@ -24,13 +24,14 @@ from enum import Enum, auto
 from math import inf
 from typing import Final, Protocol
 
+from kvnode.capacity.accepting import PlainServer
 from kvnode.capacity.capacity import Capacity, Resource
 from kvnode.capacity.heap import HeapTrimmer
 from kvnode.capacity.scheduler import RequestScheduler
 from kvnode.runtime.log import Log, LogRateLimiter
 from kvnode.runtime.ports import Clock
 from kvnode.runtime.waits import PauseMeter
-from kvnode.security.listener import TlsServer, enable_tcp_keepalive
+from kvnode.security.listener import LISTEN_BACKLOG, TlsServer, enable_tcp_keepalive
 from kvnode.topology.settings import HttpSettings
 
 #: The maximum interval between checks of all connections' deadlines.
@@ -42,7 +43,6 @@ MEMORY_CHECK_INTERVAL_S: Final = 1.0
 _DEADLINE_CHECKS_PER_TIMEOUT: Final = 4
 #: If the listener has not run for this long, its timer is so late that the process was paused.
 _PAUSE_MIN_S: Final = DEADLINE_CHECK_INTERVAL_S + 0.15
-_LISTEN_BACKLOG: Final = 1024
 #: From linux/tcp.h. Pythons that were built with old kernel headers, such as conda's, lack it.
 TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
 #: The limit on unsent bytes in a client's socket. The kernel would otherwise buffer megabytes for
@@ -153,7 +153,7 @@ class ClientListener:
         #: When this process was last seen running, by the latter clock.
         self._running_at_s = clock.monotonic_with_suspend_s()
         # A listener has up to two ports, for HTTP and for Redis.
-        self.pauses = PauseMeter(asyncio.get_running_loop(), 2 * _LISTEN_BACKLOG)
+        self.pauses = PauseMeter(asyncio.get_running_loop(), 2 * LISTEN_BACKLOG)
         #: All connections in order of arrival. Each is removed once it is closed and its work is
         #: done.
         self.connections: dict[ClientConnection, None] = {}
@@ -181,7 +181,7 @@ class ClientListener:
         self._heap_trimmer = HeapTrimmer(capacity)
         self._log = log
         self._handshake_log_sampler = LogRateLimiter(per_s=1)
-        self._servers: list[asyncio.Server | TlsServer] = []
+        self._servers: list[PlainServer | TlsServer] = []
         self._tick_timer: asyncio.TimerHandle | None = None
         self.apply_settings(http)
 
@@ -208,10 +208,10 @@ class ClientListener:
             plaintext_response: The response to a client that sends plain text to a port with TLS.
         """
         loop = asyncio.get_running_loop()
-        server: asyncio.Server | TlsServer
+        server: PlainServer | TlsServer
         self.run_periodic_checks()
         if tls is None:
-            server = await loop.create_server(new_connection, host, port, backlog=_LISTEN_BACKLOG)
+            server = PlainServer(new_connection, self._free_connection_slots)
         else:
             server = TlsServer(
                 new_connection,
@@ -220,7 +220,7 @@ class ClientListener:
                 on_handshake_failure=self.log_failed_handshake,
                 shutdown_timeout_s=self.http.body_timeout_s,
             )
-            await server.start(host, port)
+        await server.start(host, port)
         # On other systems only ``stele.testing`` runs, which needs none of these Linux options.
         for listening in server.sockets if sys.platform == "linux" else ():
             # Accepted sockets inherit these options.
@@ -231,6 +231,9 @@ class ClientListener:
         if self._tick_timer is None:
             self._tick_timer = loop.call_later(self._tick_interval_s, self._on_timer)
         return int(server.sockets[0].getsockname()[1])
+
+    def _free_connection_slots(self) -> int:
+        return self.capacity.effective_connections_max - len(self.connections)
 
     def close_port(self, port: int) -> None:
         """Stop listening on a port. Its connections stay open."""

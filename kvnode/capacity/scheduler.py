@@ -6,8 +6,8 @@ because they need several iterations. So a request waits in a queue if it is pip
 current iteration has already read several large records. Its timeout starts when it leaves.
 Pipelined requests have their own queue, so that they cannot delay other clients for long.
 
-libuv accepts only one connection in each iteration. So after a turn with large records, the queues
-leave a few iterations to other work, or a new client would wait one turn for each client before it.
+After a turn with large records, the queues leave a few iterations to other work. Otherwise each
+step of a small request, such as accepting its connection or committing, would wait for a turn.
 """
 
 import asyncio

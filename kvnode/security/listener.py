@@ -10,6 +10,8 @@ Rules
    the kernel's backlog, because all clients may reconnect at once after a restart. However, a
    handshake older than HANDSHAKE_EVICTABLE_AFTER_S is aborted to admit the next one.
 3. If the process runs out of file descriptors, accepting pauses briefly, as in asyncio.
+4. Waiting connections are accepted in batches. uvloop's ``sock_accept`` takes two iterations of the
+   event loop for each, and under load an iteration is long.
 """
 
 import asyncio
@@ -54,7 +56,9 @@ _REASON_BY_PROTOCOL_ERROR: Final = {
 
 TLS_HANDSHAKE_TIMEOUT_S: Final = 3.0
 CONCURRENT_HANDSHAKES_MAX: Final = 256
-_BACKLOG: Final = 1024
+LISTEN_BACKLOG: Final = 1024
+#: How many waiting connections a port accepts in one iteration of the event loop.
+ACCEPTS_PER_ITERATION: Final = 64
 #: At the handshake limit, a handshake of this age is aborted to admit a new one (rule 2).
 HANDSHAKE_EVICTABLE_AFTER_S: Final = 1.0
 _HANDSHAKE_LIMIT_RETRY_S: Final = 0.01
@@ -108,7 +112,7 @@ class TlsServer(msgspec.Struct, eq=False):
         try:
             for family, *_, address in dict.fromkeys(addresses):
                 try:
-                    listener = socket.create_server(address, family=family, backlog=_BACKLOG)
+                    listener = socket.create_server(address, family=family, backlog=LISTEN_BACKLOG)
                 except OSError as error:
                     if not (anywhere and error.errno in _MISSING_ADDRESS_FAMILY_ERRNOS):
                         raise
@@ -148,17 +152,22 @@ class TlsServer(msgspec.Struct, eq=False):
                 await asyncio.sleep(_HANDSHAKE_LIMIT_RETRY_S)
                 continue
             try:
-                stream, address = await self._loop.sock_accept(listening)
-            except ConnectionAbortedError:
+                self._start_handshake(*await self._loop.sock_accept(listening))
+                free_slots = self.handshakes_max - len(self._start_time_by_handshake_task)
+                for _ in range(min(ACCEPTS_PER_ITERATION - 1, free_slots)):
+                    self._start_handshake(*listening.accept())
+            except (BlockingIOError, ConnectionAbortedError):
                 continue
             except OSError:
                 await asyncio.sleep(_ACCEPT_RETRY_S)
-                continue
-            task = self._loop.create_task(
-                self._run_handshake_and_report_failure(stream, str(address[0]))
-            )
-            self._start_time_by_handshake_task[task] = self._loop.time()
-            task.add_done_callback(partial(self._on_handshake_done, stream))
+
+    def _start_handshake(self, stream: socket.socket, address: tuple[object, ...]) -> None:
+        stream.setblocking(False)
+        task = self._loop.create_task(
+            self._run_handshake_and_report_failure(stream, str(address[0]))
+        )
+        self._start_time_by_handshake_task[task] = self._loop.time()
+        task.add_done_callback(partial(self._on_handshake_done, stream))
 
     def _on_handshake_done(self, stream: socket.socket, task: asyncio.Task[None]) -> None:
         self._start_time_by_handshake_task.pop(task, None)

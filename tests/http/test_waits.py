@@ -115,7 +115,7 @@ async def test_pause_counts_while_the_body_arrives(served):
 
 @in_plain_text
 async def test_pause_counts_for_all_connections_in_the_backlog(served):
-    """The event loop of production accepts only one connection in each iteration."""
+    """The event loop of production needs several iterations to accept them."""
     streams = [connect_at_once(served) for _ in range(100)]
     for stream in streams:
         stream.sendall(TAKE)

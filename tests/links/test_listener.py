@@ -104,6 +104,6 @@ async def test_closing_the_server_closes_a_connection_whose_handshake_has_not_st
     )
     with accepted, peer:
         with pytest.raises(asyncio.CancelledError):
-            await server._accept(None)
+            await server._accept(server.sockets[0])
         await server.wait_closed()
         assert accepted.fileno() == -1

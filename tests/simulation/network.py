@@ -20,6 +20,7 @@ Rules
 
 import asyncio
 import errno
+from contextlib import nullcontext
 from contextvars import Context
 from functools import partial
 from math import inf
@@ -342,6 +343,13 @@ class SimServer(asyncio.AbstractServer):
 
     def getsockname(self):
         return self.address
+
+    def dup(self):
+        return nullcontext(self)
+
+    def accept(self):
+        """Report an empty backlog, because the simulation accepts each connection at once."""
+        raise BlockingIOError
 
     def close(self):
         """Stop listening. Open connections stay."""

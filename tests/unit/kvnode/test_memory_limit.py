@@ -175,7 +175,7 @@ async def test_pipelines_of_large_reads_take_turns_and_small_ones_do_not_wait():
 
 
 @virtually
-async def test_turns_with_large_records_leave_iterations_in_which_to_accept_clients():
+async def test_turns_with_large_records_leave_iterations_to_other_work():
     scheduler = RequestScheduler(asyncio.get_running_loop(), new_capacity())
     turns = [scheduler.next_turn() for _ in range(3 * LARGE_RECORDS_PER_ITERATION)]
     turns[0].cancel()

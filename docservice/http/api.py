@@ -293,6 +293,7 @@ class DocumentApi:
             headers,
             get_log_fields,
             exchange.reserve_memory,
+            exchange.wait_for_turn,
             exchange.client_wait(effective_timeout_ms / 1000),
         )
         reply = self.replies.json_response(await self._bulk_runner.run(operations, bulk), session)

@@ -11,14 +11,15 @@ Rules
    and one task. Consecutive gets share a task too.
 5. To limit memory, a cluster that allows larger documents runs fewer operations at once. A response
    holds at most RESPONSE_BYTES_MAX of documents, and further gets fail as ``response-full``.
-   Likewise, once a get has failed for lack of memory, further gets fail without being read.
+   Likewise, once a get has failed for lack of memory, further gets fail without being read. Gets
+   of large documents take turns with other requests (``kvnode.capacity.scheduler``).
 6. A create with ``reuse_expired_key`` may start its key's next generation, but never after a delete
    or a take. Bulk requests are repeated, so it must not bring back the expired document either.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Container, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import takewhile, zip_longest
@@ -114,6 +115,7 @@ class BulkRequestState(msgspec.Struct):
     get_log_fields: GetLogFields
     #: Reserves memory for a document in the response. If it returns False, that get fails.
     reserve_memory: Callable[[int], bool]
+    wait_for_turn: Callable[[], Awaitable[None]]
     wait: ClientWait
     has_errors: bool = False
     is_short_of_memory: bool = False
@@ -203,6 +205,8 @@ class BulkRunner:
         if isinstance(first, CreateOperation):
             return await self._execute_creates(operations, request, accesses)
         if isinstance(first, GetOperation):
+            if not request.is_short_of_memory:
+                await request.wait_for_turn()
             return await self._execute_gets(operations, request, accesses)
         request.used_slow_path = True
         documents = request.caller.document_service

@@ -4,7 +4,8 @@ Reading a large record takes up to a millisecond, even if the request is then re
 of connections each read one in every iteration of the event loop, other requests would time out,
 because they need several iterations. So a request waits in a queue if it is pipelined, or if the
 current iteration has already read several large records. Its timeout starts when it leaves.
-Pipelined requests have their own queue, so that they cannot delay other clients for long.
+Pipelined requests have their own queue, so that they cannot delay other clients for long. Running
+requests wait in that queue too: before further large reads, and before a large body is decoded.
 
 After a turn with large records, the queues leave a few iterations to other work. Otherwise each
 step of a small request, such as accepting its connection or committing, would wait for a turn.
@@ -20,6 +21,8 @@ from kvnode.capacity.capacity import Capacity
 
 #: How many large records each queue may read in one iteration.
 LARGE_RECORDS_PER_ITERATION: Final = 8
+#: Decoding, hashing and encrypting a large body takes as long as reading this many large records.
+RECORDS_PER_LARGE_BODY: Final = 4
 #: The limits of the pause after such a turn. An iteration with nothing to do takes microseconds.
 SPARE_ITERATIONS: Final = 32
 _SPARE_TIME_MAX_S: Final = 0.01
@@ -56,6 +59,17 @@ class RequestScheduler:
 
         self.call_soon(start_turn, is_pipelined=True)
         return turn
+
+    def call_with_large_body(self, process: Callable[[], None]) -> None:
+        """Call ``process`` in a later turn, with the caller's context variables."""
+        capacity, context = self._capacity, copy_context()
+
+        def start_turn() -> None:
+            left = capacity.large_records_left - RECORDS_PER_LARGE_BODY
+            capacity.large_records_left = max(0, left)
+            context.run(process)
+
+        self.call_soon(start_turn, is_pipelined=True)
 
     def _run(self) -> None:
         large_count = 0

@@ -13,7 +13,6 @@ from docservice.http.server.connection import Connection
 from kvnode.capacity import sockets
 from kvnode.capacity.capacity import UNCOUNTED_RECORD_BYTES_MAX
 from kvnode.capacity.listener import TCP_NOTSENT_LOWAT
-from kvnode.capacity.scheduler import LARGE_RECORDS_PER_ITERATION
 from kvnode.capacity.sockets import UNCOUNTED_TLS_MESSAGE_BYTES
 from kvnode.errors import ShortOfMemory, WriteTimeout
 from kvnode.topology.settings import DocumentSettings
@@ -234,4 +233,53 @@ async def test_new_requests_wait_for_their_turn_after_several_large_reads(served
         for raw, status in ((GET, 404), (PUT_LARGE, 201), (GET_LARGE, 200)):
             served.capacity.large_records_left = 0
             assert (await wire.ask(raw)).status == status
-            assert served.capacity.large_records_left == LARGE_RECORDS_PER_ITERATION
+            assert served.capacity.large_records_left > 0
+
+
+@contextmanager
+def held_turns(served, monkeypatch):
+    """Yield the list of the calls that wait for a turn. They get it when the block ends."""
+    scheduler, waiting = served.listener.scheduler, []
+    with monkeypatch.context() as patch:
+        patch.setattr(scheduler, "call_soon", lambda call, **_: waiting.append(call))
+        yield waiting
+    for call in waiting:
+        scheduler.call_soon(call, is_pipelined=True)
+
+
+@pytest.mark.parametrize(
+    "raw", [PUT_LARGE, CHUNKED + chunk(LARGE) + chunk(b"")], ids=["sized", "chunked"]
+)
+async def test_large_body_waits_for_its_turn_and_a_small_one_does_not(served, monkeypatch, raw):
+    async with await served.connect() as wire:
+        with held_turns(served, monkeypatch) as waiting:
+            wire.send(raw)
+            await until(lambda: waiting or served.store.arrived)
+            assert not served.store.arrived
+            small = CHUNKED.replace(b"/chunked", b"/small") + chunk(b"small") + chunk(b"")
+            assert (await served.ask(small)).status == 201
+        assert (await wire.receive()).status == 201
+
+
+async def test_large_body_is_not_stored_after_its_request_was_aborted(served, monkeypatch):
+    async with await served.connect() as wire:
+        with held_turns(served, monkeypatch) as waiting:
+            wire.send(request("POST", "/documents", b'{"content": "%b"}' % (b"x" * 900_000)))
+            await until(lambda: waiting or served.store.arrived)
+            connection_of(served).cancel_and_close()
+        await until_no_connection(served)
+        await served.listener.scheduler.next_turn()
+    assert not served.store.arrived
+
+
+async def test_bulk_gets_wait_for_their_turn_after_several_large_reads(served, monkeypatch):
+    served.store.gate = asyncio.Event()
+    async with await served.connect() as wire:
+        with held_turns(served, monkeypatch) as waiting:
+            wire.send(bulk({"op": "get", "key": "large"}, 15))
+            await until(lambda: served.store.arrived)
+            served.capacity.large_records_left, first_group = 0, served.store.arrived
+            served.store.gate.set()
+            await until(lambda: waiting or served.store.arrived > first_group)
+            assert served.store.arrived == first_group
+        assert len(json.loads((await wire.receive()).body)["results"]) == 15

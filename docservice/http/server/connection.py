@@ -32,6 +32,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from enum import Enum, auto
+from functools import partial
 from typing import Final
 
 from docservice.http.server.body import Body
@@ -47,7 +48,7 @@ from docservice.http.server.messages import (
     StreamingRequestBody,
 )
 from docservice.http.server.parser import HEADER_BYTES_MAX, NativeParseResult, Parser
-from kvnode.capacity.capacity import MemoryReservation
+from kvnode.capacity.capacity import SMALL_BYTES_MAX, MemoryReservation
 from kvnode.capacity.listener import EVICT_AFTER_IDLE_S, ConnectionAdmission
 from kvnode.capacity.sockets import DISCARDED_BYTES_MAX, UNCOUNTED_TLS_MESSAGE_BYTES
 from kvnode.runtime.work import SuspendedCoroutine, start
@@ -307,6 +308,8 @@ class Connection(FlowControl):
         else:
             if body.expects_100_continue and not body.is_complete and self.transport is not None:
                 self._output.write(_CONTINUE_RESPONSE)
+            if length is None or length > SMALL_BYTES_MAX:
+                done = partial(self._deliver_large_body_in_turn, done)
             if cost and length is None:
                 resize = self._request_memory.resize
                 body.read(bytes_max, done, lambda size: resize(cost(size)))
@@ -316,6 +319,20 @@ class Connection(FlowControl):
     def reserve_memory(self, size: int) -> bool:
         memory = self._request_memory
         return self.transport is not None and memory.resize(memory.size + size)
+
+    async def wait_for_turn(self) -> None:
+        if not self._capacity.large_records_left:
+            await self._listener.scheduler.next_turn()
+
+    def _deliver_large_body_in_turn(self, done: BodyCallback, body: bytes | Exception) -> None:
+        def deliver() -> None:
+            # A shutdown may have aborted the request while it waited.
+            done(body if self._phase is _SERVING else ClientGone())
+
+        if isinstance(body, bytes) and len(body) > SMALL_BYTES_MAX:
+            self._listener.scheduler.call_with_large_body(deliver)
+        else:
+            done(body)
 
     # Serving requests.
 

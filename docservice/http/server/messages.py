@@ -109,6 +109,9 @@ class HttpExchange(Protocol):
     def reserve_memory(self, size: int) -> bool:
         """Reserve memory for the response. Returns False if none is left or the client is gone."""
 
+    async def wait_for_turn(self) -> None:
+        """Let other requests run before a read, if many large documents have just been read."""
+
     def client_wait(self, timeout_s: float) -> ClientWait:
         """Return the client's wait for the response, which a take or a delete needs."""
 

@@ -10,6 +10,7 @@ import pytest
 
 from kvnode.capacity.scheduler import (
     LARGE_RECORDS_PER_ITERATION,
+    RECORDS_PER_LARGE_BODY,
     SPARE_ITERATIONS,
     RequestScheduler,
 )
@@ -172,6 +173,16 @@ async def test_pipelines_of_large_reads_take_turns_and_small_ones_do_not_wait():
     assert served.index("new") == 50 + LARGE_RECORDS_PER_ITERATION
     served.remove("new")
     assert served == list(range(100))
+
+
+async def test_one_turn_processes_only_a_few_large_bodies():
+    scheduler, processed = RequestScheduler(asyncio.get_running_loop(), new_capacity()), []
+    for number in range(5):
+        scheduler.call_with_large_body(partial(processed.append, number))
+    await asyncio.sleep(0)
+    assert len(processed) == LARGE_RECORDS_PER_ITERATION // RECORDS_PER_LARGE_BODY
+    await scheduler.next_turn()
+    assert processed == list(range(5))
 
 
 @virtually

@@ -10,6 +10,7 @@ import pytest
 from cluster.local import processes
 from scripts.corebuild.options import ROOT
 from scripts.stage.cluster import REUSE_CONFIG, call, wait_until
+from scripts.stage.releases import LAST_RELEASE
 from tests.support.released_tree import released_tree
 
 pytestmark = [
@@ -126,7 +127,7 @@ def test_clients_and_session_tokens_of_both_releases_work_in_a_half_upgraded_clu
     make_cluster, tmp_path
 ):
     paths = "kvnode", "docservice", "cluster", "deploy/javascript"
-    tree = released_tree(RELEASES["0.4"], tmp_path, *paths)
+    tree = released_tree(LAST_RELEASE.commit, tmp_path, *paths)
     cluster = make_cluster(config=REUSE_CONFIG)
     released = [sys.executable, "-m", "cluster", "up", *cluster.up_options]
     environment = os.environ | {"PYTHONPATH": str(tree)}
@@ -140,8 +141,8 @@ def test_clients_and_session_tokens_of_both_releases_work_in_a_half_upgraded_clu
     cluster.start("a1")
     cluster.wait_settled()
     urls = [cluster.http_url(node) for node in cluster.nodes]
-    # Only this release has keys in the query.
-    assert [call("GET", f"{url}/objects/?key=unused").status for url in urls] == [404, 400, 400]
+    # Only this release has the route, which needs a POST.
+    assert [call("GET", f"{url}/secrets").status for url in urls] == [405, 404, 404]
     for directory in (tree, ROOT):
         for program in (
             [sys.executable, "-c", PYTHON_ACROSS_NODES],

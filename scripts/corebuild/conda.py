@@ -95,6 +95,16 @@ def _download(pins: list[Pin], cache: Cache, root: Path) -> None:
     # With this file the compiler would make the core search the cache for libraries at run time.
     for specs in root.glob("prefix/lib/gcc/*/*/specs"):
         specs.unlink()
+    _hide_prefix(root / "prefix", root / "prefix/lib/libcrypto.a")
+
+
+def _hide_prefix(prefix: Path, archive: Path) -> None:
+    """Replace the paths of OpenSSL's configuration and modules, which reveal the builder's home.
+
+    The core loads neither. The replacement has the same length, so no offset changes.
+    """
+    path = bytes(prefix)
+    archive.write_bytes(archive.read_bytes().replace(path, b"/nonexistent".ljust(len(path), b"/")))
 
 
 def _install_rattler(report: Report, target: Path) -> None:

@@ -19,6 +19,7 @@ from kvnode.replica.partition_states import PartitionStates
 from kvnode.services.repair.antientropy import AntiEntropy
 from kvnode.services.repair.catchup import CatchUp
 from kvnode.services.service import RunOutcome
+from tests.simulation.checker.history import Refused
 from tests.simulation.histories import random_history
 from tests.simulation.swarm import PRESETS, SHARES
 
@@ -38,7 +39,7 @@ class Ablation(NamedTuple):
     @property
     def failures(self):
         """Return the exception types of a failed check. Their notes list any further violations."""
-        return AssertionError, pytest.fail.Exception, StoreError
+        return AssertionError, pytest.fail.Exception, StoreError, Refused
 
     def must_be_caught(self, monkeypatch):
         """Check that the missing safeguard is caught, and for the right reason."""

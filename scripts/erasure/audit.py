@@ -24,6 +24,7 @@ from kvnode.storage.keys import RECORD_PREFIX, document_id_of
 from scripts.erasure.population import TENANTS, Document, Person, Population
 from scripts.erasure.traces import TraceIndex
 from scripts.mutants.forks import run_in_forks
+from scripts.stage.backups import decrypt_backup_file
 from scripts.stage.cluster import ClusterError, LocalCluster
 
 _BACKUP: Final = "the backup"
@@ -197,6 +198,7 @@ def _contents_in_backup(target: Path) -> list[str]:
     decode_lines = msgspec.json.Decoder(_BackupLine).decode_lines
     for layer in json.loads((target / "manifest.json").read_bytes())["layers"]:
         for part in layer["parts"]:
-            for line in decode_lines(zstd.decompress((target / part["data"]["name"]).read_bytes())):
+            compressed = decrypt_backup_file(target / part["data"]["name"], target)
+            for line in decode_lines(zstd.decompress(compressed)):
                 newest[line.id] = line.content if line.deleted_at_ms is None else None
     return [content for content in newest.values() if content is not None]

@@ -117,7 +117,7 @@ async def test_isolated_replica_purges_nothing(cluster):
     assert (veto.node, veto.reason) == ("a3", "minority")
 
 
-@simulated(ending(5, hints=HintSettings(window_s=5.0), partitions=1, copies=5), seeds=1)
+@simulated(ending(5, hints=HintSettings(window_s=5.0), partitions=1, copies=5), seeds=3)
 async def test_isolated_replicas_do_not_promise_a_purge_to_each_other(cluster):
     """The promise would keep the voter from being fenced when it learns of the majority's purge.
 

@@ -418,7 +418,7 @@ def absence_decided_by_the_proposer_alone(self, original, partition, answers, aw
     return original(self, partition, agreeing, aware, absent)
 
 
-@instead(PurgeVoter, "vote_on_proposal", "still: .*'a1', 'a2', 'a3'", partial(_TWO_ISOLATED, 0))
+@instead(PurgeVoter, "vote_on_proposal", "still: .*'a1', 'a2', 'a3'", first_failing(_TWO_ISOLATED))
 def purge_promised_without_a_lease(self, original, proposal):
     """Two isolated replicas promise each other the buckets that the majority purges."""
     with mock.patch.object(self._replica.states, "is_trusted", return_value=True):

@@ -187,7 +187,8 @@ class KeyFile:
         if count and not stored_count:
             raise KeyFilesLost("its key files are missing")
         stale = self._read_all_pages(stored_count, bad_pages)
-        if count and len(self.broken_pages) == count and not self._has_file_id():
+        is_all_broken = len(self.broken_pages) == min(count, stored_count)
+        if count and is_all_broken and not self._has_file_id():
             raise KeyFilesLost("its key files are corrupt, or belong to another database")
         if stored_count < count:
             raise KeyFilesMismatch("its key files are truncated or older than its tables")

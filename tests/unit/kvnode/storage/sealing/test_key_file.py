@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.errors import DatabaseCorrupt, DatabaseUnreadable
+from kvnode.errors import DatabaseCorrupt, DatabaseUnreadable, KeyFilesLost
 from kvnode.storage.read_errors import BAD_SECTOR_AFTER_S, RECHECK_INTERVAL_S
 from kvnode.storage.sealing.key_file import KeyFile, KeyFileVersion
 from kvnode.storage.sealing.pages import KEYS_PER_PAGE, PAGE_BYTES
@@ -119,6 +119,17 @@ def test_files_of_another_state_are_rejected_and_left_unchanged(problem):
     with pytest.raises(DatabaseCorrupt, match=problem):
         opened(files, version, 6 if problem == "newer" else 7)
     assert files.image() == image
+
+
+@pytest.mark.parametrize("page_count", [1, 2, 3])
+def test_files_of_another_database_count_as_lost_whatever_their_size(page_count):
+    """If they counted as truncated, doctor would advise to recover rows that no key opens."""
+    _, file, _ = filled(2 * KEYS_PER_PAGE)
+    foreign = MemoryKeyFiles()
+    opened(foreign, KeyFileVersion(b"other id")).generate(4 * KEYS_PER_PAGE)
+    foreign.restore(tuple(copy[: page_count * PAGE_BYTES] for copy in foreign.image()))
+    with pytest.raises(KeyFilesLost, match="another database"):
+        opened(foreign, file.version)
 
 
 def test_census_destroys_unused_keys_but_not_those_that_are_newer_than_it():

@@ -652,6 +652,10 @@ def _overlooks_expiry(key, tombstone, stored_s):
     """Whether a tombstone takes a key for unused, which its delete had no reason to do."""
     if tombstone.created_at_ms != tombstone.deleted_at_ms or tombstone.expiry_mark:
         return False
+    # With a coarse clock, a document can be created and deleted at the same time.
+    target = tombstone.generation, tombstone.created_at_ms
+    if any((create.generation, create.created_at_ms) == target for create in key.documents):
+        return False
 
     def has_expired(record):
         return record.tombstone is None and 0 < record.expires_at_ms <= tombstone.deleted_at_ms

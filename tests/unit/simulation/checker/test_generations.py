@@ -166,6 +166,12 @@ def test_only_a_delete_before_the_expiry_holds_a_key_that_is_not_reused():
     assert broken([put(BRIEF), delete(5, BRIEF), put(Y, DELETED)], reuses=False) == {"I36"}
 
 
+def test_delete_at_the_time_of_its_documents_creation_holds_the_key():
+    """Its tombstone looks like that of an unused key, and most replicas have the expired value."""
+    steps = [put(BRIEF), put(Y), delete(10, Y), put(Z, DELETED)]
+    assert broken(steps, reuses=False, reached={Y: 1, tombstone(Y, 10): 1}) == set()
+
+
 @pytest.mark.parametrize(
     ("step", "invariants"), [(read(10), set()), (read(20), {"I1"}), (put(Y), {"I9"})]
 )

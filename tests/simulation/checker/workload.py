@@ -22,7 +22,7 @@ from docservice.consistency import DEFAULT_CONSISTENCY
 from docservice.keys import object_quorums, redis_quorums
 from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.errors import StoreError
-from kvnode.topology.ids import DocumentId
+from kvnode.topology.ids import DocumentId, is_secret_id
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import SimSession, id_of_key, quorum_of_three
 from tests.simulation.plan import Trouble
@@ -153,7 +153,9 @@ class Workload(Trouble):
                 known = self._known(len(cluster.history))
                 await cluster.read(via, known, read=level, **how)
             case "stranger":
-                await cluster.read(via, DocumentId(chance.randbytes(16)), read=level, **how)
+                # A document's read rejects an id that has the shape of a secret's.
+                if not is_secret_id(unknown := DocumentId(chance.randbytes(16))):
+                    await cluster.read(via, unknown, read=level, **how)
 
     def _new_content(self, mark):
         self._contents += 1

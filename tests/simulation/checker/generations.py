@@ -513,12 +513,16 @@ class _Key:
         until_s = min(since_s + self.bounds.life_s, expires_s) - self.bounds.clock_error_s
         return op.answered_s < until_s
 
+    def _begun_s(self, document):
+        """Return a document's date, unless a wrong clock has put that after its first write."""
+        return min(document.created_s, document.stored_s + self.bounds.clock_error_s)
+
     def proofs_of_end(self, document, op):
         """Return the earlier operations by which ``op`` must know that a document is gone."""
         successors = (
             witness
             for later in self.documents.values()
-            if later.created_s > document.created_s
+            if self._begun_s(later) > self._begun_s(document)
             if later.generation > document.generation
             or (later.stored_s > document.stored_s and self.compete(document, later))
             for witness in later.witnesses

@@ -271,6 +271,13 @@ def sent_at(at_s, step):
     return replace(step[0], invoked_s=at_s, answered_s=at_s + 0.5), step[1]
 
 
+def test_purged_value_that_was_dated_ahead_is_no_successor_of_the_keys_next_value():
+    ahead, anew = document(b"y", 18_000, 1), document(b"z", 200)
+    steps = [put(X), delete(5, X), sent_at(10, put(ahead)), delete(15, ahead)]
+    purged = {tombstone(X, 5): 150, tombstone(ahead, 15): 150}
+    assert "I3" not in verdicts([*steps, put(anew), read(210, anew)], purged=purged)
+
+
 @pytest.mark.parametrize("dated_s", [0, 18_000])
 @pytest.mark.parametrize(("read_s", "verdict"), [(11, {"I1"}), (1000, {"I1"}), (1011, set())])
 def test_value_lives_for_its_ttl_whatever_the_date_of_its_predecessor(dated_s, read_s, verdict):

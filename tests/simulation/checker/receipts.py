@@ -418,11 +418,23 @@ class ReceiptWatch:
                 if generation not in (None, create.generation):
                     # With coarse clocks, another request may have had the same timestamp.
                     continue
-                times_ms = {one.deleted_at_ms for one in tombstones if _is_for(one, create)}
+                times_ms = {
+                    one.deleted_at_ms
+                    for one in tombstones
+                    if _is_for(one, create) or self._blocks(document_id, one, create)
+                }
                 is_later = all(op.invoked_s > first_ended_s for op in self._origins(create))
                 if is_later and times_ms == {erased_at_ms}:
                     what = f"a repeated erasure removes the later document {create.content!r}"
                     yield Violation("I45", what, document_id)
+
+    def _blocks(self, document_id, tombstone, create):
+        """Whether a rival's tombstone, perhaps overdue, was there when a create was stored."""
+        watch = self._cluster.watch
+        from_s, at_s = (watch.stored_s[document_id].get(part, inf) for part in (tombstone, create))
+        purges_s = watch.purged_tombstones_s.get(document_id, {}).values()
+        is_purged = any(from_s <= purged_s <= at_s for purged_s in purges_s)
+        return from_s < at_s and not is_purged and _are_rivals(tombstone, create)
 
     def _is_copy(self, name, value, document):
         """Whether a value with a document's trace counts, and is not from a later create of it."""

@@ -3,12 +3,13 @@
 import asyncio
 import contextlib
 from itertools import islice
+from math import inf
 
 from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.admin.reports import report_status
 from kvnode.errors import Unavailable
 from kvnode.model.codec import lifetime_of
-from kvnode.model.record import Status
+from kvnode.model.record import Status, Tombstone
 from kvnode.replica.hashtree import MerkleForest
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of, record_key
@@ -152,9 +153,23 @@ async def ended(cluster):
     purged = [each for each in cluster.watch.purged if each not in cluster.reused_ids]
     for document_id in [each for each in purged if not is_secret_id(each)][:_READ_AGAIN]:
         for via in cluster.machines:
-            with contextlib.suppress(DocumentNotFound):
+            try:
                 await cluster.read(via, document_id, read=2)
+            except DocumentNotFound:
+                continue
+            except DocumentDeleted:
+                if not _is_erased_again(cluster.watch, document_id):
+                    raise
     _judge(cluster)
+
+
+def _is_erased_again(watch, document_id):
+    """Whether the replay of a receipt has stored a blind tombstone since the last purge."""
+    purged_s = max(watch.purged_tombstones_s.get(document_id, {}).values(), default=inf)
+    return any(
+        isinstance(part, Tombstone) and part.is_blind and stored_s > purged_s
+        for part, stored_s in watch.stored_s[document_id].items()
+    )
 
 
 def _judge(cluster):

@@ -29,6 +29,8 @@ session gives I1 and I3 at any level. ``scripts.exemptions`` has all exceptions.
 from itertools import combinations, product
 from math import inf
 
+from msgspec.structs import replace
+
 from docservice.keys import KeyNotFound, UnchangedPutResult
 from docservice.outcomes import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
@@ -500,6 +502,9 @@ class _Key:
             is_durable = earlier.counted >= majority
         else:
             is_durable = earlier.options.quorum >= majority and not earlier.options.sloppy
+        if op.reuses_everywhere and isinstance(op.answer, UnchangedPutResult):
+            # It has reused nothing, so it has read the key only in its own region.
+            op = replace(op, options=replace(options, quorum_in_each_region=False))
         return (is_strict or reads_majority) and is_durable and not self._are_apart(op, earlier)
 
     def _is_in_token(self, earlier, op):

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from docservice.keys import UnchangedPutResult
 from docservice.outcomes import CreateSuccess, DocumentDeleted, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, WriteTimeout
 from kvnode.model import record
@@ -269,6 +270,17 @@ def verdicts(steps, held=None, now_s=50, **how):
 
 def sent_at(at_s, step):
     return replace(step[0], invoked_s=at_s, answered_s=at_s + 0.5), step[1]
+
+
+@pytest.mark.parametrize(("is_default_level", "verdict"), [(True, set()), (False, {"I3"})])
+def test_put_of_equal_content_misses_another_regions_delete_by_default(is_default_level, verdict):
+    everywhere = WriteOptions(2, sloppy=False, quorum_in_each_region=True)
+    first, stored = put(Y)
+    first = replace(first, options=everywhere)
+    repeat = replace(first, via="b1", answer=UnchangedPutResult(ID, Y))
+    repeat.reuses_everywhere = is_default_level
+    steps = [put(X), delete(5, X), (first, stored), delete(12, Y), sent_at(13, (repeat, None))]
+    assert verdicts(steps) == verdict
 
 
 def test_purged_value_that_was_dated_ahead_is_no_successor_of_the_keys_next_value():

@@ -9,7 +9,7 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from scripts.stage.processes import kill_all_under
 from tests.suites import is_slow
@@ -31,10 +31,12 @@ os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PAT
 # 50 ms longer to start. The tests know only authorities of their own.
 os.environ |= {"SSL_CERT_FILE": os.devnull, "SSL_CERT_DIR": os.devnull}
 
+# A busy machine must not fail a property, so nothing limits the time of an example.
+_UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 # Use the same examples in every run, so that only a code change can cause a new failure. Run
 # ``pytest --hypothesis-profile=explore`` now and then to try new examples.
-settings.register_profile("repeatable", derandomize=True, deadline=None, max_examples=60)
-settings.register_profile("explore", deadline=None, max_examples=1000)
+settings.register_profile("repeatable", _UNTIMED, derandomize=True, max_examples=60)
+settings.register_profile("explore", _UNTIMED, max_examples=1000)
 settings.load_profile("repeatable")
 
 #: With more workers than this, the tests with real processes finish last.

@@ -124,7 +124,8 @@ async def test_missing_token_gets_a_bearer_challenge(secure, value):
 
 @pytest.mark.slow
 @settings(
-    max_examples=50, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+    max_examples=50,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(st.text(st.characters(min_codepoint=0x20, max_codepoint=0xFF, exclude_categories=["Cc"])))
 async def test_arbitrary_bearer_value_is_unauthorized(secure, text):

@@ -213,7 +213,8 @@ def streams(draw):
 
 @pytest.mark.slow
 @settings(
-    max_examples=75, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+    max_examples=75,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(stream=streams(), cuts=st.lists(st.integers(0, 400), max_size=3))
 async def test_arbitrary_bytes_get_only_documented_statuses(served, stream, cuts):

@@ -47,7 +47,8 @@ async def test_bulk_results_match_those_of_single_requests(served):
 
 
 @settings(
-    max_examples=50, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+    max_examples=50,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(kinds=st.lists(st.sampled_from("cgdx"), max_size=3 * CONCURRENT_OPERATIONS_MAX))
 async def test_results_are_in_the_order_of_the_operations(served, kinds):

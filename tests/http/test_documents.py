@@ -42,7 +42,8 @@ def body(content, **more):
 
 @pytest.mark.slow
 @settings(
-    max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+    max_examples=150,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(content=contents, ascii_only=st.booleans())
 async def test_content_comes_back_byte_for_byte(served, content, ascii_only):

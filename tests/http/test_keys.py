@@ -35,7 +35,7 @@ def by_key(key, more=""):
     return f"/documents?key={quote(key, safe='')}{more}"
 
 
-@settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(key=keys, encode=st.sampled_from([lambda key: quote(key, safe=""), quote_plus]))
 async def test_document_can_be_read_with_any_key_in_the_query_string(served, key, encode):
     """A space may be sent as %20 or as a plus sign. Keys of the maximum length work too."""

@@ -284,10 +284,10 @@ def test_put_of_equal_content_misses_another_regions_delete_by_default(is_defaul
 
 
 def test_purged_value_that_was_dated_ahead_is_no_successor_of_the_keys_next_value():
-    ahead, anew = document(b"y", 18_000, 1), document(b"z", 200)
+    ahead, next_value = document(b"y", 18_000, 1), document(b"z", 200)
     steps = [put(X), delete(5, X), sent_at(10, put(ahead)), delete(15, ahead)]
     purged = {tombstone(X, 5): 150, tombstone(ahead, 15): 150}
-    assert "I3" not in verdicts([*steps, put(anew), read(210, anew)], purged=purged)
+    assert "I3" not in verdicts([*steps, put(next_value), read(210, next_value)], purged=purged)
 
 
 @pytest.mark.parametrize("dated_s", [0, 18_000])

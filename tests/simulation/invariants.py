@@ -295,7 +295,7 @@ class DiskWatch:
         if not (is_derived_from_key(document_id) and self._is_fenced(disk, document_id)):
             return False
         old, new = readable(document_id, before), readable(document_id, after)
-        if None in (old, new) or merge(new, old) is new or old.created_at_ms == new.created_at_ms:
+        if None in (old, new) or merge(new, old) is new or _is_one_document(old, new):
             return False
         has_stayed = any(
             covers(
@@ -934,6 +934,13 @@ class DiskWatch:
         at_s = self._true_s()
         what = f"{at_s:.4f} s: {what}"
         self.violations.append(Violation(invariant, what, document_id, at_s))
+
+
+def _is_one_document(a, b):
+    """Whether two records are of one document. Two regions may each create one in the same tick."""
+    if a.create and b.create:
+        return a.create == b.create
+    return (a.generation, a.created_at_ms) == (b.generation, b.created_at_ms)
 
 
 def _is_secret_expiry(document_id, tombstone):

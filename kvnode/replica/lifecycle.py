@@ -30,7 +30,8 @@ Rules for incoming records
 4. Anti-entropy skips obsolete buckets. For records with a TTL, the clock of the node that starts
    the repair decides which buckets are obsolete. For tombstones, both nodes' purge marks decide. A
    node removes an expired bucket only after anti-entropy has been skipping it for the maximum clock
-   skew. A rebuild skips no expired bucket (``kvnode.services.repair.exchange``).
+   skew. It never skips a key's expired later generation, and a rebuild skips no expired record
+   (``kvnode.services.repair.exchange``, rule 8).
 
 Rules for the purge mark
 ------------------------
@@ -379,7 +380,7 @@ class ExpiryAndPurgePolicy:
     def first_unexpired_ttl_bucket(self) -> int:
         """Return the oldest time bucket whose records with a TTL may not have expired yet.
 
-        Anti-entropy compares this bucket and later ones.
+        Anti-entropy repairs all records of this bucket and of later ones.
         """
         return time_bucket_of(self._clock_guard.earliest_possible_now_ms(), self.bucket_ms)
 

@@ -10,7 +10,7 @@ from docservice.outcomes import DocumentDeleted
 from kvnode.errors import IdempotencyKeyDeleted, RejectedByRegion, Unavailable
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.operations import Op
-from kvnode.topology.settings import LifecycleSettings
+from kvnode.topology.settings import LifecycleSettings, RegionSettings
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import level
@@ -317,3 +317,31 @@ async def test_slow_put_does_not_follow_the_taken_document_of_its_repeat(cluster
     await _put_with_a_late_first_attempt(cluster, key, take)
     await take()
     assert taken.count("once") == 1, "stored twice"
+
+
+@simulated(
+    settings_of(
+        regions="ab",
+        between=RegionSettings(ship_interval_s=0.1, outbox_bytes_max=1),
+        lifecycle=LifecycleSettings(purge_bucket_s=0.5, sweep_interval_s=600.0),
+    ),
+    conditions=REUSING,
+)
+async def test_repair_delivers_a_delete_whose_successor_has_expired(cluster):
+    """Until it is swept, the expired successor is the only evidence of the delete."""
+    key = Object(cluster)
+    assert await key.set("a1", "deleted") == "created"
+    await level(cluster)
+    await separate(cluster)
+    await cluster.delete("b1", key.id, write=3)
+    local = object_quorums(cluster.settings, DEFAULT_CONSISTENCY._replace(consistency="quorum"))
+    assert await key.set("b1", "brief", local, ttl_s=1) == "created"
+    await asyncio.sleep(EXPIRED_S)
+    outbox = cluster.nodes["b1"].serving.replica.outbox
+    assert outbox.pending_repairs("a")
+    # The watermark does not wait for the repairs that region a starts.
+    for node in A:
+        key.lose(node, [Op.COMPARE], *B)
+    await cluster.heal()
+    await cluster.until_none(lambda: outbox.pending_repairs("a"), 30)
+    assert [cluster.nodes[node].stored(key.id).generation for node in A] == [1, 1, 1]

@@ -26,7 +26,7 @@ class Two:
                 if record is not None:
                     owner.join(document_id, record)
 
-    async def compare(self, allowance=lambda: 1, spend=lambda _: None, first_expiring=0):
+    async def compare(self, allowance=lambda: 1, spend=lambda _: None):
         await asyncio.gather(
             self.here.replica.disk.wait_until_durable(),
             self.there.replica.disk.wait_until_durable(),
@@ -46,7 +46,7 @@ class Two:
             THERE,
             "anti-entropy",
         )
-        await found.run(range(PARTITIONS), first_expiring)
+        await found.run(range(PARTITIONS))
         return found
 
     def wrong(self):

@@ -247,8 +247,7 @@ class AntiEntropy(ServiceBase):
         session = RepairSession(self._context, peer, self.name)
         attempt = self._ledger.start_attempt(peer)
         try:
-            first_unexpired_bucket = self._replica.lifecycle.first_unexpired_ttl_bucket()
-            await session.run(partitions, first_unexpired_bucket)
+            await session.run(partitions)
             round_.backoff.reset()
         except RepairAborted as lost:
             round_.remaining_partitions.clear()

@@ -115,7 +115,7 @@ async def test_replica_learns_of_a_missed_tombstone_purge_from_the_first_repair_
     assert two.here.replica.lifecycle.purge_state(0) == PurgeState(5, 5, 99)
     assert found.repaired_partitions == [0, 1]
     assert two.wire.sent == [(THERE, Op.COMPARE)]
-    assert found._compare_merkle_root(DifferingRoot(0, 4, 99, 0, False), 0) == (0, False), (
+    assert found._compare_merkle_root(DifferingRoot(0, 4, 99, 0, False)) == (0, False), (
         "both must be purged alike"
     )
 
@@ -161,22 +161,52 @@ async def test_received_records_are_durable_when_the_exchange_completes(deleted_
     assert two.wrong() == []
 
 
-async def test_documents_with_a_ttl_are_not_compared_after_they_expire():
-    """No page is requested for an expired bucket, or for a bucket that is equal on both sides."""
+async def test_only_buckets_that_differ_are_listed():
     ending = Record(Create(b"", 1, LATER_MS, b"c" * 32, b"f" * 16))
     deleted = Record(tombstone=Tombstone(2, LATER_MS))
     two = Two({ID: (ending, None), bytes(15) + b"\x01": (deleted, deleted)})
-    over = LATER_MS // two.here.replica.lifecycle.bucket_ms + 1
+    number = LATER_MS // two.here.replica.lifecycle.bucket_ms
     # An index row may be all that is left of a record.
     two.here.disk.apply(
-        {expiry_index_key(TimeBucket(LifetimeFamily.EXPIRING, 0, over - 1), ID): bytes(8)}
+        {expiry_index_key(TimeBucket(LifetimeFamily.EXPIRING, 0, number), ID): bytes(8)}
     )
-    assert (await two.compare(first_expiring=over)).repaired_partitions == [0, 1]
-    assert two.wire.sent == [(THERE, Op.COMPARE)]
-    found = await two.compare(first_expiring=over - 1)
+    found = await two.compare()
     assert [op for _, op in two.wire.sent].count(Op.PAGE) == found.stats.pushed == 1
     with pytest.raises(ValueError, match="partition"):
-        found._compare_merkle_root(DifferingRoot(-1, 9, 9, 0, False), 0)
+        found._compare_merkle_root(DifferingRoot(-1, 9, 9, 0, False))
+
+
+def store_expired(owner, document_id, generation=0):
+    """Store a record that has expired by LATER_MS, and has yet to be swept."""
+    create = Create(b"", 2, 3, b"c" * 32, b"f" * 16, generation=generation)
+    encoded = encode(document_id, Record(create))
+    owner.replica.records.put(document_id, encoded, lifetime_of(encoded), None)
+
+
+@pytest.mark.parametrize("is_mine", [True, False])
+@pytest.mark.parametrize("predecessor", [None, ALONE])
+async def test_later_generations_are_the_only_expired_records_to_be_repaired(is_mine, predecessor):
+    once, reused = (id_from_idempotency_key(bytes(16), "", key) for key in ("once", "reused"))
+    two = Two({}, now_ms=LATER_MS)
+    holder, other = (two.here, two.there) if is_mine else (two.there, two.here)
+    if predecessor:
+        other.join(reused, predecessor)
+    for document_id, generation in ((ID, 0), (once, 0), (reused, 1)):
+        store_expired(holder, document_id, generation)
+    found = await two.compare()
+    assert found.repaired_partitions == [0, 1]
+    assert other.stored(reused).generation == 1
+    if not predecessor:
+        assert found.stats.pushed + found.stats.pulled == 1
+
+
+async def test_expired_records_do_not_use_up_the_rate_limit_before_a_delete():
+    deleted = Record(tombstone=Tombstone(2, 2 * LATER_MS))
+    two = Two({ID: (None, deleted)}, now_ms=LATER_MS)
+    for number in range(4 * exchange._RECORDS_PER_BATCH):
+        store_expired(two.there, id_from_idempotency_key(bytes(16), "", str(number)))
+    await two.compare(allowance=lambda: 0)
+    assert two.wrong() == []
 
 
 async def test_records_held_only_by_a_fenced_replica_are_quarantined():

@@ -27,11 +27,11 @@ Rules for incoming records
    - The same two cases apply in reverse, when the node that holds the tombstone receives the live
      document from a replica. A fenced (out of service) partition therefore keeps its tombstones
      until it is repaired.
-4. Anti-entropy skips obsolete buckets. For records with a TTL, the clock of the node that starts
-   the repair decides which buckets are obsolete. For tombstones, both nodes' purge marks decide. A
-   node removes an expired bucket only after anti-entropy has been skipping it for the maximum clock
-   skew. It never skips a key's expired later generation, and a rebuild skips no expired record
-   (``kvnode.services.repair.exchange``, rule 8).
+4. Anti-entropy does not repair obsolete records. For records with a TTL, the clock of the node that
+   starts the repair decides which buckets are obsolete. For tombstones, both nodes' purge marks
+   decide. A node removes an expired bucket only after the maximum clock skew, when all nodes have
+   stopped repairing it. A key's later generation is repaired even if it has expired, and so is
+   every record in a rebuild (``kvnode.services.repair.exchange``, rule 8).
 
 Rules for the purge mark
 ------------------------

@@ -13,7 +13,7 @@ Rules
    leaves. Roots are kept up to date, and inner nodes are computed on demand.
 3. Records with a TTL (EXPIRING) or a tombstone (DELETED) are grouped into time buckets instead of
    leaves (``kvnode.model.codec``). A repair specifies the first bucket of each kind to compare,
-   because earlier buckets are being removed. A month of tombstones fills 184,000 buckets by
+   so that it leaves out purged tombstones. A month of tombstones fills 184,000 buckets by
    default, so regular work must not visit them all.
 4. Leaves are updated lazily, once per write batch or when they are read. ``pop_changed_digests``
    returns each changed leaf and bucket once, to be stored in the same batch as the records.

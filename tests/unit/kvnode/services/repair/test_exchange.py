@@ -176,6 +176,14 @@ async def test_only_buckets_that_differ_are_listed():
         found._compare_merkle_root(DifferingRoot(-1, 9, 9, 0, False))
 
 
+async def test_peer_of_an_earlier_release_can_leave_out_expired_buckets(monkeypatch):
+    two = Two({}, now_ms=LATER_MS)
+    store_expired(two.there, ID)
+    monkeypatch.setattr(exchange, "_FIRST_TTL_BUCKET", 1)
+    assert (await two.compare()).repaired_partitions == [0, 1]
+    assert two.wire.sent == [(THERE, Op.COMPARE)]
+
+
 def store_expired(owner, document_id, generation=0):
     """Store a record that has expired by LATER_MS, and has yet to be swept."""
     create = Create(b"", 2, 3, b"c" * 32, b"f" * 16, generation=generation)
@@ -387,11 +395,9 @@ def test_repair_pauses_for_clients_unless_it_rebuilds_the_partition(is_fenced):
 async def test_rebuild_compares_a_generation_that_is_swept_meanwhile(is_mine):
     """Its tombstone is in a bucket that did not exist when the buckets were compared."""
     key = id_from_idempotency_key(bytes(16), "", "key")
-    expired = Record(Create(b"", 1, 2, b"c" * 32, b"f" * 16, generation=1))
     two = Two({}, now_ms=LATER_MS)
     holder, partition = two.here if is_mine else two.there, partition_of(key, PARTITIONS)
-    encoded = encode(key, expired)
-    holder.replica.records.put(key, encoded, lifetime_of(encoded), None)
+    store_expired(holder, key, generation=1)
     bucket = holder.replica.records.find_bucket_in_expiry_index
     two.there.replica.states.set_purge_state(partition, PurgeState(1, 1, 5))
     two.here.replica.states.set_purge_state(partition, PurgeState(1, 1, 5, fenced=True))

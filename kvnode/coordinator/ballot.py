@@ -13,7 +13,14 @@ from kvnode.capacity.capacity import MemoryReservation
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.voters import electorate_of
 from kvnode.coordinator.waiter import Waiter
-from kvnode.errors import CorruptRecord, ShortOfMemory, StoreError, Unavailable, UnsupportedFormat
+from kvnode.errors import (
+    CorruptRecord,
+    ShortOfMemory,
+    StoreError,
+    Unavailable,
+    Unreadable,
+    UnsupportedFormat,
+)
 from kvnode.model.codec import decode, encode, header_of
 from kvnode.model.generations import Proposal
 from kvnode.model.record import Record, merge, merge_responses
@@ -90,7 +97,7 @@ class Ballot:
         context, is_majority = self._context, self.electorate.is_majority
         if context.clock.monotonic_s() >= self.deadline_s:
             raise self.build_error((), "the replicas could not agree on the key's document in time")
-        with suppress(CorruptRecord, UnsupportedFormat):
+        with suppress(Unreadable, UnsupportedFormat):
             self._local = context.replica.get(self._document_id)
         header = None
         if self._local is not None:

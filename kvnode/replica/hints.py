@@ -37,7 +37,7 @@ from typing import Final, Literal
 import msgspec
 
 from kvnode.capacity.capacity import SMALL_BYTES_MAX
-from kvnode.errors import CorruptRecord, LostKey, ReadFailed, UnsupportedFormat
+from kvnode.errors import CorruptRecord, LostKey, Unreadable, UnsupportedFormat
 from kvnode.model.codec import decode, encode
 from kvnode.model.record import merge, merge_oldest_first
 from kvnode.replica.copy_index import CopyIndex
@@ -199,7 +199,7 @@ class Hints:
         except LostKey:
             self.drop_lost_row(key)
             held = None
-        except CorruptRecord:
+        except Unreadable:
             self._record_lost_hint(target, partition, "corrupt")
             done(False)
             return False
@@ -251,7 +251,7 @@ class Hints:
         try:
             if self._engine.get_including_uncommitted(key) != value:
                 return False
-        except CorruptRecord:
+        except Unreadable:
             # ``page_for_target`` will return the hint again, or count it as lost.
             return False
         self._engine.delete(key)
@@ -329,8 +329,6 @@ class Hints:
             try:
                 if value := self._engine.get_including_uncommitted(hint_key(target, document_id)):
                     hints.append((target, value))
-            except ReadFailed:
-                raise
             except CorruptRecord:
                 continue
         return hints
@@ -338,7 +336,7 @@ class Hints:
     def merge_hints_for_document(self, document_id: bytes, held_after_ms: int) -> bytes | None:
         """Merge all hints for a document into one encoded record. Returns None if there are none.
 
-        Hints that were stored before ``held_after_ms`` are ignored. Raises CorruptRecord.
+        Hints that were stored before ``held_after_ms`` are ignored. Raises Unreadable.
         """
         found = [
             self._engine.get(hint_key(target, document_id))
@@ -356,7 +354,7 @@ class Hints:
         def has_hint(target: NodeId) -> bool:
             try:
                 return self._engine.get(hint_key(target, document_id)) is not None
-            except CorruptRecord:
+            except Unreadable:
                 return True
 
         return [target for target, _ in self.target_nodes_with_stats() if has_hint(target)]

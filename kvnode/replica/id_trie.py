@@ -14,7 +14,7 @@ from collections.abc import Callable
 from itertools import groupby
 from typing import Final
 
-from kvnode.errors import CorruptBlock, ReadFailed
+from kvnode.errors import CorruptBlock, Unreadable
 from kvnode.runtime.ports import is_last_page
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import prefix_end_key
@@ -73,7 +73,7 @@ class IdTrie:
         try:
             while after and len(self._engine.get(start) or b"") == _INNER_NODE_BYTES:
                 start += bytes((self._nibble_below(start, after),))
-        except CorruptBlock:
+        except Unreadable:
             gaps.append((start, start + b"\x00"))
         stop = prefix_end_key(self._root)
         rows, lost = self._engine.scan_skipping_corruption(start, stop, _ROWS_PER_PAGE)
@@ -88,8 +88,6 @@ class IdTrie:
         while True:
             try:
                 value = self._engine.get_including_uncommitted(key) or b""
-            except ReadFailed:
-                raise
             except CorruptBlock:
                 self._on_lost_row(key)
                 value = b""

@@ -3,7 +3,7 @@
 from contextlib import suppress
 from typing import Final
 
-from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.errors import Unreadable, UnsupportedFormat
 from kvnode.replica.replica import Replica
 from kvnode.storage import keys
 
@@ -24,7 +24,7 @@ def handle_lost_row(replica: Replica, key: bytes) -> None:
     match key[:1]:
         case keys.RECORD_PREFIX:
             # A read reports the record to the scrub, which fetches it from another replica.
-            with suppress(CorruptRecord, UnsupportedFormat):
+            with suppress(Unreadable, UnsupportedFormat):
                 replica.get(keys.document_id_of(key))
         case keys.HINT_PREFIX:
             replica.hints.drop_lost_row(key)

@@ -8,7 +8,7 @@ because this node's clock may be wrong.
 from collections.abc import Callable
 from typing import Final
 
-from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.errors import Unreadable, UnsupportedFormat
 from kvnode.model.attributes import decode_attributes
 from kvnode.model.record import Record, Status
 from kvnode.model.subject_lookup import (
@@ -70,7 +70,7 @@ async def _scan(
             await next_iteration()
         try:
             record = _record_of_subject(replica, stored_id, query)
-        except (CorruptRecord, UnsupportedFormat):
+        except (Unreadable, UnsupportedFormat):
             unreadable.add(partition_of(stored_id, partitions))
             continue
         if record is None or (create := record.create) is None:

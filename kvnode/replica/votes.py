@@ -235,8 +235,6 @@ class KeyVotes:
         try:
             row = self._engine.get_including_uncommitted(key_vote_key(document_id))
             return decode_vote(document_id, row or b"")
-        except ReadFailed:
-            raise
         except CorruptRecord:
             self.drop_lost_row(key_vote_key(document_id))
             return None

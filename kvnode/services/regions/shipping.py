@@ -40,7 +40,6 @@ import msgspec
 from kvnode.errors import (
     CorruptRecord,
     DiskLow,
-    ReadFailed,
     Unavailable,
     UnsupportedFormat,
     UpgradeNotFinalized,
@@ -232,8 +231,6 @@ class CrossRegionShipper(OutboxReader):
                 verify(entry.document_id, record)
                 return record
             has_expired = self._states.may_read(partition)
-        except ReadFailed:
-            raise
         except CorruptRecord:
             has_expired = False
         except UnsupportedFormat:

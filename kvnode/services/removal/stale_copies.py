@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from kvnode.errors import CorruptRecord, StoreError
+from kvnode.errors import StoreError, Unreadable
 from kvnode.model.codec import decode, encode
 from kvnode.model.record import merge_oldest_first
 from kvnode.replica.quarantine import QuarantinedCopy, QuarantineState
@@ -77,7 +77,7 @@ class StaleCopyResolver(ServiceBase):
         quarantine, removed = self._replica.quarantine, 0
         for document_id in sorted(quarantine.corrupt_orphan_ids):
             # If the disk cannot read a block, the next run tries again.
-            with suppress(CorruptRecord):
+            with suppress(Unreadable):
                 if self._replica.records.get_durable(document_id) is not None and (
                     copy := quarantine.copy_of(document_id)
                 ):

@@ -30,7 +30,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from kvnode.errors import CorruptRecord, ReadFailed, UnsupportedFormat
+from kvnode.errors import ReadFailed, Unreadable, UnsupportedFormat
 from kvnode.model.codec import decode
 from kvnode.model.record import merge
 from kvnode.replica.hints import HintRemovalReason, decode_hint
@@ -280,7 +280,7 @@ class Handoff(ServiceBase):
         try:
             held = self._replica.get(document_id)
             return held is not None and merge(held[0], decode(document_id, record)) is held[0]
-        except (CorruptRecord, UnsupportedFormat):
+        except (Unreadable, UnsupportedFormat):
             return False
 
     async def _deliver_batch(self, target: NodeId, batch: list[_HintDelivery]) -> None:

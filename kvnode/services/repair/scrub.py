@@ -34,7 +34,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
+from kvnode.errors import StoreError, Unreadable, UnsupportedFormat
 from kvnode.model.codec import DELETED, EXPIRING, LASTING, LifetimeFamily, lifetime_of, verify
 from kvnode.replica.hashtree import DIGEST_BYTES, LeafRange, digest_of, leaf_number_of
 from kvnode.replica.scrub_state import Segment
@@ -229,7 +229,7 @@ class Scrub(ServiceBase):
                     if encoded is None:
                         continue
                     verify(document_id, encoded)
-                except (CorruptRecord, UnsupportedFormat):
+                except (Unreadable, UnsupportedFormat):
                     # The digest can't be computed without this record.
                     self._state.suspect(leaf_number_of(document_id))
                     return count
@@ -354,7 +354,7 @@ class Scrub(ServiceBase):
             if stored is None or not is_record_corrupt(document_id, stored):
                 return False
             replica.quarantine.add_orphan(document_id, stored)
-        except CorruptRecord:
+        except Unreadable:
             # The disk cannot read a block, so the next check tries again.
             return False
         records.remove_corrupt(document_id, records.find_bucket_in_expiry_index(document_id))

@@ -27,7 +27,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.errors import Unreadable, UnsupportedFormat
 from kvnode.model.codec import verify
 from kvnode.replica.hashtree import LeafRange
 from kvnode.replica.lost_rows import handle_lost_row, handle_reported_rows
@@ -268,7 +268,7 @@ class SealingCheck(ServiceBase):
                 if (current := records.get_including_uncommitted(document_id)) is not None:
                     verify(document_id, current)
                     self._subjects.reindex(document_id, current)
-            except (CorruptRecord, UnsupportedFormat):
+            except (Unreadable, UnsupportedFormat):
                 state.has_unreadable_records = True
         state.reindexed_until = page[-1][0] if page else None
 

@@ -11,7 +11,7 @@ Rules
 from collections.abc import Iterator
 from typing import Final, Protocol
 
-from kvnode.errors import CorruptBlock
+from kvnode.errors import Unreadable
 from kvnode.storage.keys import RECORD_PREFIX
 from kvnode.storage.sealing.values import KeyReference, is_sealed, reference_in
 
@@ -58,7 +58,7 @@ class LostRows:
             key, _ = self._keys.popitem()
             try:
                 stored = self._host.get_stored(key)
-            except CorruptBlock:
+            except Unreadable:
                 # Each kind of row has its own handling of corrupt blocks. After a read error, the
                 # next read or the next pass reports the row again.
                 continue
@@ -72,7 +72,7 @@ class LostRows:
         try:
             if self._host.unseal(key, sealed) is not None:
                 return False
-        except CorruptBlock:
+        except Unreadable:
             return False
         self._count_if_key_is_missing(sealed)
         # The row's tables must be rewritten, because the key may be merely corrupt.

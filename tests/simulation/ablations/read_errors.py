@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from kvnode.errors import DatabaseCorrupt, DatabaseUnreadable, ReadFailed
+from kvnode.errors import DatabaseCorrupt, DatabaseUnreadable, ReadFailed, Unreadable
 from kvnode.replica import replica, votes
 from kvnode.runtime.ports import CorruptionTolerantScanResult
 from kvnode.storage.leveldb import LevelDBEngine
@@ -84,21 +84,17 @@ def scan_skips_unreadable_rows(self, original, start, stop, *limits):
         return CorruptionTolerantScanResult([], [(start, stop)])
 
 
-class _Never(Exception):
-    pass
-
-
 @ablation(
     "a read error undoes a delete",
     first_failing(tests.test_unreadable_tombstone_is_not_replaced_by_an_older_record, 1),
 )
 def unreadable_record_is_replaced(patch):
-    patch.setattr(replica, "ReadFailed", _Never)
+    patch.setattr(replica, "CorruptRecord", Unreadable)
 
 
 @ablation("a read error drops a vote", first_failing(tests.test_unreadable_vote_is_kept, 1))
 def unreadable_vote_is_dropped(patch):
-    patch.setattr(votes, "ReadFailed", _Never)
+    patch.setattr(votes, "CorruptRecord", Unreadable)
 
 
 @instead(

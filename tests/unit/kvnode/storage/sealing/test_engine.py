@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.errors import CorruptBlock, DatabaseCorrupt, LostKey, ReadFailed
+from kvnode.errors import CorruptRecord, DatabaseCorrupt, LostKey, ReadFailed
 from kvnode.runtime.ports import is_last_page
 from kvnode.storage.commit import DiskErasureFailed
 from kvnode.storage.sealing.census import seal_and_check
@@ -248,10 +248,10 @@ async def test_row_is_not_lost_while_its_key_files_merely_report_errors():
     engine.put(b"h", b"the only copy")
     await engine.wait_until_durable()
     with patch.object(MemoryPageFile, "read", side_effect=OSError(errno.EIO, "no path")):
-        with pytest.raises(CorruptBlock) as raised:
+        with pytest.raises(ReadFailed) as raised:
             engine.get(b"h")
         assert not seal_and_check(engine, b"h", 10, KeyCensus(frozenset())).lost
-    assert (type(raised.value), [*engine.lost_rows]) == (ReadFailed, [])
+    assert (isinstance(raised.value, CorruptRecord), [*engine.lost_rows]) == (False, [])
     assert engine.get(b"h") == b"the only copy"
 
 

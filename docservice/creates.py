@@ -41,6 +41,7 @@ from docservice.session_loss import LossCheck
 from docservice.session_rules import SessionRules
 from docservice.tenants import TenantStore
 from kvnode.errors import IdempotencyKeyDeleted, StoreError, Unavailable, WriteTimeout
+from kvnode.key_rules import ended_record_of
 from kvnode.model.endings import Cause, Ending
 from kvnode.model.record import (
     Create,
@@ -55,7 +56,6 @@ from kvnode.store import (
     WriteOptions,
     WriteResult,
     WriteResultOrError,
-    ended_record_of,
 )
 from kvnode.topology.ids import (
     UUID7_RANDOM_BYTES,

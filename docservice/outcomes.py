@@ -5,18 +5,14 @@ from collections.abc import Sequence
 import msgspec
 
 from kvnode.errors import StoreError, Unavailable
+from kvnode.key_rules import describe_ending
 from kvnode.model.endings import UNKNOWN_ENDING, Ending
 from kvnode.model.record import (
     Create,
     Record,
     size_limit_remedy,
 )
-from kvnode.store import (
-    ReadResult,
-    ResultWithAckCounts,
-    WriteResult,
-    describe_ending,
-)
+from kvnode.store import ReadResult, ResultWithAckCounts, WriteResult
 from kvnode.topology.ids import (
     DocumentId,
 )

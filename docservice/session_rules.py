@@ -16,6 +16,7 @@ from docservice.session import (
 )
 from docservice.session_judge import Stage, Verdict, judge
 from kvnode import native
+from kvnode.key_rules import deleted_or_expired_message, describe_ending
 from kvnode.model.endings import UNKNOWN_ENDING, Ending
 from kvnode.model.record import (
     Create,
@@ -23,10 +24,6 @@ from kvnode.model.record import (
     region_name_hash,
 )
 from kvnode.runtime.ports import Clock
-from kvnode.store import (
-    deleted_or_expired_message,
-    describe_ending,
-)
 from kvnode.topology.ids import (
     DocumentId,
     is_derived_from_key,

@@ -8,6 +8,7 @@ document's replicas. Read the package in this order:
     runtime/              the clock, randomness, logging and other support for a process
     model/                records, ``merge``, and the other values that a cluster stores
     store.py              the interface through which the document service reaches records
+    key_rules.py          the result of a create whose key was used before
     access_log.py         the lines that record who has read, changed or erased a document
     clocks/               how far the wall clock can be trusted
     storage/              LevelDB and group commit

@@ -28,8 +28,8 @@ from kvnode.errors import (
     RejectedByRegion,
     StoreError,
 )
+from kvnode.key_rules import ended_record_of
 from kvnode.model.endings import UNKNOWN_ENDING, Cause, Ending
-from kvnode.store import ended_record_of
 
 #: The Content-Type of error responses.
 MEDIA_TYPE: Final = "application/problem+json"

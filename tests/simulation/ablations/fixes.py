@@ -15,9 +15,9 @@ from docservice.session_judge import START
 from kvnode.clocks.guard import ClockGuard
 from kvnode.clocks.steady import Certainty
 from kvnode.coordinator import forwarding, handlers
+from kvnode.key_rules import options_for_repeat
 from kvnode.model.record import Tombstone, TombstoneMark
 from kvnode.replica import replica
-from kvnode.store import options_for_repeat
 from tests.simulation.ablations import (
     ablation,
     clocks,

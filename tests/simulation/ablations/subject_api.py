@@ -4,7 +4,7 @@ import asyncio
 
 from docservice.http import inputs
 from docservice.subjects import SubjectService
-from kvnode import store
+from kvnode import key_rules
 from tests.http.subjects import HASHER, create, put
 from tests.simulation.ablations import collect_tests, instead
 from tests.support.http import serving
@@ -29,7 +29,7 @@ _KEY_ID = served(
 )
 
 
-@instead(store, "_has_content_and_subjects_of", "200", _REPEAT)
+@instead(key_rules, "_has_content_and_subjects_of", "200", _REPEAT)
 def repeated_put_drops_its_subjects(held, wanted):
     return held.checksum == wanted.checksum
 

@@ -4,13 +4,14 @@ import pytest
 from msgspec.structs import replace
 
 from kvnode.errors import IdempotencyKeyDeleted
+from kvnode.key_rules import check_repeated_idempotency_key
 from kvnode.model.codec import decode, encode
 from kvnode.model.generations import Proposal
 from kvnode.model.record import Create, Record, Tombstone, merge
 from kvnode.replica.copies import pages_of_pending_document_copies
 from kvnode.replica.outbox import Outbox
 from kvnode.replica.votes import Vote
-from kvnode.store import WriteOptions, check_repeated_idempotency_key
+from kvnode.store import WriteOptions
 from tests.support.erasure import DAY_S, ERASED, ID, NOW_MS, Node
 
 

@@ -114,7 +114,8 @@ def create_cluster_directory(
         backup_key: The text of ``backup.key``, if the cluster gets one.
     """
     if root.exists():
-        raise UsageError(f"{root} already exists. Choose another name, or remove it.")
+        warning = ClusterDirectory(root).warn_of_backup_keys()
+        raise UsageError(f"{root} already exists. Choose another name, or remove it.{warning}")
     root.parent.mkdir(parents=True, exist_ok=True)
     draft = Path(mkdtemp(prefix=f"{root.name}-", dir=root.parent))
     try:

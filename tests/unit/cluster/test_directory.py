@@ -244,3 +244,22 @@ def test_printed_command_runs_this_installation_of_stele_whatever_the_search_pat
         program, *rest = shlex.split(typed)
         assert Path(program).samefile(Path(sys.executable).with_name("stele"))
         assert rest == ["status"]
+
+
+def test_backup_keys_outlive_a_cluster_and_do_not_block_the_next(var):
+    _initialise(var)
+    for path in (var.backup_key_file, var.recovery_key_file):
+        path.write_text("the only copy")
+    launch.stop_and_delete_cluster(var, Console(file=(said := StringIO()), width=999))
+    assert f"kept {var.backup_key_file}, which the cluster's backups need" in said.getvalue()
+    assert "not created by Stele" not in said.getvalue()
+    _initialise(var)
+    assert var.backup_key_file.read_text() == var.recovery_key_file.read_text() == "the only copy"
+
+
+@pytest.mark.parametrize("other", ["nodes", "notes"])
+def test_error_that_invites_deleting_a_directory_names_its_backup_key(var, other):
+    var.backup_key_file.touch()
+    (var.root / other).mkdir()
+    with pytest.raises(UsageError, match=r"Keep .*backup\.key"):
+        _initialise(var)

@@ -178,15 +178,10 @@ def parse_consistency(consistency: str | None, *, sloppy: bool | None = None) ->
         raise UsageError(f"--{error}.") from None
 
 
-def check_level_of_majority(how: stele.How, action: str) -> None:
-    """Check ``--consistency`` for an action that always needs a majority. Raises UsageError.
-
-    A lower level gets only a warning, because the result is at least as safe as requested.
-    """
-    level, reason = how.consistency, f"{action} always needs a majority of the replicas"
-    if level == "all":
-        raise UsageError(f"--consistency all cannot be applied: {reason}. Omit --consistency.")
-    if level in ("one", "two"):
+def check_level_of_majority(level: str | None, action: str) -> None:
+    """Warn if ``--consistency`` asks for another level than the majority that an action needs."""
+    if level not in (None, "quorum"):
+        reason = f"{action} always needs a majority of the replicas"
         warn_of_unused_option(f"--consistency {level}", reason)
 
 

@@ -69,7 +69,7 @@ def take(
     the document's fields.
     """
     check_id_or_key(document, key)
-    check_level_of_majority(call.consistency, "a take")
+    check_level_of_majority(call.consistency.consistency, "a take")
     check_output_before_take("document")
     with advising_on_tenant(call, document, key, call.tenant), explain_client_errors():
         operation = about("take", document, key)

@@ -80,10 +80,10 @@ def test_lost_output_is_reported_as_a_lost_document(tmp_path, fault, output):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("level", "code", "message"),
-    [("quorum", 0, ""), ("one", 0, "has no effect"), ("all", 2, "cannot be applied")],
+    ("level", "message"),
+    [("quorum", ""), ("one", "has no effect"), ("all", "has no effect")],
 )
-def test_level_other_than_a_majority_is_reported(tmp_path, level, code, message):
+def test_level_other_than_a_majority_is_reported(tmp_path, level, message):
     exit_code, printed = take(tmp_path, "-c", level)
-    assert (exit_code, "request sent" in printed) == (code, code == 0)
+    assert (exit_code, "request sent" in printed) == (0, True)
     assert message in printed if message else printed == "request sent\n"

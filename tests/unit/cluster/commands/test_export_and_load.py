@@ -363,8 +363,8 @@ def test_excel_cells_stay_text_and_load_unchanged(export, target):
     [
         ("--with-ids --format jsonl --consistency quorum --max-bytes 4", 0, ""),
         ("--with-ids --consistency one", 0, "--consistency one has no effect"),
-        ("--with-ids --consistency all", 2, "--consistency all cannot be applied"),
-        ("--with-ids --consistency most", 2, "must be one of"),
+        ("--with-ids --consistency all", 0, "--consistency all has no effect"),
+        ("--with-ids --consistency most", 0, "--consistency most has no effect"),
         ("--with-ids --max-bytes 3", 2, "has 4 bytes"),
         *(
             (f"--with-ids {name} {value}", 0, f"{name} has no effect")

@@ -17,7 +17,8 @@ Rules
 3. The random part of the id is a hash of the ticket's random bits. Whoever has the cluster secret
    can compute MACs, but still cannot build a ticket that would use up a stored secret.
 4. The content is padded, so that its stored size does not confirm a guess such as "yes" or "no".
-5. Each ticket and handle has exactly one spelling, so changing any character invalidates it.
+5. Each ticket and handle has exactly one spelling, so changing any character invalidates it. Only
+   white space and invisible characters are ignored, because mail and chat programs insert them.
 6. A random salt is encrypted with the content, and exists nowhere else. Once the record is erased,
    a hash of the ciphertext therefore confirms no guess, even for someone who has the ticket. Nodes
    rely on this when they store a secret's Merkle digest unsealed (``kvnode.replica.records``).
@@ -65,6 +66,11 @@ _REGION_NAME_PATTERN: Final = re.compile(rb"[a-z0-9][a-z0-9-]{0,31}")
 _DIGITS: Final = string.digits + string.ascii_uppercase + string.ascii_lowercase
 #: The limit is above the longest ticket, and keeps the cost of parsing low.
 _BASE62_PATTERN: Final = re.compile(r"[1-9A-Za-z][0-9A-Za-z]{0,159}")
+#: White space, soft hyphens, zero-width characters, direction marks and byte-order marks.
+_INVISIBLE_PATTERN: Final = re.compile(r"[\s\xad\u200b-\u200f\u2060\ufeff]+")
+_PASTED_LENGTH_MAX: Final = 1024
+#: The number of digits if the home's name has one letter.
+_DIGITS_MIN: Final = {TICKET_PREFIX: 80, HANDLE_PREFIX: 58}
 _VALUE_OF_DIGIT: Final = bytes.maketrans(_DIGITS.encode(), bytes(range(len(_DIGITS))))
 #: Converting two digits at a time halves the number of long divisions.
 _DIGIT_PAIRS: Final = [first + second for first in _DIGITS for second in _DIGITS]
@@ -121,8 +127,11 @@ class TicketCodec:
             address = _unpack_address(fields[:-TICKET_RANDOM_BYTES])
             if address is not None and _is_id_of(address.document_id, random):
                 return Ticket(address, random, purpose)
+        if (visible := _remove_invisible(text)) != text:
+            return self.parse_ticket(visible, purpose)
         if text.startswith(HANDLE_PREFIX):
             raise InvalidTicket("this is a handle, which cannot open a secret; send the ticket")
+        _check_form(text, TICKET_PREFIX, "ticket")
         raise InvalidTicket(
             "this cluster has not issued that ticket for this tenant and this purpose; send it "
             "unchanged, with the purpose of its create"
@@ -136,8 +145,11 @@ class TicketCodec:
             address := _unpack_address(fields)
         ):
             return address
+        if (visible := _remove_invisible(text)) != text:
+            return self.parse_handle(visible)
         if text.startswith(TICKET_PREFIX):
             raise InvalidTicket("this is a ticket; send the handle that its create has returned")
+        _check_form(text, HANDLE_PREFIX, "handle")
         raise InvalidTicket(
             "this cluster has not issued that handle for this tenant; send it unchanged"
         )
@@ -178,6 +190,26 @@ def new_secret_id(
     """Return the id of a new secret in a partition, given its ticket's random bits (rule 3)."""
     hashed = blake2b(ticket_random, digest_size=UUID7_RANDOM_BYTES, person=b"stele-secret-id")
     return secret_id(now_ms, hashed.digest(), PartitionId(partition), partitions)
+
+
+def _remove_invisible(text: str) -> str:
+    return _INVISIBLE_PATTERN.sub("", text) if len(text) <= _PASTED_LENGTH_MAX else text
+
+
+def _check_form(text: str, prefix: str, name: str) -> None:
+    """Raise InvalidTicket if too much or too little of a ticket or a handle was copied."""
+    before, found, digits = text.partition(prefix)
+    if not found:
+        raise InvalidTicket(f"the {name} does not start with {prefix}; copy all of it, unchanged")
+    if before or (digits and not (digits.isascii() and digits.isalnum())):
+        raise InvalidTicket(
+            f"the {name} has extra characters, such as quotes, punctuation or part of a link; "
+            f"send only {prefix} and the letters and digits after it"
+        )
+    if len(digits) < _DIGITS_MIN[prefix]:
+        raise InvalidTicket(
+            f"the {name} is too short; copy all of it, including any part on the next line"
+        )
 
 
 def _is_id_of(document_id: bytes, ticket_random: bytes) -> bool:

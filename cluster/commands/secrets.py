@@ -29,6 +29,7 @@ from docservice.client import secret_wire
 from docservice.client.arguments import CONTENT_BYTES_MAX
 from docservice.client.wire import TICKET_PREFIX, Answer, Request
 from kvnode.config.commands import DEFAULT_CLUSTER_DIRECTORY
+from kvnode.config.encodings import UnreadableFileError, detect_encoding
 
 #: More than any ticket has, so that the rest of a wrong file need not be read.
 _TICKET_BYTES_MAX: Final = 4096
@@ -234,10 +235,18 @@ def _read_ticket(argument: str | None, name: str) -> str:
     elif _is_stdin_a_terminal():
         text = typer.prompt(name.capitalize(), hide_input=True, err=True)
     else:
-        text = _read_stdin(_TICKET_BYTES_MAX).decode("utf-8-sig", errors="replace")
+        text = _decode_saved_ticket(_read_stdin(_TICKET_BYTES_MAX), name)
     if not text.strip():
         raise UsageError(f"the {name} is missing. Pass it on standard input, or as the argument.")
     return text.strip()
+
+
+def _decode_saved_ticket(content: bytes, name: str) -> str:
+    try:
+        encoding, mark_bytes = detect_encoding(content)
+    except UnreadableFileError:
+        raise UsageError(f"standard input is not text. Pass only the {name}.") from None
+    return content[mark_bytes:].decode(encoding, errors="replace")
 
 
 def _is_stdin_a_terminal() -> bool:

@@ -150,14 +150,19 @@ def is_key(value: object) -> bool:
 
 def token(value: object, name: str) -> str:
     """Validate a bearer token and strip its whitespace. Error messages never include the token."""
-    found = text(value, name).strip()
+    found = text(value, name).removeprefix("\ufeff").strip()
     if found.startswith(("/", "./", "../", "~/")):
         raise ValueError(f"{name} looks like a file path; to read a file, pass a pathlib.Path")
     if not _TOKEN_PATTERN.fullmatch(found):
         fix = "pass it exactly as `stele token new` printed it"
         if not found:
             raise ValueError(f"{name} is empty; {fix}")
-        raise ValueError(f"{name} contains an invalid character; {fix}")
+        if found.lower().startswith("bearer "):
+            raise ValueError(f"{name} starts with the word Bearer; pass only the token after it")
+        kind = "such as a quote"
+        if re.search(r"\s", found):
+            kind = "a space or a line break"
+        raise ValueError(f"{name} contains an invalid character ({kind}); {fix}")
     return found
 
 

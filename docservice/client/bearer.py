@@ -15,6 +15,7 @@ Rules
 """
 
 from abc import ABC, abstractmethod
+from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from math import inf
@@ -136,7 +137,10 @@ class TokenSource(ABC):
 
 
 def _read_token_file(path: Path) -> Bearer:
-    return _to_bearer_header(path.read_text("ascii", "replace"), f"the token in {path}")
+    content = path.read_bytes()
+    # Windows PowerShell redirects output as UTF-16.
+    encoding = "utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8"
+    return _to_bearer_header(content.decode(encoding, "replace"), f"the token in {path}")
 
 
 def _to_bearer_header(given: object, name: str) -> Bearer:

@@ -16,6 +16,7 @@ Sources: RFC 7519 (JWT), RFC 8037 (Ed25519 in JWT), RFC 8693 section 4.2 (``scop
 practices), RFC 5869 (HKDF).
 """
 
+import re
 from collections.abc import Callable, Mapping
 from enum import StrEnum
 from typing import Annotated, Any, Final, Protocol
@@ -249,6 +250,16 @@ class TokenVerifier:
                 TokenRejectionReason.TOO_LONG,
                 f"The token is longer than {TOKEN_LENGTH_MAX:,} characters.",
             )
+        # A Redis client sends a password as it is, with the line break of the token's file.
+        token = token.strip()
+        try:
+            return self._verify(token, now_s)
+        except TokenRejected as error:
+            if not error.name and (mistake := _find_copying_mistake(token)):
+                raise malformed_token_error(mistake) from error
+            raise
+
+    def _verify(self, token: str, now_s: float) -> Grant:
         try:
             header = jwt.get_unverified_header(token)
         except (jwt.InvalidTokenError, UnicodeError) as error:
@@ -279,6 +290,21 @@ class TokenVerifier:
             "The token's signature is invalid. If it was issued before the cluster's credentials "
             "were rotated, get a new token.",
         )
+
+
+def _find_copying_mistake(token: str) -> str:
+    """Return what was copied or saved along with a token, or left out, or "" if nothing shows."""
+    if token.lower().startswith("bearer "):
+        return "it starts with an extra word Bearer; remove that word"
+    if not token.isascii() or "\0" in token:
+        return "it has a byte-order mark or another character that is not ASCII; save it as ASCII"
+    if re.search(r"\s", token):
+        return "it has a space or a line break; remove all white space"
+    if re.search(r"[^\w.=+/~-]", token):
+        return "it has an extra character, such as a quote; send only the token"
+    if token.startswith("eyJ") and token.count(".") < 2:
+        return "it is too short; copy all of it, including any part on the next line"
+    return ""
 
 
 def verify_with_key(

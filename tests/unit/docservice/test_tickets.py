@@ -93,6 +93,32 @@ def test_every_edit_of_one_character_is_rejected():
             CODEC.parse_handle(text)
 
 
+@given(st.lists(st.tuples(st.integers(0, 99), st.sampled_from(" \t\r\n\xa0\xad\u200b\ufeff"))))
+def test_white_space_is_ignored(insertions):
+    text, handle = TEXT, HANDLE
+    for at, space in insertions:
+        text, handle = (pasted[:at] + space + pasted[at:] for pasted in (text, handle))
+    assert CODEC.parse_ticket(text, "login") == TICKET
+    assert CODEC.parse_handle(handle) == TICKET.address
+    with pytest.raises(InvalidTicket, match="this purpose"):
+        CODEC.parse_ticket(text, "share")
+
+
+@pytest.mark.parametrize(
+    ("form", "cause"),
+    [
+        *((form, "extra characters") for form in ('"{}"', "<{}>", "{}.", "/secret/{}", "{0} {0}")),
+        ("{:.60}", "too short"),
+        ("{:.5}", "does not start with"),
+    ],
+)
+def test_error_names_a_copying_mistake(form, cause):
+    with pytest.raises(InvalidTicket, match=cause):
+        CODEC.parse_ticket(form.format(TEXT), "login")
+    with pytest.raises(InvalidTicket, match=cause):
+        CODEC.parse_handle(form.format(HANDLE))
+
+
 @pytest.mark.parametrize(
     "other",
     [

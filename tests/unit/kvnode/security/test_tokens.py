@@ -128,3 +128,24 @@ def test_oversized_token_is_rejected_before_parsing():
 def test_signer_refuses_to_issue_a_token_with_an_invalid_name_scope_or_lifetime(grant):
     with pytest.raises(ValueError, match=r"name|scope|days"):
         SIGNER.sign(grant)
+
+
+@pytest.mark.parametrize("space", ["\n", "\r\n", " "])
+def test_white_space_around_a_token_is_ignored(space):
+    assert VERIFIER.verify(space + TOKEN + space, GRANT.issued_at_s) == GRANT
+
+
+@pytest.mark.parametrize(
+    ("cause", "pasted"),
+    [
+        ("word Bearer", f"Bearer {TOKEN}"),
+        ("quote", f'"{TOKEN}"'),
+        ("line break", f"{TOKEN[:76]}\r\n{TOKEN[76:]}"),
+        ("byte-order mark", TOKEN.encode("utf-8-sig").decode("latin-1")),
+        ("too short", TOKEN[:76]),
+    ],
+    ids=range(5),
+)
+def test_error_names_a_copying_mistake(cause, pasted):
+    with pytest.raises(TokenRejected, match=cause):
+        VERIFIER.verify(pasted, GRANT.issued_at_s)

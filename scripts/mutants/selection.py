@@ -39,7 +39,8 @@ GUARANTEE_MODULES: Final = (
     *_files("kvnode/replica", "key_voter votes"),
     *_files("kvnode/services", "vote_settler repair/vote_copier"),
     # Takes
-    *_files("kvnode", "coordinator/take coordinator/fast_take replica/reservations"),
+    *_files("kvnode/coordinator", "take fast_take take_tally"),
+    *_files("kvnode/replica", "reservations"),
     # Erasure orders
     *_files("kvnode/replica", "erasure_orders erasure_filter"),
     *_files("kvnode/services/removal", "order_execution order_sync"),

@@ -9,8 +9,15 @@ from msgspec.structs import replace
 from docservice.keys import KeyNotFound, object_quorums, redis_quorums
 from docservice.outcomes import DocumentDeleted, UnknownHome
 from kvnode.coordinator.fast_take import FastTakes
-from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, RejectedByRegion, Unavailable
+from kvnode.errors import (
+    IdempotencyKeyDeleted,
+    IdempotencyKeyReused,
+    RejectedByRegion,
+    Unavailable,
+    WriteTimeout,
+)
 from kvnode.model.endings import Cause
+from kvnode.rpc.operations import Op
 from kvnode.state.cluster_state import ReturnStage
 from kvnode.topology.formats import READMISSION_FORMAT
 from kvnode.topology.settings import RegionSettings
@@ -20,6 +27,7 @@ from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import level
 from tests.simulation.run import each_seed, simulate, simulated
 from tests.simulation.strikes import say
+from tests.simulation.support.interception import intercept
 from tests.simulation.support.region_loss import heard, returned, why_unready
 from tests.simulation.support.regions import A, B
 from tests.simulation.support.takes import secret, take
@@ -143,6 +151,24 @@ async def test_no_take_returns_a_document_whose_home_was_declared_gone(cluster):
     await level(cluster)
     cluster.cut_off("b")
     assert await take(cluster, "b2", new) == "won", "a new document's home is lost"
+
+
+@pytest.mark.parametrize("is_fast", [True, False])
+@simulated(TWO)
+async def test_take_fails_if_its_home_is_declared_gone_during_the_vote(cluster, is_fast):
+    document_id = await secret(cluster, home="b")
+    await level(cluster)
+    # The take has its majority, and waits a little longer for b3.
+    intercept(cluster, "b1", Op.CONSUME, lambda send, peer: peer == "b3" or send())
+    with pytest.MonkeyPatch.context() as patch:
+        _set_path(patch, is_fast=is_fast)
+        taking = asyncio.ensure_future(cluster.take("b1", document_id))
+        await asyncio.sleep(0.1)
+        say(cluster, "a1", "b", gone=True)
+        with pytest.raises(WriteTimeout, match="its home was declared gone"):
+            await taking
+    say(cluster, "a1", "b", gone=False)
+    await returned(cluster, B)
 
 
 @simulated(TWO)

@@ -6,8 +6,6 @@ from kvnode.coordinator import coordinator, fast_take, homes, take
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.fast_take import FastTakes, _Batch
 from kvnode.coordinator.take import _TakeAttempt
-from kvnode.coordinator.voters import electorate_in
-from kvnode.model.codec import has_tombstone
 from kvnode.services.regions import gone_region_tracker
 from kvnode.services.regions.readmission import Readmission
 from kvnode.state.cluster_state import RegionStates
@@ -37,7 +35,7 @@ def every_region_takes_itself_for_the_home(patch):
 def batches_ignore_which_region_is_the_home(patch):
     """The fast path takes a document with any home in its own region."""
     patch.setattr(FastTakes, "_is_at_home", lambda *_: True)
-    patch.setattr(_Batch, "_may_decide", lambda _, encoded: not has_tombstone(encoded))
+    patch.setattr(_Batch, "_may_decide", lambda *_: True)
 
 
 @instead(
@@ -49,7 +47,7 @@ def batches_ignore_which_region_is_the_home(patch):
 def voters_of_the_coordinators_record(self, found):
     """A take keeps the voters of the generation that its coordinator had."""
     if home := self._likely_home:
-        self.home, self._electorate = home, electorate_in(self._context, self._document_id, [home])
+        self._use_voters_of(home)
 
 
 @instead(take, "is_lost", "I34: ", played("homes", gone=1, region_faults=1))
@@ -62,6 +60,17 @@ def lost_home_ignored_in_random_histories(home, states):
 def home_is_lost_only_until_it_is_back(home, states):
     """A document can be taken again once its home has been rebuilt."""
     return home is not None and states.is_gone(home.region)
+
+
+@instead(
+    fast_take,
+    "is_lost",
+    "DID NOT RAISE",
+    partial(tests.test_take_fails_if_its_home_is_declared_gone_during_the_vote, 0, is_fast=True),
+)
+def batch_checks_its_home_only_at_the_start(home, states):
+    """The fast path returns a document although it knows that the home was declared gone."""
+    return False
 
 
 @instead(homes, "with_home_state", "a new document's home is lost", _LOST_HOME)

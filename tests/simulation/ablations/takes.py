@@ -11,8 +11,8 @@ from kvnode import client
 from kvnode.capacity.capacity import Capacity
 from kvnode.coordinator import fast_take, take
 from kvnode.coordinator.take import _TakeAttempt
+from kvnode.coordinator.take_tally import TakeTally
 from kvnode.coordinator.voters import Electorate
-from kvnode.model.codec import has_tombstone
 from kvnode.replica.probation import Probation
 from kvnode.replica.reservations import TakeReservations
 from kvnode.services.repair import probation
@@ -64,15 +64,15 @@ def _without_fast_path(check):
     return ordinary
 
 
-@instead(
-    fast_take._Batch,
-    "_contested_positions",
+@ablation(
     "wrong outcomes|I18",
     _played(test_takes.test_each_take_of_a_batch_has_its_own_outcome),
 )
-def objections_to_a_batch_ignored(self):
+def objections_to_a_batch_ignored(patch):
     """A response to a batch counts for all of its documents."""
-    return set()
+    set_state, vote = TakeTally.set_state, TakeTally.vote
+    patch.setattr(TakeTally, "set_state", lambda *arguments: set_state(*arguments[:3]))
+    patch.setattr(TakeTally, "vote", lambda *arguments: vote(*arguments[:2]))
 
 
 @instead(
@@ -89,7 +89,7 @@ def objections_to_a_batch_ignored(self):
 def withheld_vote_counts_as_stored(self, write, peer, target, outcome):
     """Any response to the request for votes acknowledges the tombstones."""
     write.on_replica_response(target, {})
-    self._on_response(peer, outcome)
+    self._count_votes(peer, outcome)
 
 
 @ablation(
@@ -99,7 +99,7 @@ def withheld_vote_counts_as_stored(self, write, peer, target, outcome):
 def batched_takes_in_one_region(patch):
     """A batch of takes needs a majority in its own region only, even without a home."""
     patch.setattr(fast_take.FastTakes, "_is_at_home", lambda *_: True)
-    patch.setattr(fast_take._Batch, "_may_decide", lambda _, encoded: not has_tombstone(encoded))
+    patch.setattr(fast_take._Batch, "_may_decide", lambda *_: True)
 
 
 @ablation("I34: ", played("histories"))

@@ -56,9 +56,6 @@ async def open_access_log(
         yield None
         return
     target = STDOUT if setting == "-" else Path(setting)
-    if target == STDOUT:
-        # Otherwise the process would wait for a pipe that the access log has filled.
-        program.signals.log_file.stop_waiting_if_shared_with(STDOUT)
     destination = "standard output" if target == STDOUT else str(target)
     reporter = LossReporter(destination, config.failures, program.log)
     with closing(LineAppender(target)) as appender:

@@ -10,6 +10,7 @@ Rules
 4. The flags of standard output are shared with other processes, so O_NONBLOCK is never set on it.
 5. A file is opened for appending, so it can be copied and truncated at any time. If it is renamed
    or deleted, ``follow_rotation`` opens its path again.
+6. A file that replaces a rotated one gets its permissions, so a log shipper can still read it.
 """
 
 import errno
@@ -24,6 +25,8 @@ from pathlib import Path
 from typing import Final
 
 STDOUT: Final = 1
+STDERR: Final = 2
+_ACL_ATTRIBUTE: Final = "system.posix_acl_access"
 _NEW_FILE_MODE: Final = 0o600
 #: PIPE_BUF of Linux, up to which a write to a pipe is atomic.
 _ATOMIC_WRITE_BYTES_MAX: Final = 4096
@@ -42,6 +45,9 @@ def nonblocking_writer(descriptor: int, opened: ExitStack) -> Callable[[bytes], 
     mode = os.fstat(descriptor).st_mode
     if stat.S_ISREG(mode):
         fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_APPEND)
+        return partial(os.write, descriptor)
+    if stat.S_ISCHR(mode) and not os.isatty(descriptor):
+        # A device such as /dev/null has no reader.
         return partial(os.write, descriptor)
     if stat.S_ISSOCK(mode):
         stream = opened.enter_context(socket.socket(fileno=os.dup(descriptor)))
@@ -129,11 +135,13 @@ class LineAppender:
     def follow_rotation(self) -> None:
         """Open the target unless it is open. After a failure, a renamed file stays in use."""
         target = self._target
-        if self._write is not None and (isinstance(target, int) or self._is_open(target)):
+        if self._write is not None and (
+            isinstance(target, int) or _is_same_file(target, self._descriptor)
+        ):
             return
         with ExitStack() as opened:
             try:
-                descriptor = target if isinstance(target, int) else _open(target, opened)
+                descriptor = target if isinstance(target, int) else self._open(target, opened)
                 self._write = nonblocking_writer(descriptor, opened)
             except OSError as error:
                 self.failure = os.strerror(error.errno or errno.EIO)
@@ -144,20 +152,64 @@ class LineAppender:
             self._opened.close()
             self._opened, self._descriptor, self._unfinished = opened.pop_all(), descriptor, b""
 
-    def _is_open(self, path: Path) -> bool:
+    def _open(self, path: Path, opened: ExitStack) -> int:
         try:
-            return os.path.samestat(path.stat(), os.fstat(self._descriptor))
+            descriptor = open_log(path, None if self._write is None else self._descriptor)
         except OSError:
-            return False
+            # A path such as /dev/stdout cannot be opened if it is a socket, or another user's pipe.
+            for standard in (STDOUT, STDERR):
+                if _is_same_file(path, standard):
+                    return standard
+            raise
+        opened.callback(os.close, descriptor)
+        return descriptor
 
     def close(self) -> None:
         self._write = None
         self._opened.close()
 
 
-def _open(path: Path, opened: ExitStack) -> int:
+def _is_same_file(path: Path, descriptor: int) -> bool:
+    try:
+        return os.path.samestat(path.stat(), os.fstat(descriptor))
+    except OSError:
+        return False
+
+
+def open_log(path: Path, rotated: int | None = None) -> int:
+    """Open a file for appending, and return its descriptor. Raises OSError.
+
+    A new file gets the permissions of the open file ``rotated``, or else is private.
+    """
     # Without O_NONBLOCK, opening a named pipe would wait for its reader.
-    flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK | os.O_NOCTTY
-    descriptor = os.open(path, flags, _NEW_FILE_MODE)
-    opened.callback(os.close, descriptor)
+    flags = os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_NOCTTY
+    with suppress(FileNotFoundError):
+        return os.open(path, flags)
+    descriptor = os.open(path, flags | os.O_CREAT, _NEW_FILE_MODE)
+    if rotated is not None:
+        # A file system without permissions must not stop the log.
+        with suppress(OSError):
+            _copy_permissions(rotated, descriptor)
     return descriptor
+
+
+def _copy_permissions(source: int, target: int) -> None:
+    old = os.fstat(source)
+    mode = stat.S_IMODE(old.st_mode) | _NEW_FILE_MODE
+    try:
+        os.fchown(target, -1, old.st_gid)
+    except OSError:
+        # This process is not in that group, and its own group must not gain access instead.
+        os.fchmod(target, mode & ~stat.S_IRWXG)
+        return
+    if _ACL_ATTRIBUTE in _attribute_names(source):
+        os.setxattr(target, _ACL_ATTRIBUTE, os.getxattr(source, _ACL_ATTRIBUTE))
+    os.fchmod(target, mode)
+
+
+def _attribute_names(descriptor: int) -> list[str]:
+    try:
+        return os.listxattr(descriptor)
+    except OSError:
+        # The file system has no extended attributes.
+        return []

@@ -10,6 +10,8 @@ Rules
    Otherwise the next file or socket would reuse its descriptor, and receive all output.
 4. A command whose output cannot be produced again calls ``check_stdout_is_writable`` before it
    acts, and ``confirm_stdout_was_written`` afterwards.
+5. A server calls ``divert_stderr``, so that a library's warning or a traceback cannot make it wait
+   for a reader.
 """
 
 import errno
@@ -18,6 +20,7 @@ import os
 import select
 import stat
 import sys
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, TextIO
 
 if TYPE_CHECKING:
@@ -37,10 +40,13 @@ class _BrokenPipeSafeFile(io.FileIO):
 
     _has_failed = False
     has_broken_pipe = False
+    diverted_to: Callable[[str], object] | None = None
 
     def write(self, data: "ReadableBuffer", /) -> int:
         try:
-            return super().write(data)
+            if self.diverted_to is None:
+                return super().write(data)
+            self.diverted_to(str(data, errors=_ENCODING_ERROR_HANDLER))
         except BrokenPipeError:
             self.has_broken_pipe = True
         except OSError:
@@ -68,6 +74,13 @@ def protect_standard_streams() -> None:
         sys.stdout = _wrap_stream(sys.stdout, _STDOUT)
     if sys.stderr is sys.__stderr__:
         sys.stderr = _wrap_stream(sys.stderr, _STDERR)
+
+
+def divert_stderr(write: Callable[[str], object]) -> None:
+    """Pass the lines of ``sys.stderr`` to ``write``, if ``protect_standard_streams`` has set it."""
+    file = getattr(getattr(sys.stderr, "buffer", None), "raw", None)
+    if isinstance(file, _BrokenPipeSafeFile):
+        file.diverted_to = write
 
 
 def _wrap_stream(original: TextIO | None, descriptor: int) -> TextIO:

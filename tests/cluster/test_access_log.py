@@ -182,7 +182,7 @@ def test_the_command_reports_gaps_foreign_lines_and_bad_arguments(stage, tmp_pat
 
 
 @pytest.mark.needs("logrotate")
-@pytest.mark.parametrize("method", ["nocreate", "copytruncate"])
+@pytest.mark.parametrize("method", ["create", "nocreate", "copytruncate"])
 def test_logrotate_loses_no_line(stage, tmp_path, method):
     options = "\n".join(("rotate 9", "compress", "delaycompress", method))
     (config := tmp_path / "conf").write_text(f"{stage.file} {{\n{options}\n}}\n")

@@ -24,7 +24,7 @@ PROMISED = """
     stele_probation_partitions stele_catching_up_partitions
     stele_event_readers_dropped_total stele_trace_spans_total stele_trace_spans_held
     process_start_time_seconds process_cpu_seconds_total process_resident_memory_bytes
-    process_open_fds process_max_fds
+    process_open_fds process_max_fds stele_log_lost_lines_total
 """
 
 

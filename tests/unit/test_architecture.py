@@ -64,10 +64,11 @@ WORLD = """
     os random resource secrets signal socket subprocess threading time uuid uvloop
 """
 ADAPTERS = """
-    kvnode.runtime.system kvnode.runtime.log kvnode.process kvnode.capacity kvnode.storage
+    kvnode.runtime.system kvnode.process kvnode.capacity kvnode.storage
     kvnode.replica.old_databases kvnode.rpc.transport kvnode.security.listener docservice.standin
     kvnode.config kvnode.runtime.coredumps kvnode.runtime.streams kvnode.runtime.signals
     docservice.client docservice.standin_command cluster kvnode.runtime.appending
+    kvnode.runtime.log_file
 """
 #: Pure logic, which must not import any module in IO_MODULES.
 PURE = """

@@ -9,12 +9,14 @@ from kvnode.admin.events import EventRingBuffer
 from kvnode.admin.metrics.families import counter, gauge
 from kvnode.admin.otlp import OtlpExporter
 from kvnode.capacity.capacity import Capacity
+from kvnode.runtime.log_file import LogFile
 from kvnode.security.certificates import Certificates
 from kvnode.tracing import Tracer
 
 
 def process_metrics(
     events: EventRingBuffer,
+    log_file: LogFile,
     capacity: Capacity,
     tracer: Tracer,
     exporter: OtlpExporter | None,
@@ -29,6 +31,11 @@ def process_metrics(
         "stele_event_readers_dropped",
         "Readers of /admin/events that were disconnected for being too slow.",
         events.dropped_reader_count,
+    )
+    yield counter(
+        "stele_log_lost_lines",
+        "Log lines that were dropped because the disk was full or their reader did not keep up.",
+        log_file.lost_line_total,
     )
     yield from _capacity_metrics(capacity)
     if certificates is not None:

@@ -17,7 +17,8 @@ from cluster.local import processes
 from kvnode import __main__ as node_main
 from kvnode.errors import CannotStart
 from kvnode.process import Signals, run_program
-from kvnode.runtime.log import LogFile, create_process_logger
+from kvnode.runtime.log import create_process_logger
+from kvnode.runtime.log_file import LogFile
 from kvnode.runtime.signals import block_signals_during_startup
 from tests.support.project import ROOT
 
@@ -127,7 +128,8 @@ def test_only_stop_signals_terminate_a_starting_process():
 
 
 STARTS = """
-from kvnode.runtime.log import LogFile, create_process_logger
+from kvnode.runtime.log import create_process_logger
+from kvnode.runtime.log_file import LogFile
 from kvnode.process import Signals
 
 file = LogFile()
@@ -305,3 +307,28 @@ def test_old_log_file_stays_open_if_reopening_fails(tmp_path):
     log.write("still here\n")
     assert (tmp_path / "moved" / "a1.log").read_text() == "still here\n"
     os.close(descriptor)
+
+
+FLOODS_ITS_LOG = """
+import logging
+from kvnode.process import run_program
+from kvnode.runtime.streams import protect_standard_streams
+
+async def serve(program):
+    for _ in range(600):
+        program.log.info("pipe.filled", text="x" * 2000)
+        logging.getLogger("asyncio").error("x" * 2000)
+    print("served", flush=True)
+    raise ZeroDivisionError("x" * 9000)
+
+protect_standard_streams()
+run_program("node", "a1", serve, refusal=KeyError)
+"""
+
+
+@pytest.mark.slow
+def test_no_event_library_message_or_traceback_waits_for_a_reader():
+    command = [sys.executable, "-c", FLOODS_ITS_LOG]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as child:
+        assert (child.wait(LONG_S), child.stdout.read()) == (1, b"served\n")
+        assert b"\n" + b"x" * 2000 + b"\n" in child.stderr.read()

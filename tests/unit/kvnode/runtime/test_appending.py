@@ -12,7 +12,7 @@ import pytest
 
 from kvnode.runtime import appending
 from kvnode.runtime.appending import LineAppender
-from kvnode.runtime.log import LogFile
+from kvnode.runtime.log_file import LogFile
 
 
 def lines(first, count):
@@ -87,19 +87,55 @@ def test_a_stalled_reader_loses_complete_lines_and_blocks_nobody(kind, monkeypat
     assert numbers(text) == [*range(written), 9000]
 
 
-def test_the_process_log_does_not_wait_for_a_pipe_that_the_access_log_has_filled():
-    reader, writer = os.pipe()
-    with closing(LineAppender(writer)) as appender:
-        file = LogFile(writer)
-        file.stop_waiting_if_shared_with(writer)
-        assert appender.append(lines(0, 5000))
-        file.write("x" * 4000 + "\n")
-        os.read(reader, 1 << 21)
-        file.write("later\n")
-        assert b"log.lines_lost" in os.read(reader, 9000)
-    file._opened.close()
-    os.close(reader)
-    os.close(writer)
+@pytest.mark.parametrize("kind", ["pipe", "foreign pipe", "socket", "terminal"])
+def test_the_process_log_counts_the_lines_that_a_stalled_reader_misses(kind, monkeypatch):
+    with ExitStack() as opened:
+        reader, writer = open_stream(kind, opened, monkeypatch)
+        file, text, count = LogFile(writer), b"", 0
+        monkeypatch.undo()
+        while file.lost_line_total < 10:
+            file.write(lines(count := count + 1, 1).decode())
+        os.set_blocking(reader, False)
+        while b"log.lines_lost" not in text:
+            with suppress(BlockingIOError):
+                text += os.read(reader, 1 << 21)
+            file.write("later\n")
+        assert os.get_blocking(writer), "other processes share this flag"
+    assert count - 10 <= text.count(b'x"}\n') < count
+
+
+@pytest.mark.parametrize("path", ["/dev/stdout", "/dev/fd/1", "link"])
+def test_a_path_of_standard_output_works_if_that_is_a_socket(tmp_path, path):
+    (tmp_path / "link").symlink_to("/dev/stdout")
+    with ExitStack() as opened:
+        reader, writer = map(opened.enter_context, socket.socketpair())
+        opened.callback(os.close, original := os.dup(1))
+        opened.callback(os.dup2, original, 1)
+        os.dup2(writer.fileno(), 1)
+        appender = opened.enter_context(closing(LineAppender(tmp_path / path)))
+        appender.follow_rotation()
+        assert appender.append(lines(0, 1)) == 0
+        assert reader.recv(9000) == lines(0, 1)
+
+
+@pytest.mark.parametrize("log", ["access", "process"])
+@pytest.mark.parametrize(
+    ("case", "mode"), [("renamed", 0o640), ("created", 0o600), ("foreign group", 0o600)]
+)
+def test_a_new_file_gets_the_permissions_of_the_rotated_one(tmp_path, monkeypatch, log, case, mode):
+    path = tmp_path / "log"
+    with ExitStack() as opened:
+        opened.callback(os.umask, os.umask(0o077))
+        appender = opened.enter_context(closing(LineAppender(path)))
+        file = LogFile(opened.enter_context(path.open("ab")).fileno())
+        path.chmod(0o640)
+        path.rename(tmp_path / "log.1")
+        if case == "created":
+            path.touch()
+        if case == "foreign group":
+            monkeypatch.setattr(os, "fchown", lambda *_: os.close(-1))
+        (appender.follow_rotation if log == "access" else file.reopen)()
+    assert path.stat().st_mode & 0o777 == mode
 
 
 def test_lines_follow_a_rename_and_a_truncation(tmp_path):

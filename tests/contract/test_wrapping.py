@@ -16,6 +16,7 @@ from kvnode.storage.database import create_database
 from kvnode.storage.identity import DatabaseIdentity, write_format_version
 from kvnode.storage.keys import IDENTITY_KEY, KEY_RING_PREFIX
 from kvnode.storage.leveldb import LevelDBEngine
+from kvnode.storage.sealing.census import finish_census, start_census
 from kvnode.storage.sealing.node_keys import NOT_WRAPPED, NodeKey, NodeKeys
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES, key_ids_in, require_node_keys
 from kvnode.storage.sealing.pages import PAGE_BYTES
@@ -131,10 +132,10 @@ async def test_old_key_is_needed_while_a_page_is_broken_and_lets_a_census_rebuil
     corrupt_page(directory, 1)
     async with running(directory, NEW, OLD) as node:
         assert OLD.name in await node.settle()
-        census = await node.engine.key_ring.start_census()
+        census = await start_census(node.engine.key_ring)
         for key in ROWS:
             census.add(node.engine.get_stored(key)[5:17])
-        await node.engine.key_ring.finish_census(census)
+        await finish_census(node.engine.key_ring, census)
         assert await node.settle() == [NEW.name]
 
 

@@ -41,7 +41,7 @@ from kvnode.storage.keys import (
     SUBJECT_INDEX_PREFIX,
 )
 from kvnode.storage.rows import FixedSizeRowStruct
-from kvnode.storage.sealing.census import seal_and_check
+from kvnode.storage.sealing.census import finish_census, seal_and_check, start_census
 from kvnode.storage.sealing.key_file import KeyCensus
 from kvnode.storage.sealing.key_ring import SPARE_RENEWAL_INTERVAL_S, KeyRing
 
@@ -216,7 +216,7 @@ class SealingCheck(ServiceBase):
     async def _start_pass(self, key_ring: KeyRing) -> None:
         await key_ring.check_pages()
         lost_keys = self._engine.lost_key_count
-        census = await key_ring.start_census()
+        census = await start_census(key_ring)
         index_position = SUBJECT_INDEX_PREFIX if self._subjects.has_plain_rows else None
         start = self._resume_at
         self._pass = _Pass(key_ring, census, not start, lost_keys, index_position, start)
@@ -247,7 +247,7 @@ class SealingCheck(ServiceBase):
             if rows.visited_count:
                 return
         rebuilt_before = state.key_ring.file.rebuilt_page_count
-        await state.key_ring.finish_census(state.census if state.is_complete else None)
+        await finish_census(state.key_ring, state.census if state.is_complete else None)
         if count := state.key_ring.file.rebuilt_page_count - rebuilt_before:
             self._log.error("sealing.pages_rebuilt", pages=count, rows_without_key=state.lost_count)
         self._subjects.start_rebuild()

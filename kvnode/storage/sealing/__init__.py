@@ -9,6 +9,7 @@ small keys can be overwritten in place, at a cost that does not depend on the si
     key_file.py    the two copies of the keys, and how they are overwritten safely
     page_files.py  the real files behind those copies
     spares.py      the queue of spare keys, with their ages
+    leftovers.py   frees the slots of unused keys at a start on a full disk
     key_ring.py    the spare keys and the dropped keys, kept in step with the database
     lost_rows.py   the rows that do not open, until they are repaired
     engine.py      the layer that seals and opens rows, above LevelDB or the simulation's engine

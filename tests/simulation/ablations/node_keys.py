@@ -15,10 +15,9 @@ from kvnode.replica import old_databases
 from kvnode.services.repair.wrapping import Wrapping
 from kvnode.storage.database import create_database
 from kvnode.storage.identity import read_format_version
-from kvnode.storage.sealing import engine, key_file
+from kvnode.storage.sealing import engine, key_file, key_ring
 from kvnode.storage.sealing.engine import SealingEngine
 from kvnode.storage.sealing.key_file import KeyFile
-from kvnode.storage.sealing.key_ring import KeyRing
 from kvnode.storage.sealing.node_keys import NodeKeys
 from kvnode.topology.formats import WRAPPING_FORMAT
 from tests.contract.databases import put_sealed
@@ -206,12 +205,12 @@ def creates_may_use_the_reserved_slots(self):
 
 
 @instead(
-    KeyRing,
-    "_free_leftover_slots",
+    key_ring,
+    "free_leftover_slots",
     "I98",
     partial(tests.test_documents_can_be_removed_from_full_disks_even_after_crashes, 0, 5),
 )
-def crashes_use_up_the_reserved_slots(_):
+def crashes_use_up_the_reserved_slots(*_):
     return False
 
 

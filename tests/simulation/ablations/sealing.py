@@ -6,7 +6,7 @@ from kvnode.replica.eraser import Eraser
 from kvnode.services.repair import sealing
 from kvnode.services.repair.sealing import SealingCheck
 from kvnode.storage.keys import HINT_PREFIX
-from kvnode.storage.sealing import engine, key_file, key_ring
+from kvnode.storage.sealing import engine, key_file, key_ring, leftovers
 from kvnode.storage.sealing.engine import SealingEngine
 from kvnode.storage.sealing.key_file import KeyCensus, KeyFile
 from kvnode.storage.sealing.key_ring import KeyRing
@@ -155,7 +155,7 @@ def batch_does_not_record_the_generation(self, original, *arguments):
 
 @ablation("a1 stops", _fault("full, stopped"))
 def full_disk_is_an_error_for_the_key_files(patch):
-    for module in (key_file, key_ring):
+    for module in (key_file, key_ring, leftovers):
         patch.setattr(module, "DISK_FULL_ERRNOS", ())
 
 

@@ -67,11 +67,11 @@ async def test_pass_destroys_the_spare_keys_of_a_crashed_process_unless_a_row_is
     node.start(2)
     node.disk.damaged.add(record_key(IDS[0]))
     assert await node.check_sealing()
-    assert node.engine.key_ring.unused_key_count == 0
+    assert node.engine.key_ring.file.unused_key_count == 0
     node.disk.damaged.clear()
     node.passed_s += 30 * 86_400
     assert await node.check_sealing()
-    assert node.engine.key_ring.unused_key_count > 0
+    assert node.engine.key_ring.file.unused_key_count > 0
     assert not node.disk.rows_without_key()
 
 

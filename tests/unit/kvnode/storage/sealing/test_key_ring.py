@@ -7,7 +7,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from kvnode.storage.commit import DiskErasureFailed
-from kvnode.storage.sealing.census import seal_and_check
+from kvnode.storage.sealing.census import finish_census, seal_and_check, start_census
 from kvnode.storage.sealing.key_file import KeyFile
 from kvnode.storage.sealing.pages import KEYS_PER_PAGE
 from kvnode.storage.sealing.values import slot_of
@@ -26,9 +26,9 @@ async def engine_with_rows(disk, *keys):
 
 
 async def run_census(engine):
-    census = await engine.key_ring.start_census()
+    census = await start_census(engine.key_ring)
     seal_and_check(engine, b"h", 100, census)
-    await engine.key_ring.finish_census(census)
+    await finish_census(engine.key_ring, census)
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ async def test_census_spares_the_spare_keys_and_leaves_dropped_ones_to_their_own
     engine.delete(b"h1")
     await engine.wait_until_durable()
     await run_census(engine)
-    assert (engine.key_ring.unused_key_count, disk.key_files.has_key(dropped)) == (0, True)
+    assert (engine.key_ring.file.unused_key_count, disk.key_files.has_key(dropped)) == (0, True)
     assert engine.has_keys_to_destroy
     await engine.destroy_dropped_keys()
     assert (engine.has_keys_to_destroy, disk.key_files.has_key(dropped)) == (False, False)

@@ -20,6 +20,7 @@ from kvnode.storage.sealing.census import finish_census, start_census
 from kvnode.storage.sealing.node_keys import NOT_WRAPPED, NodeKey, NodeKeys
 from kvnode.storage.sealing.page_files import KEY_FILE_NAMES, key_ids_in, require_node_keys
 from kvnode.storage.sealing.pages import PAGE_BYTES
+from kvnode.storage.sealing.values import reference_to, slot_of
 from kvnode.topology.formats import WRAPPING_FORMAT
 
 SECRET = b"s" * 32
@@ -99,6 +100,27 @@ async def test_pages_are_wrapped_only_once_the_format_is_synced(tmp_path):
         assert node.engine.get_stored(KEY_RING_PREFIX) is None, "release 0.5 would load the keys"
     async with running(directory):
         pass
+
+
+@pytest.mark.parametrize("are_pages_broken", [False, True])
+async def test_a_forged_format_does_not_unwrap_the_pages(tmp_path, are_pages_broken):
+    async with running(directory := tmp_path / "a1") as node:
+        forged = DatabaseIdentity("0" * 32, "a1", 1, format_version=WRAPPING_FORMAT - 1)
+        node.engine.put(IDENTITY_KEY, forged.encode())
+    if are_pages_broken:
+        for number in range((directory / "KEYS.0").stat().st_size // PAGE_BYTES):
+            corrupt_page(directory, number)
+    async with running(directory) as node:
+        census = await start_census(node.engine.key_ring)
+        for reference in node.engine.references_of_all_rows():
+            census.add(reference)
+        await finish_census(node.engine.key_ring, census)
+        file = node.engine.key_ring.file
+        for reference in node.engine.references_of_all_rows():
+            slot = slot_of(reference)
+            assert reference_to(slot, file.read_key(slot, 0)) != reference, "a key is in the clear"
+        await node.settle()
+        assert (key_ids_in(directory), node.service.status().is_wrapping) == ({DERIVED.id}, True)
 
 
 async def test_rotation_frees_the_old_key_only_when_it_has_finished(tmp_path):

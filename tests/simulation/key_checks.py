@@ -6,7 +6,7 @@ I93  A node does not start if a page has only keys that it lacks. It then change
 I94  A key that a node reports as unused is in no copy of any page, synced or not, and no database
      that is set aside needs it.
 I95  Once a database seals its rows, no commit writes content unsealed.
-I96  No page is wrapped before the disk has the format that allows it.
+I96  Wrapping does not start before the disk has the format that allows it, and is never undone.
 I97  Without faults, the first key of a node's list soon wraps every page, and no other is needed.
 """
 
@@ -126,12 +126,13 @@ def check_commit(disk, changes, stored):
 def check_page(disk, number, page):
     """Check a page before it is written (I96)."""
     key_id, at = decode_trailer(page).key_id, number * PAGE_BYTES
-    if key_id != NOT_WRAPPED.id and stored_format(disk) < WRAPPING_FORMAT:
+    if key_id == NOT_WRAPPED.id:
+        old = keys_in([bytes(file.content[at : at + PAGE_BYTES]) for file in disk.key_files.copies])
+        assert not old or NOT_WRAPPED.id in old, f"I96: {disk.name} unwraps its page {number}"
+    elif stored_format(disk) < WRAPPING_FORMAT:
         # The tables may have been rolled back.
-        is_repair = any(
-            file.content[at : at + PAGE_BYTES] == page for file in disk.key_files.copies
-        )
-        assert is_repair, f"I96: {disk.name} wraps a page in format {stored_format(disk)}"
+        was_wrapped = keys_in(disk.key_files.image()) - {NOT_WRAPPED.id}
+        assert was_wrapped, f"I96: {disk.name} wraps a page in format {stored_format(disk)}"
 
 
 def unfinished_wrapping(machine):

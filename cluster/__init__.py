@@ -9,6 +9,7 @@
     errors.py      failures and exit codes      concurrency.py   limits concurrent tasks
     audit/         searches a node's files    access_search.py searches access logs
     key_sources.py finds the node keys for an audit
+    key_lists.py   creates and changes a list of node keys
 
 Invariant: nodes import nothing from this package. ``kvnode.config`` defines the files that nodes
 read, and ``kvnode.views`` defines their responses to operators.

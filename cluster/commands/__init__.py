@@ -9,7 +9,7 @@
     backup.py          backup                    restore.py      restore
     export.py          export                    clocks.py       clocks
     audit.py           audit                     secrets.py      secret
-    serve.py           serve
+    serve.py           serve                     node_keys.py    node-keys
     access_log.py      access-log
     repair.py          repair, replace, drain, trust, recover
     layout.py          layout, leave, forget     regions.py      region

@@ -389,6 +389,7 @@ def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, ob
         "edge": edge,
         "regions": region_replication_states(snapshot.node_statuses),
         "nodes": nodes,
+        "all_nodes": not snapshot.is_subset,
         "node_keys": snapshot.key_usage,
         "findings": findings_json(snapshot.findings, var),
     }

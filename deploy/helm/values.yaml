@@ -54,7 +54,8 @@ existingSecret: ""
 # docs/encryption.md. Nodes follow changes of the Secret without a restart. Once this is set, they
 # cannot start without it.
 nodeKeys:
-  # A Secret with one key on each line, the newest first. The chart only reads it.
+  # A Secret with one key on each line, the newest first, as `stele node-keys` writes them. The
+  # chart only reads it.
   secret: ""
   # The Secret's entry with the list. For a separate list per node, put {node} into the name. That
   # stands for the node's id, and each new node then needs an entry before it can start.

@@ -107,6 +107,7 @@ def admin_routes(node: Node) -> Sequence[Route]:
         Route(routes.RESTORE, background.restorer.restore_batch, RestoreBatch),
         Route(routes.REPAIR, background.antientropy.repair_now),
         Route(routes.TRUST, background.ledger.unfence_all),
+        Route(routes.ADOPT_NODE_KEYS, background.wrapping.confirm_list, None, True),
         Route(routes.UPGRADE, node.upgrade.collect_upgrade_status),
         Route(routes.FINALIZE_UPGRADE, node.upgrade.enable_newest_format),
         Route(routes.CLOCK, node.clocks.clock_status),

@@ -10,6 +10,7 @@
     encodings.py     detects a file's text encoding
     secret.py        reads the cluster secret
     key_list.py      reads a node's own keys
+    key_list_format.py  parses the list of those keys, and explains errors
     nodefile.py      reads the credentials in node files and operator files
     writing.py       writes secret files, node files and operator files
     credentials.py   loads the settings, secret and certificates of a process

@@ -20,10 +20,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from kvnode.config.key_list_format import parse_key_list
 from kvnode.config.secret import LOCAL_SECRET_FILE, file_permission_problem
 from kvnode.errors import ConfigError
 from kvnode.storage.disk import sync_directory
-from kvnode.storage.sealing.node_keys import NodeKey, NodeKeys, parse_key_list
+from kvnode.storage.sealing.node_keys import NodeKey, NodeKeys
 from kvnode.topology.settings import StorageSettings
 from kvnode.views.findings import Finding, make_finding
 
@@ -55,13 +56,12 @@ def read_keys_from(file: BinaryIO, name: object) -> list[bytes]:
     if len(content) > _LIST_BYTES_MAX:
         raise ConfigError(f"{name} is not a list of node keys: it is too large. Check the path.")
     try:
-        parse_key_list(text := _decode(content))
+        return parse_key_list(content)
     except ValueError as error:
         raise ConfigError(
-            f"{name} is not a list of node keys: {error}. Write one key on each line, the newest "
-            "first; `openssl rand -hex 32` generates a key."
+            f"{name} is not a list of node keys: {error}. A list has 64 hexadecimal digits on each "
+            "line, the newest key first."
         ) from None
-    return [*map(bytes.fromhex, text.removeprefix("\ufeff").split())]
 
 
 class KeyListFile:
@@ -95,7 +95,10 @@ class KeyListFile:
         try:
             return self._read()
         except OSError as error:
-            remedy = "Restore the file, or correct storage.node_keys."
+            remedy = (
+                "Restore the file, or correct storage.node_keys. If the node has no data yet, "
+                "`stele node-keys create` creates a list."
+            )
             if source := credential_source(self.path):
                 remedy = (
                     f"Put the list into {source}, and install the unit that `stele unit` prints. "
@@ -158,12 +161,6 @@ def key_placement_findings(node: str, key_file: Path, directory: Path) -> list[F
         return []
     kind = "local" if key_file.name == LOCAL_SECRET_FILE else "host"
     return [make_finding("node-key-beside-data", node, file=str(source or key_file), kind=kind)]
-
-
-def _decode(content: bytes) -> str:
-    """Decode a file that an editor or PowerShell may have saved with a byte-order mark."""
-    is_utf_16 = content.startswith((b"\xff\xfe", b"\xfe\xff"))
-    return content.decode("utf-16" if is_utf_16 else "utf-8-sig", errors="replace")
 
 
 def _open_without_waiting(path: str, flags: int) -> int:

@@ -16,6 +16,7 @@ from kvnode.views.templates import (
     FindingType,
     Severity,
     Template,
+    as_list,
     first_value,
     format_command_arguments,
     format_counts,
@@ -45,12 +46,15 @@ FindingCode = Literal[
     "clock-unconfirmed", "region-blocks-takes", "keys-broken", "keys-lost", "keys-repaired",
     "keys-unusable", "unsealed", "sealing", "sealing-rewrite",
     "node-keys-unreadable", "node-key-removed", "node-key-aside", "node-key-beside-data",
-    "unwrapped",
+    "unwrapped", "unwrapped-aside", "unchecked-aside",
     "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files", "disk-unreadable",
     "access-log",
     "backup-unencrypted",
 ]  # fmt: skip
 
+_REMOVE_OLD_DATABASE_ADVICE: Final = (
+    "once all nodes are healthy and no document is missing, remove the old database"
+)
 #: How to replace an operator file that is beside ca.key, or that is somewhere else.
 _OPERATOR_FILE_ADVICE: Final[Mapping[str, Template]] = {
     "operator": "renew it with `stele renew`, then replace its copies, such as the backup host's",
@@ -609,9 +613,17 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 f"still needs the node key {format_values(v['keys'])}, which has left its list"
             ),
             advice="put the key back, and do not stop the node until this finding is gone",
+            advice_by_kind={
+                "rejected": lambda v: (
+                    "put the key back before the node stops; if the key is lost, keep a copy of "
+                    "the new list, and run `stele node-keys adopt "
+                    f"{' '.join(dict.fromkeys(as_list(v['arguments'])))}`"
+                )
+            },
             cause=(
-                "A key was removed before it was unused. The node has it in memory, and wraps its "
-                "pages with the first key of the list. It cannot start until that has finished."
+                "The list was overwritten, or a key was removed before it was unused. The node has "
+                "the key in memory, but could not start again. See "
+                "[a missing key](encryption.md#a-missing-key)."
             ),
         ),
         "node-key-aside": FindingType(
@@ -648,6 +660,30 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "format": "once all nodes run this release, run `stele upgrade finalize`"
             },
             cause="Nodes encrypt their key files with the node key from cluster format 8 on.",
+        ),
+        "unwrapped-aside": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"has the old database {format_values(v['file'])} without encryption at rest"
+            ),
+            advice=_REMOVE_OLD_DATABASE_ADVICE,
+            cause=(
+                "The database was set aside before its keys were wrapped, and the node never "
+                "changes it. Any copy of the disk reveals its content."
+            ),
+            degrades_cluster=False,
+        ),
+        "unchecked-aside": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"cannot tell whether the old database {format_values(v['file'])} is encrypted"
+            ),
+            advice=_REMOVE_OLD_DATABASE_ADVICE,
+            cause=(
+                "The cluster is older than encryption at rest, and this database's key files are "
+                "missing, corrupt or unreadable. A copy of the disk may reveal its content."
+            ),
+            degrades_cluster=False,
         ),
         "sealing": FindingType(
             Severity.NOTE,

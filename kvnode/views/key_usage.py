@@ -4,7 +4,7 @@ Invariant: a key is unused only if every node has confirmed that. A node confirm
 not respond, runs an older release, or does not know the state of all its pages.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
 
@@ -73,9 +73,28 @@ def describe_key_usage(usage: KeyUsage, scope: str) -> str:
     return f"{subject} {', and '.join(states)}"
 
 
+def retirement_obstacle(name: str, first: str, usages: Iterable[KeyUsage]) -> str:
+    """Return why a key must stay in the list that starts with the key ``first``, or else ""."""
+    by_name = {usage.name: usage for usage in usages}
+    # Otherwise the reports may be outdated, or come from a cluster that has another list.
+    if first not in by_name or not by_name[first].first_on:
+        return f"no node reports that it uses {first}, the first key of this list"
+    if name not in by_name:
+        return f"no node reports that it has the key {name}"
+    return "" if by_name[name].is_unused else describe_key_usage(by_name[name], "all nodes")
+
+
 def key_list_findings(node: str, view: NodeKeysView) -> Iterator[Finding]:
     """Report why a node's next start would fail for lack of a key."""
-    if view.list_problem:
+    if view.rejected_list:
+        yield make_finding(
+            "node-key-removed",
+            node,
+            keys=[view.keys[0].name],
+            kind="rejected",
+            arguments=view.rejected_list[0],
+        )
+    elif view.list_problem:
         yield make_finding("node-keys-unreadable", node, why=view.list_problem.rstrip("."))
     if lost := [
         key.name
@@ -86,10 +105,14 @@ def key_list_findings(node: str, view: NodeKeysView) -> Iterator[Finding]:
 
 
 def wrapping_findings(node: str, view: NodeKeysView) -> Iterator[Finding]:
-    """Report the pages that are not wrapped, and old databases whose key is no longer listed."""
+    """Report the pages that are not wrapped, and old databases that have no listed key."""
     if view.unwrapped_pages and view.keys:
         kind = "running" if view.is_wrapping else "format"
         yield make_finding("unwrapped", node, count=view.unwrapped_pages, kind=kind)
+    if view.is_wrapping and view.unwrapped_databases:
+        yield make_finding("unwrapped-aside", node, file=view.unwrapped_databases)
+    if view.is_wrapping and view.unchecked_databases:
+        yield make_finding("unchecked-aside", node, file=view.unchecked_databases)
     for key in view.keys:
         if key.source == "unlisted" and key.old_databases:
             yield make_finding("node-key-aside", node, keys=key.name, file=key.old_databases)

@@ -35,3 +35,9 @@ class NodeKeysView(msgspec.Struct, frozen=True):
     is_settled: bool = msgspec.field(name="settled")
     #: Why the node's own list cannot be used; empty if it can, or if there is none.
     list_problem: str = ""
+    #: The key names of a list that the node has not adopted, because it lacks the first key.
+    rejected_list: list[str] = []
+    #: The databases that are set aside, and have keys that are not wrapped.
+    unwrapped_databases: list[str] = []
+    #: Those that may be from before wrapping, but whose key files are missing or partly unreadable.
+    unchecked_databases: list[str] = []

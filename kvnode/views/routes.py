@@ -188,6 +188,7 @@ RESTORE_ACCESS = _post("access", _object)
 # Nodes
 REPAIR = _post("repair", _job)
 TRUST = _post("trust", _job)
+ADOPT_NODE_KEYS = _post("node-keys/{name}/adopt", _object)
 RESTART = _post("restart", _object)
 DRAIN = _post("nodes/{node}/drain", _job)
 END_DRAIN = _delete("nodes/{node}/drain", lambda: nodes.Readiness)

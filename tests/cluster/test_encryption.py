@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -28,6 +29,7 @@ from tests.support.project import ROOT
 
 pytestmark = pytest.mark.cluster
 
+MANUAL = (ROOT / "docs/encryption.md").read_text()
 MIB = 1 << 20
 MARK = re.compile(rb"secret-\d{8}")
 ONE_HOST = {"a1": "127.0.1.1"}
@@ -120,13 +122,14 @@ def create_until_the_disk_is_full(hosts):
     pytest.fail("the node never noticed its full disk")
 
 
-def run_manual_step(number, directory):
-    """Run one of the shell blocks of the manual's rotation, as it is printed."""
-    blocks = re.findall(r"(?s)```sh\n(.*?)```", (ROOT / "docs/encryption.md").read_text())
-    subprocess.run(["/bin/sh", "-ec", blocks[number]], cwd=directory, check=True)
+def run_as_printed(commands, directory, old_key, **environment):
+    """Run commands from the manual, and return their exit code."""
+    path = f"{directory}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}"
+    shell = ["/bin/sh", "-c", commands.replace("9b07e4", old_key)]
+    env = os.environ | environment | {"PATH": path}
+    return subprocess.run(shell, cwd=directory, env=env, check=False).returncode
 
 
-@pytest.mark.needs("openssl")
 def test_after_a_rotation_no_current_key_opens_a_snapshot_from_before_a_take(
     make_cluster, tmp_path
 ):
@@ -136,6 +139,10 @@ def test_after_a_rotation_no_current_key_opens_a_snapshot_from_before_a_take(
     setting = f'[storage]\nnode_keys = "{keys}"\n'
     cluster = make_cluster(config=QUICK.replace("[storage]\n", setting))
     cluster.up()
+
+    def run_manual_step(number):
+        block = re.findall(r"(?s)```sh\n(.*?)```", MANUAL)[number]
+        return run_as_printed(block, tmp_path, old, STELE_CLUSTER=str(cluster.var.root))
 
     def usage():
         status = json.loads(cluster.stele("status", "-o", "json", exit_code=None).stdout)
@@ -153,13 +160,14 @@ def test_after_a_rotation_no_current_key_opens_a_snapshot_from_before_a_take(
     assert revealed(snapshot, cluster.var.root) == {taken, kept}
 
     cluster.stop("a3")
-    run_manual_step(0, tmp_path)
+    assert run_manual_step(0) == 0
     wait_until(lambda: usage()[old]["unconfirmed"] == ["a3"] and len(usage()) == 3)
     wait_until(lambda: not usage()[old]["first_on"] and not usage()[old]["needed_by"])
     assert not usage()[old]["unused"]
+    assert run_manual_step(1) == 1, "a3 still needs the key"
     cluster.restore_all_nodes()
     wait_until(lambda: f"node key {old} is unused on all nodes" in cluster.stele("status").stdout)
-    run_manual_step(1, tmp_path)
+    assert run_manual_step(1) == 0
     wait_until(lambda: old not in usage())
 
     # The snapshot's tables are tried with the current key files too.
@@ -217,6 +225,9 @@ def test_a_wrong_or_missing_key_stops_a_node_and_changes_no_file(tmp_path):
         assert hosts.stele("get", "--key", "kept") == "secret-00000001"
         stop(hosts)
 
+        set_storage(hosts, "\nnode_keys", "\n# node_keys")
+        assert_refused("storage.node_keys")
+        set_storage(hosts, "# node_keys", "node_keys")
         assert_refused("cannot read the node keys")
         keys.touch(0o600)
         assert_refused("is not a list of node keys")
@@ -231,3 +242,102 @@ def test_a_wrong_or_missing_key_stops_a_node_and_changes_no_file(tmp_path):
         start()
         assert hosts.stele("get", "--key", "kept") == "secret-00000001"
         assert not list(directory.glob("damaged-*"))
+
+
+def change_list(hosts, verb, file):
+    """Create a list or add a key, and return the new key's name."""
+    code, out, err = typed(["node-keys", verb, str(file), "-o", "json"], hosts.root)
+    assert code == 0, err
+    return json.loads(out)["keys"][0]
+
+
+def start_with_a_document(hosts, keys):
+    set_storage(hosts, '# node_keys = ""', f'node_keys = "{keys}"')
+    hosts.start("a1")
+    hosts.wait_ready()
+    hosts.stele("put", "--key", "kept", content=b"secret-00000001")
+
+
+def restart_and_read(hosts):
+    stop(hosts)
+    hosts.start("a1")
+    hosts.wait_ready()
+    assert hosts.stele("get", "--key", "kept") == "secret-00000001"
+
+
+def test_the_advice_of_doctor_saves_a_running_node_whose_list_is_lost(tmp_path):
+    with closing(Hosts(tmp_path, ONE_COPY, ONE_HOST)) as hosts:
+        old = change_list(hosts, "create", keys := tmp_path / "node-keys")
+        start_with_a_document(hosts, keys)
+        keys.unlink()
+        change_list(hosts, "create", keys)
+        wait_until(lambda: "node-key-removed" in codes(hosts.stele))
+        hosts.stele("node-keys", "adopt", old, exit_code=1)
+        advice = re.search(r"(node-keys adopt \w+)`", hosts.stele("doctor", exit_code=1))
+        hosts.stele(*advice[1].split())
+        wait_until(lambda: "node-key-removed" not in codes(hosts.stele))
+        restart_and_read(hosts)
+
+
+@pytest.mark.needs("systemd-creds")
+def test_a_credential_is_rotated_with_a_restart_after_each_change(tmp_path):
+    source, encrypted, loaded = (tmp_path / name for name in ("node-keys", "encrypted", "loaded"))
+
+    def load_credential():
+        """Give the service a read-only copy, which has passed through systemd's own format."""
+        loaded.unlink(missing_ok=True)
+        # This kind of key needs neither root nor a TPM.
+        tool = ["systemd-creds", "--name=node-keys", "--with-key=tpm2-absent"]
+        subprocess.run([*tool, "encrypt", source, encrypted], check=True)
+        subprocess.run([*tool, "decrypt", encrypted, loaded], check=True)
+        loaded.chmod(0o400)
+
+    with closing(Hosts(tmp_path, ONE_COPY, ONE_HOST)) as hosts:
+        old = change_list(hosts, "create", source)
+        load_credential()
+        start_with_a_document(hosts, loaded)
+        assert "systemd credential" in typed(["node-keys", "add", "encrypted"], tmp_path)[2]
+        change_list(hosts, "add", source)
+        hosts.stele("node-keys", "retire", "node-keys", old, exit_code=1)
+        load_credential()
+        restart_and_read(hosts)
+        wait_until(lambda: f"{old} is unused" in hosts.stele("status"))
+        hosts.stele("node-keys", "retire", "node-keys", old)
+        load_credential()
+        restart_and_read(hosts)
+        assert old not in hosts.stele("status")
+
+
+#: Its Secret is the file that the node reads. The verb in FAILING fails.
+FAKE_KUBECTL = """#!/bin/sh
+case $1 in
+"$FAILING") exit 1 ;;
+get) base64 < "$SECRET" ;;
+create) cat node-keys ;;
+patch) cp patch.json "$SECRET.next" && mv "$SECRET.next" "$SECRET" ;;
+exec) shift 3; "$@" --cluster "$PROD" ;;
+esac
+"""
+
+
+def test_the_commands_for_kubernetes_rotate_a_secret_or_leave_it_alone(tmp_path):
+    add = re.search(r'(?s)cd "\$\(mktemp.*?\n\n', MANUAL)[0]
+    retire = re.sub("stele node-keys add.*", re.search("kubectl exec.*retire.*", MANUAL)[0], add)
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/kubectl").touch(0o700)
+    (tmp_path / "bin/kubectl").write_text(FAKE_KUBECTL)
+    with closing(Hosts(tmp_path, ONE_COPY, ONE_HOST)) as hosts:
+        old = change_list(hosts, "create", secret := tmp_path / "secret")
+        start_with_a_document(hosts, secret)
+        paths = {"SECRET": str(secret), "PROD": str(hosts.prod), "TMPDIR": str(tmp_path)}
+
+        def changes_secret(commands, failing=""):
+            before = secret.read_text()
+            code = run_as_printed(commands, tmp_path, old, FAILING=failing, **paths)
+            assert bool(code) == (secret.read_text() == before)
+            return not code
+
+        assert [changes_secret(add, verb) for verb in ("get", "create", "")] == [False, False, True]
+        wait_until(lambda: f"{old} is unused" in hosts.stele("status"))
+        assert [changes_secret(retire, verb) for verb in ("exec", "", "")] == [False, True, False]
+        restart_and_read(hosts)

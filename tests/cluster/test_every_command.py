@@ -16,6 +16,7 @@ from cluster.__main__ import build_app
 from cluster.admin import api
 from cluster.admin.cluster import Cluster
 from cluster.hosts.files import ClusterFiles
+from kvnode.storage.sealing.node_keys import NodeKey
 from kvnode.views import routes
 from scripts.stage.cluster import wait_until
 from tests.cluster.hosts import Hosts
@@ -41,6 +42,8 @@ ARGUMENTS = {
     "export": "export.jsonl",
     "layout stage": "--weight a2=2",
     "load": "../documents.jsonl",
+    "node-keys adopt": "abcdef",
+    "node-keys retire": f"../node-keys {NodeKey(bytes(32)).name}",
     "region back": "b",
     "region gone": "b --yes",
     "repair": "--no-wait",
@@ -102,6 +105,8 @@ def hosts(tmp_path_factory):
         wait_until(lambda: run(hosts, "prod", "owners")[0] == 0)
         hosts.stele("backup", "backup")
         (root / "documents.jsonl").write_text('{"content": "text"}\n')
+        (root / "node-keys").touch(0o600)
+        (root / "node-keys").write_text(f"{'1' * 64}\n{'0' * 64}\n")
         hosts.stele("operator", "new", "former")
         Cluster(hosts.var).send_to_all(routes.REVOKE_TOKENS("operator:former"))
         (root / "revoked").mkdir()

@@ -212,6 +212,7 @@ def test_redis_port(stage):
 
 #: These admin routes take no document, and would disturb the cluster.
 MANAGEMENT_ROUTES = {
+    routes.ADOPT_NODE_KEYS,
     *(routes.CANCEL_JOB, routes.CHANGE_SETTINGS, routes.CONFIRM_CLOCK, routes.FINALIZE_UPGRADE),
     *(routes.TRUST, routes.RESTART, routes.DRAIN, routes.END_DRAIN, routes.LEAVE, routes.REPLACE),
     *(routes.SET_ADDRESS, routes.CONFIRM_WIPED, routes.STAGE_LAYOUT, routes.PLAN_LAYOUT),

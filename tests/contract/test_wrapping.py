@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import os
 import shutil
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
@@ -9,7 +10,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from kvnode.errors import CannotStart, NodeKeyMissing
+from kvnode.errors import AdminRequestRefused, CannotStart, NodeKeyMissing
 from kvnode.services.repair.wrapping import Wrapping
 from kvnode.services.service import RunOutcome
 from kvnode.storage.database import create_database
@@ -22,6 +23,7 @@ from kvnode.storage.sealing.page_files import KEY_FILE_NAMES, key_ids_in, requir
 from kvnode.storage.sealing.pages import PAGE_BYTES
 from kvnode.storage.sealing.values import reference_to, slot_of
 from kvnode.topology.formats import WRAPPING_FORMAT
+from kvnode.views.key_usage import key_list_findings, wrapping_findings
 
 SECRET = b"s" * 32
 DERIVED, OLD, NEW = NodeKeys(SECRET).derived, NodeKey(b"1" * 32), NodeKey(b"2" * 32)
@@ -34,7 +36,9 @@ pytestmark = pytest.mark.usefixtures("library")
 class Node:
     def __init__(self, engine, own):
         self.engine, self.own, self.log = engine, own, Mock()
-        self.service = Wrapping(Mock(replica=SimpleNamespace(sealing=engine), log=self.log))
+        context = Mock(replica=SimpleNamespace(sealing=engine), log=self.log)
+        self.service = Wrapping(context)
+        self.service._settings.initial_format = WRAPPING_FORMAT - 1
         self.service.read_own_keys = self._read_list if own else None
 
     async def _read_list(self):
@@ -182,6 +186,8 @@ async def test_node_keeps_its_keys_if_the_list_fails_or_loses_one(tmp_path):
         assert await node.settle() == [OLD.name]
         assert node.service.status().list_problem == "the list is gone"
         node.own = [NEW]
+        await node.settle()
+        node.service.confirm_list(NEW.name, "operator")
         await node.service.run_once()
         status = node.service.status()
         assert (status.list_problem, status.keys[-1].source) == ("", "unlisted")
@@ -191,6 +197,49 @@ async def test_node_keeps_its_keys_if_the_list_fails_or_loses_one(tmp_path):
         assert OLD not in node.engine.node_keys.all
     async with running(directory, NEW):
         pass
+
+
+async def test_a_list_without_the_key_in_use_needs_its_own_confirmation(tmp_path):
+    async with running(directory := tmp_path / "a1", OLD) as node:
+        node.own = [NEW]
+        assert await node.settle() == [OLD.name]
+        (finding,) = key_list_findings("a1", node.service.status())
+        assert (finding.code, finding.values["arguments"]) == ("node-key-removed", NEW.name)
+        with pytest.raises(AdminRequestRefused):
+            node.service.confirm_list(OLD.name, "operator")
+        node.service.confirm_list(NEW.name, "operator")
+        for own in ([NodeKey(b"3" * 32)], [NEW], [NEW], [OLD]):
+            node.own = own
+            await node.settle()
+            assert key_ids_in(directory) == {OLD.id}
+        assert not [*key_list_findings("a1", node.service.status())]
+
+
+@pytest.mark.parametrize(
+    ("format_version", "damage", "codes"),
+    [
+        (WRAPPING_FORMAT, lambda _: None, []),
+        (WRAPPING_FORMAT - 1, lambda _: None, ["unwrapped-aside"]),
+        (WRAPPING_FORMAT - 1, lambda old: corrupt_page(old, 0), ["unchecked-aside"]),
+        (
+            WRAPPING_FORMAT - 1,
+            lambda old: [*map(os.remove, old.glob("KEYS*"))],
+            ["unchecked-aside"],
+        ),
+    ],
+)
+async def test_an_old_database_that_may_be_in_the_clear_is_reported(
+    tmp_path, format_version, damage, codes
+):
+    async with running(tmp_path / "old", format_version=format_version), running(tmp_path / "a1"):
+        pass
+    damage(aside := (tmp_path / "old").rename(tmp_path / "a1/damaged-1"))
+    async with running(tmp_path / "a1") as node:
+        await node.settle()
+        assert [found.code for found in wrapping_findings("a1", node.service.status())] == codes
+        shutil.rmtree(aside)
+        await node.settle()
+        assert not [*wrapping_findings("a1", node.service.status())]
 
 
 async def test_missing_key_is_named_and_changes_no_file(tmp_path):

@@ -4,7 +4,8 @@ Rules
 -----
 1. No fault here destroys a disk, so none excuses a loss, even if it strikes all replicas at once.
 2. An operator destroys a key as soon as its node reports it as unused.
-3. A wrong list is corrected after a few seconds. Its keys are kept until they are unused too.
+3. A wrong list is corrected after a few seconds, and may be confirmed before that. Its keys are
+   kept until they are unused too.
 4. Whoever restores an old copy of a disk also finds the keys of that time, once the node has
    stopped for lack of them.
 """
@@ -274,7 +275,9 @@ class Rotations(_Operator):
 
     async def _correct(self, after_s):
         if self._corrections:
-            await asyncio.sleep(after_s)
+            await asyncio.sleep(after_s / 2)
+            self._confirm_rejected_lists()
+            await asyncio.sleep(after_s / 2)
         while self._corrections:
             name, keys = self._corrections.popitem()
             machine = self._cluster.nodes[name]
@@ -283,6 +286,14 @@ class Rotations(_Operator):
             self._tell(f"the list of {name} is corrected to {keys}")
             if must_restart:
                 self._restart(machine)
+
+    def _confirm_rejected_lists(self):
+        for machine in self._cluster.alive():
+            if machine.name in self._corrections and machine.node and machine.process.running:
+                wrapping = machine.node.background.wrapping
+                if rejected := wrapping.status().rejected_list:
+                    self._tell(f"the list of {machine.name} is confirmed")
+                    wrapping.confirm_list(rejected[0], "operator")
 
     def _restart(self, machine):
         """Let a node find out whether it has a list, which it does only at a start."""

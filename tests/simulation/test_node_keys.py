@@ -149,9 +149,24 @@ async def test_node_keeps_serving_while_its_list_is_unreadable(cluster):
 
 
 @simulated(conditions=OWN_KEYS)
+async def test_node_starts_with_the_right_list_after_it_has_run_with_a_wrong_one(cluster):
+    created, machine = await cluster.create("a1", "before", write=3), cluster.nodes["a1"]
+    right, machine.own_keys = machine.own_keys, [NEW_KEY]
+    await asyncio.sleep(2 * NOTICED_S)
+    assert keys_on(machine) == {right[0].id}, "the node has adopted the wrong list"
+    assert "node-key-removed" in finding_codes(machine)
+    cluster.power_off("a1")
+    machine.own_keys = right
+    await cluster.restart("a1")
+    await cluster.read("a1", created.document_id, read=3)
+
+
+@simulated(conditions=OWN_KEYS)
 async def test_node_keeps_a_key_that_is_removed_too_early_until_its_pass_has_ended(cluster):
     created, machine = await cluster.create("a1", "before", write=3), cluster.nodes["a1"]
     machine.own_keys = [NEW_KEY]
+    await asyncio.sleep(NOTICED_S)
+    machine.serving.background.wrapping.confirm_list(NEW_KEY.name, "operator")
     await asyncio.sleep(NOTICED_S)
     assert keys_on(machine) == {NEW_KEY.id}, "the node cannot rewrap its pages"
     assert machine.events("wrapping.key_removed")

@@ -8,7 +8,9 @@ Rules
 1. A key counts as unused only if both copies of every page durably have another one, no page is
    broken or unreadable, and no database that is set aside needs it.
 2. If the list cannot be read, the node keeps the keys that it has.
-3. A key that leaves the list stays in memory for as long as a page needs it. The pass then makes
+3. A list that lacks the node's first key is adopted only once an operator has confirmed it. It is
+   probably the wrong file, and pages under its keys would lock the right list out.
+4. A key that leaves the list stays in memory for as long as a page needs it. The pass then makes
    the database fit the list again, so that the next start succeeds.
 """
 
@@ -16,10 +18,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from kvnode.errors import AdminRequestRefused
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.services.service import RunOutcome, Sleeper
 from kvnode.storage.sealing.key_file import KeyUsage
 from kvnode.storage.sealing.node_keys import NOT_WRAPPED, NodeKey, name_of
+from kvnode.topology.formats import WRAPPING_FORMAT
 from kvnode.views.node_keys import NodeKeySource, NodeKeysView, NodeKeyView
 
 #: Returns the node's own list, once that is durable. Raises OSError or ValueError.
@@ -46,6 +50,9 @@ class Wrapping(ServiceBase):
         #: Set this before the node runs, if it has a list of its own.
         self.read_own_keys: KeyListReader | None = None
         self._list_problem = ""
+        #: The list that awaits a confirmation (rule 3), and whether it has got one.
+        self._rejected_list: Sequence[NodeKey] = ()
+        self._is_confirmed = False
         #: What the pages need; None while that is unknown.
         self._usage: KeyUsage | None = None
         #: For each database that is set aside, the keys that it needs; None if that may be any.
@@ -80,7 +87,28 @@ class Wrapping(ServiceBase):
             unwrapped_pages=counts.get(NOT_WRAPPED.id, 0),
             is_settled=is_certain and usage is not None and not usage.outdated_pages,
             list_problem=self._list_problem,
+            rejected_list=[key.name for key in self._rejected_list],
+            unwrapped_databases=[
+                place for place, ids in old.items() if ids and NOT_WRAPPED.id in ids
+            ],
+            # A database without key files may be from before sealing.
+            unchecked_databases=[
+                place
+                for place, ids in old.items()
+                if not ids and self._settings.initial_format < WRAPPING_FORMAT
+            ],
         )
+
+    def confirm_list(self, first_key: str, operator: str) -> NodeKeysView:
+        """Let the next pass adopt the rejected list (rule 3). Raises AdminRequestRefused."""
+        if not self._rejected_list or self._rejected_list[0].name != first_key:
+            raise AdminRequestRefused(
+                "this node has rejected no list that starts with that key; see `stele doctor`"
+            )
+        self._is_confirmed = True
+        self._log.info("wrapping.list_confirmed", key=first_key, by=operator)
+        self._sleeper.wake()
+        return self.status()
 
     async def run_once(self) -> "RunOutcome | asyncio.Future[None]":
         try:
@@ -133,14 +161,23 @@ class Wrapping(ServiceBase):
         except (OSError, ValueError) as error:
             if (problem := str(error) or type(error).__name__) != self._list_problem:
                 self._log.error("wrapping.list_unusable", reason=problem)
-            self._list_problem = problem
+            self._list_problem, self._rejected_list = problem, ()
             return
         self._list_problem = ""
+        if self._engine.is_wrapping and before.listed[0] not in keys.listed:
+            if keys.own != self._rejected_list:
+                self._rejected_list, self._is_confirmed = keys.own, False
+                detail = "the list lacks this key in use, so it was not adopted; put the key back"
+                self._log.error("wrapping.key_removed", key=before.listed[0].name, detail=detail)
+            if not self._is_confirmed:
+                self._list_problem = f"it lacks the key {before.listed[0].name}, which is in use"
+                return
+        was_confirmed, self._rejected_list = keys.own == self._rejected_list, ()
         if keys.own != before.own:
             needed = {view.name for view in self.status().keys if view.is_needed}
             self._log.info("wrapping.list_changed", keys=[key.name for key in keys.own])
             for key in before.own:
-                if key in keys.retained and key.name in needed:
+                if key in keys.retained and key.name in needed and not was_confirmed:
                     detail = "this key has left the list while it was needed; put it back"
                     self._log.error("wrapping.key_removed", key=key.name, detail=detail)
             self._usage = None

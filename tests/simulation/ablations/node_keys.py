@@ -122,6 +122,17 @@ async def unreadable_list_counts_as_empty(self, original):
 
 
 @instead(
+    Wrapping,
+    "_follow_list",
+    "the node has adopted the wrong list",
+    partial(tests.test_node_starts_with_the_right_list_after_it_has_run_with_a_wrong_one, 0),
+)
+async def wrong_list_adopted_without_a_confirmation(self, original):
+    self._is_confirmed = True
+    await original(self)
+
+
+@instead(
     NodeKeys,
     "with_own",
     "cannot rewrap",

@@ -167,6 +167,8 @@ def test_healthy_node_has_no_findings():
             node_keys(is_wrapping=False, unwrapped_pages=3),
             *("unwrapped", "note", {"count": 3, "kind": "format"}),
         ),
+        (node_keys(unwrapped_databases=["d"]), "unwrapped-aside", "warning", {"file": ["d"]}),
+        (node_keys(unchecked_databases=["d"]), "unchecked-aside", "warning", {"file": ["d"]}),
         (sealing(broken_page_count=1), "keys-broken", "warning", {"count": 1}),
         (sealing(lost_key_count=3), "keys-lost", "warning", {"count": 3}),
         (sealing(repaired_page_count=1), "keys-repaired", "note", {"count": 1}),

@@ -1,15 +1,13 @@
-"""Node keys wrap every sealing key, and a list is read as people save it or is rejected."""
+"""Node keys wrap every sealing key, and are never printed."""
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.storage.sealing.node_keys import (
-    LISTED_KEYS_MAX,
     NOT_WRAPPED,
     NodeKey,
     NodeKeys,
-    parse_key_list,
 )
 from kvnode.storage.sealing.pages import (
     KEYS_PER_PAGE,
@@ -20,7 +18,7 @@ from kvnode.storage.sealing.pages import (
 )
 
 FREE = bytes(16)
-A, B = "a1" * 32, "b2" * 32
+A, B = b"a" * 32, b"b" * 32
 node_keys = st.binary(min_size=32, max_size=32).map(NodeKey)
 
 
@@ -47,30 +45,14 @@ def test_generations_increase_and_each_page_names_its_key(keys):
         assert generation > before
 
 
-@pytest.mark.parametrize(
-    "text", [f"{A}\n{B}\n", f"{A}\n{B}", f"\ufeff{A}\r\n{B}\r\n", f"\n {A.upper()} \n\n{B}\n\n"]
-)
-def test_list_is_read_however_it_was_saved(text):
-    assert parse_key_list(text) == [NodeKey(bytes.fromhex(A)), NodeKey(bytes.fromhex(B))]
-
-
-@pytest.mark.parametrize(
-    "text", ["", "\n", A[:-1], A + "0", f"{A}\n# old", f"{A} {B}", f"{A}\n" * (LISTED_KEYS_MAX + 1)]
-)
-def test_any_other_list_is_rejected_without_quoting_it(text):
-    with pytest.raises(ValueError, match=r"line \d is not a key|must have 1 to") as raised:
-        parse_key_list(text)
-    assert A[:8] not in str(raised.value)
-
-
 def test_derived_key_is_last_and_no_key_is_printed():
-    keys = NodeKeys(bytes(32), own := parse_key_list(f"{A}\n{B}\n{A}"))
+    keys = NodeKeys(bytes(32), own := [*map(NodeKey, (A, B, A))])
     assert keys.in_order(wraps=True) == (*own[:2], keys.derived, NOT_WRAPPED)
     assert repr(keys.own) == f"({own[0].name}, {own[1].name})"
 
 
 def test_two_keys_with_one_name_are_rejected():
-    first, second = parse_key_list(f"{A}\n{B}")
+    first, second = NodeKey(A), NodeKey(B)
     second.id = first.id
     with pytest.raises(ValueError, match=f"two keys have the name {first.name}"):
         NodeKeys(None, [first, second])

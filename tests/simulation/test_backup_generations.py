@@ -6,6 +6,7 @@ The tests put records directly on the replicas, so that they control which repli
 import asyncio
 import os
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -13,6 +14,7 @@ from cluster.backup import writing
 from cluster.backup.comparing import compare_with_cluster
 from cluster.backup.reading import open_backup
 from kvnode.model.record import Record, Tombstone
+from kvnode.views.backup import BackupPageRequest
 from tests.simulation.clocks import jump
 from tests.simulation.commands import SimNodes
 from tests.simulation.run import each_seed, simulate, simulated
@@ -104,7 +106,7 @@ def test_backup_never_goes_back_to_an_earlier_generation(ending, tmp_path):
 
 
 def back_up_just_after_expiry(directory):
-    """The successor is in no Merkle tree between the end of its time bucket and the next sweep."""
+    """The successor's time bucket has ended, and has yet to be swept."""
 
     async def scenario(cluster):
         await asyncio.sleep(_REPAIRS_AT_START_S)
@@ -122,6 +124,42 @@ def back_up_just_after_expiry(directory):
 
 def test_first_backup_skips_a_stale_generation_whose_successor_has_just_expired(tmp_path):
     back_up_just_after_expiry(tmp_path)
+
+
+@pytest.mark.parametrize("has_ended", [True, False])
+@pytest.mark.parametrize("is_swept_during_run", [False, True])
+@simulated(SETTINGS)
+async def test_full_backup_has_the_erasure_behind_an_expired_value(
+    cluster, tmp_path, has_ended, is_swept_during_run
+):
+    await asyncio.sleep(_REPAIRS_AT_START_S)
+    key, used_once = Key(cluster), Key(cluster, "used once")
+    await key.create()
+    disks = copy_disks(cluster)
+    await key.delete(erased=True)
+    await key.create(ttl_s=1)
+    await used_once.create(ttl_s=1)
+    await asyncio.sleep(2 + has_ended * (BUCKET_MS - key.record.expires_at_ms % BUCKET_MS) / 1000)
+    assert {machine.stored(key.id) for machine in cluster.alive()} == {key.record}
+    query, fetched = SimNodes.query, []
+
+    def unswept():
+        return [machine.name for machine in cluster.alive() if machine.stored(key.id).create]
+
+    async def query_late(self, node, request, *rest):
+        if is_swept_during_run and isinstance(request, BackupPageRequest):
+            await cluster.until_none(unswept, 200)
+        fetched.extend(getattr(request, "ids", ()))
+        return await query(self, node, request, *rest)
+
+    with patch.object(SimNodes, "query", query_late):
+        await backed_up(cluster, tmp_path)
+    key.check_backup(tmp_path)
+    used_once.check_backup(tmp_path)
+    assert used_once.id not in fetched
+    await replace_disks(cluster, disks)
+    await restore(cluster, open_backup(tmp_path))
+    assert [machine.stored(key.id).create for machine in cluster.alive()] == [None] * 3
 
 
 @simulated(SETTINGS)

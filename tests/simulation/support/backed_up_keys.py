@@ -38,10 +38,6 @@ class Key:
     def now_ms(self):
         return self._cluster.nodes["a1"].clock.wall_ms()
 
-    @property
-    def latest_now_ms(self):
-        return max(machine.clock.wall_ms() for machine in self._cluster.alive())
-
     async def create(self, ttl_s=0, nodes=None):
         """Store the next generation."""
         generation, now_ms = len(self.traces), self.now_ms
@@ -80,10 +76,8 @@ class Key:
         )
         if has_content or self.record.tombstone is not None:
             assert backed_up_record == self.record, "the backup lacks the newest record"
-        elif self.record.expires_at_ms // BUCKET_MS < self.latest_now_ms // BUCKET_MS:
-            # Until the sweep has written its tombstone, the record is in no Merkle tree.
-            assert line is None or line.content is None, "an expired key has content"
         elif self.record.generation:
+            assert backed_up_record, "the backup lacks the expired generation"
             assert backed_up_record.generation == self.record.generation
             assert backed_up_record.tombstone.erased
         else:

@@ -77,7 +77,7 @@ def _copy_in_hint(
 ) -> PendingDocumentCopy:
     def drop(tombstone: Tombstone | None) -> None:
         if tombstone is None:
-            replica.hints.remove_hint(target, document_id, value, "superseded")
+            replica.hints.remove_obsolete_hint(target, document_id, value)
         else:
             erased = encode(document_id, Record(tombstone=tombstone))
             hints = replica.hints

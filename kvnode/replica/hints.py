@@ -28,6 +28,8 @@ Rules for removing hints
 ------------------------
 8. A hint is deleted only if it has not changed since it was delivered or abandoned.
 9. Every hint is accounted for: created = delivered + superseded + dropped + stored.
+10. The hint of a key's later generation may have replaced the hint of a delete. So if it is removed
+    because its own document has ended, a repair is scheduled as for a lost hint.
 """
 
 from collections.abc import Callable
@@ -267,6 +269,18 @@ class Hints:
             since_ms = decode_hint(value)[0] if reason == "expired" else None
             self.schedule_repair(target, partition_of(document_id, self._partitions), since_ms)
         return True
+
+    def remove_obsolete_hint(self, target: NodeId, document_id: bytes, value: bytes) -> None:
+        """Delete a hint whose document has expired, or was replaced or erased (rule 10)."""
+        if not self.remove_hint(target, document_id, value, "superseded"):
+            return
+        stored_at_ms, encoded = decode_hint(value)
+        partition = partition_of(document_id, self._partitions)
+        try:
+            if decode(document_id, encoded).generation:
+                self.schedule_repair(target, partition, stored_at_ms)
+        except (CorruptRecord, UnsupportedFormat):
+            self.schedule_repair(target, partition)
 
     def drop_lost_row(self, key: bytes) -> None:
         """Delete a durable hint whose key is lost, and schedule a repair in its place."""

@@ -192,6 +192,7 @@ async def _erase_document(
         plan = await complete_plan(
             node,
             plan,
+            page.erased_at_ms,
             missing_ok=request.missing_ok,
             dry_run=request.dry_run,
             is_replay=request.is_replay,

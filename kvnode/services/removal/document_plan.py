@@ -24,9 +24,13 @@ Rules
    only the lookup has found may have just been created, so the key is read and planned again.
 8. A secret that was not found may have been taken and lost, so its tombstone's cause is UNKNOWN.
    The mark would not do, because the tombstone also reaches the nodes without it.
+9. Reads do not see a *stale copy* of a purged key: in quarantine, or on a node that does not serve
+   the partition. A replay erases it with a tombstone that has expired at the cutoff, and is due for
+   its purge. Every later document supersedes that tombstone (``kvnode.model.record``, rule 7), and
+   the replicas that have purged the key do not store it. It is not written as a delete.
 """
 
-from collections.abc import Iterable, Set
+from collections.abc import Iterable, Sequence, Set
 from typing import NamedTuple
 
 import msgspec
@@ -43,6 +47,7 @@ from kvnode.topology.ids import (
     is_secret_id,
 )
 from kvnode.views.erasure import ERASURE_RESULTS, DocumentLookup, DocumentToErase, ErasedDocument
+from kvnode.views.nodes import ReplicaView
 
 
 class PlanningClock(NamedTuple):
@@ -83,6 +88,8 @@ class DocumentPlan(msgspec.Struct, frozen=True):
     spared_copy_count: int = 0
     #: Whether the document was not found (rule 1).
     is_blind: bool = False
+    #: Whether the document's own tombstone is only for its stale copies (rule 9).
+    erases_only_stale_copies: bool = False
 
     def failed(self, error: str) -> "DocumentPlan":
         """Return this plan with an error instead of a result. Its tombstones are still sent."""
@@ -93,6 +100,7 @@ class DocumentPlan(msgspec.Struct, frozen=True):
         return [
             (stored_id, Record(tombstone=tombstone.as_blind() if is_blind else tombstone))
             for stored_id, tombstone in self.tombstones.items()
+            if not (self.erases_only_stale_copies and stored_id == self.stored_id)
             for is_blind in [self.is_blind and stored_id == self.stored_id]
         ]
 
@@ -182,7 +190,7 @@ def apply_lookup(
 ) -> DocumentPlan:
     """Complete the report, and keep only the tombstones that must be stored (rules 1 and 7)."""
     tombstones, unread_nodes = dict(plan.tombstones), plan.unread_nodes
-    if is_replay and is_free_key(plan, lookup):
+    if is_replay and (is_free_key(plan, lookup) or has_missed_document(plan, lookup)):
         tombstones.pop(plan.stored_id, None)
         unread_nodes |= frozenset(map(NodeId, lookup.unchecked_nodes))
     if lookup.state == "not_found" and is_secret_id(plan.stored_id):
@@ -209,6 +217,56 @@ def apply_lookup(
         unread_nodes=unread_nodes,
         is_blind=lookup.state == "not_found",
     )
+
+
+def add_stale_copies(
+    plan: DocumentPlan, tombstone: Tombstone, views: Sequence[ReplicaView], tolerance_ms: int
+) -> DocumentPlan:
+    """Add the tombstone of rule 9 to a complete plan that skips its key, if a node needs it."""
+    until_ms = plan.selector.created_until_ms
+    # Without a cutoff, the documents that were created during this request are still spared.
+    last_ms = (
+        tombstone.deleted_at_ms - tolerance_ms if until_ms is None else until_ms + tolerance_ms
+    )
+    unread_nodes = {
+        NodeId(view.node)
+        for view in views
+        if not view.has_responded
+        or ((view.is_corrupt or view.hinted_handoff_targets) and not plan.is_replaced)
+    }
+    # A view does not show the date of a quarantined copy, so the tombstone may spare the copy.
+    has_copy = may_spare_copy = any(view.quarantine_state for view in views)
+    for view in views:
+        if view.record is None or view.record.created_at_ms is None:
+            continue
+        if view.record.created_at_ms > last_ms:
+            may_spare_copy = True
+        elif view.record.generation:
+            # The tombstone would lose to this record, so the node must be rebuilt first.
+            unread_nodes.add(NodeId(view.node))
+        else:
+            has_copy = True
+    remaining = plan.report.remaining
+    if may_spare_copy or unread_nodes:
+        remaining = remaining or None
+    plan = replace(
+        plan,
+        report=replace(plan.report, remaining=remaining),
+        unread_nodes=plan.unread_nodes | unread_nodes,
+    )
+    if not has_copy:
+        return plan
+    end_ms = last_ms + 1
+    expired = Tombstone(
+        end_ms,
+        end_ms,
+        erased=True,
+        created_at_ms=max(1, last_ms),
+        expires_at_ms=end_ms,
+        ending=tombstone.ending,
+    )
+    tombstones = plan.tombstones | {plan.stored_id: expired}
+    return replace(plan, tombstones=tombstones, erases_only_stale_copies=True)
 
 
 def _predates_later_documents(

@@ -79,6 +79,17 @@ async def test_late_erasure_of_an_earlier_generation_keeps_an_overdue_tombstone(
     assert node.holds(document(2).content) == ""
 
 
+@pytest.mark.parametrize("step", [1, -1])
+async def test_replay_for_stale_copies_does_not_weaken_the_erasure_of_the_next_document(step):
+    node = await node_with_copies(Record(document(0)))
+    for tombstone in [Tombstone(2, 2, True, 0, 1, 2), erased(0)][::step]:
+        node.requests.start_or_poll_one(ID, tombstone)
+    await node.run_erasures()
+    assert node.holds(document(0).content) == ""
+    late_hint = node.replica.erasure_filter.filter_copy(ID, encode(ID, Record(document(0))))
+    assert decode(ID, late_hint).create is None
+
+
 async def test_concurrent_erase_requests_for_two_generations_both_take_effect():
     node = await node_with_copies(Record(document(2)))
     for generation in (2, 1):
@@ -122,6 +133,14 @@ async def test_copy_whose_content_is_due_leaves_only_the_tombstone_of_a_delete(e
     assert node.holds(create.content) == ""
     left = [merge(Record(document(1)), copy).generation for copy in copies(node)]
     assert left == ([] if ending == "ttl" else [2, 2])
+
+
+@pytest.mark.parametrize("generation", [0, 1])
+async def test_hint_of_an_expired_later_generation_leaves_a_repair(generation):
+    """That hint has replaced the one with the delete of the key's previous document."""
+    node = await node_with_copies(Record(document(generation, NOW_MS + 1000)))
+    await node.work(DAY_S)
+    assert (copies(node), len(node.replica.hints.pending_repairs())) == ([], generation)
 
 
 @pytest.mark.parametrize("is_owner", [True, False])

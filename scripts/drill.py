@@ -87,7 +87,7 @@ def drill(
             tempfile.TemporaryDirectory(prefix="stele-drill-") as root,
             closing(LocalCluster(Path(root), nodes=nodes, config=config)) as cluster,
         ):
-            cluster.stele("up", *cluster.up_options, "--like", str(backup.resolve()))
+            cluster.stele("up", *cluster.up_options, "--like", str(backup.resolve()), *key_option)
             cluster.wait_connected()
             # The comparison uses stored ids, so it needs no tenants, and thus no secret.
             seconds = cluster.show("restore", str(backup.resolve()), "--new-identity", *key_option)

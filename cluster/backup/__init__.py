@@ -11,6 +11,7 @@ all layers and their files.
     locations.py   chooses the storage for a path or URL
     manifest.py    lists the files of a backup
     keys.py        the key file                  encryption.py  age streams
+    key_errors.py  explains an invalid key file  recovery_key.py  the key file with the secret
     spool.py       temporary files that leave no plaintext
     reading.py     reads the newest state of each document, and verifies files
 

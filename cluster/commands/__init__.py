@@ -26,6 +26,7 @@
     export_selection.py  selects a tenant's or a subject's documents for `stele export`
     copies.py    raises the replication factor, for `stele config set`
     restore_configuration.py  restores settings, members and copies, for `stele restore`
+    restore_format.py         finalizes an empty cluster to the format of its backup
     restore_helm.py           the advice of restores and backups in a release of the Helm chart
     tables.py    tables, events and findings for the terminal
 

@@ -15,7 +15,7 @@ from cluster.backup.nodes import BackupClient
 from cluster.backup.scope import ErasedItem, build_scope
 from cluster.backup.taking import check_is_backup_of
 from cluster.commands.backup import explain_write_errors, now_ms, record_backup_run
-from cluster.commands.backup_keys import describe_key_change
+from cluster.commands.backup_keys import describe_key_change, warn_of_key_accidents
 from cluster.errors import CommandError, UsageError
 from cluster.terminal import print_stderr, progress_bars
 from kvnode.views import routes
@@ -71,6 +71,7 @@ def erase_from_backup(
         problem = f"{target} may still have the content: {str(error).rstrip('.')}"
         return BackupErasure(target, [f"{problem}. Then repeat this command."])
     record_backup_run(cluster, run)
+    warn_of_key_accidents(run, target, keys)
     if change := describe_key_change(run):
         print_stderr("\n".join([f"{target} has other keys than before:", *change]))
     return replace(erasure, target=target)

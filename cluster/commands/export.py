@@ -19,6 +19,7 @@ from cluster.backup.origin import Origin
 from cluster.backup.reading import TEMP_FILE_WRITE_ERROR_ADVICE, Backup, open_backup
 from cluster.backup.storage import DirectoryStorage
 from cluster.commands.backup import (
+    describe_completeness,
     explain_write_errors,
     location,
     now_ms,
@@ -28,7 +29,7 @@ from cluster.commands.backup import (
 from cluster.commands.backup_keys import BackupKeyOption, find_keys
 from cluster.commands.export_selection import Selection
 from cluster.commands.options import Invocation, path
-from cluster.commands.restore import STDIN_OR_STDOUT_PATH, open_backup_source
+from cluster.commands.restore import STDIN_OR_STDOUT_PATH, check_backup_intact, open_backup_source
 from cluster.commands.selection import decode_as_utf_8
 from cluster.errors import EXIT_DEGRADED, UsageError
 from cluster.loading.documents import EXPORT_KEY_PREFIX, UNKNOWN_TENANT
@@ -292,7 +293,10 @@ def _open_given_or_temporary_backup(
     if source is not None:
         with open_backup_source(source, find_keys(call, key_file)) as backup:
             require_keys(backup.storage, backup.manifest)
+            check_backup_intact(backup, "nothing was exported")
             yield backup
+            if not call.is_json:
+                print_stderr(describe_completeness(backup.manifest))
         return
     with tempfile.TemporaryDirectory(prefix="stele-export-") as directory:
         # The key exists only in memory, so the files are unreadable even if the command is killed.

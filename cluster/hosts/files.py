@@ -3,6 +3,7 @@
     ca.key            the CA's key and the cluster's secrets; needed to add nodes, and to renew or
                       rotate certificates
     backup.key        encrypts and decrypts backups (``cluster.backup.keys``)
+    recovery.key      backup.key with the cluster secret (``cluster.backup.recovery_key``)
     ca.crt            the CA certificate, with which applications verify the cluster
     operator.stele    gives an operator access from any machine
     NAME.stele        everything that a host needs to run its nodes
@@ -30,7 +31,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from cluster.admin.operator_file import CA_KEY_FILE, OperatorFile
-from cluster.directory import BACKUP_KEY_FILE, OPERATOR_CREDENTIALS_FILE, ClusterDirectory
+from cluster.directory import OPERATOR_CREDENTIALS_FILE, ClusterDirectory
 from cluster.errors import UsageError
 from cluster.hosts.ca_key import CaKeyFile
 from cluster.hosts.plan import Host
@@ -124,7 +125,9 @@ def create_cluster_directory(
         )
         signing.write(draft / CA_KEY_FILE)
         if backup_key:
-            replace_file(draft / BACKUP_KEY_FILE, backup_key, private=True)
+            from cluster.backup.recovery_key import install_keys
+
+            install_keys(ClusterDirectory(draft), backup_key, secret)
         (draft / CA_CERTIFICATE_FILE).write_text(signing.trust.authority, encoding="ascii")
         write_credentials_file(
             draft / OPERATOR_CREDENTIALS_FILE,

@@ -110,6 +110,7 @@ def admin_routes(node: Node) -> Sequence[Route]:
         Route(routes.ADOPT_NODE_KEYS, background.wrapping.confirm_list, None, True),
         Route(routes.UPGRADE, node.upgrade.collect_upgrade_status),
         Route(routes.FINALIZE_UPGRADE, node.upgrade.enable_newest_format),
+        Route(routes.RAISE_FORMAT, node.upgrade.enable_format, int),
         Route(routes.CLOCK, node.clocks.clock_status),
         Route(routes.CONFIRM_CLOCK, node.clocks.accept_current_time),
         Route(routes.DRAIN, partial(drain_or_resume_node, node)),

@@ -49,7 +49,7 @@ FindingCode = Literal[
     "unwrapped", "unwrapped-aside", "unchecked-aside",
     "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files", "disk-unreadable",
     "access-log",
-    "backup-unencrypted",
+    "backup-unencrypted", "backup-recipient",
 ]  # fmt: skip
 
 _REMOVE_OLD_DATABASE_ADVICE: Final = (
@@ -1189,10 +1189,22 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             Severity.NOTE,
             symptom="were last backed up without encryption",
             advice=(
-                "create backup.key, keep a copy, and install it wherever backups run; "
-                'see "Encryption" in docs/backup.md'
+                "install backup.key wherever backups run, or give them the option --plaintext; "
+                'to create that key, see "Encryption" in docs/backup.md'
             ),
-            cause="The latest backup ran without a key file, or with an older release.",
+            cause="The latest backup ran without a key file, or with an older release. This is a "
+            "warning if an earlier backup was encrypted.",
+            degrades_cluster=False,
+        ),
+        "backup-recipient": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: f"have a backup that {format_values(v['names'])} can no longer open",
+            advice=(
+                "install the current backup.key wherever backups run, or confirm the removal in "
+                'that file with the line "# removed: PUBLIC_KEY"; then run the backup again'
+            ),
+            cause="A backup ran with a key file that lacks one of its recipients.",
+            degrades_cluster=False,
         ),
     },
     "Regions and layout changes": {

@@ -134,6 +134,7 @@ def diagnose(
         *_pending_hint_findings(views),
         # A local cluster is for experiments, and needs no backups.
         *_backup_findings(views if settings.secure else []),
+        *_backup_encryption_findings(views, is_secure=settings.secure),
     ]
     return _sort_by_severity([*findings, *_suspected_peer_findings(views, findings)])
 
@@ -347,7 +348,7 @@ def _zone_redundancy_findings(
 
 
 def _backup_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
-    """Report a backup that is too old, missing or not encrypted."""
+    """Report a backup that is too old or missing."""
     statuses = [view.status for view in views if view.status]
     ages_s = [status.backup_age_s for status in statuses if status.backup_age_s is not UNSET]
     known_s = [age_s for age_s in ages_s if isinstance(age_s, float)]
@@ -355,9 +356,24 @@ def _backup_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
         yield make_finding("backup", "documents", for_s=min(known_s))
     elif ages_s and not known_s and any(status.documents_estimate for status in statuses):
         yield make_finding("no-backup", "documents")
+
+
+def _backup_encryption_findings(views: Sequence[NodeView], *, is_secure: bool) -> Iterator[Finding]:
+    """Report a backup that has lost a recipient, or that is unencrypted by accident."""
+    statuses = [view.status for view in views if view.status]
+    if dropped := sorted({key for status in statuses for key in status.dropped_backup_recipients}):
+        yield make_finding("backup-recipient", "documents", names=dropped)
+    has_backup = any(isinstance(status.backup_age_s, float) for status in statuses)
     # Nodes of older releases do not record the encryption.
-    if known_s and all(status.backup_encrypted is False for status in statuses):
-        yield make_finding("backup-unencrypted", "documents")
+    if has_backup and all(
+        status.backup_encrypted is False and not status.backup_plaintext_intended
+        for status in statuses
+    ):
+        if any(status.knows_an_encrypted_backup for status in statuses):
+            yield make_finding("backup-unencrypted", "documents", severity=Severity.WARNING)
+        elif is_secure:
+            # A warning would change the exit code for every cluster from before backups had keys.
+            yield make_finding("backup-unencrypted", "documents")
 
 
 # Nodes that reject each other's handshakes, or are running but disconnected

@@ -210,6 +210,11 @@ class NodeStatus(msgspec.Struct):
     backup_age_s: float | UnsetType | None = UNSET
     #: Whether that backup is known to be encrypted. Older releases omit it.
     backup_encrypted: bool | UnsetType = UNSET
+    #: Whether that backup was taken with ``--plaintext``.
+    backup_plaintext_intended: bool = False
+    knows_an_encrypted_backup: bool = False
+    #: The public keys that a backup has lost without the operator's confirmation.
+    dropped_backup_recipients: list[str] = []
     #: The replication factor that is in effect; 0 from releases that use the file's.
     copies: int = 0
     #: The replication factor of a backup that was restored into fewer copies, or else 0.

@@ -159,6 +159,7 @@ CHANGE_SETTINGS = _post("settings", lambda: settings.SettingsView)
 CLOCK = _get("clock", lambda: nodes.ClockView)
 CONFIRM_CLOCK = _post("clock/confirm", lambda: nodes.ClockView)
 UPGRADE = _get("upgrade", lambda: UpgradeView, _UPGRADE_TIMEOUT_S)
+RAISE_FORMAT = _post("upgrade/format", lambda: UpgradeView, _UPGRADE_TIMEOUT_S)
 FINALIZE_UPGRADE = _post("upgrade/finalize", lambda: UpgradeView, _UPGRADE_TIMEOUT_S)
 
 # Documents

@@ -14,6 +14,7 @@ from kvnode.views import routes
 from kvnode.views.former_disks import REPLACED, FormerDisk, encode_former_disk
 from scripts.stage.cluster import wait_until
 from tests.cluster.hosts import Hosts
+from tests.support.backups import new_keys
 from tests.support.clusters import QUICK
 
 pytestmark = pytest.mark.cluster
@@ -63,6 +64,8 @@ STATE = {
         "last_backup_at"
     ],
     REGISTRY + b"e": lambda hosts: fetch(hosts, routes.STATUS).backup_encrypted,
+    REGISTRY + b"d": lambda hosts: fetch(hosts, routes.STATUS).dropped_backup_recipients,
+    REGISTRY + b"p": "It excludes the encrypted backup of this test; see test_recovery_key.py.",
     REGISTRY + b"c": "Each restore compares the copies with its own backup.",
     keys.REGION_STATE_PREFIX: "A region that was gone may run again, with nothing stale on it.",
     keys.ERASURE_ORDER_PREFIX: "Orders wait for the lost disks. The backup has their tombstones.",
@@ -137,6 +140,9 @@ def test_cluster_state_survives_the_loss_of_all_disks(tmp_path):
             hosts.stele(*command.split(), content=b"text" * 1000)
         disk = encode_former_disk(FormerDisk("a2", "a", REPLACED, 7))
         Cluster(hosts.var).send_to_all(routes.RESTORE_ACCESS(body=[disk]))
+        shared, (safe,) = tmp_path / "shared.key", new_keys().recipients
+        shared.write_text(f"{hosts.var.backup_key_file.read_text()}# recipient: {safe}\n")
+        hosts.stele("backup", "backup", "--backup-key", str(shared))
         hosts.stele("backup", "backup")
         saved = read_manifest(tmp_path / "backup").configuration
         before = {kind: observe(hosts) for kind, observe in STATE.items() if callable(observe)}

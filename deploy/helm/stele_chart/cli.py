@@ -52,6 +52,8 @@ def create(
         if error := stele(words, str(directory))[1]:
             error = error.replace(str(config), "config").replace(str(old), "the identity's Secret")
             raise Blocked(_name_secret(error, str(directory)))
+        # The Secret has both parts of the recovery key, and a rotation would outdate this copy.
+        (directory / "recovery.key").unlink(missing_ok=True)
         return _read(directory)
 
 

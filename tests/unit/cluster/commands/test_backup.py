@@ -27,6 +27,7 @@ from cluster.loading.documents import Document
 from cluster.loading.files import InputFile, parse_input_files
 from cluster.loading.formats import InputFormat, InputOptions
 from kvnode.config.encodings import UnreadableFileError
+from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.ids import format_document_id
 from kvnode.views import routes
 from kvnode.views.backup import LAST_BACKUP_TIME_KEY, BackupClusterInfo, BackupLine, RestoreResult
@@ -164,7 +165,9 @@ def brought(monkeypatch):
 
     def first_answer(node, ask):
         if ask.route is routes.BACKUP_INFO:
-            return BackupClusterInfo("a1", "a", "5e" * 16, 1, 1, 1, 0, {}, "", 0)
+            return BackupClusterInfo(
+                "a1", "a", "5e" * 16, 1, 1, 1, 0, {}, "", 0, cluster_format=NEWEST_FORMAT
+            )
         if ask.body[0][0] != LAST_BACKUP_TIME_KEY:
             told.append(ask.body)
         return None

@@ -15,6 +15,7 @@ from cluster.loading.formats import InputOptions
 from docservice.client import Client, NotFound
 from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.model.subjects import SubjectHasher
+from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.ids import fingerprint_secret
 from kvnode.views.backup import BackupClusterInfo, RestoreResult
 from tests.support.backups import write_backup
@@ -119,7 +120,10 @@ def test_copy_with_ids_stops_if_subjects_would_not_match(
         stele(capsys, "export", str(tmp_path / "a.jsonl"), "--with-ids", "--from", str(source))
         arguments = ["load", str(tmp_path / "a.jsonl"), "--with-ids", "--max-bytes", "2048"]
     info = replace(
-        BackupClusterInfo("a1", "a", CLUSTER_ID, 1, 1, 1, 0, {}, "old", 9, None, 3), **changes
+        BackupClusterInfo(
+            "a1", "a", CLUSTER_ID, 1, 1, 1, 0, {}, "old", 9, None, 3, cluster_format=NEWEST_FORMAT
+        ),
+        **changes,
     )
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: SETTINGS)
     monkeypatch.setattr(Cluster, "send_to_any", lambda *_: info)

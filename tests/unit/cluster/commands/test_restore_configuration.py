@@ -12,6 +12,7 @@ from cluster.admin.api import NoResponse
 from cluster.backup.manifest import read_manifest, write_manifest
 from cluster.planner import plan_cluster
 from kvnode.config.template import render_cluster_file
+from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.views import routes
 from kvnode.views.backup import BackupClusterInfo, ClusterConfiguration
 from tests.support.admin import fake_admin_api
@@ -42,7 +43,19 @@ def restore(tmp_path, monkeypatch):
                 return SimpleNamespace(fenced_partitions=fenced, records=records)
             if request.route is routes.RING:
                 return SimpleNamespace(owners=[[*state_of]])
-            info = BackupClusterInfo(node.id, "a", SETTINGS.cluster_id, 1, 1, 1, 0, {}, "", 0)
+            info = BackupClusterInfo(
+                node.id,
+                "a",
+                SETTINGS.cluster_id,
+                1,
+                1,
+                1,
+                0,
+                {},
+                "",
+                0,
+                cluster_format=NEWEST_FORMAT,
+            )
             return replace(info, configuration=current)
 
         fake_admin_api(monkeypatch, respond)

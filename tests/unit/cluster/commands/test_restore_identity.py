@@ -2,6 +2,7 @@
 
 import json
 import tarfile
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -9,9 +10,10 @@ from msgspec.structs import replace
 from cluster.admin.cluster import Cluster
 from cluster.backup.manifest import read_manifest, write_manifest
 from cluster.commands import restore
-from cluster.commands.like import read_identity
+from cluster.commands.like import read_inheritance
 from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError
+from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.views.backup import BackupClusterInfo, RestoreResult
 from tests.support.backup_lines import CLUSTER_ID, NOW_MS, OTHER_ID, line
 from tests.support.backups import write_backup
@@ -55,7 +57,21 @@ def test_restore_counts_lost_keys_and_tenants_before_it_sends_anything(
     lines = DEFAULT_TENANT_LINES + (TENANT_LINES if was_secure else [])
     backup = write_backup(tmp_path / "backup", lines, cluster_id=CLUSTER_ID, secret_id="old")
     write_manifest(backup, replace(read_manifest(backup), secure=was_secure, access=[]))
-    info = BackupClusterInfo("a1", "a", cluster_id, 1, 1, 1, 0, {}, secret_id, NOW_MS, None, 2)
+    info = BackupClusterInfo(
+        "a1",
+        "a",
+        cluster_id,
+        1,
+        1,
+        1,
+        0,
+        {},
+        secret_id,
+        NOW_MS,
+        None,
+        2,
+        cluster_format=NEWEST_FORMAT,
+    )
     sent = []
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: replace(SETTINGS, secure=is_secure))
     monkeypatch.setattr(Cluster, "send_to_any", lambda *_: info)
@@ -72,6 +88,10 @@ def test_restore_counts_lost_keys_and_tenants_before_it_sends_anything(
 
     out, _ = stele(capsys, "restore", str(backup), "--new-identity", "-o", "json")
     assert json.loads(out).items() >= (NO_LOSSES | losses).items()
+
+
+def read_identity(like):
+    return read_inheritance(like, None, ClusterDirectory(Path(like).with_name("heir"))).identity
 
 
 def test_like_takes_the_cluster_id_from_a_backup_and_generates_a_secret(tmp_path):

@@ -205,6 +205,16 @@ def test_backup_without_encryption_is_reported_if_all_nodes_agree(states, codes)
     assert [one.code for one in findings(views, replace(SETTINGS, secure=True))] == codes
 
 
+@pytest.mark.parametrize("is_intended", [False, True])
+def test_plaintext_backup_after_an_encrypted_one_is_a_warning_unless_intended(is_intended):
+    views = sound()
+    for name in views:
+        facts = {"knows_an_encrypted_backup": True, "backup_plaintext_intended": is_intended}
+        says(views, name, backup_age_s=60.0, backup_encrypted=False, **facts)
+    expected = [] if is_intended else [("backup-unencrypted", "warning")]
+    assert [(found.code, found.severity.value) for found in findings(views)] == expected
+
+
 def test_blocked_rpc_ports_are_reported_before_their_symptoms():
     """All nodes are running, but none can reach another."""
     views = sound()

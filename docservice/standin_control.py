@@ -13,7 +13,8 @@ from msgspec import UNSET, UnsetType
 from docservice.client import arguments
 from docservice.http.headers import require_json_body
 from docservice.http.problems import method_not_allowed
-from docservice.http.replies import UNMATCHED_ROUTE, Reply
+from docservice.http.replies import Reply
+from docservice.http.routes import UNMATCHED_ROUTE
 from docservice.http.server.messages import (
     Application,
     ClientGone,

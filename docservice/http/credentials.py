@@ -17,11 +17,7 @@ from ipaddress import ip_address, ip_network
 from typing import Final
 
 from docservice.authentication import ScopeMissing, TokenMissing, Unauthorized
-from docservice.http.headers import (
-    AUTHORIZATION,
-    FORWARDED_FOR,
-    first_header_value,
-)
+from docservice.http.headers import AUTHORIZATION, FORWARDED_FOR, first_header_value
 from docservice.http.server.messages import REPEATED_HEADER_SEPARATOR, Headers, HttpExchange
 
 _WWW_AUTHENTICATE_BEARER: Final = 'WWW-Authenticate: Bearer realm="stele"'

@@ -18,13 +18,9 @@ from typing import Final
 
 from docservice.client.errors import CATALOGUE, PROBLEM_TYPE_PREFIX, Problem
 from docservice.http.headers import prefers_html
-from docservice.http.openapi import openapi_json
-from docservice.http.problems import (
-    SECURE_CLUSTER_ERROR_CODES,
-    method_not_allowed,
-    quote_safely,
-)
-from docservice.http.replies import DOCS_ROUTE, OPENAPI_ROUTE, ROOT_ROUTE, Reply, ReplyWriter
+from docservice.http.problems import SECURE_CLUSTER_ERROR_CODES, method_not_allowed, quote_safely
+from docservice.http.replies import Reply, ReplyWriter
+from docservice.http.routes import DOCS_ROUTE, OPENAPI_ROUTE, ROOT_ROUTE
 from docservice.http.server.messages import Headers, RequestRefused
 
 _HTML_MEDIA_TYPE: Final = "text/html; charset=utf-8"
@@ -38,7 +34,9 @@ _INLINE_SCRIPT_OR_STYLE = re.compile(r"<(script|style)>(.*?)</\1>", re.DOTALL)
 class DocsPages:
     """Serves /docs, /openapi.json, and the page at /problems/CODE that explains each error."""
 
-    def __init__(self, replies: ReplyWriter, *, secure: bool, content_bytes_max: int) -> None:
+    def __init__(
+        self, replies: ReplyWriter, openapi_json: bytes, *, secure: bool, content_bytes_max: int
+    ) -> None:
         self._replies = replies
         problem = _load_template("problem.html")
         docs = _load_template("docs.html").replace(
@@ -50,7 +48,7 @@ class DocsPages:
         self._docs_headers = _html_security_headers(docs)
         self._problem_template = Template(problem)
         self._problem_headers = _html_security_headers(problem)
-        self._openapi_json = openapi_json(secure=secure)
+        self._openapi_json = openapi_json
 
     def respond(self, method: str, target: str, headers: Headers) -> Reply:
         """Return the page at a path. Raises RequestRefused."""

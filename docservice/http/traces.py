@@ -18,7 +18,8 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from docservice.http.headers import TRACEPARENT, parse_traceparent
-from docservice.http.replies import METHODS, OTHER_METHOD_LABEL, Reply
+from docservice.http.replies import Reply
+from docservice.http.routes import METHODS, OTHER_METHOD_LABEL
 from docservice.http.server.messages import Headers, Request
 from kvnode.tracing import DOCUMENT_ID_ATTRIBUTE, AttributeValue, OpenSpan, Tracer, use_span
 

@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from docservice.http.openapi import openapi_json
+from docservice.http.endpoints import openapi_json
 from scripts.reference.markdown import paragraph, table
 
 _METHODS: Final = ("get", "head", "post", "put", "delete")

@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from docservice.http.openapi import openapi_json
+from docservice.http.endpoints import openapi_json
 from docservice.http.problems import CATALOGUE, SECURE_CLUSTER_ERROR_CODES
-from docservice.http.replies import (
+from docservice.http.routes import (
     BULK_ROUTE,
     DOCUMENT_BY_ID_ROUTE,
     DOCUMENTS_ROUTE,

@@ -13,7 +13,7 @@ import pytest
 
 from cluster.edge.policy import IDLE_BACKEND_HEALTH_CHECK_INTERVAL_S
 from docservice.http.bodies import Document
-from docservice.http.replies import DOCUMENT_BY_ID_ROUTE
+from docservice.http.routes import DOCUMENT_BY_ID_ROUTE
 from docservice.http.server import connection
 from docservice.http.server.connection import PIPELINED_REQUESTS_MAX
 from kvnode.topology.settings import HttpSettings

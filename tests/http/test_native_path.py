@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from docservice.creation import NewDocument
-from docservice.http.replies import DOCUMENT_BY_ID_ROUTE
+from docservice.http.routes import DOCUMENT_BY_ID_ROUTE
 from docservice.session import Session
 from kvnode.coordinator.batching import WriteBatcher
 from kvnode.model.record import Record, Tombstone

@@ -10,8 +10,8 @@ from random import Random
 
 import pytest
 
-from docservice.http import replies
-from docservice.http.openapi import openapi_json
+from docservice.http import routes
+from docservice.http.endpoints import openapi_json
 from kvnode.security.tokens import Scope
 from kvnode.state.registry import ClusterRegistry
 from tests.support.http import bearer, one_loop, request, serving
@@ -20,7 +20,7 @@ pytestmark = one_loop
 
 CODES = "204816", "771305"
 METHODS = "GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS"
-ROUTES = {route for name, route in vars(replies).items() if re.fullmatch("[A-Z_]+_ROUTE", name)}
+ROUTES = {route for name, route in vars(routes).items() if re.fullmatch("[A-Z_]+_ROUTE", name)}
 #: These have the content, or its checksum for a client that has sent or may read that content.
 CONTENT_FIELDS = re.compile(rb'"(?:content|checksum)":"[^"]*"|ETag: .*')
 SESSION_HEADER = re.compile(rb"Stele-Session: (\S+)")
@@ -49,41 +49,41 @@ def requests_for(document_id, erasure_id, guess):
         {"op": "delete", "id": document_id, "erase": True},
     ]
     targets = {
-        replies.DOCUMENTS_ROUTE: ("/documents?key=code", None),
-        replies.DOCUMENT_BY_ID_ROUTE: (f"/documents/{document_id}", None),
-        replies.BULK_ROUTE: ("/documents/_bulk", as_json(operations=operations)),
-        replies.TAKE_BY_ID_ROUTE: (f"/documents/{document_id}/take", None),
-        replies.TAKE_BY_KEY_ROUTE: ("/documents/take?key=code", None),
-        replies.OBJECT_ROUTE: ("/objects/code", None),
-        replies.ERASE_SUBJECT_ROUTE: ("/subjects/erase", as_json(subject="ann")),
-        replies.ERASURE_ROUTE: (f"/subjects/erasures/{erasure_id}", None),
-        replies.SUBJECT_DOCUMENTS_ROUTE: ("/subjects/documents", as_json(subject="ann", limit=1)),
-        replies.HASH_KEYS_ROUTE: ("/keys/hash", as_json(keys=["code"])),
-        replies.SECRETS_ROUTE: ("/secrets", as_json(content=guess, purpose="p", ttl_seconds=60)),
-        replies.TAKE_SECRET_ROUTE: ("/secrets/take", as_json(ticket=document_id, purpose="p")),
-        replies.SECRET_STATUS_ROUTE: ("/secrets/status", as_json(handle=document_id)),
-        replies.WITHDRAW_SECRET_ROUTE: ("/secrets/withdraw", as_json(handle=document_id)),
-        replies.ROOT_ROUTE: ("/", None),
-        replies.DOCS_ROUTE: ("/docs", None),
-        replies.OPENAPI_ROUTE: ("/openapi.json", None),
-        replies.PROBLEM_PAGE_ROUTE: ("/problems/deleted", None),
-        replies.UNMATCHED_ROUTE: ("/nowhere", None),
+        routes.DOCUMENTS_ROUTE: ("/documents?key=code", None),
+        routes.DOCUMENT_BY_ID_ROUTE: (f"/documents/{document_id}", None),
+        routes.BULK_ROUTE: ("/documents/_bulk", as_json(operations=operations)),
+        routes.TAKE_BY_ID_ROUTE: (f"/documents/{document_id}/take", None),
+        routes.TAKE_BY_KEY_ROUTE: ("/documents/take?key=code", None),
+        routes.OBJECT_ROUTE: ("/objects/code", None),
+        routes.ERASE_SUBJECT_ROUTE: ("/subjects/erase", as_json(subject="ann")),
+        routes.ERASURE_ROUTE: (f"/subjects/erasures/{erasure_id}", None),
+        routes.SUBJECT_DOCUMENTS_ROUTE: ("/subjects/documents", as_json(subject="ann", limit=1)),
+        routes.HASH_KEYS_ROUTE: ("/keys/hash", as_json(keys=["code"])),
+        routes.SECRETS_ROUTE: ("/secrets", as_json(content=guess, purpose="p", ttl_seconds=60)),
+        routes.TAKE_SECRET_ROUTE: ("/secrets/take", as_json(ticket=document_id, purpose="p")),
+        routes.SECRET_STATUS_ROUTE: ("/secrets/status", as_json(handle=document_id)),
+        routes.WITHDRAW_SECRET_ROUTE: ("/secrets/withdraw", as_json(handle=document_id)),
+        routes.ROOT_ROUTE: ("/", None),
+        routes.DOCS_ROUTE: ("/docs", None),
+        routes.OPENAPI_ROUTE: ("/openapi.json", None),
+        routes.PROBLEM_PAGE_ROUTE: ("/problems/deleted", None),
+        routes.UNMATCHED_ROUTE: ("/nowhere", None),
     }
     assert targets.keys() == ROUTES >= json.loads(openapi_json(secure=True))["paths"].keys()
     tag = f'"{checksum(guess)}"'
     for (route, (target, body)), method in product(targets.items(), METHODS):
         yield route, method, target, body if method == "POST" else None, {}
-    for route in (replies.DOCUMENTS_ROUTE, replies.DOCUMENT_BY_ID_ROUTE, replies.OBJECT_ROUTE):
+    for route in (routes.DOCUMENTS_ROUTE, routes.DOCUMENT_BY_ID_ROUTE, routes.OBJECT_ROUTE):
         target = targets[route][0]
         erasing = f"{target}{'&' if '?' in target else '?'}erase=true"
         for header in ("If_Match", "If_None_Match"):
             for method, url in (("GET", target), ("DELETE", target), ("DELETE", erasing)):
                 yield route, method, url, None, {header: tag}
     for headers in ({}, {"Prefer": "return=representation"}):
-        yield replies.DOCUMENTS_ROUTE, "POST", "/documents", as_json(**create), headers
+        yield routes.DOCUMENTS_ROUTE, "POST", "/documents", as_json(**create), headers
     for headers in ({}, {"If_None_Match": "*"}, {"Stele_TTL": "1"}):
-        yield replies.OBJECT_ROUTE, "PUT", "/objects/code", guess.encode(), headers
-    yield replies.OBJECT_ROUTE, "GET", "/objects/code", None, {"Range": "bytes=0-"}
+        yield routes.OBJECT_ROUTE, "PUT", "/objects/code", guess.encode(), headers
+    yield routes.OBJECT_ROUTE, "GET", "/objects/code", None, {"Range": "bytes=0-"}
 
 
 async def responses(code, guess, state, *scopes):

@@ -16,7 +16,7 @@ from structlog.testing import LogCapture
 
 from docservice.authentication import Authenticator
 from docservice.http.problems import CATALOGUE, MEDIA_TYPE, Problem
-from docservice.http.replies import METHODS
+from docservice.http.routes import METHODS
 from docservice.http.server.listener import Listener
 from docservice.http.serving import serve_documents
 from docservice.service import Service

@@ -22,6 +22,7 @@ from docservice.reads import PendingRead
 from docservice.redis import replies
 from docservice.redis.client import NO_TRANSACTIONS_MESSAGE, Client, ClientCommands
 from docservice.redis.keyspace import KeyCommands, ReplyOrCoroutine, finish_get
+from docservice.redis.logged import CommandLogger
 from docservice.redis.metrics import UNKNOWN_COMMAND_LABEL, RedisMetrics
 from docservice.redis.parser import ARGUMENTS_MAX
 from docservice.redis.prepared_get import PreparedGet
@@ -91,19 +92,20 @@ class Dispatcher:
         self._service, self._log, self._now_s = service, log, clock.monotonic_s
         self.metrics = metrics
         self.needs_token = service.anonymous_caller is None
-        self._clock = clock
+        self._clock, access_log = clock, service.access_log
+        self._logger = None if access_log is None else CommandLogger(service, access_log)
         self.apply_settings(settings)
 
     def apply_settings(self, settings: ClusterSettings) -> None:
         """Rebuild the commands. Those in flight finish with the previous settings."""
         service, metrics, clock = self._service, self.metrics, self._clock
         self.content_bytes_max = settings.documents.content_bytes_max
-        keys = self._key_commands = KeyCommands(settings, clock)
+        keys = KeyCommands(settings, clock)
         #: How many commands of one connection may be in flight.
         self.concurrency = keys.concurrency
         commands = [
             *_client_commands(ClientCommands(service, version("stele")), metrics),
-            *_key_commands(keys, metrics),
+            *_key_commands(keys, metrics, is_logged=self._logger is not None),
         ]
         self._commands = {command.name.upper().encode(): command for command in commands}
         self._unknown_command = ClientCommand(
@@ -122,18 +124,22 @@ class Dispatcher:
 
         Exceptions are never raised; they become error replies.
         """
-        started_s, account = self._now_s(), None
+        started_s, account, logger = self._now_s(), None, self._logger
         try:
-            validate_command(client, command, arguments)
+            _validate_command(client, command, arguments)
             if isinstance(command, KeyCommand):
                 caller = self._service.anonymous_caller or self._authorize_and_charge_quota(
                     client, command, arguments
                 )
                 account = caller.quota_account
-                outcome = command.run(client, caller.key_service, arguments)
+                if logger is None:
+                    outcome = command.run(client, caller.key_service, arguments)
+                else:
+                    outcome = logger.run(client, caller, command.operation, command.run, arguments)
             else:
                 outcome = command.run(client, arguments)
         except Exception as error:  # noqa: BLE001 (see rule 3)
+            self._log_rejection(client, command, arguments, error)
             return self.reject(error, command, self._now_s() - started_s)
         if isinstance(outcome, PendingRead):
             null = replies.NULL_REPLY_BY_PROTOCOL[client.resp_version]
@@ -156,6 +162,17 @@ class Dispatcher:
         command.latency_histogram.add_failure(duration_s, code)
         drop_tracebacks(error)
         return replies.error_reply(error)
+
+    def _log_rejection(
+        self, client: Client, command: Command, arguments: list[bytes], error: Exception
+    ) -> None:
+        if self._logger is None:
+            return
+        if isinstance(command, KeyCommand):
+            keys = arguments[1 : None if command.takes_many_keys else 2]
+            self._logger.write_rejection(client, command.operation, keys, error)
+        else:
+            self._logger.write_if_authentication_failed(client, command.name, error)
 
     def _authorize_and_charge_quota(
         self, client: Client, command: KeyCommand, arguments: list[bytes]
@@ -194,7 +211,7 @@ class Dispatcher:
         return reply
 
 
-def validate_command(client: Client, command: Command, arguments: list[bytes]) -> None:
+def _validate_command(client: Client, command: Command, arguments: list[bytes]) -> None:
     if len(arguments) not in command.arity:
         raise replies.wrong_arity_error(command.name)
     if not client.is_authenticated and command.name not in _ALLOWED_BEFORE_AUTH:
@@ -223,7 +240,9 @@ def _client_commands(commands: ClientCommands, metrics: RedisMetrics) -> list[Co
     ]
 
 
-def _key_commands(commands: KeyCommands, metrics: RedisMetrics) -> list[Command]:
+def _key_commands(
+    commands: KeyCommands, metrics: RedisMetrics, *, is_logged: bool
+) -> list[Command]:
     def command(
         name: str,
         arity_min: int,
@@ -239,8 +258,10 @@ def _key_commands(commands: KeyCommands, metrics: RedisMetrics) -> list[Command]
         return KeyCommand(name, arity, count, run, scope, operation, takes_many_keys)
 
     many = _VARIADIC_ARITY_MAX
+    # The faster GET passes its read on unfinished, so the access log would not see the result.
+    get = commands.get_and_wait if is_logged else commands.get
     return [
-        command("get", 2, 2, commands.get, Scope.READ, "read"),
+        command("get", 2, 2, get, Scope.READ, "read"),
         command("mget", 2, many, commands.mget, Scope.READ, "read", takes_many_keys=True),
         command("exists", 2, many, commands.exists, Scope.READ, "inspect", takes_many_keys=True),
         command("strlen", 2, 2, commands.strlen, Scope.READ, "inspect"),

@@ -1,4 +1,4 @@
-"""``LoggedDispatcher`` replaces ``Dispatcher`` while the access log is on.
+"""Turns Redis commands into lines of the access log.
 
 Rules
 -----
@@ -9,7 +9,7 @@ Rules
 3. Of the other commands, only a failed authentication is logged.
 """
 
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 from docservice.authentication import TooManyTokens, Unauthorized
@@ -17,16 +17,9 @@ from docservice.keys import KeyService, UnchangedPutResult
 from docservice.outcomes import CreateSuccess, FoundDocument
 from docservice.redis.arguments import to_idempotency_key
 from docservice.redis.client import Client
-from docservice.redis.dispatch import (
-    Command,
-    CommandOutcome,
-    Dispatcher,
-    KeyCommand,
-    validate_command,
-)
 from docservice.redis.replies import error_code
-from docservice.service import Caller
-from kvnode.access_log import Access, Actor, Trail
+from docservice.service import Caller, Service
+from kvnode.access_log import Access, AccessLog, Actor, Trail
 from kvnode.model.attributes import subjects_in
 from kvnode.views.access_log import OK
 
@@ -40,11 +33,12 @@ _ABANDONED: Final = "abandoned"
 
 
 class _NotingKeyService(KeyService):
-    """Notes every operation of another ``KeyService`` on a trail."""
+    """Notes every operation of another ``KeyService`` for the access log."""
 
-    def __init__(self, keys: KeyService, trail: Trail) -> None:
+    def __init__(self, keys: KeyService) -> None:
         # Without the base class's state, a method that is not wrapped here fails at once.
-        self._keys, self._trail, self.id_of_key = keys, trail, keys.id_of_key
+        self._keys, self.id_of_key = keys, keys.id_of_key
+        self.accesses: list[Access] = []
 
     async def get(self, key: str, *arguments: Any, **options: Any) -> FoundDocument:
         return await self._note(key, self._keys.get(key, *arguments, **options))
@@ -59,7 +53,7 @@ class _NotingKeyService(KeyService):
 
     async def _note(self, key: str, running: Awaitable[_Result]) -> _Result:
         access = Access(self.id_of_key(key), outcome=_ABANDONED)
-        self._trail.accesses.append(access)
+        self.accesses.append(access)
         try:
             result = await running
         except Exception as error:
@@ -69,49 +63,43 @@ class _NotingKeyService(KeyService):
         return result
 
 
-class LoggedDispatcher(Dispatcher):
-    """Runs the commands of all connections, and writes them to the access log."""
+class CommandLogger:
+    """Writes the commands of all connections to the access log."""
 
-    def run(self, client: Client, command: Command, arguments: list[bytes]) -> CommandOutcome:
-        if isinstance(command, KeyCommand):
-            return self._run_on_keys(client, command, arguments)
-        started_s = self._now_s()
-        try:
-            validate_command(client, command, arguments)
-            reply = command.run(client, arguments)
-        except Exception as error:  # noqa: BLE001 (every exception becomes an error reply)
-            if command.name in ("auth", "hello") and error_code(error) in _AUTHENTICATION_FAILURES:
-                name, _ = self._service.identify("", error.__context__ or error)
-                self._write(Actor("redis", client.address(), name), Trail("auth"), error)
-            return self.reject(error, command, self._now_s() - started_s)
-        command.latency_histogram.add(self._now_s() - started_s)
-        return reply
+    def __init__(self, service: Service, log: AccessLog) -> None:
+        self._service, self._log = service, log
 
-    def _run_on_keys(
-        self, client: Client, command: KeyCommand, arguments: list[bytes]
-    ) -> CommandOutcome:
-        started_s, trail = self._now_s(), Trail(command.operation)
-        try:
-            validate_command(client, command, arguments)
-            caller = self._service.anonymous_caller or self._authorize_and_charge_quota(
-                client, command, arguments
-            )
-            keys = _NotingKeyService(caller.key_service, trail)
-            # The usual GET would pass its read on unfinished.
-            run = self._key_commands.get_and_wait if command is self._get else command.run
-            running = run(client, keys, arguments)
-        except Exception as error:  # noqa: BLE001 (every exception becomes an error reply)
-            name, known = self._service.identify(client.token, error)
-            actor = Actor("redis", client.address(), name)
-            if known is not None:
-                actor = _identify(client, known, trail)
-                for key in arguments[1 : None if command.takes_many_keys else 2]:
-                    trail.add(known.key_service.id_of_key(to_idempotency_key(key)))
-            self._write(actor, trail, error)
-            return self.reject(error, command, self._now_s() - started_s)
+    def write_if_authentication_failed(self, client: Client, name: str, error: Exception) -> None:
+        """Handle the error of a command that takes no keys (rule 3)."""
+        if name in ("auth", "hello") and error_code(error) in _AUTHENTICATION_FAILURES:
+            token_name, _ = self._service.identify("", error.__context__ or error)
+            self._write(Actor("redis", client.address(), token_name), Trail("auth"), error)
+
+    def write_rejection(
+        self, client: Client, operation: str, keys: list[bytes], error: Exception
+    ) -> None:
+        """Log a command that was rejected before it had started on any of its keys."""
+        token_name, caller = self._service.identify(client.token, error)
+        actor, trail = Actor("redis", client.address(), token_name), Trail(operation)
+        if caller is not None:
+            actor = _identify(client, caller, trail)
+            for key in keys:
+                trail.add(caller.key_service.id_of_key(to_idempotency_key(key)))
+        self._write(actor, trail, error)
+
+    def run(
+        self,
+        client: Client,
+        caller: Caller,
+        operation: str,
+        handler: Callable[[Client, KeyService, list[bytes]], object],
+        arguments: list[bytes],
+    ) -> Coroutine[Any, Any, bytes]:
+        """Start a command on keys, and return a coroutine that finishes and logs it."""
+        keys = _NotingKeyService(caller.key_service)
+        running, trail = handler(client, keys, arguments), Trail(operation, accesses=keys.accesses)
         assert isinstance(running, Coroutine), "only GET does not return a coroutine"
-        logging = self._await_and_write(running, _identify(client, caller, trail), trail)
-        return self._await_reply(command, logging, caller.quota_account, started_s)
+        return self._await_and_write(running, _identify(client, caller, trail), trail)
 
     async def _await_and_write(
         self, running: Awaitable[bytes], actor: Actor, trail: Trail
@@ -125,11 +113,10 @@ class LoggedDispatcher(Dispatcher):
         return reply
 
     def _write(self, actor: Actor, trail: Trail, error: BaseException | None) -> None:
-        assert self._service.access_log is not None
         outcome = OK if error is None else _ABANDONED
         if isinstance(error, Exception):
             outcome = error_code(error)
-        self._service.access_log.write(actor, trail, outcome)
+        self._log.write(actor, trail, outcome)
 
 
 def _identify(client: Client, caller: Caller, trail: Trail) -> Actor:

@@ -7,7 +7,6 @@ from typing import Final
 
 from docservice.redis.connection import Connection
 from docservice.redis.dispatch import Dispatcher
-from docservice.redis.logged import LoggedDispatcher
 from docservice.redis.metrics import RedisMetrics
 from docservice.redis.replies import TLS_REQUIRED_REPLY
 from docservice.service import Service
@@ -42,8 +41,7 @@ class RedisPort:
         tls: ssl.SSLContext | None = None,
     ) -> None:
         self._listener, self._host, self._tls, self._metrics = listener, host, tls, metrics
-        kind = Dispatcher if service.access_log is None else LoggedDispatcher
-        self._dispatcher = kind(service, settings, metrics, listener.clock, log)
+        self._dispatcher = Dispatcher(service, settings, metrics, listener.clock, log)
         self._client_ids = count(1)
         self._port: int | None = None
         self._move_task: asyncio.Task[None] | None = None

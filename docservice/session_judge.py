@@ -92,6 +92,11 @@ def judge(
     return DELETED if verdict is ABSENT and not may_be_purged else verdict
 
 
+def has_restarted_since(entry: SessionEntry, generation: int, record: Record) -> bool:
+    """Return whether a key's generations have restarted since the session saw ``generation``."""
+    return entry.generation == generation and entry.ended_before(record.created_at_ms)
+
+
 def _judge_record(record: Record | None, stage: Stage, now_ms: int, has_key: bool) -> Verdict:
     """Judge a record on which the session has no bearing."""
     if stage is START or stage is WRITE or stage is TAKEN:

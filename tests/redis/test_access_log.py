@@ -14,7 +14,7 @@ from tests.support.http import bearer, one_loop
 
 pytestmark = one_loop
 
-COMMANDS = _key_commands(Mock(), RedisMetrics())
+COMMANDS = _key_commands(Mock(), RedisMetrics(), is_logged=True)
 PRESENT, MISSING = hash_of_key("present", "shop"), hash_of_key("missing", "shop")
 
 

@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 from docservice.creation import PreparedDocument
-from docservice.http.headers import HEADER_NAMES
+from docservice.http.wire.headers import HEADER_NAMES
 from kvnode.model.codec import HEADER_BYTES
 from kvnode.model.record import Create
 from kvnode.storage.commit import KeyValueChanges

@@ -1,4 +1,4 @@
-"""``stele secret``: creates, takes, queries and withdraws secrets (``docservice.secrets``).
+"""``stele secret``: creates, takes, queries and withdraws secrets.
 
 Other users of a machine can see a command's arguments, and shells save them. So each command also
 accepts its content, ticket or handle on standard input, and no error message quotes one.

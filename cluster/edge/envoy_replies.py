@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from cluster.edge import policy
-from docservice.http.problems import MEDIA_TYPE
+from docservice.http.wire.problems import MEDIA_TYPE
 from kvnode.topology.settings import ClusterSettings
 
 JsonObject = dict[str, Any]

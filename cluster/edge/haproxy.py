@@ -18,7 +18,7 @@ from typing import Final
 
 from cluster.edge import policy
 from cluster.edge.policy import ErrorBody, LoadBalancerTlsFiles, is_dns_name
-from docservice.http.problems import MEDIA_TYPE
+from docservice.http.wire.problems import MEDIA_TYPE
 from kvnode.config import ports
 from kvnode.config.ports import LoadBalancerListener
 from kvnode.security.identity import SHARED_NODE_DNS_NAME

@@ -17,11 +17,15 @@ from string import Template
 from typing import Final
 
 from docservice.client.errors import CATALOGUE, PROBLEM_TYPE_PREFIX, Problem
-from docservice.http.headers import prefers_html
-from docservice.http.problems import SECURE_CLUSTER_ERROR_CODES, method_not_allowed, quote_safely
-from docservice.http.replies import Reply, ReplyWriter
-from docservice.http.routes import DOCS_ROUTE, OPENAPI_ROUTE, ROOT_ROUTE
 from docservice.http.server.messages import Headers, RequestRefused
+from docservice.http.wire.headers import prefers_html
+from docservice.http.wire.problems import (
+    SECURE_CLUSTER_ERROR_CODES,
+    method_not_allowed,
+    quote_safely,
+)
+from docservice.http.wire.replies import Reply, ReplyWriter
+from docservice.http.wire.routes import DOCS_ROUTE, OPENAPI_ROUTE, ROOT_ROUTE
 
 _HTML_MEDIA_TYPE: Final = "text/html; charset=utf-8"
 #: Matches a section of a page that only a secure cluster shows, including its two markers.

@@ -17,10 +17,10 @@ import re
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from docservice.http.headers import TRACEPARENT, parse_traceparent
-from docservice.http.replies import Reply
-from docservice.http.routes import METHODS, OTHER_METHOD_LABEL
 from docservice.http.server.messages import Headers, Request
+from docservice.http.wire.headers import TRACEPARENT, parse_traceparent
+from docservice.http.wire.replies import Reply
+from docservice.http.wire.routes import METHODS, OTHER_METHOD_LABEL
 from kvnode.tracing import DOCUMENT_ID_ATTRIBUTE, AttributeValue, OpenSpan, Tracer, use_span
 
 _TRACEPARENT_VERSION: Final = "00"

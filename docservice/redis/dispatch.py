@@ -16,9 +16,9 @@ from typing import Any, Final
 import msgspec
 
 from docservice.authentication import TokenMissing
-from docservice.keys import KeyService
+from docservice.operations.keys import KeyService
+from docservice.operations.reads import PendingRead
 from docservice.quotas import QuotaAccount
-from docservice.reads import PendingRead
 from docservice.redis import replies
 from docservice.redis.client import NO_TRANSACTIONS_MESSAGE, Client, ClientCommands
 from docservice.redis.keyspace import KeyCommands, ReplyOrCoroutine, finish_get

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 from docservice.authentication import TooManyTokens, Unauthorized
-from docservice.keys import KeyService, UnchangedPutResult
+from docservice.operations.keys import KeyService, UnchangedPutResult
 from docservice.outcomes import CreateSuccess, FoundDocument
 from docservice.redis.arguments import to_idempotency_key
 from docservice.redis.client import Client

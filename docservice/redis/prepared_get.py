@@ -1,7 +1,7 @@
 """A GET at a quorum of two, which waits for a peer's confirmation without a coroutine.
 
 That is the Redis port's usual read, and a coroutine would add a future and an iteration of the
-event loop to it. ``docservice.reads`` has chosen this path.
+event loop to it. ``docservice.operations.reads`` has chosen this path.
 """
 
 from collections.abc import Callable, Coroutine
@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
+from docservice.operations.reads import PendingRead
 from docservice.quotas import QuotaAccount
-from docservice.reads import PendingRead
 from docservice.redis.replies import bulk_string
 from kvnode.runtime.work import SuspendedCoroutine, start
 

@@ -10,7 +10,7 @@ Rules
 from typing import Final
 
 from docservice.authentication import ScopeMissing, TokenMissing, TooManyTokens, Unauthorized
-from docservice.keys import KeyOutlivesTtl
+from docservice.operations.keys import KeyOutlivesTtl
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, ShortOfMemory, StoreError
 
 OK: Final = b"+OK\r\n"

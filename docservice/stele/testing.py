@@ -4,8 +4,8 @@
 """
 
 try:
-    from docservice.standin import Url, server
-    from docservice.standin_command import main as _main
+    from docservice.standin.command import main as _main
+    from docservice.standin.server import Url, server
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
         "stele.testing needs the server package: install stele in addition to stele-client"

@@ -73,7 +73,7 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
     put_tag: bytes = b""
     #: The traces that the document has inherited from its key's earlier generations.
     traces: bytes = b""
-    #: What a secret is for (``docservice.secrets``). Other documents have no purpose.
+    #: What a secret is for (``docservice.operations.secrets``). Other documents have no purpose.
     purpose: str = ""
 
     def belongs_to(self, tenant: str, subject_hash: bytes) -> bool:

@@ -1,5 +1,5 @@
 // Formats the two most frequent responses, 200 to a read and 201 to a create, exactly as
-// ReplyWriter in docservice/http/replies.py does.
+// ReplyWriter in docservice/http/wire/replies.py does.
 
 #ifndef STELE_NATIVE_RESPONSES_H_
 #define STELE_NATIVE_RESPONSES_H_

@@ -24,7 +24,7 @@ constexpr size_t kDeletedAt = 16, kRegionAt = 17, kSeenAt = 19, kUntilAt = 23, k
                  kChecksumAt = 39, kRegionBytes = kSeenAt - kRegionAt;
 // The generation shares eight bytes with the creation time.
 constexpr uint64_t kGenerationMax = 0xFFFF, kTimeBits = 48;
-// The constants of docservice/session_masking.py, which has the reasons.
+// The constants of docservice/sessions/masking.py, which has the reasons.
 constexpr uint32_t kMaskedBit = 1U << 31, kMaskedEpochS = 1U << 30, kHalfBits = 12;
 constexpr string_view kMaskLabel = "stele session checksums";
 // A longer text is not a single token.
@@ -72,7 +72,7 @@ void AppendMerged(std::string* to, string_view newer, string_view older) {
   }
 }
 
-// Builds the row of a live document, like `entry_for_live_document` in docservice/session.py.
+// Builds the row of a live document, like `entry_for_live_document` in docservice/sessions/session.py.
 std::array<char, kRowBytes> RowOf(const Sighting& sighting, const Create& create) {
   const uint64_t kept_until_ms = create.created_at_ms + sighting.kept_ms;
   const auto seen_s = static_cast<uint32_t>(std::min<uint64_t>(sighting.now_ms / 1000, UINT32_MAX));

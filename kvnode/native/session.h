@@ -1,4 +1,4 @@
-// Session tokens, which record what a client has seen. docservice/session.py has the rules.
+// Session tokens, which record what a client has seen. docservice/sessions/session.py has the rules.
 
 #ifndef STELE_NATIVE_SESSION_H_
 #define STELE_NATIVE_SESSION_H_
@@ -17,7 +17,7 @@
 
 namespace stele {
 
-// The rows of a docservice.session.Session.
+// The rows of a docservice.sessions.session.Session.
 struct Session {
   leveldb::Slice noted, received;
 };

@@ -19,7 +19,7 @@ from typing import Final
 
 import uvloop
 
-from docservice.http.bodies import BULK_OPERATIONS_MAX
+from docservice.http.wire.bodies import BULK_OPERATIONS_MAX
 from kvnode.model.record import CONTENT_BYTES_MAX
 from kvnode.topology.settings import HttpSettings
 from scripts.bench.clusters import Stele

@@ -20,7 +20,7 @@ from secrets import token_hex
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from docservice.http.bodies import BULK_OPERATIONS_MAX
+from docservice.http.wire.bodies import BULK_OPERATIONS_MAX
 from scripts.bench.load import Endpoint, Load, Responses, connected
 from scripts.bench.requests import BARE, Material, Request, Row, all_succeed, bulk
 from scripts.stage.cluster import ClusterError, LocalCluster, call

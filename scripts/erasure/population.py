@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from docservice.http.bodies import BULK_OPERATIONS_MAX
+from docservice.http.wire.bodies import BULK_OPERATIONS_MAX
 from scripts.stage.cluster import ClusterError, LocalCluster
 
 DOCUMENTS_PER_PERSON: Final = 100

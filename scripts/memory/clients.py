@@ -11,7 +11,7 @@ from contextlib import nullcontext, suppress
 from itertools import count
 from typing import Final
 
-from docservice.tickets import ENCRYPTION_OVERHEAD_BYTES_MAX
+from docservice.operations.tickets import ENCRYPTION_OVERHEAD_BYTES_MAX
 from kvnode.model.record import CONTENT_BYTES_MAX
 from scripts.memory.nodes import Target
 

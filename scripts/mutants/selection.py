@@ -18,7 +18,7 @@ def _files(folder: str, names: str) -> list[str]:
 MODULES: Final = (
     *("kvnode/model/record.py", "kvnode/model/codec.py", "kvnode/coordinator", "kvnode/replica"),
     *("kvnode/model/rivals.py", "kvnode/state"),
-    *("kvnode/services", "docservice/session.py", "docservice/client"),
+    *("kvnode/services", "docservice/sessions/session.py", "docservice/client"),
     *("cluster/erasure", "cluster/backup", *_files("kvnode/views", "observations verdict")),
     *_files("kvnode/topology", "claim watching layout membership ring rings"),
 )

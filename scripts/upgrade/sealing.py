@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from cluster.audit.search import audit
 from cluster.key_sources import find_node_keys
-from docservice.http.bodies import BULK_OPERATIONS_MAX
+from docservice.http.wire.bodies import BULK_OPERATIONS_MAX
 from kvnode.storage.database import open_database
 from kvnode.storage.keys import SUBJECT_INDEX_PREFIX
 from kvnode.storage.sealing.values import SEALED_PREFIXES, has_content, is_sealed

@@ -19,7 +19,7 @@ import stele.testing
 
 from docservice.client import retrying
 from docservice.client.errors import CATALOGUE
-from docservice.http.routing import RoutingHints
+from docservice.http.wire.routing import RoutingHints
 from kvnode.topology.ids import id_from_idempotency_key
 from tests.clients import proxy as faults
 from tests.clients.drivers import (

@@ -12,8 +12,9 @@ import stele
 import stele.testing
 
 from docservice.client.errors import CATALOGUE
-from docservice.http import bodies, secret_bodies, subject_documents
-from docservice.http.problems import Problem
+from docservice.http.handlers import subject_documents
+from docservice.http.wire import bodies, secret_bodies
+from docservice.http.wire.problems import Problem
 from kvnode.model.attributes import Attributes
 from kvnode.model.secrets import SecretStatus
 from scripts.package import run

@@ -18,9 +18,9 @@ from aiohttp import web
 
 from cluster.__main__ import build_app
 from cluster.backup.manifest import read_manifest
+from docservice.operations.tickets import TicketCodec
 from docservice.redis.dispatch import _key_commands
 from docservice.redis.metrics import RedisMetrics
-from docservice.tickets import TicketCodec
 from kvnode.admin.console.pages import Console
 from kvnode.security.tokens import Scope
 from kvnode.topology.ids import (

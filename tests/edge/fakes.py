@@ -12,7 +12,7 @@ from math import inf
 import msgspec
 
 from cluster.edge.policy import IDEMPOTENCY_KEY_HEADER, READY_PATH, SERVING_HEALTH_CHECK_PATH
-from docservice.http.problems import NO_ENVOY_RETRY_HEADER
+from docservice.http.wire.problems import NO_ENVOY_RETRY_HEADER
 from kvnode.topology.settings import ClusterSettings, EdgeSettings, HttpSettings, NodeSettings
 from kvnode.views.nodes import ENVOY_DEGRADED_HEADER
 from scripts.stage.cluster import claim_edge_ports, edge_ports

@@ -23,7 +23,7 @@ from cluster.edge.policy import (
     LoadBalancerTlsFiles,
     response_timeout_s,
 )
-from docservice.http.problems import CATALOGUE, MEDIA_TYPE, Problem
+from docservice.http.wire.problems import CATALOGUE, MEDIA_TYPE, Problem
 from kvnode.config.ports import load_balancer_listeners
 from kvnode.security.authority import new_certificate_authority
 from kvnode.security.contexts import NodeTlsContexts

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from cluster.edge.policy import HEDGED_REQUEST_DELAY_S, RETRIES_MAX
-from docservice.http.problems import NO_ENVOY_RETRY_HEADER
+from docservice.http.wire.problems import NO_ENVOY_RETRY_HEADER
 from scripts.stage.balancers import ENVOY, running_balancer
 from scripts.stage.cluster import REUSE_CONFIG, LocalCluster, call, wait_until
 from tests.edge.fakes import fake_cluster

@@ -7,7 +7,7 @@ import pytest
 
 from cluster.edge.policy import FAILURES_BEFORE_EJECTION, RETRIES_MAX
 from docservice.http.endpoints import ENDPOINTS
-from docservice.http.routes import SECRET_STATUS_ROUTE, SECRETS_ROUTE
+from docservice.http.wire.routes import SECRET_STATUS_ROUTE, SECRETS_ROUTE
 from scripts.stage.balancers import ENVOY, balancer_for, running_balancer
 from scripts.stage.cluster import LocalCluster, call, wait_until
 from tests.edge.fakes import fake_cluster

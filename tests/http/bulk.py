@@ -2,8 +2,8 @@
 
 import json
 
-from docservice.http.bodies import BulkResponse
-from docservice.http.problems import CATALOGUE, Problem
+from docservice.http.wire.bodies import BulkResponse
+from docservice.http.wire.problems import CATALOGUE, Problem
 
 
 async def bulk(served, *operations, query="", **headers):

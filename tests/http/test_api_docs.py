@@ -7,8 +7,8 @@ import re
 import pytest
 
 from docservice.http.endpoints import openapi_json
-from docservice.http.problems import CATALOGUE, SECURE_CLUSTER_ERROR_CODES
-from docservice.http.routes import (
+from docservice.http.wire.problems import CATALOGUE, SECURE_CLUSTER_ERROR_CODES
+from docservice.http.wire.routes import (
     BULK_ROUTE,
     DOCUMENT_BY_ID_ROUTE,
     DOCUMENTS_ROUTE,

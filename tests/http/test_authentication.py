@@ -13,8 +13,8 @@ from prometheus_client import CollectorRegistry
 
 from docservice import quotas
 from docservice.authentication import Unauthorized
-from docservice.http.bodies import CreatedDocument
-from docservice.http.credentials import TrustedProxies
+from docservice.http.wire.bodies import CreatedDocument
+from docservice.http.wire.credentials import TrustedProxies
 from docservice.process import auth_and_quota_metrics
 from kvnode.admin.metrics.families import MetricCollector
 from kvnode.capacity import tokenchecks

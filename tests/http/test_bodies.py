@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 from msgspec import UNSET
 
 from docservice.client.arguments import TTL_SECONDS_MAX
-from docservice.http.bodies import (
+from docservice.http.server.messages import RequestRefused
+from docservice.http.wire.bodies import (
     BULK_OPERATIONS_MAX,
     JSON_DEPTH_MAX,
     BulkRequest,
@@ -24,7 +25,6 @@ from docservice.http.bodies import (
     JsonBodyDecoder,
     document_json,
 )
-from docservice.http.server.messages import RequestRefused
 from kvnode.model.record import NEVER_EXPIRES_MS, Create
 from tests.support.http import one_loop, request
 

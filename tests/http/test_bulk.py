@@ -7,9 +7,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from docservice.http.bodies import Document
-from docservice.http.bulk import CONCURRENT_OPERATIONS_MAX
-from docservice.http.problems import Problem
+from docservice.http.handlers.bulk import CONCURRENT_OPERATIONS_MAX
+from docservice.http.wire.bodies import Document
+from docservice.http.wire.problems import Problem
 from kvnode.errors import WriteTimeout
 from kvnode.store import WriteOptions
 from kvnode.topology.settings import HttpSettings

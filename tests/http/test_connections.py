@@ -12,10 +12,10 @@ from unittest.mock import Mock
 import pytest
 
 from cluster.edge.policy import IDLE_BACKEND_HEALTH_CHECK_INTERVAL_S
-from docservice.http.bodies import Document
-from docservice.http.routes import DOCUMENT_BY_ID_ROUTE
 from docservice.http.server import connection
 from docservice.http.server.connection import PIPELINED_REQUESTS_MAX
+from docservice.http.wire.bodies import Document
+from docservice.http.wire.routes import DOCUMENT_BY_ID_ROUTE
 from kvnode.topology.settings import HttpSettings
 from tests.http.connections import (
     BODY,

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from docservice.http import bulk as bulks
+from docservice.http.handlers import bulk as bulks
 from kvnode.model.codec import encode
 from kvnode.store import BATCH_BYTES_MAX
 from kvnode.topology.settings import DocumentSettings, HttpSettings

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from docservice.http.bodies import Document
+from docservice.http.wire.bodies import Document
 from kvnode.errors import (
     CorruptRecord,
     DiskLow,

@@ -9,9 +9,9 @@ from aiohttp import hdrs
 from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
-from docservice.http import conditions
-from docservice.http import headers as parse
 from docservice.http.server.messages import REPEATED_HEADER_SEPARATOR, RequestRefused
+from docservice.http.wire import conditions
+from docservice.http.wire import headers as parse
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, merge
 from kvnode.store import ReadOptions, ReadResult
 from kvnode.topology.ids import parse_document_id

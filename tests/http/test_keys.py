@@ -7,7 +7,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from docservice.http.bodies import CreatedDocument, Document
+from docservice.http.wire.bodies import CreatedDocument, Document
 from kvnode.security.tokens import Scope
 from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.settings import DocumentSettings

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from docservice.creation import NewDocument
-from docservice.http.routes import DOCUMENT_BY_ID_ROUTE
-from docservice.session import Session
+from docservice.http.wire.routes import DOCUMENT_BY_ID_ROUTE
+from docservice.sessions.session import Session
 from kvnode.coordinator.batching import WriteBatcher
 from kvnode.model.record import Record, Tombstone
 from kvnode.runtime.work import await_callback_result

@@ -7,7 +7,7 @@ from typing import cast
 
 import pytest
 
-from docservice.http import bulk as bulks
+from docservice.http.handlers import bulk as bulks
 from docservice.http.server.connection import PIPELINED_REQUESTS_MAX, Connection
 from kvnode.capacity import listener
 from kvnode.topology.settings import HttpSettings

@@ -10,8 +10,8 @@ from random import Random
 
 import pytest
 
-from docservice.http import routes
 from docservice.http.endpoints import openapi_json
+from docservice.http.wire import routes
 from kvnode.security.tokens import Scope
 from kvnode.state.registry import ClusterRegistry
 from tests.support.http import bearer, one_loop, request, serving

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from docservice.tickets import SALT_BYTES, TicketCodec
+from docservice.operations.tickets import SALT_BYTES, TicketCodec
 from kvnode.errors import ClockWrong
 from kvnode.model.attributes import Home
 from kvnode.model.record import CONTENT_BYTES_MAX

@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
-from docservice.http.bodies import BulkResponse, CreatedDocument
-from docservice.session import ENTRIES_MAX, Session, SessionTokenCodec
+from docservice.http.wire.bodies import BulkResponse, CreatedDocument
+from docservice.sessions.session import ENTRIES_MAX, Session, SessionTokenCodec
 from kvnode.errors import Unavailable
 from kvnode.topology.ids import parse_document_id
 from tests.support.http import NOW_MS, RETENTION_S, SECRET, one_loop

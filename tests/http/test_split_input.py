@@ -6,10 +6,10 @@ from random import Random
 
 import pytest
 
-from docservice.http.headers import HEADER_NAMES, HEADER_PREFIXES
 from docservice.http.server.flow import FlowControl
 from docservice.http.server.messages import RequestRefused
 from docservice.http.server.parser import HEADER_BYTES_MAX, Parser, ParserConfig
+from docservice.http.wire.headers import HEADER_NAMES, HEADER_PREFIXES
 from tests.http.raw_requests import POST, UNREADABLE, chunked, get, head_of_size
 from tests.support.capacity import LISTENER
 from tests.support.http import without_core

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from docservice.http.subject_bodies import SubjectDocuments
+from docservice.http.wire.subject_bodies import SubjectDocuments
 from kvnode.model.subjects import SubjectHasher
 from kvnode.security.tokens import Scope
 from kvnode.state.registry import ClusterRegistry

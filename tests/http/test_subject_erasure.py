@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from docservice.http.bodies import Erasure
+from docservice.http.wire.bodies import Erasure
 from kvnode.errors import Overloaded, Unavailable, WriteTimeout
 from kvnode.model.subjects import SubjectHasher
 from kvnode.security.tokens import Scope

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from docservice.http.bodies import CreatedDocument
+from docservice.http.wire.bodies import CreatedDocument
 from kvnode.errors import WriteTimeout
 from kvnode.runtime.log import LogRateLimiter
 from kvnode.state.registry import ClusterRegistry

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from docservice.consistency import DEFAULT_CONSISTENCY, Quorums
 from docservice.creation import NewDocument
-from docservice.deletes import Deletion
-from docservice.documents import DocumentService
-from docservice.keys import KeyNotFound, KeyService, object_quorums
-from docservice.session import Session
+from docservice.operations.deletes import Deletion
+from docservice.operations.documents import DocumentService
+from docservice.operations.keys import KeyNotFound, KeyService, object_quorums
+from docservice.sessions.session import Session
 from kvnode.errors import StoreError
 from kvnode.model.attributes import Attributes
 from kvnode.runtime.work import await_callback_result

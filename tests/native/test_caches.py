@@ -20,7 +20,7 @@ from random import Random
 
 import pytest
 
-from docservice.http.bodies import document_json
+from docservice.http.wire.bodies import document_json
 from kvnode.model.attributes import client_attributes_json
 from kvnode.model.codec import encode
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Tombstone

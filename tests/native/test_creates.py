@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from docservice.creation import PreparedDocument, new_documents
-from docservice.http.bodies import count_json_strings
+from docservice.http.wire.bodies import count_json_strings
 from kvnode.model.record import ATTRIBUTES_BYTES_MAX, CONTENT_BYTES_MAX, Create
 from kvnode.native import core
 from kvnode.topology.ids import id_from_idempotency_key

@@ -5,7 +5,6 @@ from random import Random
 
 import pytest
 
-from docservice.http.headers import HEADER_NAMES, HEADER_PREFIXES
 from docservice.http.server.flow import FlowControl
 from docservice.http.server.messages import RequestRefused
 from docservice.http.server.parser import (
@@ -15,6 +14,7 @@ from docservice.http.server.parser import (
     Parser,
     ParserConfig,
 )
+from docservice.http.wire.headers import HEADER_NAMES, HEADER_PREFIXES
 from tests.native.building import needs_core
 from tests.support.capacity import LISTENER
 from tests.support.http import REAL_HEADERS, without_core

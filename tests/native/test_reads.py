@@ -10,8 +10,8 @@ from crc32c import crc32c
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from docservice.http import bodies
-from docservice.session import (
+from docservice.http.wire import bodies
+from docservice.sessions.session import (
     InvalidToken,
     Session,
     SessionTokenCodec,

@@ -4,7 +4,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from docservice.http.application import split_target
-from docservice.http.routes import DOCUMENT_BY_ID_ROUTE, DOCUMENTS_ROUTE
+from docservice.http.wire.routes import DOCUMENT_BY_ID_ROUTE, DOCUMENTS_ROUTE
 from kvnode.native import core
 from tests.native.building import needs_core
 

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from docservice.http.bodies import CreateOperation, GetOperation, JsonBodyDecoder
+from docservice.http.wire.bodies import CreateOperation, GetOperation, JsonBodyDecoder
 from scripts.bench.requests import (
     BARE,
     BULK_DOCUMENTS,

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from docservice.http.replies import replica_acks_header
+from docservice.http.wire.replies import replica_acks_header
 from scripts.mutants.forks import run_in_forks
 from scripts.mutants.mistakes import Functions, mutations_in
 from scripts.mutants.reach import Coverage

@@ -12,7 +12,7 @@ import stele.testing
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from docservice.http.problems import MEDIA_TYPE
+from docservice.http.wire.problems import MEDIA_TYPE
 from scripts.stage import workload
 from scripts.stage.load import check_ledger, write_ledger
 from scripts.stage.play import Tally

@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument, content_as_bytes
-from docservice.deletes import Deletion
-from docservice.keys import KeyNotFound, KeyService
+from docservice.operations.deletes import Deletion
+from docservice.operations.keys import KeyNotFound, KeyService
+from docservice.operations.takes import Taking
 from docservice.outcomes import CreateSuccess, TakeRepeated
-from docservice.session import Session, SessionTokenCodec
-from docservice.takes import Taking
+from docservice.sessions.session import Session, SessionTokenCodec
 from docservice.tenants import DEFAULT_TENANT
 from kvnode.errors import StoreError, Unavailable, WriteTimeout
 from kvnode.model.attributes import Attributes

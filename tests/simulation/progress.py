@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import cycle
 
-from docservice.keys import redis_quorums
+from docservice.operations.keys import redis_quorums
 from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.errors import IdempotencyKeyDeleted, StoreError
 from kvnode.model.record import Status

@@ -20,7 +20,7 @@ import msgspec
 
 from docservice.creation import NewDocument
 from docservice.outcomes import CreateSuccess
-from docservice.session import Session
+from docservice.sessions.session import Session
 from docservice.tenants import DEFAULT_TENANT
 from kvnode.errors import CannotStart
 from kvnode.storage.keys import ACCESS_CONTROL_PREFIX

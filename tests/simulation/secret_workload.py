@@ -13,8 +13,8 @@ import asyncio
 from contextlib import suppress
 from itertools import cycle
 
+from docservice.operations.secrets import TicketExpired
 from docservice.outcomes import DocumentDeleted
-from docservice.secrets import TicketExpired
 from kvnode.errors import StoreError
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
 from tests.simulation.checker.history import NoAnswer, Violation

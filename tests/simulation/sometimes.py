@@ -5,6 +5,8 @@ If a count is zero over many seeds, the checks of that path no longer check anyt
 
 from collections import Counter
 
+from docservice.operations.secrets import TicketExpired
+from docservice.operations.tickets import InvalidTicket
 from docservice.outcomes import (
     ConditionFailed,
     CreateSuccess,
@@ -13,8 +15,6 @@ from docservice.outcomes import (
     FoundDocument,
     TakeRepeated,
 )
-from docservice.secrets import TicketExpired
-from docservice.tickets import InvalidTicket
 from kvnode.errors import (
     HomeUnavailable,
     IdempotencyKeyDeleted,

@@ -7,9 +7,9 @@ neither deleted, expired nor invented. ``checker.subject_documents`` judges the 
 import asyncio
 from contextlib import suppress
 
+from docservice.operations.subject_documents import SubjectReader
 from docservice.outcomes import FoundDocument
-from docservice.session import Session
-from docservice.subject_documents import SubjectReader
+from docservice.sessions.session import Session
 from kvnode.store import ReadOptions, ReadResult
 from tests.simulation.checker.history import Kind, Operation
 from tests.simulation.checker.subject_documents import SubjectRead

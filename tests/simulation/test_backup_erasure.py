@@ -9,7 +9,7 @@ import pytest
 from cluster.backup import writing
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import DirectoryStorage
-from docservice.deletes import Deletion
+from docservice.operations.deletes import Deletion
 from kvnode.model.codec import encode
 from kvnode.replica.hashtree import digest_of
 from kvnode.store import ReadOptions

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from docservice.client import How, Retrying, SteleError
-from docservice.keys import redis_quorums
+from docservice.operations.keys import redis_quorums
 from kvnode.topology.settings import DocumentSettings
 from tests.simulation.checker.history import Kind
 from tests.simulation.clients import id_of_key

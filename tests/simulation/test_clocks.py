@@ -6,7 +6,7 @@ from functools import partial
 import msgspec
 import pytest
 
-from docservice.keys import object_quorums
+from docservice.operations.keys import object_quorums
 from docservice.outcomes import DocumentDeleted
 from kvnode.admin.health import findings_by_check
 from kvnode.clocks.guard import EXACT_AFTER_MS

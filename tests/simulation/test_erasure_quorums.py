@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from docservice.consistency import DEFAULT_CONSISTENCY
-from docservice.keys import object_quorums
+from docservice.operations.keys import object_quorums
 from kvnode.admin.lookup import serve_lookup
 from kvnode.admin.recovery import recover_deleted_document
 from kvnode.errors import AdminRequestRefused, WriteTimeout

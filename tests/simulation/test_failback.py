@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from docservice.keys import KeyNotFound
+from docservice.operations.keys import KeyNotFound
 from docservice.outcomes import DocumentDeleted
 from kvnode.admin.health import can_serve_degraded, run_checks
 from kvnode.errors import IdempotencyKeyReused, Unavailable

@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 from msgspec.structs import replace
 
-from docservice.keys import KeyNotFound, object_quorums, redis_quorums
+from docservice.operations.keys import KeyNotFound, object_quorums, redis_quorums
 from docservice.outcomes import DocumentDeleted, UnknownHome
 from kvnode.coordinator.fast_take import FastTakes
 from kvnode.errors import (

@@ -10,7 +10,7 @@ from itertools import product
 
 import pytest
 
-from docservice.keys import redis_quorums
+from docservice.operations.keys import redis_quorums
 from docservice.outcomes import CreateSuccess
 from kvnode.errors import IdempotencyKeyReused, StoreError, Unavailable, WriteTimeout
 from kvnode.rpc.liveness import HEARTBEAT_TIMEOUT_S

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 from docservice.consistency import DEFAULT_CONSISTENCY
-from docservice.keys import object_quorums
+from docservice.operations.keys import object_quorums
 from kvnode.admin.reports import report_document_replicas
 from kvnode.errors import (
     IdempotencyKeyDeleted,

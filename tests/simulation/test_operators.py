@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, generate_latest
 
 from docservice.creation import NewDocument
-from docservice.session import Session
+from docservice.sessions.session import Session
 from kvnode.admin.health import CheckSeverity, failed_check_messages, run_checks
 from kvnode.admin.metrics.families import MetricCollector
 from kvnode.admin.metrics.node import node_metrics

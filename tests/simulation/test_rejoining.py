@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from docservice.consistency import DEFAULT_CONSISTENCY
-from docservice.keys import KeyNotFound, object_quorums
+from docservice.operations.keys import KeyNotFound, object_quorums
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.rpc.connection import RpcFailure
 from kvnode.services.repair.exchange import RepairSession

@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 from msgspec.structs import replace
 
-from docservice.keys import KeyNotFound, object_quorums
+from docservice.operations.keys import KeyNotFound, object_quorums
 from docservice.outcomes import ConditionFailed, DocumentDeleted, DocumentNotFound, TakeRepeated
 from kvnode.coordinator import election
 from kvnode.errors import IdempotencyKeyReused, WriteTimeout

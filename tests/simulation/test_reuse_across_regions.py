@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from docservice.consistency import DEFAULT_CONSISTENCY
-from docservice.keys import object_quorums
+from docservice.operations.keys import object_quorums
 from docservice.outcomes import DocumentDeleted
 from kvnode.errors import IdempotencyKeyDeleted, RejectedByRegion, Unavailable
 from kvnode.rpc.connection import RpcFailure

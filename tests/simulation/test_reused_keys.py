@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 from docservice.consistency import DEFAULT_CONSISTENCY
-from docservice.keys import object_quorums, redis_quorums
+from docservice.operations.keys import object_quorums, redis_quorums
 from kvnode.errors import StoreError, Unavailable, WriteTimeout
 from kvnode.rpc.operations import Op
 from kvnode.services.removal.sweep import Sweep

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from docservice.keys import KeyNotFound, object_quorums
+from docservice.operations.keys import KeyNotFound, object_quorums
 from docservice.outcomes import DocumentNotFound, SessionUnreachable
 from kvnode.errors import WriteTimeout
 from kvnode.rpc.operations import Op

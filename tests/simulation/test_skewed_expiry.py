@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from docservice.keys import object_quorums
+from docservice.operations.keys import object_quorums
 from tests.simulation.clients import SimSession
 from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
 from tests.simulation.cluster import DOCS

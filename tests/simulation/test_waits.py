@@ -6,8 +6,8 @@ from contextlib import suppress
 import pytest
 
 from docservice.client import SteleError
-from docservice.session import Session
-from docservice.takes import Taking
+from docservice.operations.takes import Taking
+from docservice.sessions.session import Session
 from kvnode.coordinator.fast_take import FastTakes
 from kvnode.errors import StoreError, Unavailable
 from kvnode.rpc.handshake import ABANDON_FEATURE

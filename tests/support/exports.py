@@ -4,8 +4,8 @@ import json
 from collections import defaultdict
 
 from cluster.loading import sending
-from docservice import standin
 from docservice.client import Client, Deleted, NotFound
+from docservice.standin import server as standin
 from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.model.record import FINGERPRINT_BYTES
 from kvnode.topology.ids import (

@@ -15,12 +15,12 @@ import structlog
 from structlog.testing import LogCapture
 
 from docservice.authentication import Authenticator
-from docservice.http.problems import CATALOGUE, MEDIA_TYPE, Problem
-from docservice.http.routes import METHODS
 from docservice.http.server.listener import Listener
 from docservice.http.serving import serve_documents
+from docservice.http.wire.problems import CATALOGUE, MEDIA_TYPE, Problem
+from docservice.http.wire.routes import METHODS
 from docservice.service import Service
-from docservice.standin import MemorySubjectEraser
+from docservice.standin.server import MemorySubjectEraser
 from kvnode import native
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.capacity.capacity import Capacity

@@ -9,7 +9,7 @@ import msgspec
 from docservice.client import AsyncClient, NoAnswer
 from docservice.client.errors import SteleError
 from docservice.client.wire import Answer
-from docservice.http.problems import CATALOGUE
+from docservice.http.wire.problems import CATALOGUE
 from tests.simulation.loop import SimLoop
 
 ID = "01890a5d-ac96-774b-bcce-b302099a8057"

@@ -1,6 +1,6 @@
 """Questions that tests put to the session's judge, at a time when no entry has run out."""
 
-from docservice.session_judge import DELETED, NOT_LOST, READ_MORE, judge
+from docservice.sessions.judge import DELETED, NOT_LOST, READ_MORE, judge
 from kvnode.model.record import Record
 
 

@@ -4,7 +4,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from docservice import standin
+from docservice.standin import server as standin
 from kvnode.errors import StoreError
 from kvnode.runtime.work import await_callback_result, start_and_report
 from kvnode.store import WriteOptions

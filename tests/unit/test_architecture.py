@@ -65,10 +65,10 @@ WORLD = """
 """
 ADAPTERS = """
     kvnode.runtime.system kvnode.process kvnode.capacity kvnode.storage
-    kvnode.replica.old_databases kvnode.rpc.transport kvnode.security.listener docservice.standin
-    kvnode.config kvnode.runtime.coredumps kvnode.runtime.streams kvnode.runtime.signals
-    docservice.client docservice.standin_command cluster kvnode.runtime.appending
-    kvnode.runtime.log_file
+    kvnode.replica.old_databases kvnode.rpc.transport kvnode.security.listener
+    docservice.standin.server kvnode.config kvnode.runtime.coredumps kvnode.runtime.streams
+    kvnode.runtime.signals docservice.client docservice.standin.command cluster
+    kvnode.runtime.appending kvnode.runtime.log_file
 """
 #: Pure logic, which must not import any module in IO_MODULES.
 PURE = """
@@ -80,14 +80,14 @@ PURE = """
     kvnode.coordinator.quorum kvnode.coordinator.placement
     kvnode.clocks kvnode.coordinator.clock_checks
     kvnode.services.removal.cutoff kvnode.services.removal.document_plan
-    kvnode.services.background_throttle docservice.session docservice.documents cluster.sizing
-    docservice.creates docservice.reads docservice.deletes docservice.takes
-    docservice.tenant_check docservice.session_rules docservice.session_judge
-    cluster.edge
+    kvnode.services.background_throttle docservice.sessions.session docservice.operations.documents
+    cluster.sizing docservice.operations.creates docservice.operations.reads
+    docservice.operations.deletes docservice.operations.takes docservice.operations.tenant_check
+    docservice.sessions.rules docservice.sessions.judge cluster.edge
 """
 #: The code that may read a wall clock directly, as modules or as functions in them.
 WALL_CLOCK_READERS = {
-    "is the clock": "kvnode.clocks kvnode.runtime.system docservice.standin_control",
+    "is the clock": "kvnode.clocks kvnode.runtime.system docservice.standin.control",
     "compares two clocks": """
         kvnode.services.membership.clocks kvnode.client._probe_clocks
         kvnode.services.membership.gossip._request kvnode.services.membership.gossip._handle_gossip
@@ -252,8 +252,8 @@ def test_http_server_and_document_service_logic_do_not_import_each_other(imports
     assert not [name for name in used if within(name, ["docservice", "kvnode.store"])]
     entry_points = [
         "docservice.process",
-        "docservice.standin",
-        "docservice.standin_control",
+        "docservice.standin.server",
+        "docservice.standin.control",
         "docservice.__main__",
     ]
     service = [
@@ -265,7 +265,7 @@ def test_http_server_and_document_service_logic_do_not_import_each_other(imports
 
 def test_adapters_for_keys_reach_documents_only_through_the_key_service(modules, imports):
     """So the rules for keys, and the choice of quorums, exist once for HTTP and Redis."""
-    adapters = ["docservice.http.objects", "docservice.redis"]
+    adapters = ["docservice.http.handlers.objects", "docservice.redis"]
     quorums = ["docservice.consistency", "kvnode.store"]
     assert [(a, b) for a, b in imports if within(a, adapters) and within(b, quorums)] == []
     bypasses = [

@@ -18,9 +18,9 @@ import msgpack
 import pytest
 from crc32c import crc32c
 
-from docservice.http.headers import parse_consistency
 from docservice.http.server.messages import RequestRefused
-from docservice.session import (
+from docservice.http.wire.headers import parse_consistency
+from docservice.sessions.session import (
     InvalidToken,
     Session,
     SessionTokenCodec,

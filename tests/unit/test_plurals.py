@@ -26,7 +26,7 @@ NEVER_ONE = {
     "cluster/backup/s3_advice.py": {"minutes"},
     "cluster/local/foreground.py": {"nodes"},
     "cluster/planner.py": {"nodes"},
-    "docservice/http/headers.py": {"times"},
+    "docservice/http/wire/headers.py": {"times"},
     "kvnode/admin/access.py": {"days"},
     "kvnode/admin/console/sections.py": {"nodes"},
     "kvnode/services/layout/changes.py": {"partitions"},

@@ -4,7 +4,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from docservice.http.bodies import (
+from docservice.http.openapi import components
+from docservice.http.openapi.components import component_reference, header_parameter
+from docservice.http.openapi.document import Description, Success
+from docservice.http.wire.bodies import (
     BulkRequest,
     BulkResponse,
     CreatedDocument,
@@ -15,10 +18,7 @@ from docservice.http.bodies import (
     KeyHashes,
     KeyHashRequest,
 )
-from docservice.http.openapi import components
-from docservice.http.openapi.components import component_reference, header_parameter
-from docservice.http.openapi.document import Description, Success
-from docservice.http.secret_bodies import (
+from docservice.http.wire.secret_bodies import (
     CreatedSecretResponse,
     CreateSecretRequest,
     SecretStatusRequest,
@@ -28,7 +28,7 @@ from docservice.http.secret_bodies import (
     WithdrawalResponse,
     WithdrawSecretRequest,
 )
-from docservice.http.subject_bodies import SubjectDocuments, SubjectDocumentsRequest
+from docservice.http.wire.subject_bodies import SubjectDocuments, SubjectDocumentsRequest
 
 _BODY_ERROR_CODES: Final = (
     *("malformed-json", "body-too-large", "unsupported-media-type"),

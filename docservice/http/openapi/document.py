@@ -8,7 +8,7 @@ import msgspec
 from docservice.client.errors import CATALOGUE
 from docservice.http.openapi import components
 from docservice.http.openapi.components import JsonObject, component_reference
-from docservice.http.problems import MEDIA_TYPE, SECURE_CLUSTER_ERROR_CODES, Problem
+from docservice.http.wire.problems import MEDIA_TYPE, SECURE_CLUSTER_ERROR_CODES, Problem
 from kvnode.security.tokens import Scope
 
 _JSON_MEDIA_TYPE: Final = "application/json"

@@ -218,7 +218,7 @@ async def measure_codes(
         lanes: list[_Lane] = []
         for version, source in versions.items():
             for title, life in _LIVES.items():
-                if title == _TICKET_RECIPE and not (source / "docservice/secrets.py").exists():
+                if title == _TICKET_RECIPE and not (source / "kvnode/model/secrets.py").exists():
                     continue
                 cluster = Stele(directory / f"cluster-{len(lanes)}", source, config=_CONFIG)
                 running.enter_context(closing(cluster)).up()

@@ -17,7 +17,7 @@ from typing import Annotated, Final, NamedTuple
 import typer
 import uvloop
 
-from docservice.http.bodies import BULK_OPERATIONS_MAX
+from docservice.http.wire.bodies import BULK_OPERATIONS_MAX
 from scripts.bench.load import Endpoint, connected
 from scripts.bench.requests import Request, http, succeeds
 from scripts.bench.servers import Servers, endpoints

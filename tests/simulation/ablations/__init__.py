@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from docservice.session_rules import SessionRules
+from docservice.sessions.rules import SessionRules
 from kvnode.errors import StoreError
 from kvnode.replica.partition_states import PartitionStates
 from kvnode.services.repair.antientropy import AntiEntropy

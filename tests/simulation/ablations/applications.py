@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from docservice import elections, subject_documents
+from docservice.operations import elections, subject_documents
 from kvnode.model import subject_lookup
 from kvnode.replica import subject_listing
 from tests.simulation.ablations import collect_tests, instead

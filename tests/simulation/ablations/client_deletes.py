@@ -5,8 +5,8 @@ from functools import partial
 import pytest
 import stele.testing
 
-from docservice import deletes
 from docservice.generations import Target
+from docservice.operations import deletes
 from kvnode.runtime.waits import ClientWait
 from tests.simulation.ablations import collect_tests, instead
 

@@ -6,8 +6,8 @@ from tempfile import TemporaryDirectory
 from msgspec.structs import replace
 
 from cluster.backup.origin import Origin
-from docservice import creates
-from docservice.http import bulk
+from docservice.http.handlers import bulk
+from docservice.operations import creates
 from tests.simulation.ablations import instead
 from tests.simulation.copying import paths
 

@@ -10,8 +10,9 @@ from math import inf
 from msgspec.structs import replace
 
 import kvnode.client
-from docservice import session, session_rules
-from docservice.session_judge import START
+from docservice.sessions import rules as session_rules
+from docservice.sessions import session
+from docservice.sessions.judge import START
 from kvnode.clocks.guard import ClockGuard
 from kvnode.clocks.steady import Certainty
 from kvnode.coordinator import forwarding, handlers

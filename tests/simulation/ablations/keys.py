@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 import kvnode.client
 import kvnode.replica.replica
-from docservice import keys
-from docservice.session_judge import DELETED, MINORITY, READ_MORE, SERVE, START, WRITE
+from docservice.operations import keys
+from docservice.sessions.judge import DELETED, MINORITY, READ_MORE, SERVE, START, WRITE
 from kvnode.coordinator import election, forwarding
 from kvnode.coordinator.ballot import Ballot
 from kvnode.coordinator.election import KeyElection

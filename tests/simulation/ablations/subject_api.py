@@ -2,8 +2,8 @@
 
 import asyncio
 
-from docservice.http import inputs
-from docservice.subjects import SubjectService
+from docservice.http.wire import inputs
+from docservice.operations.subjects import SubjectService
 from kvnode import key_rules
 from tests.http.subjects import HASHER, create, put
 from tests.simulation.ablations import collect_tests, instead

@@ -31,7 +31,7 @@ from math import inf
 
 from msgspec.structs import replace
 
-from docservice.keys import KeyNotFound, UnchangedPutResult
+from docservice.operations.keys import KeyNotFound, UnchangedPutResult
 from docservice.outcomes import CreateSuccess, DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused
 from kvnode.model.record import Create, Tombstone

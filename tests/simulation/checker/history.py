@@ -13,7 +13,7 @@ from math import inf
 
 import msgspec
 
-from docservice.keys import UnchangedPutResult
+from docservice.operations.keys import UnchangedPutResult
 from docservice.outcomes import CreateSuccess, DocumentNotFound, FoundDocument, TakeRepeated
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.model.record import Record

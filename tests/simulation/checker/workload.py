@@ -19,7 +19,7 @@ from math import inf
 import msgspec
 
 from docservice.consistency import DEFAULT_CONSISTENCY
-from docservice.keys import object_quorums, redis_quorums
+from docservice.operations.keys import object_quorums, redis_quorums
 from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.errors import StoreError
 from kvnode.topology.ids import DocumentId, is_secret_id

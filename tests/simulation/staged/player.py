@@ -10,7 +10,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from docservice.consistency import DEFAULT_CONSISTENCY
-from docservice.keys import object_quorums, redis_quorums
+from docservice.operations.keys import object_quorums, redis_quorums
 from kvnode.errors import AdminRequestRefused, StoreError
 from kvnode.state.cluster_state import is_region_declared_gone
 from kvnode.storage.keys import region_state_key

@@ -4,7 +4,7 @@ import asyncio
 
 from msgspec.structs import replace
 
-from docservice.keys import KeyNotFound, redis_quorums
+from docservice.operations.keys import KeyNotFound, redis_quorums
 from docservice.outcomes import CreateSuccess
 from kvnode.errors import (
     IdempotencyKeyDeleted,

@@ -5,7 +5,7 @@ import hashlib
 from msgspec.structs import replace
 
 from docservice.consistency import Quorums
-from docservice.deletes import Deletion
+from docservice.operations.deletes import Deletion
 from kvnode.model.codec import encode
 from kvnode.model.record import Record
 from kvnode.replica.hashtree import digest_of

@@ -1,6 +1,6 @@
 """Waits until a region that was cut off has caught up."""
 
-from docservice.keys import object_quorums
+from docservice.operations.keys import object_quorums
 from tests.simulation.cluster import settings_of
 from tests.simulation.convergence import unready_reasons
 from tests.simulation.support.regions import A, B

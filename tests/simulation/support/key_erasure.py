@@ -6,7 +6,7 @@ from math import inf
 
 from msgspec.structs import replace
 
-from docservice.keys import redis_quorums
+from docservice.operations.keys import redis_quorums
 from kvnode.admin.document_erasure import erase
 from kvnode.topology.settings import DocumentSettings
 from kvnode.views.erasure import EraseRequest

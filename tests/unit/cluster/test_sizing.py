@@ -14,7 +14,7 @@ from cluster.sizing import (
     node_usage,
     plan_capacity,
 )
-from docservice.tickets import SecretAddress, Ticket, TicketCodec
+from docservice.operations.tickets import SecretAddress, Ticket, TicketCodec
 from kvnode.model.attributes import Home
 from kvnode.topology.ids import secret_id
 from kvnode.topology.settings import NODES_MAX, REGIONS_MAX

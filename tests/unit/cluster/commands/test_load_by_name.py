@@ -12,7 +12,7 @@ import pytest
 from cluster.loading.files import find_input_files
 from cluster.loading.formats import InputOptions
 from cluster.loading.sending import InputFileScanner, LoadError
-from docservice import standin
+from docservice.standin import server as standin
 from kvnode.config.template import render_cluster_file
 from tests.support.commands import SETTINGS, stele
 

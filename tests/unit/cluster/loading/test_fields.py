@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from cluster.loading.documents import Document, RejectedInput, derive_idempotency_key
 from cluster.loading.escapes import Escapes
-from docservice import standin
 from docservice.client import Client
+from docservice.standin import server as standin
 from tests.support.commands import stele
 from tests.support.loading import read_items, reason_of
 

@@ -58,7 +58,7 @@ from docservice.client.session import (
     Session,
 )
 from docservice.client.wire import Answer
-from docservice.http.problems import CATALOGUE
+from docservice.http.wire.problems import CATALOGUE
 from tests.support.scripted_servers import (
     CALLS,
     DOCUMENT,

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from docservice.consistency import DEFAULT_CONSISTENCY, consistency_to_quorums
-from docservice.keys import object_quorums, redis_quorums
+from docservice.operations.keys import object_quorums, redis_quorums
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.coordinator.placement import Placement
 from kvnode.coordinator.voters import electorate_of

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from docservice.keys import UnchangedPutResult
+from docservice.operations.keys import UnchangedPutResult
 from docservice.outcomes import CreateSuccess, DocumentDeleted, FoundDocument
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, WriteTimeout
 from kvnode.model import record

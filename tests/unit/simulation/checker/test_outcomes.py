@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from docservice.keys import UnchangedPutResult
+from docservice.operations.keys import UnchangedPutResult
 from docservice.outcomes import DocumentDeleted, DocumentNotFound, FoundDocument
 from kvnode.errors import (
     IdempotencyKeyDeleted,

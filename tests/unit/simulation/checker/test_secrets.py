@@ -2,9 +2,9 @@
 
 import pytest
 
+from docservice.operations.secrets import CreatedSecret, TakenSecret, TicketExpired, Withdrawal
+from docservice.operations.tickets import InvalidTicket
 from docservice.outcomes import DocumentDeleted
-from docservice.secrets import CreatedSecret, TakenSecret, TicketExpired, Withdrawal
-from docservice.tickets import InvalidTicket
 from kvnode.errors import Unavailable, WriteTimeout
 from kvnode.model.endings import Cause, Ending
 from kvnode.model.secrets import SecretStatus

@@ -1,0 +1,16 @@
+"""What a request does to one tenant's documents, whichever protocol has brought it.
+
+    documents.py       assembles the next four, and secrets
+    creates.py         reads.py        deletes.py      takes.py
+    secrets.py         documents that only a ticket opens, once
+    tickets.py         their tickets, handles and encryption
+    keys.py            the rules for write-once keys, for /objects and Redis
+    elections.py       creates that prefer an election, and their fallback
+    tenant_check.py    keeps a delete or a take by id away from another tenant's document
+    subjects.py        the people whose data a document holds
+    subject_documents.py  returns a subject's documents in pages
+    key_hashes.py      hashes keys with the cluster secret, so that ids do not reveal them
+
+Operations are coroutines that raise their errors. Only ``Creates.create`` takes a callback, which
+it passes on to the batcher.
+"""

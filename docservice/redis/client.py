@@ -44,8 +44,9 @@ class Client(msgspec.Struct, eq=False):
     address: Callable[[], str]
     #: Reserves memory until the running command has replied. Returns False if there is none.
     reserve_memory: Callable[[int], bool]
-    #: Returns the wait for the command that is being started, given its timeout.
-    new_wait: Callable[[float], ClientWait]
+    #: Returns the wait for the command that is being started, given its timeout, and whether the
+    #: client may half-close (``kvnode.capacity.sockets``).
+    new_wait: Callable[[float, bool], ClientWait]
     is_authenticated: bool
     #: The bearer token that the client sent as its password.
     token: str = ""

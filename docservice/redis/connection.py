@@ -72,6 +72,7 @@ class _ReplySlot(msgspec.Struct, eq=False):
     reserved_bytes: int
     reply: bytes | None = None
     running_command: SuspendedCoroutine[bytes] | PreparedGet | None = None
+    started_s: float = 0.0
 
 
 class Connection(ClientSocket):
@@ -375,7 +376,8 @@ class Connection(ClientSocket):
         if not reserved:
             reserved = size
             self._command_memory.force(size)
-        slot, key = _ReplySlot(reserved), _key_if_single_key_command(command, arguments)
+        slot = _ReplySlot(reserved, started_s=listener.monotonic_s())
+        key = _key_if_single_key_command(command, arguments)
         self._reply_slots.append(slot)
         self._keys_in_flight.add(key)
         listener.requests_in_flight += 1
@@ -464,6 +466,7 @@ class Connection(ClientSocket):
         if self.transport is None:
             self._unregister()
         elif self._input_memory.size or self._blocked_command or self._is_closing:
+            self._note_time_in_front(self._listener.monotonic_s() - slot.started_s)
             self._process_commands()
         else:
             self._last_active_s = self._listener.now_s
@@ -548,7 +551,7 @@ def _key_if_single_key_command(command: Command, arguments: list[bytes]) -> byte
     return None if has_several or len(arguments) < 2 else arguments[1]
 
 
-def _no_wait(timeout_s: float) -> ClientWait:
+def _no_wait(timeout_s: float, _: bool) -> ClientWait:
     """Return the wait of a client that has disconnected."""
     return ClientWait(float, 0.0, timeout_s, lambda: True)
 

@@ -13,11 +13,15 @@ Rules
 4. A client that has closed its side of the connection has left, as far as a take or a delete is
    concerned (``kvnode.runtime.waits``). But tools such as ``nc -N`` connect, send and half-close at
    once, and then read the response. So this applies only after the first HALF_CLOSE_GRACE_S.
+5. Scripts pipe deletes into such tools at any pace, and a delete has no content to lose. So its
+   grace starts with the request instead. It gets none just after this node has held up an earlier
+   request of the connection, because the client may have stopped waiting for both.
 """
 
 import asyncio
 import select
 import sys
+from functools import partial
 from math import inf
 from typing import Final, cast
 
@@ -34,7 +38,7 @@ DISCARDED_BYTES_MAX: Final = 256 * 1024 * 1024
 UNREAD_TIMEOUT_WHILE_EXHAUSTED_S: Final = 1.0
 #: The TLS buffers for messages up to this size are part of the uncounted cost of a connection.
 UNCOUNTED_TLS_MESSAGE_BYTES: Final = 16 * 1024
-#: How long after it has connected a client that has half-closed still counts as waiting (rule 4).
+#: How long a client that has half-closed still counts as waiting (rules 4 and 5).
 HALF_CLOSE_GRACE_S: Final = 0.25
 #: A busy connection's socket is polled at most this often, to save its requests the system call.
 _POLL_INTERVAL_S: Final = 0.01
@@ -71,6 +75,7 @@ class ClientSocket(asyncio.Protocol):
         "_discarded_bytes",
         "_expects_more_input",
         "_has_eof",
+        "_held_up_at_s",
         "_last_discarded_at_s",
         "_lingering_since_s",
         "_output",
@@ -110,6 +115,8 @@ class ClientSocket(asyncio.Protocol):
         #: Both are readings of ``Clock.monotonic_with_suspend_s``.
         self._trusts_half_close_until_s = self._earliest_arrival_s() + HALF_CLOSE_GRACE_S
         self._poll_from_s = self._trusts_half_close_until_s
+        #: When a slow request last finished with others waiting behind it, on the same clock.
+        self._held_up_at_s = -inf
         listener.pauses.add_connection()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -129,10 +136,13 @@ class ClientSocket(asyncio.Protocol):
 
     # Whether the client still waits
 
-    def client_wait(self, timeout_s: float) -> ClientWait:
+    def client_wait(self, timeout_s: float, allows_half_close: bool) -> ClientWait:
         """Return the client's wait for the response to the request that is being started."""
-        now_s = self._client_listener.monotonic_with_suspend_s
-        return ClientWait(now_s, self._earliest_arrival_s(), timeout_s, self._has_left)
+        now_s, since_s = self._client_listener.monotonic_with_suspend_s, self._earliest_arrival_s()
+        if allows_half_close and since_s >= self._held_up_at_s + HALF_CLOSE_GRACE_S:
+            has_left = partial(self._has_left_after, since_s + HALF_CLOSE_GRACE_S)
+            return ClientWait(now_s, since_s, timeout_s, has_left)
+        return ClientWait(now_s, since_s, timeout_s, self._has_left)
 
     def _earliest_arrival_s(self) -> float:
         """Return the present time, less the pauses that the current input may have waited through.
@@ -141,6 +151,17 @@ class ClientSocket(asyncio.Protocol):
         """
         now_s = self._client_listener.check_for_pause()
         return now_s - self._pauses.waited_s(self._pauses_before_input_s)
+
+    def _note_time_in_front(self, served_s: float) -> None:
+        """Record how long a request has taken that others have waited for (rule 5)."""
+        if served_s >= HALF_CLOSE_GRACE_S:
+            self._held_up_at_s = self._client_listener.monotonic_with_suspend_s()
+
+    def _has_left_after(self, grace_until_s: float) -> bool:
+        """Like ``_has_left``, but until the given time only a lost connection counts."""
+        if self._client_listener.monotonic_with_suspend_s() < grace_until_s:
+            return self.transport is None or self.transport.is_closing()
+        return self._has_left()
 
     def _has_left(self) -> bool:
         """Return whether the client may no longer be there to read a response (rule 4)."""

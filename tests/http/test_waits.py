@@ -181,3 +181,54 @@ async def test_client_that_half_closes_at_once_gets_its_document(served, monkeyp
         wire.send(TAKE)
         wire.half_close()
         assert (await wire.receive()).status == 200
+
+
+DELETES = {name: sent for name, sent in ERASING.items() if name != "take"}
+
+
+async def send_and_half_close(served, monkeypatch, requests, *, held_up_s=0):
+    """Return the statuses for ``producer | nc -N``, if the producer starts late."""
+    # A busy machine may need any time for a request.
+    monkeypatch.setattr(sockets, "HALF_CLOSE_GRACE_S", 0)
+    async with await served.connect() as wire:
+        await wire.ask(PING)
+        monkeypatch.setattr(sockets, "HALF_CLOSE_GRACE_S", 3)
+        served.store.gate, arrived = asyncio.Event(), served.store.arrived
+        wire.send(b"".join(requests))
+        wire.half_close()
+        await until_arrived(served, arrived + 1)
+        for _ in range(10 * held_up_s):
+            served.let_pass(0.1)
+        served.store.gate.set()
+        return [status_of(await wire.receive()) for _ in requests]
+
+
+@in_plain_text
+@pytest.mark.parametrize("delete", DELETES.values(), ids=DELETES)
+async def test_delete_before_a_half_close_is_applied(served, monkeypatch, delete):
+    assert await send_and_half_close(served, monkeypatch, [PING, delete]) == [404, 204]
+    assert not await is_intact(served)
+
+
+@in_plain_text
+async def test_erasure_of_a_subject_before_a_half_close_is_applied(served, monkeypatch):
+    await served.call("POST", "/documents", b'{"content": "new", "subjects": ["ann"]}')
+    erase = request("POST", "/subjects/erase", b'{"subject": "ann"}')
+    assert await send_and_half_close(served, monkeypatch, [PING, erase]) == [404, 202]
+
+
+@in_plain_text
+@pytest.mark.parametrize(
+    ("requests", "held_up_s"),
+    [
+        ([TAKE], 0),
+        ([request("DELETE", "/objects/k", Stele_Timeout_Ms="5000")], 0),
+        ([DELETES["object"]], 3),
+        ([PING, DELETES["object"]], 3),
+    ],
+    ids=["take", "stated timeout", "held up", "behind a request that was held up"],
+)
+async def test_half_close_still_counts_as_leaving(served, monkeypatch, requests, held_up_s):
+    statuses = await send_and_half_close(served, monkeypatch, requests, held_up_s=held_up_s)
+    assert statuses[-1] == 503
+    assert await is_intact(served)

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from docservice.redis.connection import BUFFERED_INPUT_BYTES_MAX
+from kvnode.capacity import sockets
 from kvnode.runtime import waits
 from tests.redis.support import OK, PONG, bulk, command, serving, until
 
@@ -77,3 +78,27 @@ async def test_command_erases_nothing_once_its_client_has_left(served, words):
     store.gate.set()
     await until(lambda: not served.http.listener.connections)
     assert await served.call("GET", "k") == bulk("v")
+
+
+@pytest.mark.parametrize("is_encrypted", ["plain"], indirect=True)
+@pytest.mark.parametrize("held_up_s", [0, 3])
+@each_command
+async def test_half_close_stops_a_delete_only_if_the_node_has_held_it_up(
+    served, monkeypatch, words, held_up_s
+):
+    store = served.http.store
+    # The connection's own grace is over at once, but a busy machine must not hold up the command.
+    monkeypatch.setattr(sockets, "HALF_CLOSE_GRACE_S", 0)
+    async with await served.connect() as wire:
+        assert await wire.call("PING") == PONG
+        monkeypatch.setattr(sockets, "HALF_CLOSE_GRACE_S", 3)
+        store.gate, arrived = asyncio.Event(), store.arrived
+        wire.send(command("GET", "k") + command(*words))
+        wire.half_close()
+        await until(lambda: store.arrived > arrived)
+        for _ in range(10 * held_up_s):
+            served.http.let_pass(0.1)
+        store.gate.set()
+        assert await wire.reply() == bulk("v")
+        is_rejected = held_up_s or words[0] == "GETDEL"
+        assert (await wire.reply()).startswith(b"-TRYAGAIN" if is_rejected else b":1")

@@ -42,7 +42,7 @@ async def delete(call: Call) -> Reply:
         erase,
         generation,
         by_key,
-        call.client_wait(),
+        call.wait_for_delete(),
         created_at_ms,
     )
     stored = await call.caller.document_service.delete(wanted)
@@ -58,7 +58,7 @@ async def take(call: Call) -> Reply:
     if ORIGIN in call.headers:
         # Without this, any web page could send a take with no CORS preflight.
         require_json_body(call.headers)
-    deadline_s, wait = call.deadline_s(), call.client_wait()
+    deadline_s, wait = call.deadline_s(), call.wait_for_take()
     wanted = Taking(document_id, deadline_s, call.session, call.log_fields, by_key, tag, wait=wait)
     found = await call.caller.document_service.take(wanted)
     call.stored_attributes = found.stored_document.attributes

@@ -24,7 +24,7 @@ _ERASURE_ID_PATTERN: Final = re.compile(f"[0-9a-f]{{{2 * ERASURE_ID_BYTES}}}")
 async def erase(call: Call) -> Reply:
     subjects, subject = call.caller.subject_service, call.api.decoder.decode_subject(call.body)
     call.subjects = subjects.hashes_to_store([subject])
-    wait = call.client_wait()
+    wait = call.wait_for_delete()
     wait.require_waiting()
     erasure = await subjects.erase(subject, call.api.now_s() + wait.remaining_s())
     receipt = subjects.receipt_for(erasure)

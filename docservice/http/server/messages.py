@@ -112,7 +112,7 @@ class HttpExchange(Protocol):
     async def wait_for_turn(self) -> None:
         """Let other requests run before a read, if many large documents have just been read."""
 
-    def client_wait(self, timeout_s: float) -> ClientWait:
+    def client_wait(self, timeout_s: float, allows_half_close: bool) -> ClientWait:
         """Return the client's wait for the response, which a take or a delete needs."""
 
 

@@ -282,16 +282,68 @@ async def test_only_one_take_request_succeeds_even_if_a_restart_loses_its_reserv
     assert await first == "unknown"
 
 
-@simulated()
-async def test_take_request_succeeds_once_the_reservation_of_a_crashed_coordinator_expires(cluster):
+def choose_path(cluster, name, *, is_fast):
+    if not is_fast:
+        cluster.nodes[name].serving.coordinator._fast_takes.applies = lambda: False
+
+
+async def reserve_through_fallback(cluster, document_id, *, is_fast=True):
+    """Start a take that stalls with its reservations. Return its node, task and unsent requests."""
+    via, held = cluster.fallbacks(document_id)[0], []
+    choose_path(cluster, via, is_fast=is_fast)
+    intercept(cluster, via, Op.MERGE, lambda *_: None)
+    intercept(cluster, via, Op.CONSUME, lambda send, _: held.append(send))
+    taking = asyncio.ensure_future(take(cluster, via, document_id))
+    await asyncio.sleep(0.1)
+    assert len(held) == 3
+    return via, taking, held
+
+
+@pytest.mark.parametrize("is_fast", [True, False])
+@pytest.mark.parametrize(("fault", "most_s"), [("kill", 0.5), ("power_off", 4.0)])
+@simulated(settings_of(4))
+async def test_take_does_not_wait_for_the_reservations_of_a_crashed_coordinator(
+    cluster, fault, most_s, is_fast
+):
     document_id = await secret(cluster)
-    for op in (Op.MERGE, Op.CONSUME):
-        intercept(
-            cluster, "a1", op, lambda *_: cluster.nodes["a1"].process.dead or cluster.kill("a1")
-        )
-    assert await take(cluster, "a1", document_id, timeout_s=2.0) == "unknown"
-    assert await take(cluster, "a2", document_id, timeout_s=1.0) == "unavailable"
+    via, first, _ = await reserve_through_fallback(cluster, document_id, is_fast=is_fast)
+    getattr(cluster, fault)(via)
+    started_s = cluster.now_s()
+    if fault == "power_off":
+        await cluster.noticed(via)
+    assert await race(cluster, document_id) == ONE_WINNER, "still reserved"
+    assert cluster.now_s() - started_s < most_s, "still reserved"
+    assert await first == "unknown"
+
+
+@simulated(settings_of(4))
+async def test_take_waits_for_the_reservations_of_a_connected_coordinator_to_expire(cluster):
+    document_id = await secret(cluster)
+    _, first, _ = await reserve_through_fallback(cluster, document_id)
+    other = cluster.owners(document_id)[0]
+    assert await take(cluster, other, document_id, timeout_s=1.0) == "unavailable"
+    assert await first == "unknown"
     assert await race(cluster, document_id) == ONE_WINNER
+
+
+@pytest.mark.parametrize("reset_count", [1, 2, 3])
+@pytest.mark.parametrize("has_rival", [False, True])
+@simulated(settings_of(4, **UNREPAIRED))
+async def test_take_has_one_winner_if_its_coordinator_reconnects(cluster, reset_count, has_rival):
+    """The other replicas keep their reservations, as all replicas of release 0.6 do."""
+    document_id = await secret(cluster, key="key")
+    via, first, held = await reserve_through_fallback(cluster, document_id)
+    replicas = cluster.owners(document_id)
+    for name in replicas[:reset_count]:
+        cluster.loop.network.reset(via, name)
+    await asyncio.sleep(1.0)
+    rival = has_rival and await take(cluster, replicas[0], document_id, timeout_s=1.0)
+    for send in held:
+        send()
+    if has_rival and reset_count > 1:
+        assert (await first, rival) == ("unknown", "won")
+    else:
+        assert (await first, rival) == ("won", has_rival and "unavailable")
 
 
 @simulated(seeds=2)

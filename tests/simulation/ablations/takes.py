@@ -217,6 +217,23 @@ def reservations_not_released(self):
 
 
 @instead(
+    TakeReservations,
+    "_has_coordinator_left",
+    "still reserved",
+    partial(
+        test_takes.test_take_does_not_wait_for_the_reservations_of_a_crashed_coordinator,
+        0,
+        fault="kill",
+        most_s=0.5,
+        is_fast=True,
+    ),
+)
+def reservations_outlast_their_connection(self, document_id):
+    """A crashed coordinator blocks its document until the reservations expire."""
+    return False
+
+
+@instead(
     client,
     "request_with_failover",
     "'deleted' == 'unknown'",

@@ -176,8 +176,6 @@ class TakeTally:
         self.pending_voters.discard(node)
 
     def _votes_for(self, position: int) -> Collection[NodeId]:
-        if position not in self._contested:
-            return self._votes
         return [node for node, objections in self._votes.items() if position not in objections]
 
     def is_vote_decided(self) -> bool:
@@ -204,6 +202,8 @@ class TakeTally:
         Args:
             has_lost_home: Whether the document's home was declared gone during the second phase.
         """
+        if self._has_won and not (self._contested or has_lost_home):
+            return self._votes
         votes = self._votes_for(position)
         if not self.has_won(position):
             why = (

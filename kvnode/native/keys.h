@@ -20,6 +20,11 @@ inline DocumentId Masked(DocumentId id, const DocumentId& mask) {
   return id;
 }
 
+// See is_secret_id in kvnode/topology/ids.py.
+inline bool IsSecretId(const DocumentId& id) {
+  return static_cast<uint8_t>(id[8]) >= 0xC0 && static_cast<uint8_t>(id[6]) >> 4 == 7;
+}
+
 // The last 16 bits of an id, which select the partition.
 inline unsigned TailOf(const leveldb::Slice& id) {
   return static_cast<unsigned>(static_cast<uint8_t>(id[14]) << 8 | static_cast<uint8_t>(id[15]));

@@ -44,7 +44,18 @@ LAYERS = """
     kvnode.admin
     kvnode.admin.console
     kvnode.client kvnode.process
-    docservice
+    docservice docservice.client docservice.http.server
+    docservice.authentication docservice.quotas
+    docservice.sessions
+    docservice.operations
+    docservice.service
+    docservice.http.wire
+    docservice.http.handlers
+    docservice.http.pages docservice.http.openapi
+    docservice.http.endpoints
+    docservice.http docservice.redis
+    docservice.standin
+    docservice.process docservice.access_logging docservice.stele
     cluster cluster.edge
     cluster.admin.operator_file cluster.admin.api cluster.planner
     cluster.directory
@@ -201,7 +212,6 @@ def test_cycle_detection_sees_every_kind_of_import(source):
     assert set(find_cycle(imports_in(modules))) == {"app.first", "app.second"}
 
 
-@pytest.mark.slow
 def test_no_module_imports_a_higher_layer(imports):
     @cache
     def layer(module):
@@ -213,7 +223,6 @@ def test_no_module_imports_a_higher_layer(imports):
     assert [(a, b) for a, b in ours if a not in PACKAGES and layer(b) > layer(a)] == []
 
 
-@pytest.mark.slow
 def test_nodes_and_document_services_do_not_import_the_cli(imports):
     """This holds for their entry points too, which the layers do not restrict."""
     command = ["cluster"]
@@ -261,6 +270,22 @@ def test_http_server_and_document_service_logic_do_not_import_each_other(imports
     ]
     for protocol in (["docservice.http"], ["docservice.redis"]):
         assert [(a, b) for a, b in service if within(b, protocol) and not within(a, protocol)] == []
+
+
+def test_no_handler_repeats_a_step_of_the_pipeline(modules):
+    steps = {"parse_timeout_ms", "parse_session", "require_json_accepted"}
+
+    def steps_in(package):
+        return steps & {
+            getattr(node, field, None)
+            for module, tree in modules.items()
+            if within(module, [package])
+            for node in ast.walk(tree)
+            for field in ("name", "attr")
+        }
+
+    assert steps_in("docservice.http.api") == steps
+    assert steps_in("docservice.http.handlers") == set()
 
 
 def test_adapters_for_keys_reach_documents_only_through_the_key_service(modules, imports):

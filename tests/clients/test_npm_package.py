@@ -12,8 +12,7 @@ import stele
 import stele.testing
 
 from docservice.client.errors import CATALOGUE
-from docservice.http.handlers import subject_documents
-from docservice.http.wire import bodies, secret_bodies
+from docservice.http.wire import bodies, secret_bodies, subject_bodies
 from docservice.http.wire.problems import Problem
 from kvnode.model.attributes import Attributes
 from kvnode.model.secrets import SecretStatus
@@ -289,8 +288,8 @@ def test_types_have_exactly_the_names_of_the_code_and_of_the_api(project, url):
         "keyof S.Attributes": fields(Attributes),
         "keyof S.SteleDocument": fields(bodies.Document) | accessors,
         "keyof S.CreatedDocument": fields(bodies.CreatedDocument) - only_on_request | {"replayed"},
-        "keyof S.SubjectDocument": fields(subject_documents.SubjectDocument) | accessors,
-        "keyof S.SubjectDocuments": fields(subject_documents.SubjectDocuments),
+        "keyof S.SubjectDocument": fields(subject_bodies.SubjectDocument) | accessors,
+        "keyof S.SubjectDocuments": fields(subject_bodies.SubjectDocuments),
         "keyof S.SubjectSecret": fields(secret_bodies.SubjectSecret),
         "keyof S.CreatedSecret": fields(secret_bodies.CreatedSecretResponse),
         "keyof S.TakenSecret": fields(secret_bodies.TakenSecretResponse) | {"data"},

@@ -1,5 +1,6 @@
-"""The tests, examples and recipes of the last release pass with today's clients."""
+"""The tests, examples and recipes of earlier releases pass with today's clients."""
 
+import re
 import shutil
 import subprocess
 import sys
@@ -11,10 +12,9 @@ from tests.support.released_tree import released_tree
 
 pytestmark = [pytest.mark.long, pytest.mark.needs("node"), pytest.mark.needs("tsc")]
 
-RELEASE = "9f7d4212"
 SUITES = ("tests/clients", "tests/examples", "tests/unit/docservice/client")
 #: The released tests that assert what has changed on purpose.
-OUTDATED = (
+OUTDATED_IN_0_5 = (
     # The package has CommonJS files too.
     "tests/clients/test_npm_package.py::test_package_has_the_version_of_stele_and_only_the_client",
     # Binary content is a subclass of bytes, and this compares the exact type.
@@ -30,10 +30,20 @@ OUTDATED = (
         "test_each_problem_code_maps_to_its_exception_and_retry_policy[home-unavailable]"
     ),
 )
+OUTDATED = {"9f7d4212": OUTDATED_IN_0_5, "7647c1ab": ()}
+#: The suites compare the clients with these internal modules of the server, which have moved.
+MOVED = {
+    r"docservice\.http(?=\.routing|\.problems| import bodies)": "docservice.http.wire",
+    r"(?<=bodies, )subject_documents\n": "subject_bodies as subject_documents\n",
+}
 
 
-def test_released_suites_pass(tmp_path):
-    tree = released_tree(RELEASE, tmp_path, *SUITES, "docs")
+@pytest.mark.parametrize("release", OUTDATED)
+def test_released_suites_pass(tmp_path, release):
+    tree = released_tree(release, tmp_path, *SUITES, "docs")
+    for path in tree.glob("tests/clients/*.py"):
+        for old, new in MOVED.items():
+            path.write_text(re.sub(old, new, path.read_text()))
     # The helpers that start a server must match today's server.
     left_out = shutil.ignore_patterns("clients", "examples", "unit", "__pycache__")
     shutil.copytree(ROOT / "tests", tree / "tests", ignore=left_out, dirs_exist_ok=True)
@@ -41,6 +51,6 @@ def test_released_suites_pass(tmp_path):
         (tree / package / "__init__.py").touch()
     for name in ("cluster", "deploy", "docservice", "kvnode", "scripts", "pyproject.toml"):
         (tree / name).symlink_to(ROOT / name)
-    options = ["-n", "0", "--tb=short", *(f"--deselect={test}" for test in OUTDATED)]
+    options = ["-n", "0", "--tb=short", *(f"--deselect={test}" for test in OUTDATED[release])]
     command = [sys.executable, "-m", "pytest", *options, f"--basetemp={tmp_path / 't'}", *SUITES]
     subprocess.run(command, cwd=tree, timeout=1800, check=True)

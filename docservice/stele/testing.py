@@ -8,7 +8,8 @@ try:
     from docservice.standin.server import Url, server
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
-        "stele.testing needs the server package: install stele in addition to stele-client"
+        "stele.testing needs the server package: run `pip install .` in a checkout of Stele, or "
+        "install its wheel. The name stele on PyPI belongs to another project."
     ) from error
 
 __all__ = ["Url", "server"]

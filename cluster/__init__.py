@@ -7,7 +7,7 @@
     loading/       documents from files         encodings.py     converts text files to UTF-8
     backup/        backup, restore and export   edge/            load balancer configuration
     errors.py      failures and exit codes      concurrency.py   limits concurrent tasks
-    audit/         searches a node's files    access_search.py searches access logs
+    audit/         searches a node's files    access_search/   searches access logs
     key_sources.py finds the node keys for an audit
     key_lists.py   creates and changes a list of node keys
 

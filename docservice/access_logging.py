@@ -3,12 +3,15 @@
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from prometheus_client.core import Metric
 
 from kvnode.access_log import AccessLog
+from kvnode.admin.access_trails import hash_for_search
+from kvnode.admin.listener import Route
 from kvnode.admin.metrics.families import counter
 from kvnode.config.running import RunningSettings
 from kvnode.model.access_hashes import AccessHasher
@@ -17,6 +20,8 @@ from kvnode.runtime.appending import STDOUT, LineAppender
 from kvnode.runtime.log import Log
 from kvnode.topology.settings import ACCESS_LOG_KEY
 from kvnode.tracing import Tracer
+from kvnode.views import routes
+from kvnode.views.access_log import AccessHashRequest, AccessLogState
 from kvnode.views.formatting import format_count
 
 _CHECK_INTERVAL_S: Final = 1.0
@@ -48,7 +53,11 @@ class LossReporter:
 
 @asynccontextmanager
 async def open_access_log(
-    config: RunningSettings, hasher: AccessHasher, tracer: Tracer, program: LogAndSignals
+    config: RunningSettings,
+    hasher: AccessHasher,
+    tracer: Tracer,
+    program: LogAndSignals,
+    incarnation: int,
 ) -> AsyncIterator[AccessLog | None]:
     """Yield the access log, or None if it is off."""
     setting = config.settings.log.access
@@ -67,13 +76,21 @@ async def open_access_log(
                 await asyncio.sleep(_CHECK_INTERVAL_S)
                 appender.follow_rotation()
 
-        log.mark("start")
+        log.mark("start", incarnation)
         checking = asyncio.create_task(check_periodically(), name="access log")
         try:
             yield log
         finally:
             checking.cancel()
-            log.mark("stop")
+            log.mark("stop", incarnation)
+
+
+def access_log_routes(log: AccessLog | None, hasher: AccessHasher) -> list[Route]:
+    """Return the admin routes that ``stele access-log`` uses. They also work if the log is off."""
+    return [
+        Route(routes.ACCESS_LOG, log.state if log else lambda: AccessLogState(hasher.key_id)),
+        Route(routes.HASH_FOR_ACCESS_LOG, partial(hash_for_search, hasher), AccessHashRequest),
+    ]
 
 
 def access_log_metrics(log: AccessLog | None) -> Iterator[Metric]:

@@ -1,32 +1,28 @@
 """``stele access-log`` searches access logs for a subject, a document, a token or a tenant."""
 
-import gzip
-import shutil
-import sys
-import tempfile
-import zlib
-from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
 from pathlib import Path
-from typing import IO, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
-from cluster.access_search import FoundLine, Gap, Numbering, Selection, parse_lines
+from cluster.access_search.files import search_files
+from cluster.access_search.selection import Selection
+from cluster.access_search.verdict import Members, Verdict, judge
+from cluster.admin import api
+from cluster.admin.discovery import PROBE_TIMEOUT_S
 from cluster.commands.options import Invocation, path
-from cluster.errors import EXIT_DEGRADED, UsageError
+from cluster.errors import EXIT_DEGRADED, CommandError, UsageError
 from cluster.terminal import escape_control_characters, print_stderr
 from kvnode.admin.access_trails import hash_for_search
 from kvnode.config.secret import read_secret
-from kvnode.errors import MalformedAdminRequest
+from kvnode.errors import ConfigError, MalformedAdminRequest
 from kvnode.model.access_hashes import AccessHasher
 from kvnode.views import routes
 from kvnode.views.access_log import AccessHash, AccessHashRequest, AccessLine
 from kvnode.views.formatting import format_count
 
-_GZIP_MAGIC: Final = b"\x1f\x8b"
-_GAPS_SHOWN_MAX: Final = 20
+_MESSAGES_SHOWN_MAX: Final = 20
 _HEADINGS: Final = ("time", "node", "who", "client", "tenant", "operation", "outcome", "document")
 
 
@@ -37,7 +33,7 @@ def search(
         typer.Argument(
             metavar="[FILE...]",
             parser=path,
-            help="The access logs of all nodes, plain or gzipped. Use - for standard input.",
+            help="The access logs of all nodes, plain or compressed. Use - for standard input.",
         ),
     ] = None,
     subject: Annotated[
@@ -64,7 +60,8 @@ def search(
 ) -> None:
     """Search access logs for who has read, changed or erased a subject's data or a document.
 
-    Exits with code 1 if lines are missing or corrupt, so that the result may be incomplete.
+    Also prints the processes and periods that the files cover, and what it could not see. Exits
+    with code 1 if lines are missing or corrupt, or if a file cannot be read.
     """
     names = {"--subject": subject, "--key": key, "--id": document_id}
     for option, text in (names | {"--tenant": tenant}).items():
@@ -78,6 +75,8 @@ def search(
             "pass either the access logs, such as /var/log/stele/access.log* or - for standard "
             "input, or --hash."
         )
+    # This comes first, because the request for a hash adds a line that a copied log cannot have.
+    members = None if only_hash else _query_members(call)
     selection, key_id = Selection(tenant, by=by), None
     if named:
         found = _hash(call, AccessHashRequest(tenant or "", document_id, key, subject))
@@ -86,7 +85,12 @@ def search(
             return
         hashes = (found.hash, "") if subject is None else ("", found.hash)
         selection, key_id = Selection(tenant or "", *hashes, by), found.key_id
-    _search_files(call, files or (), selection, key_id)
+    verdict = judge(search_files(files or (), selection, key_id), members)
+    _print_lines(call, verdict.operations)
+    for message in _describe(verdict):
+        print_stderr(escape_control_characters(message))
+    if verdict.losses:
+        raise typer.Exit(EXIT_DEGRADED)
 
 
 def _hash(call: Invocation, request: AccessHashRequest) -> AccessHash:
@@ -100,64 +104,18 @@ def _hash(call: Invocation, request: AccessHashRequest) -> AccessHash:
         raise UsageError(f"{error}.") from None
 
 
-def _search_files(
-    call: Invocation, files: Sequence[Path], selection: Selection, key_id: str | None
-) -> None:
-    numbering, problems = Numbering(), Counter[str]()
-    selected: dict[tuple[str, str, str, int], tuple[AccessLine, bytes]] = {}
-    with ExitStack() as opened:
-        # Each file stays open for both passes, because it may be rotated in between.
-        sources = {file: _open_seekable(file, opened) for file in files}
-        for file, source in sources.items():
-            for line, _ in _read(file, source):
-                if line is not None:
-                    selection.link(line)
-        # Only this pass counts, so a file that was truncated after the first one leaves a gap.
-        for file, source in sources.items():
-            is_empty = True
-            for line, text in _read(file, source):
-                is_empty = False
-                if line is None:
-                    problems[f"in {file} cannot be parsed"] += 1
-                elif key_id not in (None, line.key_id):
-                    problems["of another cluster cannot be searched; check --cluster"] += 1
-                else:
-                    numbering.add(line)
-                    if selection.includes(line):
-                        selected[line.timestamp, line.node, line.run, line.number] = line, text
-            if is_empty:
-                print_stderr(f"{file} has no line of an access log")
-    _print_lines(call, [selected[order] for order in sorted(selected)])
-    for problem, count in problems.items():
-        print_stderr(f"{format_count(count, 'line')} {problem}")
-    has_gaps = _report_gaps(numbering)
-    nodes = escape_control_characters(", ".join(sorted(numbering.nodes))) or "no node"
-    print_stderr(f"found {format_count(len(selected), 'operation')} in the logs of {nodes}")
-    if has_gaps or problems or not numbering.nodes:
-        raise typer.Exit(EXIT_DEGRADED)
-
-
-def _open_seekable(file: Path, opened: ExitStack) -> IO[bytes]:
-    source = sys.stdin.buffer if file == Path("-") else opened.enter_context(file.open("rb"))
-    if source.seekable():
-        return source
-    copy = opened.enter_context(tempfile.TemporaryFile())  # noqa: SIM115 (``opened`` closes it)
-    shutil.copyfileobj(source, copy)
-    return copy
-
-
-def _read(file: Path, source: IO[bytes]) -> Iterator[FoundLine]:
-    source.seek(0)
-    is_compressed = source.read(len(_GZIP_MAGIC)) == _GZIP_MAGIC
-    source.seek(0)
+def _query_members(call: Invocation) -> Members | None:
+    """Return the state of each member's log, or None if there is no usable cluster."""
     try:
-        yield from parse_lines(
-            gzip.GzipFile(fileobj=source, mode="rb") if is_compressed else source
-        )
-    except (EOFError, gzip.BadGzipFile, zlib.error) as error:
-        raise UsageError(
-            f"{file} cannot be decompressed ({error}). If it is being rotated, try again."
-        ) from None
+        roster = call.cluster.roster
+        states = call.cluster.try_each(
+            lambda node: api.send(node, routes.ACCESS_LOG(), PROBE_TIMEOUT_S), roster.current
+        ).received
+    except (CommandError, ConfigError, OSError):
+        # Logs can be searched without their cluster, and the verdict then has a warning.
+        return None
+    names = (*(node.id for node in roster.current), *roster.without_address)
+    return {name: states.get(name) for name in names}
 
 
 def _print_lines(call: Invocation, lines: Sequence[tuple[AccessLine, bytes]]) -> None:
@@ -181,21 +139,14 @@ def _cells(line: AccessLine) -> tuple[str, ...]:
     )
 
 
-def _report_gaps(numbering: Numbering) -> bool:
-    """Print the missing numbers. Returns whether any are missing between two lines."""
-    gaps = sorted(numbering.gaps(), key=lambda gap: not gap.after)
-    for gap in gaps[:_GAPS_SHOWN_MAX]:
-        print_stderr(escape_control_characters(_describe(gap)))
-    if len(gaps) > _GAPS_SHOWN_MAX:
-        print_stderr(f"there are {format_count(len(gaps) - _GAPS_SHOWN_MAX, 'more gap')}")
-    return any(gap.after for gap in gaps)
-
-
-def _describe(gap: Gap) -> str:
-    lines = format_count(gap.last - gap.first + 1, "line")
-    if not gap.after:
-        return f"the files lack the first {lines} of a run of {gap.node}, before {gap.before}"
-    return (
-        f"gap: the files lack {lines} of {gap.node} (numbers {gap.first} to {gap.last}), between "
-        f"{gap.after} and {gap.before}"
-    )
+def _describe(verdict: Verdict) -> Iterator[str]:
+    processes = ", ".join(dict.fromkeys(period.process for period in verdict.periods)) or "no node"
+    yield f"found {format_count(len(verdict.operations), 'operation')} in the logs of {processes}"
+    periods = [f"{name} from {since} to {until}" for name, since, until in verdict.periods]
+    sections = {"covered": periods, "warning": verdict.warnings, "gap": verdict.losses}
+    for label, messages in sections.items():
+        yield from (f"{label}: {message}" for message in messages[:_MESSAGES_SHOWN_MAX])
+        if (hidden := len(messages) - _MESSAGES_SHOWN_MAX) > 0:
+            yield f"{label}: {hidden:,} more; search fewer files to see them"
+    if verdict.losses:
+        yield "the search is incomplete, so there may have been more operations"

@@ -37,7 +37,7 @@ UNLOGGED_PATHS: Final = frozenset(
                 *(routes.EVENTS, routes.TRACES, routes.TRACE, routes.JOBS, routes.JOB),
                 *(routes.SETTINGS, routes.CLOCK, routes.UPGRADE, routes.BACKUP_INFO),
                 *(routes.FORMER_DISKS, routes.LAYOUT, routes.REGIONS, routes.TOKENS),
-                routes.CREDENTIALS,
+                *(routes.CREDENTIALS, routes.ACCESS_LOG),
             )
         ),
     )

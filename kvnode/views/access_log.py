@@ -1,4 +1,4 @@
-"""A line of the access log (``kvnode.access_log``), and the request for the hashes in it."""
+"""A line of the access log (``kvnode.access_log``), and the admin API's types for a search."""
 
 from typing import Final
 
@@ -10,6 +10,8 @@ LINE_PREFIX: Final = '{"event":"access",'
 OK: Final = "ok"
 #: The operations that concern all documents of a subject or of a tenant.
 ERASE_SUBJECT, ERASE_TENANT = "erase-subject", "erase-tenant"
+#: The name of a standalone document service is this prefix and its port.
+SERVICE_NAME_PREFIX: Final = "docservice-"
 
 
 class AccessLine(msgspec.Struct, frozen=True, gc=False):
@@ -30,10 +32,24 @@ class AccessLine(msgspec.Struct, frozen=True, gc=False):
     document: str = ""
     #: None if the document's subjects were unknown.
     subjects: tuple[str, ...] | None = None
+    #: The number of a node's run, on its start and stop lines. Release 0.6.0 omits it.
+    incarnation: int = 0
 
     @property
     def key_id(self) -> str:
         return self.run.partition("-")[0]
+
+
+class AccessLogState(msgspec.Struct, frozen=True):
+    """Response to ``GET /admin/access-log``."""
+
+    key_id: str
+    #: The ``run`` of the process's lines. It is empty if the log is off.
+    run: str = ""
+    #: The number of the latest line.
+    lines: int = 0
+    #: The number of the latest line that could not be written, or 0.
+    last_lost: int = 0
 
 
 class AccessHashRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -48,7 +48,7 @@ FindingCode = Literal[
     "node-keys-unreadable", "node-key-removed", "node-key-aside", "node-key-beside-data",
     "unwrapped", "unwrapped-aside", "unchecked-aside",
     "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files", "disk-unreadable",
-    "access-log",
+    "access-log", "access-log-off", "credentials-unread",
     "backup-unencrypted", "backup-recipient",
 ]  # fmt: skip
 
@@ -368,6 +368,13 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "this warning ends an hour after the last lost line"
             ),
             cause="The node could not write to `log.access`, and has served the requests anyway.",
+            degrades_cluster=False,
+        ),
+        "access-log-off": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: f"writes no access log, unlike {format_values(v['others'])}",
+            advice="set log.access in the node's file, and restart the node",
+            cause="A search of the access logs misses every request that this node serves.",
             degrades_cluster=False,
         ),
         "openness": FindingType(
@@ -1145,6 +1152,12 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             symptom="did not report its settings, so they were not compared with the others",
             advice="run `stele doctor` again; if this persists, upgrade the node",
             cause="The request failed, or the node's release does not report its settings.",
+        ),
+        "credentials-unread": FindingType(
+            Severity.NOTE,
+            symptom="did not report the credentials in use, so their expiry was not checked",
+            advice="run `stele doctor` again; if this persists, upgrade the node",
+            cause="The request failed, or the node's release does not report them.",
         ),
         "few-copies": FindingType(
             Severity.WARNING,

@@ -177,6 +177,7 @@ ERASE_TENANT = _erasure("erasures/tenant", lambda: erasure.ErasureStatus)
 VERIFY_RECEIPTS = _erasure("erasures/verify", lambda: erasure.VerifiedReceipts)
 REPLAY_ERASURE = _erasure("erasures/replay", lambda: erasure.ErasureStatus)
 ERASURE_STATUS = _erasure("erasures/status", lambda: erasure.ErasureStatus)
+ACCESS_LOG = _get("access-log", lambda: access_log.AccessLogState)
 HASH_FOR_ACCESS_LOG = _post("access-log/hash", lambda: access_log.AccessHash)
 
 # Backups

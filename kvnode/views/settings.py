@@ -11,7 +11,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from kvnode.topology.ranges import describe_range_problem
-from kvnode.topology.settings import COPIES_KEY
+from kvnode.topology.settings import ACCESS_LOG_KEY, COPIES_KEY
 from kvnode.views.findings import Finding, make_finding
 
 #: How a setting is changed: with ``stele config`` and at once ("live") or at the next start
@@ -104,6 +104,14 @@ def settings_findings(views: Mapping[str, SettingsView]) -> Iterator[Finding]:
         ]:
             yield make_finding("settings-overridden", name, keys=keys)
     yield from _range_findings(views)
+    yield from _access_log_findings(views)
+
+
+def _access_log_findings(views: Mapping[str, SettingsView]) -> Iterator[Finding]:
+    """Report the nodes without an access log, if any other node has one."""
+    logging = [name for name, view in views.items() if view.file_values.get(ACCESS_LOG_KEY)]
+    if logging and (off := [name for name in views if name not in logging]):
+        yield make_finding("access-log-off", *off, others=logging)
 
 
 def _range_findings(views: Mapping[str, SettingsView]) -> Iterator[Finding]:

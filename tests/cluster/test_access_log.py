@@ -172,12 +172,16 @@ def test_the_command_reports_gaps_foreign_lines_and_bad_arguments(stage, tmp_pat
     (older := tmp_path / "access.log.2.gz").write_bytes(gzip.compress(b"".join(ours[:-2])))
     code, _, err = stage.search("-", older, older, *cy, content=b"".join(ours[-2:]))
     assert (code, "found 4 operations" in err) == (0, True)
+    assert ("covered: a1 from" in err, "warning" in err) == (True, False), err
+    assert json.loads(ours[0])["incarnation"] == 1
     code, _, err = stage.search("-", older, *cy, content=ours[-1])
     assert (code, "gap: the files lack 1 line of a1" in err) == (1, True)
     code, _, err = stage.search("-", *cy, content=ours[-1].replace(b'"run":"', b'"run":"0'))
     assert (code, "another cluster" in err) == (1, True)
     older.write_bytes(older.read_bytes()[:-9])
-    for words in ([older], [*cy], [stage.file, *cy, "--key", "k"], ["--hash"]):
+    code, _, err = stage.search(older, stage.file, *cy)
+    assert (code, "found 4 operations" in err, f"{older} cannot be read" in err) == (1, True, True)
+    for words in ([*cy], [stage.file, *cy, "--key", "k"], ["--hash"]):
         assert stage.search(*words)[0] == 2, words
 
 
@@ -204,7 +208,7 @@ def test_logrotate_loses_no_line(stage, tmp_path, method):
 
 
 def test_a_node_that_cannot_write_its_log_serves_and_is_reported(stage):
-    directory = stage.file.parent
+    directory, written = stage.file.parent, stage.file.read_bytes()
     for file in directory.iterdir():
         file.unlink()
     directory.rmdir()
@@ -215,6 +219,8 @@ def test_a_node_that_cannot_write_its_log_serves_and_is_reported(stage):
 
     try:
         wait_until(is_reported)
+        code, _, err = stage.search("-", content=written)
+        assert (code, "a1 has failed to write lines after" in err) == (1, True)
         with stage.hosts.connection(HOST, stage.node.ops_port) as connection:
             connection.request(
                 "GET", "/metrics", None, {"Authorization": f"Bearer {stage.operator}"}

@@ -94,7 +94,8 @@ PURE = """
     kvnode.services.background_throttle docservice.sessions.session docservice.operations.documents
     cluster.sizing docservice.operations.creates docservice.operations.reads
     docservice.operations.deletes docservice.operations.takes docservice.operations.tenant_check
-    docservice.sessions.rules docservice.sessions.judge cluster.edge
+    docservice.sessions.rules docservice.sessions.judge cluster.edge cluster.access_search.verdict
+    cluster.access_search.evidence cluster.access_search.parsing cluster.access_search.selection
 """
 #: The code that may read a wall clock directly, as modules or as functions in them.
 WALL_CLOCK_READERS = {

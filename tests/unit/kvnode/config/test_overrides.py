@@ -126,6 +126,15 @@ def test_doctor_reports_a_missing_override_and_an_overridden_file():
     ]
 
 
+@pytest.mark.parametrize(
+    ("paths", "reported"), [(["", ""], []), (["-", "/log"], []), (["/log", ""], [["a2"]])]
+)
+def test_doctor_reports_a_node_without_the_access_log_that_others_have(paths, reported):
+    views = [started(file={"log.access": path}).report() for path in paths]
+    findings = settings_findings(dict(zip(("a1", "a2"), views, strict=True)))
+    assert [finding.nodes for finding in findings if finding.code == "access-log-off"] == reported
+
+
 def test_unset_outlives_an_old_value_and_settings_stay_out_of_backups():
     registry = ClusterRegistry()
     old = registry.override_settings({SIZE: b"4000", GOSSIP: b"2"}, 100)

@@ -78,7 +78,7 @@ def show_ring(
             ring.owners = owners.setdefault(ring.digest, ring.owners)
         return found
 
-    rings = call.cluster.query_each(request).received
+    rings, errors = call.cluster.query_each(request)
     regions = {region: newest_ring(region, list(rings.values())) for region in call.cluster.regions}
     others = [
         name
@@ -97,12 +97,14 @@ def show_ring(
         output.append(
             f"{format_list(others)} use a different ring; restart them with the same cluster file"
         )
+    if errors:
+        output.append(f"not compared: {format_list([*errors])}, which did not respond")
     is_degraded = any(ring.under_replicated for ring in [*rings.values(), *regions.values()])
     # A node's response also contains the other regions' rings, which would be duplicates here.
     own = {
         name: msgspec.to_builtins(ring) | {"other_regions": {}} for name, ring in regions.items()
     }
-    value = {"regions": own, "disagreeing": others}
+    value = {"regions": own, "disagreeing": others, "silent": list(errors)}
     call.print_final_result(value, *output, exit_code=is_degraded or bool(others))
 
 
@@ -223,7 +225,10 @@ def list_traces(
     traces.sort(key=lambda trace: trace.duration_us if slowest else trace.started_us, reverse=True)
     for name in responses.errors:
         print_stderr(f"{name} does not respond")
-    empty_message = "no request was traced yet; send a traceparent header to have a request traced"
+    scope = (
+        "the nodes that respond have no trace" if responses.errors else "no request was traced yet"
+    )
+    empty_message = f"{scope}; send a traceparent header to have a request traced"
     call.print_final_result(
         {"traces": traces[:limit], "silent": list(responses.errors)},
         tables.traces_table(traces[:limit]) if traces else empty_message,
@@ -307,6 +312,8 @@ def _print_trace_not_found_advice(call: Invocation, result: TracesView, wanted: 
     trace_id, span_id = secrets.token_hex(16), secrets.token_hex(8)
     is_document = parse_document_id(wanted) is not None
     reason = "no request for it was traced" if is_document else f"no node has trace {wanted}"
+    if result.unresponsive_nodes:
+        reason = f"the nodes that respond have no trace for {wanted}"
     responder = call.cluster.node_named(result.node)
     print_stderr(
         f"{reason}. Only a sample of requests is traced. To trace one, send a traceparent header:\n"
@@ -322,7 +329,9 @@ def _document_history(
     """Return the logged events that mention a document, and the state of its replicas."""
     owners = cluster.send_to_any(routes.owners_request(document, tenant))
     ids = {document, owners.stored_id}
-    lines_by_node, _ = poll_events(cluster, Poller(cluster.nodes))
+    lines_by_node, errors = poll_events(cluster, Poller(cluster.nodes))
+    for name in errors:
+        print_stderr(f"{name} does not respond, so its events are missing")
     events = [
         {"node": name, **event}
         for name, logged in lines_by_node.items()

@@ -196,7 +196,7 @@ def status(call: Invocation, services: ServicesOption = None) -> None:
     if stage.generation and not progress.done:
         output += [*_describe_lagging(call, progress, set()), *_describe_old_tokens(call, progress)]
         if not progress.old_tokens:
-            output.append("the responding processes report no old token in use")
+            output.append("the responding processes report no old token in use since they started")
         step = repeatable_step(stage) if progress.lagging else "finish"
         output.append(
             f"\nContinue with `stele rotate {step}{_repeat_option('--service', services)}`."

@@ -228,7 +228,11 @@ def print_findings(findings: Sequence[Finding], style: CommandRewriter, console:
         )
     problems = sum(finding.severity is not Severity.NOTE for finding in merged)
     verdict = f"{problems} problem{'s need' if problems > 1 else ' needs'} attention"
-    print_text(console, "\n" * bool(merged) + (verdict if problems else "nothing needs to be done"))
+    if not problems:
+        verdict = "nothing needs to be done"
+        if any(finding.code in ("settings-unread", "credentials-unread") for finding in merged):
+            verdict = "no problem was found, but some checks could not run"
+    print_text(console, "\n" * bool(merged) + verdict)
 
 
 def _indent_and_wrap(text: str, console: Console) -> str:

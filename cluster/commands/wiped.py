@@ -30,6 +30,9 @@ def wiped(
     if unknown := [name for name in nodes if all(disk.node != name for disk in disks)]:
         unwiped = sorted({disk.node for disk in disks if not disk.wiped_at_s})
         advice = f"Choose from {format_list(unwiped)}" if unwiped else "No disk needs to be wiped"
+        if silent := [node.id for node in call.cluster.nodes if node.id not in known]:
+            retry = f"{format_list(silent)} did not respond, and may know of one; try again later"
+            advice = f"{advice}. {retry}" if unwiped else retry
         raise UsageError(f"no former disk of {format_list(unknown)} is known. {advice}.")
     for name in dict.fromkeys(nodes):
         # Nodes that are cut off from each other may know different disks.

@@ -144,6 +144,9 @@ def credentials_findings(
     if stage.is_rotating:
         yield make_finding("rotation-unfinished", "the cluster")
     if not own.generation:
+        # After a rotation, these nodes are reported as lagging.
+        if unread := [name for name, report in reports.items() if isinstance(report, NoResponse)]:
+            yield make_finding("credentials-unread", *unread)
         return
     step = repeatable_step(stage)
     for name, reason in find_lagging(reports, own.stage, own.authority).items():

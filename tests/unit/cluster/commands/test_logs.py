@@ -110,7 +110,8 @@ def test_logs_are_merged_by_time_and_lines_without_a_timestamp_stay_with_their_e
     (tmp_path / "log" / "a2.log").write_text(event.format("node.started", 2))
     (tmp_path / "log" / "edge.log").write_text("2026-01-01T00:00:02.500Z warning caught SIGINT\n")
     var = ("--var", str(tmp_path))
-    out, _ = stele(capsys, "logs", *var)
+    out, err = stele(capsys, "logs", *var)
+    assert "a3 has no log in" in err
     order = ["node.started", "Traceback:", r"\x1b[2J", "node.started", "caught SIGINT"]
     order += ["node.stopped", "half a li"]
     assert all(word in line for line, word in zip(out.splitlines(), order, strict=True)), out
@@ -176,3 +177,18 @@ def test_events_command_reports_a_node_outage_and_its_end_only_once(monkeypatch,
     assert not silent
     said = capsys.readouterr().err.splitlines()
     assert said == ["a3 does not respond (Connection refused)", "a3 is back"]
+
+
+@pytest.mark.parametrize(("since", "named"), [("99999d", ["a1", "a2"]), ("1s", [])])
+def test_events_command_reports_events_lost_to_eviction_or_a_restart(
+    tmp_path, monkeypatch, capsys, since, named
+):
+    (tmp_path / "cluster.toml").write_text(render_cluster_file(SETTINGS))
+    rings = {node.id: EventRingBuffer("b00t", kept_max=3) for node in NODES}
+    event = {"event": "node.started", "level": "info", "timestamp": "2020-01-01T00:00:00Z"}
+    for name, count, incarnation in (("a1", 4, 1), ("a2", 1, 2), ("a3", 3, 1)):
+        for _ in range(count):
+            rings[name].append(json.dumps(event | {"incarnation": incarnation}))
+    serve_events(monkeypatch, rings)
+    _, err = stele(capsys, "events", "--no-follow", "--since", since, "--var", str(tmp_path))
+    assert [line.partition(" no longer has")[0] for line in err.splitlines()] == named

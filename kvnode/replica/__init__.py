@@ -1,6 +1,7 @@
 """This node's replica: its records, and all state that is kept consistent with them.
 
     replica.py         the entry point for every read and change of a record
+    merging.py         decides what is stored when a record meets the stored one
     partition_states.py  decides whether a partition may be written, read, or vote
     records.py         records on disk             hashtree.py   a Merkle tree for each partition
     leaf_store.py      stores the trees' leaves, and drops their digests of erased content

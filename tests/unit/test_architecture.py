@@ -88,6 +88,7 @@ PURE = """
     kvnode.storage.rows kvnode.storage.keys kvnode.replica.hashtree kvnode.replica.lifecycle
     kvnode.replica.hints kvnode.replica.outbox kvnode.replica.quarantine kvnode.replica.records
     kvnode.replica.leaf_store kvnode.state.registry kvnode.state.registry_kinds
+    kvnode.replica.merging
     kvnode.coordinator.quorum kvnode.coordinator.placement
     kvnode.clocks kvnode.coordinator.clock_checks
     kvnode.services.removal.cutoff kvnode.services.removal.document_plan

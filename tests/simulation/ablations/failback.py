@@ -5,8 +5,8 @@ from functools import partial
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.regions import CrossRegionReader
 from kvnode.errors import Unavailable
+from kvnode.replica import merging
 from kvnode.replica.outbox import Outbox
-from kvnode.replica.replica import Replica
 from kvnode.services.regions import catchup
 from kvnode.services.regions.catchup import RegionCatchUp
 from kvnode.services.regions.gone_region_tracker import GoneRegionTracker
@@ -147,8 +147,8 @@ _OVERRULED = "== {'winner'}"
 _BROKEN_LINK = partial(rejoining.test_node_with_one_broken_link_confirms_its_reads, 0)
 
 
-@instead(Replica, "overrules", _OVERRULED, _set_nx("live"))
-def returning_records_merged(self, *_):
+@instead(merging, "would_overrule", _OVERRULED, _set_nx("live"))
+def returning_records_merged(*_):
     """The earlier document of a region that was gone replaces the winner of SET NX."""
     return False
 

@@ -19,7 +19,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-import kvnode.replica.replica
+import kvnode.replica.merging
 from kvnode.errors import ReplicaFenced, StaleCopy
 from kvnode.model.codec import LifetimeFamily, decode, encode, lifetime_of
 from kvnode.model.record import NEVER_EXPIRES_MS, Create, Record, Status, Tombstone, merge
@@ -519,7 +519,7 @@ ABLATIONS = {
     "newest deletion not told": {
         (PurgeState, "with_purged_up_to"): lambda self, bucket, _: _ADVANCE(self, bucket, 0)
     },
-    "a create beats a tombstone": {(kvnode.replica.replica, "merge"): _last_of},
+    "a create beats a tombstone": {(kvnode.replica.merging, "merge"): _last_of},
 }
 FIRST, *OTHERS = ABLATIONS
 

@@ -2,8 +2,8 @@
 
 Rules
 -----
-1. Input can be read repeatedly with the same result. A pipe is therefore spooled to a temporary
-   file first.
+1. Input can be read repeatedly with the same result. A pipe is therefore spooled to an encrypted
+   temporary file first.
 2. Compression is detected by magic number. A file that expands far more than text would is
    rejected, because it may be a decompression bomb.
 3. Duplicates are detected by keeping hashes of each document's key and content, which takes about
@@ -17,14 +17,14 @@ import struct
 import zlib
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from gzip import BadGzipFile, GzipFile
 from io import BufferedReader
 from itertools import chain
 from operator import attrgetter
 from pathlib import Path
-from tempfile import NamedTemporaryFile
-from typing import IO, BinaryIO, Final
+from typing import TYPE_CHECKING, BinaryIO, Final
 
 from msgspec.structs import replace
 
@@ -47,6 +47,11 @@ from cluster.zstd import zstd
 from kvnode.config.encodings import UnreadableFileError
 from kvnode.model.record import CONTENT_BYTES_MAX
 from kvnode.model.subjects import SUBJECTS_PER_DOCUMENT_MAX
+
+# `stele put` imports this module, and needs no spool, whose cipher is slow to import.
+# ruff: noqa: PLC0415
+if TYPE_CHECKING:
+    from cluster.backup.spool import Spool
 
 STDIN_PATH_ARGUMENT: Final = "-"
 _READ_BLOCK_BYTES: Final = 64 * 1024
@@ -78,12 +83,12 @@ class InputFile:
 
     Args:
         name: The name to use in messages.
-        spool: The temporary file behind ``path``, which ``close`` deletes.
+        spool: The content, if ``path`` is a pipe. ``close`` deletes it.
         key: If set, the whole file is one document with this key.
     """
 
     def __init__(
-        self, path: Path, name: str = "", spool: IO[bytes] | None = None, key: str = ""
+        self, path: Path, name: str = "", spool: "Spool | None" = None, key: str = ""
     ) -> None:
         self.key = key
         self.name = name or str(path)
@@ -91,6 +96,10 @@ class InputFile:
         self._spool = spool
 
     def open(self) -> BufferedReader:
+        if self._spool is not None:
+            from cluster.backup.spool import SpooledFile
+
+            return BufferedReader(SpooledFile(self._spool, 0, self._spool.size), _READ_BLOCK_BYTES)
         return self._path.open("rb")
 
     def close(self) -> None:
@@ -108,22 +117,32 @@ class SkippedInputFile(InputFile):
 
 def copy_pipe_to_temporary_file(name: str, stream: BinaryIO) -> InputFile:
     """Copy a pipe's content to a temporary file, so that it can be read more than once."""
-    file = NamedTemporaryFile(prefix="stele-load-")  # noqa: SIM115 (the source closes it)
+    from cluster.backup.spool import Spool, SpoolError
+
+    file = Spool()
     problem = ""
     try:
         while not problem and (block := stream.read(_READ_BLOCK_BYTES)):
             file.write(block)
-            if file.tell() > _SPOOL_BYTES_MAX:
+            if file.size > _SPOOL_BYTES_MAX:
                 problem = "the input is too large for a pipe; save it to a file, and load that"
-        file.flush()
+        # A read flushes the last block, for which there may be no space.
+        file.read_at(0, 1)
+    except SpoolError as error:
+        problem = (
+            f"cannot be buffered in {error.filename} ({error.strerror}); free some space there, "
+            "or set TMPDIR to another directory"
+        )
     except OSError as error:
         problem = f"cannot be read ({error.strerror})"
     except BaseException:
         file.close()
         raise
     if not problem:
-        return InputFile(Path(file.name), name, file)
-    file.close()
+        return InputFile(Path(name), name, file)
+    # Closing repeats the write that has just failed.
+    with suppress(SpoolError):
+        file.close()
     return SkippedInputFile(UnreadableFile(FilePosition(name), problem))
 
 

@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from cluster.errors import EXIT_USAGE
+from deploy.helm.stele_chart.controller import KEY_COPIES_VOLUME
 from deploy.helm.stele_chart.release import Release
 from docservice.http.server.parser import HEADER_LINE_BYTES_MAX
 from kvnode.views.chart import HelmRelease
@@ -463,3 +464,11 @@ def test_subchart_object_names_have_the_stele_suffix(tmp_path):
     (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: shop, version: 1.0.0}")
     shutil.copytree(CHART, tmp_path / "charts" / "stele")
     assert all("docs-stele" in name for _, name in rendered(chart=tmp_path))
+
+
+def test_controller_keeps_its_keys_in_memory_during_a_restore():
+    spec = rendered(*ADDED)["Deployment", "docs-controller"]["spec"]["template"]["spec"]
+    mounts = {mount["mountPath"]: mount["name"] for mount in spec["containers"][0]["volumeMounts"]}
+    volumes = {volume["name"]: volume.get("emptyDir") for volume in spec["volumes"]}
+    assert volumes[mounts[str(KEY_COPIES_VOLUME)]] == {"medium": "Memory"}
+    assert volumes[mounts["/tmp"]] == {}

@@ -85,5 +85,5 @@ def _write(directory: Path, files: Mapping[str, str]) -> None:
 
 
 def _read(directory: Path) -> dict[str, str]:
-    files = (path for path in directory.iterdir() if path.is_file())
+    files = (path for path in directory.iterdir() if path.is_file() and path.name != ".gitignore")
     return {path.name: path.read_text(encoding="utf-8") for path in files}

@@ -141,6 +141,9 @@ spec:
       {{- end }}
       volumeMounts:
         - {name: scratch, mountPath: /tmp}
+        {{- if eq .component "controller" }}
+        - {name: key-copies, mountPath: /key-copies}
+        {{- end }}
         {{- if .release }}
         - {name: scripts, mountPath: /chart/stele_chart}
         {{- end }}
@@ -160,8 +163,11 @@ spec:
         {{- include "stele.items" $v.extraVolumeMounts | indent 8 }}
         {{- end }}
   volumes:
-    {{- /* In memory because it may hold private keys, unless a backup or restore needs space. */}}
+    {{- /* In memory, unless a backup or restore needs space. Those encrypt their files. */}}
     - {name: scratch, emptyDir: { {{- if not (or .s3 .claim) }}medium: Memory{{ end -}} }}
+    {{- if eq .component "controller" }}
+    - {name: key-copies, emptyDir: {medium: Memory}}
+    {{- end }}
     {{- if .release }}
     - {name: scripts, configMap: {name: {{ $name }}-scripts}}
     {{- end }}

@@ -659,3 +659,20 @@ def test_line_number_in_an_error_location_is_not_rendered_as_an_emoji_code(capsy
     """Some numbers between colons, such as ``:100:``, are emoji codes."""
     print_text(create_console(), "refused docs.csv:100: no text")
     assert capsys.readouterr().out == "refused docs.csv:100: no text\n"
+
+
+def test_pipe_is_not_written_to_the_disk_in_plaintext(monkeypatch, tmp_path):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    content = b"Lives in Oslo\n" * 200_000
+    with closing(copy_pipe_to_temporary_file("pipe", io.BytesIO(content))) as pipe:
+        links = [link for link in Path("/proc/self/fd").iterdir() if link.exists()]
+        [stored] = [link.read_bytes() for link in links if link.readlink().parent == tmp_path]
+        assert (len(stored), stored.count(b"in Oslo")) == (len(content), 0)
+        with pipe.open() as first, pipe.open() as second:
+            assert first.read() == second.read() == content
+
+
+def test_unusable_temporary_directory_is_named(monkeypatch, tmp_path):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    [failure] = _read_all([copy_pipe_to_temporary_file("pipe", io.BytesIO(bytes(3_000_000)))])
+    assert f"cannot be buffered in {tmp_path}/missing" in failure.reason

@@ -196,3 +196,13 @@ def test_secrets_never_appear_in_reprs_or_errors(tmp_path, settings):
         with pytest.raises(ConfigError, match="secret") as refused:
             read_trust_bundle(path)
         assert SECRET not in str(refused.value)
+
+
+@pytest.mark.parametrize("has_memfd", [True, False])
+def test_private_key_is_not_written_to_the_temporary_directory(monkeypatch, tmp_path, has_memfd):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    if not has_memfd:
+        monkeypatch.delattr(os, "memfd_create", raising=False)
+    os.utime(tmp_path, (0, 0))
+    client_context(OURS, A1)
+    assert tmp_path.stat().st_mtime == 0

@@ -26,6 +26,8 @@ OVERSIZED_LINE_BYTES_MAX: Final = 16 * 1024 * 1024
 #: A line's number, counted from 1, and its bytes.
 NumberedLine = tuple[int, bytes]
 _SHOWN_VALUE_CHARS_MAX: Final = 40
+#: A node key, a cluster secret, or a line of a PEM file. Once shortened, it is unrecognisable.
+_KEY_LINE_PATTERN: Final = re.compile(r"[A-Za-z0-9+/]{64}")
 #: Python codecs that are not file encodings, or that would interpret escapes in the text.
 _CODECS_UNSUITABLE_FOR_FILES: Final = (
     "idna",
@@ -53,6 +55,8 @@ def input_record_bytes_max(content_bytes_max: int) -> int:
 
 def format_value(value: object) -> str:
     """Format an input value for a message: shortened, and without control characters."""
+    if isinstance(value, str) and _KEY_LINE_PATTERN.fullmatch(value):
+        return "<64 characters that may be a key>"
     text = json.dumps(value, default=str, ensure_ascii=False)
     text = "".join(char if char.isprintable() else "?" for char in text)
     return text if len(text) <= _SHOWN_VALUE_CHARS_MAX else f"{text[:_SHOWN_VALUE_CHARS_MAX]}..."

@@ -7,12 +7,13 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 import typer
 
+from cluster.redaction import Redactor
 from kvnode.runtime import streams
 from kvnode.views.pasting import wrap_text
 
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 _WIDTH_WITHOUT_TERMINAL: Final = 1_000
 #: The width of a terminal that does not report its size.
 _DEFAULT_WIDTH: Final = 80
+_cached_redactor: Final = lru_cache(maxsize=1)(Redactor)
 
 
 def create_console(*, stderr: bool = False) -> "Console":
@@ -128,8 +130,15 @@ def print_json(value: object, *, one_line: bool = False) -> None:
     typer.echo(json.dumps(msgspec.to_builtins(value), indent=None if one_line else 2))
 
 
+def redactor() -> Redactor:
+    """Return the redactor for this command's arguments and variables."""
+    variables = tuple(os.environ[name] for name in os.environ if name.startswith("STELE_"))
+    return _cached_redactor(tuple(sys.argv[1:]), variables)
+
+
 def print_stderr(sentence: str) -> None:
-    """Print a message to standard error."""
+    """Print a message to standard error, without any credential that it quotes."""
+    sentence = redactor().redact_error(sentence)
     typer.echo(wrap_text(sentence, _stderr_width()) if sys.stderr.isatty() else sentence, err=True)
 
 
@@ -152,5 +161,6 @@ def escape_control_characters(text: str) -> str:
 
 def print_text(console: "Console", text: str) -> None:
     """Print text without interpreting markup. Lines are wrapped only on a terminal."""
+    text = redactor().redact_message(text)
     wrapped_text = wrap_text(text, console.width) if console.is_terminal else text
     console.print(wrapped_text, markup=False, highlight=False, soft_wrap=True)

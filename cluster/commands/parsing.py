@@ -9,16 +9,21 @@ Rules
    option of that subcommand. Only ``--cluster`` may precede a command that has no use for it, so
    that a shell alias can include it.
 3. In a command with the argument VALUE, a negative number is a value rather than an option.
+4. The parser's errors quote no credential, and no surplus argument of ``stele secret``, which may
+   be a word of the secret.
 """
 
 import os
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from copy import copy
 from typing import Any, Final
 
 from typer.core import TyperCommand, TyperGroup, TyperOption
 
 from cluster.errors import UsageError
+from cluster.terminal import redactor
 
 # Depending on typer's version, the context's class belongs to click or is private.
 # ruff: noqa: ANN401
@@ -57,8 +62,13 @@ class StrictGroup(TyperGroup):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         inherited = _take_earlier_options(self, ctx)
-        ctx.meta[_EARLIER_OPTIONS] += _check_options(self, ctx, [*inherited, *args])
-        return super().parse_args(ctx, [*inherited, *args])
+        with _redact_parser_errors():
+            ctx.meta[_EARLIER_OPTIONS] += _check_options(self, ctx, [*inherited, *args])
+            return super().parse_args(ctx, [*inherited, *args])
+
+    def invoke(self, ctx: Any) -> Any:
+        with _redact_parser_errors():
+            return super().invoke(ctx)
 
 
 class StrictCommand(TyperCommand):
@@ -72,7 +82,23 @@ class StrictCommand(TyperCommand):
             ctx.ignore_unknown_options = True
         else:
             _check_options(self, ctx, args)
-        return super().parse_args(ctx, args)
+        if ctx.parent is None or ctx.parent.info_name != "secret":
+            return super().parse_args(ctx, args)
+        ctx.allow_extra_args = True
+        if (surplus := super().parse_args(ctx, args)) and not ctx.resilient_parsing:
+            raise UsageError("too many arguments. Put quotes around a value that has spaces.")
+        return surplus
+
+
+@contextmanager
+def _redact_parser_errors() -> Iterator[None]:
+    """Hide credentials in the errors that typer prints by itself. Their classes may be private."""
+    try:
+        yield
+    except Exception as error:
+        if hasattr(error, "format_message") and hasattr(error, "message"):
+            error.message = redactor().redact_error(error.message)
+        raise
 
 
 def _take_earlier_options(command: TyperCommand | TyperGroup, context: Any) -> list[str]:

@@ -180,7 +180,7 @@ def parse_consistency(consistency: str | None, *, sloppy: bool | None = None) ->
 
 def check_level_of_majority(level: str | None, action: str) -> None:
     """Warn if ``--consistency`` asks for another level than the majority that an action needs."""
-    if level not in (None, "quorum"):
+    if level not in (None, "quorum", "local_quorum", "each_quorum"):
         reason = f"{action} always needs a majority of the replicas"
         warn_of_unused_option(f"--consistency {level}", reason)
 

@@ -33,6 +33,7 @@ from msgspec.structs import replace
 from cluster.admin.operator_file import CA_KEY_FILE, OperatorFile
 from cluster.directory import OPERATOR_CREDENTIALS_FILE, ClusterDirectory
 from cluster.errors import UsageError
+from cluster.gitignore import create_ignore_file
 from cluster.hosts.ca_key import CaKeyFile
 from cluster.hosts.plan import Host
 from cluster.planner import reapply_host_overrides
@@ -120,6 +121,7 @@ def create_cluster_directory(
     root.parent.mkdir(parents=True, exist_ok=True)
     draft = Path(mkdtemp(prefix=f"{root.name}-", dir=root.parent))
     try:
+        create_ignore_file(draft)
         signing = signing or CaKeyFile.generate(
             ClusterIdentity(settings.cluster_id, secret), root.name
         )

@@ -3,6 +3,9 @@
     launch.py       implements ``up``, ``down``, ``start`` and ``stop``
     foreground.py   turns ``stele serve`` into the only node of a cluster
     preparation.py  creates a cluster, and checks that its nodes can start
+    first_start.py  corrects the settings of a cluster whose first start has failed
+    volumes.py      makes the keys private again after Kubernetes has applied ``fsGroup``
+    healthcheck.py  the health check of the container image
     startup.py      starts processes, and waits until they are ready
     supervisor.py   restarts crashed processes, in the background or as ``stele run``
     processes.py    finds and stops processes, and checks that their ports are free

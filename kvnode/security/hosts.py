@@ -16,6 +16,9 @@ from kvnode.topology.settings import ClusterSettings, is_ip_address, is_loopback
 
 #: The value in ``http.allowed_hosts`` that turns the document API's check off.
 ANY_HOST: Final = "*"
+#: The names by which Docker's and Podman's containers reach their host. The top-level domain is
+#: reserved, but other names in it may belong to anyone on a company's network.
+_CONTAINER_HOST_NAMES: Final = frozenset({"host.docker.internal", "host.containers.internal"})
 #: Splits a Host header into an IPv6 address or another host, and an optional port.
 _HOST_HEADER_PATTERN: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9_.-]+))(?::[0-9]{0,5})?")
 
@@ -26,7 +29,7 @@ class AllowedHosts:
     Args:
         names: Further host names or addresses.
         allow_unregistrable: Whether to allow all hosts that no web site can register as its domain:
-            IP addresses, and names without a dot, such as those of containers.
+            IP addresses, names without a dot, such as those of containers, and a container's host.
     """
 
     def __init__(self, names: Iterable[str] = (), *, allow_unregistrable: bool = False) -> None:
@@ -43,7 +46,9 @@ class AllowedHosts:
         # RFC 6761, section 6.3, reserves the subdomains of localhost for loopback.
         if name in self._names or is_loopback(name) or name.endswith(".localhost"):
             return True
-        return self._allow_unregistrable and bool(host) and ("." not in host or is_ip_address(host))
+        if not (self._allow_unregistrable and host):
+            return False
+        return "." not in host or name in _CONTAINER_HOST_NAMES or is_ip_address(host)
 
 
 def host_without_port(host_header: str) -> str:

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import stele
 
+from cluster.local import healthcheck
 from cluster.planner import plan_cluster
 from kvnode.config.template import render_cluster_file
 from scripts.stage.cluster import wait_until
@@ -160,6 +161,34 @@ def test_node_is_public_only_for_the_run_that_asks_for_it(served):
     served.start()
     assert listening(served) == {(served.port + step, True) for step in range(3)}
     served.stele("doctor")
+
+
+def test_node_survives_the_slips_of_a_first_container(served, monkeypatch):
+    config = served.root / "config.toml"
+    correct = config.read_text()
+    config.write_text(f'{correct}[tls]\ncertificate = "misspelt.crt"\nkey = "misspelt.key"\n')
+    options = "--secure", "--port", str(served.port), "--config", config.name
+    assert "misspelt" in served.rejection(*options)
+    config.write_text(correct)
+    served.start(*options)
+    served.stele("put", "--key", "kept", content=b"kept")
+    assert served.stop() == 0
+    config.write_text(f"{correct}[storage]\nballast_bytes = 0\n")
+    assert "different settings" in served.rejection(*options)
+
+    monkeypatch.setenv("STELE_VAR", str(served.root / "var"))
+    assert "no node responds" in healthcheck.main()
+    # This is what fsGroup does.
+    subprocess.run(["chmod", "-R", "g+rwX", served.root / "var"], check=True)
+    served.start()
+    assert "private again" in served.errors
+    assert served.stele("get", "--key", "kept").strip() == "kept"
+    monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{served.redis_port}")
+    monkeypatch.setenv("no_proxy", "")
+    assert healthcheck.main() == ""
+    assert served.stop() == 0
+    (served.root / "var/cluster.secret").chmod(0o664)
+    assert "other users can read" in served.rejection()
 
 
 @pytest.mark.parametrize(

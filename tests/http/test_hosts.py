@@ -139,3 +139,10 @@ async def test_any_host_is_served_if_the_setting_is_absent_or_a_wildcard(allowed
 async def test_secure_cluster_does_not_check_the_host():
     async with serving(http=HttpSettings(allowed_hosts=()), book=ClusterRegistry()) as served:
         assert (await served.call("POST", "/documents", BODY, **bearer())).status == 201
+
+
+@pytest.mark.parametrize("name", ["host.docker.internal", "host.containers.internal"])
+def test_container_may_name_its_host(name):
+    allowed = document_api_hosts(NEW)
+    assert allowed.allows(f"{name}:8080")
+    assert not any(map(allowed.allows, [f"{name}.example", f"my{name}", "wiki.internal"]))

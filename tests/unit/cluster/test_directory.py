@@ -57,7 +57,7 @@ def test_interrupted_creation_can_be_repeated(var, fail_after):
     assert var.settings() == SETTINGS
     assert read_secret(var.secret_file)
     assert all(var.node_directory(node.id).is_dir() for node in SETTINGS.node)
-    names = ["cluster.secret", "cluster.toml", "log", "nodes", "run"]
+    names = [".gitignore", "cluster.secret", "cluster.toml", "log", "nodes", "run"]
     assert sorted(path.name for path in var.root.iterdir()) == names
 
 
@@ -94,7 +94,7 @@ def test_removing_a_cluster_keeps_unrelated_files(var):
     var.node_directory("a3").rmdir()
     var.node_directory("a3").symlink_to(elsewhere)
     assert var.remove() == [elsewhere, notes]
-    assert {path.name for path in var.root.iterdir()} == {"lost+found", "notes.txt"}
+    assert {path.name for path in var.root.iterdir()} == {".gitignore", "lost+found", "notes.txt"}
     assert (elsewhere / "kept").exists()
 
 

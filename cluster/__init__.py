@@ -7,6 +7,7 @@
     loading/       documents from files         encodings.py     converts text files to UTF-8
     backup/        backup, restore and export   edge/            load balancer configuration
     redaction.py   keeps keys out of messages   gitignore.py     keeps keys out of git
+    spool.py       temporary files that leave no plaintext
     errors.py      failures and exit codes      concurrency.py   limits concurrent tasks
     audit/         searches a node's files    access_search/   searches access logs
     key_sources.py finds the node keys for an audit

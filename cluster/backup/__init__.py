@@ -12,7 +12,6 @@ all layers and their files.
     manifest.py    lists the files of a backup
     keys.py        the key file                  encryption.py  age streams
     key_errors.py  explains an invalid key file  recovery_key.py  the key file with the secret
-    spool.py       temporary files that leave no plaintext
     reading.py     reads the newest state of each document, and verifies files
 
     taking.py      performs one backup run         index.py       lists a backup's records

@@ -17,11 +17,11 @@ import struct
 import zlib
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack
 from functools import partial
 from gzip import BadGzipFile, GzipFile
-from io import BufferedReader
-from itertools import chain
+from io import BufferedReader, BytesIO
+from itertools import chain, islice
 from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final
@@ -48,10 +48,10 @@ from kvnode.config.encodings import UnreadableFileError
 from kvnode.model.record import CONTENT_BYTES_MAX
 from kvnode.model.subjects import SUBJECTS_PER_DOCUMENT_MAX
 
-# `stele put` imports this module, and needs no spool, whose cipher is slow to import.
+# `stele put` rarely needs a spool, whose cipher is slow to import.
 # ruff: noqa: PLC0415
 if TYPE_CHECKING:
-    from cluster.backup.spool import Spool
+    from cluster.spool import Spool
 
 STDIN_PATH_ARGUMENT: Final = "-"
 _READ_BLOCK_BYTES: Final = 64 * 1024
@@ -88,7 +88,7 @@ class InputFile:
     """
 
     def __init__(
-        self, path: Path, name: str = "", spool: "Spool | None" = None, key: str = ""
+        self, path: Path, name: str = "", spool: "Spool | bytes | None" = None, key: str = ""
     ) -> None:
         self.key = key
         self.name = name or str(path)
@@ -96,14 +96,16 @@ class InputFile:
         self._spool = spool
 
     def open(self) -> BufferedReader:
+        if isinstance(self._spool, bytes):
+            return BufferedReader(BytesIO(self._spool))
         if self._spool is not None:
-            from cluster.backup.spool import SpooledFile
+            from cluster.spool import SpooledFile
 
             return BufferedReader(SpooledFile(self._spool, 0, self._spool.size), _READ_BLOCK_BYTES)
         return self._path.open("rb")
 
     def close(self) -> None:
-        if self._spool is not None:
+        if not isinstance(self._spool, bytes | None):
             self._spool.close()
 
 
@@ -116,34 +118,42 @@ class SkippedInputFile(InputFile):
 
 
 def copy_pipe_to_temporary_file(name: str, stream: BinaryIO) -> InputFile:
-    """Copy a pipe's content to a temporary file, so that it can be read more than once."""
-    from cluster.backup.spool import Spool, SpoolError
-
-    file = Spool()
-    problem = ""
+    """Copy a pipe's content, so that it can be read more than once. One block stays in memory."""
+    blocks = iter(partial(stream.read, _READ_BLOCK_BYTES), b"")
     try:
-        while not problem and (block := stream.read(_READ_BLOCK_BYTES)):
-            file.write(block)
-            if file.size > _SPOOL_BYTES_MAX:
-                problem = "the input is too large for a pipe; save it to a file, and load that"
-        # A read flushes the last block, for which there may be no space.
-        file.read_at(0, 1)
-    except SpoolError as error:
-        problem = (
-            f"cannot be buffered in {error.filename} ({error.strerror}); free some space there, "
-            "or set TMPDIR to another directory"
-        )
+        head = [*islice(blocks, 2)]
+        copy = b"".join(head) if len(head) < 2 else _write_spool(chain(head, blocks))
+    except UnreadableFileError as error:
+        problem = str(error)
     except OSError as error:
         problem = f"cannot be read ({error.strerror})"
-    except BaseException:
-        file.close()
-        raise
-    if not problem:
-        return InputFile(Path(name), name, file)
-    # Closing repeats the write that has just failed.
-    with suppress(SpoolError):
-        file.close()
+    else:
+        return InputFile(Path(name), name, copy)
     return SkippedInputFile(UnreadableFile(FilePosition(name), problem))
+
+
+def _write_spool(blocks: Iterable[bytes]) -> "Spool":
+    """Raises UnreadableFileError, or OSError if the blocks cannot be read."""
+    from cluster.spool import Spool, SpoolError
+
+    try:
+        with ExitStack() as on_failure:
+            spool = on_failure.enter_context(Spool())
+            for block in blocks:
+                spool.write(block)
+                if spool.size > _SPOOL_BYTES_MAX:
+                    raise UnreadableFileError(
+                        "the input is too large for a pipe; save it to a file, and load that"
+                    )
+            # A read flushes the last block, for which there may be no space.
+            spool.read_at(0, 1)
+            on_failure.pop_all()
+    except SpoolError as error:
+        raise UnreadableFileError(
+            f"cannot be buffered in {error.filename} ({error.strerror}); free some space there, "
+            "or set TMPDIR to another directory"
+        ) from error
+    return spool
 
 
 def find_input_files(

@@ -30,6 +30,7 @@ from docservice.client.threads import STATE_LOCK
 LOOK_S: Final = 1.0
 #: The minimum time between two renewals through the token function.
 RENEW_S: Final = 1.0
+_JWT_PREFIX: Final = "eyJ"
 
 #: The token itself, the file that contains it, or a function that returns one.
 Token = str | Path | Callable[[], str | Awaitable[str]]
@@ -65,6 +66,9 @@ class TokenSource(ABC):
             try:
                 self._header = _read_token_file(self._token_path)
             except OSError as error:
+                if self._token_path.name.startswith(_JWT_PREFIX):
+                    msg = "the token file's path is itself a token; pass it as a str"
+                    raise ValueError(msg) from None
                 msg = f"cannot read the token file {self._token_path}: {error.strerror}"
                 raise ValueError(msg) from error
         elif self._token_function is None:

@@ -8,6 +8,7 @@ log_file.py   writes those events, and counts the lost ones
 appending.py  appends lines to a file or a pipe, and never waits
 streams.py    standard output and standard error
 coredumps.py  keeps documents out of core dumps
+memory_files.py  keeps private keys out of temporary files
 work.py       runs a coroutine without a task
 waits.py      whether a client still waits for its take or delete
 recent.py     a cache of recently used entries

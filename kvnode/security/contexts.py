@@ -11,19 +11,15 @@ connection. Calling ``load_cert_chain`` on the old context would not work: if th
 OpenSSL would keep the old certificate as well.
 """
 
-import os
 import ssl
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
 from functools import partial
-from pathlib import Path
-from tempfile import NamedTemporaryFile
 from typing import Final
 
+from kvnode.runtime.memory_files import file_in_memory
 from kvnode.security.identity import TlsCredentials
 from kvnode.security.trust import Stage
 
-_SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 (the file has a random name)
 _ALPN_PROTOCOLS: Final = ["http/1.1"]
 #: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which the ``ssl`` module has no constant.
 _SKIP_EXPIRY_CHECK_FLAG: Final = ssl.VerifyFlags(0x200000)
@@ -142,26 +138,8 @@ def client_context(
 
 def _load_certificate(context: ssl.SSLContext, certificate: str, key: str) -> None:
     """Load a certificate and key into a context. OpenSSL can only read them from a file."""
-    with _file_in_memory(f"{key}\n{certificate}") as path:
+    with file_in_memory(f"{key}\n{certificate}") as path:
         context.load_cert_chain(path, password=_reject_encrypted_key)
-
-
-@contextmanager
-def _file_in_memory(text: str) -> Iterator[Path]:
-    """Yield the path of a file with this text. On a disk, its blocks would outlast the file."""
-    with ExitStack() as opened:
-        try:
-            descriptor = os.memfd_create("stele-key")
-            opened.callback(os.close, descriptor)
-            path = Path(f"/proc/self/fd/{descriptor}")
-            path.write_text(text, encoding="utf-8")
-        except (AttributeError, OSError):
-            # Some builds of Python lack the call, and a sandbox may forbid it or hide /proc.
-            directory = _SHARED_MEMORY if os.access(_SHARED_MEMORY, os.W_OK) else None
-            file = opened.enter_context(NamedTemporaryFile(prefix="stele-", dir=directory))
-            path = Path(file.name)
-            path.write_text(text, encoding="utf-8")
-        yield path
 
 
 def _reject_encrypted_key() -> str:

@@ -79,7 +79,7 @@ ADAPTERS = """
     kvnode.replica.old_databases kvnode.rpc.transport kvnode.security.listener
     docservice.standin.server kvnode.config kvnode.runtime.coredumps kvnode.runtime.streams
     kvnode.runtime.signals docservice.client docservice.standin.command cluster
-    kvnode.runtime.appending kvnode.runtime.log_file
+    kvnode.runtime.appending kvnode.runtime.log_file kvnode.runtime.memory_files
 """
 #: Pure logic, which must not import any module in IO_MODULES.
 PURE = """

@@ -9,7 +9,7 @@ import pytest
 
 from cluster.backup import encryption
 from cluster.backup.encryption import DecryptionError, decrypt, encrypt
-from cluster.backup.spool import Spool
+from cluster.spool import Spool
 from tests.support.backups import new_keys
 
 KEYS, CHUNK = new_keys(), 64 * 1024

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.backup import spool as module
-from cluster.backup.spool import Spool, SpooledFile, SpoolError
+from cluster import spool as module
+from cluster.spool import Spool, SpooledFile, SpoolError
 
 _OFFSETS = st.integers(0, 250)
 

@@ -15,6 +15,7 @@ _CAUSES_IN_ANY_LINE: Final = {
         f"has the key of an age plugin or a hardware token, {_ONLY_X25519}"
     ),
     r"BEGIN (OPENSSH|RSA) PRIVATE KEY|\bssh-(ed25519|rsa)\b": f"has an SSH key, {_ONLY_X25519}",
+    r"\x1b\[": "has a terminal's colour codes. Save the key as plain text.",
     r"BEGIN PGP": f"has an OpenPGP key or message, {_ONLY_X25519}",
     r"age-encryption\.org/|BEGIN AGE ENCRYPTED FILE": (
         "starts an encrypted file, such as a key with a passphrase. Decrypt it first, for example "

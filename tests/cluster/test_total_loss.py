@@ -1,6 +1,7 @@
 """A grown cluster loses all disks, and is restored on the same hosts from their old node files."""
 
 import json
+import re
 import shutil
 from contextlib import closing
 
@@ -120,6 +121,8 @@ def test_the_table_has_every_kind_of_state():
 def test_cluster_state_survives_the_loss_of_all_disks(tmp_path):
     settings = "[replication]\npartitions = 4\n[http]\nrequest_timeout_ms = 3000\n"
     with closing(Hosts(tmp_path, settings, {"a1": "127.0.1.1"})) as hosts:
+        for file in hosts.prod.glob("*.stele"):
+            file.write_text(re.sub(r"(?m)^(initial_format = )\d+", r"\g<1>7", file.read_text()))
         start_from_old_file(hosts, "a1")
         hosts.wait_ready()
         outdated = shutil.copy2(hosts.var.cluster_file, tmp_path / "outdated.stele")
@@ -132,6 +135,7 @@ def test_cluster_state_survives_the_loss_of_all_disks(tmp_path):
             "config set replication.write_quorum 2",
             "config set documents.content_bytes_max 100000",
             "config set lifecycle.recovery_window_s 0",
+            "upgrade finalize",
             "token new till",
             "token revoke stolen",
             "tenant limit shop --requests-per-s 500",

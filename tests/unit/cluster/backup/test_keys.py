@@ -71,6 +71,7 @@ CAUSES = {
     "passphrase": "age-encryption.org/v1\n-> scrypt\0",
     "Base64": base64.b64encode(TEXT.encode()).decode(),
     "wrapped": f"{PRIVATE[:72]}\n{PRIVATE[72:]}",
+    "colour codes": f"\x1b[1m{PRIVATE}",
     "mistyped": f"{PRIVATE[:-1]}O",
     "quotes": f'KEY="{PRIVATE}"',
     "line breaks were lost": TEXT.replace("\n", " "),

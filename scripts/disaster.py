@@ -91,7 +91,7 @@ def disaster(
                     LocalCluster(Path(second), nodes=2, regions=2, config=_TARGET_CONFIG)
                 ) as cluster,
             ):
-                cluster.stele("up", *cluster.up_options, "--like", str(target))
+                cluster.stele("up", *cluster.up_options, "--like", str(target), key_option)
                 cluster.wait_connected()
                 seconds = cluster.show("restore", str(target), key_option)
                 say(f"restored in {seconds:.0f} s into a different topology")

@@ -2,8 +2,8 @@
 
 from functools import cache
 
-from tests.model.replicas import combine, value_of
-from tests.model.requests import LONE_TAKE, READ, Action, Result
+from tests.model.replicas import combine, decode, value_of
+from tests.model.requests import LONE_TAKE, READ, WEAK_PUT, Action, Result, Value
 
 DIVERGED = "the replicas stay different"
 LOST = "a value is lost"
@@ -12,6 +12,8 @@ DENIED_BY_TAKE = "a take reports a live value as deleted"
 DENIED_BY_READ = "a read at level one reports a live value as deleted"
 SURVIVED = "a deleted value lives"
 READ_AFTER_DELETE = "a read of all replicas returns a deleted value"
+UNREPAIRED = "a deleted value outlasts complete repairs by all other replicas"
+FREE_KEY_REJECTED = "a put is rejected although its key is free"
 
 
 class Checks:
@@ -22,6 +24,8 @@ class Checks:
         kinds = [kind for turn in cluster.scope.turns for kind in turn]
         self._has_resends = any(kind.action is Action.RESEND for kind in kinds)
         self._value_in, self._is_denied = cache(_value_in), cache(self._is_denied)
+        self._rejects_free_key = cache(self._rejects_free_key)
+        self._outlasts_repairs = cache(self._outlasts_repairs)
 
     def faults(self, context, cells, *, is_settled):
         """Yield each fault of a state, as a ``Loss`` if the manual admits it, or else as text.
@@ -47,6 +51,35 @@ class Checks:
                 yield gone.excuse or SURVIVED
             elif gone.is_on_majority and self._value_in(cells, now_ms) == gone.name:
                 yield READ_AFTER_DELETE
+            elif gone.is_on_majority and self._outlasts_repairs(gone.name, cells, now_ms):
+                yield UNREPAIRED
+            if self._rejects_free_key(gone.name, cells, now_ms):
+                yield FREE_KEY_REJECTED
+
+    def _outlasts_repairs(self, name, cells, now_ms):
+        """Whether a replica keeps a value although every other replica has repaired it."""
+        for at, cell in enumerate(cells):
+            repaired = cell
+            for peer in cells[:at] + cells[at + 1 :]:
+                repaired = self._cluster.repair.after_push(repaired, peer, now_ms)
+            if self._value_in((repaired,), now_ms) == name:
+                return True
+        return False
+
+    def _rejects_free_key(self, name, cells, now_ms):
+        """Whether a deleted value cannot be put again through a replica that still has it."""
+        cluster = self._cluster
+        if not cluster.scope.reuses_deleted_keys:
+            return False
+        for via, reached in cluster.placements(WEAK_PUT, len(cells)):
+            is_free = self._value_in(tuple(cells[at] for at in reached), now_ms) is None
+            if is_free and self._value_in((cells[via],), now_ms) == name:
+                value = Value(name, has_ttl=bool(decode(cells[via].row).create.expires_at_ms))
+                view, coordinator, _ = cluster.view_of(cells, via, reached)
+                outcome = cluster.requests.run(WEAK_PUT, value, view, coordinator, now_ms)
+                if outcome.result is Result.REJECTED:
+                    return True
+        return False
 
     def _false_reports(self, kept, cells, values, now_ms):
         """Yield the faults of requests that miss a value, which a majority has acknowledged."""

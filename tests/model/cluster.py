@@ -10,8 +10,9 @@ from typing import NamedTuple
 
 from tests.model.promises import Promises
 from tests.model.repair import Repair, unpurged_row
+from tests.model.replays import FirstRead
 from tests.model.replicas import Node, Replicas, format_row, purge_time_of
-from tests.model.requests import Action, Reach, Requests, Value
+from tests.model.requests import Action, Reach, Requests, TakePath, Value
 from tests.model.responses import Response
 from tests.model.timeline import (
     BUCKET_MS,
@@ -40,6 +41,8 @@ class History(NamedTuple):
     absent: tuple | None = None
     #: The hints that it has taken along; None if it has not left.
     hints: frozenset | None = None
+    #: What the replay that is in flight has read, if there is one.
+    replay: FirstRead | None = None
 
 
 class Context:
@@ -66,7 +69,7 @@ class Cluster:
     def __init__(self, scope):
         self.scope, self.replicas = scope, Replicas(scope.settings)
         self.requests = Requests(self.replicas, scope.home)
-        self._repair = Repair(scope, self.replicas)
+        self.repair = Repair(scope, self.replicas)
         self.has_regions = len(set(scope.regions)) > 1
         self._releases = any(kind.action is Action.RELEASE for turn in scope.turns for kind in turn)
         self._contexts = {}
@@ -89,7 +92,7 @@ class Cluster:
 
     def replica_steps(self, context, cells):
         """Return each replica's steps (``repair``), and whether none of them is certain."""
-        repair, history, now_ms = self._repair, context.history, context.now_ms
+        repair, history, now_ms = self.repair, context.history, context.now_ms
         is_settled, found = history.absent is None, []
         for cell in cells:
             certain = repair.own_steps(cell, history.promises.order_ms, now_ms)
@@ -113,7 +116,8 @@ class Cluster:
             yield from self._purge_steps(context, cells)
         if history.absent:
             yield from self._return_steps(context, cells)
-        if history.request_count and history.tick < scope.ticks:
+        # A replay lasts for seconds, which is far less than a tick.
+        if history.request_count and history.tick < scope.ticks and not history.replay:
             yield from self._tick_steps(context, cells)
 
     def _tick_steps(self, context, cells):
@@ -154,7 +158,7 @@ class Cluster:
         if reach is Reach.EVERYWHERE:
             majorities = [[sum(parts, ()) for parts in product(*majorities)]]
         # Within a majority, the coordinator's own replica matters only to some requests.
-        is_ballot = kind.action in (Action.PUT, Action.TAKE) and not kind.loses_writes
+        is_ballot = kind.action is Action.PUT and not (kind.loses_writes or kind.is_weak)
         return [
             (via, (via, *(at for at in reached if at != via)))
             for in_region in majorities
@@ -189,6 +193,10 @@ class Cluster:
                 return [Value("v1", *self.scope.ttls)] if history.tick < RETENTION_TICKS else []
             case Action.RELEASE:
                 return sorted(history.releasable, key=lambda create: create.content)
+            case Action.TAKE:
+                return TakePath
+            case Action.FINISH_REPLAY:
+                return [history.replay] if history.replay else []
             case Action.ERASE if history.promises.order_ms:
                 return []
         return [None]
@@ -203,6 +211,10 @@ class Cluster:
                 erased = after._replace(promises=history.promises.after_erasure(now_ms))
                 steps.append(Step(kind.name, self._context_of(erased), view))
                 continue
+            if kind.action is Action.START_REPLAY:
+                read = FirstRead(tuple(cell.row for cell in view), now_ms)
+                steps.append(Step(kind.name, self._context_of(after._replace(replay=read)), view))
+                continue
             outcome = self.requests.run(kind, argument, view, via, now_ms)
             response = Response(kind, argument, self.scope.regions[via], now_ms, view, outcome)
             if not response.has_effect:
@@ -214,6 +226,7 @@ class Cluster:
                 in_flight=history.in_flight | {outcome.written} - {None},
                 promises=response.promises_after(history.promises, has_regions=self.has_regions),
                 releasable=releasable,
+                replay=None if kind.action is Action.FINISH_REPLAY else history.replay,
             )
             fault = response.fault(history.promises)
             steps.append(Step(response, self._context_of(new), outcome.cells, fault))
@@ -237,7 +250,7 @@ class Cluster:
             replicas.cell(one.row, one.node._replace(promised_ms=purged_ms)) for one in cells
         ]
         for at, cell in enumerate(promised):
-            new = [*promised[:at], self._repair.purge(cell, purged_ms, now_ms), *promised[at + 1 :]]
+            new = [*promised[:at], self.repair.purge(cell, purged_ms, now_ms), *promised[at + 1 :]]
             yield Step("the purge is agreed", self._purge(context, purged_ms), new)
 
     def _due_row(self, cell, purged_ms, now_ms):

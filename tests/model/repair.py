@@ -1,11 +1,12 @@
 """The steps that change one replica, without a client's request.
 
-Each method returns pairs of a description and the replica's new cell.
+A step is a pair of a description and the replica's new cell.
 """
 
 from functools import cache
 
-from tests.model.replicas import combine, decode, purge_time_of, value_of
+from kvnode.services.repair import exchange
+from tests.model.replicas import ID, combine, decode, purge_time_of, value_of
 
 
 class Repair:
@@ -16,7 +17,7 @@ class Repair:
         self._has_read_repair = len(set(scope.regions)) == 1
         # Only a stale write can tell a purged tombstone from one that was swept too.
         self._sweeps_with_purge = not scope.has_absence
-        for name in ("own_steps", "peer_steps", "late_writes", "stale_hints"):
+        for name in ("own_steps", "peer_steps", "late_writes", "stale_hints", "after_push"):
             setattr(self, name, cache(getattr(self, name)))
 
     def own_steps(self, cell, order_ms, now_ms):
@@ -40,6 +41,16 @@ class Repair:
                 merged = combine((cell.row, peer.row), now_ms)
                 reads.append(("gets a read repair", replicas.store(cell, merged, now_ms)))
         return _changes(cell, repairs), _changes(cell, reads)
+
+    def after_push(self, cell, peer, now_ms):
+        """Return a cell after a complete repair that a peer has started.
+
+        Such a repair replaces the peer's lost hints or outbox. The peer only fetches a record that
+        it has not listed itself, and that leaves the cell as it is.
+        """
+        if not _is_compared(peer, now_ms):
+            return cell
+        return self._replicas.store(cell, peer.row, now_ms, vouched=True)
 
     def late_writes(self, cell, in_flight, now_ms):
         store = self._replicas.store
@@ -70,9 +81,13 @@ def unpurged_row(cell):
 
 
 def _is_compared(cell, now_ms):
-    """Whether anti-entropy lists a record. It skips expired and purged ones."""
-    row = unpurged_row(cell)
-    return row is not None and bool(decode(row).tombstone or value_of(row, now_ms))
+    """Whether anti-entropy lists a record. It skips purged ones, and filters expired ones."""
+    if (row := unpurged_row(cell)) is None:
+        return False
+    if decode(row).tombstone or value_of(row, now_ms):
+        return True
+    listed, _ = exchange._possible_later_generations({ID: row}, {})
+    return ID in listed
 
 
 def _changes(cell, steps):

@@ -17,6 +17,7 @@ from kvnode.errors import StoreError
 from kvnode.model.attributes import Attributes
 from kvnode.runtime.work import await_callback_result
 from kvnode.store import STRICT_MAJORITY_WRITE, ReadOptions, WriteOptions
+from tests.model.replays import plan_replay
 from tests.model.replicas import ID, KEY, SUBJECT, Node, encode
 from tests.model.store import ENTROPY, ModelStore
 from tests.model.timeline import AHEAD_MS, TTL_MS, Clock
@@ -25,6 +26,7 @@ from tests.support.handcranked import HandCrankedLoop
 _DEADLINE_S = 2.0
 _READ_ONE, _WRITE_ONE = ReadOptions(1, sloppy=True), WriteOptions(1, sloppy=True)
 _REGIONAL_LEVEL = DEFAULT_CONSISTENCY._replace(consistency="quorum")
+_LEVEL_ONE = DEFAULT_CONSISTENCY._replace(consistency="one")
 
 
 class Action(Enum):
@@ -40,6 +42,16 @@ class Action(Enum):
     READ = auto()
     #: An erasure of the subject. The order reaches each replica later.
     ERASE = auto()
+    #: The first read of an old receipt's replay, and the rest of that replay (``replays``).
+    START_REPLAY = auto()
+    FINISH_REPLAY = auto()
+
+
+class TakePath(Enum):
+    """The path on which a take starts. The model tries both for every take."""
+
+    FAST = "fast path"
+    ORDINARY = "ordinary path"
 
 
 class Reach(Enum):
@@ -82,8 +94,11 @@ TAKE = Kind("take", Action.TAKE, Reach.EVERYWHERE)
 FAILING_TAKE = TAKE._replace(name="take that loses its peers", loses_writes=True)
 HOME_TAKE = Kind("take in one region", Action.TAKE, Reach.REGION)
 ERASE = Kind("erasure of the subject", Action.ERASE, Reach.NONE)
+START_REPLAY = Kind("a replay reads the key", Action.START_REPLAY, Reach.EVERYWHERE)
+FINISH_REPLAY = Kind("the replay finishes", Action.FINISH_REPLAY, Reach.EVERYWHERE)
 #: These only observe a state (``checks``).
 LONE_TAKE = Kind("take on one replica", Action.TAKE, Reach.ITSELF)
+WEAK_PUT = Kind("put at level one", Action.PUT, Reach.REGION, is_weak=True)
 READ = Kind("read at level one", Action.READ, Reach.REGION)
 
 
@@ -125,13 +140,15 @@ class Requests:
         self._keys = KeyService(self._documents)
         self._default = object_quorums(settings)
         self._regional = object_quorums(settings, _REGIONAL_LEVEL)
+        self._weak = object_quorums(settings, _LEVEL_ONE)
         self.run = cache(self.run)
 
     def run(self, kind, argument, view, via, now_ms):
         """Return the ``Outcome`` of a request.
 
         Args:
-            argument: The ``Value`` to store, or the ``Create`` to which a delete is limited.
+            argument: The ``Value`` to store, the ``Create`` to which a delete is limited, the
+                ``TakePath``, or a replay's ``FirstRead``.
             view: Each replica's cell, or None if the coordinator can't reach it.
             via: The coordinator's position in the view.
         """
@@ -142,14 +159,29 @@ class Requests:
         positions = sorted((at for at, cell in enumerate(view) if cell is not None), key=via.__ne__)
         loaded = {self._names[at]: replicas.load(view[at], now_ms, at) for at in positions}
         local = loaded.get(self._names[via]) or replicas.load(replicas.cell(None, Node()), now_ms)
-        self._store.connect(self._names[via], local, loaded, loses_writes=kind.loses_writes)
-        result, document = loop.run(self._send(kind, argument))
+        self._store.connect(
+            self._names[via],
+            local,
+            loaded,
+            loses_writes=kind.loses_writes,
+            is_batched=argument is TakePath.FAST,
+        )
+        rows = [view[at].row for at in positions]
+        is_replay = kind.action is Action.FINISH_REPLAY
+        request = self._replay(argument, rows) if is_replay else self._send(kind, argument)
+        result, document = loop.run(request)
         cells = tuple(
             None if cell is None else replicas.cell(loaded[name].records.row, cell.node)
             for name, cell in zip(self._names, view, strict=True)
         )
-        (written,) = map(encode, self._store.written) if self._store.written else [None]
+        *repeated, written = map(encode, self._store.written) if self._store.written else [None]
+        assert all(row in rows for row in repeated), "the request has written two new records"
         return Outcome(result, cells, written, document)
+
+    async def _replay(self, first, rows):
+        for pair in await plan_replay(self._replicas.settings, self._clock, first, rows):
+            await await_callback_result(partial(self._store.delete, *pair, _WRITE_ONE, _DEADLINE_S))
+        return Result.SUCCESS, None
 
     async def _send(self, kind, argument):
         try:
@@ -163,6 +195,8 @@ class Requests:
     def _call(self, kind, argument):
         how = _DEADLINE_S, Session()
         match kind.action:
+            case Action.PUT if kind.is_weak:
+                return self._keys.put(self._new_document(argument), self._weak, *how)
             case Action.PUT:
                 quorums = self._regional if kind.reach is Reach.REGION else self._default
                 return self._keys.put(self._new_document(argument), quorums, *how)

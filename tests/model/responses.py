@@ -5,7 +5,7 @@ from typing import NamedTuple
 from tests.model.losses import Loss
 from tests.model.promises import EVERYWHERE, Removal
 from tests.model.replicas import value_of
-from tests.model.requests import Action, Kind, Outcome, Reach, Result, Value
+from tests.model.requests import Action, Kind, Outcome, Reach, Result, TakePath, Value
 from tests.model.timeline import RETENTION_MS
 
 TAKEN_TWICE = "a value is taken twice"
@@ -24,12 +24,12 @@ class Response(NamedTuple):
 
     @property
     def has_effect(self):
-        """Whether the request has written a new record, or has promised that a value is gone.
+        """Whether the request has written a new record, ended a replay, or reported a value gone.
 
         Whatever else it may have copied, a read repair or a late write copies too.
         """
         written, result = self.outcome.written, self.outcome.result
-        if self.kind.action is Action.RELEASE and result is Result.SUCCESS:
+        if self.kind.action in (Action.RELEASE, Action.FINISH_REPLAY) and result is Result.SUCCESS:
             return True
         rows = [cell.row for cell in self.view if cell is not None]
         return written is not None and written not in rows
@@ -37,6 +37,8 @@ class Response(NamedTuple):
     def promises_after(self, promises, *, has_regions):
         kind, argument, region, now_ms, _, outcome = self
         is_success = outcome.result is Result.SUCCESS
+        if kind.action is Action.FINISH_REPLAY:
+            return promises
         if kind.action in (Action.PUT, Action.CREATE, Action.RESEND):
             if not is_success or kind.action is Action.RESEND:
                 return promises
@@ -87,6 +89,8 @@ class Response(NamedTuple):
         what, argument = self.kind.name, self.argument
         if isinstance(argument, Value):
             what += f" ({argument.name} with a TTL)" if argument.has_ttl else f" ({argument.name})"
-        elif argument is not None:
+        elif isinstance(argument, TakePath):
+            what += f" ({argument.value})"
+        elif self.kind.action is Action.RELEASE:
             what += f" ({argument.content.decode()})"
         return f"{what} in {self.region}: {self.outcome.result.value}"

@@ -15,12 +15,14 @@ from tests.model.requests import (
     ERASE,
     FAILING_DELETE,
     FAILING_TAKE,
+    FINISH_REPLAY,
     HOME_TAKE,
     MISDATED_CREATE,
     PUT,
     REGIONAL_PUT,
     RELEASE,
     RESEND,
+    START_REPLAY,
     TAKE,
     UNREAD_DELETE,
     WEAK_CREATE,
@@ -70,6 +72,12 @@ class Scope(NamedTuple):
 _USUAL = [PUT, DELETE, TAKE]
 _TAKES_AND_ERASURE = [[PUT], [TAKE], [PUT], [TAKE], [ERASE], [PUT]]
 _RELEASES = [[PUT, RELEASE, WEAK_RELEASE]] * 4
+_REPLAY = [
+    [PUT, START_REPLAY],
+    [PUT, START_REPLAY],
+    [PUT, TAKE, FINISH_REPLAY],
+    [PUT, FINISH_REPLAY],
+]
 SCOPES = {
     "majority": Scope(ONE_REGION, [_USUAL] * 4, 3),
     "majority-reuse": Scope(ONE_REGION, [_USUAL] * 3, 3, reuses_deleted_keys=True),
@@ -91,6 +99,7 @@ SCOPES = {
     "regions-order": Scope(TWO_REGIONS, [[PUT], *[[PUT, ERASE]] * 2], 1),
     "regional": Scope(TWO_REGIONS, [[REGIONAL_PUT, DELETE]] * 4, 1),
     "regions-erase": Scope(TWO_REGIONS, [[PUT], [PUT], *[[DELETE, ERASE]] * 2, [PUT]], 1),
+    "replay": Scope(TWO_REGIONS, _REPLAY, 1, reuses_deleted_keys=True),
     "absent": Scope(ONE_REGION, [[PUT], [PUT], _USUAL, _USUAL], 3, has_absence=True),
     "absent-erase": Scope(
         ONE_REGION, _TAKES_AND_ERASURE, 3, NEVER, reuses_deleted_keys=True, has_absence=True

@@ -12,7 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cluster.access_search.files import search_files
@@ -43,7 +43,8 @@ plans = st.dictionaries(
     st.sampled_from(["a1", "a2"]), st.lists(st.integers(0, 3), min_size=1, max_size=3), min_size=1
 )
 seeded = st.integers().map(random.Random)
-positions = st.sets(st.integers(0, 20), max_size=6)
+#: Scattered lines, or consecutive ones, which may be a whole run.
+positions = st.sets(st.integers(0, 20), max_size=6) | st.builds(range, *[st.integers(0, 12)] * 2)
 
 
 class History:
@@ -115,6 +116,7 @@ def test_complete_logs_show_every_read_and_raise_no_alarm(plan, rng):
 
 
 @given(plans, positions, positions, seeded)
+@example({"a1": [0, 1, 0]}, {2, 3, 4}, set(), random.Random(0))
 def test_each_read_is_found_or_the_verdict_says_that_it_could_not_be_seen(plan, lost, omitted, rng):
     history = History(plan, lost)
     kept = [*map(json.loads, history.kept(omitted))]

@@ -50,7 +50,7 @@ class LockedKeyList:
     def add(self) -> None:
         if len(keys := self._read()) >= LISTED_KEYS_MAX:
             raise UsageError(
-                f"{self._path} has {len(keys)} keys, which is the limit. Retire a key first."
+                f"{self._path} has reached the limit of {LISTED_KEYS_MAX} keys. Retire a key first."
             )
         self._write([_generate_key(keys), *keys])
 

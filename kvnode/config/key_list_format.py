@@ -12,6 +12,7 @@ from typing import Final
 
 from kvnode.config.encodings import UnreadableFileError, detect_encoding
 from kvnode.storage.sealing.node_keys import LISTED_KEYS_MAX, NODE_KEY_BYTES
+from kvnode.views.formatting import format_count
 
 _DIGITS: Final = 2 * NODE_KEY_BYTES
 _KEY: Final = f"[0-9a-fA-F]{{{_DIGITS}}}"
@@ -51,7 +52,8 @@ def parse_key_list(content: bytes) -> list[bytes]:
     keys = [bytes.fromhex(line) for line in lines if line]
     # A file is empty for a moment while it is rewritten. That must not select the derived key.
     if not 1 <= len(keys) <= LISTED_KEYS_MAX:
-        raise ValueError(f"the list has {len(keys)} keys, but must have 1 to {LISTED_KEYS_MAX}")
+        count = format_count(len(keys), "key")
+        raise ValueError(f"the list has {count}, but must have 1 to {LISTED_KEYS_MAX}")
     return keys
 
 

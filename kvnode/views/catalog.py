@@ -16,7 +16,6 @@ from kvnode.views.templates import (
     FindingType,
     Severity,
     Template,
-    as_list,
     first_value,
     format_command_arguments,
     format_counts,
@@ -623,8 +622,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             advice_by_kind={
                 "rejected": lambda v: (
                     "put the key back before the node stops; if the key is lost, keep a copy of "
-                    "the new list, and run `stele node-keys adopt "
-                    f"{' '.join(dict.fromkeys(as_list(v['arguments'])))}`"
+                    f"the new list, and run `stele node-keys adopt {first_value(v['arguments'])}`"
                 )
             },
             cause=(

@@ -30,7 +30,6 @@ NEVER_ONE = {
     "kvnode/admin/access.py": {"days"},
     "kvnode/admin/console/sections.py": {"nodes"},
     "kvnode/services/layout/changes.py": {"partitions"},
-    "kvnode/storage/sealing/node_keys.py": {"keys"},
     "kvnode/topology/layout.py": {"owners"},
     "kvnode/views/layout.py": {"copies"},
 }

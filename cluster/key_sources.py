@@ -16,6 +16,7 @@ from typing import Final
 
 from cluster.audit.node_keys import derive_node_key
 from kvnode.config.key_list import NODE_PLACEHOLDER, credential_source, read_keys_from
+from kvnode.config.key_list_format import looks_like_keys
 from kvnode.config.nodefile import read_raw_settings_and_credentials
 from kvnode.config.secret import LOCAL_SECRET_FILE
 from kvnode.errors import ConfigError
@@ -46,6 +47,8 @@ def find_node_keys(
     """
     found = FoundKeys()
     for path in named:
+        if looks_like_keys(str(path)) and not os.path.lexists(path):
+            raise ConfigError("--keys has a key, but needs a path. Pass the path of the list.")
         count, skipped = len(found.keys), len(found.problems)
         for source in _sources_in(path):
             _add_source(found, source)

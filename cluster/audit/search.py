@@ -9,22 +9,31 @@ from pathlib import Path
 from typing import BinaryIO, Final, Generic, TypeVar
 
 from cluster.audit import files
-from cluster.audit.node_keys import starts_with_valid_page
+from cluster.audit.node_keys import PAGE_BYTES, starts_with_valid_page
 from cluster.audit.sealed import Decrypter, Keys
 
+ARCHIVE: Final = "the file is an archive, so any key files in it were not used"
 COMPRESSED: Final = "the file is compressed"
 CORRUPT_TABLE: Final = "the table is corrupt, so any compressed blocks were not searched"
 ENCRYPTED: Final = "the file is encrypted with age"
 KEEPS_CHANGING: Final = "files were replaced faster than they could be searched"
 KEY_FILE_MISSING: Final = "a key file is missing, so a copy of it may open more values"
+KEY_FILES_CUT: Final = "both key files are truncated, so a complete copy may open more values"
+LOG_MISSING: Final = "the database lacks its *.log file, which has the latest writes"
 NO_DATABASE: Final = "the directory has no database"
 NO_VALID_PAGE: Final = (
     "no page of the key files is intact, so the node key that they need is unknown"
 )
 _LINK: Final = "links to directories are not followed"
 _KEY_FILES: Final = ("KEYS.0", "KEYS.1")
-#: The first bytes of zstd, gzip, xz and zip files.
-_COMPRESSED_MAGICS: Final = (b"\x28\xb5\x2f\xfd", b"\x1f\x8b\x08", b"\xfd7zXZ\0", b"PK\x03\x04")
+#: The first bytes of zstd, gzip, xz, zip, bzip2, LZ4 and 7z files.
+_COMPRESSED_MAGICS: Final = (
+    *(b"\x28\xb5\x2f\xfd", b"\x1f\x8b\x08", b"\xfd7zXZ\0", b"PK\x03\x04"),
+    *(b"BZh%d" % level for level in range(1, 10)),
+    *(b"\x04\x22\x4d\x18", b"7z\xbc\xaf\x27\x1c"),
+)
+_TAR_MAGICS: Final = (b"ustar\x0000", b"ustar  \0")
+_TAR_MAGIC_OFFSET: Final = 257
 _AGE_MAGICS: Final = (b"age-encryption.org/", b"-----BEGIN AGE ENCRYPTED")
 _ROUNDS_MAX: Final = 50
 
@@ -202,10 +211,12 @@ def _search_file(
                 search(files.decompressed_blocks)
             except files.CorruptTable:
                 result.problem = CORRUPT_TABLE
-        elif (start := file.read(32)).startswith(_COMPRESSED_MAGICS):
+        elif (start := file.read(512)).startswith(_COMPRESSED_MAGICS):
             result.problem = COMPRESSED
         elif start.startswith(_AGE_MAGICS):
             result.problem = ENCRYPTED
+        elif start.startswith(_TAR_MAGICS, _TAR_MAGIC_OFFSET):
+            result.problem = ARCHIVE
     result.opened_count, result.keyless_count = decrypter.opened_count, decrypter.keyless_count
     return result
 
@@ -216,8 +227,16 @@ def _find_gaps(directory: Path, results: dict[Path, FileResult[T]]) -> dict[Path
     for path, result in results.items():
         is_sealed = result.opened_count or result.keyless_count
         if is_sealed and (result.is_complete_table or _is_log(path)):
-            missing = (path.with_name(name) for name in _KEY_FILES)
-            gaps |= {file: KEY_FILE_MISSING for file in missing if file not in results}
+            key_files = [path.with_name(name) for name in _KEY_FILES]
+            gaps |= {file: KEY_FILE_MISSING for file in key_files if file not in results}
+            sizes = [results[file].size_bytes for file in key_files if file in results]
+            if sizes and result.keyless_count and all(not n or n % PAGE_BYTES for n in sizes):
+                gaps.setdefault(key_files[0], KEY_FILES_CUT)
+    # Copies often exclude such names. A database that is set aside may really have lost its log.
+    with_log = {path.parent for path in results if path.suffix == ".log"}
+    for database in {path.parent for path in results if path.name == "CURRENT"} - with_log:
+        if not database.name.startswith("damaged-"):
+            gaps[database] = LOG_MISSING
     if not any(path.name.startswith("MANIFEST-") for path in results):
         gaps[directory] = NO_DATABASE
     return gaps

@@ -1,6 +1,8 @@
 """``stele audit``: searches a node's files for a text that should have been erased."""
 
+import codecs
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -16,7 +18,13 @@ _STDIN: Final = Path("-")
 _INPUT_BYTES_MAX: Final = 16 * 1024 * 1024
 _LIMITS: Final = (
     "An audit cannot see deleted files, snapshots, or copies in other places. It never finds a "
-    "secret's content, which only its ticket decrypts."
+    "secret's content, which only its ticket decrypts, nor a text that was stored in another form, "
+    "such as Base64 or JSON with escapes."
+)
+_PADDED: Final = "Warning: the text starts or ends with white space, which had to match too."
+_NOTHING_OPENED: Final = (
+    "Warning: no sealed value could be opened. If the node has live documents, these are not its "
+    "key files, and the result proves nothing."
 )
 
 
@@ -68,8 +76,8 @@ def audit(
     sources = find_node_keys(directory, keys or (), [call.var.root])
     result = search.audit(
         directory,
-        lambda piece: [number for number, text in texts.items() if text in piece],
-        max(map(len, texts.values())),
+        lambda piece: [number for number, text in texts if text in piece],
+        max(len(text) for _, text in texts),
         sources.keys,
     )
     files = result.files.values()
@@ -110,11 +118,13 @@ def audit(
         ]
     elif not found:
         report += ["Not found, but the search was incomplete." if gaps else "Not found.", _LIMITS]
+        report += [_PADDED] if any(text != text.strip() for _, text in texts) else []
+        report += [_NOTHING_OPENED] if keyless_count and not opened_count else []
     call.print_final_result(value, *report, exit_code=bool(found or gaps))
 
 
-def _read_texts(file: Path, *, by_line: bool) -> dict[int, bytes]:
-    """Return the texts to search for, by line number."""
+def _read_texts(file: Path, *, by_line: bool) -> list[tuple[int, bytes]]:
+    """Return the texts to search for, each with its line number."""
     try:
         if file != _STDIN:
             with file.open("rb") as opened:
@@ -133,8 +143,16 @@ def _read_texts(file: Path, *, by_line: bool) -> dict[int, bytes]:
         raise UsageError("the input is larger than 16 MiB. Search for a part of it.")
     # An editor may have added a byte-order mark, with which nothing would match.
     content = content.removeprefix(b"\xef\xbb\xbf")
-    parts = content.splitlines() if by_line else [content.removesuffix(b"\n").removesuffix(b"\r")]
-    if texts := {number: text for number, text in enumerate(parts, 1) if text}:
+    forms = [content]
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        # PowerShell saves text like this. Content that does not decode is binary.
+        with suppress(UnicodeError):
+            forms = [content.decode("utf-16").encode(), *([] if by_line else forms)]
+    if by_line:
+        parts = [*enumerate(forms[0].splitlines(), 1)]
+    else:
+        parts = [(1, form.removesuffix(b"\n").removesuffix(b"\r")) for form in forms]
+    if texts := [(number, text) for number, text in parts if text]:
         return texts
     raise UsageError("the text to search for is empty. Pipe it to this command, or pass a file.")
 

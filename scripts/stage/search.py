@@ -25,7 +25,13 @@ _BASE64_FIELD: Final = re.compile(rb'"attributes": ?"([^"]+)"')
 _HEX_FIELD: Final = re.compile(rb'"(?:fingerprint|checksum)": ?"([0-9a-f]+)"')
 _MATCH_BYTES_MAX: Final = 1024
 #: Tests search backups and logs too, and they corrupt tables and remove key files.
-_HARMLESS: Final = {auditor.NO_DATABASE, auditor.CORRUPT_TABLE, auditor.KEY_FILE_MISSING}
+_HARMLESS: Final = {
+    auditor.NO_DATABASE,
+    auditor.CORRUPT_TABLE,
+    auditor.KEY_FILE_MISSING,
+    auditor.KEY_FILES_CUT,
+    auditor.LOG_MISSING,
+}
 T = TypeVar("T", bound=Hashable)
 
 

@@ -1,6 +1,7 @@
 """``stele audit`` reports what it found and what it could not check, and never prints the text."""
 
 import json
+import os
 import shutil
 
 import pytest
@@ -25,7 +26,10 @@ def audit(tmp_path):
     return run
 
 
-@pytest.mark.parametrize("text", [b"swordfish", b"swordfish\n", b"\xef\xbb\xbfswordfish\r\n"])
+@pytest.mark.parametrize(
+    "text",
+    [b"swordfish", b"swordfish\n", b"\xef\xbb\xbfswordfish\r\n", "swordfish\r\n".encode("utf-16")],
+)
 def test_a_live_text_is_found(audit, text):
     code, output = audit("a1", text=text)
     assert (code, "whose sealing key still exists" in output) == (1, True)
@@ -55,6 +59,36 @@ def test_a_copy_without_its_key_files_does_not_pass(audit, tmp_path):
     assert not json.loads(audit("a1", "-o", "json", text=b"swordfish")[1])["complete"]
 
 
+def pack(kind):
+    return lambda directory: shutil.move(shutil.make_archive(directory, kind, directory), directory)
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        (lambda copy: [os.truncate(path, 0) for path in copy.glob("KEYS.*")], "are truncated"),
+        (lambda copy: [os.truncate(path, 5000) for path in copy.glob("KEYS.*")], "are truncated"),
+        (lambda copy: [path.unlink() for path in copy.glob("*.log")], "lacks its *.log"),
+        (pack("tar"), "is an archive"),
+        (pack("bztar"), "is compressed"),
+    ],
+)
+def test_a_search_that_could_not_see_everything_does_not_pass(audit, tmp_path, change, reason):
+    change(tmp_path / "a1")
+    code, output = audit("a1", text=b"erased text")
+    assert (code, reason in output, "Not found.\n" in output) == (1, True, False)
+
+
+def test_a_result_that_may_prove_nothing_has_a_warning(audit, tmp_path):
+    assert "Warning" not in audit("a1", text=b"erased text\n")[1]
+    assert "ends with white space" in audit("a1", text=b"swordfish    \n")[1]
+    create_database(tmp_path / "a2", {})
+    put_sealed(tmp_path / "a2", {b"h1": b"other"})
+    for path in tmp_path.glob("a2/KEYS.*"):
+        shutil.copy(path, tmp_path / "a1")
+    assert "no sealed value could be opened" in audit("a1", text=b"swordfish")[1]
+
+
 @pytest.mark.parametrize(
     ("words", "text", "reason"),
     [
@@ -63,6 +97,7 @@ def test_a_copy_without_its_key_files_does_not_pass(audit, tmp_path):
         (["a1", "--keys", "nothing"], b"text", "Cannot read nothing"),
         (["a1", "--keys", "a1"], b"text", "a1 has no key"),
         (["a1", "--keys", "a1/CURRENT"], b"text", "is not a list of node keys"),
+        (["a1", "--keys", "ab" * 32], b"text", "needs a path"),
         (["a1", "swordfish"], b"", "cannot read the file with the text"),
     ],
 )

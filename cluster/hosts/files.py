@@ -19,6 +19,8 @@ Rules
 3. Files of other clusters in the same directory are left alone.
 4. Shared host names, such as a load balancer's, are recorded only in the node certificates. A new
    certificate therefore inherits every name that appears in all existing node certificates.
+5. A node file that is issued again keeps its host's ``storage.node_keys`` and ``log.access``, even
+   if no other host has them. The node would otherwise fail to start, or silently stop logging.
 """
 
 import shutil
@@ -37,7 +39,7 @@ from cluster.gitignore import create_ignore_file
 from cluster.hosts.ca_key import CaKeyFile
 from cluster.hosts.plan import Host
 from cluster.planner import reapply_host_overrides
-from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.clusterfile import override_settings, read_cluster_file
 from kvnode.config.nodefile import TrustBundle, read_raw_settings_and_credentials, read_trust_bundle
 from kvnode.config.secret import ClusterIdentity, read_secret
 from kvnode.config.writing import write_credentials_file
@@ -56,6 +58,7 @@ from kvnode.topology.settings import ClusterSettings, NodeSettings
 
 CA_CERTIFICATE_FILE: Final = "ca.crt"
 CREDENTIALS_FILE_SUFFIX: Final = ".stele"
+_HOST_PATH_BY_TABLE: Final = {"storage": "node_keys", "log": "access"}
 
 
 def read_cluster_id_and_secret(var: ClusterDirectory) -> ClusterIdentity:
@@ -160,6 +163,15 @@ def _write_node_file(
         ),
     )
     return path
+
+
+def _host_paths_in(tables: Mapping[str, object]) -> dict[str, dict[str, object]]:
+    """Return the settings of rule 5 that are set, by table."""
+    return {
+        name: {key: table[key]}
+        for name, key in _HOST_PATH_BY_TABLE.items()
+        if isinstance(table := tables.get(name), dict) and table.get(key)
+    }
 
 
 class ClusterFiles:
@@ -279,9 +291,34 @@ class ClusterFiles:
 
     def write_node_file(self, settings: ClusterSettings, host: Host) -> Path:
         """Write the node file for a new or replaced host, and return its path."""
+        path = self.root / f"{host.name}{CREDENTIALS_FILE_SUFFIX}"
+        if path in dict(self.node_files()):
+            own = _host_paths_in(read_raw_settings_and_credentials(path)[0])
+            settings = override_settings(settings, own, str(path)) if own else settings
         return _write_node_file(
             self.root, settings, self.read_ca_key_file(), host, self.shared_certificate_host_names()
         )
+
+    def save_host_paths(self, tables_by_node: Mapping[str, Mapping[str, object]]) -> list[str]:
+        """Copy each node's reported paths into its file (rule 5), and describe the changes.
+
+        A file keeps a path of its own, because the operator may be about to deploy that.
+        """
+        shared, changes = _host_paths_in(self._directory.settings().values_by_section), []
+        for path, tables, bundle in self._read_credentials_files():
+            own = _host_paths_in(tables)
+            if missing := {
+                table: values
+                for node in bundle.credentials
+                if node.kind == "node"
+                for table, values in _host_paths_in(tables_by_node.get(node.name, {})).items()
+                if own.get(table) != values and own.get(table) in (None, shared.get(table))
+            }:
+                updated = override_settings(read_cluster_file(path), missing, "the node's settings")
+                write_credentials_file(path, updated, bundle)
+                keys = ", ".join(f"{table}.{_HOST_PATH_BY_TABLE[table]}" for table in missing)
+                changes.append(f"updated {path}: copied {keys} from its host")
+        return changes
 
     def shared_certificate_host_names(self) -> set[str]:
         """Return the host names that are in every node's certificate, such as a load balancer's."""

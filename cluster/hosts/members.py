@@ -40,6 +40,7 @@ from kvnode.views import routes
 from kvnode.views.layout import LayoutView, StagedChanges
 from kvnode.views.nodes import NodeAddress
 from kvnode.views.pasting import host_part_of_node_id
+from kvnode.views.settings import SettingsView
 
 #: How long a commit is retried while the node that initiates layout changes has not
 #: connected to a new node yet. That node retries its connection at least every 2 s.
@@ -269,42 +270,46 @@ def sync_config_files_from_nodes(
         if node in settings.node and node.id not in distrusted
         if node.id not in issued or not describe_unconfirmed_host(node, issued[node.id])
     ]
-    for table, key, value in _changed_settings(cluster, confirmed):
+    # Any host may have paths of its own, but a sample shows what the hosts share.
+    sampled = discovery.sample(confirmed)
+    reports = _fetch_settings(cluster, [n for n in confirmed if n.id in issued or n in sampled])
+    for table, key, value in _changed_settings(cluster.file, reports.values()):
         changed.setdefault(table, {})[key] = value
     if keys := [f"{table}.{key}" for table, values in changed.items() for key in values]:
         updates.append(f"copied {', '.join(keys)} from the nodes")
-    if not updates:
-        return
     try:
-        files.write_settings_to_all_files(
-            override_settings(replace(settings, node=nodes), changed, "the nodes' settings")
-        )
+        if updates:
+            files.write_settings_to_all_files(
+                override_settings(replace(settings, node=nodes), changed, "the nodes' settings")
+            )
+            cluster.refresh()
+            print_text(console, f"updated {var.cluster_file}: {'; '.join(updates)}")
+        for change in files.save_host_paths({node: view.tables for node, view in reports.items()}):
+            print_text(console, change)
     except OSError as error:
         # In a container, the file may be on a read-only mount.
         print_text(
             console, f"{var.cluster_file} is out of date, but cannot be written ({error.strerror})"
         )
-        return
-    cluster.refresh()
-    print_text(console, f"updated {var.cluster_file}: {'; '.join(updates)}")
+
+
+def _fetch_settings(cluster: Cluster, nodes: Sequence[NodeSettings]) -> dict[str, SettingsView]:
+    try:
+        return cluster.send_to_all(routes.SETTINGS(), nodes).received
+    except ClusterUnreachable:
+        # Nodes of older releases do not report their settings.
+        return {}
 
 
 def _changed_settings(
-    cluster: Cluster, responding: Sequence[NodeSettings]
+    settings: ClusterSettings, reports: Collection[SettingsView]
 ) -> Iterator[tuple[str, str, Any]]:
     """Yield (table, key, value) for each setting that the nodes report with a different value.
 
     The reported values are compared with the file's. If the nodes disagree with each other, their
     most common value is used.
     """
-    try:
-        reports = cluster.send_to_all(
-            routes.SETTINGS(), discovery.sample(responding)
-        ).received.values()
-    except ClusterUnreachable:
-        # Nodes of older releases do not report their settings.
-        return
-    for table, values in cluster.file.values_by_section.items():
+    for table, values in settings.values_by_section.items():
         for key, value in values.items():
             reported = [
                 view.tables[table][key] for view in reports if key in view.tables.get(table, {})

@@ -153,7 +153,7 @@ def read_only(monkeypatch):
 
     monkeypatch.setattr(ClusterFiles, "write_settings_to_all_files", fail)
     # Settings for the files are deliberately copied only from the first contacts.
-    monkeypatch.setattr("cluster.hosts.members._changed_settings", lambda *_: ())
+    monkeypatch.setattr("cluster.hosts.members._fetch_settings", lambda *_: {})
 
 
 @every_command

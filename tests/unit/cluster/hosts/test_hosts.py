@@ -203,6 +203,23 @@ def test_shared_settings_are_copied_into_every_node_file(prod, monkeypatch, caps
     assert capsys.readouterr().out == ""
 
 
+def test_a_file_that_is_issued_again_keeps_the_paths_that_only_its_host_has(prod, monkeypatch):
+    tables = json.loads(json.dumps(prod.settings().values_by_section))
+    own = tables | {"storage": {"node_keys": "/keys/a3"}, "log": {"access": "/log/a3"}}
+    fake_admin_api(monkeypatch, lambda node, _: SettingsView(own if node.id == "a3" else tables))
+
+    def paths():
+        files = [read_cluster_file(path) for path in sorted(prod.root.glob("*.stele"))]
+        return [(file.storage.node_keys, file.log.access) for file in files]
+
+    expected = [("", ""), ("", ""), ("/keys/a3", "/log/a3"), ("", "")]
+    members.sync_config_files_from_nodes(Cluster(prod), create_console())
+    assert paths() == expected
+    monkeypatch.setattr(members, "is_running", lambda _: False)
+    members.replace_host(Cluster(prod), parse_host_spec("a3=10.0.0.3"), create_console())
+    assert paths() == expected
+
+
 def test_new_host_is_added_to_every_node_file(prod):
     """A host that is reinstalled later must know all the others."""
     files, host = ClusterFiles(prod), plan_new_host(prod.settings(), parse_host_spec("a4=10.0.0.4"))
@@ -440,7 +457,7 @@ def test_operator_file_picks_up_added_and_moved_hosts(prod, monkeypatch, capsys)
         return responses[request.route]
 
     monkeypatch.setattr(api, "send", as_release_0_3)
-    monkeypatch.setattr(members, "_changed_settings", lambda *_: [])
+    monkeypatch.setattr(members, "_fetch_settings", lambda *_: {})
     members.sync_config_files_from_nodes(Cluster(prod), create_console())
     assert "a2 is at 10.0.0.9, a4 is at 10.0.0.4" in " ".join(capsys.readouterr().out.split())
     hosts = {node.id: node.host for node in ClusterDirectory(prod.root).settings().node}

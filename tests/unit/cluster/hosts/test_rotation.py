@@ -102,9 +102,7 @@ def test_no_settings_are_copied_from_such_an_address(cluster, monkeypatch):
     cluster.files.write_settings_to_all_files(
         replace(settings, node=(replace(first, host="127.0.1.9"), *others))
     )
-    monkeypatch.setattr(
-        members, "_changed_settings", lambda _, sources: asked.extend(sources) or ()
-    )
+    monkeypatch.setattr(members, "_fetch_settings", lambda _, sources: asked.extend(sources) or {})
     members.sync_config_files_from_nodes(Cluster(cluster.var), None)
     assert asked == others
 
@@ -112,7 +110,7 @@ def test_no_settings_are_copied_from_such_an_address(cluster, monkeypatch):
 def test_renew_names_a_newly_registered_address_before_it_sends_a_key(cluster, monkeypatch, capsys):
     first, *others = nodes = cluster.var.settings().node
     layouts, hosts = {"a": RegionMembers(1, [node.id for node in nodes])}, []
-    monkeypatch.setattr(members, "_changed_settings", lambda *_: ())
+    monkeypatch.setattr(members, "_fetch_settings", lambda *_: {})
     fake_admin_api(
         monkeypatch,
         lambda node, _: hosts.append(node.host),

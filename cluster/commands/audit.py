@@ -22,10 +22,7 @@ _LIMITS: Final = (
     "such as Base64 or JSON with escapes."
 )
 _PADDED: Final = "Warning: the text starts or ends with white space, which had to match too."
-_NOTHING_OPENED: Final = (
-    "Warning: no sealed value could be opened. If the node has live documents, these are not its "
-    "key files, and the result proves nothing."
-)
+_NOTHING_OPENED: Final = "no sealed value opens, so the key files may belong to another database"
 
 
 def audit(
@@ -90,6 +87,9 @@ def audit(
     gaps = [(_printable(name), reason) for name, reason in sorted(result.not_checked.items())]
     opened_count = sum(searched.opened_count for searched in files)
     keyless_count = sum(searched.keyless_count for searched in files)
+    # A node always has live sealed rows, such as its count of records.
+    if keyless_count and not opened_count and not gaps:
+        gaps.append((_printable(directory), _NOTHING_OPENED))
     value = {
         "found": [{"text": text, "file": name, "sealed": sealed} for text, name, sealed in found],
         "complete": not gaps,
@@ -119,7 +119,6 @@ def audit(
     elif not found:
         report += ["Not found, but the search was incomplete." if gaps else "Not found.", _LIMITS]
         report += [_PADDED] if any(text != text.strip() for _, text in texts) else []
-        report += [_NOTHING_OPENED] if keyless_count and not opened_count else []
     call.print_final_result(value, *report, exit_code=bool(found or gaps))
 
 

@@ -79,14 +79,18 @@ def test_a_search_that_could_not_see_everything_does_not_pass(audit, tmp_path, c
     assert (code, reason in output, "Not found.\n" in output) == (1, True, False)
 
 
-def test_a_result_that_may_prove_nothing_has_a_warning(audit, tmp_path):
+def test_stray_white_space_gets_a_warning(audit):
     assert "Warning" not in audit("a1", text=b"erased text\n")[1]
     assert "ends with white space" in audit("a1", text=b"swordfish    \n")[1]
+
+
+def test_the_key_files_of_another_database_do_not_pass(audit, tmp_path):
     create_database(tmp_path / "a2", {})
     put_sealed(tmp_path / "a2", {b"h1": b"other"})
     for path in tmp_path.glob("a2/KEYS.*"):
         shutil.copy(path, tmp_path / "a1")
-    assert "no sealed value could be opened" in audit("a1", text=b"swordfish")[1]
+    code, output = audit("a1", text=b"swordfish")
+    assert (code, "no sealed value opens" in output) == (1, True)
 
 
 @pytest.mark.parametrize(

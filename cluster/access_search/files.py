@@ -5,7 +5,6 @@ import gzip
 import lzma
 import shutil
 import sys
-import tempfile
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
@@ -17,6 +16,7 @@ from typing import IO, Final
 from cluster.access_search.evidence import Evidence
 from cluster.access_search.parsing import FoundLine, parse_lines
 from cluster.access_search.selection import Selection
+from cluster.spool import Spool, SpooledFile
 from cluster.zstd import zstd
 
 _DECOMPRESSOR_BY_MAGIC: Final[Mapping[bytes, Callable[[IO[bytes]], BufferedIOBase]]] = {
@@ -62,9 +62,9 @@ def _open_seekable(file: Path, opened: ExitStack) -> IO[bytes]:
     source = sys.stdin.buffer if file == _STDIN else opened.enter_context(file.open("rb"))
     if source.seekable():
         return source
-    copy = opened.enter_context(tempfile.TemporaryFile())  # noqa: SIM115 (``opened`` closes it)
-    shutil.copyfileobj(source, copy)
-    return copy
+    copy = opened.enter_context(Spool())
+    shutil.copyfileobj(source, copy.as_file())
+    return SpooledFile(copy, 0, copy.size).open()
 
 
 def _read(name: str, source: IO[bytes], errors: dict[str, str]) -> Iterator[FoundLine | None]:

@@ -89,7 +89,7 @@ PURE = """
     kvnode.replica.hints kvnode.replica.outbox kvnode.replica.quarantine kvnode.replica.records
     kvnode.replica.leaf_store kvnode.state.registry kvnode.state.registry_kinds
     kvnode.replica.merging
-    kvnode.coordinator.quorum kvnode.coordinator.placement
+    kvnode.coordinator.quorum kvnode.coordinator.placement kvnode.coordinator.take_tally
     kvnode.clocks kvnode.coordinator.clock_checks
     kvnode.services.removal.cutoff kvnode.services.removal.document_plan
     kvnode.services.background_throttle docservice.sessions.session docservice.operations.documents

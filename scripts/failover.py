@@ -20,8 +20,9 @@ import typer
 from rich.console import Console
 
 from cluster.commands.tables import AutoFitTable
-from scripts import availability, failback, logins
+from scripts import availability, failback
 from scripts.command import run
+from scripts.logins import events, regions
 from scripts.stage.balancers import ENVOY, HAPROXY, Balancer, balancer_for, missing
 from scripts.stage.cluster import LocalCluster
 from scripts.stage.faults import Fault, Faults, Kind
@@ -227,6 +228,7 @@ class Part(Enum):
     FAULTS = "faults"
     FAILBACK = "failback"
     LOGINS = "logins"
+    CLIENTS = "clients"
     AVAILABILITY = "availability"
 
 
@@ -235,12 +237,20 @@ def measure(
     backlog: Annotated[
         int, typer.Option(min=0, help="The writes that are queued for the returning region.")
     ] = 100_000,
+    event: Annotated[
+        list[str] | None, typer.Option(help="Run the clients only through this event.")
+    ] = None,
 ) -> None:
     """Measure what clients notice when a node or a region fails, and when a region returns."""
+    if not events.EVENTS.keys() >= set(event or ()):
+        raise typer.BadParameter(f"choose from {', '.join(events.EVENTS)}", param_hint="--event")
+    if event and only is not Part.CLIENTS:
+        raise typer.BadParameter("it needs --only clients", param_hint="--event")
     if only in (None, Part.FAULTS):
         measure_faults()
     is_correct = only not in (None, Part.FAILBACK) or failback.measure(backlog)
-    is_correct &= only not in (None, Part.LOGINS) or logins.measure()
+    is_correct &= only not in (None, Part.LOGINS) or regions.measure()
+    is_correct &= only not in (None, Part.CLIENTS) or events.measure(event or [*events.EVENTS])
     if only in (None, Part.AVAILABILITY):
         availability.measure()
     if not is_correct:

@@ -61,6 +61,7 @@ RUN_BY = {
     "hosts": "tests/cluster/test_chaos.py",
     "hosts.stolen": "scripts/hosts/story.py",
     "install": "tests/packaging/test_package.py",
+    "logins.application": "scripts/logins/events.py",
     "programs.clients.django_cache_page": "scripts/programs/scenarios.py",
     "programs.clients.django_login": "scripts/programs/scenarios.py",
     "programs.clients.redis_py": "scripts/programs/scenarios.py",
@@ -127,6 +128,15 @@ def test_script_succeeds_at_its_smallest_size(script, python):
 def test_logins_outlast_the_loss_of_either_region(python):
     require("envoy")
     assert "Every login succeeded" in python("-m", "scripts.failover", "--only", "logins")
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+def test_logins_of_both_clients_outlast_lost_responses(python):
+    require("envoy")
+    require("node")
+    output = python("-m", "scripts.failover", "--only", "clients", "--event", "drop")
+    assert "No login failed" in output
 
 
 @pytest.mark.long

@@ -1,0 +1,195 @@
+"""Runs both shipped clients through one event at a time (``make failover ONLY=clients``).
+
+Four applications run at once: Python and JavaScript, each with the URLs of all nodes and with that
+of Envoy. Their clients have default settings. No login may fail, except one whose ticket a failed
+region has issued. Failed documents are only reported, because one replica acknowledges them.
+"""
+
+import asyncio
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, closing
+from functools import partial
+from itertools import cycle, islice, product
+from pathlib import Path
+from subprocess import PIPE
+from typing import Final
+
+import msgspec
+from rich.console import Console
+
+from cluster.commands.tables import AutoFitTable
+from scripts.logins.application import Result
+from scripts.logins.lossy import LossyProxy
+from scripts.stage.balancers import ENVOY, Balancer, missing
+from scripts.stage.cluster import LocalCluster, wait_until
+from scripts.stage.expect import expect
+from scripts.stage.report import print_raw, say
+
+_LOGINS_PER_S: Final = 30
+_KILLS, _HANGS = 20, 10
+_HANG_S: Final = 8.0
+_PHASE_S: Final = 4.0
+_POLL_S: Final = 0.5
+_RECOVERY_TIMEOUT_S: Final = 300.0
+_APPLICATION_TIMEOUT_S: Final = 60.0
+_FAILURES_SHOWN_MAX: Final = 20
+_PROGRAMS: Final = {
+    "Python": (sys.executable, "-m", "scripts.logins.application"),
+    "JS": ("node", str(Path(__file__).with_name("application.mjs"))),
+}
+
+
+def _wait_until_recovered(cluster: LocalCluster) -> None:
+    balancer = Balancer(ENVOY, cluster.var.settings())
+
+    def is_recovered() -> bool:
+        time.sleep(_POLL_S)
+        return {*cluster.nodes} <= {*balancer.rotation()} and not cluster.unready_reasons()
+
+    wait_until(is_recovered, _RECOVERY_TIMEOUT_S)
+
+
+def _restart(cluster: LocalCluster) -> None:
+    cluster.stele("restart", "--all")
+
+
+def _add_and_leave(cluster: LocalCluster) -> None:
+    # On one machine, these two commands do the work of `stele add`.
+    cluster.stele("layout", "stage", "--add", "a4")
+    cluster.stele("layout", "commit")
+    cluster.stele("leave", "a1")
+    cluster.nodes[0] = cluster.regions["a"][0] = "a4"
+
+
+def _kill(cluster: LocalCluster) -> None:
+    for node in islice(cycle(cluster.regions["a"]), _KILLS):
+        cluster.kill(node)
+        cluster.start(node)
+        _wait_until_recovered(cluster)
+
+
+def _hang(cluster: LocalCluster) -> None:
+    for node in islice(cycle(cluster.regions["a"]), _HANGS):
+        cluster.send_signal(node, signal.SIGSTOP)
+        time.sleep(_HANG_S)
+        cluster.send_signal(node, signal.SIGCONT)
+        _wait_until_recovered(cluster)
+
+
+def _lose_region(region: str, cluster: LocalCluster) -> None:
+    cluster.kill(*cluster.regions[region])
+    time.sleep(_PHASE_S)
+    cluster.stele("region", "gone", region, "--yes")
+    cluster.start_in_background(*cluster.regions[region])
+    time.sleep(2 * _PHASE_S)
+    cluster.stele("region", "back", region)
+
+
+class Event(msgspec.Struct, frozen=True):
+    """Something that happens while the applications run."""
+
+    cause: Callable[[LocalCluster], None]
+    lost_region: str | None = None
+    drops_responses: bool = False
+
+
+EVENTS: Final[Mapping[str, Event]] = {
+    "drop": Event(lambda _: time.sleep(2 * _PHASE_S), drops_responses=True),
+    "restart": Event(_restart),
+    "kill": Event(_kill),
+    "hang": Event(_hang),
+    **{f"region-{name}": Event(partial(_lose_region, name), name) for name in "ab"},
+    "add-leave": Event(_add_and_leave),
+}
+
+
+@asynccontextmanager
+async def _running(program: Sequence[str], urls: Sequence[str]) -> AsyncIterator[list[Result]]:
+    """Run an application. The list has its results once the ``with`` block has ended."""
+    process = await asyncio.create_subprocess_exec(
+        *program, str(_LOGINS_PER_S), *urls, stdin=PIPE, stdout=PIPE, cwd=Path(__file__).parents[2]
+    )
+    assert process.stdin is not None
+    assert process.stdout is not None
+    results: list[Result] = []
+    try:
+        first = await asyncio.wait_for(process.stdout.readline(), _APPLICATION_TIMEOUT_S)
+        rest = asyncio.ensure_future(process.stdout.read())
+        yield results
+        process.stdin.close()
+        code = await asyncio.wait_for(process.wait(), _APPLICATION_TIMEOUT_S)
+        expect(code == 0, f"{program[-1]} exits with code 0")
+        results += msgspec.json.Decoder(Result).decode_lines(first + await rest)
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+
+
+async def _run_event(cluster: LocalCluster, event: Event) -> dict[str, list[Result]]:
+    """Return the results of each application."""
+    routes = {"direct": [*map(cluster.http_url, cluster.nodes)], "Envoy": [cluster.edge_url]}
+    results, proxies = {}, []
+    async with AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        for language, route in product(_PROGRAMS, routes):
+            urls = routes[route]
+            if event.drops_responses:
+                proxies.append(LossyProxy())
+                urls = [await enter(proxies[-1].in_front_of(url)) for url in urls]
+            results[f"{language} {route}"] = await enter(_running(_PROGRAMS[language], urls))
+        await asyncio.to_thread(event.cause, cluster)
+        await asyncio.to_thread(_wait_until_recovered, cluster)
+        await asyncio.sleep(_PHASE_S)
+    expect(all(proxy.dropped_count for proxy in proxies), "each proxy has dropped a response")
+    return results
+
+
+def _report(name: str, results: Mapping[str, list[Result]]) -> bool:
+    """Print an event's results, and return whether no login has failed that should not."""
+    numbers = ("logins", "failed", "home lost", "slowest", "documents", "failed")
+    table, errors = AutoFitTable((name, *numbers), numbers=numbers), Counter[str]()
+    is_correct = True
+    for application, own in results.items():
+        logins = [result for result in own if result.kind == "login"]
+        judged = [
+            result for result in own if not result.error or result.home != EVENTS[name].lost_region
+        ]
+        failures = [result for result in judged if result.error]
+        failed = Counter(result.kind for result in failures)
+        errors.update(f"{application}, {result.kind}: {result.error}" for result in failures)
+        is_correct &= not failed["login"]
+        table.add_row(
+            application,
+            *(f"{count:,}" for count in (len(logins), failed["login"], len(own) - len(judged))),
+            f"{max(login.seconds for login in logins):.2f} s",
+            *(f"{count:,}" for count in (len(own) - len(logins), failed["document"])),
+        )
+    Console().print(table)
+    for error, count in errors.most_common(_FAILURES_SHOWN_MAX):
+        print_raw(f"FAILED: {count} x {error}")
+    return is_correct
+
+
+def measure(names: Sequence[str]) -> bool:
+    """Run these events on one cluster. Returns whether the logins have outlasted them all."""
+    expect(not missing(ENVOY) and shutil.which("node"), "Envoy and Node.js are installed")
+    is_correct = True
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        closing(LocalCluster(Path(directory), regions=2, edge=True)) as cluster,
+    ):
+        cluster.up()
+        _wait_until_recovered(cluster)
+        for name in names:
+            say(f"event: {name}")
+            is_correct &= _report(name, asyncio.run(_run_event(cluster, EVENTS[name])))
+    if is_correct:
+        print_raw("No login failed, unless its ticket's home was lost.")
+    return is_correct

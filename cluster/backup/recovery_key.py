@@ -14,7 +14,7 @@ import os
 import re
 from pathlib import Path
 from secrets import token_hex
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from cluster.backup.keys import (
     NO_KEYS,
@@ -28,9 +28,6 @@ from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError
 from kvnode.config.secret import SECRET_BYTES, ClusterIdentity
 from kvnode.topology.ids import fingerprint_secret
-
-if TYPE_CHECKING:
-    from cluster.backup.manifest import Manifest
 
 _HEADING: Final = "# This is a Stele recovery key. Keep it offline, and apart from backups.\n"
 #: A damaged secret matches too, so that it is reported, and never copied into ``backup.key``.
@@ -79,14 +76,15 @@ def install_keys(var: ClusterDirectory, key_text: str, secret: str) -> None:
     write_recovery_key(var.recovery_key_file, read_keys(path), secret)
 
 
-def recover_identity(keys: BackupKeys, manifest: "Manifest") -> ClusterIdentity | None:
-    """Return the identity that restores a backup completely, or None if its secret is missing."""
+def recover_identity(
+    keys: BackupKeys, cluster_id: str, secret_id: str, rotations: int
+) -> ClusterIdentity | None:
+    """Return the identity for a backup with these fields, or None if its secret is missing."""
     for text in _SECRET_LINE.findall(keys.text):
         secret = "".join(text.lower().split())
         is_valid = re.fullmatch(f"[0-9a-f]{{{2 * SECRET_BYTES}}}", secret)
-        if is_valid and fingerprint_secret(bytes.fromhex(secret)) == manifest.secret_id:
-            generation = manifest.rotations + 1
-            return ClusterIdentity(manifest.cluster_id, secret, generation, token_hex(SECRET_BYTES))
+        if is_valid and fingerprint_secret(bytes.fromhex(secret)) == secret_id:
+            return ClusterIdentity(cluster_id, secret, rotations + 1, token_hex(SECRET_BYTES))
     return None
 
 

@@ -272,6 +272,8 @@ def test_backup_hosts_file_is_replaced_before_and_after_it_expires(secure):
         return secure.stele("backup", "nightly", cluster=str(copy), exit_code=exit_code)
 
     secure.backdate(original, copy, days_left=5)
+    if secure.var.backup_key_file.exists():
+        shutil.copy(secure.var.backup_key_file, copy.parent)
     assert "expires in 5 days" in back_up()
     metrics = secure.stele("token", "new", "metrics", "--allow=metrics", "-o", "json")
     assert 'stele_expiring_operator_file_seconds{client="127.' in scrape(secure, metrics)

@@ -59,6 +59,7 @@ LAYERS = """
     cluster cluster.edge
     cluster.admin.operator_file cluster.admin.api cluster.planner
     cluster.directory
+    cluster.backup.key_errors cluster.backup.keys cluster.backup.recovery_key
     cluster.admin
     cluster.hosts.ca_key cluster.hosts.files cluster.hosts.plan
     cluster.local

@@ -5,7 +5,6 @@ import random
 import pytest
 
 from cluster.backup.keys import add_key, read_keys
-from cluster.backup.manifest import Manifest
 from cluster.backup.recovery_key import install_keys, recover_identity, write_recovery_key
 from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError
@@ -17,7 +16,7 @@ SECRET = "5e" * 32
 
 def manifest_of(secret, rotations=0):
     secret_id = fingerprint_secret(bytes.fromhex(secret))
-    return Manifest(1, "ab" * 16, 1, 1, secret_id, rotations=rotations)
+    return "ab" * 16, secret_id, rotations
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -38,7 +37,7 @@ def test_no_sequence_of_clusters_and_rotations_loses_a_key_or_a_secret(tmp_path,
         saved = read_keys(var.recovery_key_file)
         assert saved.recipients == read_keys(var.backup_key_file).recipients
         for old_secret, recipients in used:
-            assert recover_identity(saved, manifest_of(old_secret)).secret == old_secret
+            assert recover_identity(saved, *manifest_of(old_secret)).secret == old_secret
             assert saved.can_decrypt(recipients)
             assert old_secret not in var.backup_key_file.read_text()
 
@@ -55,10 +54,10 @@ def test_installing_a_key_keeps_the_one_that_is_there(tmp_path):
 def test_recovered_identity_signs_with_a_new_secret_after_any_number_of_rotations(tmp_path):
     write_recovery_key(path := tmp_path / "key", new_keys(), SECRET)
     path.write_text(path.read_text().upper().rstrip(), encoding="utf-16", newline="\r\n")
-    first, second = (recover_identity(read_keys(path), manifest_of(SECRET, 3)) for _ in range(2))
+    first, second = (recover_identity(read_keys(path), *manifest_of(SECRET, 3)) for _ in range(2))
     assert (first.secret, first.generation) == (SECRET, 4)
     assert len({"", SECRET, first.signing_secret, second.signing_secret}) == 4
-    assert recover_identity(read_keys(path), manifest_of("6f" * 32)) is None
+    assert recover_identity(read_keys(path), *manifest_of("6f" * 32)) is None
 
 
 def test_secret_is_never_added_to_an_ordinary_key_file(tmp_path):

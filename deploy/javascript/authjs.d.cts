@@ -20,13 +20,14 @@ export interface TokenMethods {
 export interface TokenOptions {
   /** The region whose majority alone decides a login. By default, a login needs every region. */
   home?: string | undefined;
-  /** The subjects whose erasure voids a link to this address. The default is the address itself. */
+  /** The subjects whose erasure voids a link. The default is its address, also in lower case. */
   subjects?: ((address: string) => readonly string[] | Promise<readonly string[]>) | undefined;
 }
 
 /** Return a copy of an Auth.js adapter that keeps the tokens of magic links in Stele. */
 export function withSteleTokens<Adapter extends { getUserByEmail?: unknown }>(
   adapter: Adapter,
-  stele: Pick<Stele, "create" | "take">,
+  // Only a code that is issued again needs `put`.
+  stele: Pick<Stele, "create" | "take"> & Partial<Pick<Stele, "put">>,
   options?: TokenOptions,
 ): Omit<Adapter, keyof TokenMethods> & TokenMethods;

@@ -79,8 +79,14 @@ class SteleCodesMixin:
     _issued_code: str | None = None
 
     def get_user_id(self, user: Any) -> str:  # noqa: ANN401 (the application's model)
-        """Return the ``user_id`` of a user's codes. Authlib's user models have this method."""
-        return str(user.get_user_id())
+        """Return the ``user_id`` of a user's codes. Django's users have only ``pk``."""
+        user_id = user.get_user_id() if hasattr(user, "get_user_id") else getattr(user, "pk", None)
+        if user_id is None:
+            raise TypeError(
+                f"this {type(user).__name__} has no id in get_user_id() or pk; pass a saved user, "
+                f"or override {type(self).__name__}.get_user_id"
+            )
+        return str(user_id)
 
     def get_subjects(self, user: Any) -> Iterable[str]:  # noqa: ANN401
         """Return the subjects whose erasure voids a user's codes."""

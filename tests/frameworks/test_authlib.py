@@ -3,8 +3,10 @@
 import json
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
+from stele.authlib import SteleCodesMixin
 
 from tests.frameworks.provider import CALLBACK, LOGIN_TIME, Authlib, claims_of
 from tests.frameworks.sites import FAILED, INVALID, Store
@@ -102,3 +104,11 @@ def test_code_that_stele_has_not_generated_is_not_issued(site):
 def test_client_does_not_need_authlib():
     program = "import sys; sys.modules['authlib'] = None; import stele, stele.authlib"
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_django_user_is_identified_by_its_primary_key():
+    grant = SteleCodesMixin()
+    assert grant.get_subjects(SimpleNamespace(pk=42)) == ["42"]
+    assert grant.get_subjects(SimpleNamespace(pk=42, get_user_id=lambda: "ann")) == ["ann"]
+    with pytest.raises(TypeError, match="pass a saved user"):
+        grant.get_user_id(SimpleNamespace(pk=None))

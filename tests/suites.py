@@ -14,6 +14,7 @@ SLOW_PATHS = (
     "contract/test_unsynced_data.py",
     # These start a browser, Node or Redis.
     *("clients/test_conformance.py", "http/test_other_language_clients.py"),
+    *("clients/test_failover_under_load.py", "clients/test_load_balancer_errors.py"),
     *("clients/test_npm_package.py", "redis/test_differential.py"),
     *("clients/test_network_failures.py", "clients/test_javascript_runtime.py", "frameworks"),
 )

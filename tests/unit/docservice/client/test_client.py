@@ -358,6 +358,13 @@ def test_client_waits_for_a_busy_server_rather_than_retrying_a_dead_one():
     assert servers.asked.count(A) <= 3
 
 
+def test_one_untrusted_server_does_not_end_the_retries_at_the_other():
+    untrusted = always(lambda: Untrusted("expired", "not_applied"))
+    servers = Servers(a=untrusted, b=in_turn(silent(), found()))
+    play(servers, lambda client: client.get(ID), AsyncClient({"near": [A], "far": [B]}))
+    assert servers.asked == [A, B, A, B]
+
+
 def test_server_is_not_blamed_for_an_attempt_that_the_deadline_has_cut_short():
     late = problem("unavailable", retry_after="9.9")
     servers = Servers(

@@ -1,0 +1,61 @@
+// Runs scenarios of test_failover_under_load.py with a JavaScript client, in virtual time.
+// Usage: node load.mjs TREE < SCENARIOS
+import { json } from "node:stream/consumers";
+
+const { Stele, SteleError } = await import(`${process.argv[2]}/deploy/javascript/stele.mjs`);
+const scenarios = await json(process.stdin);
+
+let now, seed;
+// The latest one is first.
+const timers = [];
+performance.now = () => now;
+Math.random = () => (seed = (seed * 48271) % 2147483647) / 2147483647;
+globalThis.clearTimeout = (timer) => (timer.callback = null);
+globalThis.setTimeout = (callback, ms) => {
+  const timer = { due: now + ms, callback };
+  timers.splice(timers.findLastIndex(({ due }) => due > timer.due) + 1, 0, timer);
+  return timer;
+};
+const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+
+async function respond({ success, faults }, url, init) {
+  let body = success;
+  for (const fault of faults) {
+    const isDue = fault.from_s <= now / 1000 && now / 1000 < fault.until_s;
+    const isHit = isDue && fault.urls.includes(new URL(url).origin);
+    if (isHit && Math.random() < fault.share) body = fault.body;
+  }
+  if (!body) return new Promise(() => {});
+  const { status = 200 } = body;
+  await sleep(status === 504 ? Number(init.headers["Stele-Timeout-Ms"]) : 10);
+  const headers = new Map(body.code && [["Content-Type", "application/problem+json"]]);
+  if (status === 429 || status === 503) headers.set("Retry-After", "1");
+  return { status, ok: status === 200, headers, text: async () => JSON.stringify(body) };
+}
+
+const results = {};
+for (const [name, scenario] of Object.entries(scenarios)) {
+  [now, seed] = [0, 12345];
+  const result = (results[name] = { failed: [], attempts: 0 });
+  globalThis.fetch = (url, init) => (result.attempts++, respond(scenario, url, init));
+  const { secrets } = new Stele(Object.values(scenario.regions).flat());
+  const calls = scenario.starts_s.map(async (at) => {
+    await sleep(1000 * at);
+    try {
+      await secrets.create("ann", { purpose: "login", ttlSeconds: 300 });
+      if (scenario.takes) await secrets.take("ticket", { purpose: "login" });
+    } catch (error) {
+      if (!(error instanceof SteleError)) throw error;
+      result.failed.push(at);
+    }
+  });
+  while (timers.length) {
+    const { due, callback } = timers.pop();
+    if (!callback) continue;
+    now = due;
+    callback();
+    await new Promise(setImmediate);
+  }
+  await Promise.all(calls);
+}
+console.log(JSON.stringify(results));

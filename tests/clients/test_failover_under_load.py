@@ -1,0 +1,101 @@
+"""With default settings and many calls in flight, clients fail over, and do not add to overload."""
+
+import json
+import subprocess
+import sys
+
+import msgspec
+import pytest
+
+from docservice.client.errors import CATALOGUE
+from tests.clients.drivers import needs_node
+from tests.support.project import ROOT
+from tests.support.released_tree import released_tree
+
+pytestmark = pytest.mark.xdist_group("failover under load")
+
+#: Release 0.6.0, whose clients paid for every failover of a request that they had sent.
+RELEASE = "7647c1ab"
+A, B = ([f"http://{region}{number}" for number in (1, 2, 3)] for region in "ab")
+TIME = "2026-01-01T00:00:00.000Z"
+#: A valid response to a create and to a take.
+SUCCESS = dict.fromkeys(("ticket", "handle", "home", "content"), "x")
+SUCCESS |= {"created_at": TIME, "expires_at": TIME}
+
+
+def fault(urls, code, from_s=1, until_s=999, share=1, **fields):
+    body = None if code == "hang" else msgspec.to_builtins(CATALOGUE[code]) | fields
+    return {"urls": urls, "body": body, "from_s": from_s, "until_s": until_s, "share": share}
+
+
+def steady(rate, seconds, from_s=0):
+    return [from_s + number / rate for number in range(int(rate * seconds))]
+
+
+def scenario(starts_s, *faults, regions=None, takes=True):
+    fields = {"regions": regions or {"a": A, "b": B}, "takes": takes, "success": SUCCESS}
+    return fields | {"starts_s": starts_s, "faults": faults}
+
+
+LOADS = {"slow": steady(0.5, 200), "busy": steady(100, 5), "burst": [2] * 200}
+OUTAGES = {
+    f"{name}, {load}": scenario(starts_s, outage)
+    for load, starts_s in LOADS.items()
+    for name, outage in {
+        **{f"{url} hangs": fault([url], "hang") for url in A},
+        "a node is cut off": fault(A[:1], "write-timeout"),
+        "a region is gone": fault(A, "unavailable", out_of_service=True),
+        "a region of release 0.6 is gone": fault(A, "unavailable"),
+    }.items()
+}
+OUTAGES["a region hangs"] = scenario(steady(100, 5), fault(A, "hang"), takes=False)
+OUTAGES["the nodes hang in turn"] = scenario(
+    steady(30, 48),
+    *(fault([url], "hang", 1 + 16 * turn, 9 + 16 * turn) for turn, url in enumerate(A)),
+    regions={"a": A},
+)
+#: The calls from this time on find the overload over.
+CALM_S = 400
+OVERLOADS = {
+    f"{code}, {share:.0%}, {load}": scenario(
+        starts_s + steady(1, 5, CALM_S),
+        fault(A, code, until_s=CALM_S, share=share),
+        regions={"a": A},
+        takes=False,
+    )
+    for code in ("hang", "write-timeout", "overloaded", "unavailable")
+    for share in (0.3, 1)
+    for load, starts_s in (LOADS | {"slow": steady(1, 300), "busy": steady(50, 15)}).items()
+}
+
+
+@pytest.fixture(
+    params=[
+        pytest.param([sys.executable, "-m", "tests.clients.load"], id="python"),
+        pytest.param(["node", "tests/clients/load.mjs"], id="javascript", marks=needs_node),
+    ]
+)
+def play(request):
+    def run(scenarios, tree=ROOT):
+        command, given = [*request.param, tree], json.dumps(scenarios).encode()
+        return json.loads(subprocess.check_output(command, input=given, cwd=ROOT, timeout=600))
+
+    return run
+
+
+def test_no_login_fails_while_another_server_works(play):
+    failed = {name: len(result["failed"]) for name, result in play(OUTAGES).items()}
+    assert failed == dict.fromkeys(OUTAGES, 0)
+
+
+def test_client_finds_the_region_that_returns_first_from_a_total_outage(play):
+    outages = fault(A, "unavailable"), fault(B, "unavailable", until_s=10)
+    assert 9 < max(play({"": scenario(steady(30, 25), *outages)})[""]["failed"]) < 17
+
+
+def test_overloaded_cluster_gets_no_more_attempts_than_from_the_release(play, tmp_path):
+    released = play(OVERLOADS, released_tree(RELEASE, tmp_path, "docservice", "deploy/javascript"))
+    results = play(OVERLOADS)
+    extra = {name: results[name]["attempts"] - released[name]["attempts"] for name in OVERLOADS}
+    assert {name: count for name, count in extra.items() if count > 0} == {}
+    assert all(max(result["failed"], default=0) < CALM_S for result in results.values())

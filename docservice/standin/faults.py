@@ -3,6 +3,7 @@
 The wrappers report what a cluster's store would, so the service builds the real error responses.
 """
 
+from collections import deque
 from collections.abc import Sequence
 from functools import partial
 from typing import Final, TypeVar
@@ -12,7 +13,7 @@ from msgspec.structs import replace
 from docservice.standin.control import Controls
 from kvnode.errors import HomeUnavailable, StoreError, Unavailable, WriteTimeout
 from kvnode.model.attributes import Home
-from kvnode.model.endings import Cause
+from kvnode.model.endings import Cause, decode_traces
 from kvnode.model.record import Record
 from kvnode.model.secrets import SecretStatus
 from kvnode.model.subject_lookup import Coverage, SubjectCandidates, SubjectQuery
@@ -34,6 +35,7 @@ from kvnode.topology.ids import is_secret_id
 T = TypeVar("T")
 R = TypeVar("R")
 
+_TIMED_OUT_TAGS_MAX: Final = 1024
 _UNAVAILABLE_MESSAGE: Final = "no replica is reachable (a fault that the test has injected)"
 _HOME_MESSAGE: Final = "the secret's home is unreachable (a fault that the test has injected)"
 _TAKE_TIMEOUT_MESSAGE: Final = "the replicas did not respond (a fault that the test has injected)"
@@ -49,6 +51,8 @@ class FailingStore:
 
     def __init__(self, store: DocumentStore, controls: Controls) -> None:
         self._store, self._controls = store, controls
+        #: The tags of the latest takes of secrets that have met "take-outcome-unknown".
+        self._timed_out_tags: deque[bytes] = deque(maxlen=_TIMED_OUT_TAGS_MAX)
 
     @property
     def cluster_format(self) -> int:
@@ -132,7 +136,11 @@ class FailingStore:
             # A withdrawal is retried, so it would meet this fault until its deadline.
             is_take = ending is not None and ending.cause is Cause.TAKEN
             if is_take and self._controls.fault == "take-outcome-unknown":
-                done = partial(_report_timeout, done)
+                # The same holds for a resent take, so only its first arrival times out.
+                tags = [trace.tag for trace in decode_traces(record.traces)]
+                if not any(tag in self._timed_out_tags for tag in tags):
+                    self._timed_out_tags += tags
+                    done = partial(_report_timeout, done)
             self._store.take_secret(document_id, home, record, deadline_s, done, wait)
 
     async def secret_status(

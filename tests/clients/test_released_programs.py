@@ -30,7 +30,16 @@ OUTDATED_IN_0_5 = (
         "test_each_problem_code_maps_to_its_exception_and_retry_policy[home-unavailable]"
     ),
 )
-OUTDATED = {"9f7d4212": OUTDATED_IN_0_5, "7647c1ab": ()}
+OUTDATED_IN_0_6 = (
+    # These expect that a secret's take is not resent, although the secret may be intact.
+    "tests/clients/test_secrets.py::test_create_fails_over_after_a_lost_response_but_a_take_does",
+    *(
+        "tests/clients/test_network_failures.py::"
+        f"test_call_fails_over_exactly_if_that_is_safe[{client}-reset after sending]"
+        for client in ("python", "asyncio", "javascript")
+    ),
+)
+OUTDATED = {"9f7d4212": OUTDATED_IN_0_5, "7647c1ab": OUTDATED_IN_0_6}
 #: The suites compare the clients with these internal modules of the server, which have moved.
 MOVED = {
     r"docservice\.http(?=\.routing|\.problems| import bodies)": "docservice.http.wire",

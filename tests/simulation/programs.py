@@ -92,9 +92,9 @@ class Programs(Trouble):
             await asyncio.gather(self._trouble(), *(self._program() for _ in range(_PROGRAMS)))
         self._cluster.watch.violations += self._doubled()
 
-    def client(self, deadline_s, **options):
-        """Return a client of all nodes whose requests are determined by the seed."""
-        nodes = [machine.own for machine in self._cluster.nodes.values()]
+    def client(self, deadline_s, names=None, **options):
+        """Return a client of some or all nodes, whose requests are determined by the seed."""
+        nodes = [self._cluster.nodes[name].own for name in names or self._cluster.nodes]
         urls = [f"http://{node.host}:{node.http_port}" for node in nodes]
         client = AsyncClient(urls, deadline_s=deadline_s, **options)
         client._create_transport = lambda: _Transport(4)

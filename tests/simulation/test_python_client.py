@@ -14,7 +14,9 @@ from tests.simulation.conditions import Conditions
 from tests.simulation.loop import TEST
 from tests.simulation.programs import Programs
 from tests.simulation.run import simulated
+from tests.simulation.strikes import say
 from tests.simulation.support.client_calls import CALLS, CREATES
+from tests.simulation.support.region_loss import heard
 
 _DEADLINE_S = 3.0
 #: The part of the deadline after which nothing answers any more.
@@ -22,6 +24,7 @@ _SILENT_AFTER = 0.8
 _RETRIES_MIN = 3
 _BEFORE = 10
 _LOST_S = 0.7
+_A, _B = ("a1", "a2", "a3"), ("b1", "b2", "b3")
 _OVER_HTTP = Conditions(programs=True)
 
 
@@ -55,6 +58,23 @@ async def test_retries_stop_at_the_call_deadline(cluster, call):
             await call(client, created.id)
         assert client.retry_count > _RETRIES_MIN
         assert cluster.now_s() - began_s <= _DEADLINE_S + 0.1
+
+
+@simulated(settings_of(regions="ab"), conditions=_OVER_HTTP)
+async def test_node_of_a_gone_region_reports_that_it_is_out_of_service(cluster):
+    say(cluster, "a1", "b", gone=True)
+    await heard(cluster, (*_A, *_B), "b", 1)
+    await cluster.lose("a2", "a3")
+    for name in ("a1", "b1"):
+        async with Programs(cluster).client(5, [name], retrying=Retrying(budget_max=0)) as client:
+            for call in (
+                partial(client.secrets.create, purpose="login", ttl_seconds=5),
+                partial(client.create, how=How("quorum", sloppy=False)),
+                lambda key: client.get(key=key),
+            ):
+                with pytest.raises(errors.Unavailable) as raised:
+                    await call("text")
+                assert raised.value.problem.out_of_service == (name == "b1")
 
 
 def _client(cluster, try_timeout_s=_DEADLINE_S):

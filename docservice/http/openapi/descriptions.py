@@ -210,7 +210,7 @@ TAKE_SECRET: Final = Description(
     {"200": Success("The content.", _COMMON_RESPONSE_HEADERS, TakenSecretResponse)},
     [*_ERASING_SECRET_CODES, "deleted", "ticket-expired", "corrupt-record"],
     body=TakeSecretRequest,
-    details="At most one caller gets the content. Repeat it only if `outcome` is `not_applied`.",
+    details="At most one caller gets the content. Repeat it only with the same `Request-Nonce`.",
     has_quorum=False,
 )
 SECRET_STATUS: Final = Description(
@@ -226,7 +226,7 @@ SECRET_STATUS: Final = Description(
 WITHDRAW_SECRET: Final = Description(
     "withdrawSecret",
     "Erase a secret before it is taken",
-    components.DIGEST_PARAMETERS,
+    [*components.DIGEST_PARAMETERS, components.NONCE_PARAMETER],
     {"200": Success("Whether it has won.", _COMMON_RESPONSE_HEADERS, WithdrawalResponse)},
     [*_ERASING_SECRET_CODES, "read-timeout"],
     body=WithdrawSecretRequest,

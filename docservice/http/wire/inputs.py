@@ -51,8 +51,8 @@ _HEADER_ADVICE: Final = {
     "'created_at'",
     IDEMPOTENCY_KEY: "a take can't be repeated, and a bulk request has the 'idempotency_key' field "
     "in each operation",
-    REQUEST_NONCE: "it identifies only a take or a PUT; send an Idempotency-Key with a create, and "
-    "Stele-Generation or If-Match with a delete",
+    REQUEST_NONCE: "it identifies only a take, a withdrawal or a PUT; send an Idempotency-Key "
+    "with a create, and Stele-Generation or If-Match with a delete",
     **dict.fromkeys(
         PRECONDITIONS, "only a DELETE can be conditional, and a PUT with If-None-Match: *"
     ),

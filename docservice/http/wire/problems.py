@@ -76,6 +76,8 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     generation: int | UnsetType = UNSET
     #: Present and true if the write must not be sent to another region, which could lose it.
     same_region: bool | UnsetType = UNSET
+    #: Present and true if the cause is this node's own state, so another node should be tried.
+    out_of_service: bool | UnsetType = UNSET
     #: In the error ``deleted``, how the document ended. ``taken`` does not prove a delivery.
     cause: EndingCause | UnsetType = UNSET
     #: In the error ``deleted``, when the document ended. Null if the cause is unknown.
@@ -133,6 +135,7 @@ def problem_from_exception(error: Exception, *, instance: str, trace_id: str) ->
         trace_id=trace_id,
         generation=getattr(store_error, "generation", UNSET),
         same_region=isinstance(error, RejectedByRegion) or UNSET,
+        out_of_service=getattr(store_error, "out_of_service", False) or UNSET,
     )
     if (ending := _ending_in(error)) is None:
         return problem

@@ -15,8 +15,9 @@ async function logIn(user, result) {
 }
 
 async function useDocument(content) {
-  const document = await store.get((await store.create(content)).id);
-  await store.delete(document.id);
+  const { id } = await store.create(content);
+  const document = await store.get({ id });
+  await store.delete({ id });
   return document.content;
 }
 

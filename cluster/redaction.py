@@ -18,19 +18,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby, pairwise
 from typing import Final
 
+from docservice.client.redaction import CREDENTIAL_PATTERNS, hide_credentials
+
 #: A shorter piece of a credential could match other text by chance.
 _PIECE_CHARS: Final = 12
-#: Each pattern also matches a truncated credential, but not the prefix alone.
-_PATTERNS: Final = {
-    "<a private key>": (
-        r"(?i:AGE-(?:SECRET-KEY|PLUGIN)-[A-Z0-9-]*?1[A-Z0-9]{8,})"
-        r"|-----BEGIN [A-Z ]*PRIVATE KEY-----[\w\s+/=\\]{16,}(?:-----END [A-Z ]*-----)?"
-    ),
-    "<a ticket>": r"stele_t_\w{8,}",
-    "<a token>": r"(?<![\w-])eyJ[\w-]{16,}(?:\.[\w-]+){0,2}",
-}
 #: ``stele secret create`` prints its handle on standard error.
-_PATTERNS_OF_ARGUMENTS: Final = _PATTERNS | {"<a handle>": r"stele_h_\w{8,}"}
+_PATTERNS_OF_ARGUMENTS: Final = CREDENTIAL_PATTERNS | {"<a handle>": r"stele_h_\w{8,}"}
 #: A hash within a path or a name is not a key.
 _HEX_PATTERNS: Final = {
     "<64 hexadecimal digits>": r"""(?<![^\s="'])[0-9a-fA-F]{64}(?![^\s"'])""",
@@ -76,6 +69,4 @@ class Redactor:
 
     def redact_error(self, text: str) -> str:
         """Hide all credentials (rule 2)."""
-        for kind, pattern in _PATTERNS.items():
-            text = re.sub(pattern, kind, text)
-        return self.redact_message(text)
+        return self.redact_message(hide_credentials(text))

@@ -21,6 +21,8 @@ from numbers import Real
 from typing import Any, Final, TypeVar, cast
 from urllib.parse import urlsplit
 
+from docservice.client.redaction import hide_credentials
+
 T = TypeVar("T")
 
 # The server imports these limits too.
@@ -278,7 +280,7 @@ def _validate_url(given: object) -> str:
         is_valid = False
     if not is_valid or not url.isprintable() or set(url) & set(" ?#"):
         # A URL with an @ may contain a password.
-        url_if_safe = "" if "@" in url else f" {url!r}"
+        url_if_safe = "" if "@" in url else f" {hide_credentials(url)!r}"
         raise ValueError(f"the endpoint{url_if_safe} is not a valid URL such as {_EXAMPLE_URL}")
     return url.rstrip("/").removesuffix("/documents")
 

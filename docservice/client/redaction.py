@@ -1,10 +1,27 @@
-"""Keeps secrets out of ``repr``, which ends up in logs and in the reports of error trackers."""
+"""Keeps secrets out of ``repr`` and errors, which end up in logs and in error trackers."""
 
-from typing import Any
+import re
+from typing import Any, Final
 
 import msgspec
 
 ShownFields = list[tuple[str, Any]]
+#: Each pattern also matches a truncated credential, but not the prefix alone.
+CREDENTIAL_PATTERNS: Final = {
+    "<a private key>": (
+        r"(?i:AGE-(?:SECRET-KEY|PLUGIN)-[A-Z0-9-]*?1[A-Z0-9]{8,})"
+        r"|-----BEGIN [A-Z ]*PRIVATE KEY-----[\w\s+/=\\]{16,}(?:-----END [A-Z ]*-----)?"
+    ),
+    "<a ticket>": r"stele_t_\w{8,}",
+    "<a token>": r"(?<![\w-])eyJ[\w-]{16,}(?:\.[\w-]+){0,2}",
+}
+
+
+def hide_credentials(text: str) -> str:
+    """Replace each private key, ticket and token in a text with the name of its kind."""
+    for kind, pattern in CREDENTIAL_PATTERNS.items():
+        text = re.sub(pattern, kind, text)
+    return text
 
 
 class Redacted(msgspec.Struct, frozen=True):

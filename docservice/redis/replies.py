@@ -10,6 +10,7 @@ Rules
 from typing import Final
 
 from docservice.authentication import ScopeMissing, TokenMissing, TooManyTokens, Unauthorized
+from docservice.client.redaction import hide_credentials
 from docservice.operations.keys import KeyOutlivesTtl
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, ShortOfMemory, StoreError
 
@@ -51,7 +52,7 @@ def wrong_arity_error(name: str) -> CommandError:
 def quote_argument(argument: bytes) -> str:
     """Quote a command or option name for an error message, escaped and truncated."""
     ellipsis = "..." if len(argument) > _QUOTED_ARGUMENT_BYTES_MAX else ""
-    return repr(argument[:_QUOTED_ARGUMENT_BYTES_MAX])[1:] + ellipsis
+    return hide_credentials(repr(argument[:_QUOTED_ARGUMENT_BYTES_MAX])[1:]) + ellipsis
 
 
 def integer_reply(number: int) -> bytes:

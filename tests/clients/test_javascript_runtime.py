@@ -232,3 +232,16 @@ await assert.rejects(client.take({ key }), { code: "take-outcome-unknown" });
     own = credentials("a1")
     (tmp_path / "server.pem").write_text(own.key + own.certificate)
     run(program, tmp_path / "server.pem")
+
+
+def test_errors_do_not_repeat_a_credential_in_the_wrong_place():
+    program = """
+    const part = "Q7ZK4M9XW2PL", hides = (error) => !inspect(error).includes(part);
+    for (const prefix of ["stele_t_", "eyJ", "AGE-SECRET-KEY-1"]) {
+      const credential = prefix + part.repeat(5);
+      await assert.rejects(new Stele(urls).get({ id: credential }), hides);
+      assert.throws(() => new Stele(credential), hides);
+      assert.throws(() => new Stele(urls, { token: `\u201c${credential}\u201d` }), hides);
+    }
+    """
+    run(program, "http://127.0.0.1:1")

@@ -18,6 +18,7 @@ from msgspec import UNSET, UnsetType
 
 from docservice.authentication import TokenMissing
 from docservice.client.errors import CATALOGUE, PROBLEM_TYPE_PREFIX, EndingCause
+from docservice.client.redaction import hide_credentials
 from docservice.http.server.messages import RequestRefused
 from docservice.http.wire.times import LATEST_TIME_MS, format_time
 from docservice.outcomes import DocumentDeleted
@@ -88,7 +89,7 @@ def quote_safely(text: str, length_max: int = _QUOTED_INPUT_LENGTH_MAX) -> str:
     """Quote a client's text, shortened and escaped so that it is safe to log and display."""
     shown = text if len(text) <= length_max else f"{text[:length_max]}..."
     # This escapes everything that can't be printed, including bytes that are not text.
-    return repr(shown)
+    return repr(hide_credentials(shown))
 
 
 def rejection_with_advice(code: str, cause: str) -> RequestRefused:

@@ -196,7 +196,10 @@ def test_redis_port(stage):
         return reply + (stream.readline() if reply == b"*1\r\n" else b"")
 
     address = stage.node.host, stage.node.http_port + PORT_OFFSET
-    commands = sorted(_key_commands(Mock(), RedisMetrics()), key=lambda c: c.scope is Scope.CREATE)
+    commands = sorted(
+        _key_commands(Mock(), RedisMetrics(), is_logged=False),
+        key=lambda c: c.scope is Scope.CREATE,
+    )
     for tenant, name in stage.names():
         raw = socket.create_connection(address, 30)
         with (
@@ -331,7 +334,7 @@ OTHER_COMMANDS = {
     *("up", "down", "clean", "start", "stop", "logs", "config", "replace", "trust", "clocks"),
     *("drain", "restart", "layout", "leave", "forget", "wiped", "upgrade", "region", "cluster"),
     *("run", "unit", "add", "renew", "rotate", "operator", "token", "tenant", "capacity", "edge"),
-    *("prometheus", "secret create", "serve"),
+    *("prometheus", "secret create", "serve", "node-keys"),
 }
 
 

@@ -293,7 +293,7 @@ def test_rules_count_the_same_redis_commands_and_errors_as_the_console():
         found = re.findall(rf'{label}=~"([^"]*)"', " ".join(expressions()))
         return {frozenset(names.split("|")) for names in found}
 
-    commands = _key_commands(Mock(), RedisMetrics())
+    commands = _key_commands(Mock(), RedisMetrics(), is_logged=False)
     assert listed("command") == {frozenset(command.name for command in commands)}
     assert listed("outcome") == {_SERVER_ERROR_CODES - {"quota-exceeded"}}
 

@@ -1,10 +1,11 @@
 """The Python client keeps its guarantees while the cluster and the network fail."""
 
+import asyncio
 from functools import partial
 
 import pytest
 
-from docservice.client import How, NewDocument, Retrying, SteleError, errors
+from docservice.client import How, NewDocument, Retrying, SteleError, errors, secret_wire
 from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.errors import IdempotencyKeyDeleted, IdempotencyKeyReused, StoreError
 from kvnode.topology.ids import format_document_id
@@ -75,6 +76,48 @@ async def test_node_of_a_gone_region_reports_that_it_is_out_of_service(cluster):
                 with pytest.raises(errors.Unavailable) as raised:
                     await call("text")
                 assert raised.value.problem.out_of_service == (name == "b1")
+
+
+@simulated(conditions=_OVER_HTTP)
+async def test_withdrawal_that_arrives_again_at_any_node_still_wins(cluster):
+    async with _client(cluster) as client:
+        made = await client.secrets.create("ann", purpose="login", ttl_seconds=300)
+        request = secret_wire.withdrawal_request(made.handle)
+        for name in _A:
+            async with Programs(cluster).client(5, [name]) as other:
+                assert secret_wire.has_won_in(await other._send_single(request))
+        assert not await client.secrets.withdraw(made.handle)
+
+
+@simulated(settings_of(regions="ab"), conditions=_OVER_HTTP)
+async def test_new_document_is_found_by_its_id_in_another_region_at_once(cluster):
+    programs = Programs(cluster)
+    async with programs.client(5, _A) as writer, programs.client(5, _B) as reader:
+        # A region that has just started confirms its reads with the other.
+        await asyncio.sleep(10)
+        for _ in range(5):
+            assert (await reader.get((await writer.create("one")).id)).content == "one"
+            (found,) = await reader.get_many([(await writer.create("many")).id])
+            assert found.content == "many"
+
+
+@simulated(settings_of(regions="ab"), conditions=_OVER_HTTP)
+async def test_miss_waits_for_a_lost_region_only_briefly_and_never_by_key(cluster):
+    async def duration_s(**name):
+        started_s = cluster.now_s()
+        with pytest.raises(errors.NotFound):
+            await client.get(**name)
+        return cluster.now_s() - started_s
+
+    unused = "01890a5d-ac96-874b-bcce-b302099a8057"
+    async with Programs(cluster).client(5, _A) as client:
+        await asyncio.sleep(10)
+        cluster.loop.network.partition(_A, _B)
+        assert await duration_s(key="unused") < 0.05
+        assert await duration_s(document_id=unused) < 0.6
+        await asyncio.sleep(10)
+        assert await duration_s(document_id=unused) < 0.05
+    cluster.loop.network.heal_all()
 
 
 def _client(cluster, try_timeout_s=_DEADLINE_S):

@@ -127,6 +127,75 @@ EXEMPTIONS: Final = {
         "The node therefore keeps the copy until the document expires or you erase the document by "
         "its id.",
     ),
+    "returning_rival": Exemption(
+        "a returning replica gives up its record of a key for that of a replica that stayed",
+        "recovery.md",
+        "If b has another document for a key than the other regions, theirs stays.",
+    ),
+    "overdue_tombstone": Exemption(
+        "a replica lacks a key's record that met a tombstone whose purge was overdue",
+        "internals/decisions.md",
+        "a create which missed an overdue tombstone is discarded",
+    ),
+    "conflict_loser": Exemption(
+        "a replica lacks the loser of a conflict, but has the winner, or the winner has expired",
+        "consistency.md",
+        "the earliest one wins and the others are discarded",
+    ),
+    "erased_again": Exemption(
+        "a purged id is deleted again by an erasure that names it, unless that is the replay of a"
+        " key",
+        "reference/erasure.md",
+        "It stores no tombstone for a key that is missing.",
+    ),
+    "ordered_erasure": Exemption(
+        "a copy of a live document is dropped if an erasure order covers it",
+        "internals/decisions.md",
+        "A copy that an erasure order covers is dropped, because every replica gets the order "
+        "itself.",
+    ),
+    "replaced_value": Exemption(
+        "a copy of a live value is dropped once the key's next document is stored",
+        "internals/decisions.md",
+        "A copy of a live value is dropped once its key has a later document.",
+    ),
+    "own_erasure": Exemption(
+        "the new owners lack a tombstone that each replica derives, but have the record before it",
+        "internals/decisions.md",
+        "A former owner need not hand over an erasure that every replica applies by itself.",
+    ),
+    "failed_write": Exemption(
+        "a watermark passes a failed write that only a dropped outbox had",
+        "internals/decisions.md",
+        "A failed write that only an outbox has is lost with that outbox.",
+    ),
+    "returning_hint": Exemption(
+        "a region drops its hints for keys when it is declared gone or back",
+        "internals/decisions.md",
+        "A region that is declared gone or back drops its hints for keys, which would bypass its "
+        "rebuild.",
+    ),
+    "former_host": Exemption(
+        "a hint is delivered to its target's former host",
+        "internals/decisions.md",
+        "A hint may reach a host that was replaced, because the new host is rebuilt when it meets"
+        " the sender.",
+    ),
+    "passed_hint": Exemption(
+        "an acknowledged hint has left its holder before the client has the response",
+        "internals/decisions.md",
+        "A hint may be passed on, or dropped for its age, as soon as a replica has the write.",
+    ),
+    "purged_meanwhile": Exemption(
+        "a replica lacks a record whose tombstone it has purged since",
+        "internals/decisions.md",
+        "A replica needs no copy from before a purge in which it took part.",
+    ),
+    "new_owner": Exemption(
+        "a new owner lacks a tombstone whose purge was agreed before it was filled",
+        "internals/decisions.md",
+        "A new owner needs no tombstone whose purge was agreed before the layout change.",
+    ),
 }
 
 

@@ -3,13 +3,12 @@
 import asyncio
 import contextlib
 from itertools import islice
-from math import inf
 
 from docservice.outcomes import DocumentDeleted, DocumentNotFound
 from kvnode.admin.reports import report_status
 from kvnode.errors import Unavailable
 from kvnode.model.codec import lifetime_of
-from kvnode.model.record import Status, Tombstone
+from kvnode.model.record import Status
 from kvnode.replica.hashtree import MerkleForest
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of, record_key
@@ -158,18 +157,9 @@ async def ended(cluster):
             except DocumentNotFound:
                 continue
             except DocumentDeleted:
-                if not _is_erased_again(cluster.watch, document_id):
+                if not cluster.watch.is_erased_again(document_id):
                     raise
     _judge(cluster)
-
-
-def _is_erased_again(watch, document_id):
-    """Whether the replay of a receipt has stored a blind tombstone since the last purge."""
-    purged_s = max(watch.purged_tombstones_s.get(document_id, {}).values(), default=inf)
-    return any(
-        isinstance(part, Tombstone) and part.is_blind and stored_s > purged_s
-        for part, stored_s in watch.stored_s[document_id].items()
-    )
 
 
 def _judge(cluster):

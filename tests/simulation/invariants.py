@@ -35,6 +35,9 @@ Rules
 11. No key seals two rows, no row is written before its key is durable, and no key is destroyed
     while its row is live (I49). ``tests.support.memory`` checks that.
 
+Any other reason to accept a missing record needs an exemption from ``scripts.exemptions``, and a
+test in ``tests/unit/simulation/test_invariants.py`` that the nearest real fault is still caught.
+
 Violations are recorded, not raised: an exception would only disturb the process that commits.
 """
 
@@ -214,6 +217,10 @@ class DiskWatch:
         #: Outbox writes that no watermark for a region covers yet, by node and region: the time,
         #: the document, and its record on the node's disk.
         self._untold = {}
+        #: Each such write with its node, if nothing else had stored it when the outbox was dropped.
+        self._failed_writes = set()
+        #: For each key in the response to a replay, its id and the time of that erasure.
+        self._replays = set()
         self._window_ms = int(settings.hints.window_s * 1000)
         self._bucket_ms = int(settings.lifecycle.purge_bucket_s * 1000)
         self._disks = disks
@@ -304,7 +311,8 @@ class DiskWatch:
             for owner in self._owners(document_id)
             if owner != disk.name
         )
-        return has_stayed and self._excused(disk.name, document_id, old)
+        has_returned = has_stayed and self._was_absent(disk.name, document_id, old)
+        return self.exempt(document_id, returning_rival=has_returned)
 
     def _gives_way_to_expired(self, disk, key, before):
         """Whether the record of ``_gives_way`` has expired, so that nothing is stored instead."""
@@ -428,21 +436,24 @@ class DiskWatch:
 
     def _handed_over(self, disk, document_id, old):
         """Check that a node may remove a record of a partition that it no longer owns."""
-        partition = partition_of(document_id, self._rings.partitions)
-        encoded = disk.values.get(purge_state_key(partition))
         if old is None:
             return
-        old = self._before_own_erasure.pop((disk.name, document_id, old), old)
-        what = f"{disk.name} gave up {describe(old)}"
-        if encoded is not None and decode_purge_state(encoded).fenced:
-            if not self._is_with_an_owner(document_id, old):
-                self._violated("I23", f"{what}, and no owner has it", document_id)
-            return
-        region = self._rings.region_of[NodeId(disk.name)]
-        owners = self._rings.owners_in_region(region, partition)
-        missing = [owner for owner in owners if not self._has_all(owner, document_id, old)]
-        if not all(self._excused(owner, document_id, old) for owner in missing):
-            self._violated("I23", f"{what}, and {missing} lack it", document_id)
+        unerased = self._before_own_erasure.pop((disk.name, document_id, old), None)
+        if (gap := self._handover_gap(disk, document_id, old)) and not self.exempt(
+            document_id,
+            own_erasure=unerased and not self._handover_gap(disk, document_id, unerased),
+        ):
+            self._violated("I23", f"{disk.name} gave up {describe(old)}, and {gap}", document_id)
+
+    def _handover_gap(self, disk, document_id, record):
+        """Describe who lacks a former owner's record. The result is empty if nobody does."""
+        if self._is_fenced(disk, document_id):
+            return "" if self._is_with_an_owner(document_id, record) else "no owner has it"
+        partition = partition_of(document_id, self._rings.partitions)
+        owners = self._rings.owners_in_region(self._rings.region_of[NodeId(disk.name)], partition)
+        missing = [owner for owner in owners if not self._has_all(owner, document_id, record)]
+        missing = [owner for owner in missing if not self._may_lack(owner, document_id, record)]
+        return f"{missing} lack it" if missing else ""
 
     def _logged(self, disk, value, changes):
         """Check that a write is in the outbox, with its record or in the same batch."""
@@ -456,7 +467,7 @@ class DiskWatch:
             untold.append((appended_at_ms, document_id, record))
 
     def _outbox_dropped(self, disk):
-        """Forget the failed writes that only this outbox had, which no repair can deliver."""
+        """Note the failed writes that only this outbox had, which no repair can deliver."""
 
         def is_stored(document_id, record):
             return record and (record.tombstone or record.create) in self.stored_s.get(
@@ -465,7 +476,7 @@ class DiskWatch:
 
         for region in self._rings.other_regions(NodeId(disk.name)):
             untold = self._untold.get((disk.name, region), [])
-            self._untold[disk.name, region] = [entry for entry in untold if is_stored(*entry[1:])]
+            self._failed_writes |= {(disk.name, *one) for one in untold if not is_stored(*one[1:])}
 
     def _told(self, disk, region, value):
         """Check a watermark that is about to be sent to another region."""
@@ -478,15 +489,22 @@ class DiskWatch:
             partition = partition_of(document_id, self._rings.partitions)
             owners = self._rings.by_region[region].replicas_serving_reads(partition)
             missing = [owner for owner in owners if not self._has_all(owner, document_id, record)]
-            if not self._purged_before(document_id, appended_at_ms):
+            if 2 * len(missing) >= len(owners):
                 # A document from a region declared gone may be purged before the log says so, and
                 # deleted again.
-                purged = self._ever_purged.get(document_id, {})
-                missing = [owner for owner in missing if owner not in purged]
-            if 2 * len(missing) >= len(owners):
-                missing = [one for one in missing if not self._excused(one, document_id, record)]
+                is_new = self._purged_before(document_id, appended_at_ms)
+                purged = () if is_new else self._ever_purged.get(document_id, ())
+                missing = [
+                    owner
+                    for owner in missing
+                    if not self.exempt(document_id, purged_meanwhile=owner in purged)
+                    and not self._may_lack(owner, document_id, record)
+                ]
+            entry = disk.name, appended_at_ms, document_id, record
             if 2 * len(missing) >= len(owners) and not self.exempt(
-                document_id, destroyed_copies=document_id in self.atlas.lost
+                document_id,
+                failed_write=entry in self._failed_writes,
+                destroyed_copies=document_id in self.atlas.lost,
             ):
                 what = f"{disk.name} says that {missing} are beyond {told_ms}, and they lack"
                 logged = f"{describe(record)}, logged at {appended_at_ms}"
@@ -498,15 +516,25 @@ class DiskWatch:
         held = readable(document_id, disk.values.get(record_key(document_id)))
         return (
             covers(held, wanted)
-            # Only the winner of a conflict is sent on. It may in turn lose to a third document.
-            or covers(held, self._after_conflict(wanted))
-            or self._has_ignored(owner, document_id, wanted, held)
             or quarantine_key(document_id) in disk.values
             or owner in self.purged.get(document_id, ())
-            or self._expired_or_displaced(disk, wanted)
-            or self._is_ordered_erased(wanted)
-            or self._is_replaced(document_id, wanted)
+            or self._expired(disk, wanted)
             or self.is_purged(disk, document_id, wanted)
+        )
+
+    def _may_lack(self, owner, document_id, wanted):
+        """Grant an exemption for a record that an owner lacks."""
+        disk = self._disks[owner]
+        held = readable(document_id, disk.values.get(record_key(document_id)))
+        # Only the winner of a conflict is sent on. It may in turn lose to a third document.
+        has_winner = covers(held, self._after_conflict(wanted))
+        return self.exempt(
+            document_id,
+            conflict_loser=has_winner or self._has_lost_to_expired(disk, wanted),
+            overdue_tombstone=self._has_ignored(owner, document_id, wanted, held),
+            ordered_erasure=self._is_ordered_erased(wanted),
+            replaced_value=self._is_replaced(document_id, wanted),
+            absent_replica=self._was_absent(owner, document_id, wanted),
         )
 
     def _after_conflict(self, record):
@@ -557,7 +585,8 @@ class DiskWatch:
         A fenced replica cannot tell a purged document from one that the others never had.
         """
         may_be_stale = document_id in self._ever_purged or self._is_fenced(disk, document_id)
-        return may_be_stale and self._is_ordered_erased(record)
+        is_ordered = may_be_stale and self._is_ordered_erased(record)
+        return self.exempt(document_id, ordered_erasure=is_ordered)
 
     def _is_fenced(self, disk, document_id):
         state = disk.values.get(purge_state_key(partition_of(document_id, self._rings.partitions)))
@@ -567,10 +596,9 @@ class DiskWatch:
         expires_at_ms = record.create.expires_at_ms if record.create is not None else 0
         return 0 < expires_at_ms <= (self._latest_ms or self._wall_ms[disk.name])()
 
-    def _expired_or_displaced(self, disk, record):
-        """Whether a record has expired, or is live and has lost to a document that has expired."""
-        winner = record if record.tombstone else self._after_conflict(record)
-        return self._expired(disk, record) or self._expired(disk, winner)
+    def _has_lost_to_expired(self, disk, record):
+        """Whether a record is live, and has lost a conflict to a document that has expired."""
+        return not record.tombstone and self._expired(disk, self._after_conflict(record))
 
     def _purged(self, disk, document_id):
         """Check that a tombstone may be removed from a disk."""
@@ -595,20 +623,20 @@ class DiskWatch:
         for owner in self._owners(document_id):
             if owner in self.purged[document_id]:
                 continue
-            if self._came_later(owner, document_id, purged) or self._has_reused(
-                owner, document_id, purged
-            ):
-                continue
             encoded = self._disks[owner].values.get(record_key(document_id))
             held = readable(document_id, encoded)
-            if held is None and encoded is not None:
+            if held and (held.tombstone or (purged and supersedes(held, purged))):
+                continue
+            if not self.exempt(
+                document_id,
+                new_owner=self._came_later(owner, document_id, purged),
+                purged_meanwhile=self._has_reused(owner, document_id, purged),
                 # It was damaged since, and an owner's copy takes its place.
-                continue
-            if None not in (held, purged) and supersedes(held, purged):
-                continue
-            # A replica that was away adopts what the others have agreed to.
-            if (held is None or held.tombstone is None) and not any(
-                self._excused(name, document_id, purged) for name in (owner, disk.name)
+                destroyed_copies=held is None and encoded is not None,
+                # A replica that was away adopts what the others have agreed to.
+                absent_replica=any(
+                    self._was_absent(name, document_id, purged) for name in (owner, disk.name)
+                ),
             ):
                 what = f"{disk.name} purges what is deleted, but {owner} has {describe(held)}"
                 self._violated("I6", what, document_id)
@@ -697,59 +725,70 @@ class DiskWatch:
             return
         held_at_ms, encoded = decode_hint(before)
         old = readable(document_id, encoded)
-        stored = readable(document_id, self._disks[target].values.get(record_key(document_id)))
-        if old is not None and (covers(new, old) or covers(stored, old)):
+        if old is not None and covers(new, old):
             return
+        faults = [*self._faults_of_dropped_hint(disk, key, before, changes)]
         is_declared = region_state_key(self.bounds.region_of[disk.name]) in changes
-        if self._is_ordered_erased(old) or (is_declared and is_derived_from_key(document_id)):
+        if faults and not self.exempt(
+            document_id,
+            ordered_erasure=self._is_ordered_erased(old),
+            returning_hint=is_declared and is_derived_from_key(document_id),
+            replaced_value=self._is_replaced(document_id, old),
+            # The target had the tombstone, but its response was slow.
+            purged_meanwhile=target in self.purged.get(document_id, ())
+            and faults[0][0] != "I23"
+            and not self._purged_before(document_id, held_at_ms),
+        ):
+            for invariant, fault in faults:
+                what = f"{disk.name} dropped its hint {describe(old)}{fault}"
+                self._violated(invariant, what, document_id)
+
+    def _faults_of_dropped_hint(self, disk, key, before, changes):
+        """Yield each invariant that the removal of a hint breaks, with the end of its message."""
+        target, document_id = hint_target_of(key), document_id_of(key)
+        held_at_ms, encoded = decode_hint(before)
+        old, of_target = readable(document_id, encoded), self._disks[target]
+        stored = readable(document_id, of_target.values.get(record_key(document_id)))
+        if old is not None and covers(stored, old):
             return
-        if self._is_replaced(document_id, old):
-            return
-        what = f"{disk.name} dropped its hint {describe(old)}"
         partition = partition_of(document_id, self._rings.partitions)
         ring = self._rings.by_region[self._rings.region_of[NodeId(disk.name)]]
-        if target not in self._owners(document_id) or target in ring.replicas_still_copying(
-            partition
-        ):
+        is_being_filled = target in ring.replicas_still_copying(partition)
+        if is_being_filled or target not in self._owners(document_id):
             # An owner that is being filled gets the record from the others, and the holder may not
             # know yet that it is becoming an owner.
             if old is not None and not self._is_with_an_owner(document_id, old):
-                self._violated("I23", f"{what} for one that owns nothing yet or now", document_id)
+                yield "I23", " for one that owns nothing yet or now"
             self._note_hint_gone(disk, document_id, encoded)
             return
-        too_old = self._wall_ms[disk.name]() - held_at_ms > self._window_ms
-        if quarantine_key(document_id) in self._disks[target].values or (
-            old is not None and self._expired(self._disks[target], old)
-        ):
+        if quarantine_key(document_id) in of_target.values:
             return
-        if old is not None and self.is_purged(self._disks[target], document_id, old):
+        if old is not None and self.is_purged(of_target, document_id, old):
             return
-        if target in self.purged.get(document_id, ()) and not self._purged_before(
-            document_id, held_at_ms
-        ):
-            # The target had the tombstone, but its response was slow.
-            return
-        if too_old:
+        debt = pending_repair_key(target, partition)
+        # The node that gains the partition is yet to hear of it, or is given everything.
+        is_replica = disk.name in ring.replicas_counted_in_quorum(partition)
+        lacks_repair = is_replica and changes.get(debt, disk.values.get(debt)) is None
+        # An expired generation still ends the earlier document that its target serves.
+        if old is not None and self._expired(of_target, old):
+            is_served = stored and not (stored.tombstone or self._expired(of_target, stored))
+            is_earlier = is_served and stored.created_at_ms < old.created_at_ms
+            if not (lacks_repair and is_earlier and stored.generation < old.generation):
+                return
+        if self._wall_ms[disk.name]() - held_at_ms > self._window_ms:
             if old is not None and not self._is_with_an_owner(document_id, old):
-                self._violated("I1", f"{what} for its age, and no owner has it", document_id)
+                yield "I1", " for its age, and no owner has it"
             self._note_hint_gone(disk, document_id, encoded)
         elif old is not None:
             met = peer_incarnation_key(target)
-            if _is_news(changes.get(met, disk.values.get(met)), self._disks[target].values):
-                # The target's former host accepted the hint. The target rebuilds when it meets the
-                # holder.
+            is_replaced = _is_news(changes.get(met, disk.values.get(met)), of_target.values)
+            if self.exempt(document_id, former_host=is_replaced):
                 return
-            what = f"{what}, but {target} has {describe(stored)}"
-            self._violated("I15", what, document_id)
-        if disk.name not in ring.replicas_counted_in_quorum(partition):
-            # The node that gains the partition is yet to hear of it, or is given everything.
-            return
-        debt = pending_repair_key(target, partition)
+            yield "I15", f", but {target} has {describe(stored)}"
         # Repair skips what has expired by this clock, so a pending repair for it may be marked as
         # done in this batch.
-        over = old is not None and self._expired(disk, old)
-        if changes.get(debt, disk.values.get(debt)) is None and not over:
-            self._violated("I15", f"{what}, and says nowhere that it is lost", document_id)
+        if lacks_repair and not (old is not None and self._expired(disk, old)):
+            yield "I15", ", and says nowhere that it is lost"
 
     def _note_hint_gone(self, disk, document_id, encoded):
         for deleted in (False, True):
@@ -764,8 +803,12 @@ class DiskWatch:
             held = readable(document_id, values.get(record_key(document_id)))
             if covers(held, wanted) or quarantine_key(document_id) in values:
                 return True
-        return self._expired_or_displaced(self._disks[owner], wanted) or any(
-            self._excused(owner, document_id, wanted) for owner in self._owners(document_id)
+        return self._expired(self._disks[owner], wanted) or self.exempt(
+            document_id,
+            conflict_loser=self._has_lost_to_expired(self._disks[owner], wanted),
+            absent_replica=any(
+                self._was_absent(owner, document_id, wanted) for owner in self._owners(document_id)
+            ),
         )
 
     def _note(self, disk, document_id, what, record):
@@ -868,7 +911,7 @@ class DiskWatch:
         # The hint existed when its holder acknowledged it, and was gone before the client got the
         # response.
         gone = self._given_up.get((document_id, deleted), [])
-        holders += [name for at_s, name in gone if at_s >= operation.invoked_s]
+        former_holders = [name for at_s, name in gone if at_s >= operation.invoked_s]
         found = f"on disk at {replicas}, hints at {holders}: {operation}"
         # A region that was declared gone meanwhile may have acknowledged, but need not have.
         regions = {
@@ -880,19 +923,49 @@ class DiskWatch:
             sum(self.bounds.region_of.get(name) == region for name in replicas)
             for region in operation.homes or regions
         )
-        is_short = fewest < operation.replicas or len({*replicas, *holders}) < stored.acked
+        node_count = len({*replicas, *holders, *former_holders})
+        is_short = fewest < operation.replicas or node_count < stored.acked
         # A disk may be lost after its vote, which I34 must survive.
         is_lost = operation.won and self.atlas.destroyed_since(document_id, operation.invoked_s)
         if self.exempt(document_id, destroyed_copies=is_short and is_lost):
             return
         if fewest < operation.replicas:
             self._violated("I18", f"fewer replicas than said, {found}", document_id)
-        # A node that has an erasure order acknowledges a key's hint, but may store nothing.
-        erased_count = (
-            stored.hints if stored.hints and self._is_ordered_erased(stored.record) else 0
-        )
-        if len({*replicas, *holders}) < stored.acked - erased_count:
+        if len({*replicas, *holders}) < stored.acked and not self.exempt(
+            document_id,
+            passed_hint=node_count >= stored.acked,
+            # A node that has an erasure order acknowledges a key's hint, but may store nothing.
+            ordered_erasure=node_count + stored.hints >= stored.acked
+            and self._is_ordered_erased(stored.record),
+        ):
             self._violated("I18", f"fewer nodes than said, {found}", document_id)
+
+    def replayed(self, document_id, erased_at_ms, report):
+        """Check that a replay has erased a key's document by its name, or stored no tombstone."""
+        self._replays.add((document_id, erased_at_ms))
+        is_invented = any(
+            isinstance(part, Tombstone) and part.created_at_ms == part.deleted_at_ms == erased_at_ms
+            for part in self.stored_s.get(document_id, ())
+        )
+        # The tombstone of a generation that a later one has replaced cannot know its date.
+        if is_invented and report.result in ("erased", "not_found") and not report.recovered_copies:
+            self._violated("I45", "a replay stores a tombstone for a free key", document_id)
+
+    def is_erased_again(self, document_id):
+        """Grant the exemption for a purged id that has a blind tombstone again.
+
+        An operator must have named the id. A replay must leave a key free.
+        """
+        purged_s = max(self.purged_tombstones_s.get(document_id, {}).values(), default=inf)
+        named_s = self.receipts.first_erased_by_id_s(document_id) if self.receipts else inf
+        is_covered = any(
+            isinstance(part, Tombstone)
+            and part.is_blind
+            and stored_s > max(purged_s, named_s)
+            and (document_id, part.deleted_at_ms) not in self._replays
+            for part, stored_s in self.stored_s[document_id].items()
+        )
+        return self.exempt(document_id, erased_again=is_covered)
 
     def is_misled(self, machine, at_s):
         """Whether a machine may return purged documents (``Spoken``)."""

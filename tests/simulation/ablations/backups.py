@@ -153,3 +153,30 @@ async def causes_of_secrets_restored(_self, records):
 )
 def lost_secrets_erased_like_documents(_):
     return False
+
+
+def _back_up_an_expired_value(*, is_swept):
+    with TemporaryDirectory() as directory:
+        test_backup_generations.test_full_backup_has_the_erasure_behind_an_expired_value(
+            0, tmp_path=Path(directory), has_ended=True, is_swept_during_run=is_swept
+        )
+
+
+@instead(
+    BackupComparison,
+    "_back_up_unswept_generations",
+    "lacks the expired generation",
+    partial(_back_up_an_expired_value, is_swept=False),
+)
+async def unswept_generations_left_out(*_):
+    pass
+
+
+@instead(
+    BackupComparison,
+    "_back_up_swept_generations",
+    "lacks the expired generation",
+    partial(_back_up_an_expired_value, is_swept=True),
+)
+async def swept_generations_left_out(*_):
+    pass

@@ -3,11 +3,11 @@
 from functools import partial
 from unittest import mock
 
-from kvnode.admin import erasure_routes, recovery
+from kvnode.admin import document_erasure, erasure_routes, recovery
 from kvnode.model.erasure_order import Coverage
 from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.rpc.erasure_messages import NodeProgress
-from kvnode.services.removal import erasure_coordinator
+from kvnode.services.removal import document_plan, erasure_coordinator
 from kvnode.services.removal.cutoff import Search
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator, FinalSearch
 from kvnode.services.removal.order_execution import OrderExecutor
@@ -146,3 +146,27 @@ def order_forgets_what_its_search_has_spared(*_):
 )
 def node_that_keeps_a_document_counts_as_dropped(patch):
     patch.setattr(NodeProgress, "has_kept_document", False)
+
+
+_REPLAYS = collect_tests("tests/simulation/test_replay_of_keys.py")
+_QUARANTINED = partial(_REPLAYS.test_replay_erases_a_quarantined_copy_and_spares_a_put, 0)
+
+
+@instead(
+    document_plan,
+    "has_missed_document",
+    "has removed a put",
+    partial(_QUARANTINED, put_time="during"),
+)
+def replay_dates_the_tombstone_of_a_stale_copy_now(*_):
+    return False
+
+
+@instead(
+    document_erasure,
+    "add_stale_copies",
+    "has left the quarantined copy",
+    partial(_QUARANTINED, put_time="before"),
+)
+def replay_leaves_stale_copies(plan, *_):
+    return plan

@@ -78,6 +78,7 @@ class Key:
             assert backed_up_record == self.record, "the backup lacks the newest record"
         elif self.record.generation:
             assert backed_up_record, "the backup lacks the expired generation"
+            assert line.content is None, "an expired key has content"
             assert backed_up_record.generation == self.record.generation
             assert backed_up_record.tombstone.erased
         else:

@@ -414,10 +414,10 @@ def test_delete_of_a_conflicts_loser_is_delivered_only_with_its_tombstone(winner
     rings, clocks = build_initial_rings(settings), {"a1": lambda: ms(6)}
     watch = DiskWatch(rings, {"a1": "a"}, settings, {"a1": disk}, clocks, lambda: 6)
     watch._displaced_by[loser] = Record(winner)
-    assert watch._has_all("a1", ID, Record(loser))
-    assert not watch._has_all("a1", ID, Record(loser, stone))
+    assert watch._may_lack("a1", ID, Record(loser))
+    assert not watch._may_lack("a1", ID, Record(loser, stone))
     disk.values[record_key(ID)] = encode(ID, Record(winner, stone))
-    assert watch._has_all("a1", ID, Record(loser, stone))
+    assert watch._may_lack("a1", ID, Record(loser, stone))
 
 
 def test_checker_imports_only_data_types_from_the_merge_rules():

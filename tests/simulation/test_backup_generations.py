@@ -11,7 +11,9 @@ from unittest.mock import patch
 import pytest
 
 from cluster.backup import writing
-from cluster.backup.comparing import compare_with_cluster
+from cluster.backup.comparing import BackupComparison, compare_with_cluster
+from cluster.backup.index import Index
+from cluster.backup.nodes import NodeFailed
 from cluster.backup.reading import open_backup
 from kvnode.model.record import Record, Tombstone
 from kvnode.views.backup import BackupPageRequest
@@ -274,3 +276,30 @@ def test_restore_during_a_clock_jump_stores_the_documents_that_seem_expired(tmp_
 
     simulate(back_up, 0, SETTINGS)
     simulate(restore_ahead, 0, SETTINGS)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@simulated(SETTINGS)
+async def test_full_backup_has_an_erased_key_that_is_set_again_during_the_run(
+    cluster, tmp_path, fails
+):
+    key, query = Key(cluster), SimNodes.query
+    await key.create()
+    await key.delete(erased=True)
+
+    async def query_late(self, node, request, *rest):
+        if isinstance(request, BackupPageRequest):
+            if not key.record.generation:
+                await key.create(ttl_s=600)
+            if fails and request.only_later_generations:
+                raise NodeFailed("it does not respond")
+        return await query(self, node, request, *rest)
+
+    with patch.object(SimNodes, "query", query_late):
+        if fails:
+            comparison = BackupComparison(SimNodes(cluster), Index(None, []), [0], lambda *_: None)
+            await comparison.run()
+            assert comparison.incomplete_partitions() == [0]
+        else:
+            await backed_up(cluster, tmp_path)
+            key.check_backup(tmp_path)

@@ -174,7 +174,7 @@ async def unswept_generations_left_out(*_):
 
 @instead(
     BackupComparison,
-    "_back_up_swept_generations",
+    "_back_up_moved_generations",
     "lacks the expired generation",
     partial(_back_up_an_expired_value, is_swept=True),
 )

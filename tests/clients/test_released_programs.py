@@ -31,6 +31,14 @@ OUTDATED_IN_0_5 = (
     ),
 )
 OUTDATED_IN_0_6 = (
+    # This very test, which needs the git history.
+    "tests/clients/test_released_programs.py",
+    # A pasted ticket may end in a line break.
+    *(
+        "tests/clients/test_secrets.py::"
+        rf"test_impossible_ticket_is_rejected_without_a_request[{client}-'a\\n']"
+        for client in ("python", "asyncio", "javascript")
+    ),
     # These expect that a secret's take is not resent, although the secret may be intact.
     "tests/clients/test_secrets.py::test_create_fails_over_after_a_lost_response_but_a_take_does",
     *(
@@ -50,7 +58,7 @@ MOVED = {
 @pytest.mark.parametrize("release", OUTDATED)
 def test_released_suites_pass(tmp_path, release):
     tree = released_tree(release, tmp_path, *SUITES, "docs")
-    for path in tree.glob("tests/clients/*.py"):
+    for path in tree.glob("tests/**/*.py"):
         for old, new in MOVED.items():
             path.write_text(re.sub(old, new, path.read_text()))
     # The helpers that start a server must match today's server.

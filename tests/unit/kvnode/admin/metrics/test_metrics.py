@@ -1,7 +1,6 @@
 """Request metrics, and the rates and percentiles that are derived from them."""
 
 from contextlib import nullcontext
-from functools import partial
 from math import inf
 
 import msgspec
@@ -29,7 +28,6 @@ from kvnode.errors import DiskLow, StoreError, WriteTimeout
 from kvnode.model.record import Create, Record, Tombstone
 from kvnode.rpc.connection import ResponseStats
 from kvnode.rpc.operations import Op
-from kvnode.runtime.work import await_callback_result
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.ids import NodeId
 from kvnode.views.rates import percentile
@@ -88,7 +86,7 @@ async def test_each_request_is_counted_once_under_its_outcome(failure, outcome):
     results = await store.create(records, options, 1.0)
     assert [one if isinstance(one, StoreError) else None for one in results] == [failure] * 2
     for call in (
-        await_callback_result(partial(store.delete, bytes(16), GONE, everywhere, 1.0)),
+        store.delete(bytes(16), GONE, everywhere, 1.0, None),
         store.read(bytes(16), ReadOptions(2, sloppy=True), 1.0),
     ):
         with pytest.raises(type(failure)) if failure else nullcontext():

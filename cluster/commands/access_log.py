@@ -132,7 +132,8 @@ def _print_lines(call: Invocation, lines: Sequence[tuple[AccessLine, bytes]]) ->
 def _cells(line: AccessLine) -> tuple[str, ...]:
     who = f"operator {line.operator}" if line.operator else line.token and f"token {line.token}"
     source = f"{line.client} ({line.via})"
-    cells = line.timestamp, line.node, who, source, line.tenant, line.operation, line.outcome
+    outcome = f"{line.outcome} (repeat)" if line.is_repeat else line.outcome
+    cells = line.timestamp, line.node, who, source, line.tenant, line.operation, outcome
     # A name with a line break must not look like a further operation.
     return tuple(
         (cell if cell.isprintable() else ascii(cell)) or "-" for cell in (*cells, line.document)

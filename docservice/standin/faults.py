@@ -125,6 +125,7 @@ class FailingStore:
         deadline_s: float,
         done: ResultCallback[TakeResult | StoreError],
         wait: ClientWait | None = None,
+        claim: bytes = b"",
     ) -> None:
         assert record.tombstone is not None
         ending = record.tombstone.ending
@@ -141,7 +142,10 @@ class FailingStore:
                 if not any(tag in self._timed_out_tags for tag in tags):
                     self._timed_out_tags += tags
                     done = partial(_report_timeout, done)
-            self._store.take_secret(document_id, home, record, deadline_s, done, wait)
+                else:
+                    # A successful repeat would hide the error that the test wants to see.
+                    claim = b""
+            self._store.take_secret(document_id, home, record, deadline_s, done, wait, claim)
 
     async def secret_status(
         self, document_id: bytes, home: Home, deadline_s: float

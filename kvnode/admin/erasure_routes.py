@@ -97,6 +97,7 @@ async def erase_subject(node: Node, request: EraseSubjectRequest, operator: str)
         search = await node.erasures.search(
             SearchRequest(request.tenant, subject_hash, request.created_until_ms),
             _REQUEST_TIMEOUT_S,
+            is_dry_run=request.dry_run,
         )
         # A search with a cutoff has not looked for all documents.
         is_unknown = search.has_certainly_no_documents and request.created_until_ms is None

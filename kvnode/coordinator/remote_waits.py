@@ -30,7 +30,12 @@ from kvnode.runtime.waits import ClientWait, PauseMeter
 
 #: How many of the latest abandoned requests are kept. Their timeouts still end older ones.
 ABANDONED_REQUESTS_MAX: Final = 4096
-_RESERVING_OPS: Final = (Op.RESERVE.number, Op.RESERVE_ALL.number)
+_RESERVING_OPS: Final = (
+    Op.RESERVE.number,
+    Op.RESERVE_ALL.number,
+    Op.CLAIM.number,
+    Op.CLAIM_ALL.number,
+)
 
 
 class RemoteWaits:

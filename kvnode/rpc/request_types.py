@@ -146,7 +146,7 @@ class Release(FieldStruct):
 
 
 class ReserveAll(FieldStruct):
-    """RESERVE_ALL."""
+    """RESERVE_ALL, and CLAIM_ALL, in which a claim precedes each header."""
 
     token: _Token
     epoch: int

@@ -34,6 +34,7 @@ class AccessLine(msgspec.Struct, frozen=True, gc=False):
     subjects: tuple[str, ...] | None = None
     #: The number of a node's run, on its start and stop lines. Release 0.6.0 omits it.
     incarnation: int = 0
+    is_repeat: bool = msgspec.field(name="repeat", default=False)
 
     @property
     def key_id(self) -> str:

@@ -20,7 +20,14 @@ _COUNTER_FIELDS: Final = ("requests", "creates", "reads", "deletes", "errors")
 #: The codes of the errors that mean that a ticket or a handle is forged, expired or used.
 TICKET_REJECTIONS: Final = ("invalid-ticket", "ticket-expired", "deleted")
 #: The outcomes of requests about secrets that are counted.
-SECRET_OUTCOMES: Final = ("created", "taken", "withdrawn", *TICKET_REJECTIONS, "home-unavailable")
+SECRET_OUTCOMES: Final = (
+    "created",
+    "taken",
+    "repeated",
+    "withdrawn",
+    *TICKET_REJECTIONS,
+    "home-unavailable",
+)
 #: The keys of ``Traffic.removals``. Takes are those of documents and secrets.
 TAKES, DOCUMENT_ERASURES = "takes", "document erasures"
 SUBJECT_ERASURES, TENANT_ERASURES = "subject erasures", "tenant erasures"

@@ -150,26 +150,30 @@ class Client:
             return _redis_command("GETDEL", key)
         return self._http("POST", f"/documents/take?key={key}")
 
-    async def create_large_secret(self) -> bytes:
-        """Store a secret, and return the request that takes it, or b"" if it was rejected."""
+    async def create_large_secret(self, *headers: str) -> bytes:
+        """Store a secret, and return the request that takes it, or b"" if it was rejected.
+
+        Args:
+            headers: Further header lines of the take.
+        """
         if await self.call(self._http("POST", "/secrets", len(_LARGE_SECRET)), _LARGE_SECRET):
             return b""
         take = {"ticket": json.loads(self._last_body)["ticket"], "purpose": "overload"}
         body = json.dumps(take).encode()
-        return self._http("POST", "/secrets/take", len(body)) + body
+        return self._http("POST", "/secrets/take", len(body), *headers) + body
 
     def delete(self, key: str) -> bytes:
         if self._level is None:
             return _redis_command("DEL", key)
         return self._http("DELETE", f"/documents?key={key}&consistency={self._level}")
 
-    def _http(self, method: str, path: str, length: int = 0) -> bytes:
+    def _http(self, method: str, path: str, length: int = 0, *headers: str) -> bytes:
         lines = [f"{method} {path} HTTP/1.1", "Host: localhost", f"Content-Length: {length}"]
         if method == "POST":
             lines.append("Content-Type: application/json")
         if self._target.token:
             lines.append(f"Authorization: Bearer {self._target.token}")
-        return "\r\n".join([*lines, "", ""]).encode()
+        return "\r\n".join([*lines, *headers, "", ""]).encode()
 
 
 def _redis_command(*words: str) -> bytes:
@@ -235,6 +239,16 @@ async def _secrets(client: Client) -> None:
         await asyncio.Event().wait()
 
 
+async def _repeats(client: Client) -> None:
+    """Store large secrets at full speed, and take each twice, so that the replicas keep them."""
+    await client.connect()
+    while take := await client.create_large_secret(
+        f"Request-Nonce: {os.urandom(16).hex()}", "Prefer: repeatable"
+    ):
+        await client.call(take)
+        await client.call(take)
+
+
 Behaviour = Callable[[Client], Awaitable[None]]
 BEHAVIOURS: Final[dict[str, Behaviour]] = {
     "slow readers": _slow_reader,
@@ -243,12 +257,13 @@ BEHAVIOURS: Final[dict[str, Behaviour]] = {
     "batch readers": _slow_batch_reader,
     "burst": _burst,
     "secrets": _secrets,
+    "repeats": _repeats,
 }
 
 
 def behaviours_at(level: str | None) -> list[str]:
     """Return the behaviours to run at an HTTP level, or on Redis. Secrets have no levels."""
-    return [name for name in BEHAVIOURS if name != "secrets" or level == "quorum"]
+    return [name for name in BEHAVIOURS if name not in ("secrets", "repeats") or level == "quorum"]
 
 
 async def overload(behaviour: Behaviour, client: Client) -> None:

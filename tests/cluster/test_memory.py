@@ -58,3 +58,29 @@ def test_slow_readers_stay_within_the_limit_and_their_memory_is_returned(tmp_pat
         assert status_mib(pid, "VmHWM") - peak_before < 1.5 * LIMIT_MIB
         assert outcomes.keys() == {""}
         wait_until(lambda: status_mib(pid, "RssAnon") < before + LIMIT_MIB / 3)
+
+
+async def take_and_repeat(target, count):
+    """Take large secrets, repeat each take, and return the repeats' error codes."""
+    with closing(Client(target, "quorum", new_keys())) as client:
+        await client.connect()
+        codes = []
+        for number in range(count):
+            nonce = f"Request-Nonce: {number:016}"
+            take = await client.create_large_secret(nonce, "Prefer: repeatable")
+            assert take, "kept secrets have displaced a create"
+            assert not await client.call(take)
+            codes.append(await client.call(take))
+        return codes
+
+
+def test_large_secrets_are_kept_for_repeats_only_within_the_limit(tmp_path):
+    # A small ballast shrinks LevelDB's write buffers, which would otherwise hold all the secrets.
+    config = CONFIG.replace("ballast_bytes = 0", f"ballast_bytes = {16 << 20}")
+    with closing(Cluster(tmp_path, config=config)) as cluster:
+        cluster.up()
+        pid, port = cluster.running()["a2"], int(cluster.http_url("a1").rpartition(":")[2])
+        before = status_mib(pid, "RssAnon")
+        codes = asyncio.run(take_and_repeat(Target("127.0.0.1", port), 100))
+        assert status_mib(pid, "RssAnon") - before < LIMIT_MIB
+        assert (codes[0], set(codes)) == ("", {"", "deleted"})

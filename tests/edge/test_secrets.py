@@ -1,4 +1,4 @@
-"""Requests about secrets whose home is down cost the other requests nothing."""
+"""Secrets behind a load balancer: repeats work, and a home that is down costs others nothing."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -11,6 +11,7 @@ from docservice.http.wire.routes import SECRET_STATUS_ROUTE, SECRETS_ROUTE
 from scripts.stage.balancers import ENVOY, balancer_for, running_balancer
 from scripts.stage.cluster import LocalCluster, call, wait_until
 from tests.edge.fakes import fake_cluster
+from tests.support.repeats import OTHER_CALLER, REPEATABLE, create_secret, take_status
 
 pytestmark = pytest.mark.cluster
 
@@ -78,3 +79,26 @@ def test_ticket_reaches_neither_the_log_nor_an_error_response(program, tmp_path)
                 assert ticket.encode() not in response.body
     assert nodes["a1"].received.total() >= 3 * len(SECRET_ROUTES)
     assert ticket not in (tmp_path / f"{program}.log").read_text()
+
+
+def test_web_page_repeats_the_take_of_another_regions_secret(program, tmp_path):
+    origin = "https://shop.example"
+    config = "[storage]\nballast_bytes = 0\n[replication]\ncopies = 1\n"
+    config += f'[http]\ncors_origins = ["{origin}"]\n'
+    cluster = LocalCluster(tmp_path, regions=2, nodes=1, config=config, edge=True)
+    with closing(cluster):
+        cluster.up()
+        with balancer_for(cluster, program) as balancer:
+            url, body = f"{balancer.url}/secrets/take", create_secret(cluster.http_url("b1"))
+            preflight = {
+                "Origin": origin,
+                "Access-Control-Request-Method": "POST",
+                "Access-Control-Request-Headers": "content-type,prefer,request-nonce",
+            }
+            allowed = call("OPTIONS", url, None, preflight).headers["access-control-allow-headers"]
+            assert set(REPEATABLE) <= set(allowed.split(", "))
+            for _ in range(2):
+                response = call("POST", url, body, REPEATABLE | {"Origin": origin})
+                assert response.json["content"] == "a code"
+                assert response.headers["access-control-allow-origin"] == origin
+            assert take_status(balancer.url, body, OTHER_CALLER) == 410

@@ -122,6 +122,34 @@ async def test_resent_take_learns_that_it_has_erased_the_secret(served):
     assert (await take(served, made, **nonce)).problem.outcome == "applied"
 
 
+async def test_repeat_needs_the_preference_and_the_same_nonce(served):
+    made, ours = await create(served), {"Request_Nonce": "n" * 16, "Prefer": "wait=1, Repeatable"}
+    first = await take(served, made, **ours)
+    for other in (
+        {"Prefer": "repeatable"},
+        ours | {"Request_Nonce": "o" * 16},
+        ours | {"Prefer": "x"},
+    ):
+        assert (await take(served, made, **other)).status == 410
+    repeat = await take(served, made, **ours)
+    assert (repeat.status, repeat.body) == (200, first.body)
+    outcomes = served.metrics.secret_outcomes
+    assert (outcomes.count("taken"), outcomes.count("repeated")) == (1, 1)
+
+
+async def test_withdrawal_keeps_nothing_for_a_repeat(served):
+    made, ours = await create(served), {"Request_Nonce": "n" * 16, "Prefer": "repeatable"}
+    for _ in range(2):
+        assert (await withdraw(served, made, **ours))["withdrawn"]
+    assert served.metrics.secret_outcomes.count("withdrawn") == 1
+    assert (await take(served, made, **ours)).status == 410
+
+
+async def test_preference_without_a_nonce_repeats_nothing(served):
+    made = await create(served)
+    assert [(await take(served, made, Prefer="repeatable")).status for _ in range(2)] == [200, 410]
+
+
 @pytest.mark.parametrize("home", [Home("south", 0), Home(REGION, 2)])
 async def test_ticket_whose_home_is_not_the_stored_one_gets_no_content(served, home):
     """A create that a document service has repeated may have stored another state counter."""

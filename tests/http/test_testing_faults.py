@@ -11,6 +11,7 @@ import stele
 import stele.testing
 
 from tests.support.other_system import PRELUDE
+from tests.support.repeats import OTHER_CALLER, create_secret, erase_status, take_status
 
 COMMAND = [sys.executable, "-m", "stele.testing"]
 
@@ -277,3 +278,16 @@ def test_command_reports_why_it_cannot_start(url, option, value, code, message):
     assert (done.returncode, done.stdout) == (code, "")
     assert message in done.stderr
     assert "Traceback" not in done.stderr
+
+
+@pytest.mark.parametrize(
+    "end", [lambda url: url.advance(15), lambda url: url.lose_home(), erase_status]
+)
+def test_take_with_an_unknown_outcome_can_be_repeated_until_something_ends_that(url, end):
+    body = create_secret(url)
+    with url.failing("take-outcome-unknown"):
+        assert take_status(url, body) == 504
+    assert erase_status(url, "bob") == 404
+    assert (take_status(url, body, OTHER_CALLER), take_status(url, body)) == (410, 200)
+    end(url)
+    assert take_status(url, body) == 410

@@ -7,6 +7,8 @@ Rules
    after its end.
 3. After the faults, every request for every secret must get a result (I92), and a new secret must
    work through every machine.
+4. Most takes are repeatable. Their clients repeat them after an error, and often after a win, as if
+   its response were lost. Some repeats come while the first attempt runs, or much later.
 """
 
 import asyncio
@@ -26,7 +28,7 @@ from tests.simulation.processes import ProcessState
 from tests.simulation.support.backups import restore, taken
 
 _MIX = {"create": 6, "take": 3, "status": 4, "withdraw": 1, "race": 3, "resend": 1, "forge": 1}
-_MIX |= {"revisit": 2, "expiry": 2}
+_MIX |= {"revisit": 2, "expiry": 2, "repeat": 3}
 _TTLS_S = (1, 2, 4, 8, 20, 20, 1000)
 _RECENT = 6
 _PAUSE_S = (0.0, 0.25)
@@ -41,6 +43,8 @@ _RETRIED_S = TAKE_TIMEOUT_MAX_S + 1.0
 #: How long a take has run when its node is paused, and how long the pause lasts.
 _RUNNING_S = (0.002, 0.01, 0.15)
 _STALLS_S = (0.2, 1.0, 3.0)
+_REPEATABLE_SHARE = 0.6
+_ATTEMPTS_MAX = 3
 
 
 class _SecretUsers(Trouble):
@@ -69,8 +73,23 @@ class _SecretUsers(Trouble):
     def _request(self, action, secret, via=None, **how):
         if action == "status":
             how["by_ticket"] = self._chance.random() < 0.5
+        if action == "take" and not how and self._chance.random() < _REPEATABLE_SHARE:
+            return self._take_and_repeat(secret, via)
         send = getattr(self._secrets, action)
         return _attempt(send(via or self._via(), secret, **self._how(), **how))
+
+    def _new_nonce(self):
+        return f"nonce {self._chance.getrandbits(48):x}"
+
+    async def _take_and_repeat(self, secret, via):
+        how = {"nonce": self._new_nonce(), "repeatable": True}
+        for _ in range(_ATTEMPTS_MAX):
+            number = len(self._secrets.history)
+            taken, via = await self._request("take", secret, via, **how), None
+            answer = self._secrets.history[number].answer
+            is_received = taken is not None and self._chance.random() < 0.5
+            if is_received or isinstance(answer, DocumentDeleted | TicketExpired):
+                return
 
     async def _race(self, secret, late_s):
         """Send takes, withdrawals and queries at about the same time."""
@@ -108,9 +127,23 @@ class SecretWorkload(_SecretUsers):
                 await self._add_secret(returns=kind == "expiry")
             elif kind == "revisit":
                 await self._race(chance.choice(self._known), _LATE_S[2])
+            elif kind == "repeat":
+                await self._repeat_earlier_take()
             else:
                 await self._use(kind, chance.choice(self._known[-_RECENT:]))
             await asyncio.sleep(chance.uniform(*_PAUSE_S))
+
+    async def _repeat_earlier_take(self):
+        """Send a take again that may have won, perhaps before an erasure, a restart or a move."""
+        takes = [
+            (secret, op.nonce)
+            for secret in self._known
+            for op in secret.operations
+            if op.nonce and op.may_delete
+        ]
+        if takes:
+            secret, nonce = self._chance.choice(takes)
+            await self._request("take", secret, nonce=nonce, repeatable=True)
 
     async def _add_secret(self, *, returns):
         secret = await self._create(self._chance.choice(_TTLS_S[:3] if returns else _TTLS_S))
@@ -135,10 +168,10 @@ class SecretWorkload(_SecretUsers):
         if kind == "race":
             await self._race(secret, chance.choice(_LATE_S))
         elif kind == "resend":
-            nonce = f"nonce {chance.getrandbits(48):x}"
-            first = asyncio.ensure_future(self._request("take", secret, nonce=nonce))
+            how = {"nonce": self._new_nonce(), "repeatable": chance.random() < _REPEATABLE_SHARE}
+            first = asyncio.ensure_future(self._request("take", secret, **how))
             await asyncio.sleep(chance.uniform(0.0, chance.choice(_LATE_S)))
-            await asyncio.gather(first, self._request("take", secret, nonce=nonce))
+            await asyncio.gather(first, self._request("take", secret, **how))
         elif kind == "forge":
             await self._request("take", secret, **self._forgery(secret))
         else:

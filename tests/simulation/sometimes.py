@@ -188,6 +188,9 @@ def met_with_secrets(cluster):
         met[f"secret: {error.__name__}"] = sum(type(op.answer) is error for op in history)
     if "regions" not in cluster.features:
         del met["secret: HomeUnavailable"]
+    met["secret: repeat won"] = sum(
+        op.won and op.is_repeatable and op.answer.is_repeat for op in history
+    )
     for action in (Action.TAKE, Action.WITHDRAW):
         met[f"secret: {action.value} won"] = sum(op.won and op.action is action for op in history)
     return met

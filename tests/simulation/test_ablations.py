@@ -30,6 +30,7 @@ from tests.simulation.ablations import (
     read_errors,
     receipts,
     regions,
+    repeatable_takes,
     repeats,
     requests,
     reuse,
@@ -47,7 +48,7 @@ REGISTERED = (
     *(applications, backups, client_deletes, clocks, copies, crashes, erasing_generations),
     *(erasure, exports, failback, final_search, fixes, formats, homes, keys, layouts, leveldb),
     *(lifetimes, receipts, regions, requests, reuse, sessions, stale_reads, subject_api, takes),
-    *(node_keys, read_errors, repeats, sealing, secrets),
+    *(node_keys, read_errors, repeatable_takes, repeats, sealing, secrets),
     waits,
 )
 # In an order that doesn't depend on who imports them.

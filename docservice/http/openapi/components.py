@@ -153,7 +153,13 @@ NONCE_PARAMETER: Final = header_parameter(
     "Request-Nonce",
     "A new random value for each put or take: 16 to 128 letters, digits, hyphens or underscores. "
     "If the request arrives again, a put gets its first result, and a take gets 410 with the "
-    "outcome `applied`. A secret's withdrawal accepts it too, and gets its first result.",
+    "outcome `applied`, unless it is the repeatable take of a secret. A secret's withdrawal "
+    "accepts it too, and gets its first result.",
+)
+REPEATABLE_PARAMETER: Final = header_parameter(
+    "Prefer",
+    "With `repeatable`, a take gets the content again if it is repeated with the same "
+    "Request-Nonce within 15 s. Any other caller gets 410. It has no effect without a nonce.",
 )
 TTL_PARAMETER: Final = header_parameter(
     "Stele-TTL",

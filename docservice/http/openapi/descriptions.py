@@ -206,11 +206,13 @@ CREATE_SECRET: Final = Description(
 TAKE_SECRET: Final = Description(
     "takeSecret",
     "Open a secret and erase it",
-    [*components.DIGEST_PARAMETERS, components.NONCE_PARAMETER],
+    [*components.DIGEST_PARAMETERS, components.NONCE_PARAMETER, components.REPEATABLE_PARAMETER],
     {"200": Success("The content.", _COMMON_RESPONSE_HEADERS, TakenSecretResponse)},
     [*_ERASING_SECRET_CODES, "deleted", "ticket-expired", "corrupt-record"],
     body=TakeSecretRequest,
-    details="At most one caller gets the content. Repeat it only with the same `Request-Nonce`.",
+    details="At most one caller gets the content. With Request-Nonce and `Prefer: repeatable`, "
+    "send the same request again if its response is lost or `outcome` is `unknown`. Without "
+    "them, a lost response loses the secret.",
     has_quorum=False,
 )
 SECRET_STATUS: Final = Description(

@@ -214,7 +214,8 @@ class HttpMetrics(Collector):
         )
         yield counter(
             "stele_secret_requests",
-            "Secrets that were created, taken or withdrawn, and rejections by their problem code.",
+            "Secrets that were created, taken or withdrawn, repeated takes, and rejections by "
+            "their problem code.",
             self._secret_counts,
             by="outcome",
         )

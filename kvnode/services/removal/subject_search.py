@@ -2,6 +2,9 @@
 
 Indexes make the cost follow the subject. A search still has a limit, because a request waits for
 it. An incomplete search leads to an order, whose execution has no limit.
+
+Outside a dry run, a search also ends the repeats of the subject's takes, as it may lead to no order
+(``kvnode.replica.kept_secrets``, rule 4). That comes last, as a take may finish during the search.
 """
 
 from collections.abc import Callable, Iterator
@@ -27,7 +30,9 @@ _OTHER_ROWS_MAX: Final = 4096
 _Row = tuple[bytes, Create | None]
 
 
-async def search_subject(replica: Replica, request: SearchRequest, now_ms: int) -> SearchResult:
+async def search_subject(
+    replica: Replica, request: SearchRequest, now_ms: int, *, is_dry_run: bool = False
+) -> SearchResult:
     """Return the documents of a subject that this node has, live or not."""
     tenant, subject_hash = request.tenant, request.subject_hash
     earlier = replica.erasure_orders.latest_for(tenant, subject_hash or b"")
@@ -39,7 +44,10 @@ async def search_subject(replica: Replica, request: SearchRequest, now_ms: int) 
         return subject_hash in attributes.subjects and (attributes.tenant or "") == tenant
 
     prefix = subject_hash[:SUBJECT_PREFIX_BYTES]
-    return await _add_documents(result, replica, prefix, concerns, request.created_until_ms)
+    await _add_documents(result, replica, prefix, concerns, request.created_until_ms)
+    if not is_dry_run:
+        replica.kept_secrets.drop_matching(prefix, concerns, request.created_until_ms)
+    return result
 
 
 async def search_order(replica: Replica, order: ErasureOrder, now_ms: int) -> SearchResult:

@@ -25,7 +25,7 @@ I13, I14  What sessions promise: ``sessions``.
 I37, I38  Rejections are true: ``outcomes``.
 I70 to I73  Causes are true, and repeats are recognised: ``endings``.
 I80  Nothing starts to erase after its client's deadline: ``waits``.
-I90 to I92  What secrets promise: ``secrets``.
+I90 to I93  What secrets promise: ``secrets``.
 I27  A machine that runs undisturbed answers by the deadline, whatever happens to the others.
 
 And once every fault is over and all replicas were repaired:

@@ -98,6 +98,8 @@ class ReceiptWatch:
         self._set_deletes = []
         #: By id, when a receipt that covers a document was first complete.
         self.erased_s = {}
+        #: By id, when an erasure first reported a document as unreadable, or found nothing.
+        self.unreadable_s = {}
         #: For each attempt to erase a key again: its id, the attempt's timestamp, its reported
         #: generation, and when the first attempt had ended.
         self._repeats = []
@@ -308,6 +310,8 @@ class ReceiptWatch:
             remaining == 0
         )
         self.met["documents under a complete receipt"] += len(erasure.documents)
+        if remaining == 0:
+            self._note_unreadable(erasure.documents)
         if hashed := erasure.subject_hash:
             for name, machine in self._cluster.nodes.items():
                 for key, value in _rows(machine.disk, in_files=True):
@@ -318,18 +322,24 @@ class ReceiptWatch:
     def found_nothing(self, erasure, documents):
         """Check the claim that no node has any of these documents (I44)."""
         self.met["erasure found nothing"] += 1
+        self._note_unreadable(documents)
         for _, what, document in self.copies(documents, in_files=False):
             self._violated("I44", f"{what}, but nothing was found", document, erasure)
 
     def unreadable(self, erasure):
         """Check the claim that no read can return any of an erasure's documents (I44)."""
         self.met["documents reported as unreadable"] += len(erasure.documents)
+        self._note_unreadable(erasure.documents)
         nodes = self._cluster.nodes
         states = [one.node.state.region_states for one in self._cluster.alive() if one.node]
         for name, what, document in self.copies(erasure.documents, in_files=False, kinds=_SERVED):
             is_gone = any(state.is_gone(nodes[name].region) for state in states)
             if not self._cluster.watch.exempt(document.document_id, gone_region=is_gone):
                 self._violated("I44", f"{what}, although it is unreadable", document, erasure)
+
+    def _note_unreadable(self, documents):
+        for document in documents:
+            self.unreadable_s.setdefault(document.document_id, self._cluster.now_s())
 
     def copies(self, documents, *, in_files, kinds=(b"",)):
         """Yield the node, a description and the document for each copy of the documents.

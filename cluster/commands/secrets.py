@@ -141,6 +141,13 @@ def take(
         str | None,
         typer.Argument(metavar="[TICKET]", help="The secret's ticket (default: standard input)."),
     ] = None,
+    no_repeat: Annotated[
+        bool,
+        typer.Option(
+            "--no-repeat",
+            help="Keep nothing for a repeat, so that a lost response loses the secret.",
+        ),
+    ] = False,
 ) -> None:
     """Print a secret and erase it, so that it can be read only once.
 
@@ -150,7 +157,8 @@ def take(
     given = _read_ticket(ticket, "ticket")
     check_output_before_take("secret")
     with explain_client_errors():
-        response = call.send(secret_wire.take_request(given, _decoded(purpose)))
+        request = secret_wire.take_request(given, _decoded(purpose), repeatable=not no_repeat)
+        response = call.send(request)
         taken = secret_wire.taken_in(response)
     print_taken(call, response, taken)
 

@@ -28,12 +28,11 @@ def test_call_fails_over_exactly_if_that_is_safe(driver, failure, sent, once, ot
             once if is_sent_once(method) else others
         ]
         code = "take-outcome-unknown" if method.endswith("take") else "no-response"
-        # The failing server has erased the secret, so the resent take fails too. A server that
-        # stalls uses up this test's short deadline.
+        # A secret's take is repeated, unless a server that stalls uses up the short deadline.
         is_resent = method == "secrets.take" and failure == "reset after sending"
         return {
             "alone": "unknown" if sent == "yes" else "not_applied",
-            "error": None if fails_over else [code, "unknown"],
+            "error": None if fails_over or is_resent else [code, "unknown"],
             "failed over": fails_over or is_resent,
             "avoided": True,
         }

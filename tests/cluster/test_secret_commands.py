@@ -49,6 +49,8 @@ def test_ticket_opens_its_secret_once_and_only_with_its_purpose_and_tenant(secur
         )
     assert run(secure, "status", ticket, *LOGIN, *shop) == "waiting\n"
     assert secure.stele("secret", "take", ticket, *LOGIN, *shop).stdout == "é hunter2"
+    plain = create(secure)["ticket"]
+    assert run(secure, "take", plain, *LOGIN, "--no-repeat") == "hunter2"
     assert "a take erased it" in run(secure, "take", ticket, *LOGIN, *shop, exit_code=1)
     assert run(secure, "status", handle, *shop) == "taken\n"
     assert "somebody has read it" in run(secure, "withdraw", handle, *shop, exit_code=1)

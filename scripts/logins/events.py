@@ -1,8 +1,9 @@
 """Runs both shipped clients through one event at a time (``make failover ONLY=clients``).
 
-Four applications run at once: Python and JavaScript, each with the URLs of all nodes and with that
-of Envoy. Their clients have default settings. No login may fail, except one whose ticket a failed
-region has issued. Failed documents are only reported, because one replica acknowledges them.
+A Python and a JavaScript application run at once, one with the URLs of all nodes and one with that
+of Envoy. They then swap on a new cluster, because four applications would saturate two cores. Their
+clients have default settings. No login may fail, except one whose ticket a failed region has
+issued. Failed documents are only reported, because one replica acknowledges them.
 """
 
 import asyncio
@@ -15,7 +16,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from functools import partial
-from itertools import cycle, islice, product
+from itertools import cycle, islice, permutations
 from pathlib import Path
 from subprocess import PIPE
 from typing import Final
@@ -132,13 +133,15 @@ async def _running(program: Sequence[str], urls: Sequence[str]) -> AsyncIterator
             await process.wait()
 
 
-async def _run_event(cluster: LocalCluster, event: Event) -> dict[str, list[Result]]:
-    """Return the results of each application."""
+async def _run_event(
+    cluster: LocalCluster, event: Event, order: Sequence[str]
+) -> dict[str, list[Result]]:
+    """Return the results of each application. ``order`` has their routes."""
     routes = {"direct": [*map(cluster.http_url, cluster.nodes)], "Envoy": [cluster.edge_url]}
     results, proxies = {}, []
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
-        for language, route in product(_PROGRAMS, routes):
+        for language, route in zip(_PROGRAMS, order, strict=True):
             urls = routes[route]
             if event.drops_responses:
                 proxies.append(LossyProxy())
@@ -153,7 +156,7 @@ async def _run_event(cluster: LocalCluster, event: Event) -> dict[str, list[Resu
 
 def _report(name: str, results: Mapping[str, list[Result]]) -> bool:
     """Print an event's results, and return whether no login has failed that should not."""
-    numbers = ("logins", "failed", "home lost", "slowest", "documents", "failed")
+    numbers = ("logins", "failed", "home lost", "slowest", "documents", "errors")
     table, errors = AutoFitTable((name, *numbers), numbers=numbers), Counter[str]()
     is_correct = True
     for application, own in results.items():
@@ -178,18 +181,19 @@ def _report(name: str, results: Mapping[str, list[Result]]) -> bool:
 
 
 def measure(names: Sequence[str]) -> bool:
-    """Run these events on one cluster. Returns whether the logins have outlasted them all."""
+    """Run these events. Returns whether the logins have outlasted them all."""
     expect(not missing(ENVOY) and shutil.which("node"), "Envoy and Node.js are installed")
     is_correct = True
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        closing(LocalCluster(Path(directory), regions=2, edge=True)) as cluster,
-    ):
-        cluster.up()
-        _wait_until_recovered(cluster)
-        for name in names:
-            say(f"event: {name}")
-            is_correct &= _report(name, asyncio.run(_run_event(cluster, EVENTS[name])))
+    for order in permutations(("direct", "Envoy")):
+        with (
+            tempfile.TemporaryDirectory() as directory,
+            closing(LocalCluster(Path(directory), regions=2, edge=True)) as cluster,
+        ):
+            cluster.up()
+            _wait_until_recovered(cluster)
+            for name in names:
+                say(f"event: {name}")
+                is_correct &= _report(name, asyncio.run(_run_event(cluster, EVENTS[name], order)))
     if is_correct:
         print_raw("No login failed, unless its ticket's home was lost.")
     return is_correct

@@ -89,7 +89,9 @@ def _lose_region(region: str, cluster: LocalCluster) -> None:
     cluster.stele("region", "gone", region, "--yes")
     cluster.start_in_background(*cluster.regions[region])
     time.sleep(2 * _PHASE_S)
-    cluster.stele("region", "back", region)
+    # Under load, the rebuild can outlast the usual timeout of a command.
+    code = cluster.start_command("region", "back", region).wait(_RECOVERY_TIMEOUT_S)
+    expect(code == 0, f"region {region} comes back")
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -101,11 +103,12 @@ class Event(msgspec.Struct, frozen=True):
 
 
 EVENTS: Final[Mapping[str, Event]] = {
+    # These come first, because a rebuild takes longer with every earlier login.
+    **{f"region-{name}": Event(partial(_lose_region, name), name) for name in "ab"},
     "drop": Event(lambda _: time.sleep(2 * _PHASE_S), drops_responses=True),
     "restart": Event(_restart),
     "kill": Event(_kill),
     "hang": Event(_hang),
-    **{f"region-{name}": Event(partial(_lose_region, name), name) for name in "ab"},
     "add-leave": Event(_add_and_leave),
 }
 

@@ -8,7 +8,7 @@ must create a task.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterable, Sequence
 from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, Generic, TypeVar, cast
@@ -102,6 +102,47 @@ async def await_callback_result(begin: Callable[[Callable[[T | Exception], None]
             # The traceback refers to this frame, which must not refer back to the error.
             del result, future
     return result
+
+
+class CallbackResult(msgspec.Struct, Generic[T], eq=False):
+    """Like ``await_callback_result``, but a coroutine without a task resumes within the callback.
+
+    That saves a request one iteration of the event loop. The code that calls the callback must
+    allow it to start further requests. To ``SuspendedCoroutine``, this object acts as a future.
+    """
+
+    begin: Callable[[Callable[[T | Exception], None]], None]
+    _is_done: bool = False
+    _result: T | BaseException | None = None
+    _resume: Callable[[], None] | None = None
+
+    def __await__(self) -> Generator[Any, None, T]:
+        if asyncio.current_task() is not None:
+            return (yield from await_callback_result(self.begin).__await__())
+        self.begin(self._finish)
+        if not self._is_done:
+            yield self
+        try:
+            if isinstance(self._result, BaseException):
+                raise self._result
+            return self._result  # type: ignore[return-value]
+        finally:
+            # An error's traceback refers to this object, which must not refer back to the error.
+            self._result = None
+
+    def add_done_callback(self, resume: Callable[[object], None], context: Context) -> None:
+        self._resume = partial(context.run, resume, None)
+
+    def cancel(self) -> None:
+        if not self._is_done:
+            asyncio.get_running_loop().call_soon(self._finish, asyncio.CancelledError())
+
+    def _finish(self, result: T | BaseException) -> None:
+        if not self._is_done:
+            resume, self._resume = self._resume, None
+            self._is_done, self._result = True, result
+            if resume is not None:
+                resume()
 
 
 def _set_result_unless_cancelled(future: asyncio.Future[T], result: T) -> None:

@@ -92,7 +92,7 @@ def test_results_errors_and_logs_show_no_ticket_handle_or_content(url, content, 
         values = [made, secrets.take(made.ticket, purpose="login")]
         proxy.script.append(faults.cut_body)
         for call in (
-            lambda: secrets.take(lost.ticket, purpose="login"),
+            lambda: secrets.take(lost.ticket, purpose="login", repeatable=False),
             lambda: secrets.take(made.ticket, purpose="login"),
             lambda: secrets.take(made.ticket + "\ud800", purpose="login"),
             lambda: secrets.take(made.handle, purpose="login"),

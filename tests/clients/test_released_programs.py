@@ -39,7 +39,8 @@ OUTDATED_IN_0_6 = (
         rf"test_impossible_ticket_is_rejected_without_a_request[{client}-'a\\n']"
         for client in ("python", "asyncio", "javascript")
     ),
-    # This expects that a secret is lost if its take arrives twice.
+    # These expect that a secret is lost with its response, or if its take arrives twice.
+    "tests/clients/test_redaction.py::test_results_errors_and_logs_show_no_ticket_handle",
     "tests/clients/test_secrets.py::test_take_that_a_proxy_has_resent_is_recognised",
     # These expect that a secret's take is not resent, although the secret may be intact.
     "tests/clients/test_secrets.py::test_create_fails_over_after_a_lost_response_but_a_take_does",

@@ -72,7 +72,8 @@ void AppendMerged(std::string* to, string_view newer, string_view older) {
   }
 }
 
-// Builds the row of a live document, like `entry_for_live_document` in docservice/sessions/session.py.
+// Builds the row of a live document, like `entry_for_live_document` in
+// docservice/sessions/session.py.
 std::array<char, kRowBytes> RowOf(const Sighting& sighting, const Create& create) {
   const uint64_t kept_until_ms = create.created_at_ms + sighting.kept_ms;
   const auto seen_s = static_cast<uint32_t>(std::min<uint64_t>(sighting.now_ms / 1000, UINT32_MAX));

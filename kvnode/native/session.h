@@ -1,4 +1,5 @@
-// Session tokens, which record what a client has seen. docservice/sessions/session.py has the rules.
+// Session tokens, which record what a client has seen. docservice/sessions/session.py has the
+// rules.
 
 #ifndef STELE_NATIVE_SESSION_H_
 #define STELE_NATIVE_SESSION_H_

@@ -14,7 +14,7 @@ Rules
 5. A secret is assumed to cost as much work as a short-lived document that is taken. It leaves a
    tombstone even if it expires, and is assumed to wait for its whole TTL.
 
-docs/capacity.md explains the model.
+docs/reference/sizing.md explains the model.
 """
 
 from math import exp

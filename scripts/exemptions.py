@@ -25,69 +25,69 @@ EXEMPTIONS: Final = {
     "conflict": Exemption(
         "a value loses to an earlier one that was live at the same time, if their quorums did not "
         "overlap, and the conflict is listed",
-        "consistency.md",
+        "reference/consistency.md",
         "the earliest one wins and the others are discarded",
     ),
     "unseen_delete": Exemption(
         "a delete also removes a value whose put met no replica that had the delete",
-        "consistency.md",
+        "reference/consistency.md",
         "A region that has received neither the document nor the delete accepts a `PUT`, and the "
         "delete then removes that document too.",
     ),
     "unnoticed_delay": Exemption(
         "a take or a delete starts late, after a delay in the network or a very short pause",
-        "consistency.md",
+        "reference/consistency.md",
         "A node cannot see how long a request has been in the network, and does not notice a "
         "pause of less than 0.6 s.",
     ),
     "weak_write": Exemption(
         "a value loses to a later generation of its key while no majority has it",
-        "consistency.md",
+        "reference/consistency.md",
         "no create is lost unless both sides have [used the same key](#races)",
     ),
     "regional_reuse": Exemption(
         "a put that has chosen a regional level sets a key again, and a value or a delete in "
         "another region is lost",
-        "consistency.md",
+        "reference/consistency.md",
         "Until the other regions have that value, it can replace a value that they have "
         "acknowledged, or lose to an expired one, and their deletes miss it.",
     ),
     "early_reuse": Exemption(
         "a put replaces a value before its expiry, while most clocks are ahead",
-        "consistency.md",
+        "reference/consistency.md",
         "While most clocks are wrongly ahead, a put can replace a value that has not really "
         "expired.",
     ),
     "weak_loser": Exemption(
         "a create below a majority is stored before it is rejected for its key",
-        "consistency.md",
+        "reference/consistency.md",
         "a write below a majority, such as `?w=1` | Several contents may be acknowledged.",
     ),
     "destroyed_copies": Exemption(
         "a write is missed after faults have destroyed the copies that acknowledged it",
-        "consistency.md",
+        "guarantees.md",
         "W=2 means that two nodes have fsynced the write before you get the response, so the write "
         "survives the loss of either node.",
     ),
     "absent_replica": Exemption(
         "a replica that was away or lost its disk lacks a record from before its rebuild",
-        "what-happens-when.md",
+        "reference/failures.md",
         "It proceeds without nodes that are down for more than 30 days, and those nodes are "
         "rebuilt when they return.",
     ),
     "gone_region": Exemption(
         "a node serves a purged document until it learns that its region was declared gone",
-        "recovery.md",
+        "regions.md",
         "Until then, b's nodes may serve documents that other regions have deleted",
     ),
     "wrong_clock": Exemption(
         "a wrong clock misjudges an expiry, or the age of a session's entry, while it is wrong",
-        "what-happens-when.md",
+        "reference/failures.md",
         "Until then it may return 410 for a live document, or 200 for an expired one.",
     ),
     "hidden_step": Exemption(
         "a TTL ends early after a step back that is no larger than the downtime of all nodes",
-        "consistency.md",
+        "reference/consistency.md",
         "So a step back that is no larger than such a downtime looks like a correction, and "
         "documents with a TTL may expire early.",
     ),
@@ -98,7 +98,7 @@ EXEMPTIONS: Final = {
     ),
     "remaining": Exemption(
         "a complete receipt without `remaining: 0` spares a document that a clock has misdated",
-        "deletion.md",
+        "reference/erasure.md",
         "A load or a wrong clock can give an earlier document a later date.",
     ),
     "future_date": Exemption(
@@ -113,23 +113,23 @@ EXEMPTIONS: Final = {
     ),
     "erased_rival": Exemption(
         "an erasure also removes the rival of a document in the same generation of its key",
-        "consistency.md",
+        "reference/consistency.md",
         "If two creates of a key conflict, erasing the subject of one may erase both.",
     ),
     "old_disk": Exemption(
         "an old copy of a disk brings erased content back to that disk",
-        "deletion.md",
+        "reference/erasure.md",
         "a copy opens every row that was live when it was made",
     ),
     "quarantined": Exemption(
         "a real node's files hold an erased document whose own id is orphaned in its quarantine",
-        "consistency.md",
+        "reference/consistency.md",
         "The node therefore keeps the copy until the document expires or you erase the document by "
         "its id.",
     ),
     "returning_rival": Exemption(
         "a returning replica gives up its record of a key for that of a replica that stayed",
-        "recovery.md",
+        "regions.md",
         "If b has another document for a key than the other regions, theirs stays.",
     ),
     "overdue_tombstone": Exemption(
@@ -139,7 +139,7 @@ EXEMPTIONS: Final = {
     ),
     "conflict_loser": Exemption(
         "a replica lacks the loser of a conflict, but has the winner, or the winner has expired",
-        "consistency.md",
+        "reference/consistency.md",
         "the earliest one wins and the others are discarded",
     ),
     "erased_again": Exemption(

@@ -128,7 +128,7 @@ def require_core(wheel: Path) -> None:
             return
     raise SystemExit(
         f"No package was made: {problem}. Install g++ and build on Debian or Ubuntu; "
-        "see docs/install.md."
+        "see docs/reference/build.md."
     )
 
 

@@ -64,7 +64,8 @@ def capacity(
 ) -> None:
     """Estimate how many nodes a workload needs, and which resource is the bottleneck.
 
-    The estimate is based on measurements on one machine; see docs/capacity.md. The measurements
+    The estimate is based on measurements on one machine; see docs/reference/sizing.md.
+    The measurements
     used 1 KB documents, so much larger documents need more CPU than estimated.
     """
     for name, number in (

@@ -75,7 +75,7 @@ _RESOLVE_DNS_CONTINUOUSLY_OPTIONS: Final = (
 
 _PREAMBLE: Final = """\
 # The load balancer of a Stele cluster, for HAProxy 2.6 or newer. Generated from the cluster file by
-# `stele edge config --for haproxy`. See docs/edge.md.
+# `stele edge config --for haproxy`. See docs/load-balancer.md.
 """
 
 

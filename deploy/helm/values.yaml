@@ -95,7 +95,8 @@ redis:
   port: 6379
 
 upgrade:
-  # Set this to the new cluster format (see docs/upgrade.md) to enable the new release's features.
+  # Set this to the new cluster format (see docs/reference/earlier-releases.md) to enable the new
+  # release's features.
   # It runs `stele upgrade finalize`, after which you cannot roll back to the previous image.
   # If the volumes are too old for the image, it also lets them be migrated once all pods restart.
   finalizeFormat: 0

@@ -1,5 +1,5 @@
 // A site for one-time secrets, with a status page for the sender. In a project that has the
-// package stele-client (docs/javascript.md):
+// package stele-client (docs/clients.md):
 //
 //     npm install --save-dev typescript @types/node
 //     npx tsc --strict --module nodenext --types node secret_site.mts

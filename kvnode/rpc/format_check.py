@@ -63,7 +63,7 @@ def describe_too_old_node(node: str) -> str:
         f"upgrade all nodes to {OLDEST_PEER_RELEASE} first, which needs release 0.3 and `stele "
         "upgrade finalize` if the cluster has format 4 or 5. Or stop all nodes and migrate: with "
         "`stele down` and then `stele up` in a local cluster, or with `/opt/stele/bin/stele "
-        "upgrade migrate` on a host (see docs/upgrade.md)"
+        "upgrade migrate` on a host (see docs/reference/earlier-releases.md)"
     )
 
 

@@ -364,7 +364,7 @@ def find_copies_problem(region: str, current: int, member_count: int, wanted: in
     if wanted > member_count:
         return (
             f"{wanted} copies need {wanted} nodes in each region, but region {region} has "
-            f"{member_count}; add nodes first (see docs/add-remove-nodes.md)"
+            f"{member_count}; add nodes first (see docs/operate.md)"
         )
     return ""
 

@@ -586,7 +586,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             cause=(
                 "KEYS.0 and KEYS.1 were removed or destroyed, or are from another time than the "
                 "rest of the data directory. The node has set its old database aside. See "
-                "[copying a node's directory](recovery.md#copying-a-nodes-directory)."
+                "[copying a node's directory](reference/failures.md#copying-a-nodes-directory)."
             ),
             degrades_cluster=False,
         ),
@@ -877,7 +877,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             cause=(
                 "The file system does not overwrite a sealing key in place, or keeps a copy. See "
-                "[erasure and the disk](deploy.md#erasure-and-the-disk)."
+                "[erasure and the disk](reference/erasure.md#erasure-and-the-disk)."
             ),
         ),
         "no-discard": FindingType(
@@ -1037,7 +1037,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             cause=(
                 "The node was rebuilt, or has replaced a corrupt record, so it may have lost "
                 "writes that it acknowledged. This is a warning while a peer that it needs is "
-                "unreachable. See [probation](recovery.md#probation)."
+                "unreachable. See [probation](reference/failures.md#probation)."
             ),
             degrades_cluster=False,
         ),
@@ -1068,7 +1068,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             cause=(
                 "Every replica has lost its data, or cannot confirm that its data is current. If "
                 "the nodes have set their databases aside, "
-                "[recover those](recovery.md#copying-a-nodes-directory) first."
+                "[recover those](reference/failures.md#copying-a-nodes-directory) first."
             ),
             symptom_is_about_node_group=True,
         ),

@@ -89,7 +89,7 @@ ADVICE_BY_REJECTION: Final[Mapping[HandshakeRejection, str]] = {
         "the releases are too far apart; upgrade the older one, a release at a time"
     ),
     HandshakeRejection.CLUSTER_FORMAT: (
-        "upgrade it, because the cluster was finalized at a newer format; see docs/upgrade.md"
+        "upgrade it, because the cluster was finalized at a newer format; see docs/operate.md"
     ),
     HandshakeRejection.LAYOUT: (
         "its cluster file has different copies, partitions or nodes; start it with the same "

@@ -53,7 +53,8 @@ def build(target: Path, options: Options, report: Report, source: Path = NATIVE)
         return
     if options.required:
         message = (
-            f"The native core was not built ({failure}). Fix that (see docs/install.md), or unset "
+            f"The native core was not built ({failure}). Fix that (see docs/reference/build.md), "
+            "or unset "
             "STELE_REQUIRE_CORE to run in plain Python."
         )
         raise SystemExit(_wrapped(message))

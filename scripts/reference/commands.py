@@ -12,7 +12,8 @@ from scripts.reference.markdown import paragraph, table
 #: Nearly every command has these options, so they are listed once.
 _COMMON_OPTIONS: Final = ("var", "output")
 _INTRODUCTION: Final = """
-Every command of `stele`, as `stele COMMAND --help` describes it. [Using stele](../commands.md)
+Every command of `stele`, as `stele COMMAND --help` describes it.
+[Using stele](administration.md#using-stele)
 explains exit codes and JSON output. Nearly all commands also take these options:
 """
 

@@ -9,9 +9,9 @@ from scripts.reference.markdown import paragraph, table
 
 _METHODS: Final = ("get", "head", "post", "put", "delete")
 _INTRODUCTION: Final = """
-The headers and query parameters of the [HTTP API](../api.md). Each node also serves them at `/docs`
+The headers and query parameters of the [HTTP API](http.md). Each node also serves them at `/docs`
 and `/openapi.json`. A secure cluster requires `Authorization: Bearer TOKEN`, or the token as a
-Basic password ([tokens](../security.md#tokens)).
+Basic password ([tokens](../one-host.md#tokens)).
 """
 
 

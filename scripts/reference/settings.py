@@ -15,8 +15,9 @@ _CONVERTED_MIN: Final = 120
 _INTRODUCTION: Final = """
 `stele config set KEY VALUE` changes a `live` setting at once, and a `restart` setting at each
 node's next start. A `per-node` setting is only in the nodes' files, and a `fixed` one cannot be
-changed. See [changing settings](../settings.md). A name ends in its unit: `_s` is seconds, `_ms`
-milliseconds and `_bytes` bytes. A value outside the [working range](../settings.md#ranges) needs
+changed. See [changing settings](../operate.md#changing-settings).
+A name ends in its unit: `_s` is seconds, `_ms`
+milliseconds and `_bytes` bytes. A value outside the [working range](administration.md#ranges) needs
 `--force`, and must be within the limits.
 """
 

@@ -40,12 +40,15 @@ are not members. Use `stele doctor` to see them all. A node that is down or not 
 warning while so few nodes of its region are out that every document keeps a majority of replicas.
 """
 _COMMON_SITUATIONS: Final = (
-    ("a node, disk or host is lost", "[Recovering from a loss](recovery.md)"),
-    ("a region is lost", "[Losing a region](recovery.md#losing-a-region)"),
-    ("creates return 507: disk full", "[Disks](what-happens-when.md#disks)"),
-    ("requests return 503 or 504", "[What 503 and 504 mean](api.md#what-503-and-504-mean)"),
-    ("requests return 401 or 403", "[Rejected requests](security.md#rejected-requests)"),
-    ("the nodes run without the native core", "[Installation](install.md#when-there-is-no-core)"),
+    ("a node, disk or host is lost", "[Recovering from a loss](operate.md#recovering-from-a-loss)"),
+    ("a region is lost", "[Losing a region](regions.md#losing-a-region)"),
+    ("creates return 507: disk full", "[Disks](reference/failures.md#disks)"),
+    ("requests return 503 or 504", "[What 503 and 504 mean](guarantees.md#what-503-and-504-mean)"),
+    ("requests return 401 or 403", "[Rejected requests](credentials.md#rejected-requests)"),
+    (
+        "the nodes run without the native core",
+        "[Installation](reference/build.md#when-there-is-no-core)",
+    ),
 )
 
 
@@ -75,7 +78,7 @@ def blocks() -> list[str]:
         "The fix for `barred` and `hellos` depends on the reason in the message.",
         table(("problem", "fix"), fixes),
         "## Alerts",
-        "[Monitoring](monitoring.md#prometheus) shows how to install these rules.",
+        "[Monitoring](operate.md#prometheus) shows how to install these rules.",
         table(("alert", "severity", "symptom", "cause and fix"), _alert_rows()),
     ]
 

@@ -6,9 +6,9 @@ import pytest
 import stele
 
 from tests.clients.network import SENT_ONCE, is_sent_once, observe
-from tests.support.project import ROOT
+from tests.support.pages import section
 
-SECTION = (ROOT / "docs/client.md").read_text().partition("## Failover\n")[2].partition("\n## ")[0]
+SECTION = section("docs/reference/clients.md#failover")
 HEADING, *ROWS = re.findall(r"^\| (.+) \| (.+) \| (.+) \| (.+) \|$", SECTION, re.MULTILINE)
 METHODS = {name for name in vars(stele.Client) if name[0] != "_"} - {
     *("close", "retry_count", "session", "secrets")

@@ -20,8 +20,7 @@ from scripts.package import run
 from scripts.reference import commonjs
 from tests.clients.network import url_of
 from tests.support.npm import PACKAGE, compile_errors, install_packed_client, link_types_of_node
-from tests.support.pages import examples_of, matches_output
-from tests.support.project import ROOT
+from tests.support.pages import examples_of, matches_output, section
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.needs("node"), pytest.mark.needs("npm"), pytest.mark.xdist_group("npm")]
@@ -331,8 +330,8 @@ def test_types_reject_mistakes(project):
 
 @pytest.mark.needs("tsc")
 def test_examples_of_the_manual_compile_and_print_what_it_shows(project, url):
-    page = (ROOT / "docs/javascript.md").read_text().replace("http://127.0.0.1:8080", url)
-    examples = examples_of(page)
+    page = section("docs/clients.md#javascript") + section("docs/reference/clients.md#faults")
+    examples = examples_of(page.replace("http://127.0.0.1:8080", url))
     assert [example.language for example in examples] == ["ts", "ts"]
     link_types_of_node(project)
     for example in examples:

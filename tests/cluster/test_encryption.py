@@ -25,11 +25,11 @@ from scripts.stage.search import search
 from tests.cluster.hosts import WITHIN_S, Hosts, ask
 from tests.support.clusters import QUICK, typed
 from tests.support.mounts import small_disk
-from tests.support.project import ROOT
+from tests.support.pages import section
 
 pytestmark = pytest.mark.cluster
 
-MANUAL = (ROOT / "docs/encryption.md").read_text()
+MANUAL = section("docs/encryption.md#rotating-a-key") + section("docs/kubernetes.md#node-keys")
 MIB = 1 << 20
 MARK = re.compile(rb"secret-\d{8}")
 ONE_HOST = {"a1": "127.0.1.1"}

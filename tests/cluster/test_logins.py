@@ -20,7 +20,7 @@ _LOGINS_PER_STEP = 40
 
 def load_recipe(store):
     """Return the names that the recipe defines, as the manual prints it."""
-    examples = examples_of((README.parent / "docs/recipes.md").read_text("utf-8"))
+    examples = examples_of((README.parent / "docs/secrets.md").read_text("utf-8"))
     code = next(example.code for example in examples if "def log_in(" in example.code)
     names = {"store": store, "stele": stele, "suppress": suppress}
     exec(code, names)

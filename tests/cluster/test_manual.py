@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.clusters import QUICK
-from tests.support.pages import README, WORKED_PAGES, Walkthrough
+from tests.support.pages import WORKED_PAGES, Walkthrough, text_of
 
 pytestmark = [
     pytest.mark.cluster,
@@ -41,9 +41,9 @@ def with_ports_of(cluster, text):
     return re.sub(r"(?:localhost|127\.0\.0\.1):(8\d\d\d)", address, text)
 
 
-@pytest.mark.parametrize("page", WORKED_PAGES)
-def test_examples_print_what_the_page_shows(site, page):
-    walkthrough = Walkthrough(with_ports_of(site, (README.parent / page).read_text("utf-8")))
+@pytest.mark.parametrize("pages", WORKED_PAGES, ids=lambda pages: pages[0])
+def test_examples_print_what_the_page_shows(site, pages):
+    walkthrough = Walkthrough(with_ports_of(site, text_of(pages)))
     environment = {name: value for name, value in os.environ.items() if "STELE_" not in name}
     environment["PATH"] = f"{Path(sys.prefix, 'bin')}:{os.environ['PATH']}"
     environment["no_proxy"] = "127.0.0.1"

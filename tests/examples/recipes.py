@@ -1,4 +1,4 @@
-"""Loads the code of docs/recipes.md, so that tests can call its functions."""
+"""Loads the code of the manual's recipes, so that tests can call its functions."""
 
 import secrets
 from contextlib import chdir, contextmanager
@@ -7,15 +7,14 @@ from types import ModuleType
 from unittest.mock import patch
 
 from tests.examples.accounts import new_name, race
-from tests.support.pages import examples_of
-from tests.support.project import ROOT
+from tests.support.pages import RECIPE_PAGES, examples_of, text_of
 
 
 @contextmanager
 def recipes_on(url, directory):
     """Run the page's examples against a server, and yield what they define."""
     recipes = ModuleType("recipes")
-    page = (ROOT / "docs/recipes.md").read_text().replace("http://127.0.0.1:8080", url)
+    page = text_of(RECIPE_PAGES).replace("http://127.0.0.1:8080", url)
     # The examples erase this user, whose keys a shared cluster then rejects.
     page = page.replace('"ann"', repr(new_name()))
     with chdir(directory):

@@ -1,4 +1,4 @@
-"""The accounts application of docs/recipes.md, on ``stele.testing``.
+"""The accounts application of docs/personal-data.md, on ``stele.testing``.
 
 ``tests/cluster/test_accounts.py`` runs the same tests on a real cluster while a node is killed.
 """

@@ -1,4 +1,4 @@
-"""The pastebin of docs/client.md. Its test needs no cluster."""
+"""The pastebin of docs/clients.md. Its test needs no cluster."""
 
 import runpy
 

@@ -1,4 +1,4 @@
-"""The promises of docs/recipes.md, on ``stele.testing``.
+"""The promises of the manual's recipes, on ``stele.testing``.
 
 ``tests/cluster/test_recipes.py`` tests races and the loss of a region on a real cluster.
 """

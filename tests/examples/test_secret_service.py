@@ -1,4 +1,4 @@
-"""The one-time-secret service of docs/recipes.md. Its tests need no cluster."""
+"""The one-time-secret service of docs/secrets.md. Its tests need no cluster."""
 
 import runpy
 from concurrent.futures import ThreadPoolExecutor

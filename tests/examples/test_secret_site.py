@@ -1,4 +1,4 @@
-"""The TypeScript site of docs/javascript.md, compiled against the packed client, in Chromium."""
+"""The TypeScript site of docs/clients.md, compiled against the packed client, in Chromium."""
 
 import os
 import shutil

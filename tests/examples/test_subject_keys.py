@@ -1,4 +1,4 @@
-"""The example of a key per subject, from docs/deletion.md. Its test needs no cluster."""
+"""The example of a key per subject, from docs/reference/erasure.md. Its test needs no cluster."""
 
 import runpy
 

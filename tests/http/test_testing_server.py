@@ -1,4 +1,4 @@
-"""The test server for other programs, and the code of docs/client.md run against it."""
+"""The test server for other programs, and the code of docs/clients.md run against it."""
 
 import ast
 import asyncio
@@ -52,17 +52,17 @@ def test_secure_test_server_requires_a_token():
 
 
 DOCS = ROOT / "docs"
-PAGE = (DOCS / "client.md").read_text() + (DOCS / "reference/client.md").read_text()
+PAGE = (DOCS / "clients.md").read_text() + (DOCS / "reference/clients.md").read_text()
 #: The pages' indented code blocks, except for shell commands.
 BLOCKS = [
     textwrap.dedent(block)
     for block in re.findall(r"(?:^    .*\n|^\n(?=\n*    ))+", PAGE, re.MULTILINE)
-    if not block.strip().startswith(("pip ", "$ "))
+    if not block.strip().startswith(("pip ", "npm ", "NODE_", "$ "))
 ]
 
 
 def compiled(block):
-    return compile(block, "docs/client.md", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    return compile(block, "docs/clients.md", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
 @pytest.mark.slow

@@ -3,7 +3,7 @@
 from enum import Enum
 
 #: The page that has all the sentences below.
-PAGE = "docs/consistency.md"
+PAGE = "docs/reference/consistency.md"
 
 
 class Loss(Enum):
@@ -38,7 +38,8 @@ class Loss(Enum):
     HOME_TAKE = (
         "a take at home removes a value that a cut-off region accepts",
         "homes",
-        "A take at [home](#home-regions) has this limit only in a region that is down or cut off",
+        "A take at [home](../regions.md#home-regions) has this limit only in a region "
+        "that is down or cut off",
     )
     FAILED_TAKE = (
         "a take with an unknown outcome removes the next value",

@@ -101,7 +101,9 @@ def ingress_settings(*values):
 
 @pytest.mark.parametrize("values", [[], ["ingress.annotations=null"]])
 def test_ingress_allows_the_bodies_that_the_manual_requires_and_keeps_them_off_its_disk(values):
-    (size,) = set(re.findall(r"client_max_body_size (\w+)", (ROOT / "docs/edge.md").read_text()))
+    (size,) = set(
+        re.findall(r"client_max_body_size (\w+)", (ROOT / "docs/load-balancer.md").read_text())
+    )
     settings = ingress_settings(*values)
     assert settings["proxy-body-size"] == size
     assert settings["proxy-request-buffering"] == settings["proxy-buffering"] == "off"

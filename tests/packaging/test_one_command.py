@@ -1,4 +1,4 @@
-"""One line installs Stele from a git URL and starts a node, as docs/install.md shows."""
+"""One line installs Stele from a git URL and starts a node, as docs/reference/build.md shows."""
 
 import shutil
 import ssl
@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from scripts.package import copy_tree
-from tests.support.pages import README, examples_of, matches_output
+from tests.support.pages import examples_of, matches_output, section
 from tests.support.tutorial import ISOLATED, bash
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.needs("uvx")]
@@ -18,7 +18,7 @@ def test_uvx_starts_a_node_that_stores_and_returns_a_secret(tmp_path, tmp_path_f
     if not shutil.which("unshare") or subprocess.run(probe, check=False).returncode:
         pytest.skip("needs user namespaces and iproute2")
     tree, cache = copy_tree(tmp_path_factory.mktemp("tree")), tmp_path_factory.mktemp("uv")
-    serve, requests = examples_of((README.parent / "docs/install.md").read_text("utf-8"))
+    serve, requests = examples_of(section("docs/reference/build.md#one-node-in-one-command"))
     line = serve.code.strip().replace("git+URL", f"git+file://{tree}")
     # The installation needs the network, and the fixed ports need a namespace without it.
     install = [

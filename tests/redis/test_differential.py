@@ -1,6 +1,6 @@
 """Write-once sequences get the same replies from Stele as from a real Valkey or Redis server.
 
-docs/reference/redis.md lists the deliberate differences, which the sequences avoid.
+docs/redis.md lists the deliberate differences, which the sequences avoid.
 """
 
 import asyncio

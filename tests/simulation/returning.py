@@ -8,7 +8,7 @@ Rules
    it can reach them it must exit by itself. By then the replicas must have every write that it
    acknowledged.
 3. It meets no node that has not heard of its successor. Neither could know, and in a small cluster
-   they are a majority (docs/recovery.md).
+   they are a majority (docs/regions.md).
 4. Its service manager starts it again, so what it could not hand over waits until then.
 5. A host that comes back and is left out by the plan draws the same random numbers and takes the
    same time (``plan``).

@@ -61,7 +61,7 @@ def _with_new_identity(response):
 
 _RESTORES = paths.restore_like, paths.restore_fresh
 #: The paths, the kinds, and what clients see. The first matching row applies, or else
-#: ``unchanged``. The differences are documented in docs/backup.md and docs/reference/files.md.
+#: ``unchanged``. The differences are documented in docs/backup.md and docs/import-export.md.
 INTENDED = [
     (_RESTORES, lambda kind: kind.end == "expired" and not kind.is_reused, not_copied),
     ((paths.restore_fresh,), lambda kind: kind.tenant, not_copied),

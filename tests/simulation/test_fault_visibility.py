@@ -1,6 +1,6 @@
 """Six faults, each of which shows in every operator view within five seconds.
 
-docs/monitoring.md promises it. The nodes and the views run production code. Time is virtual, so
+docs/operate.md promises it. The nodes and the views run production code. Time is virtual, so
 "within five seconds" is exact. The metrics that nodes export each second go through the alert rules
 with Prometheus' own evaluation, where that is installed.
 """

@@ -1,7 +1,7 @@
 """Reads from replicas that differ: absence, corruption, tombstones, and read repair.
 
 The last tests check that the next request sees an acknowledged write (I29), as in the first table
-of docs/consistency.md: while all replicas are healthy, while one is down, and once it is back.
+of docs/guarantees.md: while all replicas are healthy, while one is down, and once it is back.
 """
 
 import asyncio

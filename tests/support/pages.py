@@ -52,8 +52,14 @@ def examples_of(text):
 
 
 _SEPARATOR = "-- end of example --"
+#: These pages' examples form one program.
+RECIPE_PAGES = ("docs/secrets.md", "docs/personal-data.md", "docs/reference/recipes.md")
 #: The pages whose examples run on the tutorial's cluster. The tutorial is last, as it stops that.
-WORKED_PAGES = ("README.md", "docs/recipes.md", "docs/tutorial.md")
+WORKED_PAGES = (("README.md",), RECIPE_PAGES, ("docs/start.md",))
+
+
+def text_of(pages):
+    return "\n".join((ROOT / page).read_text("utf-8") for page in pages)
 
 
 class Walkthrough:
@@ -88,8 +94,26 @@ def matches_output(shown, printed):
     return re.fullmatch(pattern, "".join(printed.split())) is not None
 
 
+def anchor_of(heading):
+    """Return a heading as a link anchor: lower case, no punctuation, ``-`` for a space."""
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+
+
+def _headings(text):
+    """Return the level, the anchor and the position of each heading outside fenced blocks."""
+    found = re.finditer(r"(?m)^```(?s:.*?)^```|^(#+) (.+)", text)
+    return [(len(match[1]), anchor_of(match[2]), match.start()) for match in found if match[1]]
+
+
 def anchors(page):
-    """Return the headings as link anchors: lower case, no punctuation, ``-`` for a space."""
-    text = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
-    headings = re.findall(r"^#+ (.+)$", text, flags=re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return [anchor for _, anchor, _ in _headings(page.read_text("utf-8"))]
+
+
+def section(link):
+    """Return the section that ``PAGE#ANCHOR`` names, with its subsections."""
+    page, _, wanted = link.partition("#")
+    text = (ROOT / page).read_text("utf-8")
+    headings = _headings(text)
+    [(level, start)] = [(level, start) for level, anchor, start in headings if anchor == wanted]
+    ends = [end for other, _, end in headings if other <= level and end > start]
+    return text[start : min(ends, default=None)]

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.pages import README, WORKED_PAGES, Walkthrough
+from tests.support.pages import README, WORKED_PAGES, Walkthrough, text_of
 
 #: New namespaces free the tutorial's ports, and end its processes if a step fails.
 ISOLATED = ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]
@@ -17,7 +17,7 @@ _PATIENT = "[http]\nrequest_timeout_ms = 30000\n"
 
 def follow_manual(directory, source):
     """Install Stele from a wheel or a git URL in an empty directory, and check each example."""
-    page = (README.parent / "docs/tutorial.md").read_text("utf-8")
+    page = (README.parent / "docs/start.md").read_text("utf-8")
     block = re.search(r"Without a checkout.*?\n\n((?: {4}[^\n]*\n)+)", page, re.DOTALL)
     create, activate, install, start = (line.strip() for line in block[1].splitlines())
     bash(directory, [create, activate, install.replace("SOURCE", shlex.quote(str(source)))])
@@ -25,7 +25,7 @@ def follow_manual(directory, source):
     (directory / ".venv").symlink_to("venv")
 
     (directory / "patient.toml").write_text(_PATIENT)
-    pages = [Walkthrough((README.parent / name).read_text("utf-8")) for name in WORKED_PAGES]
+    pages = [Walkthrough(text_of(names)) for names in WORKED_PAGES]
     lines = ["ip link set lo up", activate, f"{start} --config patient.toml >&2"]
     lines += [line for page in pages for line in page.lines]
     # Bash would replace itself with its last command, which would then have to reap the nodes.

@@ -1,41 +1,75 @@
-"""Whatever names a page or a make target names one that exists.
-
-``tests/unit/cluster/commands/test_commands.py`` checks the links between pages, with their anchors.
-"""
+"""Whatever names a page or a make target names one that exists."""
 
 import re
+from functools import cache
 
 import pytest
 
-from tests.support.pages import PAGES, README, anchors, matches_output
+from tests.support.pages import PAGES, README, anchor_of, anchors, matches_output
 
 ROOT = README.parent
 DOCS = ROOT / "docs"
-SOURCES = ("cluster", "deploy", "docservice", "kvnode", "scripts", "tests")
-SUFFIXES = {".py", ".md", ".yaml", ".yml", ".tpl", ".txt", ".json", ".cfg", ".html", ".js", ".mjs"}
+SOURCES = (
+    ".ci",
+    ".github",
+    "cluster",
+    "deploy",
+    "docs",
+    "docservice",
+    "kvnode",
+    "scripts",
+    "tests",
+)
 #: Messages and generated files of earlier releases name these pages, so they must stay.
 NAMED_BY_RELEASES = (
-    *("add-remove-nodes", "backup", "capacity", "deploy", "edge", "install", "kubernetes"),
-    *("internals/performance", "redis", "troubleshooting", "upgrade"),
+    *("access-log", "add-remove-nodes", "backup", "capacity", "deploy", "edge", "encryption"),
+    *("frameworks", "install", "internals/performance", "javascript", "kubernetes", "redis"),
+    *("troubleshooting", "upgrade"),
 )
+#: Those among them that only point to other pages.
+MOVED = {page for page in DOCS.glob("*.md") if anchors(page) == ["moved"]}
 
 
-def test_messages_alerts_and_comments_name_existing_pages():
-    files = [file for name in SOURCES for file in (ROOT / name).rglob("*")]
-    files = [*(file for file in files if file.suffix in SUFFIXES), *ROOT.glob("*.md")]
-    named = {
-        (page, anchor, str(file.relative_to(ROOT)))
-        for file in [*files, ROOT / "Makefile", ROOT / "pyproject.toml"]
-        for page, anchor in re.findall(
-            r"\bdocs/([\w/-]+\.(?:md|py|png|svg))(?:#([\w-]+))?", file.read_text("utf-8")
-        )
+@cache
+def texts():
+    """Return the text of each file of the project, by path."""
+    files = [*ROOT.iterdir(), *(file for name in SOURCES for file in (ROOT / name).rglob("*"))]
+    return {
+        str(file.relative_to(ROOT)): file.read_text("utf-8", errors="replace")
+        for file in files
+        if file.is_file() and file.suffix not in {".pyc", ".so", ".png", ".log"}
     }
-    assert ("upgrade.md", "", "kvnode/topology/formats.py") in named
+
+
+def citations(text):
+    """Yield the page and the anchor of each path into the manual, and of each quoted heading."""
+    for found in re.finditer(r"docs/([\w/-]+\.(?:md|mjs|mts|py|png|svg))(?:#([\w-]+))?", text):
+        before = text[max(0, found.start() - 100) : found.start()]
+        heading = re.search(r'"(\w[^"]+)"\s+in[\s#]+$', before)
+        yield found[1], anchor_of(" ".join(heading[1].split())) if heading else found[2]
+
+
+def test_messages_alerts_and_comments_name_existing_pages_and_sections():
+    named = {(*cited, file) for file, text in texts().items() for cited in citations(text)}
+    assert ("kubernetes.md", "connect", "deploy/helm/values.yaml") in named
     assert [
         (page, anchor, file)
-        for page, anchor, file in sorted(named)
-        if not (DOCS / page).exists() or (anchor and anchor not in anchors(DOCS / page))
+        for page, anchor, file in named
+        if not (DOCS / page).exists()
+        or DOCS / page in MOVED
+        or (anchor and anchor not in anchors(DOCS / page))
     ] == []
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_each_link_leads_to_one_place(page):
+    """The generated pages bring in the links of findings, alerts and settings."""
+    for link in set(re.findall(r"\]\((?!https?:)([^)\s]+)\)", page.read_text("utf-8"))):
+        name, _, anchor = link.partition("#")
+        target = (page.parent / name).resolve() if name else page
+        assert target.exists(), link
+        assert target not in MOVED, link
+        assert not anchor or anchors(target).count(anchor) == 1, link
 
 
 def test_pages_that_earlier_releases_name_still_exist():
@@ -44,7 +78,7 @@ def test_pages_that_earlier_releases_name_still_exist():
 
 def test_table_of_contents_lists_every_page():
     listed = set(re.findall(r"\]\(([^)#]+)", (DOCS / "README.md").read_text("utf-8")))
-    pages = {str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md")}
+    pages = {str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md") if page not in MOVED}
     assert {page for page in pages - listed if not page.startswith("internals/")} == {"README.md"}
 
 

@@ -401,7 +401,7 @@ def test_adding_the_cluster_option_to_commands_leaves_other_text_unchanged(text)
         ("protocol version differs: this side speaks 2", "upgrade the older one"),
         ("layouts of region a differ at epoch 1: the two sides read ...", "copies, partitions"),
         ("a3 answers where a2 is looked for", "its ports are correct"),
-        ("cluster format is 5, and a3 supports 4", "docs/upgrade.md"),
+        ("cluster format is 5, and a3 supports 4", "docs/operate.md"),
         (listener.CERTIFICATE_EXPIRED_REASON, "`stele renew`"),
         (listener.CERTIFICATE_NOT_YET_VALID_REASON, "the side that reports this"),
         (listener.CERTIFICATE_OF_OTHER_CLUSTER, "its own node file"),

@@ -5,11 +5,10 @@ from typing import Annotated, TypeVar
 import typer
 from msgspec.structs import astuple
 
-from cluster.admin.api import RequestRejected
 from cluster.commands.options import Invocation
 from cluster.commands.tables import AutoFitTable, Printable
 from cluster.directory import ClusterDirectory
-from cluster.errors import CommandError, UsageError
+from cluster.errors import UsageError
 from cluster.hosts.files import ClusterFiles
 from cluster.terminal import print_stderr
 from kvnode.security.identity import operator_revocation_key
@@ -68,15 +67,7 @@ def new_token(
     if days <= 0:
         raise UsageError(f"--days {days:g} must be positive, such as --days 90.")
     _require_secure_cluster(call)
-    try:
-        token = call.cluster.send_to_any(routes.new_token_request(name, scopes, tenant, days))
-    except RequestRejected as error:
-        if "Invalid enum value 'take'" not in str(error):
-            raise
-        raise CommandError(
-            "a node has release 0.5.0, which cannot issue the scope take. Finish the upgrade and "
-            "repeat the command, or allow read and delete instead."
-        ) from error
+    token = call.cluster.send_to_any(routes.new_token_request(name, scopes, tenant, days))
     if not call.is_json:
         tenant_note = f" for tenant {tenant}" if tenant else ""
         print_stderr(f"{name} may {', '.join(scopes)}{tenant_note} until {token.expires_at}")

@@ -43,10 +43,6 @@ class ReplicaState(Enum):
     BUSY = auto()
     #: The replica has a tombstone, or is on probation.
     REFUSED = auto()
-    #: The replica has refused, and is being asked whether it is on probation.
-    QUERYING = auto()
-    #: The replica has refused only because of its tombstone.
-    DELETED = auto()
     #: The request was not executed.
     FAILED = auto()
 
@@ -64,7 +60,6 @@ class Verdict(Enum):
 #: Aliases, because looking up an enum member is ten times slower in Python 3.11.
 _RESERVING: Final = ReplicaState.RESERVING
 _RESERVED: Final = ReplicaState.RESERVED
-_QUERYING: Final = ReplicaState.QUERYING
 _ERASE: Final = Verdict.ERASE
 _ACTIVE: Final = Status.ACTIVE
 
@@ -120,25 +115,12 @@ class TakeTally:
         """Return the replicas that may hold a reservation, now or later."""
         return self.nodes(_RESERVING, _RESERVED, ReplicaState.MAYBE_RESERVED)
 
-    def witnesses(self) -> list[NodeId]:
-        """Return the replicas whose records count toward reporting that there is no document."""
-        return self.nodes(_RESERVED, ReplicaState.DELETED)
-
-    def is_delete_confirmed(self) -> bool:
-        """Return whether enough records were read to rule out a key's later document."""
-        return self.electorate.is_majority(self.witnesses())
-
     def is_reservation_decided(self, found: Record | None) -> bool:
         """Return whether the first phase needs no more responses, given the record so far.
 
         Without a record, any replica that has yet to respond may have the document.
         """
-        if found is not None and (
-            self.is_reserved if found.tombstone is None else self.is_delete_confirmed()
-        ):
-            return True
-        states = self.states.values()
-        return _RESERVING not in states and _QUERYING not in states
+        return (found is not None and self.is_reserved) or _RESERVING not in self.states.values()
 
     def verdict(
         self, position: int, found: Record | None, erasure: Record, now_ms: int, remaining_s: float

@@ -65,7 +65,7 @@ class ErasureOrder(msgspec.Struct, frozen=True, gc=False, array_like=True):
     found_count: Annotated[int, Meta(ge=0)] = 0
     #: Whether that search found an earlier order for the same subject or tenant.
     has_predecessor: bool = False
-    #: Release 0.5 omits and ignores this.
+    #: The orders that release 0.5 has stored lack this.
     coverage: Coverage = Coverage.UNKNOWN
 
     def for_subject(self, subject_hash: bytes) -> "ErasureOrder":

@@ -8,7 +8,6 @@ then, so only its response shows whether the request was applied.
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from kvnode.rpc.handshake import ABANDON_FEATURE
 from kvnode.rpc.operations import Op
 from kvnode.rpc.request_types import RecordRequest
 from kvnode.rpc.timers import DeadlineTracker
@@ -51,7 +50,7 @@ class WatchedRequest:
     def abandon(self) -> None:
         """Withdraw the latest attempt. If the message is lost, so is the attempt's connection."""
         node, self._node = self._node, None
-        if node is not None and self._transport.peer_supports_feature(node, ABANDON_FEATURE):
+        if node is not None:
             request = RecordRequest(self._request.document_id, self._request.record)
             deadline_s, size_bytes = self._now_s() + _ABANDON_TIMEOUT_S, len(request.record)
             self._transport.request(

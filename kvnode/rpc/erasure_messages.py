@@ -18,7 +18,7 @@ FOUND_IDS_MAX: Final = 10_000
 RECOVERED_COPIES_MAX: Final = 12
 
 #: The values of ``error_message`` with which a node may still serve one of an order's documents.
-#: Release 0.5 sends the same texts with ``is_dropped``, so they must not change.
+#: Coordinators compare these texts, so they must not change.
 UNREADABLE_ROWS: Final = "part of its database is unreadable; `stele doctor` shows the repair"
 REBUILDING: Final = "it is rebuilding or handing over a partition with such a document"
 MISDATED: Final = (
@@ -78,12 +78,12 @@ class NodeProgress(DocumentProgress):
     erased_counts: list[tuple[int, int]] = []
     unattributed_counts: list[tuple[int, int]] = []
     is_dry_run: bool = False
-    #: Always true, and only release 0.5 reads these two.
+    #: Always true. These two keep the positions of the later fields.
     can_search_orders: bool = True
     can_count_spared: bool = True
     #: None until the order has searched all rows.
     spared_counts: list[tuple[int, int]] | None = None
-    #: What a confirmation does not cover. None before it, and from release 0.5.
+    #: What a confirmation does not cover. None before it.
     caveats: list[str] | None = None
 
     @property

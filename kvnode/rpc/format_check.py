@@ -60,8 +60,9 @@ def describe_too_old_node(node: str) -> str:
     """Return the error for a running node that this release cannot join, with the remedies."""
     return (
         f"{node} runs a release before {OLDEST_PEER_RELEASE}, so nothing was changed. Either "
-        f"upgrade all nodes to {OLDEST_PEER_RELEASE} first, which needs release 0.3 and `stele "
-        "upgrade finalize` if the cluster has format 4 or 5. Or stop all nodes and migrate: with "
+        f"upgrade all nodes to {OLDEST_PEER_RELEASE} first, one release at a time, with `stele "
+        "upgrade finalize` under 0.3 if the cluster has format 4 or 5. "
+        "Or stop all nodes and migrate: with "
         "`stele down` and then `stele up` in a local cluster, or with `/opt/stele/bin/stele "
         "upgrade migrate` on a host (see docs/reference/earlier-releases.md)"
     )

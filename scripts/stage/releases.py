@@ -28,12 +28,13 @@ class Release(NamedTuple):
 
 
 #: The only earlier release whose nodes share a cluster with this tree's.
-LAST_RELEASE: Final = Release("9f7d4212", (0, 5), format=7)
+LAST_RELEASE: Final = Release("7647c1ab", (0, 6), format=8)
 #: The releases whose data this tree opens, by commit.
 RELEASES: Final = {
     release.commit: release
     for release in (
         LAST_RELEASE,
+        Release("9f7d4212", (0, 5), format=7),
         Release("f115b4ac", (0, 4), format=6),
         Release("398e5d28", (0, 3), format=6),
         Release("823ab657", (0, 2), format=5),

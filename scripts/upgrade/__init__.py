@@ -6,5 +6,5 @@ large.py      twelve nodes are upgraded under load, and keep their partitions
 sealing.py    a large cluster is upgraded, and converts its files while nodes are killed
 wrapping.py   those kills, during the wrapping of the key files and during rotations
 stopped.py    a stopped cluster of an older release is opened, and its backup is restored
-refusal.py    this tree does not join an older cluster, and the last release opens no wrapped files
+refusal.py    this tree does not join an older cluster, and release 0.5 opens no wrapped files
 """

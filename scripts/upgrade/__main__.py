@@ -22,8 +22,10 @@ _RELEASE_0_2: Final = RELEASES["823ab657"]
 _RELEASE_0_3: Final = RELEASES["398e5d28"]
 #: The last release that does not seal its rows.
 _RELEASE_0_4: Final = RELEASES["f115b4ac"]
+#: The last release that does not wrap its key files.
+_RELEASE_0_5: Final = RELEASES["9f7d4212"]
 #: The checks with many documents, and the release that stores those.
-_FOUNDERS: Final = {"sealing": _RELEASE_0_4, "wrapping": LAST_RELEASE}
+_FOUNDERS: Final = {"sealing": _RELEASE_0_4, "wrapping": _RELEASE_0_5}
 _CHECKS: Final[dict[str, Callable[[Path, Path, int], bool]]] = {
     LAST_RELEASE.commit: partial(check_rolling_upgrade, ()),
     "format6": partial(check_rolling_upgrade, (_RELEASE_0_4,)),

@@ -1,4 +1,4 @@
-"""Checks that this tree joins no older cluster, and that the last release rejects wrapped files."""
+"""Checks that this tree joins no older cluster, and that release 0.5 rejects wrapped files."""
 
 import hashlib
 import os
@@ -68,7 +68,7 @@ def check_isolation(cluster: MixedCluster, old: Environment) -> None:
 
 
 def check_wrapped_directory_is_rejected(cluster: MixedCluster, node: str, old: Environment) -> None:
-    """Start the last release on a stopped node that has wrapped pages. It must exit.
+    """Start release 0.5 on a stopped node that has wrapped pages. It must exit.
 
     That release opens LevelDB before it reads the format, which moves the log into a table. Until
     all pages are wrapped, it also adds spare keys to the key files.
@@ -86,7 +86,7 @@ def check_wrapped_directory_is_rejected(cluster: MixedCluster, node: str, old: E
     is_wrapped = WRAPPED_KEY_RING_KEY in rows
     expect(not (is_wrapped and changed), f"the key files of {node} are unchanged")
     say(
-        f"the last release rejected {node}, which was {'' if is_wrapped else 'partly '}wrapped; "
+        f"release 0.5 rejected {node}, which was {'' if is_wrapped else 'partly '}wrapped; "
         f"it changed no row, and wrote to {' and '.join(changed) or 'no key file'}"
     )
 

@@ -134,8 +134,8 @@ def check_sealing(
         cluster.show_with(first, "backup", str(old_backup))
         erase = partial(people.erase_next, cluster)
         conversion: dict[str, Callable[[], object]]
+        cluster.restart_all(old)
         if founder.format < SEALING_FORMAT:
-            cluster.restart_all(old)
             expect(all(_has_plaintext(cluster, n) for n in cluster.nodes), "plaintext is found")
             conversion = {
                 "sealing and kills": partial(_finalize_and_kill, cluster, people, timeout_s),
@@ -143,7 +143,7 @@ def check_sealing(
             }
         else:
             conversion = {
-                "wrapping and kills": partial(wrapping.finalize_and_kill, cluster, old, erase),
+                "wrapping and kills": partial(wrapping.finalize_and_kill, cluster, first, erase),
                 "rotations and kills": partial(wrapping.rotate_and_kill, cluster, erase),
             }
         steps: dict[str, Callable[[], object]] = {

@@ -28,7 +28,7 @@ _UNWRAPPED: Final = name_of(NOT_WRAPPED.id)
 
 
 def finalize_and_kill(cluster: MixedCluster, old: Environment, erase: Callable[[], None]) -> None:
-    """Finalize the upgrade, and start the last release on nodes in each state of wrapping.
+    """Finalize the upgrade, and start release 0.5 on nodes in each state of wrapping.
 
     Args:
         erase: Erases some documents, and checks others.

@@ -11,7 +11,7 @@ import pytest
 
 from cluster.zstd import zstd
 from scripts.stage.cluster import wait_until
-from scripts.stage.releases import LAST_RELEASE
+from scripts.stage.releases import RELEASES
 from tests.cluster.hosts import Hosts
 from tests.support.backups import stored_files
 from tests.support.clusters import typed
@@ -20,6 +20,7 @@ from tests.support.released_tree import released_tree
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.needs("age")]
 
+_RELEASE_0_5 = RELEASES["9f7d4212"]
 _PACKAGES = ("kvnode", "docservice", "cluster")
 
 
@@ -55,11 +56,11 @@ def findings(hosts):
 
 
 def test_backup_of_the_last_release_is_encrypted_and_then_rejected_by_it(hosts, tmp_path):
-    tree, backup = released_tree(LAST_RELEASE.commit, tmp_path, *_PACKAGES), tmp_path / "backup"
+    tree, backup = released_tree(_RELEASE_0_5.commit, tmp_path, *_PACKAGES), tmp_path / "backup"
     # That release rejects the file of a cluster that was created with a newer format.
     operator, text = tmp_path / "old.stele", hosts.var.cluster_file.read_text()
     operator.write_text(
-        re.sub(r"(?m)^(initial_format = )\d+", rf"\g<1>{LAST_RELEASE.format}", text)
+        re.sub(r"(?m)^(initial_format = )\d+", rf"\g<1>{_RELEASE_0_5.format}", text)
     )
     operator.chmod(0o600)
 

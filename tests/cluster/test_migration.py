@@ -119,4 +119,4 @@ def test_hosts_start_on_empty_disks_and_are_migrated_by_one_command(tmp_path):
             hosts.start(name)
         hosts.wait_ready()
         assert hosts.stele("get", "--key", "kept").strip() == "text"
-        assert hosts.stele("upgrade", "status").count("up to date") == 3
+        assert hosts.stele("upgrade", "status").count("supports the newest format") == 3

@@ -1,4 +1,4 @@
-"""Erasures are reported truthfully while some nodes run release 0.5."""
+"""Erasures are reported truthfully while some nodes run the last release."""
 
 import json
 import time
@@ -7,6 +7,7 @@ import pytest
 
 from scripts.corebuild.options import ROOT
 from scripts.stage.cluster import call, wait_until
+from scripts.stage.releases import LAST_RELEASE
 from tests.cluster.mixed import MixedNodes
 from tests.support.released_tree import released_tree
 
@@ -15,7 +16,7 @@ pytestmark = [pytest.mark.long, pytest.mark.cluster]
 
 @pytest.fixture
 def nodes(make_cluster, tmp_path):
-    old = released_tree("9f7d4212", tmp_path, "kvnode", "docservice", "cluster")
+    old = released_tree(LAST_RELEASE.commit, tmp_path, "kvnode", "docservice", "cluster")
     started = MixedNodes(make_cluster(), {"a1": ROOT, "a2": old, "a3": old})
     yield started
     started.kill()
@@ -53,7 +54,7 @@ def test_only_an_erasure_that_spared_nothing_is_unreadable_through_either_releas
         wait_until(lambda: all(poll(via, erasure)["complete"] for via in names))  # noqa: B023
         assert all(poll(via, erasure)["unreadable"] for via in names)
     receipt = json.loads(cluster.stele("erase", "--subject", "a1", "-o", "json").stdout)
-    assert "any stray files were not checked" in " ".join(receipt["pending"])
+    assert "any stray files were not checked" not in " ".join(receipt["pending"])
 
     shift(600)
     create("ann")

@@ -17,7 +17,13 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.needs("node"),
 ]
-RELEASES = {"0.2": "823ab657", "0.3": "398e5d28", "0.4": "f115b4ac", "0.5": "9f7d4212"}
+RELEASES = {
+    "0.2": "823ab657",
+    "0.3": "398e5d28",
+    "0.4": "f115b4ac",
+    "0.5": "9f7d4212",
+    "0.6": "7647c1ab",
+}
 
 PYTHON = """
 import asyncio, inspect, os, sys
@@ -141,8 +147,9 @@ def test_clients_and_session_tokens_of_both_releases_work_in_a_half_upgraded_clu
     cluster.start("a1")
     cluster.wait_settled()
     urls = [cluster.http_url(node) for node in cluster.nodes]
-    # Only this release has the route, which needs a POST.
-    assert [call("GET", f"{url}/secrets").status for url in urls] == [405, 404, 404]
+    # Only this release knows repeatable takes.
+    specifications = [call("GET", f"{url}/openapi.json").json for url in urls]
+    assert ["repeatable" in str(each) for each in specifications] == [True, False, False]
     for directory in (tree, ROOT):
         for program in (
             [sys.executable, "-c", PYTHON_ACROSS_NODES],

@@ -9,7 +9,7 @@ from tests.cluster.mixed import MixedNodes
 from tests.support.released_tree import released_tree
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
-_REMEDY = "a3 runs a release before 0.5: upgrade all nodes to 0.5 first"
+_REMEDY = "a3 runs a release before 0.6: upgrade all nodes to 0.6 first"
 
 
 def _tree(commit, directory):
@@ -22,18 +22,18 @@ def test_unfinalized_cluster_is_joined_once_its_nodes_have_the_last_release(make
         return call("GET", f"{cluster.ops_url(node)}/admin/status").json
 
     cluster, last = make_cluster(), _tree(LAST_RELEASE.commit, tmp_path)
-    nodes = MixedNodes(cluster, {"a1": ROOT, "a2": last, "a3": _tree("f115b4ac", tmp_path)})
+    nodes = MixedNodes(cluster, {"a1": ROOT, "a2": last, "a3": _tree("9f7d4212", tmp_path)})
     try:
         nodes.start(*cluster.nodes)
         for node in ("a1", "a3"):
             wait_until(lambda node=node: _REMEDY in str(status_of(node)))
-        assert "Older release on a2, a3" in cluster.stele("upgrade", "status").stdout
+        assert "Older release on a3" in cluster.stele("upgrade", "status").stdout
 
         nodes.kill("a3")
         nodes.trees["a3"] = last
         nodes.start("a3")
         cluster.wait_settled()
-        assert cluster.view("a1", "upgrade")["format"] == 6
+        assert cluster.view("a1", "upgrade")["format"] == 7
         for writer, reader in (("a1", "a2"), ("a3", "a1")):
             body = {"content": writer, "subjects": [writer], "ttl_seconds": 60}
             created = call("POST", f"{cluster.http_url(writer)}/documents?w=all", body)

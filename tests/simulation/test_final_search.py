@@ -336,13 +336,13 @@ async def poll(cluster, erasure):
 
 
 def like_release_0_5(executor):
-    """Make a node report as release 0.5 does, which knows no coverage."""
+    """Make a node report its orders as release 0.5 has stored them, without their coverage."""
     original = executor.poll
 
     def report(order_id):
         progress: NodeProgress = original(order_id)
         order = progress.order and replace(progress.order, coverage=Coverage.UNKNOWN)
-        return replace(progress, is_dropped=progress.has_dropped_what_it_can, order=order)
+        return replace(progress, order=order)
 
     executor.poll = report
 
@@ -357,9 +357,9 @@ async def test_document_from_a_corrected_clock_is_not_reported_as_unreadable(clu
     await cluster.until(lambda: erasure.order_id, 10.0, "no response")
     for state in (erasure.status, await poll(cluster, erasure)):
         assert (state.dropped_node_count, state.remaining_count) == (0, 1), "I44"
-    for machine in cluster.alive() if not older else ():
+    for machine in cluster.alive():
         progress = machine.serving.background.local_erasure.executor.poll(erasure.order_id)
-        assert not progress.is_dropped, "a coordinator of release 0.5 would report it"
+        assert not progress.is_dropped
 
 
 @with_erasers()

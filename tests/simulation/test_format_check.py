@@ -133,7 +133,7 @@ async def test_node_alone_in_its_file_fails_if_an_unknown_node_is_too_old(cluste
     await cluster.lose("a1")
     with too_old("a2", "a3"):
         result = await outcome(cluster, "a1", begin(cluster, "a1", knows=["a1"]))
-    assert "runs a release before 0.5" in result
+    assert "runs a release before 0.6" in result
     await cluster.restart("a1")
 
 

@@ -183,17 +183,6 @@ async def test_tombstone_of_a_take_names_no_expiry(cluster, via):
     assert taken.ends_at_ms == taken.tombstone.purge_at_ms
 
 
-@simulated()
-async def test_second_take_finds_the_delete_on_replicas_that_ignore_its_mark(cluster):
-    """Replicas of release 0.5 may take such a tombstone for final, and grant no reservation."""
-    key = Object(cluster)
-    await key.set("a1", "brief", ttl_s=60)
-    await key.take("a1")
-    for name in ("a2", "a3"):
-        cluster.nodes[name].serving.replica.is_finally_deleted = lambda *_: True
-    assert await key.take("a1") is None
-
-
 @pytest.mark.parametrize("erase", [False, True])
 @simulated(settings_of(lifecycle=LifecycleSettings(recovery_window_s=1.0, sweep_interval_s=0.5)))
 async def test_key_that_expired_and_was_then_deleted_can_be_put(cluster, erase):

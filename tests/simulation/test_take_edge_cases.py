@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from kvnode.errors import ShortOfMemory, WriteTimeout
 from kvnode.replica.reservations import TAKE_TIMEOUT_MAX_S
-from kvnode.rpc.handshake import ABANDON_FEATURE
 from kvnode.rpc.operations import Op
 from kvnode.topology.settings import DocumentSettings
 from tests.simulation.clients import id_of_key
@@ -78,10 +77,11 @@ async def test_take_backs_off_while_a_rival_holds_the_reservation(cluster):
 async def test_retried_take_that_finds_nothing_has_an_unknown_outcome(cluster):
     """The first attempt reaches the only copy after the response, and erases it.
 
-    The nodes are of the previous release, so the service cannot withdraw that attempt.
+    The service's withdrawal of that attempt is lost.
     """
-    for link in cluster.docs.store._transport.links.values():
-        link.handshake.peer_features -= {ABANDON_FEATURE}
+    transport = cluster.docs.store._transport
+    request = transport.request
+    transport.request = lambda node, op, *rest: op == Op.ABANDON or request(node, op, *rest)
     key = cluster.key_of("a1", "a2", "a3")
     first = cluster.owners(id_of_key(key))[0]
     cluster.cut_off(first)

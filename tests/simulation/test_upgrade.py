@@ -5,6 +5,7 @@ import pytest
 from kvnode.errors import UpgradeNotFinalized
 from kvnode.model.codec import encode
 from kvnode.model.record import Record, Tombstone
+from kvnode.rpc import transport
 from kvnode.storage import identity
 from kvnode.storage.identity import DatabaseIdentity, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY
@@ -51,6 +52,7 @@ async def test_finalize_waits_for_every_member_and_reaches_all_regions(cluster):
     await restart_at_format_4(cluster)
     upgrade = cluster.nodes["a1"].serving.upgrade
     with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr(transport, "OLDEST_PEER_FORMAT", NEWEST_FORMAT - 1)
         run_previous_release(monkeypatch, "b2")
         await cluster.lose("b2")
         await cluster.restart("b2")
@@ -96,6 +98,7 @@ async def test_node_rejects_a_version_2_record_until_the_upgrade_is_finalized(cl
 async def test_node_on_the_previous_release_is_rejected_after_finalizing(cluster):
     first = cluster.nodes["a1"].serving.transport
     with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr(transport, "OLDEST_PEER_FORMAT", NEWEST_FORMAT - 1)
         run_previous_release(monkeypatch, "a3")
         await cluster.lose("a3")
         cluster.nodes["a3"].start()
@@ -112,13 +115,13 @@ async def test_node_before_the_previous_release_is_rejected_in_any_format(cluste
     first, old = cluster.nodes["a1"], cluster.nodes["a3"]
     links = first.serving.transport
     with pytest.MonkeyPatch.context() as monkeypatch:
-        run_previous_release(monkeypatch, "a3", supported=6)
+        run_previous_release(monkeypatch, "a3", supported=7)
         await cluster.lose("a3")
         old.start()
         await cluster.until(lambda: "a3" in links.handshake_failures, 10.0, "a3 was not refused")
         await cluster.until(lambda: old.events("peer.refused"), 10.0, "a3 was not told")
         rejection = links.handshake_failures["a3"]
-        assert rejection.reason.startswith("a3 runs a release before 0.5: upgrade all nodes")
+        assert rejection.reason.startswith("a3 runs a release before 0.6: upgrade all nodes")
         assert rejection.code is HandshakeRejection.PROTOCOL_VERSION
         assert rejection.reason in str(old.events("peer.refused"))
         assert not links.connected("a3")

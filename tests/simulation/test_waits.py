@@ -10,7 +10,6 @@ from docservice.operations.takes import Taking
 from docservice.sessions.session import Session
 from kvnode.coordinator.fast_take import FastTakes
 from kvnode.errors import StoreError, Unavailable
-from kvnode.rpc.handshake import ABANDON_FEATURE
 from kvnode.rpc.operations import Op
 from kvnode.runtime.waits import ClientWait
 from kvnode.topology.ids import format_document_id
@@ -139,20 +138,6 @@ async def test_take_erases_nothing_once_its_service_has_died(cluster):
     cluster.kill(DOCS)
     await asyncio.sleep(3.0)
     assert cluster.nodes["a1"].stored(document_id).tombstone is None, "erased for a dead service"
-
-
-@simulated()
-async def test_node_of_the_previous_release_gets_no_abandon(cluster):
-    """It would close the connection for an unknown operation."""
-    document_id, transport, sent = await secret(cluster), cluster.docs.store._transport, []
-    for link in transport.links.values():
-        link.handshake.peer_features -= {ABANDON_FEATURE}
-    request = transport.request
-    transport.request = lambda node, op, *rest: (sent.append(op), request(node, op, *rest))
-    cluster.pause(*A)
-    await _erase(cluster, Kind.TAKE, DOCS, document_id)
-    assert Op.TAKE in sent
-    assert Op.ABANDON not in sent
 
 
 @simulated()

@@ -22,7 +22,7 @@ def progress_to_receipt(progress: NodeProgress, node: str, region: str) -> NodeE
         removed_from=progress.locations_with_content,
         rewritten_bytes=progress.rewritten_bytes,
         reason=progress.error_message,
-        is_dropped=progress.is_dropped and not progress.has_kept_document,
+        is_dropped=progress.is_dropped,
         progress=progress.fraction_done,
     )
     if progress.ended_at_ms is not None and not progress.error_message:
@@ -43,7 +43,7 @@ class OrderSummary(msgspec.Struct):
     unattributed_count: int
     #: The documents that were dated after the cutoff. None unless every node has counted them.
     spared_count: int | None
-    #: Whether any copy of the order has ``Coverage.TOTAL``, which a node of release 0.5 drops.
+    #: Whether any copy of the order has ``Coverage.TOTAL``, which release 0.5 did not store.
     has_total_coverage: bool
 
 

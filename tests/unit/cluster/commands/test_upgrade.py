@@ -42,6 +42,7 @@ def run(monkeypatch, command, upgraded, can_finalize=False):
 
 @pytest.mark.parametrize(("upgraded", "outdated"), [([], "a1, a2, a3"), (["a2"], "a1, a3")])
 def test_older_nodes_do_not_report_the_upgrade_as_finalized(monkeypatch, upgraded, outdated):
+    monkeypatch.setattr(upgrade, "OLDEST_PEER_FORMAT", PREVIOUS)
     advice = f"Older release on {outdated}: upgrade and restart each."
     assert run(monkeypatch, upgrade.finalize, upgraded) == (
         upgraded,
@@ -71,18 +72,18 @@ def test_cluster_that_this_release_cannot_serve_is_sent_to_release_0_3(monkeypat
     assert "install release 0.3 on each, or stop all nodes and migrate" in summary
 
 
-def test_cluster_that_may_have_nodes_before_0_5_is_sent_to_that_release(monkeypatch):
+def test_cluster_that_may_have_nodes_before_0_6_is_sent_to_that_release(monkeypatch):
     monkeypatch.setattr(upgrade, "OLDEST_PEER_FORMAT", NEWEST_FORMAT)
-    assert "first to 0.5 if it is older" in run(monkeypatch, upgrade.status, [])[1]
+    assert "first to 0.6 if it is older" in run(monkeypatch, upgrade.status, [])[1]
 
 
-def test_rolling_restart_needs_a_node_of_release_0_5(monkeypatch):
-    newest = {"a1": 6, "a2": 6, "a3": 7}
+def test_rolling_restart_needs_a_node_of_release_0_6(monkeypatch):
+    newest = {"a1": 7, "a2": 6, "a3": 8}
     fake_admin_api(monkeypatch, lambda node, _: UpgradeView(6, newest[node.id], False, []))
     call = SimpleNamespace(cluster=cluster_of_file(replace(settings_of(), initial_format=6)))
     upgrade.require_neighbouring_release(call)
-    newest["a3"] = 6
+    newest["a3"] = 7
     with pytest.raises(
-        CommandError, match=r"a1 runs a release before 0\.5, so nothing was changed"
+        CommandError, match=r"a1 runs a release before 0\.6, so nothing was changed"
     ):
         upgrade.require_neighbouring_release(call)

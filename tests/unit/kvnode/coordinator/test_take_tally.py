@@ -89,11 +89,10 @@ def test_every_combination_of_states_in_the_first_phase(name):
         for pair in states.items():
             tally.set_state(*pair)
         is_reserved = is_majority(name, nodes_with(states, state.RESERVED))
-        is_confirmed = is_majority(name, nodes_with(states, state.RESERVED, state.DELETED))
-        has_all = not nodes_with(states, state.RESERVING, state.QUERYING)
-        assert (tally.is_reserved, tally.is_delete_confirmed()) == (is_reserved, is_confirmed)
+        has_all = not nodes_with(states, state.RESERVING)
+        assert tally.is_reserved == is_reserved
         decided = [*map(tally.is_reservation_decided, (None, LIVE, DELETED))]
-        assert decided == [has_all, has_all or is_reserved, has_all or is_confirmed], states
+        assert decided == [has_all, has_all or is_reserved, has_all or is_reserved], states
         holders = nodes_with(states, state.RESERVING, state.RESERVED, state.MAYBE_RESERVED)
         assert tally.possible_holders() == holders
 
@@ -182,7 +181,10 @@ def test_late_reservation_is_no_vote_and_errors_name_a_replica_on_probation():
     tally.open_vote(tally.possible_holders())
     tally.vote("n1")
     tally.set_state("n3", ReplicaState.RESERVED)
-    assert (tally.pending_voters, tally.witnesses()) == ({"n2", "n3"}, ["n1", "n2"])
+    assert (tally.pending_voters, tally.nodes(ReplicaState.RESERVED)) == (
+        {"n2", "n3"},
+        ["n1", "n2"],
+    )
     tally.close_vote(1)
     with pytest.raises(WriteTimeout, match=r"reached 1 of 2.*n4"):
         tally.require_win(0, has_lost_home=False)

@@ -20,10 +20,9 @@ from kvnode.rpc.frames import (
     ProtocolError,
     encode_frame,
 )
-from kvnode.rpc.handshake import NODE_FEATURES, NONCE_BYTES, Handshake
+from kvnode.rpc.handshake import FEATURES, NONCE_BYTES, Handshake
 from kvnode.rpc.operations import Op
 from kvnode.rpc.response_types import FetchResult
-from kvnode.rpc.transport import advertised_features
 from kvnode.topology.ids import parse_document_id
 from tests.support.pages import example_bytes
 
@@ -218,19 +217,14 @@ def test_handshake_works_between_older_and_newer_releases(one, other, one_more, 
     dialer = dialing(release=one, process=b"x" if one_more else b"", more=one_more if one else [])
     acceptor = accepting(release=other, process=b"y", more=other_more if other else [])
     assert introduce(dialer, acceptor) == ("a1", "a2")
-    assert acceptor.peer_features == dialer.peer_features == set(NODE_FEATURES)
+    assert acceptor.peer_features == dialer.peer_features == set(FEATURES)
     assert dialer.peer_process_id == (b"y" if other else b"")
 
 
-@pytest.mark.parametrize(
-    ("name", "needed"),
-    [("a1", {"0.4", "quiet", "rest", "reports"}), ("client/1", {"0.4"})],
-)
-def test_hello_lists_the_features_that_release_0_5_looks_for(name, needed):
-    """It uses probes exactly if it finds the last three, so a client must not list them."""
-    listed = set(dialing(name, features=advertised_features(name)).hello_fields()[6])
-    assert listed & {"0.4", "quiet", "rest", "reports"} == needed
-    assert {"format5", "format6", "format7"} <= listed
+@pytest.mark.parametrize("name", ["a1", "client/1"])
+def test_hello_lists_the_features_that_release_0_6_looks_for(name):
+    listed = set(dialing(name).hello_fields()[6])
+    assert {"format5", "format6", "format7", "format8", "abandon"} <= listed
 
 
 def test_node_of_release_0_5_without_tls_is_recognised():

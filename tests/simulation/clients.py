@@ -79,6 +79,8 @@ class Clients:
         #: Whether the quorums 1, 2 and 3 stand for "one", "quorum" and "all"
         #: (``Operation.is_by_level``).
         self.sends_levels = False
+        #: Whether a read of a key's id looks in other regions, as over HTTP (``lookups``).
+        self.looks_up_ids = False
         #: The tenants of the stored ids that clients know. The history has only stored ids.
         self._tenant_by_id = {}
         self._on_success = on_success
@@ -112,7 +114,7 @@ class Clients:
 
     async def read(self, via, document_id, *, read=1, **how):
         def call(documents, *how):
-            return documents.read(self._visible(document_id), *how)
+            return documents.read(self._visible(document_id), *how, by_id=self.looks_up_ids)
 
         return await self._request(call, Kind.READ, via, document_id, read, **how)
 

@@ -32,6 +32,7 @@ from tests.simulation.convergence import converge, delivered, ended, fenced, lev
 from tests.simulation.flow import WINDOW_BYTES
 from tests.simulation.interruptions import InterruptedElections
 from tests.simulation.key_operators import Finalizer, FullDisks, Rotations, wrapped
+from tests.simulation.lookups import Lookups
 from tests.simulation.loop import TEST, Order
 from tests.simulation.nemesis import (
     BrokenLink,
@@ -118,6 +119,7 @@ def _clients(cluster, plan):
         "sessions": lambda: Sessions(cluster),
         "each_quorum": lambda: EachRegion(cluster),
         "homes": lambda: Takers(cluster),
+        "lookups": lambda: Lookups(cluster),
         "secrets": lambda: SecretWorkload(cluster),
         "programs": lambda: Programs(cluster),
         "subject_reads": lambda: SubjectReaders(cluster),
@@ -191,6 +193,8 @@ async def _use_everything(cluster, clients):
         # A session gets 503 for a document that has been destroyed or purged.
         if isinstance(client, Sessions) and not features & {"purges", "disks", "gone"}:
             await client.reads_all()
+        if isinstance(client, Lookups):
+            await client.probe()
     await probe(cluster)
     if "secrets" in features:
         await SecretWorkload(cluster).probe()

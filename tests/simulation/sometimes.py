@@ -30,6 +30,7 @@ from tests.simulation.checker.history import Kind, NoAnswer
 from tests.simulation.checker.secrets import Action
 from tests.simulation.key_faults import COUNTED_KEY_FAULTS
 from tests.simulation.key_operators import COUNTED_IN_PASSES
+from tests.simulation.lookups import FOUND_ELSEWHERE
 
 _ERRORS = (
     NoAnswer,
@@ -83,6 +84,7 @@ _IN_ERASURES = (
 
 _COUNTED_BY_FEATURE = {
     "backups": ("backup taken", "backup restored"),
+    "lookups": (FOUND_ELSEWHERE,),
     "settings": ("setting changed",),
     "total_loss": ("all disks lost, and restored",),
     "key_files": COUNTED_KEY_FAULTS,

@@ -25,7 +25,8 @@ from kvnode.topology.settings import (
 from tests.simulation.clocks import RETENTION_S
 from tests.simulation.cluster import settings_of
 
-#: The share of the seeds that draw each feature.
+#: The share of the seeds that draw each feature. Only some presets have a feature with a share of
+#: 0, so that the seeds in the corpus keep their histories.
 SHARES = {
     # Clients.
     "documents": 0.25,
@@ -34,6 +35,7 @@ SHARES = {
     "sessions": 0.15,
     "each_quorum": 0.25,
     "homes": 0.7,
+    "lookups": 0,
     "programs": 0.12,
     "subject_reads": 0.4,
     "secrets": 0.25,
@@ -77,7 +79,7 @@ SHARES = {
 }
 _CLIENTS = {"documents", "keys", "sessions"}
 _NEEDS = dict.fromkeys(("each_quorum", "region_faults", "failover", "gone"), "regions")
-_NEEDS |= dict.fromkeys(("three_regions", "interruptions", "homes"), "regions")
+_NEEDS |= dict.fromkeys(("three_regions", "interruptions", "homes", "lookups"), "regions")
 _NEEDS |= {"drain": "purges", "long": "purges", "redis": "keys", "absences": "disks"}
 _NEEDS |= {"subject_reads": "erasures", "stalled_takes": "secrets", "total_loss": "secrets"}
 _LASTING = {"disks", "gone", "clocks", "returns", "layouts", "copies", "purges", "regions"}
@@ -111,14 +113,14 @@ _EXCLUDED["full_disks"] = {"programs"}
 _ONLY_TRANSIENT = dict.fromkeys((*_LASTING, "erasures"), 0) | {"transient": 1}
 _NO_SPECIAL = {"hints_alone": 0, "returns": 0, "copies": 0}
 PRESETS = {
-    "all": {},
+    "all": {"lookups": 0.12},
     "histories": _ONLY_TRANSIENT | {"documents": 1, "programs": 0.25, "hints_alone": 0.2},
     "lifetimes": _ONLY_TRANSIENT
     | _NO_SPECIAL
     | {"documents": 1, "purges": 1, "disks": 1, "drain": 1, "long": 1, "transient": 0.7},
     "keys": _NO_SPECIAL | {"keys": 1, "documents": 0, "sessions": 0, "purges": 0.8, "erasures": 0},
     "sessions": {"sessions": 1, "transient": 1, "keys": 0.1},
-    "regions": _NO_SPECIAL | {"regions": 1},
+    "regions": _NO_SPECIAL | {"regions": 1, "lookups": 0.6},
     "homes": _NO_SPECIAL
     | {"regions": 1, "homes": 1, "gone": 0.6, "layouts": 0.3, "three_regions": 0.2, "keys": 0.6},
     "returns": _NO_SPECIAL | {"returns": 1},

@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 
+from docservice.operations.reads import Reads
 from kvnode.coordinator.ballot import Ballot
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.handlers import CoordinatorHandlers
@@ -263,3 +264,8 @@ def replaced_hosts_not_detected(patch):
     patch.setattr(ClusterRegistry, "node_address_if_moved", lambda self, node, place: None)
     unsaid = property(lambda self: b"", lambda self, process: None)
     patch.setattr(Handshake, "peer_process_id", unsaid, raising=False)
+
+
+@instead(Reads, "_read_other_regions", "I100: ", played("regions", lookups=1, transient=0))
+async def id_of_a_key_is_not_looked_up(*_):
+    """A read by id misses a new document of a client until its region has that document."""

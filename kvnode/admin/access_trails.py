@@ -37,9 +37,17 @@ UNLOGGED_PATHS: Final = frozenset(
                 *(routes.EVENTS, routes.TRACES, routes.TRACE, routes.JOBS, routes.JOB),
                 *(routes.SETTINGS, routes.CLOCK, routes.UPGRADE, routes.BACKUP_INFO),
                 *(routes.FORMER_DISKS, routes.LAYOUT, routes.REGIONS, routes.TOKENS),
-                *(routes.CREDENTIALS, routes.ACCESS_LOG),
+                *(routes.CREDENTIALS, routes.ACCESS_LOG, routes.FOLLOWED_BACKUP),
             )
         ),
+    )
+)
+#: A follower sends these every few seconds. They are logged only if they fail or return content.
+_FOLLOWER_PATHS: Final = frozenset(
+    route.path
+    for route in (
+        *(routes.BACKUP_QUERY, routes.FOLLOWER_MARK),
+        *(routes.FOLLOWER_RESERVE, routes.FOLLOWER_CONFIRM),
     )
 )
 #: The outcome of a request by its status, in the codes of the document API where they apply.
@@ -217,6 +225,8 @@ class LoggedAdminRequest(msgspec.Struct):
         """
         is_unlogged = not path or (method in ("GET", "HEAD") and path in UNLOGGED_PATHS)
         if self.is_relayed or (is_unlogged and status not in _REJECTING_STATUSES):
+            return
+        if path in _FOLLOWER_PATHS and status == HTTPStatus.OK and not self.trail.accesses:
             return
         self.trail.operation = self.trail.operation or (f"{method} {path}" if path else "other")
         outcome = (

@@ -28,6 +28,7 @@ from kvnode.views.erasure import (
     ReplayRequest,
     VerifyReceiptsRequest,
 )
+from kvnode.views.follower import BackupName, Confirmation, Reservation
 from kvnode.views.former_disks import FormerDisksView
 from kvnode.views.layout import CopiesRequest, LayoutCommitRequest, StagedChanges
 from kvnode.views.nodes import (
@@ -105,6 +106,12 @@ def admin_routes(node: Node) -> Sequence[Route]:
         Route(routes.BACKUP_QUERY, background.backup_reader.handle_encoded_request, bytes),
         Route(routes.STORED_NAMES, partial(translate_to_stored_names, node), StoredNamesRequest),
         Route(routes.RESTORE, background.restorer.restore_batch, RestoreBatch),
+        Route(routes.FOLLOWED_BACKUP, node.followed_backup.report),
+        Route(routes.FOLLOW, node.followed_backup.follow, BackupName),
+        Route(routes.UNFOLLOW, node.followed_backup.unfollow),
+        Route(routes.FOLLOWER_MARK, node.followed_backup.mark, BackupName),
+        Route(routes.FOLLOWER_RESERVE, node.followed_backup.reserve, Reservation),
+        Route(routes.FOLLOWER_CONFIRM, node.followed_backup.confirm, Confirmation),
         Route(routes.REPAIR, background.antientropy.repair_now),
         Route(routes.TRUST, background.ledger.unfence_all),
         Route(routes.ADOPT_NODE_KEYS, background.wrapping.confirm_list, None, True),

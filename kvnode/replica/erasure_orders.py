@@ -18,6 +18,8 @@ Rules
 6. A document that an order *spares* belongs to its subject or tenant, but is dated after its
    cutoff. Only a clock says that it is a later document, so the order's state records it. Its
    content may be in the files even after the document has gone.
+7. Once no durable row has content that an order covers, that *drop* gets the next number of this
+   process. A backup's follower uses the numbers (``kvnode.services.backup.followed``).
 """
 
 from bisect import bisect_right
@@ -80,6 +82,9 @@ class ErasureOrders:
         self.on_reopened: list[Callable[[OrderState], None]] = []
         #: The serial number of the last order that was added in this process.
         self.last_serial = 0
+        #: The number of the latest drop, and of each order's drop by its id (rule 7).
+        self.drop_count = 0
+        self.drop_numbers: dict[bytes, int] = {}
         self._serials_and_ids: list[tuple[int, bytes]] = []
         #: The request time of the newest order that has expired (rule 3).
         self._expired_until_ms = -1
@@ -229,6 +234,7 @@ class ErasureOrders:
         for order in expired:
             self._expired_until_ms = max(self._expired_until_ms, order.requested_at_ms)
             self._engine.delete(ERASURE_ORDER_PREFIX + order.id)
+            self.drop_numbers.pop(order.id, None)
         self._engine.put(ERASURE_ORDER_PREFIX, msgspec.msgpack.encode(self._expired_until_ms))
         self._drop_expired_serials(len(expired))
         self._remove_from_indexes(expired)

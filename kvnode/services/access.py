@@ -90,6 +90,11 @@ class AccessRegistrySync(ServiceBase):
         if entries := self._access_registry.override_settings(values, self.now_s):
             self._broadcast_access_entries(entries)
 
+    def set_followed_backup(self, backup_id: str) -> None:
+        self._broadcast_access_entries(
+            self._access_registry.set_followed_backup(backup_id, self.now_s)
+        )
+
     def import_entries(self, entries: Sequence[RegistryEntry]) -> int:
         """Merge revocations, quotas and addresses from a backup. Return how many were new.
 

@@ -1,7 +1,7 @@
 """``ClusterRegistry`` replicates the tokens, quotas, addresses and settings that operators manage.
 
 The registry contains the issued and revoked tokens, tenant quotas, the addresses of nodes that have
-moved, the disks that have left the cluster, the time of the latest backup, and the values of
+moved, the disks that have left the cluster, the state of its backups, and the values of
 ``stele config set``. Operators can change it on any node. Nodes gossip it
 (``kvnode.services.access``), and document services poll it.
 
@@ -35,6 +35,8 @@ from kvnode.errors import AdminRequestRefused, CorruptBlock, Unavailable
 from kvnode.security.identity import HostIdentity
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant
 from kvnode.state.registry_kinds import (
+    FOLLOWED_BACKUP,
+    FOLLOWED_TIME,
     ISSUED_TOKENS,
     KINDS,
     NODE_ADDRESS,
@@ -194,6 +196,18 @@ class ClusterRegistry(RegistryValues):
         ]
         return self.merge(entries, now_s)
 
+    def set_followed_backup(self, backup_id: str, now_s: int) -> list[RegistryEntry]:
+        """Name the followed backup, or none with "". Returns the entries to send to other nodes."""
+        key = FOLLOWED_BACKUP.prefix
+        row = FOLLOWED_BACKUP.row.pack(self._next_entry_timestamp_s(key, now_s), now_s)
+        return self.merge([(key, row + backup_id.encode())], now_s)
+
+    def set_followed_time(self, backup_id: str, at_ms: int, now_s: int) -> None:
+        """Replace the followed time. The follower reports to each node, so nothing is sent."""
+        key = FOLLOWED_TIME.prefix
+        row = FOLLOWED_TIME.row.pack(self._next_entry_timestamp_s(key, now_s), at_ms)
+        self.merge([(key, row + backup_id.encode())], now_s)
+
     def _count(self, kind: Kind) -> int:
         return sum(known.startswith(kind.prefix) for known in self._entries)
 
@@ -252,11 +266,12 @@ class ClusterRegistry(RegistryValues):
 
     @property
     def digest(self) -> bytes:
-        """An 8-byte hash of all entries, for comparing two registries."""
+        """An 8-byte hash of the entries that rarely change, for comparing two registries."""
         if self._digest is None:
             hasher = hashlib.blake2b(digest_size=8)
             for key in sorted(self._entries):
-                hasher.update(bytes((len(key),)) + key + self._entries[key])
+                if not KINDS[key[:1]].changes_constantly:
+                    hasher.update(bytes((len(key),)) + key + self._entries[key])
             self._digest = hasher.digest()
         return self._digest
 
@@ -294,9 +309,10 @@ class ClusterRegistry(RegistryValues):
 
     def _set_entry(self, key: bytes, value: bytes) -> None:
         self._entries[key] = value
-        self._digest = None
         self._next_expiry_s = min(self._next_expiry_s, expiry_time_s(key, value))
         kind = KINDS[key[:1]]
+        if not kind.changes_constantly:
+            self._digest = None
         kind.apply(self, kind.decode(key, value))
 
 

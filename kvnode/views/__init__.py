@@ -10,6 +10,7 @@ its types, and the ``stele`` command starts quickly. ``kvnode.admin`` serves the
     traces.py       traces, merged across nodes
     rates.py        request rates and latency percentiles
     backup.py       the messages of backups and restores
+    follower.py     the messages of a backup that follows the cluster
     erasure.py      the request and the receipt of an erasure
     erasure_targets.py   the documents, subjects and tenants that a receipt lists
     observations.py what the nodes have reported during an erasure

@@ -13,6 +13,7 @@ from msgspec import UNSET, UnsetType
 
 from kvnode.views.expiry import CertificateWarning
 from kvnode.views.findings import Finding
+from kvnode.views.follower import FollowedBackupView
 from kvnode.views.layout import LayoutView
 from kvnode.views.node_keys import NodeKeysView
 from kvnode.views.rates import Traffic
@@ -215,6 +216,7 @@ class NodeStatus(msgspec.Struct):
     knows_an_encrypted_backup: bool = False
     #: The public keys that a backup has lost without the operator's confirmation.
     dropped_backup_recipients: list[str] = []
+    followed_backup: FollowedBackupView = msgspec.field(default_factory=FollowedBackupView)
     #: The replication factor that is in effect; 0 from releases that use the file's.
     copies: int = 0
     #: The replication factor of a backup that was restored into fewer copies, or else 0.

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
         backup,
         credentials,
         erasure,
+        follower,
         former_disks,
         layout,
         members,
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     )
 else:
     access_log = _LazyViews("kvnode.views.access_log")
+    follower = _LazyViews("kvnode.views.follower")
     backup, credentials, erasure, former_disks, layout, members, nodes, settings, traces = (
         _LazyViews(f"kvnode.views.{name}")
         for name in (
@@ -131,6 +133,10 @@ def _tokens() -> "type[nodes.TokensAndQuotasView]":
     return nodes.TokensAndQuotasView
 
 
+def _followed() -> "type[follower.FollowedBackupView]":
+    return follower.FollowedBackupView
+
+
 #: The query that omits the healthy members from a response (``kvnode.admin.reports``).
 BRIEF: Final = {"brief": ""}
 
@@ -186,6 +192,12 @@ BACKUP_QUERY = _post("backup", lambda: bytes, _BACKUP_TIMEOUT_S)
 STORED_NAMES = _post("backup/names", lambda: backup.StoredNames)
 RESTORE = _post("restore", lambda: backup.RestoreResult, _BACKUP_TIMEOUT_S)
 RESTORE_ACCESS = _post("access", _object)
+FOLLOWED_BACKUP = _get("backup/follower", _followed)
+FOLLOW = _post("backup/follower", _followed)
+UNFOLLOW = _delete("backup/follower", _followed)
+FOLLOWER_MARK = _post("backup/follower/mark", lambda: follower.NodeMark)
+FOLLOWER_RESERVE = _post("backup/follower/reserve", _followed)
+FOLLOWER_CONFIRM = _post("backup/follower/confirm", _followed)
 
 # Nodes
 REPAIR = _post("repair", _job)

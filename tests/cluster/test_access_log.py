@@ -94,7 +94,9 @@ def test_only_reports_are_unlogged_and_every_route_of_documents_is_noted():
     assert [route for route in unlogged if route in NOTERS and route.method == "GET"] == []
     names = re.compile("document|eras|backup|restore|lookup")
     assert {route for route in ADMIN_ROUTES if names.search(route.path)} - NOTERS.keys() == {
-        *(routes.BACKUP_INFO, routes.STORED_NAMES, routes.VERIFY_RECEIPTS, routes.ERASURE_STATUS)
+        *(routes.BACKUP_INFO, routes.STORED_NAMES, routes.VERIFY_RECEIPTS, routes.ERASURE_STATUS),
+        *(routes.FOLLOWED_BACKUP, routes.FOLLOW, routes.UNFOLLOW, routes.FOLLOWER_MARK),
+        *(routes.FOLLOWER_RESERVE, routes.FOLLOWER_CONFIRM),
     }
 
 

@@ -223,6 +223,8 @@ MANAGEMENT_ROUTES = {
     *(routes.COMMIT_LAYOUT, routes.REVERT_LAYOUT, routes.RAISE_COPIES, routes.REGION_GONE),
     *(routes.REGION_BACK, routes.ISSUE_TOKEN, routes.REVOKE_TOKENS, routes.SET_QUOTA),
     *(routes.RENEW_CERTIFICATE, routes.UPDATE_CREDENTIALS, routes.RESTORE_ACCESS),
+    *(routes.FOLLOW, routes.UNFOLLOW, routes.FOLLOWER_MARK),
+    *(routes.FOLLOWER_RESERVE, routes.FOLLOWER_CONFIRM),
 }
 ROUTES_BY_ID = routes.OWNERS, routes.TENANT_OWNERS, routes.RECOVER, routes.TENANT_RECOVER
 

@@ -70,6 +70,8 @@ STATE = {
     REGISTRY + b"c": "Each restore compares the copies with its own backup.",
     keys.REGION_STATE_PREFIX: "A region that was gone may run again, with nothing stale on it.",
     keys.ERASURE_ORDER_PREFIX: "Orders wait for the lost disks. The backup has their tombstones.",
+    REGISTRY + b"m": "Only a followed backup has a commit number, which its restore adopts.",
+    **dict.fromkeys((REGISTRY + b"f", REGISTRY + b"l"), "The follower reports these again."),
     keys.PURGE_STATE_PREFIX: "A purge mark would hold back the restored documents as stale copies.",
     **rows(
         "QUARANTINE_PREFIX IDEMPOTENCY_CONFLICT_PREFIX",

@@ -1,0 +1,185 @@
+"""``FollowedBackup`` is this node's record of the backup that ``stele backup --follow`` updates.
+
+In each update, the follower gets a *mark* from every node, and then reads the cluster. If anything
+has changed, it *reserves* a commit number and writes a manifest with that number. If the update was
+complete, it *confirms* each node's mark.
+
+Rules
+-----
+1. One backup is followed at a time, and only its confirmations count.
+2. A commit number is durable here before it is in a manifest. So a cluster with a lower number than
+   the manifest's has been emptied or rolled back. A finished restore adopts the manifest's number.
+3. A mark is valid only in the process that has issued it. The next process may have another disk.
+4. A confirmed mark *covers* the erasure orders whose content this node had durably dropped before
+   the mark (``kvnode.replica.erasure_orders``, rule 7). If every member's drop is covered, the last
+   of those updates has started after all drops. No clock is involved.
+5. A mark covers nothing once the members have changed. A node that has left may have supplied a
+   document to that update, and can no longer report that its own drop is not covered.
+6. The lag is measured on the monotonic clock. The stored time only bridges a restart, and the next
+   confirmation replaces it even if it is in the future.
+"""
+
+import hashlib
+from math import ceil
+from typing import Final
+
+import msgspec
+
+from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
+from kvnode.services.access import AccessRegistrySync
+from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.state.registry import ClusterRegistry
+from kvnode.views.follower import (
+    BackupName,
+    Confirmation,
+    FollowedBackupView,
+    NodeMark,
+    Reservation,
+    encode_backup_commit,
+)
+
+_INVALID_MARK: Final = "the mark is invalid; send the one that this node has issued for the backup"
+
+
+class _Mark(msgspec.Struct, frozen=True, array_like=True):
+    process: bytes
+    backup_id: str
+    #: On the monotonic clock.
+    issued_at_s: float
+    drop_count: int
+    membership: bytes
+
+
+class FollowedBackup(ServiceBase):
+    """Serves the follower's requests, and reports its lag and the erasures that it has saved."""
+
+    def __init__(
+        self, context: ServiceContext, registry: ClusterRegistry, sync: AccessRegistrySync
+    ) -> None:
+        super().__init__(context)
+        self._registry = registry
+        self._sync = sync
+        self._confirmed: _Mark | None = None
+        #: The followed backup's id, and the monotonic time at which this process first saw it.
+        self._first_seen = self.backup_id, self._monotonic_s()
+
+    @property
+    def backup_id(self) -> str:
+        """The id of the followed backup, or "" if there is none."""
+        return self._registry.followed_backup_id
+
+    async def follow(self, request: BackupName) -> FollowedBackupView:
+        """Make a backup the followed one, in place of any other. Raises AdminRequestRefused."""
+        if request.backup_id != self.backup_id:
+            await self._set_followed(request.backup_id)
+            self._log.info("backup.followed", backup=request.backup_id)
+        return self.report()
+
+    async def unfollow(self) -> FollowedBackupView:
+        """Record that no backup follows the cluster. Raises AdminRequestRefused."""
+        if backup_id := self.backup_id:
+            await self._set_followed("")
+            self._log.info("backup.unfollowed", backup=backup_id)
+        return self.report()
+
+    async def mark(self, request: BackupName) -> NodeMark:
+        """Return this node's state at the start of an update."""
+        mark = _Mark(
+            self._context.incarnation.incarnation_id,
+            request.backup_id,
+            self._monotonic_s(),
+            self._replica.erasure_orders.drop_count,
+            self._membership(),
+        )
+        commit = self._registry.backup_commits.get(request.backup_id, 0)
+        return NodeMark(msgspec.msgpack.encode(mark).hex(), commit, self.backup_id)
+
+    async def reserve(self, request: Reservation) -> FollowedBackupView:
+        """Store a commit number (rule 2). Raises AdminRequestRefused or MalformedAdminRequest."""
+        self._open_mark(request)
+        self._require_disk_space()
+        entry = encode_backup_commit(request.backup_id, request.commit)
+        self._registry.merge([entry], self._sync.now_s)
+        await self._disk.wait_until_durable()
+        return self.report()
+
+    async def confirm(self, request: Confirmation) -> FollowedBackupView:
+        """Record a complete update. Raises AdminRequestRefused or MalformedAdminRequest."""
+        mark, last = self._open_mark(request), self._last_confirmed()
+        if last is None or mark.issued_at_s >= last.issued_at_s:
+            self._confirmed = mark
+            if not self._disk.out_of_space:
+                at_ms = self._time_of(mark)
+                self._registry.set_followed_time(mark.backup_id, at_ms, self._sync.now_s)
+        return self.report()
+
+    def backup_covering(self, order_id: bytes) -> str:
+        """Return the followed backup's id if it covers this node's drop (rule 4), or else ""."""
+        mark = self._last_confirmed()
+        number = self._replica.erasure_orders.drop_numbers.get(order_id)
+        if mark is None or number is None or number > mark.drop_count:
+            return ""
+        return mark.backup_id if mark.membership == self._membership() else ""
+
+    def report(self) -> FollowedBackupView:
+        """Return the followed backup and its lag (rule 6)."""
+        backup_id, now_s = self.backup_id, self._monotonic_s()
+        if self._first_seen[0] != backup_id:
+            self._first_seen = backup_id, now_s
+        if not backup_id:
+            return FollowedBackupView()
+        if mark := self._last_confirmed():
+            lag_s = round(now_s - mark.issued_at_s, 3)
+            return FollowedBackupView(backup_id, lag_s, self._time_of(mark))
+        now_ms, waited_s = self._clock.now_ms(), now_s - self._first_seen[1]
+        stored_id, stored_ms = self._registry.followed_time
+        is_known = stored_id == backup_id and stored_ms <= now_ms
+        since_ms = stored_ms if is_known else self._registry.followed_since_s * 1000
+        lag_s = round(max(waited_s, (now_ms - since_ms) / 1000), 3)
+        return FollowedBackupView(backup_id, lag_s, stored_ms if is_known else None)
+
+    async def _set_followed(self, backup_id: str) -> None:
+        self._require_disk_space()
+        self._confirmed = None
+        self._sync.set_followed_backup(backup_id)
+        await self._disk.wait_until_durable()
+
+    def _last_confirmed(self) -> _Mark | None:
+        mark = self._confirmed
+        return mark if mark is not None and mark.backup_id == self.backup_id else None
+
+    def _open_mark(self, request: Confirmation | Reservation) -> _Mark:
+        try:
+            mark = msgspec.msgpack.decode(bytes.fromhex(request.mark), type=_Mark)
+        except (ValueError, msgspec.DecodeError) as error:
+            raise MalformedAdminRequest(_INVALID_MARK) from error
+        if mark.process != self._context.incarnation.incarnation_id:
+            raise AdminRequestRefused(
+                f"{self._node} has restarted during the update; start another update"
+            )
+        if mark.backup_id != request.backup_id or not 0 <= mark.issued_at_s <= self._monotonic_s():
+            raise MalformedAdminRequest(_INVALID_MARK)
+        if request.backup_id != self.backup_id:
+            raise AdminRequestRefused(
+                f"the backup {request.backup_id} is not the followed one; run only one follower"
+            )
+        return mark
+
+    def _membership(self) -> bytes:
+        """Return a digest that changes with every layout and every region's state (rule 5)."""
+        versions = self._rings.layout_versions, self._node_state.region_states.change_count
+        return hashlib.blake2b(msgspec.msgpack.encode(versions), digest_size=8).digest()
+
+    def _time_of(self, mark: _Mark) -> int:
+        """Return the Unix time of a mark, without a jump that this node has seen its clock make."""
+        guard = self._node_state.clock_guard
+        jump_ms = max(0, guard.jump_ms) if guard.is_jump_witnessed else 0
+        age_ms = ceil(1000 * (self._monotonic_s() - mark.issued_at_s))
+        return max(0, guard.now_ms() - jump_ms - age_ms)
+
+    def _monotonic_s(self) -> float:
+        return self._node_state.clock_guard.monotonic_with_suspend_s()
+
+    def _require_disk_space(self) -> None:
+        if self._disk.out_of_space:
+            raise AdminRequestRefused(f"the disk of {self._node} is full: free space first")

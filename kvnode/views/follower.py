@@ -1,0 +1,72 @@
+"""The messages between ``stele backup --follow`` and a node.
+
+``kvnode.services.backup.followed`` describes the protocol.
+"""
+
+from collections.abc import Iterable
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+#: The prefix of the registry's entries with the commit number of a backup.
+BACKUP_COMMIT_KEY_PREFIX: Final = b"m"
+#: The lag from which ``stele doctor`` warns. The alert has the same threshold.
+BACKUP_LAG_WARNING_S: Final = 60.0
+BACKUP_ID_PATTERN: Final = "[0-9a-f]{32}"
+
+
+class BackupName(msgspec.Struct, frozen=True):
+    """Names a backup by the random id in its manifest."""
+
+    backup_id: Annotated[str, Meta(pattern=f"^{BACKUP_ID_PATTERN}$(?!\n)")]
+
+
+class NodeMark(msgspec.Struct, frozen=True):
+    """A node's state at the start of an update."""
+
+    #: Opaque. Only the process that has issued it accepts it.
+    mark: str
+    #: The highest commit number of the named backup that the node knows, or 0.
+    commit: int
+    #: The id of the followed backup, or "" if there is none.
+    followed_id: str
+
+
+class Confirmation(BackupName, frozen=True):
+    """Reports that the backup durably has everything that the cluster had at a mark."""
+
+    mark: str
+
+
+class Reservation(BackupName, frozen=True):
+    """Announces the commit number of the manifest that the follower is about to write."""
+
+    mark: str
+    commit: Annotated[int, Meta(ge=0, le=1 << 40)]
+
+
+class FollowedBackupView(msgspec.Struct, frozen=True):
+    """What one node knows about the followed backup."""
+
+    #: Empty if no backup follows the cluster.
+    backup_id: str = ""
+    #: The time since the start of the last complete update, or else since the follower first ran.
+    lag_s: float = 0.0
+    #: The followed time: the backup has all writes from before it. None if that is unknown.
+    complete_to_ms: int | None = None
+
+
+def least_lagging(views: Iterable[FollowedBackupView]) -> FollowedBackupView | None:
+    """Return the cluster's view, or None if no node knows a follower.
+
+    An update covers all nodes, even if its confirmation has reached only one of them.
+    """
+    return min(
+        (view for view in views if view.backup_id), key=lambda view: view.lag_s, default=None
+    )
+
+
+def encode_backup_commit(backup_id: str, commit: int) -> tuple[bytes, bytes]:
+    """Encode the registry entry which states that the cluster has all of a backup's commit."""
+    return BACKUP_COMMIT_KEY_PREFIX + backup_id.encode(), commit.to_bytes(8, "big")

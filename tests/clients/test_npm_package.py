@@ -330,7 +330,9 @@ def test_types_reject_mistakes(project):
 
 @pytest.mark.needs("tsc")
 def test_examples_of_the_manual_compile_and_print_what_it_shows(project, url):
-    page = section("docs/clients.md#javascript") + section("docs/reference/clients.md#faults")
+    page = section("docs/clients.md#javascript") + section(
+        "docs/reference/clients.md#the-test-server"
+    )
     examples = examples_of(page.replace("http://127.0.0.1:8080", url))
     assert [example.language for example in examples] == ["ts", "ts"]
     link_types_of_node(project)

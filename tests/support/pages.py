@@ -55,7 +55,7 @@ _SEPARATOR = "-- end of example --"
 #: These pages' examples form one program.
 RECIPE_PAGES = ("docs/secrets.md", "docs/personal-data.md", "docs/reference/recipes.md")
 #: The pages whose examples run on the tutorial's cluster. The tutorial is last, as it stops that.
-WORKED_PAGES = (("README.md",), RECIPE_PAGES, ("docs/start.md",))
+WORKED_PAGES = (("README.md",), RECIPE_PAGES, ("docs/documents.md",), ("docs/start.md",))
 
 
 def text_of(pages):

@@ -10,6 +10,8 @@
     operations.py  each API operation, next to a bare handler (bare.py)
     scaling.py     the cost of writes on three, six and twelve nodes
     peers/         the same operations in PostgreSQL, Valkey, etcd and a minimal C program
+    secrets/       a login in Stele, Vault, PostgreSQL and Valkey, also while a server is killed
+    node_hook/     keeps the nodes' first scrub out of the rounds
     ageing/        background work and logins in a cluster that has run for a month
     erasure/       erasure beside cold data, and the requests that seal rows
     backup.py      a full backup with and without encryption

@@ -36,6 +36,7 @@ from scripts.bench.requests import ROWS
 from scripts.bench.results import ROOT, PageError, Table, is_in_docs, machine, write_to_docs
 from scripts.bench.rotation import measure_rotation
 from scripts.bench.rounds import BULK_WEIGHT, DOCUMENTS, ROUNDS_MIN
+from scripts.bench.secrets import measure as secrets
 from scripts.bench.subjects import measure_subjects
 from scripts.bench.tables import balancers_table, default_table, requests_table
 from scripts.bench.traffic import Plan, measure_kinds
@@ -62,6 +63,7 @@ _TABLES: Final = {
     "requests": [kind.name for kind in KINDS],
     "operations": [row.name for row in ROWS],
     "peers": list(peers.ROWS_BY_NAME),
+    "secrets": secrets.ROWS,
     "scaling": list(scaling.ROWS_BY_NAME),
     "node-loss": ["node-loss"],
     "codes": ["codes"],
@@ -133,7 +135,7 @@ def bench(  # noqa: C901, PLR0912, PLR0915 (one branch for each table)
         int | None, typer.Option(min=1, max=9, help="Nodes for the table sealing (3 by default).")
     ] = None,
     with_peers: Annotated[
-        bool, typer.Option("--peers", help="Compare with PostgreSQL, Valkey, etcd and C.")
+        bool, typer.Option("--peers", help="Compare with Vault, PostgreSQL, Valkey, etcd and C.")
     ] = False,
     latency: Annotated[
         float | None,
@@ -164,9 +166,9 @@ def bench(  # noqa: C901, PLR0912, PLR0915 (one branch for each table)
 ) -> None:
     """Measure the throughput and the CPU cost of requests."""
     _check_timed_run(latency, soak, rate)
-    by_default = ["peers"] if with_peers else _DEFAULT_TABLES
+    by_default = ["secrets", "peers"] if with_peers else _DEFAULT_TABLES
     if on_page and not with_peers:
-        by_default = ["scaling", "peers", "default", "node-loss"]
+        by_default = ["scaling", "secrets", "peers", "default", "node-loss"]
     names = _row_names(only or by_default, on_page=on_page)
     if against and (soak is not None or _STANDALONE_TABLES.keys() >= set(names)):
         raise typer.BadParameter("this benchmark measures only this tree; omit --against.")
@@ -203,6 +205,10 @@ def bench(  # noqa: C901, PLR0912, PLR0915 (one branch for each table)
         size = plan((0, scaling.REQUESTS))
         scaling_plan = scaling.Plan(versions, size.rounds or None, size.requests)
         work.append(partial(scaling.measure_scaling, names=names, say=_say, plan=scaling_plan))
+    if set(secrets.ROWS) & set(names):
+        logins = partial(secrets.measure_secrets, names=names, with_peers=with_peers or on_page)
+        count = plan((secrets.ROUNDS, 0)).rounds
+        work.append(partial(logins, say=_say, versions=versions, rounds=count))
     if peers.ROWS_BY_NAME.keys() & names:
         for message in peers.missing():
             _say(message)

@@ -44,6 +44,11 @@ _REQUESTS_BY_PATH: Final = re.compile(
 _BOUND_PORT: Final = re.compile(r"^( *bind \S+:)(\d+)", re.MULTILINE)
 
 
+def node_path(folders: Sequence[Path]) -> str:
+    """Return the PYTHONPATH for a source tree. A hook among ``folders`` replaces ``node_hook``."""
+    return os.pathsep.join(map(str, [*folders, Path(__file__).with_name("node_hook")]))
+
+
 class Stele(LocalCluster):
     """A local cluster that runs the code of a source tree."""
 
@@ -69,7 +74,7 @@ class Stele(LocalCluster):
 
     def command(self, *arguments: str) -> list[str]:
         """Return a ``stele`` command line for this source tree. Nodes inherit its PYTHONPATH."""
-        path = os.pathsep.join(map(str, self.python_path))
+        path = node_path(self.python_path)
         stele = ["env", f"PYTHONPATH={path}", sys.executable, "-m", "cluster", *arguments]
         takes_no_var = arguments[0] in {"cluster", "run"}
         return stele if takes_no_var else [*stele, "--var", self.files]

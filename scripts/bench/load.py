@@ -18,7 +18,7 @@ import time
 from array import array
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple, cast
@@ -59,7 +59,8 @@ class Link(asyncio.Protocol):
     """A connection that carries one request at a time."""
 
     def __init__(self) -> None:
-        self._received = b""
+        self._received = self._response = b""
+        self._is_lost = False
         self._transport: asyncio.WriteTransport
         self._request: Request
         self._on_done: Callable[[bool | None], None] | None = None
@@ -67,12 +68,30 @@ class Link(asyncio.Protocol):
     def send(self, request: Request, on_done: Callable[[bool | None], None]) -> None:
         """Send a request. ``on_done`` gets True on success, False on error, None on disconnect."""
         self._request, self._on_done = request, on_done
-        if self._transport.is_closing():
+        if self.is_closed:
             self.connection_lost(None)
         else:
             self._transport.write(request.content)
             if request.late:
                 asyncio.get_running_loop().call_later(_TICK_S, self._send_late, request.late)
+
+    async def exchange(self, request: Request) -> tuple[bool, bytes]:
+        """Send a request, and return whether it succeeded, and the response. Raises LoadError."""
+        loop = asyncio.get_running_loop()
+        done: asyncio.Future[bool | None] = loop.create_future()
+        timer = loop.call_later(_RESPONSE_TIMEOUT_S, self._transport.abort)
+        self.send(request, lambda result: None if done.cancelled() else done.set_result(result))
+        try:
+            succeeded = await done
+        finally:
+            timer.cancel()
+        if succeeded is None:
+            raise LoadError("a connection broke or timed out before its response.")
+        return succeeded, self._response
+
+    @property
+    def is_closed(self) -> bool:
+        return self._is_lost or self._transport.is_closing()
 
     def _send_late(self, data: bytes) -> None:
         if not self._transport.is_closing():
@@ -93,11 +112,12 @@ class Link(asyncio.Protocol):
         self._received = self._received + data if self._received else data
         succeeded = self._request.judge(self._received)
         if succeeded is not None:
-            self._received = b""
+            self._response, self._received = self._received, b""
             self._finish(succeeded)
 
     def connection_lost(self, _error: Exception | None) -> None:
         """Fail the request in flight, if there is one."""
+        self._is_lost = True
         self._finish(None)
 
     def _finish(self, succeeded: bool | None) -> None:
@@ -227,13 +247,35 @@ async def connected(endpoints: Sequence[Endpoint], each: int) -> AsyncIterator[L
     try:
         for endpoint in endpoints:
             for _ in range(each):
-                links.append(await _connect(endpoint))
-                if endpoint.greeting:
-                    (await Load(links[-1:]).send(iter(endpoint.greeting))).require_success()
+                links.append(await open_link(endpoint))  # noqa: PERF401 (closed after an error)
         yield Load(links)
     finally:
         for link in links:
             link.close()
+
+
+async def open_link(endpoint: Endpoint) -> Link:
+    """Connect to a server, and send its greeting. Raises LoadError."""
+    with ExitStack() as on_error:
+        link = on_error.enter_context(closing(await _connect(endpoint)))
+        await _send_each(link, endpoint.greeting)
+        on_error.pop_all()
+    return link
+
+
+async def fetch(endpoint: Endpoint, *requests: Request) -> bytes:
+    """Send requests over a new connection, and return the last response. Raises LoadError."""
+    with closing(await open_link(endpoint)) as link:
+        return await _send_each(link, requests)
+
+
+async def _send_each(link: Link, requests: Sequence[Request]) -> bytes:
+    response = b""
+    for request in requests:
+        succeeded, response = await link.exchange(request)
+        if not succeeded:
+            raise LoadError(f"a request failed with {response!r}.")
+    return response
 
 
 async def _connect(endpoint: Endpoint) -> Link:
@@ -245,7 +287,7 @@ async def _connect(endpoint: Endpoint) -> Link:
         if endpoint.tls and endpoint.tls_request:
             with ExitStack() as on_error:
                 on_error.callback(link.close)
-                (await Load([link]).send(iter([endpoint.tls_request]))).require_success()
+                await _send_each(link, [endpoint.tls_request])
                 await link.start_tls(endpoint.tls)
                 on_error.pop_all()
     except OSError as error:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import accumulate, cycle
 from random import Random
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -56,6 +56,10 @@ def all_succeed(received: bytes) -> bool | None:
     """
     start = _body_start(received)
     return None if start is None else received.startswith(b'{"errors":false', start)
+
+
+def json_body(response: bytes) -> dict[str, Any]:
+    return msgspec.json.decode(response[_body_start(response) :], type=dict[str, Any])
 
 
 def _body_start(received: bytes) -> int | None:

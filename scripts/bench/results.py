@@ -87,6 +87,11 @@ def _format_cell(value: str | float) -> str:
     return f"{value:,.0f}" if isinstance(value, int) or value >= 100 else f"{value:.3g}"
 
 
+def above_noise(cost: float) -> float | str:
+    """Return the cell for a cost from which idle use was subtracted, which can leave nothing."""
+    return cost if cost >= 0 else "below noise"
+
+
 def _list_item(text: str) -> str:
     """Format a Markdown list item, wrapped at 100 columns."""
     return fill(

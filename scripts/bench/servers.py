@@ -8,13 +8,15 @@ Rules
 """
 
 import asyncio
+import os
 import re
+import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from itertools import count, islice
+from contextlib import contextmanager, suppress
+from itertools import chain, count, islice
 from pathlib import Path
 from secrets import token_hex
 from typing import Final, NamedTuple
@@ -49,6 +51,29 @@ class Servers:
         """Return the total CPU seconds of the processes since they started. Raises ClusterError."""
         return sum(map(_cpu_ns, self.pids)) / 1e9
 
+    def busy_s(self) -> float:
+        """Return a clock of CPU seconds that stands still while the servers are idle."""
+        return self.cpu_s() - self.idle_cores * time.monotonic()
+
+    def processes_of(self, pid: int) -> list[int]:
+        """Return the ids of all processes of the server with this process id."""
+        return [pid]
+
+    def proportional_bytes(self) -> int:
+        """Return the servers' resident memory, with each shared page divided among its users."""
+        total_kib = 0
+        for pid in chain.from_iterable(map(self.processes_of, self.pids)):
+            with suppress(FileNotFoundError, ProcessLookupError):  # A child has just exited.
+                sizes = Path(f"/proc/{pid}/smaps_rollup").read_text(encoding="utf-8")
+                total_kib += int(sizes.partition("\nPss:")[2].split()[0])
+        return 1024 * total_kib
+
+    def kill(self, index: int) -> None:
+        """Send SIGKILL to all processes of one server."""
+        for pid in self.processes_of(self.pids.pop(index)):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
     async def settle(self, window_s: float = 0.5, within_s: float = 60.0) -> None:
         """Wait until the servers are idle: slow replicas have responded and compactions are done.
 
@@ -70,12 +95,11 @@ class Servers:
         The measurement lasts until the servers are idle again, so it includes slow replicas and
         compactions.
         """
-        started_s, before_s = time.monotonic(), self.cpu_s()
+        before_s = self.busy_s()
         responses = (await load.send(requests, rate_per_s)).require_success()
         await asyncio.sleep(self.deferred_s)
         await self.settle(self._pause_s, 5.0)
-        idle_s = self.idle_cores * (time.monotonic() - started_s)
-        return responses, (self.cpu_s() - before_s - idle_s) * 1e6
+        return responses, (self.busy_s() - before_s) * 1e6
 
 
 def anonymous_bytes(pid: int) -> int:

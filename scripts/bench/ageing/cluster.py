@@ -68,6 +68,9 @@ class Usage(NamedTuple):
 class AgedCluster(Stele):
     """A cluster whose nodes count the CPU time of their background services."""
 
+    #: Whether the filled databases count as just scrubbed, so that no scrub follows the start.
+    is_scrubbed = False
+
     def __init__(self, directory: Path, nodes: int, config: str, partitions: int = 256) -> None:
         common = (
             f"[replication]\ncopies = {nodes}\npartitions = {partitions}\n"
@@ -119,6 +122,8 @@ class AgedCluster(Stele):
         for bucket in store.forest.all_buckets():
             store.due_buckets.set_due(bucket, inf)
         store.due_buckets.mark_complete(None)
+        if self.is_scrubbed:
+            store.scrub_state.save_checkpoint(0, now_ms())
         await engine.wait_until_durable()
         await engine.compact(b"", b"\xff")
         await engine.close()

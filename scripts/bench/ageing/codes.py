@@ -1,18 +1,17 @@
-"""Measures the whole life of a login code, by recipe, and beside PostgreSQL and Valkey.
+"""Measures the whole life of a login code, with each of Stele's recipes.
 
 Rules
 -----
 1. Each client sends the requests of one code after another. One code in five is never taken.
-2. In each round, the stores get the same codes, in bursts that take turns in random order. The
+2. In each round, the clusters get the same codes, in bursts that take turns in random order. The
    round ends when no cluster has a record or unerased content left, so it includes expiry, purge
-   and erasure. All work outside a store's bursts counts as deferred.
-3. A round is much shorter than the scrub's interval, so it includes no scrub.
+   and erasure. All work outside a cluster's bursts counts as deferred.
+3. No round includes a scrub (``scripts.bench.node_hook``).
 4. The sealed rows are counted in LevelDB's logs, so that any version can be measured. That happens
    before the first round, with codes that are all taken.
 """
 
 import asyncio
-import ssl
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -25,21 +24,24 @@ from secrets import token_hex
 from statistics import fmean
 from typing import Final
 
-import msgspec
-
 from kvnode.storage.sealing.values import MAGIC
-from scripts.bench.ageing.logins import LIFECYCLE_CONFIG, TTL_S, is_used, wait_for_record_count
+from scripts.bench.ageing.logins import (
+    LIFECYCLE_CONFIG,
+    PARTITIONS,
+    TTL_S,
+    bucket_note,
+    is_used,
+    wait_for_record_count,
+)
 from scripts.bench.clusters import Stele
 from scripts.bench.load import Endpoint, LoadError, connected, high_priority
-from scripts.bench.peers import postgres, valkey
-from scripts.bench.peers.hosting import CodeRecipe, Host
-from scripts.bench.requests import Request, contents, http, succeeds
-from scripts.bench.results import Line, Table, machine
+from scripts.bench.requests import Request, http, succeeds
+from scripts.bench.results import Line, Table, above_noise, machine
 from scripts.bench.rounds import ratio
-from scripts.bench.servers import Servers, endpoints
+from scripts.bench.secrets import stele
+from scripts.bench.servers import Servers
 from scripts.bench.versions import THIS_TREE
-from scripts.stage.cluster import LocalCluster
-from scripts.stage.mixed import MixedCluster
+from scripts.stage.cluster import REUSE_CONFIG, LocalCluster
 
 CODES: Final = 2_400
 ROUNDS: Final = 3
@@ -47,11 +49,8 @@ _CLIENTS_PER_ENDPOINT: Final = 4
 _BURST_CODES: Final = 300
 _IDLE_WAITS: Final = 5
 _QUIET_S: Final = 3.0
-_CONFIG: Final = "[documents]\nreuse_deleted_keys = true\n" + LIFECYCLE_CONFIG
+_CONFIG: Final = f"[replication]\npartitions = {PARTITIONS}\n{REUSE_CONFIG}{LIFECYCLE_CONFIG}"
 _ELECTION: Final = "Prefer: election"
-_PURPOSE: Final = "login"
-_TENANT: Final = "bench"
-_WITH_TLS: Final = ", with TLS"
 #: Yields the requests of the code with a number. Each may depend on the previous one's response.
 _Life = Callable[[int], Iterator[Request]]
 
@@ -82,35 +81,33 @@ def _withdraw_and_put(key: str, user: str, ttl_s: int) -> list[Request]:
     return [_take(key)._replace(judge=finds_nothing), put]
 
 
-def _life_of_code(recipe: CodeRecipe, number: int) -> Iterator[Request]:
+def _life_of_code(
+    store: Callable[[str, str, int], list[Request]], number: int
+) -> Iterator[Request]:
     key = f"code-{number}"
-    yield from recipe.store(key, f"user-{number}", TTL_S)
+    yield from store(key, f"user-{number}", TTL_S)
     if is_used(number):
-        yield recipe.take(key)
+        yield _take(key)
 
 
 def _life_of_secret(number: int, token: str = "") -> Iterator[Request]:
-    user, tickets = f"user-{number}", list[str]()
+    responses: list[bytes] = []
 
-    def keep_ticket(received: bytes) -> bool | None:
+    def keep_response(received: bytes) -> bool | None:
         if succeeded := succeeds(received):
-            tickets.append(msgspec.json.decode(received.partition(b"\r\n\r\n")[2])["ticket"])
+            responses.append(received)
         return succeeded
 
-    body = {"content": f"12345678 {user}", "ttl_seconds": TTL_S, "subjects": [user]}
-    yield Request(http("POST", "/secrets", body | {"purpose": _PURPOSE}, token=token), keep_ticket)
-    if tickets and is_used(number):
-        take = {"ticket": tickets[0], "purpose": _PURPOSE}
-        yield Request(
-            http("POST", "/secrets/take", take, token=token, headers=[_nonce()]), succeeds
-        )
+    yield stele.store_secret(f"user-{number}", TTL_S, token)._replace(judge=keep_response)
+    if responses and is_used(number):
+        yield stele.take_secret(responses[0], token)
 
 
 _KEYED_RECIPE: Final = "a key per code"
 _TICKET_RECIPE: Final = "a secret"
 _LIVES: Final[dict[str, _Life]] = {
-    _KEYED_RECIPE: partial(_life_of_code, CodeRecipe([], _create, _take)),
-    "a key per user": partial(_life_of_code, CodeRecipe([], _withdraw_and_put, _take)),
+    _KEYED_RECIPE: partial(_life_of_code, _create),
+    "a key per user": partial(_life_of_code, _withdraw_and_put),
     _TICKET_RECIPE: _life_of_secret,
 }
 
@@ -139,64 +136,51 @@ class _Clients:
 
 
 class _Lane:
-    """One recipe on one store, and its CPU microseconds per code in each round."""
+    """One recipe on one cluster, and its CPU microseconds per code in each round."""
 
     def __init__(
         self,
         name: str,
+        cluster: LocalCluster,
         servers: Servers,
         endpoints: Sequence[Endpoint],
         life: _Life,
-        clean_up: Sequence[Request] = (),
     ) -> None:
         self.name, self.servers, self._endpoints = name, servers, endpoints
-        self._life, self._clean_up = life, clean_up
+        self.cluster, self._life = cluster, life
         #: This has an entry for each burst.
         self.requests_us: list[float] = []
         self.total_us: list[float] = []
         self._started_s = 0.0
         #: What the benchmark's polls add to the servers' idle use.
         self.polling_cores = 0.0
-        #: Only Stele's lanes have these.
-        self.cluster: LocalCluster | None = None
-        self.sealed_rows: float | None = None
-
-    def _busy_s(self) -> float:
-        return self.servers.cpu_s() - self.servers.idle_cores * time.monotonic()
+        self.sealed_rows = 0.0
 
     def start_round(self) -> None:
-        self._started_s = self._busy_s()
+        self._started_s = self.servers.busy_s()
 
     async def send(self, numbers: Sequence[int]) -> None:
         """Send the requests of these codes. Raises LoadError."""
         async with connected(self._endpoints, _CLIENTS_PER_ENDPOINT) as load:
-            before_s = self._busy_s()
+            before_s = self.servers.busy_s()
             (await load.send(_Clients(map(self._life, numbers)))).require_success()
-            self.requests_us.append(1e6 * (self._busy_s() - before_s) / len(numbers))
+            self.requests_us.append(1e6 * (self.servers.busy_s() - before_s) / len(numbers))
 
     async def warm_up(self) -> None:
         """Send some logins, and count the rows that they seal (rule 4). Raises LoadError."""
         numbers, before = [*filter(is_used, range(-_BURST_CODES, 0))], self._count_sealed_rows()
         await self.send(numbers)
         self.requests_us.clear()
-        if self.cluster is not None:
-            await self.servers.settle()
-            self.sealed_rows = (self._count_sealed_rows() - before) / len(numbers)
+        await self.servers.settle()
+        self.sealed_rows = (self._count_sealed_rows() - before) / len(numbers)
 
     def _count_sealed_rows(self) -> int:
-        if self.cluster is None:
-            return 0
         directories = map(self.cluster.var.node_directory, self.cluster.nodes)
         logs = (log for directory in directories for log in directory.glob("[0-9]*.log"))
         return sum(log.read_bytes().count(MAGIC) for log in logs)
 
-    async def finish_round(self, codes: int, polled_s: float) -> None:
-        """Run the store's clean-up, and count all work of the round."""
-        if self._clean_up:
-            async with connected(self._endpoints[:1], 1) as load:
-                (await load.send(iter(self._clean_up))).require_success()
-            await self.servers.settle()
-        busy_s = self._busy_s() - self._started_s - self.polling_cores * polled_s
+    def finish_round(self, codes: int, polled_s: float) -> None:
+        busy_s = self.servers.busy_s() - self._started_s - self.polling_cores * polled_s
         self.total_us.append(1e6 * busy_s / codes)
 
 
@@ -209,9 +193,9 @@ async def measure_codes(
     rounds: int,
     secure: bool = False,
 ) -> Table:
-    """Measure each recipe on each version, and the installed stores. Raises ClusterError.
+    """Measure each recipe on each version. Raises ClusterError.
 
-    With ``secure``, this tree's secrets and the other stores are also measured with TLS.
+    With ``secure``, this tree's secrets are also measured with TLS.
     """
     notes, codes = list(machine(directory)), codes or CODES
     with ExitStack() as running:
@@ -223,61 +207,26 @@ async def measure_codes(
                 cluster = Stele(directory / f"cluster-{len(lanes)}", source, config=_CONFIG)
                 running.enter_context(closing(cluster)).up()
                 name = f"{'Stele' if version == THIS_TREE else version}, {title}"
-                lanes.append(_Lane(name, *cluster.serving(), life))
-                lanes[-1].cluster = cluster
-        texts = [*contents(1, Random(1))]
-        lanes += await _start_peers(Host(directory, texts, running), say)
+                lanes.append(_Lane(name, cluster, *cluster.serving(), life))
         if secure:
-            lanes.append(_start_secure_stele(directory / "secure", running))
-            lanes += await _start_peers(Host(directory, texts, running, is_secure=True), say)
+            nodes = stele.start(directory / "secure", versions[THIS_TREE], running, _CONFIG)
+            life = partial(_life_of_secret, token=nodes.token)
+            name = f"Stele, {_TICKET_RECIPE}, with TLS"
+            lanes.append(_Lane(name, nodes.cluster, nodes.servers, nodes.endpoints, life))
         lanes = await _warm_up(lanes, say)
-        clusters = [lane.cluster for lane in lanes if lane.cluster]
-        await _measure_rounds(lanes, clusters, codes, rounds)
+        sending_s = await _measure_rounds(lanes, [lane.cluster for lane in lanes], codes, rounds)
     method = (
         f"Milliseconds of CPU time per code, summed over three servers, minus their idle use; the "
         f"mean of {rounds} rounds of {codes:,} codes from {3 * _CLIENTS_PER_ENDPOINT} clients. "
-        "The stores have no other documents. One code in five expires. The ratio is the median "
+        "The clusters have no other documents. One code in five expires. The ratio is the median "
         "within a round, ± its standard error. The sealed rows are those of a code that is taken.",
         *_comparisons(lanes),
-        "Stele's deferred work is the expiry, the purge and the erasure from the files. That of "
-        "PostgreSQL is a `DELETE` of the expired codes and a `VACUUM`, and that of Valkey is the "
-        "expiry. Neither removes the codes from its files, and Valkey has no index of subjects.",
+        "Deferred work is the expiry, the purge and the erasure from the files.",
+        bucket_note(codes, sending_s),
     )
     lines = [_line(lane, lanes[0]) for lane in lanes]
     compared = [f"{version}, {title}" for version in [*versions][1:] for title in _LIVES]
     return Table("codes", lines, [*method, *notes], terminal_only=compared)
-
-
-def _start_secure_stele(directory: Path, running: ExitStack) -> _Lane:
-    """Start a cluster with TLS on all links, whose client has a tenant's token."""
-    directory.mkdir()
-    cluster = running.enter_context(closing(MixedCluster(directory, regions=1, config=_CONFIG)))
-    cluster.create({}, secure=True)
-    target = cluster.target([_TENANT])
-    tls = ssl.create_default_context(cafile=target.ca)
-    lane = _Lane(
-        f"Stele, {_TICKET_RECIPE}{_WITH_TLS}",
-        Servers(cluster.running().values()),
-        [endpoint._replace(tls=tls) for endpoint in endpoints(cluster)],
-        partial(_life_of_secret, token=Path(target.tokens[_TENANT]).read_text("ascii").strip()),
-    )
-    lane.cluster = cluster
-    return lane
-
-
-async def _start_peers(host: Host, say: Callable[[str], None]) -> list[_Lane]:
-    lanes = []
-    for module in (postgres, valkey):
-        if reason := module.missing():
-            say(f"{reason}.")
-        else:
-            stores = await module.start(host)
-            for store in stores:
-                if recipe := store.codes:
-                    life = partial(_life_of_code, recipe)
-                    name = store.name + _WITH_TLS * (host.tls is not None)
-                    lanes += [_Lane(name, store.servers, recipe.endpoints, life, recipe.clean_up)]
-    return lanes
 
 
 def _comparisons(lanes: Sequence[_Lane]) -> Iterator[str]:
@@ -309,7 +258,8 @@ async def _warm_up(lanes: Sequence[_Lane], say: Callable[[str], None]) -> list[_
 
 async def _measure_rounds(
     lanes: Sequence[_Lane], clusters: Sequence[LocalCluster], codes: int, rounds: int
-) -> None:
+) -> float:
+    """Run the rounds, and return the mean duration of a round's bursts."""
     await wait_for_record_count(clusters, 0)
     # The polls cost the nodes as much as idling does, and more with TLS.
     polled = await _cores_during(lanes, lambda: wait_for_record_count(clusters, 0))
@@ -317,7 +267,9 @@ async def _measure_rounds(
     for lane, polled_cores, quiet_cores in zip(lanes, polled, quiet, strict=True):
         lane.servers.idle_cores, lane.polling_cores = quiet_cores, polled_cores - quiet_cores
     random, bursts = Random(1), max(1, codes // _BURST_CODES)
+    sending_s = []
     for number in range(rounds):
+        started_s = time.monotonic()
         for lane in lanes:
             lane.start_round()
         bounds = [number * codes + burst * codes // bursts for burst in range(bursts + 1)]
@@ -325,12 +277,14 @@ async def _measure_rounds(
             for first, end in pairwise(bounds):
                 for lane in random.sample(lanes, len(lanes)):
                     await lane.send(range(first, end))
+        sending_s.append(time.monotonic() - started_s)
         await asyncio.sleep(TTL_S)
         started_s = time.monotonic()
         await wait_for_record_count(clusters, 0)
         polled_s = time.monotonic() - started_s
         for lane in lanes:
-            await lane.finish_round(codes, polled_s)
+            lane.finish_round(codes, polled_s)
+    return fmean(sending_s)
 
 
 async def _cores_during(lanes: Sequence[_Lane], wait: Callable[[], Awaitable[None]]) -> list[float]:
@@ -346,8 +300,8 @@ def _line(lane: _Lane, first: _Lane) -> Line:
     return {
         "CPU ms per code": lane.name,
         "requests": fmean(lane.requests_us) / 1000,
-        "deferred work": (fmean(lane.total_us) - fmean(lane.requests_us)) / 1000,
+        "deferred work": above_noise((fmean(lane.total_us) - fmean(lane.requests_us)) / 1000),
         "total": fmean(lane.total_us) / 1000,
-        "rows sealed": "" if lane.sealed_rows is None else lane.sealed_rows,
+        "rows sealed": lane.sealed_rows,
         "first row to this": "" if lane is first else str(ratio(first.total_us, lane.total_us)),
     }

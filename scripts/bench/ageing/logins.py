@@ -25,6 +25,7 @@ from cluster.sizing import (
     request_cost,
 )
 from docservice.client import Client, How
+from kvnode.topology.settings import LifecycleSettings, ReplicationSettings
 from scripts.bench.ageing.cluster import (
     HOUR_MS,
     RETAINED_BUCKETS,
@@ -35,7 +36,7 @@ from scripts.bench.ageing.cluster import (
     now_ms,
     taken_codes,
 )
-from scripts.bench.results import Line, Table, machine
+from scripts.bench.results import Line, Table, above_noise, machine
 from scripts.stage.cluster import LocalCluster
 
 _TOMBSTONES: Final = 1_000_000
@@ -52,6 +53,9 @@ _BUCKET_S: Final = 10
 TTL_S: Final = 15
 _ERASURE_DEADLINE_S: Final = 40
 _POLL_S: Final = 4.0
+#: Much of the deferred work is per bucket, and each partition has its own buckets. With this few
+#: partitions, seconds at full speed fill a bucket as an hour does in use.
+PARTITIONS: Final = 32
 LIFECYCLE_CONFIG: Final = f"""\
 [lifecycle]
 tombstone_retention_s = 20
@@ -79,7 +83,9 @@ async def measure_logins(directory: Path, tombstones: int | None) -> Table:
     cold = tombstones // _TOMBSTONES_PER_COLD_DOCUMENT
     logins = max(_CLIENTS, tombstones // _TOMBSTONES_PER_LOGIN)
     started_ms, span_ms = now_ms(), RETAINED_BUCKETS * _BUCKET_S * 1000
-    with closing(AgedCluster(directory / "logins", _NODES, LIFECYCLE_CONFIG)) as cluster:
+    cluster = AgedCluster(directory / "logins", _NODES, LIFECYCLE_CONFIG, PARTITIONS)
+    cluster.is_scrubbed = True
+    with closing(cluster):
         await cluster.start_with(
             lambda: chain(
                 documents(range(started_ms - HOUR_MS - cold, started_ms - HOUR_MS), 1000),
@@ -117,10 +123,22 @@ async def measure_logins(directory: Path, tombstones: int | None) -> Table:
         "Deferred work is the expiry, the purge and the erasure from the files, as far as they "
         "follow the last request. The bytes written include those sent to sockets. Idle use is "
         "subtracted.",
+        bucket_note(logins, served.at_s - start.at_s),
         "The predictions are those of `stele capacity`. Its total includes later compactions.",
     ]
     print(f"measured coefficients for cluster/sizing.py: {fitting}", file=sys.stderr)
     return Table("logins", rows, [*method, *notes])
+
+
+def bucket_note(logins: int, seconds: float) -> str:
+    """State the rate at which a default cluster's buckets get as full as those of a run."""
+    # On average, a run touches one bucket more than fit into it.
+    per_bucket = logins / PARTITIONS / (seconds / _BUCKET_S + 1)
+    rate = per_bucket * ReplicationSettings().partitions / LifecycleSettings().purge_bucket_s
+    return (
+        f"With {PARTITIONS} partitions, the buckets were as full as those of a default cluster at "
+        f"{rate:.2f} logins a second."
+    )
 
 
 def _used(before: Usage, after: Usage) -> Used:
@@ -137,11 +155,11 @@ def compare_with_model(
     def line(name: str, used: Used, predicted: Cost) -> Line:
         return {
             "per login, on three nodes": name,
-            "CPU ms": used.cpu_us / 1000,
+            "CPU ms": above_noise(used.cpu_us / 1000),
             "predicted ms": per_login * predicted.cpu_us / 1000,
-            "KB to files": used.file_bytes / 1000,
+            "KB to files": above_noise(used.file_bytes / 1000),
             "predicted KB": per_login * predicted.disk_write_bytes / 1000,
-            "KB written": used.written_bytes / 1000,
+            "KB written": above_noise(used.written_bytes / 1000),
         }
 
     rows, coefficients = [], {}

@@ -38,10 +38,8 @@ _KEYS_DESTROYED_WITHIN_S: Final = 1.1
 _READS_PER_WRITE: Final = 4
 #: The name of the cluster that runs this tree with the access log on.
 _WITH_LOG: Final = "with log"
-#: A new node reads all its records once, and the releases differ in when: after one or ten minutes.
-#: So a comparison puts off the later passes, and lets the earlier ones find an empty database.
+#: Anti-entropy repair would meet only some rounds, as would the scrub of an old release.
 _NO_LATER_PASSES: Final = "[antientropy]\ninterval_s = 86400\n"
-_FIRST_PASSES_WITHIN_S: Final = 70
 _MEMORY_INTERVAL_S: Final = 0.25
 START_ROW: Final = "sealing-start"
 
@@ -94,9 +92,6 @@ async def measure_requests(
             )
             clusters[version] = running.enter_context(closing(cluster))
             cluster.up()
-        if len(clusters) > 1:
-            say("waiting for the nodes' first passes ...")
-            await asyncio.sleep(_FIRST_PASSES_WITHIN_S)
         memory_mb: dict[str, list[float]] = {version: [] for version in clusters}
         pids = {version: [*cluster.running().values()] for version, cluster in clusters.items()}
         sampling = asyncio.create_task(_sample_memory(pids, memory_mb))
@@ -172,6 +167,6 @@ def _line(title: str, cpu_us: Mapping[str, Sequence[float]]) -> Line:
         line[name], line[f"x {name}"] = fmean(theirs), str(ratio(ours, theirs))
     if with_log is not None:
         line[_WITH_LOG] = fmean(with_log)
-        for name, theirs in (versions or {"without": ours}).items():
+        for name, theirs in {"without": ours, **versions}.items():
             line[f"{_WITH_LOG} x {name}"] = str(ratio(with_log, theirs))
     return line

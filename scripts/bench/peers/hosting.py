@@ -18,6 +18,7 @@ from kvnode.security.authority import new_certificate_authority
 from kvnode.security.contexts import client_context
 from scripts.bench.load import Endpoint, LoadError, connected
 from scripts.bench.requests import Request
+from scripts.bench.secrets.clients import CodeRecipe
 from scripts.bench.servers import Servers, Work, cpu_clock
 
 HOST: Final = "127.0.0.1"
@@ -30,17 +31,6 @@ _POLL_S: Final = 0.1
 
 #: Builds the request that stores a text under a key.
 Put = Callable[[str, str], Request]
-
-
-class CodeRecipe(NamedTuple):
-    """How an application keeps login codes in a store."""
-
-    endpoints: Sequence[Endpoint]
-    #: Builds the requests that store a code, from its key, its user and its TTL in seconds.
-    store: Callable[[str, str, int], list[Request]]
-    take: Callable[[str], Request]
-    #: The requests that remove expired codes, if the store does not do that by itself.
-    clean_up: Sequence[Request] = ()
 
 
 class Store(NamedTuple):
@@ -131,16 +121,30 @@ class ProcessTrees(Servers):
 
     def cpu_s(self) -> float:
         total_s = super().cpu_s()
-        for stat in Path("/proc").glob("[0-9]*/stat"):
-            # A process may exit while it is being read. Its time then counts for its parent.
-            with suppress(OSError):
-                pid, fields = int(stat.parent.name), stat.read_bytes().rpartition(b")")[2].split()
-                if pid in self.pids:
-                    # cutime and cstime in proc_pid_stat(5): the children that have exited.
-                    total_s += (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
-                elif int(fields[1]) in self.pids:
+        for pid, fields in _process_stats():
+            if pid in self.pids:
+                # cutime and cstime: the children that have exited.
+                total_s += (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
+            elif int(fields[1]) in self.pids:
+                # If the child has exited meanwhile, its time counts for its parent.
+                with suppress(OSError):
                     total_s += time.clock_gettime(cpu_clock(pid))
         return total_s
+
+    def processes_of(self, pid: int) -> list[int]:
+        return [pid, *(child for child, fields in _process_stats() if int(fields[1]) == pid)]
+
+
+def _process_stats() -> Iterator[tuple[int, list[bytes]]]:
+    """Yield each process's id, and the fields of proc_pid_stat(5) that follow its name."""
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # The process has just exited.
+            yield int(process.name), (process / "stat").read_bytes().rpartition(b")")[2].split()
+
+
+async def first_server() -> int:
+    """Return the index of a primary, which never changes by itself."""
+    return 0
 
 
 async def wait_until_served(endpoint: Endpoint, request: Request) -> None:

@@ -9,26 +9,27 @@ import pwd
 import shutil
 import struct
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from scripts.bench.load import Endpoint, LoadError
+from scripts.bench.load import Endpoint, LoadError, fetch
 from scripts.bench.peers.hosting import (
     CERTIFICATE_FILE,
     COPIES,
     HOST,
     KEY_FILE,
-    CodeRecipe,
     Host,
     ProcessTrees,
     Store,
+    first_server,
     free_ports,
     wait_until_served,
     with_version,
 )
 from scripts.bench.requests import Judge, Request
+from scripts.bench.secrets.clients import CODE_TTL_S, CodeRecipe, code_of
 from scripts.bench.servers import Work
 
 _PROTOCOL_3: Final = 196_608
@@ -73,7 +74,8 @@ async def start(host: Host) -> list[Store]:
     copy = "pg_basebackup", "--write-recovery-conf", "--checkpoint=fast", f"--host={HOST}"
     # The replicas keep these settings. Naming a missing client certificate keeps libpq from looking
     # for one in root's home directory, which PostgreSQL's user cannot read.
-    mode = f"--dbname=sslcert=missing sslmode={'require' if host.tls else 'disable'}"
+    options = f"sslcert=missing sslmode={'require' if host.tls else 'disable'}"
+    mode = f"--dbname={options}"
     pids += [_start_server(host, port, *copy, mode, f"--port={ports[0]}") for port in ports[1:]]
     # The primary gets as many connections as three nodes.
     primary_only, with_replica = (
@@ -94,8 +96,29 @@ async def start(host: Host) -> list[Store]:
         "take": Work(with_replica, takes),
     }
     clean_up = _query(b"delete from codes where expires <= now()"), _query(b"vacuum codes")
-    codes = CodeRecipe(with_replica, _put_code, partial(_execute, b"take-code"), clean_up)
+    codes = CodeRecipe(
+        [_endpoint(host, port, "on") for port in ports],
+        store=_put_code,
+        take=lambda user, _: _execute(b"take-code", user),
+        is_gone=lambda response: b"DELETE 0\0" in response,
+        find_leader=first_server,
+        promote=partial(_promote, all_servers[1:], options),
+        clean_up=clean_up,
+    )
     return [Store(name(), ProcessTrees(pids), works, codes)]
+
+
+async def _promote(replicas: Sequence[Endpoint], options: str) -> None:
+    """Promote the replica that has received the most, and have the other replica follow it."""
+    position, positions = _query(b"select pg_last_wal_receive_lsn() - '0/0'"), {}
+    for replica in replicas:
+        # A row starts with the number of its columns and the length of the first.
+        positions[replica] = int(dict(_messages(await fetch(replica, position)))[b"D"][6:])
+    behind, ahead = sorted(replicas, key=positions.__getitem__)
+    await fetch(ahead, _query(b"select pg_promote()"))
+    source = f"host={HOST} port={ahead.port} user=bench {options}"
+    follow = _query(f"alter system set primary_conninfo = '{source}'".encode())
+    await fetch(behind, follow, _query(b"select pg_reload_conf()"))
 
 
 def _start_server(host: Host, port: int, program: str, *arguments: str) -> int:
@@ -122,6 +145,11 @@ def _start_server(host: Host, port: int, program: str, *arguments: str) -> int:
         # The default of 100 leaves no room for backends that are still exiting.
         "max_connections=200",
         "synchronous_standby_names=ANY 1 (*)",
+        # After a promotion, a replica would wait for up to 5 s, and might need recycled segments.
+        "wal_retrieve_retry_interval=50ms",
+        "wal_keep_size=256MB",
+        # A killed server would leave its files in /dev/shm.
+        "dynamic_shared_memory_type=mmap",
     ]
     if host.tls:
         host.write_certificates(directory, user)
@@ -161,8 +189,9 @@ def _put(key: str, text: str) -> Request:
     return _execute(b"put", key, text.encode())
 
 
-def _put_code(key: str, user: str, ttl_s: int) -> list[Request]:
-    return [_execute(b"put-code", key, b"12345678", user.encode(), ttl_s.to_bytes(4))]
+def _put_code(user: str) -> Request:
+    values = code_of(user).encode(), user.encode(), CODE_TTL_S.to_bytes(4)
+    return _execute(b"put-code", user, *values)
 
 
 def _execute(statement: bytes, key: str, *more: bytes) -> Request:

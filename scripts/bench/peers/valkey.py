@@ -10,21 +10,22 @@ from typing import Final
 
 import msgspec
 
-from scripts.bench.load import Endpoint
+from scripts.bench.load import Endpoint, fetch
 from scripts.bench.peers.hosting import (
     CA_FILE,
     CERTIFICATE_FILE,
     COPIES,
     HOST,
     KEY_FILE,
-    CodeRecipe,
     Host,
     Store,
+    first_server,
     free_ports,
     wait_until_served,
     with_version,
 )
 from scripts.bench.requests import Judge, Request, http, is_text, succeeds
+from scripts.bench.secrets.clients import CODE_TTL_S, CodeRecipe, code_of
 from scripts.bench.servers import Servers, Work
 
 _PROGRAMS: Final = {"valkey-server": "Valkey", "redis-server": "Redis"}
@@ -75,7 +76,14 @@ async def start(host: Host) -> list[Store]:
         "delete-2": Work(primaries, deletes),
         "take": Work(primaries, takes),
     }
-    codes = CodeRecipe(primaries, _set_code, partial(_write, 1, "GETDEL"))
+    codes = CodeRecipe(
+        endpoints,
+        store=lambda user: _write(1, "SET", user, code_of(user), "NX", "EX", str(CODE_TTL_S)),
+        take=lambda user, _: _write(1, "GETDEL", user),
+        is_gone=lambda response: response.startswith(b"$-1"),
+        find_leader=first_server,
+        promote=partial(_promote, endpoints[1:]),
+    )
     stores = [Store(with_version(_PROGRAMS[program], program), Servers(pids), works, codes)]
     if shutil.which("webdis") and not host.tls:
         stores.append(await _webdis(host, primary, pids))
@@ -90,8 +98,15 @@ def _set_if_new(key: str, text: str) -> Request:
     return _write(1, "SET", key, text, "NX")
 
 
-def _set_code(key: str, user: str, ttl_s: int) -> list[Request]:
-    return [_write(1, "SET", key, f"12345678 {user}", "NX", "EX", str(ttl_s))]
+async def _promote(replicas: Sequence[Endpoint]) -> None:
+    """Promote the replica that has received the most, and have the other replica follow it."""
+    offsets = {}
+    for replica in replicas:
+        status = await fetch(replica, Request(resp("INFO", "replication"), redis(1)))
+        offsets[replica] = int(status.partition(b"master_repl_offset:")[2].split()[0])
+    behind, ahead = sorted(replicas, key=offsets.__getitem__)
+    await fetch(ahead, _write(0, "REPLICAOF", "NO", "ONE"))
+    await fetch(behind, _write(0, "REPLICAOF", HOST, str(ahead.port)))
 
 
 def _write(replicas: int, *words: str) -> Request:

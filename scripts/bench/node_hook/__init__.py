@@ -1,0 +1,1 @@
+"""The folder that benchmarks add to the PYTHONPATH of their nodes."""

@@ -56,7 +56,7 @@ def check_migration(
             check_isolation(cluster, old)
             blocked = []
         documents, hints = _crash_with_undelivered_writes(cluster, backed_up)
-        _make_up(cluster)
+        _make_up(cluster, max(founder.format, OLDEST_SERVED_FORMAT))
         _expect_delivered(cluster, hints)
         _expect_documents(cluster, cluster.regions["a"], documents)
         if blocked:
@@ -148,14 +148,14 @@ def _crash_with_undelivered_writes(
     return documents, hints
 
 
-def _make_up(cluster: LocalCluster) -> None:
+def _make_up(cluster: LocalCluster, expected_format: int) -> None:
     command = ["make", "--no-print-directory", "up", f"VAR={cluster.var.root}"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     expect(done.returncode == 0, f"`make up` succeeds, not {done.stdout}{done.stderr}")
     print_raw(next((line for line in done.stdout.splitlines() if "Migrated" in line), ""))
     cluster.wait_settled(TIMEOUT_S)
     formats = {node["format"] for node in cluster.view("a1", "upgrade")["nodes"]}
-    expect(formats == {OLDEST_SERVED_FORMAT}, f"all nodes are migrated, not {formats}")
+    expect(formats == {expected_format}, f"all nodes have format {expected_format}, not {formats}")
 
 
 def _expect_delivered(cluster: LocalCluster, hints: int) -> None:

@@ -153,6 +153,17 @@ def _describe_unfinished(state: str, names: Sequence[str], reason: str, dry_run:
 
 
 def _remind_of_backups(receipt: "Receipt") -> str:
+    if receipt.backed_up:
+        return (
+            "No restore of the followed backup brings the documents back, and its next hourly "
+            "clean-up removes their content. Update any other backup with `stele backup TARGET`."
+        )
+    if receipt.backed_up is False and "missing" not in receipt.obstacles:
+        return (
+            "A restore of the followed backup may still bring the documents back. Check its lag "
+            "with `stele doctor`, and repeat this erasure. Update any other backup with "
+            "`stele backup TARGET`."
+        )
     known = (
         f"The latest backup is from {receipt.last_backup_at}."
         if receipt.last_backup_at

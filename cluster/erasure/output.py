@@ -39,6 +39,7 @@ def receipt_as_json(receipt: Receipt, pending: Sequence[str]) -> dict[str, objec
     return {
         "complete": receipt.is_complete,
         "remaining": receipt.remaining,
+        "backed_up": receipt.backed_up,
         "erased_at": receipt.erased_at_ms and format_iso_time(receipt.erased_at_ms),
         **{name: msgspec.to_builtins(getattr(receipt, name)) for name in _JSON_FIELDS},
         "backup_state": receipt.backup_state,
@@ -111,6 +112,8 @@ def _list_facts(receipt: Receipt, has_tenants: bool) -> Iterator[tuple[str, str]
     if not receipt.dry_run:
         yield "complete", "yes" if receipt.is_complete else "no"
         yield "remaining", "unknown" if receipt.remaining is None else f"{receipt.remaining:,}"
+    if receipt.backed_up is not None:
+        yield "backed up", "yes" if receipt.backed_up else "no"
 
 
 def _format_subject(order: SubjectTarget | TenantTarget) -> str:

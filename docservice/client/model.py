@@ -226,8 +226,8 @@ class Erasure(PydanticSupport, frozen=True, kw_only=True):  # type: ignore[misc]
     nodes_pending_rewrite: int
     #: How many former nodes have disks that are not known to be wiped.
     nodes_unwiped: int
-    #: Keep this outside the cluster: ``stele restore --replay`` repeats the erasure from it. None
-    #: if a server of an earlier release handled the request.
+    #: For backups that do not follow the cluster: ``stele restore --replay`` repeats the erasure
+    #: from it. None if a server of an earlier release handled the request.
     receipt: str | None = None
     #: How many documents of the subject a final search of all nodes has found, including any that
     #: were created after the erasure. None while a node has not been searched.
@@ -235,6 +235,9 @@ class Erasure(PydanticSupport, frozen=True, kw_only=True):  # type: ignore[misc]
     #: Wait this long before storing a new document of the subject, or the erasure may cover it too.
     #: It is 0 unless the deadline of ``erase_subject`` was too short to wait for a missing node.
     settles_in_ms: int = 0
+    #: Whether no restore of the backup that follows the cluster brings the documents back. While it
+    #: is False, poll or repeat the erasure. None if no backup follows the cluster.
+    backed_up: bool | None = None
 
 
 class NewDocument(Redacted, frozen=True):

@@ -87,10 +87,14 @@ class SubjectService:
             )
         return tuple(sorted(hashes))
 
-    async def erase(self, subject: str, deadline_s: float) -> SubjectErasure:
+    async def erase(
+        self, subject: str, deadline_s: float, *, record_missing: bool = False
+    ) -> SubjectErasure:
         """Erase a subject's documents. Raises InvalidSubjects, SubjectNotFound or StoreError."""
         subject_hash = self._hash(subject)
-        erasure = await self._eraser.erase_subject(self._tenant, subject_hash, deadline_s)
+        erasure = await self._eraser.erase_subject(
+            self._tenant, subject_hash, deadline_s, record_missing=record_missing
+        )
         if erasure is None:
             raise SubjectNotFound(
                 "No document has this subject, so nothing was erased; check its spelling, and the "

@@ -186,10 +186,13 @@ class FailingEraser:
         self._eraser, self._controls = eraser, controls
 
     async def erase_subject(
-        self, tenant: str, subject_hash: bytes, deadline_s: float
+        self, tenant: str, subject_hash: bytes, deadline_s: float, *, record_missing: bool = False
     ) -> SubjectErasure | None:
         _raise_if_unavailable(self._controls)
-        return self._as_reported(await self._eraser.erase_subject(tenant, subject_hash, deadline_s))
+        erasure = await self._eraser.erase_subject(
+            tenant, subject_hash, deadline_s, record_missing=record_missing
+        )
+        return self._as_reported(erasure)
 
     async def subject_erasure(
         self, tenant: str, erasure_id: bytes, deadline_s: float
@@ -206,4 +209,5 @@ class FailingEraser:
             dropped_node_count=responding,
             confirmed_node_count=min(erasure.confirmed_node_count, responding),
             remaining_count=None,
+            is_backed_up=False,
         )

@@ -24,7 +24,7 @@ Rules
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 import msgspec
@@ -178,6 +178,13 @@ class ErasureOrders:
             and self.states[order.id].has_found_documents
         ]
         return max(matches, key=lambda order: order.requested_at_ms, default=None)
+
+    def sparing_nothing(self, tenant: str, subject_hash: bytes) -> Iterator[ErasureOrder]:
+        """Yield a subject's orders that have met no later document, the last to arrive first."""
+        orders = self._by_tenant_and_prefix.get((tenant, subject_hash[:SUBJECT_PREFIX_BYTES]), [])
+        for order in reversed(orders):
+            if order.is_for_subject(subject_hash) and not self.states[order.id].spared_counts:
+                yield order
 
     def limit_for(self, tenant: str) -> int:
         """Return how many retained orders stop a tenant's applications from adding one (rule 5)."""

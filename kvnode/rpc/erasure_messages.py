@@ -64,6 +64,13 @@ class DocumentProgress(msgspec.Struct, array_like=True):
     old_database_directories: list[str] = []
 
 
+class BackupCoverage(msgspec.Struct, frozen=True, array_like=True):
+    """Whether the followed backup has been updated since a node dropped an order's content."""
+
+    backup_id: str
+    is_covered: bool
+
+
 class NodeProgress(DocumentProgress):
     """The response to ERASURE_PROGRESS: the state of one erasure on one node."""
 
@@ -85,6 +92,8 @@ class NodeProgress(DocumentProgress):
     spared_counts: list[tuple[int, int]] | None = None
     #: What a confirmation does not cover. None before it.
     caveats: list[str] | None = None
+    #: None if the node knows no followed backup, and from release 0.6.
+    backup: BackupCoverage | None = None
 
     @property
     def is_clean(self) -> bool:

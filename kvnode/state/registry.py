@@ -202,9 +202,9 @@ class ClusterRegistry(RegistryValues):
         row = FOLLOWED_BACKUP.row.pack(self._next_entry_timestamp_s(key, now_s), now_s)
         return self.merge([(key, row + backup_id.encode())], now_s)
 
-    def set_followed_time(self, backup_id: str, at_ms: int, now_s: int) -> None:
-        """Replace the followed time. The follower reports to each node, so nothing is sent."""
-        key = FOLLOWED_TIME.prefix
+    def set_followed_time(self, node: str, backup_id: str, at_ms: int, now_s: int) -> None:
+        """Replace a node's followed time. No other node needs it, so nothing is sent."""
+        key = FOLLOWED_TIME.key(node)
         row = FOLLOWED_TIME.row.pack(self._next_entry_timestamp_s(key, now_s), at_ms)
         self.merge([(key, row + backup_id.encode())], now_s)
 

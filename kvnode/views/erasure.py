@@ -335,3 +335,6 @@ class ErasureStatus(msgspec.Struct):
     #: For a tenant, the documents that the scan has spared because of their date; None until every
     #: node has reported. A hint may move during a scan, so only a second order can confirm a 0.
     spared_count: int | None = None
+    #: For a subject, whether no restore of the followed backup brings its documents back. None if
+    #: no backup follows the cluster.
+    backed_up: bool | None = None

@@ -77,6 +77,8 @@ class SubjectTarget(Target, kw_only=True):
     document_count: int = 0
     #: Only in a dry run. Only some ids are listed if there are many.
     ids: list[str] = []
+    #: As in ``ErasureStatus``.
+    backed_up: bool | None = None
 
     def to_request(self) -> EraseSubjectRequest | ReplayRequest:
         if self.receipt:

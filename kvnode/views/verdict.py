@@ -89,6 +89,12 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
         return [*self.subjects, *self.tenants]
 
     @property
+    def backed_up(self) -> bool | None:
+        """Whether all subjects are backed up. None without a follower, or with other targets."""
+        states = {subject.backed_up for subject in self.subjects}
+        return None if self.documents or self.tenants or states <= {None} else states == {True}
+
+    @property
     def is_complete(self) -> bool:
         return not (self.dry_run or self.obstacles)
 
@@ -243,6 +249,9 @@ def _conclude_document(
 def judge_order(run: Observations, log: OrderLog) -> OrderOutcome:
     """Return the state of a subject or a tenant so far, which also limits the next order for it."""
     target, is_searching, has_second_scan = log.target, False, False
+    if isinstance(target, SubjectTarget):
+        # A replayed receipt describes the backup at the time of its own run.
+        target = replace(target, backed_up=None)
     for attempt in log.attempts:
         has_second_scan |= attempt.is_second_scan
         for response in attempt.statuses[:1]:
@@ -265,7 +274,7 @@ def _with_findings(target: OrderTarget, status: ErasureStatus) -> OrderTarget:
     # The counts omit a node that has gone down since the last poll.
     target = replace(target, document_count=max(target.document_count, status.document_count))
     if isinstance(target, SubjectTarget):
-        return replace(target, ids=status.ids or target.ids)
+        return replace(target, ids=status.ids or target.ids, backed_up=status.backed_up)
     count = max(target.unattributed_count, status.unattributed_count)
     return replace(target, unattributed_count=count)
 

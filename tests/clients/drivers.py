@@ -263,6 +263,7 @@ _JAVASCRIPT_NAMES = {
     "get_erasure": "getErasure",
     "get_subject_documents": "getSubjectDocuments",
     "missing_ok": "missingOk",
+    "record_missing": "recordMissing",
     "if_match": "ifMatch",
     "created_at": "createdAt",
     "expires_at": "expiresAt",

@@ -82,6 +82,13 @@ def test_person_without_documents_can_be_erased(client, proxy, name):
     assert client.get_subject_documents(name)["documents"] == []
 
 
+def test_erasure_of_a_person_without_documents_is_recorded_on_request(client, name):
+    erasure = client.erase_subject(name, record_missing=True)
+    assert (erasure["documents"], erasure["backed_up"]) == (0, True)
+    assert client.get_erasure(erasure["id"])["receipt"] == erasure["receipt"] is not None
+    assert client.erase_subject(name, missing_ok=True, record_missing=False) is None
+
+
 def test_erasure_reports_remaining_documents_and_a_repeat_is_a_new_erasure(client, name):
     client.create("text", subjects=[name])
     first, second = client.erase_subject(name), client.erase_subject(name)

@@ -119,12 +119,14 @@ async def test_failed_erasure_reports_its_outcome(error):
             for body in (
                 *({}, MARK, [MARK], {"subjects": [MARK]}, {"subject": MARK, "tenant": "other"}),
                 *({"subject": subject} for subject in ("", None, 42, [MARK], MARK * 52)),
+                *({"subject": MARK, "record_missing": flag} for flag in (1, "true", [])),
             )
         ),
         *(
             ("malformed-json", {"body": body})
             for body in (b"", BODY[:-1], b'{"subject":"\\ud800"}', b'{"subject":"a",' + BODY[1:])
         ),
+        ("malformed-json", {"body": b"{" + b'"record_missing":true,' * 2 + BODY[1:]}),
         ("body-too-large", {"body": BODY + b" " * 16_384}),
         ("invalid-query", {"target": f"/subjects/erase?dry_run={MARK}"}),
         ("unsupported-media-type", {"Content_Type": "text/plain"}),

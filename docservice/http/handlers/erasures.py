@@ -22,11 +22,15 @@ _ERASURE_ID_PATTERN: Final = re.compile(f"[0-9a-f]{{{2 * ERASURE_ID_BYTES}}}")
 
 
 async def erase(call: Call) -> Reply:
-    subjects, subject = call.caller.subject_service, call.api.decoder.decode_subject(call.body)
-    call.subjects = subjects.hashes_to_store([subject])
+    subjects, request = call.caller.subject_service, call.api.decoder.decode_erasure(call.body)
+    call.subjects = subjects.hashes_to_store([request.subject])
     wait = call.wait_for_delete()
     wait.require_waiting()
-    erasure = await subjects.erase(subject, call.api.now_s() + wait.remaining_s())
+    deadline_s, record_missing = (
+        call.api.now_s() + wait.remaining_s(),
+        request.record_missing is True,
+    )
+    erasure = await subjects.erase(request.subject, deadline_s, record_missing=record_missing)
     receipt = subjects.receipt_for(erasure)
     return call.api.replies.erasure_response(erasure, receipt, call.session, is_new=True)
 

@@ -230,10 +230,20 @@ class _BulkEnvelope(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     operations: list[msgspec.Raw]
 
 
+_RecordMissing = Annotated[
+    bool,
+    Meta(
+        description="Record the erasure even if no node has a document of the subject, instead of "
+        "responding with 404. A backup may still have one."
+    ),
+]
+
+
 class EraseSubjectRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of POST /subjects/erase."""
 
     subject: Annotated[str, Meta(description="Exactly as in the documents' subjects.")]
+    record_missing: _RecordMissing | UnsetType | None = UNSET
 
 
 class KeyHashRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -339,6 +349,13 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
             "Backups are not covered."
         ),
     ]
+    backed_up: Annotated[
+        bool | None,
+        Meta(
+            description="No restore of the backup that follows the cluster brings the documents "
+            "back. While it is false, poll or repeat the erasure. Null if no backup follows."
+        ),
+    ] = None
     remaining: Annotated[
         int | None,
         Meta(
@@ -365,9 +382,9 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     receipt: Annotated[
         str | None,
         Meta(
-            description="Keep this outside the cluster: `stele restore --replay` repeats the "
-            "erasure from it. Null if a node of an earlier release served the request; poll again "
-            "after the upgrade."
+            description="For backups that do not follow the cluster: `stele restore --replay` "
+            "repeats the erasure from it. Null if a node of an earlier release served the request; "
+            "poll again after the upgrade."
         ),
     ] = None
 
@@ -408,6 +425,7 @@ def erasure_json(erasure: SubjectErasure, receipt: str | None) -> bytes:
             documents=erasure.document_count,
             unreadable=erasure.dropped_node_count == erasure.node_count,
             complete=erasure.is_complete,
+            backed_up=erasure.is_backed_up,
             remaining=erasure.remaining_count,
             nodes=erasure.node_count,
             nodes_pending_drop=erasure.node_count - erasure.dropped_node_count,
@@ -517,14 +535,14 @@ class JsonBodyDecoder:
             _validate_create_request(request, body, strings)
         return request
 
-    def decode_subject(self, body: bytes) -> str:
+    def decode_erasure(self, body: bytes) -> EraseSubjectRequest:
         """Decode the body of POST /subjects/erase. Raises RequestRefused."""
         request = _decode_or_reject(
             self._erase_decoder, body, len(body), diagnostics.explain_invalid_erasure
         )
-        if self._count_json_strings(body) != 2:
-            raise rejection_with_advice("malformed-json", "The field subject appears twice")
-        return request.subject
+        if self._count_json_strings(body) != count_json_strings(encode_json(request)):
+            raise rejection_with_advice("malformed-json", _DUPLICATE_FIELD_MESSAGE)
+        return request
 
     def decode_flat_object(self, decoder: msgspec.json.Decoder[T], body: bytes) -> T:
         """Decode an object without nested objects, whose omitted fields are UNSET.

@@ -84,7 +84,8 @@ def explain_invalid_bulk(body: bytes) -> str:
 
 def explain_invalid_erasure(body: bytes) -> str:
     """Explain why a well-formed JSON body is invalid for POST /subjects/erase."""
-    return _explain_invalid_object(body, {"subject": _check_string}, "subject")
+    checks = {"subject": _check_string, "record_missing": _check_boolean}
+    return _explain_invalid_object(body, checks, "subject")
 
 
 def explain_invalid_operation(part: bytes) -> str:

@@ -26,6 +26,7 @@ from typing import Final
 import msgspec
 
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
+from kvnode.rpc.erasure_messages import BackupCoverage
 from kvnode.services.access import AccessRegistrySync
 from kvnode.services.context import ServiceBase, ServiceContext
 from kvnode.state.registry import ClusterRegistry
@@ -110,16 +111,20 @@ class FollowedBackup(ServiceBase):
             self._confirmed = mark
             if not self._disk.out_of_space:
                 at_ms = self._time_of(mark)
-                self._registry.set_followed_time(mark.backup_id, at_ms, self._sync.now_s)
+                self._registry.set_followed_time(
+                    self._node, mark.backup_id, at_ms, self._sync.now_s
+                )
         return self.report()
 
-    def backup_covering(self, order_id: bytes) -> str:
-        """Return the followed backup's id if it covers this node's drop (rule 4), or else ""."""
+    def coverage_of(self, order_id: bytes) -> BackupCoverage | None:
+        """Return whether this node's drop is covered (rule 4), or None without a follower."""
+        if not self.backup_id:
+            return None
         mark = self._last_confirmed()
         number = self._replica.erasure_orders.drop_numbers.get(order_id)
-        if mark is None or number is None or number > mark.drop_count:
-            return ""
-        return mark.backup_id if mark.membership == self._membership() else ""
+        if mark is None or number is None or mark.membership != self._membership():
+            return BackupCoverage(self.backup_id, is_covered=False)
+        return BackupCoverage(self.backup_id, is_covered=number <= mark.drop_count)
 
     def report(self) -> FollowedBackupView:
         """Return the followed backup and its lag (rule 6)."""
@@ -132,7 +137,7 @@ class FollowedBackup(ServiceBase):
             lag_s = round(now_s - mark.issued_at_s, 3)
             return FollowedBackupView(backup_id, lag_s, self._time_of(mark))
         now_ms, waited_s = self._clock.now_ms(), now_s - self._first_seen[1]
-        stored_id, stored_ms = self._registry.followed_time
+        stored_id, stored_ms = self._registry.followed_times.get(self._node, ("", 0))
         is_known = stored_id == backup_id and stored_ms <= now_ms
         since_ms = stored_ms if is_known else self._registry.followed_since_s * 1000
         lag_s = round(max(waited_s, (now_ms - since_ms) / 1000), 3)

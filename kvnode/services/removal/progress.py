@@ -1,12 +1,12 @@
 """Converts the nodes' reports on an erasure into the lines and totals of a receipt."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 import msgspec
 
 from kvnode.model.erasure_order import Coverage, ErasureOrder
-from kvnode.rpc.erasure_messages import NodeProgress
+from kvnode.rpc.erasure_messages import BackupCoverage, NodeProgress
 from kvnode.views.erasure import ErasureResult, NodeErasureReceipt
 from kvnode.views.formatting import format_iso_time
 
@@ -61,6 +61,30 @@ def summarize_order(outcomes: Iterable[object]) -> OrderSummary:
         _count_without_replicas(report.unattributed_counts for report in reports),
         _count_without_replicas(spared) if len(spared) == len(outcomes) else None,
         any(report.order and report.order.coverage is Coverage.TOTAL for report in reports),
+    )
+
+
+def judge_backup(
+    outcomes: Collection[object], own: BackupCoverage | None, *, may_spare: bool
+) -> bool | None:
+    """Return whether a subject's order is backed up, or None if no node knows a followed backup.
+
+    Args:
+        outcomes: The report or the failure of every node that may have a document.
+        own: The coordinator's state, which is known even if its report has failed.
+        may_spare: Whether the documents after the cutoff are known to be from after the request.
+    """
+    reports = [outcome for outcome in outcomes if isinstance(outcome, NodeProgress)]
+    states = {own, *(report.backup for report in reports)}
+    if states == {None}:
+        return None
+    if own is None or not own.is_covered or states != {own} or len(reports) < len(outcomes):
+        return False
+    return all(
+        report.is_dropped
+        and not report.has_kept_document
+        and (may_spare or report.spared_counts == [])
+        for report in reports
     )
 
 

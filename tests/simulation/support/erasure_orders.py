@@ -61,10 +61,10 @@ async def states_after(cluster, wait_s, via, erasure, pages=None):
     return {node.node: node.state for node in status.nodes if node.state != "confirmed"}
 
 
-def as_application(cluster, via, method, tenant, argument):
+def as_application(cluster, via, method, tenant, argument, **options):
     def call(node):
         raw = node.subject_hasher(tenant).hash(argument) if isinstance(argument, str) else argument
-        return getattr(node.erasures, method)(tenant, raw, node.clock.monotonic_s() + 5)
+        return getattr(node.erasures, method)(tenant, raw, node.clock.monotonic_s() + 5, **options)
 
     return on(cluster, via, call)
 
@@ -77,7 +77,7 @@ async def erase_page(cluster, via, page, documents, **options):
     return response.documents
 
 
-async def via_service(cluster, method, argument, *, is_traced=False, timeout_s=5):
+async def via_service(cluster, method, argument, *, is_traced=False, timeout_s=5, **options):
     service, node = cluster.docs, cluster.nodes["a2"].serving
     raw = node.subject_hasher("").hash(argument) if isinstance(argument, str) else argument
 
@@ -86,6 +86,6 @@ async def via_service(cluster, method, argument, *, is_traced=False, timeout_s=5
         tracer = Tracer("docs", cluster.settings.trace, clock, node.tracer.entropy)
         with use_span(tracer.begin_span("", "server") if is_traced else None):
             deadline_s = service.clock.monotonic_s() + timeout_s
-            return await getattr(service._client, method)("", raw, deadline_s)
+            return await getattr(service._client, method)("", raw, deadline_s, **options)
 
     return await cluster.loop.spawn(service.process, call())

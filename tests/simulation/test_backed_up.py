@@ -1,0 +1,278 @@
+"""The nodes' side of a followed backup: when an erasure is backed up, and how far it lags.
+
+These tests send the follower's requests themselves, so that they can place each one exactly.
+"""
+
+import asyncio
+
+import pytest
+
+from kvnode.admin.actions import confirm_wiped
+from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, Overloaded, Unavailable
+from kvnode.replica import erasure_orders
+from kvnode.rpc.handshake import RECORD_MISSING_FEATURE
+from kvnode.services.removal.order_execution import OrderExecutor
+from kvnode.services.service import RunOutcome
+from kvnode.views.follower import BackupName, Confirmation, Reservation
+from tests.simulation.run import simulated
+from tests.simulation.strikes import say
+from tests.simulation.support.erasure import erasing, erasing_delete
+from tests.simulation.support.erasure_orders import as_application, create, via_service
+from tests.simulation.support.nodes import on
+
+FIRST, SECOND = "1" * 32, "2" * 32
+HOUR_S = 3600
+
+
+def send(cluster, name, step, *body):
+    return on(cluster, name, lambda node: getattr(node.followed_backup, step)(*body))
+
+
+async def follow(cluster, backup=FIRST):
+    await send(cluster, "a1", "follow", BackupName(backup))
+    await asyncio.sleep(1)
+
+
+async def take_marks(cluster, backup=FIRST):
+    alive = [name for name, machine in cluster.nodes.items() if not machine.process.dead]
+    return {name: await send(cluster, name, "mark", BackupName(backup)) for name in alive}
+
+
+async def confirm(cluster, marks, backup=FIRST):
+    for name, mark in marks.items():
+        await send(cluster, name, "confirm", Confirmation(backup, mark.mark))
+
+
+async def update(cluster, backup=FIRST):
+    await confirm(cluster, await take_marks(cluster, backup), backup)
+
+
+def erase(cluster, subject="ann", **options):
+    return as_application(cluster, "a1", "erase_subject", "", subject, **options)
+
+
+async def is_backed_up(cluster, erasure):
+    state = await as_application(cluster, "a1", "subject_erasure", "", erasure.erasure_id)
+    return state.is_backed_up
+
+
+async def backed_up_erasure(cluster):
+    await follow(cluster)
+    await create(cluster, "a2", "profile", "ann")
+    erasure = await erase(cluster)
+    await update(cluster)
+    assert await is_backed_up(cluster, erasure) is True
+    return erasure
+
+
+def report(cluster):
+    return cluster.nodes["a1"].serving.followed_backup.report()
+
+
+@simulated(erasing())
+async def test_erasure_needs_an_update_that_started_after_every_drop(cluster):
+    await create(cluster, "a2", "profile", "ann")
+    await follow(cluster)
+    early = await take_marks(cluster)
+    erasure = await erase(cluster)
+    assert erasure.is_backed_up is False
+    late = await take_marks(cluster)
+    await confirm(cluster, late | {"a3": early["a3"]})
+    assert await is_backed_up(cluster, erasure) is False, "backed up too early"
+    for marks in (late, early):
+        await confirm(cluster, marks)
+        assert await is_backed_up(cluster, erasure) is True
+    assert (await via_service(cluster, "subject_erasure", erasure.erasure_id)).is_backed_up
+
+
+@simulated(erasing())
+async def test_update_between_an_order_and_its_drop_does_not_count(cluster):
+    await create(cluster, "a2", "profile", "ann")
+    await follow(cluster)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(OrderExecutor, "run_once", lambda _: asyncio.sleep(1, RunOutcome.IDLE))
+        erasure = await erase(cluster)
+        await update(cluster)
+    await asyncio.sleep(3)
+    assert await is_backed_up(cluster, erasure) is False, "backed up too early"
+
+
+@simulated(erasing())
+async def test_only_the_followed_backup_counts_and_none_is_reported_as_none(cluster):
+    assert (await erase(cluster, record_missing=True)).is_backed_up is None
+    erasure = await backed_up_erasure(cluster)
+    await follow(cluster, SECOND)
+    assert await is_backed_up(cluster, erasure) is False, "backed up too early"
+    assert report(cluster).complete_to_ms is None
+    with pytest.raises(AdminRequestRefused, match="not the followed one"):
+        await update(cluster, FIRST)
+    await update(cluster, SECOND)
+    assert await is_backed_up(cluster, erasure) is True
+    await send(cluster, "a2", "unfollow")
+    await asyncio.sleep(1)
+    assert (await is_backed_up(cluster, erasure), report(cluster).backup_id) == (None, "")
+
+
+@pytest.mark.parametrize("wait_s", [0, 30], ids=["dropped", "confirmed"])
+@simulated(erasing())
+async def test_restarted_node_needs_a_new_mark(cluster, wait_s):
+    erasure = await backed_up_erasure(cluster)
+    await asyncio.sleep(wait_s)
+    marks = await take_marks(cluster)
+    cluster.power_off("a3")
+    assert await is_backed_up(cluster, erasure) is False
+    await cluster.restart("a3")
+    await asyncio.sleep(2)
+    with pytest.raises(AdminRequestRefused, match="has restarted"):
+        await confirm(cluster, marks)
+    assert await is_backed_up(cluster, erasure) is False
+    await update(cluster)
+    assert await is_backed_up(cluster, erasure) is True
+
+
+@simulated(erasing())
+async def test_vote_withdraws_a_covered_drop(cluster):
+    document_id = await create(cluster, "a2", "voted", "ann", quorum=3)
+    voted = cluster.nodes["a2"].stored(document_id).create
+    erasure = await backed_up_erasure(cluster)
+
+    async def vote(node):
+        node.replica.erasure_orders.note_vote(voted)
+
+    await on(cluster, "a2", vote)
+    for _ in range(2):
+        assert await is_backed_up(cluster, erasure) is False, "backed up too early"
+        await asyncio.sleep(2)
+    await update(cluster)
+    assert await is_backed_up(cluster, erasure) is True
+
+
+@pytest.mark.parametrize("updates_before_wiping", [False, True])
+@simulated(erasing(regions="ab"))
+async def test_region_that_leaves_may_have_supplied_a_document(cluster, updates_before_wiping):
+    await follow(cluster)
+    cluster.cut_off("b")
+    await create(cluster, "b1", "only in region b and the backup", "ann")
+    erasure = await erase(cluster)
+    await update(cluster)
+    say(cluster, "a1", "b", gone=True)
+    await asyncio.sleep(3)
+    if updates_before_wiping:
+        await update(cluster)
+    assert await is_backed_up(cluster, erasure) is False, "backed up too early"
+    for name in cluster.region("b"):
+        await on(cluster, "a1", lambda node, name=name: confirm_wiped(node, name, "op"))
+    assert await is_backed_up(cluster, erasure) is updates_before_wiping, "backed up too early"
+    cluster.loop.network.heal_all()
+    say(cluster, "a1", "b", gone=False)
+
+
+@simulated(erasing())
+async def test_repeated_erasure_is_backed_up_unless_there_was_another_document(cluster):
+    first = await backed_up_erasure(cluster)
+    assert (await erase(cluster)).is_backed_up is True
+    later = await create(cluster, "a2", "later", "ann", quorum=3)
+    await update(cluster)
+    assert await is_backed_up(cluster, first) is True
+    await erasing_delete(cluster, "a2", later)
+    for _ in range(2):
+        assert (await erase(cluster)).is_backed_up is False, "backed up too early"
+        # This poll has the first order carried out again, which forgets the later document.
+        await is_backed_up(cluster, first)
+        await asyncio.sleep(30)
+    await update(cluster)
+    assert (await erase(cluster)).is_backed_up is True
+
+
+@simulated(erasing())
+async def test_document_after_the_cutoff_of_an_incomplete_search_may_be_an_earlier_one(cluster):
+    await follow(cluster)
+    cluster.kill("a3")
+    erasure = await erase(cluster)
+    await cluster.restart("a3")
+    await asyncio.sleep(5)
+    spared = await create(cluster, "a3", "spared", "ann", quorum=3)
+    await update(cluster)
+    await erasing_delete(cluster, "a2", spared)
+    for _ in range(2):
+        assert await is_backed_up(cluster, erasure) is False, "backed up too early"
+        await asyncio.sleep(30)
+    await update(cluster)
+    assert await is_backed_up(cluster, erasure) is True
+
+
+@simulated(erasing())
+async def test_missing_subject_is_recorded_only_on_request_and_within_the_limit(cluster):
+    erasure = await via_service(
+        cluster, "erase_subject", "ann", is_traced=True, record_missing=True
+    )
+    assert (erasure.document_count, erasure.dropped_node_count) == (0, 3)
+    assert await erase(cluster) is None
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(erasure_orders, "ORDERS_PER_TENANT_MAX", 1)
+        with pytest.raises(Overloaded):
+            await erase(cluster, "bob", record_missing=True)
+
+
+@simulated(erasing())
+async def test_node_of_the_previous_release_erases_but_cannot_record_a_missing_subject(cluster):
+    await create(cluster, "a2", "profile", "ann")
+    for link in cluster.docs.store._transport.links.values():
+        link.handshake.peer_features -= {RECORD_MISSING_FEATURE}
+    assert (await via_service(cluster, "erase_subject", "ann", record_missing=True)).document_count
+    with pytest.raises(Unavailable, match="once all nodes are upgraded"):
+        await via_service(cluster, "erase_subject", "bob", record_missing=True)
+
+
+@simulated(erasing())
+async def test_commit_number_is_durable_and_never_decreases(cluster):
+    await follow(cluster)
+    mark = (await take_marks(cluster))["a1"].mark
+    for invalid in ("", "zz", "c0", mark[:-2], (await take_marks(cluster, SECOND))["a1"].mark):
+        with pytest.raises(MalformedAdminRequest):
+            await send(cluster, "a1", "reserve", Reservation(FIRST, invalid, 9))
+    for commit in (7, 3):
+        await send(cluster, "a1", "reserve", Reservation(FIRST, mark, commit))
+    cluster.power_off(*cluster.nodes)
+    await cluster.restart(*cluster.nodes)
+    with pytest.raises(AdminRequestRefused, match="has restarted"):
+        await send(cluster, "a1", "reserve", Reservation(FIRST, mark, 8))
+    await send(cluster, "a1", "unfollow")
+    assert [(await take_marks(cluster, name))["a1"].commit for name in (FIRST, SECOND)] == [7, 0]
+    assert cluster.nodes["a1"].serving.access.token_and_quota_entries() == []
+
+
+@simulated(erasing())
+async def test_updates_invalidate_no_cache(cluster):
+    await follow(cluster)
+    registry, changes = cluster.nodes["a1"].serving.access, []
+    registry.change_callbacks.append(lambda: changes.append(1))
+    digest, marks = registry.digest, await take_marks(cluster)
+    await send(cluster, "a1", "reserve", Reservation(FIRST, marks["a1"].mark, 1))
+    await confirm(cluster, marks)
+    assert (registry.digest, changes) == (digest, [])
+
+
+@pytest.mark.parametrize("jump_s", [0, HOUR_S, -HOUR_S])
+@simulated(erasing())
+async def test_lag_counts_from_the_mark_across_clock_jumps_and_restarts(cluster, jump_s):
+    await follow(cluster)
+    await asyncio.sleep(10)
+    for machine in cluster.machines.values():
+        machine.clock.jump(jump_s)
+    await asyncio.sleep(3)
+    marks = await take_marks(cluster)
+    await asyncio.sleep(4)
+    await confirm(cluster, marks)
+    assert report(cluster).lag_s == pytest.approx(4, abs=0.5)
+    for machine in cluster.machines.values():
+        machine.clock.jump(-jump_s)
+    await asyncio.sleep(6)
+    before, started_s = report(cluster), cluster.loop.time()
+    assert before.lag_s == pytest.approx(10, abs=0.5)
+    cluster.kill("a1")
+    await cluster.restart("a1")
+    assert report(cluster).lag_s == pytest.approx(10 + cluster.loop.time() - started_s, abs=1)
+    assert report(cluster).complete_to_ms == pytest.approx(before.complete_to_ms, abs=1000)
+    await update(cluster)
+    assert report(cluster).lag_s < 0.5

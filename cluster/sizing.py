@@ -11,8 +11,9 @@ Rules
 4. A *short-lived* document, such as a login code or a session, is created with a key at quorum. It
    is then taken or erased, which leaves a tombstone, or it expires. Later, each replica removes the
    tombstone or the expired document.
-5. A secret is assumed to cost as much work as a short-lived document that is taken. It leaves a
-   tombstone even if it expires, and is assumed to wait for its whole TTL.
+5. A secret has its own CPU costs, because its create needs no election. It is assumed to write as
+   much as a short-lived document that is taken. It leaves a tombstone even if it expires, and is
+   assumed to wait for its whole TTL.
 
 docs/reference/sizing.md explains the model.
 """
@@ -55,6 +56,9 @@ RESOURCE_COST_COEFFICIENTS: Final = {
     "keyed write bytes": 2_300,  # bytes written for the same, besides the content
     "removal": 600.0,  # us of deferred work for a short-lived document
     "removal bytes": 200,  # bytes written for the same
+    # ``make bench ONLY=secrets`` prints these, also for one replica.
+    "secret": 2_800.0,  # us for a secret's create and its take, with TLS and 12 clients
+    "secret removal": 600.0,  # us to purge its tombstone, at one secret a second
 }
 
 #: A node's resource limits. They are chosen, not measured: they leave CPU for peaks and for a
@@ -229,12 +233,15 @@ def request_cost(workload: Workload, nodes: int) -> Cost:
     reads, created, arriving = _node_request_rates(workload, nodes)
     share = workload.copies / nodes
     keyed_writes = share * workload.keyed_writes_per_s
+    secrets = share * workload.secrets_per_s
+    document_writes = share * (2 * workload.taken_per_s + workload.expiring_per_s)
     hop_us = _cost_coefficient("hop") * _forwarded_read_fraction(workload, nodes)
     return Cost(
         cpu_us=reads * (_cost_coefficient("read") + hop_us)
         + created * _cost_coefficient("create")
         + arriving * _cost_coefficient("ship")
-        + keyed_writes * _cost_coefficient("keyed write"),
+        + document_writes * _cost_coefficient("keyed write")
+        + secrets * _cost_coefficient("secret"),
         disk_write_bytes=keyed_writes * _cost_coefficient("keyed write bytes")
         + _fraction_of_seconds_with(share * workload.short_lived_per_s)
         * _cost_coefficient("erasure"),
@@ -243,9 +250,12 @@ def request_cost(workload: Workload, nodes: int) -> Cost:
 
 def deferred_cost(workload: Workload, nodes: int) -> Cost:
     """Return what the removal of expired documents and old tombstones costs each node."""
-    removals = workload.short_lived_per_s * workload.copies / nodes
+    share = workload.copies / nodes
+    documents = share * (workload.taken_per_s + workload.expiring_per_s)
+    secrets = share * workload.secrets_per_s
     return Cost(
-        removals * _cost_coefficient("removal"), removals * _cost_coefficient("removal bytes")
+        documents * _cost_coefficient("removal") + secrets * _cost_coefficient("secret removal"),
+        (documents + secrets) * _cost_coefficient("removal bytes"),
     )
 
 

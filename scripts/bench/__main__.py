@@ -158,7 +158,7 @@ def bench(  # noqa: C901, PLR0912, PLR0915 (one branch for each table)
         ),
     ] = None,
     on_page: Annotated[
-        bool, typer.Option("--page", help="Write the results into the docs and the README.")
+        bool, typer.Option("--page", help="Write the results into the docs.")
     ] = False,
     directory: Annotated[
         Path, typer.Option(metavar="DIR", help="Directory for data and results (not on tmpfs).")
@@ -323,8 +323,6 @@ def _show(table: Table, directory: Path, *, on_page: bool) -> None:
     file = directory / f"{table.name}.json"
     file.write_bytes(msgspec.json.format(msgspec.json.encode(table), indent=2) + b"\n")
     typer.echo(f"{table}\n")
-    if table.headline:
-        typer.echo(f"{table.headline}\n")
     if on_page and is_in_docs(table.name):
         write_to_docs(table)
     elif on_page:

@@ -19,7 +19,7 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from docservice.client import Client, CreatedDocument, How
-from scripts.stage.cluster import LocalCluster
+from scripts.bench.clusters import Stele
 from scripts.stage.processes import process_table
 
 _CONTENT: Final = "word " * 200
@@ -41,7 +41,7 @@ def running(nodes: int, documents: int) -> Iterator[Running]:
     """Start a cluster, and store documents on all their replicas."""
     with (
         tempfile.TemporaryDirectory() as directory,
-        closing(LocalCluster(Path(directory), nodes=nodes)) as cluster,
+        closing(Stele(Path(directory) / "cluster", nodes=nodes)) as cluster,
     ):
         cluster.up()
         urls = [cluster.http_url(node) for node in cluster.regions["a"]]

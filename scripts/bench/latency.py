@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 from scripts.bench.clusters import Stele
 from scripts.bench.load import Endpoint, Responses, connected, high_priority
 from scripts.bench.requests import READ_1, Material, Request, contents, mixed
-from scripts.bench.results import Line, Table, machine, two_digits
+from scripts.bench.results import Line, Table, machine
 from scripts.bench.rounds import ratio
 from scripts.bench.servers import Work, bare_handler, endpoints, fill
 from scripts.bench.versions import THIS_TREE
@@ -117,12 +117,7 @@ async def measure_latency(
             f"{_COMPARISON}: this tree's p99 relative to that row's, as the median of the ratios "
             f"within {_KILLS} interleaved rounds, ± its standard error."
         )
-    reads, creates = (two_digits(float(line["p99 ms"]), ceil) for line in rows[:2])
-    headline = (
-        f"At {rates[0]:,.0f} requests a second, 99 % of reads take less than {reads} ms, and 99 % "
-        f"of creates take less than {creates} ms."
-    )
-    return Table("latency", rows, [*method, *notes], headline)
+    return Table("latency", rows, [*method, *notes])
 
 
 async def _half_load(side: _Side, seconds: float) -> float:

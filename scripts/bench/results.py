@@ -1,17 +1,17 @@
 """Formats benchmark results as Markdown tables, and writes them into the docs.
 
 A page marks a table's place with ``<!-- NAME -->`` and ``<!-- end of NAME -->``. The text outside
-these markers is not changed.
+these markers is not changed. A page may describe its machine once, between the markers ``machine``.
+Then only a table from another machine, or with other libraries, has its own description.
 """
 
 import os
 import platform
 import re
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from importlib.metadata import version
-from math import floor, log10
 from pathlib import Path
 from textwrap import fill
 from typing import Final
@@ -22,8 +22,8 @@ from kvnode.native import NO_CORE_WARNING, leveldb
 
 ROOT: Final = Path(__file__).parents[2]
 PAGES: Final = [ROOT / "docs/internals" / name for name in ("performance.md", "growth.md")]
-README: Final = ROOT / "README.md"
-_HEADLINE: Final = re.compile(r"^- On \d+ shared cores,.*?(?=^\S|^$)", re.MULTILINE | re.DOTALL)
+_MEASURED_AT: Final = "Measured at "
+_MACHINE: Final = re.compile(r"<!-- machine -->(.*?)<!-- end of machine -->", re.DOTALL)
 _LIBRARIES: Final = ("aiohttp", "uvloop", "msgspec", "msgpack", "crc32c")
 _IN_MEMORY: Final = ("tmpfs", "ramfs")
 
@@ -42,15 +42,13 @@ class Table(msgspec.Struct, frozen=True):
     name: str
     rows: list[Line]
     notes: list[str] = []
-    #: A sentence for the README.
-    headline: str = ""
     #: The columns and rows that pages leave out: other versions, and figures shown elsewhere.
     #: A note that quotes such a name is left out too.
     terminal_only: list[str] = []
     #: Why the result is not acceptable, if the benchmark has a verdict.
     failure: str = ""
 
-    def for_page(self) -> "Table":
+    def for_page(self, page_machine: str = "") -> "Table":
         rows = [
             {column: value for column, value in row.items() if column not in self.terminal_only}
             for row in self.rows
@@ -58,6 +56,7 @@ class Table(msgspec.Struct, frozen=True):
         ]
         quoted = [f'"{name}"' for name in self.terminal_only]
         notes = [note for note in self.notes if not any(name in note for name in quoted)]
+        notes = [n for n in notes if n != page_machine and not n.startswith(_MEASURED_AT)]
         return msgspec.structs.replace(self, rows=rows, notes=notes)
 
     def __str__(self) -> str:
@@ -111,7 +110,8 @@ def with_table(page: str, table: Table) -> str:
     _, closed, after = rest.partition(end)
     if not (found and closed):
         raise PageError(f"no page has the markers {begin.strip()} and {end}; add them.")
-    return f"{before}{begin}{table.for_page()}\n{end}{after}"
+    described = " ".join("".join(_MACHINE.findall(page)).split())
+    return f"{before}{begin}{table.for_page(described)}\n{end}{after}"
 
 
 def lines_of(name: str) -> list[Line]:
@@ -137,30 +137,11 @@ def is_in_docs(name: str) -> bool:
 
 
 def write_to_docs(table: Table) -> None:
-    """Write a table into its page, and its headline into the README. Raises PageError."""
+    """Write a table into its page. Raises PageError."""
     mark = f"<!-- {table.name} -->"
     pages = {page: page.read_text(encoding="utf-8") for page in PAGES}
     page = next((page for page, text in pages.items() if mark in text), PAGES[0])
     page.write_text(with_table(pages[page], table), encoding="utf-8")
-    if table.headline:
-        readme = README.read_text(encoding="utf-8")
-        README.write_text(with_sentence(readme, table.headline), encoding="utf-8")
-
-
-def with_sentence(readme: str, sentence: str) -> str:
-    """Return the README with the headline sentence that has the same first word replaced."""
-    headline = _HEADLINE.search(readme)
-    flat = " ".join(headline[0].removeprefix("- ").split()) if headline else ""
-    text, count = re.subn(rf"\b{sentence.partition(' ')[0]} .*?\.(?= )", sentence, flat, count=1)
-    if headline is None or not count:
-        raise PageError(f"the README has no place for the sentence {sentence!r}")
-    return f"{readme[: headline.start()]}{_list_item(text)}\n{readme[headline.end() :]}"
-
-
-def two_digits(value: float, rounded: Callable[[float], int]) -> str:
-    """Round a value to two significant digits, because further digits vary between runs."""
-    unit = 10.0 ** (floor(log10(value)) - 1)
-    return f"{rounded(value / unit) * unit:,g}"
 
 
 def machine(directory: Path) -> Iterator[str]:
@@ -181,9 +162,9 @@ def machine(directory: Path) -> Iterator[str]:
     yield (
         f"{cpu[1] if cpu else platform.machine()}, {cores} cores, {memory_bytes / 2**30:.0f} GiB, "
         f"{kind}, {platform.system()} {platform.release().partition('-')[0]}; Python "
-        f"{platform.python_version()}, {', '.join(map(' '.join, libraries.items()))}; "
-        f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}."
+        f"{platform.python_version()}, {', '.join(map(' '.join, libraries.items()))}."
     )
+    yield f"{_MEASURED_AT}{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}."
     if NO_CORE_WARNING:
         yield "The nodes ran without the native core."
     if kind in _IN_MEMORY:

@@ -14,9 +14,10 @@ from statistics import median
 from typing import Final
 
 from docservice.client import Client, How, NewDocument, SteleError
+from scripts.bench.clusters import Stele
 from scripts.bench.results import Line, Table, machine
 from scripts.bench.servers import Servers
-from scripts.stage.cluster import ClusterError, LocalCluster
+from scripts.stage.cluster import ClusterError
 
 _DOCUMENTS: Final = 200_000
 _PER_SUBJECT: Final = 100
@@ -34,8 +35,7 @@ async def measure_subjects(directory: Path, documents: int | None) -> Table:
     with ExitStack() as stack:
         sides: list[tuple[int, Client, Servers]] = []
         for subject_count in (smaller, _SIZE_RATIO * smaller):
-            (place := directory / str(subject_count)).mkdir()
-            cluster = stack.enter_context(closing(LocalCluster(place)))
+            cluster = stack.enter_context(closing(Stele(directory / str(subject_count))))
             cluster.up()
             client = stack.enter_context(Client(cluster.http_urls, deadline_s=_DEADLINE_S))
             for result in client.create_many(_documents(subject_count), how=How("all")):

@@ -1,13 +1,10 @@
 """Turns the results of ``traffic.py`` into tables."""
 
-import os
 from collections.abc import Callable, Sequence
-from math import floor
 from statistics import fmean, median
 from typing import Final
 
-from scripts.bench.kinds import DEFAULT_CLUSTER
-from scripts.bench.results import Line, Table, two_digits
+from scripts.bench.results import Line, Table
 from scripts.bench.rounds import CONNECTIONS, Lane, ratio
 from scripts.bench.traffic import Plan, Result
 from scripts.bench.versions import THIS_TREE
@@ -84,20 +81,7 @@ def default_table(results: Sequence[Result], plan: Plan, machine: Sequence[str])
             "balancer us: the same for Envoy."
         ),
     ]
-    return Table("default", rows, [*notes, *machine], headline(results), _terminal_only(plan))
-
-
-def headline(results: Sequence[Result]) -> str:
-    """Return the README's sentence, or "" unless all rows of the default cluster were measured."""
-    rates = {kind: two_digits(_per_second(lanes[THIS_TREE]), floor) for kind, lanes, _ in results}
-    if not rates.keys() >= set(DEFAULT_CLUSTER):
-        return ""
-    reads, direct_reads, creates, direct_creates = (rates[kind] for kind in DEFAULT_CLUSTER)
-    return (
-        f"On {len(os.sched_getaffinity(0))} shared cores, the cluster that `make up` starts serves "
-        f"{reads} reads or {creates} creates a second through its load balancer, and "
-        f"{direct_reads} reads or {direct_creates} creates directly."
-    )
+    return Table("default", rows, [*notes, *machine], terminal_only=_terminal_only(plan))
 
 
 def _optional_columns(result: Result, average: _Average) -> Line:

@@ -112,17 +112,13 @@ def test_result_table_has_ratios_to_the_baseline_and_to_other_versions():
     assert balancers_table(results, PLAN, []).rows == [{"": "Envoy", "us per read": 90}]
 
 
-def test_benchmark_summary_rounds_rates_down_and_is_empty_if_a_result_is_missing():
+def test_table_of_the_default_cluster_has_the_rate_of_each_kind():
     rates = (5_999, 19_999, 1_650, 4_321)
     results = [
         result(kind.name, 100, balancer_us=1, per_second=rate)
         for kind, rate in zip(DEFAULT_CLUSTER, rates, strict=True)
     ]
-    assert default_table(results, PLAN, []).headline.endswith(
-        "serves 5,900 reads or 1,600 creates a second through its load balancer, and 19,000 reads "
-        "or 4,300 creates directly."
-    )
-    assert default_table(results[:3], PLAN, []).headline == ""
+    assert tuple(row["per second"] for row in default_table(results, PLAN, []).rows) == rates
 
 
 @pytest.mark.cluster

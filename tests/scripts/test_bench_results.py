@@ -1,7 +1,6 @@
 """Writing results to a page replaces the old results and changes nothing else."""
 
 import re
-from math import ceil, floor
 
 import pytest
 from hypothesis import given
@@ -10,16 +9,16 @@ from hypothesis import strategies as st
 from scripts.bench.__main__ import _run_all
 from scripts.bench.results import (
     PAGES,
-    README,
+    ROOT,
     PageError,
     Table,
     lines_of,
-    two_digits,
-    with_sentence,
+    machine,
     with_table,
 )
 from scripts.stage.quantile import quantile
 
+README = ROOT / "README.md"
 TABLE = Table("rows", [{"": "read", "CPU us": 66.44}, {"": "x", "CPU us": 1234.5, "n": 7}], ["So."])
 #: Whatever a person writes, except the marks themselves.
 prose = st.text().filter(lambda text: "<!--" not in text)
@@ -65,7 +64,8 @@ def test_table_that_the_docs_do_not_show_is_saved_and_leaves_them_unchanged(tmp_
 def test_manual_has_a_marker_for_every_table_that_it_relies_on():
     """Otherwise a benchmark could run for minutes and have nowhere to write its table."""
     text = "".join(page.read_text() for page in PAGES)
-    for name in ("default", "scaling", "writes", "node-loss", "peers", "latency", "processes"):
+    names = "default", "scaling", "writes", "node-loss", "peers", "secrets", "latency", "processes"
+    for name in names:
         assert str(TABLE) in with_table(text, Table(name, TABLE.rows, TABLE.notes))
     assert lines_of("processes")[0]["nodes"] == 3
 
@@ -79,26 +79,13 @@ def test_readme_shows_the_measured_costs_with_tls():
         assert shown == " | ".join(f"{cost:,}" for cost in measured[f"{request}, 33 with TLS"])
 
 
-def test_throughput_and_latency_sentences_in_the_readme_are_updated_idempotently():
-    """The README's lines stay short, and a second run changes nothing."""
-    readme = README.read_text()
-    for sentence in (
-        "On 64 shared cores, three nodes read 5 and create 5 documents a second.",
-        "At half load, 99 of 100 reads take less than 1.5 ms, and creates less than 12 ms.",
-    ):
-        readme = with_sentence(readme, sentence)
-        assert sentence in " ".join(readme.split())
-        assert with_sentence(readme, sentence) == readme
-    assert len(readme.splitlines()) == pytest.approx(len(README.read_text().splitlines()), abs=1)
-    with pytest.raises(PageError):
-        with_sentence("# Stele\n", "On no cores.")
-
-
-@pytest.mark.parametrize(
-    ("value", "low", "high"), [(252.7, "250", "260"), (0.998, "0.99", "1"), (1.5, "1.5", "1.5")]
-)
-def test_rounding_to_two_digits_follows_the_requested_direction(value, low, high):
-    assert (two_digits(value, floor), two_digits(value, ceil)) == (low, high)
+def test_table_describes_its_machine_only_if_the_page_describes_another(tmp_path):
+    description, measured_at, *_ = machine(tmp_path)
+    table = Table("rows", TABLE.rows, ["So.", description, measured_at])
+    page = "<!-- machine -->\n{}\n<!-- end of machine -->\n<!-- rows -->\n<!-- end of rows -->"
+    same, other = page.format(description.replace(", ", ",\n")), page.format("An abacus.")
+    assert with_table(same, table) == with_table(same, TABLE)
+    assert description in " ".join(with_table(other, table).split())
 
 
 @given(st.lists(st.floats(0, 1e6), min_size=1), st.floats(0.01, 1.0))

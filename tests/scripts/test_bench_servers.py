@@ -6,6 +6,7 @@ import subprocess
 import sys
 from contextlib import ExitStack
 from itertools import islice, product
+from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -13,12 +14,18 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
+from kvnode.services.repair.scrub import Scrub
+from kvnode.topology.settings import SCRUB_INTERVAL_S
 from scripts.bench import versions
 from scripts.bench.__main__ import bench
+from scripts.bench.clusters import node_path
 from scripts.bench.load import connected
-from scripts.bench.peers import etcd, floor, postgres, valkey
+from scripts.bench.peers import etcd, floor, postgres, valkey, vault
 from scripts.bench.peers import table as peers
 from scripts.bench.peers.hosting import Host
+from scripts.bench.results import ROOT
+from scripts.bench.secrets.measure import _Lane
+from scripts.bench.secrets.table import TYPICAL_CLIENTS
 from scripts.bench.servers import Servers
 from scripts.bench.versions import check_out
 from scripts.stage.cluster import ClusterError
@@ -146,3 +153,28 @@ async def test_each_server_that_stele_is_compared_with_serves_its_workloads_and_
     for side in sides:
         with pytest.raises(ClusterError):
             side.servers.cpu_s()
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+@pytest.mark.parametrize("peer", [vault, postgres, valkey])
+async def test_each_store_serves_logins_again_after_its_leader_is_killed(peer):
+    if peer.missing():
+        pytest.skip(peer.missing())
+    with TemporaryDirectory() as directory, ExitStack() as running:
+        (store,) = await peer.start(Host(Path(directory), TEXTS[:1], running, is_secure=True))
+        lane = _Lane(store.name, store.servers, store.codes)
+        running.callback(lane.clients.close)
+        await lane.kill_a_server()
+        assert lane.figures.failover.pause_ms < inf
+        # Only a take in flight can lose its code.
+        assert lane.figures.failover.lost_count <= TYPICAL_CLIENTS
+
+
+@pytest.mark.slow
+def test_nodes_of_a_benchmark_put_off_their_first_scrub():
+    assert "_resume_from_checkpoint" in vars(Scrub), "the hook replaces this method"
+    program = f"from {Scrub.__module__} import Scrub; print(Scrub._resume_from_checkpoint(None))"
+    command = [sys.executable, "-c", program, "kvnode"]
+    wait_s = subprocess.check_output(command, env=os.environ | {"PYTHONPATH": node_path([ROOT])})
+    assert float(wait_s) == SCRUB_INTERVAL_S

@@ -169,6 +169,7 @@ def test_erasure_benchmark_reports_its_tables(python):
         ("history", "sweep per document"),
         ("logins", "deferred work"),
         ("codes", "Stele, a secret"),
+        ("secrets", "killed server: lost codes"),
         ("sweep", "sweep per document"),
         ("idle", "this tree"),
         ("cold-reads", "this tree"),

@@ -22,7 +22,7 @@ from scripts.bench.load import Endpoint, Link, LoadError, open_link
 from scripts.bench.requests import Request
 
 CODE_TTL_S: Final = 300
-RETRY_PAUSE_S: Final = 0.01
+_RETRY_PAUSE_S: Final = 0.01
 _WAITING_CODES: Final = 200
 _LOGIN_TIMEOUT_S: Final = 60.0
 
@@ -151,4 +151,4 @@ class Clients:
             self._choices[client] = [(server + 1) % len(endpoints)]
         elif not response:
             self._choices[client] = [other for other in range(len(endpoints)) if other != server]
-        await asyncio.sleep(RETRY_PAUSE_S)
+        await asyncio.sleep(_RETRY_PAUSE_S)

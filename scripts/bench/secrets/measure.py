@@ -151,6 +151,7 @@ async def _start_peers(
         else:
             (store,) = await module.start(host)
             say(f"started {store.name}")
+            assert store.codes is not None
             lanes.append(_Lane(store.name, store.servers, store.codes))
     return lanes
 

@@ -18,7 +18,7 @@ from scripts.stage.quantile import quantile
 TYPICAL_CLIENTS: Final = 12
 _RATE: Final = "logins a second"
 _PAUSE, _SLOWEST = "killed server: pause, ms", "killed server: slowest login, ms"
-_DEFERRED: Final = "of each, deferred work"
+_DEFERRED: Final = "of that, deferred work"
 
 
 class Burst(NamedTuple):

@@ -20,6 +20,7 @@ from kvnode.topology.ids import secret_id
 from kvnode.topology.settings import NODES_MAX, REGIONS_MAX
 from scripts.bench.ageing.logins import Used, compare_with_model
 from scripts.bench.results import lines_of
+from scripts.bench.secrets.table import Burst, Figures, capacity_coefficients
 
 #: How far measurements may drift before the model needs new coefficients. On a shared machine the
 #: same create may take 50 % longer.
@@ -130,6 +131,15 @@ def test_coefficients_that_the_benchmark_prints_predict_its_run(monkeypatch):
     assert (requests["predicted ms"], requests["predicted KB"]) == pytest.approx((9, 8))
     assert (deferred["predicted ms"], deferred["predicted KB"]) == pytest.approx((2, 1.5))
     assert total["predicted ms"] == pytest.approx(11, rel=0.02)
+
+
+def test_coefficients_that_the_benchmark_prints_predict_the_cost_of_a_secret(monkeypatch):
+    measured = Figures("Stele", bursts={12: [Burst(3.0, 1.0, [])]}, deferred_ms=0.6)
+    for name, value in capacity_coefficients(measured).items():
+        monkeypatch.setitem(RESOURCE_COST_COEFFICIENTS, name, value)
+    idle = Workload(0, 0, 0, 1, retention_s=0, secret_ttl_s=0)
+    cores = node_usage(idle._replace(secrets_per_s=1), 3).cores - node_usage(idle, 3).cores
+    assert 3 * cores == pytest.approx(0.0036)
 
 
 def test_plan_for_an_absurd_workload_is_found_quickly():

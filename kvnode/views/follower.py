@@ -9,8 +9,11 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
+from kvnode.views.formatting import format_duration
+
 #: The prefix of the registry's entries with the commit number of a backup.
 BACKUP_COMMIT_KEY_PREFIX: Final = b"m"
+BACKUP_COMMIT_MAX: Final = (1 << 63) - 1
 #: The lag from which ``stele doctor`` warns. The alert has the same threshold.
 BACKUP_LAG_WARNING_S: Final = 60.0
 BACKUP_ID_PATTERN: Final = "[0-9a-f]{32}"
@@ -43,7 +46,7 @@ class Reservation(BackupName, frozen=True):
     """Announces the commit number of the manifest that the follower is about to write."""
 
     mark: str
-    commit: Annotated[int, Meta(ge=0, le=1 << 40)]
+    commit: Annotated[int, Meta(ge=0, le=BACKUP_COMMIT_MAX)]
 
 
 class FollowedBackupView(msgspec.Struct, frozen=True):
@@ -55,6 +58,13 @@ class FollowedBackupView(msgspec.Struct, frozen=True):
     lag_s: float = 0.0
     #: The followed time: the backup has all writes from before it. None if that is unknown.
     complete_to_ms: int | None = None
+
+    def describe(self) -> str:
+        """Return the lag as the rest of a sentence about the backup."""
+        lag = format_duration(self.lag_s)
+        if self.complete_to_ms is None:
+            return f"has had no complete update for {lag}"
+        return f"is {lag} behind"
 
 
 def least_lagging(views: Iterable[FollowedBackupView]) -> FollowedBackupView | None:

@@ -231,14 +231,15 @@ async def test_commit_number_is_durable_and_never_decreases(cluster):
     for invalid in ("", "zz", "c0", mark[:-2], (await take_marks(cluster, SECOND))["a1"].mark):
         with pytest.raises(MalformedAdminRequest):
             await send(cluster, "a1", "reserve", Reservation(FIRST, invalid, 9))
-    for commit in (7, 3):
+    for commit in (1 << 62, 3):
         await send(cluster, "a1", "reserve", Reservation(FIRST, mark, commit))
     cluster.power_off(*cluster.nodes)
     await cluster.restart(*cluster.nodes)
     with pytest.raises(AdminRequestRefused, match="has restarted"):
         await send(cluster, "a1", "reserve", Reservation(FIRST, mark, 8))
     await send(cluster, "a1", "unfollow")
-    assert [(await take_marks(cluster, name))["a1"].commit for name in (FIRST, SECOND)] == [7, 0]
+    commits = [(await take_marks(cluster, name))["a1"].commit for name in (FIRST, SECOND)]
+    assert commits == [1 << 62, 0]
     assert cluster.nodes["a1"].serving.access.token_and_quota_entries() == []
 
 

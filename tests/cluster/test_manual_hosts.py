@@ -1,0 +1,69 @@
+"""The guide's commands set up three hosts, and then operate and upgrade them.
+
+Loopback addresses stand in for the hosts, directories for their disks, and shell functions for SSH,
+systemd, Prometheus and the installer. ``make hosts`` tests the real installer.
+"""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.pages import section
+from tests.support.project import ROOT
+from tests.support.tutorial import ISOLATED, bash
+
+pytestmark = pytest.mark.cluster
+
+SECTIONS = (
+    "docs/three-hosts.md#from-three-bare-hosts-to-a-cluster",
+    "docs/operate.md#prometheus",
+    "docs/operate.md#changing-settings",
+    "docs/operate.md#rolling-upgrade",
+)
+STAND_INS = """
+ip link set lo up
+export no_proxy='*'
+mkdir -p etc/prometheus root@127.0.1.{1,2,3}/{tmp,opt,etc/systemd/system}
+make() { mkdir dist; touch dist/stele.pyz; }
+scp() { cp "$1" "${2/://}"; }
+ssh() (cd "$1"; shift; eval "$*")
+python3() { test -f "$1" && ln -sfn "$PWD/../.venv" "$2"; }
+useradd() { :; }
+prometheus() { test -s "${1#*=}"; }
+systemctl() {
+  test -s etc/systemd/system/stele.service
+  if [ "$1" = restart ]; then kill "$(cat pid)"; tail --pid "$(cat pid)" -f /dev/null; fi
+  opt/stele/bin/stele run etc/stele/node.stele --directory data >> log 2>&1 &
+  echo $! > pid
+}
+wait_until_ready() { timeout 120 bash -c 'until stele status; do sleep 1; done'; }
+"""
+
+
+def commands_of(link):
+    """Return a section's indented lines, with paths and addresses that stay within the test."""
+    text = "\n".join(re.findall(r"(?m)^ {4,}(.+)", section(link)))
+    text = re.sub(r"(?m)(^|[ :='])/(?!/)", r"\1./", text).replace("10.0.0.", "127.0.1.")
+    return re.sub(r"stele status.*#.* until .*", "wait_until_ready", text)
+
+
+def test_three_hosts_are_set_up_configured_and_upgraded(tmp_path):
+    probe = [*ISOLATED, "ip", "link", "set", "lo", "up"]
+    if not shutil.which("unshare") or subprocess.run(probe, check=False).returncode:
+        pytest.skip("needs user namespaces and iproute2")
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    (tmp_path / "deploy").symlink_to(ROOT / "deploy")
+    checks = [
+        "stele export documents.jsonl",
+        "cd etc/prometheus/stele",
+        'curl -fs --cacert ca.crt --oauth2-bearer "$(cat prometheus.token)" -o metrics '
+        "https://127.0.1.1:10000/metrics",
+    ]
+    printed = bash(tmp_path, [STAND_INS, *map(commands_of, SECTIONS), *checks], ISOLATED)
+    assert '"status":"ACTIVE"' in printed
+    assert json.loads((tmp_path / "documents.jsonl").read_text())["content"] == "hello"
+    assert "stele_documents" in (tmp_path / "etc/prometheus/stele/metrics").read_text()

@@ -180,9 +180,13 @@ class Cluster:
     def refresh_periodically(self) -> None:
         """Refresh unless that was done recently. Call this in each round of a live display."""
         if self._roster and time.monotonic() - self._discovered_at_s >= _REFRESH_INTERVAL_S:
-            known = self._roster.current
-            self.refresh()
-            self._last_known = [*{node.id: node for node in (*self.file.node, *known)}.values()]
+            self.rediscover()
+
+    def rediscover(self) -> None:
+        """Refresh, but also contact the members found so far, because the file's may have left."""
+        known = self._roster.current if self._roster else self._last_known
+        self.refresh()
+        self._last_known = [*{node.id: node for node in (*self.file.node, *known)}.values()]
 
     def _probe(self, nodes: Sequence[NodeSettings], timeout_s: float) -> list[ClusterView]:
         nodes = [self._with_credentials(node) for node in nodes if node.id not in self._distrusted]

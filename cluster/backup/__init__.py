@@ -22,6 +22,11 @@ all layers and their files.
     generations.py decides whether the cluster's record of a key is older than the backup's
     forgetting.py  updates a backup after an erasure     scope.py  recognises the erased documents
 
+    following.py   keeps a backup seconds behind   follow_loop.py  schedules its work
+    lineage.py     decides whether it may write    marks.py       reports to the nodes
+    updating.py    finds the recent changes        target.py      the backup that it has open
+    cleaning.py    cleans up between updates       steps.py       work that can be paused
+
     restoring.py   sends documents to a cluster    identity.py    counts lost keys and tenants
     configuration.py  decides which settings, members and copies a restore applies
     exporting.py   writes documents as files that ``stele load`` reads

@@ -27,6 +27,8 @@ Rules
 6. A run for ``stele erase --backup`` then checks its result: it reads every line, and erases those
    that the erasure covers (``cluster.backup.scope``). Their ids leave the index, because the
    cluster has no record to compare them with.
+7. A follower adds layers between the steps of a removal. An index entry repeats its whole tree
+   range, so those layers may copy the digest of an obsolete version that a stale replica still has.
 """
 
 from collections import defaultdict
@@ -43,8 +45,10 @@ from cluster.backup.index import Index, RecordDigests, filter_index_file
 from cluster.backup.manifest import BackupFile, BackupLayer, LayerPart, Manifest
 from cluster.backup.reading import Backup, document_id_of, read_lines, verify_size_and_checksum
 from cluster.backup.scope import ErasureScope
+from cluster.backup.steps import LINES_PER_STEP, Steps, run_steps
 from cluster.backup.storage import BackupError, next_revision_name
-from cluster.backup.writing import commit_file, create_file, earliest_nonzero_time, write_file
+from cluster.backup.writing import commit_spool, earliest_nonzero_time, write_file
+from cluster.spool import Spool
 from cluster.zstd import zstd
 from kvnode.replica.hashtree import digest_of, leaf_number_of
 from kvnode.services.backup.lines import line_to_record, required_record_version
@@ -105,9 +109,11 @@ class ContentRemover:
         #: For each data file that was read, the next time at which a document in it may expire or
         #: be purged. This time becomes ``LayerPart.review_at_ms``.
         self._next_expiry_check_ms_by_data_file: dict[str, int] = {}
+        #: The ids and digests of the obsolete versions that the newest entry of a range lists.
+        self._still_listed = defaultdict[MerkleTreeRange, set[tuple[bytes, int]]](set)
         self.removed_content_count = 0
 
-    def find_obsolete_content(self) -> None:
+    def find_obsolete_content(self) -> Steps[None]:
         """Find the files that hold erased, expired or purged content, without changing any."""
         pending = [*dropwhile(lambda layer: layer.erasure_applied, self._layers)]
         changed = {part.index.name for layer in pending for part in layer.parts}
@@ -129,10 +135,11 @@ class ContentRemover:
                 else self._index.buckets_in_files(partition, changed)
             )
             self._queue_outdated_index_rewrites(partition, keep, buckets)
+            yield
         for part in (part for layer in self._layers for part in layer.parts):
             if part.review_at_ms is None or 0 < part.review_at_ms <= self._now_ms:
-                self._mark_expired_or_purged_obsolete(part)
-        self._queue_expired_index_rewrites()
+                yield from self._mark_expired_or_purged_obsolete(part)
+        yield from self._queue_expired_index_rewrites()
 
     def find_content_in_scope(self, scope: ErasureScope) -> ScopeFindings:
         """Read all data files to find the content that an erasure covers, without changing any."""
@@ -174,13 +181,15 @@ class ContentRemover:
             MerkleTreeRange(partition, LASTING, leaf_number_of(document_id)) for document_id in keep
         }
         for tree_range in [*leaves, *buckets] if keep else ():
-            for name, records in self._index.tree_range_versions(tree_range):
+            for age, (name, records) in enumerate(self._index.tree_range_versions(tree_range)):
                 for document_id in records.keys() & keep.keys():
                     if records[document_id] not in keep[document_id]:
                         self._digests_to_keep_by_id[document_id] = keep[document_id]
                         self._outdated_index_files.add(name)
+                        if not age:
+                            self._still_listed[tree_range].add((document_id, records[document_id]))
 
-    def _mark_expired_or_purged_obsolete(self, part: LayerPart) -> None:
+    def _mark_expired_or_purged_obsolete(self, part: LayerPart) -> Steps[None]:
         """Read one backup data file, and mark its expired and purged documents for removal."""
         bucket_ms, review_at_ms = self._manifest.bucket_ms, 0
         lines = read_lines(self._storage, part.data, self._manifest.partitions)
@@ -206,6 +215,7 @@ class ContentRemover:
                     self._expired_digests.add(_record_digest(line))
             if purged:
                 self._mark_purged_versions_obsolete(partition, purged)
+            yield
         self._next_expiry_check_ms_by_data_file[part.data.name] = review_at_ms
 
     def _mark_purged_versions_obsolete(self, partition: int, purged: set[bytes]) -> None:
@@ -222,8 +232,9 @@ class ContentRemover:
             partition, dict.fromkeys(purged, _KEEP_NO_VERSIONS), buckets
         )
 
-    def _queue_expired_index_rewrites(self) -> None:
+    def _queue_expired_index_rewrites(self) -> Steps[None]:
         for partition in range(self._manifest.partitions):
+            yield
             for tree_range in self._index.buckets_up_to(partition, self._current_bucket):
                 if self._is_expired_or_purged_bucket(tree_range):
                     self._files_to_rewrite.update(self._index.index_files_with_records(tree_range))
@@ -262,17 +273,21 @@ class ContentRemover:
     def rewrite_layers(self) -> list[BackupLayer]:
         """Remove the content that was found, and return the layers for the manifest."""
         return [
-            replace(layer, parts=[*map(self._rewrite_part, layer.parts)], erasure_applied=True)
+            replace(
+                layer,
+                parts=[run_steps(self.rewrite_part(part)) for part in layer.parts],
+                erasure_applied=True,
+            )
             if layer.kind == "records"
             else layer
             for layer in self._manifest.layers
         ]
 
-    def _rewrite_part(self, part: LayerPart) -> LayerPart:
+    def rewrite_part(self, part: LayerPart) -> Steps[LayerPart]:
         """Remove the content that was found from one part.
 
-        A part is a data file and its index file. Files that change are written under new names.
-        Returns the part's new entry for the manifest.
+        A part is a data file and its index file. Files that change are written under new names,
+        all in the last step. Returns the part's new entry for the manifest.
         """
         review_at_ms = self._next_expiry_check_ms_by_data_file.get(
             part.data.name, part.review_at_ms
@@ -280,12 +295,30 @@ class ContentRemover:
         part = replace(part, review_at_ms=review_at_ms)
         has_outdated_index = part.index.name in self._outdated_index_files
         if part.data.name in self._files_to_rewrite or (
-            has_outdated_index and self._has_obsolete_content(part)
+            has_outdated_index and (yield from self._has_obsolete_content(part))
         ):
-            part = self._rewrite_data_file(part)
+            part = yield from self._rewrite_data_file(part)
         if has_outdated_index or part.index.name in self._files_to_rewrite:
             part = replace(part, index=self._rewrite_index(part.index))
         return part
+
+    def rewrite_later_part(self, index: Index, part: LayerPart) -> LayerPart:
+        """Remove the obsolete digests that a part has copied since the search (rule 7)."""
+        obsolete = {
+            record
+            for tree_range, listed in self._still_listed.items()
+            for record in listed & index.records_in_file(tree_range, part.index.name).items()
+        }
+        if not obsolete:
+            return part
+
+        def without_obsolete(_: MerkleTreeRange, records: RecordDigests) -> RecordDigests:
+            return dict(record for record in records.items() if record not in obsolete)
+
+        self._verify_file_checksum(part.index)
+        content = filter_index_file(self._storage, part.index, dict(obsolete), -1, without_obsolete)
+        name = next_revision_name(part.index.name)
+        return replace(part, index=write_file(self._storage, name, content))
 
     def _lines_with_obsolete_flag(
         self, part: LayerPart
@@ -304,16 +337,24 @@ class ContentRemover:
             )
             yield line, text, is_obsolete
 
-    def _has_obsolete_content(self, part: LayerPart) -> bool:
-        return any(is_obsolete for _, _, is_obsolete in self._lines_with_obsolete_flag(part))
+    def _has_obsolete_content(self, part: LayerPart) -> Steps[bool]:
+        for number, (_, _, is_obsolete) in enumerate(self._lines_with_obsolete_flag(part), 1):
+            if is_obsolete:
+                return True
+            if number % LINES_PER_STEP == 0:
+                yield
+        return False
 
-    def _rewrite_data_file(self, part: LayerPart) -> LayerPart:
+    def _rewrite_data_file(self, part: LayerPart) -> Steps[LayerPart]:
         self._verify_file_checksum(part.data)
         name, count = next_revision_name(part.data.name), 0
         version = part.record_version
-        with create_file(self._storage, name) as file:
+        with Spool(self._storage.temp_directory) as file:
             compressor = zstd.ZstdCompressor()
-            for line, text, is_obsolete in self._lines_with_obsolete_flag(part):
+            lines = self._lines_with_obsolete_flag(part)
+            for number, (line, text, is_obsolete) in enumerate(lines, 1):
+                if number % LINES_PER_STEP == 0:
+                    yield
                 self.removed_content_count += is_obsolete
                 kept = b"" if is_obsolete else text
                 if is_obsolete and (tombstone := self._tombstone_of(line)):
@@ -322,7 +363,7 @@ class ContentRemover:
                 count += bool(kept)
                 file.write(compressor.compress(kept))
             file.write(compressor.flush())
-            data = commit_file(self._storage, name, file)
+            data = commit_spool(self._storage, name, file)
         return replace(part, lines=count, data=data, record_version=version)
 
     def _tombstone_of(self, line: BackupLine) -> BackupLine | None:

@@ -207,6 +207,13 @@ class Index:
         entry = next(self._entries_newest_first(tree_range), None)
         return {} if entry is None else _read_records(self.storage, entry)
 
+    def records_in_file(self, tree_range: MerkleTreeRange, name: str) -> RecordDigests:
+        """Return the records that one index file lists for a Merkle tree range."""
+        for entry in self._entries_newest_first(tree_range):
+            if entry.index_file_name == name:
+                return _read_records(self.storage, entry)
+        return {}
+
     def tree_range_versions(
         self, tree_range: MerkleTreeRange
     ) -> Iterator[tuple[str, RecordDigests]]:

@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from botocore.exceptions import ClientError
 
+from cluster.backup.steps import Steps
 from cluster.backup.storage import RetainedCopies
 from kvnode.views.formatting import format_count, format_time
 
@@ -74,7 +75,7 @@ class LeftoverRemover:
 
     def delete_old_versions(
         self, check: Callable[[set[str]], None], *, has_seen_version_id: bool
-    ) -> None:
+    ) -> Steps[None]:
         """Delete the old versions of the backup's objects. The caller's lock object must exist."""
         versions: list[_Version] = []
         markers: list[_Version] = []
@@ -92,7 +93,7 @@ class LeftoverRemover:
             return
         files = [version for version in versions if self.is_backup_file(version.key)]
         check({version.key.removeprefix(self.prefix) for version in files})
-        remaining, reason = self._delete_versions(files)
+        remaining, reason = yield from self._delete_versions(files)
         self.result.removed_count += len(files) - len(remaining)
         if remaining:
             oldest = format_time(round(1000 * remaining[0].written_at.timestamp()))
@@ -102,9 +103,12 @@ class LeftoverRemover:
                 f"at {oldest} UTC; allow s3:DeleteObjectVersion, or wait until Object Lock "
                 "releases them"
             )
+            return
         # Locks and delete markers hold no content, so those that remain are not reported.
-        elif not self._delete_versions([lock for lock in versions if self.is_lock(lock.key)])[0]:
-            self._delete_versions(markers)
+        locks = [lock for lock in versions if self.is_lock(lock.key)]
+        remaining, _ = yield from self._delete_versions(locks)
+        if not remaining:
+            yield from self._delete_versions(markers)
 
     def _list_versions(self) -> Iterator[tuple[dict[str, Any], bool]]:
         """Yield each version of the backup's files and locks, and whether it is a delete marker."""
@@ -115,11 +119,12 @@ class LeftoverRemover:
                     if self.is_backup_file(entry["Key"]) or self.is_lock(entry["Key"]):
                         yield entry, kind == "DeleteMarkers"
 
-    def _delete_versions(self, versions: list[_Version]) -> tuple[list[_Version], str]:
+    def _delete_versions(self, versions: list[_Version]) -> Steps[tuple[list[_Version], str]]:
         """Delete versions, oldest first. Returns those that remain, and the first reason why."""
         remaining: list[_Version] = []
         first_reason = ""
         for version in sorted(versions):
+            yield
             if len(remaining) >= _REJECTED_DELETES_MAX:
                 remaining.append(version)
             elif why := self._try(self.client.delete_object, Key=version.key, VersionId=version.id):

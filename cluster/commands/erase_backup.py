@@ -14,8 +14,9 @@ from cluster.backup.locations import is_url, storage_at
 from cluster.backup.nodes import BackupClient
 from cluster.backup.scope import ErasedItem, build_scope
 from cluster.backup.taking import check_is_backup_of
-from cluster.commands.backup import explain_write_errors, now_ms, record_backup_run
+from cluster.commands.backup import explain_write_errors, now_ms
 from cluster.commands.backup_keys import describe_key_change, warn_of_key_accidents
+from cluster.commands.backup_records import record_backup_run
 from cluster.errors import CommandError, UsageError
 from cluster.terminal import print_stderr, progress_bars
 from kvnode.views import routes
@@ -72,6 +73,6 @@ def erase_from_backup(
         return BackupErasure(target, [f"{problem}. Then repeat this command."])
     record_backup_run(cluster, run)
     warn_of_key_accidents(run, target, keys)
-    if change := describe_key_change(run):
+    if change := describe_key_change(run, run.manifest):
         print_stderr("\n".join([f"{target} has other keys than before:", *change]))
     return replace(erasure, target=target)

@@ -17,6 +17,7 @@ from cluster.backup.storage import BackupError
 from cluster.erasure import driver
 from kvnode.admin.reports import report_backup_info
 from kvnode.errors import AdminRequestRefused, ReadFailed, StoreError
+from kvnode.views import routes
 from kvnode.views.backup import with_common_time
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import ignore_late_answer
@@ -27,6 +28,12 @@ _PATIENCE_S = 30.0
 _QUERY_TIMEOUT_S = 10.0
 #: The one-way latency between the command and a node, which makes a backup take a while.
 LATENCY_S = 0.01
+_FOLLOWER_METHODS = {
+    routes.FOLLOW: "follow",
+    routes.FOLLOWER_MARK: "mark",
+    routes.FOLLOWER_RESERVE: "reserve",
+    routes.FOLLOWER_CONFIRM: "confirm",
+}
 _PAGE_SIZE = 3
 #: Every poll reaches every node, so the real interval would take most of a history's CPU time.
 _POLL_INTERVAL_S = 0.7
@@ -89,7 +96,7 @@ async def run_on(machine, call):
 def _ignore_late_rejection(task):
     """Discard the 400 that a node sends after the command has given up. Other errors are bugs."""
     if not task.cancelled():
-        with suppress(ValueError):
+        with suppress(ValueError, AdminRequestRefused):
             task.result()
 
 
@@ -99,6 +106,10 @@ class SimNodes:
     def __init__(self, cluster):
         self._cluster = cluster
         self._chance = cluster.loop.stream("backup")
+        self.refresh()
+
+    def refresh(self):
+        cluster = self._cluster
         self.errors_by_node = {}
         reports = [report_backup_info(one.serving) for one in cluster.alive() if one.documents]
         if not reports:
@@ -109,12 +120,25 @@ class SimNodes:
         return [machine.name for machine in self._cluster.alive()]
 
     async def query(self, node, question, _):
+        return await self._send(
+            node, lambda serving: serving.background.backup_reader.handle_decoded_request(question)
+        )
+
+    async def call(self, node, request):
+        async def handle(serving):
+            if request.route is routes.FOLLOWED_BACKUP:
+                return serving.followed_backup.report()
+            method = getattr(serving.followed_backup, _FOLLOWER_METHODS[request.route])
+            return await method(request.body)
+
+        return await self._send(node, handle)
+
+    async def _send(self, node, handle):
         machine = self._cluster.nodes[node]
         await asyncio.sleep(self._chance.uniform(0.0, LATENCY_S))
         if machine.process.dead or machine.documents is None:
             raise NodeFailed("it does not listen")
-        asked = machine.serving.background.backup_reader.handle_decoded_request(question)
-        task = self._cluster.loop.spawn(machine.process, asked)
+        task = self._cluster.loop.spawn(machine.process, handle(machine.serving))
         await asyncio.wait(
             [task, machine.gone], timeout=_QUERY_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED
         )
@@ -125,5 +149,5 @@ class SimNodes:
             raise NodeFailed(self.errors_by_node[node])
         try:
             return task.result()
-        except (ValueError, ReadFailed) as error:
+        except (ValueError, ReadFailed, AdminRequestRefused) as error:
             raise NodeFailed(str(error)) from error

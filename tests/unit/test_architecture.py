@@ -115,7 +115,8 @@ WALL_CLOCK_READERS = {
     "dates or checks certificates, which TLS judges by the wall clock": """
         cluster.hosts.ca_key cluster.hosts.files.create_operator_credentials
         cluster.hosts.rotation_status.credentials_findings
-        cluster.commands.backup._warn_if_operator_file_expires docservice.__main__._health_checks
+        cluster.commands.backup_records.warn_if_operator_file_expires
+        docservice.__main__._health_checks
         kvnode.admin.health.findings_by_check kvnode.admin.reports.report_status
     """,
     "is a host's time, which backups limit by the cluster's": "cluster.commands.backup.now_ms",

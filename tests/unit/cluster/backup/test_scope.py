@@ -10,6 +10,7 @@ from cluster.backup.generations import CLOCK_SKEW_ALLOWANCE_MS
 from cluster.backup.index import Index, IndexWriter
 from cluster.backup.reading import open_backup, read_lines
 from cluster.backup.scope import build_scope
+from cluster.backup.steps import run_steps
 from cluster.backup.writing import write_file
 from kvnode.model.attributes import StoredAttributes, encode_attributes
 from kvnode.services.backup.lines import required_record_version
@@ -91,7 +92,7 @@ def test_expired_line_is_removed_wherever_it_is_in_its_partition(tmp_path, names
         for number, name in enumerate(names)
     ]
     backup, remover = backup_with_remover(tmp_path, lines)
-    remover.find_obsolete_content()
+    run_steps(remover.find_obsolete_content())
     (part,) = remover.rewrite_layers()[0].parts
     kept = {line.content for _, line, _ in read_lines(backup.storage, part.data, 16)}
     assert kept == {"permanent", "deleted"}

@@ -38,7 +38,7 @@ def test_run_after_a_loss_prints_the_earlier_time_and_a_command_for_this_cluster
     monkeypatch.setattr(Invocation, "cluster", None)
     monkeypatch.setattr(backup, "run_backup", lambda *_, **__: result)
     monkeypatch.setattr(backup, "record_backup_run", lambda *_: None)
-    monkeypatch.setattr(backup, "_warn_if_operator_file_expires", lambda _: None)
+    monkeypatch.setattr(backup, "warn_if_operator_file_expires", lambda _: None)
     monkeypatch.chdir(tmp_path)
     out, err = stele(capsys, "backup", "/my  backup", "--cluster", "prod", exit_code=1)
     assert "all writes from before 1970-01-01 00:00:02" in out

@@ -3,7 +3,6 @@
 import asyncio
 import ssl
 import time
-from collections.abc import Callable
 from contextlib import ExitStack, closing
 from math import ceil
 from pathlib import Path
@@ -24,18 +23,19 @@ HOUR_OF_LOGINS: Final = 3_600
 _PURPOSE: Final = "login"
 _TENANT: Final = "bench"
 _KEYS_DESTROYED_WITHIN_S: Final = 1.1
-_BUCKET_S: Final = 4
-_RETENTION_S: Final = 20
+#: Also the retention, so the takes of one bucket are purged at the end of the next.
+_BUCKET_S: Final = 15
+_IDLE_WINDOW_S: Final = 10
 _SWEEP_INTERVAL_S: Final = 2
 _PURGE_CONFIG: Final = f"""\
 [lifecycle]
-tombstone_retention_s = {_RETENTION_S}
+tombstone_retention_s = {_BUCKET_S}
 purge_bucket_s = {_BUCKET_S}
 sweep_interval_s = {_SWEEP_INTERVAL_S}
 clock_skew_max_s = 1
 """
 _FILLING_CLIENTS: Final = 64
-_FILLING_S_MAX: Final = 12
+_FILLING_S_MAX: Final = _BUCKET_S - 1
 _PURGED_WITHIN_S: Final = 120
 _POLL_S: Final = 0.25
 
@@ -60,10 +60,10 @@ class SecureNodes(NamedTuple):
     endpoints: list[Endpoint]
     token: str
 
-    def recipe(self, ttl_s: Callable[[], int] = lambda: CODE_TTL_S) -> CodeRecipe:
+    def recipe(self, ttl_s: int = CODE_TTL_S) -> CodeRecipe:
         return CodeRecipe(
             self.endpoints,
-            store=lambda user: store_secret(user, ttl_s(), self.token),
+            store=lambda user: store_secret(user, ttl_s, self.token),
             take=lambda _, stored: take_secret(stored, self.token),
             is_gone=lambda response: response[9:12] in {b"404", b"410"},
         )
@@ -87,20 +87,22 @@ async def measure_purge(directory: Path, logins: int) -> tuple[int, float]:
     """Fill one bucket of each partition, and return its logins and the CPU seconds of its purge.
 
     Much of a purge's cost is per bucket, so the short buckets must be as full as an hour's. A
-    secret's tombstone is kept at least until the secret would have expired, so all secrets get the
-    same expiry. A slow machine sends fewer logins. Raises ClusterError.
+    slow machine sends fewer logins, because all takes must fall into one bucket.
+
+    Raises:
+        ClusterError: A login or the purge failed.
     """
     with ExitStack() as running:
         nodes = start(directory, ROOT, running, _PURGE_CONFIG)
-        servers, filled_s = nodes.servers, time.time() + _FILLING_S_MAX
-        due_s = _BUCKET_S * (ceil((filled_s + _RETENTION_S) / _BUCKET_S) + 1)
-        recipe = nodes.recipe(lambda: round(due_s - _BUCKET_S / 2 - time.time()))
-        with closing(Clients(recipe, waiting_codes=0)) as clients:
+        servers, opens_s = nodes.servers, _BUCKET_S * ceil(time.time() / _BUCKET_S)
+        filled_s, due_s = opens_s + _FILLING_S_MAX, opens_s + 2 * _BUCKET_S
+        await asyncio.sleep(opens_s - time.time())
+        with closing(Clients(nodes.recipe(_BUCKET_S), waiting_codes=0)) as clients:
             await clients.run(
                 _FILLING_CLIENTS,
                 lambda: len(clients.logins) + _FILLING_CLIENTS > logins or time.time() > filled_s,
             )
-        await asyncio.sleep(due_s - _RETENTION_S / 2 - time.time())
+        await asyncio.sleep(due_s - _IDLE_WINDOW_S - time.time())
         started_s, before_s = time.monotonic(), servers.cpu_s()
         await asyncio.sleep(due_s - time.time())
         servers.idle_cores = (servers.cpu_s() - before_s) / (time.monotonic() - started_s)

@@ -7,6 +7,8 @@ Rules
 3. An hour of logins is extrapolated from two runs, each of which lasts until its documents are
    swept and purged. Logins at the real rate show what the logs and key files get, which depends on
    batching. An hour's logins at full speed show the tables, which depend on the volume.
+4. Those two figures are not added. An hour's logins fill only a part of a write buffer, so the
+   tables are either none, or a flush and perhaps a merge of what the load has written.
 """
 
 import asyncio
@@ -141,7 +143,7 @@ def _login_column(cluster: ColdCluster, documents: int) -> _Column:
     early_bytes = sum(early_tables.values())
     rows_mb = (paced_bytes - early_bytes) * _HOUR_S / paced / _MB
     tables_mb = (early_bytes + sum(tables.values())) * _HOUR_S / (paced + fast) / _MB
-    return {"an hour at one login a second, MB": rows_mb + tables_mb, "of that, tables": tables_mb}
+    return {"logs and keys of an hour, MB": rows_mb, "tables written meanwhile, MB": tables_mb}
 
 
 def _send_logins(cluster: ColdCluster, numbers: range) -> None:

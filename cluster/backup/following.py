@@ -9,7 +9,8 @@ Rules
 1. An update first gets a mark from each member, and checks that the backup belongs to this state of
    this cluster (``cluster.backup.lineage``). Until that has succeeded, nothing is written.
 2. It skips each partition whose replicas all have the root digest of the backup's records, and no
-   hints. If nothing has changed, it takes no lock and writes nothing.
+   hints. If nothing has changed, it takes no lock and writes nothing. But it waits for any other
+   writer, which may be about to commit a document that the cluster has dropped since.
 3. It confirms the marks only if it is *complete*: every member was read, no partition is doubtful,
    no document is lost, and the storage still has the manifest and all its files.
 4. An incomplete update still saves the changes that it has found.
@@ -20,6 +21,8 @@ Rules
    Otherwise each would keep abandoning the other's clean-up.
 7. A clean-up starts with the follower, after each time bucket, and after a change of keys. A failed
    one is retried later, and does not stop the updates.
+8. If clean-ups repeatedly cannot read a file, a restore would fail too. Updates are then not
+   confirmed, so that the lag raises an alert.
 """
 
 import asyncio
@@ -45,7 +48,7 @@ from cluster.backup.manifest import (
 )
 from cluster.backup.marks import MarkedNodes, describe_unread
 from cluster.backup.nodes import BackupClient
-from cluster.backup.storage import BackupError, Storage
+from cluster.backup.storage import BackupError, LockTimeout, Storage
 from cluster.backup.target import LOCK_WAIT_S, Target, TargetChanged
 from cluster.backup.updating import KnownPartition, UpdateComparison
 from cluster.backup.writing import LayerWriter, PartitionGroupBuffer
@@ -67,6 +70,11 @@ _CLEAN_UP_RETRY_S: Final = 60.0
 _RECENT_MS: Final = 30_000
 #: A tombstone reaches a replica about this long after its timestamp, at most.
 _TOMBSTONE_DELAY_MS: Final = 1_000
+#: The number of clean-ups in a row that must fail for rule 8.
+_FAILED_READS_MAX: Final = 2
+#: A restore keeps a file of each layer open. Only merges that keep failing lead to this many.
+_LAYERS_MAX: Final = 400
+_EFFECT: Final = "Changes are still saved, but the followed time stands still."
 _BACKUP_ID_BYTES: Final = 16
 
 
@@ -134,6 +142,7 @@ class Follower:
         self._rival_seen_at_s: float | None = None
         self._may_clean, self._may_retry_clean_up_at_s = False, -inf
         self._clean_up_started_s = 0.0
+        self._failed_read_count = 0
         #: The first update after this time starts a clean-up.
         self.clean_up_due_ms = 0
 
@@ -151,9 +160,16 @@ class Follower:
 
     async def update(self, client: BackupClient) -> Update:
         """Add the cluster's changes to the backup, and report that to the nodes."""
-        with suppress(TargetChanged):
+        try:
+            with suppress(TargetChanged):
+                return await self._try_update(client)
             return await self._try_update(client)
-        return await self._try_update(client)
+        except LockTimeout as error:
+            self._may_clean = False
+            raise BackupError(
+                f"{self._storage} is locked by another command. Updates continue when that has "
+                "finished, or when the lock of a killed command has expired."
+            ) from error
 
     async def _try_update(self, client: BackupClient) -> Update:
         self._may_clean = False
@@ -256,7 +272,9 @@ class Follower:
         changed = await nodes.find_changed_partitions(roots)
         layer = BackupLayer(started_ms, 0, unread=nodes.unread)
         update = Update(started_ms)
-        if changed or self._needs_commit(session, state, nodes, layer):
+        is_idle = not (changed or self._needs_commit(session, state, nodes, layer))
+        if not is_idle or target.storage.may_be_locked():
+            _check_layer_count(target)
             async with target.locked():
                 changes = await self._read_changes(session, state, nodes, layer, changed)
                 writer = changes.writer
@@ -270,6 +288,9 @@ class Follower:
         self._start_clean_up_if_due(session, info)
         layer = replace(layer, unread=layer.unread | nodes.unread)
         if problem := _describe_incomplete(target.storage, layer):
+            return replace(update, problem=problem)
+        if self._failed_read_count >= _FAILED_READS_MAX:
+            problem = f"{target.storage} may be corrupt. {_EFFECT} Run `stele backup verify` on it."
             return replace(update, problem=problem)
         target.require_intact()
         await nodes.confirm()
@@ -398,11 +419,19 @@ class Follower:
         except TargetChanged:
             self.close()
             return None
-        except BaseException:
+        except LockTimeout:
+            self._may_clean = False
+            return None
+        except BaseException as error:
+            self._failed_read_count += isinstance(error, BackupError)
+            self.clean_up_due_ms = 0
             self._may_retry_clean_up_at_s = clock() + _CLEAN_UP_RETRY_S
             self._abandon_clean_up()
             raise
-        return result and replace(result, seconds=clock() - self._clean_up_started_s)
+        if result is None:
+            return None
+        self._failed_read_count = 0
+        return replace(result, seconds=clock() - self._clean_up_started_s)
 
     def _is_waiting_to_retry(self) -> bool:
         return asyncio.get_running_loop().time() < self._may_retry_clean_up_at_s
@@ -436,6 +465,14 @@ class Follower:
             self._session.cleaner.abandon()
 
 
+def _check_layer_count(target: Target) -> None:
+    if len(target.manifest.layers) >= _LAYERS_MAX:
+        raise BackupError(
+            f"{target.storage} has too many layers, so updates wait until they can be merged. Fix "
+            "the error of the clean-up, or follow a new location with --take-over."
+        )
+
+
 def _check_may_adopt(storage: Storage, comparison: UpdateComparison) -> None:
     """Apply rule 6 of ``cluster.backup.lineage``. Raises FollowingRefused."""
     if comparison.incomplete_partitions():
@@ -466,15 +503,14 @@ def _add_layer(
 
 def _describe_incomplete(storage: Storage, layer: BackupLayer) -> str:
     """Return why an update must not be confirmed (rule 3), or ""."""
-    effect = "Changes are still saved, but the followed time stands still."
     if layer.unread:
         reasons = describe_unread(layer.unread)
-        return f"not all nodes were read ({reasons}). {effect} Check `stele status`."
+        return f"not all nodes were read ({reasons}). {_EFFECT} Check `stele status`."
     if layer.doubtful:
-        return f"too few replicas of some partitions were read. {effect} Check `stele status`."
+        return f"too few replicas of some partitions were read. {_EFFECT} Check `stele status`."
     if layer.lost:
         return (
             f"the cluster lacks {format_count(layer.lost, 'document')} that nobody deleted. "
-            f"{effect} Run {lineage.restore_command(storage)}."
+            f"{_EFFECT} Run {lineage.restore_command(storage)}."
         )
     return ""

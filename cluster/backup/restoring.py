@@ -11,6 +11,8 @@ Rules
 3. A batch that fails is retried on another replica, as long as the restore makes progress. Only a
    full disk stops the restore at once, because every replica needs space.
 4. A restore is idempotent and keeps no state. After an interruption it is simply run again.
+5. A follower may update the backup between the two phases. A deleted key that has a new document
+   would then be in neither, so that document is sent with the tombstones.
 """
 
 import asyncio
@@ -21,6 +23,7 @@ from typing import Final
 
 import msgspec
 
+from cluster.backup.generations import CLOCK_SKEW_ALLOWANCE_MS
 from cluster.backup.manifest import make_delete_cutoff_lookup
 from cluster.backup.reading import Backup
 from cluster.concurrency import for_each_concurrently
@@ -67,13 +70,20 @@ def documents_then_tombstones(
 ) -> tuple[Iterator[RecordToRestore], Iterator[RecordToRestore]]:
     """Return two iterators over a backup: (live documents, tombstones). Restore them in order.
 
-    Each iterator reads the backup separately, so nothing is held in memory.
+    Each iterator reads the backup separately, so few records are held in memory.
     """
     complete_to = make_delete_cutoff_lookup(backup.manifest.layers)
+    recent_ms = backup.manifest.complete_to_ms - CLOCK_SKEW_ALLOWANCE_MS
+    recent_keys: set[str] = set()
 
     def restore_items(*, deleted: bool) -> Iterator[RecordToRestore]:
         for line in backup.newest_records():
-            if (line.deleted_at_ms is not None) is deleted:
+            is_live = line.deleted_at_ms is None
+            is_due = is_live is not deleted
+            if is_live and line.generation and 0 < recent_ms <= line.created_at_ms:
+                is_due = line.id not in recent_keys
+                recent_keys.add(line.id)
+            if is_due:
                 yield RecordToRestore(
                     line, complete_to(_partition_of_record(line, backup.manifest.partitions))
                 )

@@ -42,6 +42,8 @@ _RECONNECT_INTERVAL_S: Final = 60.0
 #: A cluster that keeps failing and recovering must not fill the log.
 _PROBLEMS_PER_PERIOD_MAX: Final = 10
 _PROBLEM_PERIOD_S: Final = 60.0
+_SLOW_STOP_S: Final = 3.0
+_SLOW_STOP_MESSAGE: Final = "stele: finishing a last update; a second Ctrl-C or SIGTERM skips it."
 
 
 def follow_cluster(
@@ -109,6 +111,7 @@ def _stop_on_signal() -> Iterator[asyncio.Event]:
         for number in handled:
             signal.signal(number, signal.default_int_handler)
         loop.call_soon_threadsafe(stop.set)
+        loop.call_soon_threadsafe(loop.call_later, _SLOW_STOP_S, print_stderr, _SLOW_STOP_MESSAGE)
 
     for number in handled:
         signal.signal(number, request_stop)

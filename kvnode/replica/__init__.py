@@ -23,6 +23,7 @@
     subject_listing.py lists a page of them, for an application
     erasure_orders.py  the instructions to erase a subject or a tenant, and their progress
     erasure_filter.py  keeps erased content from being stored again
+    key_watches.py     the keys that change while a backup reads their partitions
     key_voter.py       takes part in the elections of keys: PREPARE, ACCEPT and ACCEPT_FIRST
     votes.py           stores its promises and votes
     format5_votes.py   the votes from before cluster format 6

@@ -13,10 +13,12 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.backup import erasing, writing
+from cluster.backup.comparing import compare_with_cluster
 from cluster.backup.following import STANDBY_S, Follower, FollowingRefused
 from cluster.backup.keys import NO_KEYS, generate_key, parse_keys
 from cluster.backup.manifest import read_manifest, write_manifest
 from cluster.backup.reading import open_backup
+from cluster.backup.restoring import documents_then_tombstones
 from cluster.backup.storage import BackupError, DirectoryStorage
 from kvnode.topology.ids import format_document_id
 from kvnode.views import routes
@@ -129,7 +131,7 @@ async def check_is_idle(rig):
         return query(self, node, request, *rest)
 
     before, marks = rig.files(), confirmed_marks(rig.cluster)
-    with patch.object(SimNodes, "query", only_roots), DirectoryStorage(rig.path).lock():
+    with patch.object(SimNodes, "query", only_roots), patch.object(DirectoryStorage, "lock", None):
         await rig.update()
     assert rig.files() == before
     assert confirmed_marks(rig.cluster) != marks
@@ -407,3 +409,52 @@ async def test_rotates_keys_but_never_drops_a_recipient(cluster, tmp_path):
     assert (await rig.follower.clean_up(1)).replaced_recipients
     for keys in (new, saved):
         assert len([*open_backup(rig.path, keys).newest_records()]) == 1
+
+
+@simulated(SETTINGS)
+async def test_readers_survive_the_merge_of_their_layers(cluster, tmp_path, monkeypatch):
+    monkeypatch.setattr(writing, "UNMERGED_LAYERS_MAX", 1)
+    rig, key = await following(cluster, tmp_path)
+    await key.delete(erased=True)
+    await rig.update()
+    opened = open_backup(rig.path)
+    documents, tombstones = documents_then_tombstones(opened)
+    assert not [*documents]
+    await key.create()
+    await rig.clean_up()
+    assert [item.backup_record for item in tombstones] == [line_of(rig, key)]
+    differences = await compare_with_cluster(SimNodes(cluster), opened)
+    assert (differences.changed, differences.missing, differences.lost) == (0, 0, 0)
+
+
+@simulated(SETTINGS)
+async def test_idle_update_confirms_nothing_while_another_run_writes(cluster, tmp_path):
+    """That run may have read a hint that an erasure has dropped since, without a tombstone."""
+    rig, _ = await following(cluster, tmp_path)
+    with DirectoryStorage(rig.path).lock():
+        await rig.check_refuses("locked", BackupError)
+    await check_is_idle(rig)
+
+
+@simulated(SETTINGS)
+async def test_corrupt_backup_is_not_confirmed_and_stops_growing(cluster, tmp_path, monkeypatch):
+    rig, key = await following(cluster, tmp_path)
+    file = rig.path / rig.follower.manifest.files()[0].name
+    intact = file.read_bytes()
+    file.write_bytes(bytes(len(intact)))
+    await key.delete(erased=True)
+    monkeypatch.setattr(Follower, "_is_waiting_to_retry", lambda _: False)
+    for _ in range(2):
+        with pytest.raises(BackupError, match="can't be read"):
+            await rig.clean_up()
+    assert "may be corrupt" in (await rig.try_update()).problem
+    await key.create()
+    with (
+        patch("cluster.backup.following._LAYERS_MAX", 2),
+        pytest.raises(BackupError, match="merge"),
+    ):
+        await rig.try_update()
+    file.write_bytes(intact)
+    assert await rig.follower.clean_up(1)
+    await rig.clean_up()
+    key.check_backup(rig.path)

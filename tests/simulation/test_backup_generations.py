@@ -9,6 +9,7 @@ from random import Random
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
 from cluster.backup import writing
 from cluster.backup.comparing import BackupComparison, compare_with_cluster
@@ -16,7 +17,8 @@ from cluster.backup.index import Index
 from cluster.backup.nodes import NodeFailed
 from cluster.backup.reading import open_backup
 from kvnode.model.record import Record, Tombstone
-from kvnode.views.backup import BackupPageRequest
+from kvnode.replica import key_watches
+from kvnode.views.backup import BackupPageRequest, ChangedKeysRequest, MerkleTreesRequest
 from tests.simulation.clocks import jump
 from tests.simulation.commands import SimNodes
 from tests.simulation.run import each_seed, simulate, simulated
@@ -278,11 +280,13 @@ def test_restore_during_a_clock_jump_stores_the_documents_that_seem_expired(tmp_
     simulate(restore_ahead, 0, SETTINGS)
 
 
-@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("node_state", ["healthy", "of release 0.6", "failing", "overwhelmed"])
 @simulated(SETTINGS)
 async def test_full_backup_has_an_erased_key_that_is_set_again_during_the_run(
-    cluster, tmp_path, fails
+    cluster, tmp_path, node_state, monkeypatch
 ):
+    if node_state == "overwhelmed":
+        monkeypatch.setattr(key_watches, "KEYS_PER_WATCH_MAX", 0)
     key, query = Key(cluster), SimNodes.query
     await key.create()
     await key.delete(erased=True)
@@ -291,15 +295,34 @@ async def test_full_backup_has_an_erased_key_that_is_set_again_during_the_run(
         if isinstance(request, BackupPageRequest):
             if not key.record.generation:
                 await key.create(ttl_s=600)
-            if fails and request.only_later_generations:
-                raise NodeFailed("it does not respond")
+        elif node_state == "of release 0.6" and isinstance(request, MerkleTreesRequest):
+            request = replace(request, watch_keys=False)
+        elif node_state == "failing" and isinstance(request, ChangedKeysRequest):
+            raise NodeFailed("it does not respond")
         return await query(self, node, request, *rest)
 
     with patch.object(SimNodes, "query", query_late):
-        if fails:
+        if node_state in ("failing", "overwhelmed"):
             comparison = BackupComparison(SimNodes(cluster), Index(None, []), [0], lambda *_: None)
             await comparison.run()
             assert comparison.incomplete_partitions() == [0]
         else:
             await backed_up(cluster, tmp_path)
             key.check_backup(tmp_path)
+
+
+@simulated(SETTINGS)
+async def test_full_backup_has_a_key_that_moves_before_every_listing(cluster, tmp_path):
+    """Regression: the key escaped the second search too, and the run counted as complete."""
+    key, query = Key(cluster), SimNodes.query
+    await key.create()
+    await key.delete(erased=True)
+
+    async def query_late(self, node, request, *rest):
+        if isinstance(request, BackupPageRequest):
+            await key.create(ttl_s=600 * len(key.traces))
+        return await query(self, node, request, *rest)
+
+    with patch.object(SimNodes, "query", query_late):
+        assert (await backed_up(cluster, tmp_path)).new_layer.is_complete
+    key.check_backup(tmp_path)

@@ -28,6 +28,7 @@ import hmac
 import re
 import string
 import struct
+from collections.abc import Callable
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
@@ -36,6 +37,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from kvnode.errors import CorruptRecord, StoreError
 from kvnode.model.attributes import Home
+from kvnode.native import core
 from kvnode.topology.ids import (
     UUID7_RANDOM_BYTES,
     DocumentId,
@@ -58,6 +60,8 @@ _VERSION: Final = 1
 #: The version, the id, the expiry time in two parts, and the home's state counter.
 _ADDRESS_HEAD: Final = struct.Struct(">B16sHII")
 _MAC_BYTES: Final = 16
+_CONTENT_KEY_BYTES: Final = 32
+_ID_HASH: Final = blake2b(digest_size=UUID7_RANDOM_BYTES, person=b"stele-secret-id")
 _NONCE: Final = bytes(12)
 #: An id's bytes before its tail, which depends on the partition.
 _ID_BYTES_BEFORE_TAIL: Final = 14
@@ -103,12 +107,13 @@ class TicketCodec:
     """Issues and checks the tickets and handles of one tenant, and encrypts their content."""
 
     def __init__(self, secret: bytes, cluster_id: bytes, tenant: str) -> None:
-        def derive(label: bytes) -> bytes:
-            return hmac.digest(secret, label + cluster_id + tenant.encode(), "sha256")
+        def keyed_hash(label: bytes, size: int) -> blake2b:
+            key = hmac.digest(secret, label + cluster_id + tenant.encode(), "sha256")
+            return blake2b(key=key, digest_size=size)
 
-        self._ticket_key = derive(b"stele secret ticket ")
-        self._handle_key = derive(b"stele secret handle ")
-        self._content_key = derive(b"stele secret content ")
+        self._ticket_hash = keyed_hash(b"stele secret ticket ", _MAC_BYTES)
+        self._handle_hash = keyed_hash(b"stele secret handle ", _MAC_BYTES)
+        self._content_hash = keyed_hash(b"stele secret content ", _CONTENT_KEY_BYTES)
 
     def format_ticket(self, ticket: Ticket) -> str:
         fields = _pack_address(ticket.address) + ticket.random
@@ -120,7 +125,7 @@ class TicketCodec:
 
     def parse_ticket(self, text: str, purpose: str) -> Ticket:
         """Check a ticket, without any IO. Raises InvalidTicket."""
-        raw = _from_base62(text, TICKET_PREFIX)
+        raw = _decode(text, TICKET_PREFIX)
         fields, mac = raw[:-_MAC_BYTES], raw[-_MAC_BYTES:]
         if hmac.compare_digest(mac, self._ticket_mac(fields, purpose)):
             random = fields[-TICKET_RANDOM_BYTES:]
@@ -139,7 +144,7 @@ class TicketCodec:
 
     def parse_handle(self, text: str) -> SecretAddress:
         """Check a handle, without any IO. Raises InvalidTicket."""
-        raw = _from_base62(text, HANDLE_PREFIX)
+        raw = _decode(text, HANDLE_PREFIX)
         fields, mac = raw[:-_MAC_BYTES], raw[-_MAC_BYTES:]
         if hmac.compare_digest(mac, self._handle_mac(fields)) and (
             address := _unpack_address(fields)
@@ -158,38 +163,43 @@ class TicketCodec:
         """Return the ciphertext of a secret. It does not depend on the home in the ticket."""
         padding = b"\x80" + bytes(-(len(content) + 1) % _PADDING_BLOCK_BYTES)
         padded = b"".join((salt, content, padding))
-        return self._cipher(ticket).encrypt(_NONCE, padded, _associated_data(ticket))
+        return _encrypt(self._key_of(ticket), padded, _associated_data(ticket))
 
     def decrypt(self, ticket: Ticket, ciphertext: bytes) -> bytes:
         """Return the content of a secret. Raises CorruptRecord."""
-        try:
-            padded = self._cipher(ticket).decrypt(_NONCE, ciphertext, _associated_data(ticket))
-        except InvalidTag:
+        padded = _decrypt(self._key_of(ticket), ciphertext, _associated_data(ticket))
+        if padded is None:
             raise CorruptRecord(
                 "the stored secret does not belong to its ticket, and has been erased: create it "
                 "again, and find out who can write to the nodes' databases"
-            ) from None
+            )
         return padded.rstrip(b"\0")[SALT_BYTES:-1]
 
-    def _cipher(self, ticket: Ticket) -> AESGCM:
+    def _key_of(self, ticket: Ticket) -> bytes:
         # The derived key authenticates the cluster and the tenant.
-        return AESGCM(blake2b(ticket.random, key=self._content_key, digest_size=32).digest())
+        return _digest(self._content_hash, ticket.random)
 
     def _ticket_mac(self, fields: bytes, purpose: str) -> bytes:
         # Both parts vary in length. Without the first length, bytes could move between them.
         signed = bytes([len(fields)]) + fields + purpose.encode()
-        return blake2b(signed, key=self._ticket_key, digest_size=_MAC_BYTES).digest()
+        return _digest(self._ticket_hash, signed)
 
     def _handle_mac(self, fields: bytes) -> bytes:
-        return blake2b(fields, key=self._handle_key, digest_size=_MAC_BYTES).digest()
+        return _digest(self._handle_hash, fields)
+
+
+def _digest(empty: blake2b, message: bytes) -> bytes:
+    """Hash a message with a copy of ``empty``, which is quicker than creating a hash object."""
+    hashed = empty.copy()
+    hashed.update(message)
+    return hashed.digest()
 
 
 def new_secret_id(
     now_ms: int, ticket_random: bytes, partition: int = 0, partitions: int = 1
 ) -> DocumentId:
     """Return the id of a new secret in a partition, given its ticket's random bits (rule 3)."""
-    hashed = blake2b(ticket_random, digest_size=UUID7_RANDOM_BYTES, person=b"stele-secret-id")
-    return secret_id(now_ms, hashed.digest(), PartitionId(partition), partitions)
+    return secret_id(now_ms, _digest(_ID_HASH, ticket_random), PartitionId(partition), partitions)
 
 
 def _remove_invisible(text: str) -> str:
@@ -238,7 +248,14 @@ def _unpack_address(fields: bytes) -> SecretAddress | None:
     return SecretAddress(document_id, high_ms << 32 | low_ms, Home(region.decode(), state))
 
 
-def _to_base62(raw: bytes) -> str:
+def _decode(text: str, prefix: str) -> bytes:
+    """Decode the text after a prefix. Returns b"" unless ``_to_base62`` can return that text."""
+    digits = text[len(prefix) :]
+    is_valid = text.startswith(prefix) and _BASE62_PATTERN.fullmatch(digits)
+    return _from_base62(digits) if is_valid else b""
+
+
+def _to_base62_in_python(raw: bytes) -> str:
     """Encode bytes whose first is not zero."""
     number, pairs = int.from_bytes(raw), []
     while number:
@@ -247,11 +264,31 @@ def _to_base62(raw: bytes) -> str:
     return "".join(reversed(pairs)).lstrip("0")
 
 
-def _from_base62(text: str, prefix: str) -> bytes:
-    """Decode the text after a prefix. Returns b"" unless ``_to_base62`` can return that text."""
-    if not (text.startswith(prefix) and _BASE62_PATTERN.fullmatch(text, len(prefix))):
-        return b""
+def _from_base62_in_python(digits: str) -> bytes:
     number, base = 0, len(_DIGITS)
-    for digit in text[len(prefix) :].encode().translate(_VALUE_OF_DIGIT):
+    for digit in digits.encode().translate(_VALUE_OF_DIGIT):
         number = number * base + digit
     return number.to_bytes((number.bit_length() + 7) // 8)
+
+
+def _encrypt_in_python(key: bytes, plaintext: bytes, associated: bytes) -> bytes:
+    return AESGCM(key).encrypt(_NONCE, plaintext, associated)
+
+
+def _decrypt_in_python(key: bytes, ciphertext: bytes, associated: bytes) -> bytes | None:
+    try:
+        return AESGCM(key).decrypt(_NONCE, ciphertext, associated)
+    except InvalidTag:
+        return None
+
+
+_to_base62: Final[Callable[[bytes], str]] = _to_base62_in_python if core is None else core.to_base62
+_from_base62: Final[Callable[[str], bytes]] = (
+    _from_base62_in_python if core is None else core.from_base62
+)
+_encrypt: Final[Callable[[bytes, bytes, bytes], bytes]] = (
+    _encrypt_in_python if core is None else core.encrypt_secret
+)
+_decrypt: Final[Callable[[bytes, bytes, bytes], bytes | None]] = (
+    _decrypt_in_python if core is None else core.decrypt_secret
+)

@@ -18,7 +18,7 @@ using Byte = unsigned char;
 using Context = std::unique_ptr<EVP_CIPHER_CTX, decltype(&EVP_CIPHER_CTX_free)>;
 
 constexpr std::array<Byte, 12> kNonce{};
-constexpr std::array<Byte, sizeof(Secret)> kBlankKey{};
+constexpr std::array<Byte, sizeof(ContentKey)> kBlankKey{};
 
 const Byte* BytesOf(const char* text) { return reinterpret_cast<const Byte*>(text); }
 Byte* BytesOf(char* text) { return reinterpret_cast<Byte*>(text); }
@@ -51,9 +51,11 @@ const EVP_CIPHER* FetchCipher(const char* name) {
 }
 
 // Creating a context takes longer than sealing a row, and takes locks. So each thread keeps one.
+template <typename Key>
 EVP_CIPHER_CTX* ContextOfThread() {
   thread_local const Context context = [] {
-    static const EVP_CIPHER* const cipher = FetchCipher("AES-128-GCM");
+    static const EVP_CIPHER* const cipher =
+        FetchCipher(sizeof(Key) == sizeof(Secret) ? "AES-128-GCM" : "AES-256-GCM");
     Context created(EVP_CIPHER_CTX_new(), EVP_CIPHER_CTX_free);
     Require(created != nullptr &&
             EVP_CipherInit_ex2(created.get(), cipher, nullptr, nullptr, 1, nullptr) == 1);
@@ -65,7 +67,9 @@ EVP_CIPHER_CTX* ContextOfThread() {
 // One pass over one message.
 class Gcm {
  public:
-  Gcm(const Secret& secret, const Slice& associated, bool encrypts) {
+  template <typename Key>
+  Gcm(const Key& secret, const Slice& associated, bool encrypts)
+      : context_(ContextOfThread<Key>()) {
     Require(EVP_CipherInit_ex2(context_, nullptr, BytesOf(secret.data()), kNonce.data(), encrypts,
                                nullptr) == 1);
     Apply(associated, nullptr);
@@ -99,24 +103,43 @@ class Gcm {
     return EVP_CipherFinal_ex(context_, unused, &size) == 1;
   }
 
-  EVP_CIPHER_CTX* const context_ = ContextOfThread();
+  EVP_CIPHER_CTX* const context_;
 };
+
+// Returns whether GCM gives a known tag, which depends on the whole ciphertext, and checks it.
+template <typename Key>
+bool GcmPassesSelfTest(const char* tag) {
+  const Key secret{'s', 'e', 'c', 'r', 'e', 't'};
+  const std::string plaintext(1001, 'x');
+  std::string encrypted(plaintext.size() + kTagBytes, 0), decrypted(plaintext.size(), 0);
+  Encrypt(secret, "row", plaintext, encrypted.data());
+  return Slice(&encrypted[plaintext.size()], kTagBytes) == Slice(tag, kTagBytes) &&
+         !Decrypt(secret, "other row", encrypted, decrypted.data()) &&
+         Decrypt(secret, "row", encrypted, decrypted.data()) && decrypted == plaintext;
+}
 
 }  // namespace
 
-void Encrypt(const Secret& secret, const Slice& associated, const Slice& plaintext, char* to) {
+template <typename Key>
+void Encrypt(const Key& secret, const Slice& associated, const Slice& plaintext, char* to) {
   Gcm gcm(secret, associated, true);
   gcm.Apply(plaintext, BytesOf(to));
   gcm.WriteTag(BytesOf(to + plaintext.size()));
 }
 
-bool Decrypt(const Secret& secret, const Slice& associated, const Slice& encrypted, char* to) {
+template <typename Key>
+bool Decrypt(const Key& secret, const Slice& associated, const Slice& encrypted, char* to) {
   if (encrypted.size() < kTagBytes) return false;
   const Slice ciphertext(encrypted.data(), encrypted.size() - kTagBytes);
   Gcm gcm(secret, associated, false);
   gcm.Apply(ciphertext, BytesOf(to));
   return gcm.HasTag(BytesOf(encrypted.data() + ciphertext.size()));
 }
+
+template void Encrypt(const Secret&, const Slice&, const Slice&, char*);
+template void Encrypt(const ContentKey&, const Slice&, const Slice&, char*);
+template bool Decrypt(const Secret&, const Slice&, const Slice&, char*);
+template bool Decrypt(const ContentKey&, const Slice&, const Slice&, char*);
 
 struct Unwrapper::Cipher {
   const Context context{EVP_CIPHER_CTX_new(), EVP_CIPHER_CTX_free};
@@ -145,18 +168,14 @@ Secret Unwrapper::Unwrap(const Secret& slot) const {
 }
 
 bool CipherPassesSelfTest() try {
-  // The tag depends on the whole ciphertext. Both were computed with Python's `cryptography`.
-  const Slice tag("\x12\x8a\x04\x2c\x1b\x99\x38\xc7\xae\xb2\xd3\x13\x8c\x8e\x00\xd4", kTagBytes);
+  // The results were computed with Python's `cryptography`.
+  const char* const tag_128 = "\x12\x8a\x04\x2c\x1b\x99\x38\xc7\xae\xb2\xd3\x13\x8c\x8e\x00\xd4";
+  const char* const tag_256 = "\x46\xcd\x6b\x8d\xe1\xa2\xc4\x4d\x71\x63\x03\xe4\x54\xef\x81\xe4";
   const Slice block("\xa4\x84\x50\xb4\x2c\x6f\xaf\x09\xc0\xa6\x58\x35\x0a\xc3\xf1\xef", 16);
-  const Secret secret{'s', 'e', 'c', 'r', 'e', 't'};
-  const std::string plaintext(1001, 'x');
-  std::string encrypted(plaintext.size() + kTagBytes, 0), decrypted(plaintext.size(), 0);
-  Encrypt(secret, "row", plaintext, encrypted.data());
-  const Secret unwrapped = Unwrapper(plaintext.data()).Unwrap(secret);
-  return Slice(unwrapped.data(), unwrapped.size()) == block &&
-         Slice(&encrypted[plaintext.size()], kTagBytes) == tag &&
-         !Decrypt(secret, "other row", encrypted, decrypted.data()) &&
-         Decrypt(secret, "row", encrypted, decrypted.data()) && decrypted == plaintext;
+  const std::string wrapping_key(Unwrapper::kKeyBytes, 'x');
+  const Secret unwrapped = Unwrapper(wrapping_key.data()).Unwrap({'s', 'e', 'c', 'r', 'e', 't'});
+  return Slice(unwrapped.data(), unwrapped.size()) == block && GcmPassesSelfTest<Secret>(tag_128) &&
+         GcmPassesSelfTest<ContentKey>(tag_256);
 } catch (const std::exception&) {
   return false;
 }

@@ -1,5 +1,5 @@
-// AES-128-GCM from OpenSSL, for keys that encrypt only one message. The nonce is 12 zero bytes.
-// Also the single block of AES-256 that unwraps such a key.
+// AES-GCM from OpenSSL, for keys that encrypt only one message. The nonce is 12 zero bytes.
+// Also the single block of AES-256 that unwraps a sealing key.
 
 #ifndef STELE_NATIVE_GCM_H_
 #define STELE_NATIVE_GCM_H_
@@ -12,17 +12,21 @@
 
 namespace stele {
 
+// A `Key` below is a row's sealing key (AES-128), or the key of a secret's content (AES-256).
 using Secret = std::array<char, 16>;
+using ContentKey = std::array<char, 32>;
 constexpr size_t kTagBytes = 16;
 
 // Writes the ciphertext and then the tag to `to`. Throws if OpenSSL fails.
-void Encrypt(const Secret& secret, const leveldb::Slice& associated,
-             const leveldb::Slice& plaintext, char* to);
+template <typename Key>
+void Encrypt(const Key& secret, const leveldb::Slice& associated, const leveldb::Slice& plaintext,
+             char* to);
 
 // Decrypts a ciphertext that ends with its tag. Returns false if the tag does not match, and `to`
 // must then be discarded. Throws if OpenSSL fails.
-bool Decrypt(const Secret& secret, const leveldb::Slice& associated,
-             const leveldb::Slice& encrypted, char* to);
+template <typename Key>
+bool Decrypt(const Key& secret, const leveldb::Slice& associated, const leveldb::Slice& encrypted,
+             char* to);
 
 // Turns a slot of the key files into its sealing key. Only one thread at a time may call it.
 class Unwrapper {

@@ -110,6 +110,10 @@ def read_anything(random, database):
         assert (responder.respond(*wanted, b"") is None) == (responder.prepare(*wanted) is None)
         responder.locate(bytes(16), name)
         responder.relay(random.choice([found, changed(random, found)]), *wanted[1:])
+        responder.last_read()
+        core.from_base62(core.to_base62(found))
+        encrypted = core.encrypt_secret(bytes(32), content, b"")
+        assert core.decrypt_secret(bytes(32), changed(random, encrypted), b"") in (content, None)
         with suppress(ValueError):
             core.document_json(
                 bytes, document_id, create._replace(checksum=changed(random, bytes(32)))
@@ -123,6 +127,8 @@ def read_anything(random, database):
     ):
         called(random, call)
     for call in (core.id_of_key, core.CreateResponder, created):
+        called(random, call)
+    for call in (core.to_base62, core.from_base62, core.encrypt_secret, core.decrypt_secret):
         called(random, call)
     encoders = core.document_json, core.create_result_json
     for call in (

@@ -285,7 +285,7 @@ class MerkleForest:
         self._update_leaf_digests()
         # This runs for every commit, so it loops in C, and skips buckets if none have changed.
         tails, buckets = self._changed_leaves, []
-        leaves = [*zip(tails, map(self._leaves.__getitem__, tails), strict=True)]
+        leaves = [*zip(tails, map(self._leaves.__getitem__, tails), strict=True)] if tails else []
         tails.clear()
         if self._changed_buckets:
             buckets = [

@@ -9,10 +9,13 @@ grows too large is split by the next four bits of the ids, so a change rewrites 
 An *entry* is an id in the byte order of its record's key. So the rows' keys sort like the entries.
 """
 
+import re
 from bisect import bisect_left
 from collections.abc import Callable
 from itertools import groupby
 from typing import Final
+
+from msgspec import Struct
 
 from kvnode.errors import CorruptBlock, Unreadable
 from kvnode.runtime.ports import is_last_page
@@ -24,27 +27,28 @@ _INNER_NODE_BYTES: Final = 2
 _ENTRIES_PER_LEAF_MAX: Final = 64
 #: More than the depth of a trie, so that a full page of rows has at least two leaves.
 _ROWS_PER_PAGE: Final = 72
+#: Splits a leaf. An inner node is too short to have any entry.
+_entries_in: Final[Callable[[bytes], list[bytes]]] = re.compile(b"(?s).{%d}" % _ENTRY_BYTES).findall
 
 
-class IdTrie:
-    """The set under one key prefix. A call that raises ReadFailed has changed nothing.
+class IdTrie(Struct):
+    """The set under one key prefix. A call that raises ReadFailed has changed nothing."""
 
-    Args:
-        on_lost_row: Called with the key of a corrupt row, which then counts as empty.
-    """
-
-    def __init__(self, engine: Engine, root: bytes, on_lost_row: Callable[[bytes], None]) -> None:
-        self._engine = engine
-        self._root = root
-        self._on_lost_row = on_lost_row
+    _engine: Engine
+    _root: bytes
+    #: Called with the key of a corrupt row, which then counts as empty.
+    _on_lost_row: Callable[[bytes], None]
 
     def add(self, entry: bytes) -> None:
         inner_nodes, key, entries = self._find_leaf(entry)
+        if not entries:
+            if inner_nodes:
+                self._put_inner_node(key[:-1], inner_nodes[-1] | 1 << key[-1])
+            self._engine.put(key, entry)
+            return
         at = bisect_left(entries, entry)
         if entries[at : at + 1] == [entry]:
             return
-        if inner_nodes and not entries:
-            self._put_inner_node(key[:-1], inner_nodes[-1] | 1 << key[-1])
         entries.insert(at, entry)
         self._put_leaf(key, entries)
 
@@ -113,8 +117,3 @@ class IdTrie:
         """Return the four bits of an entry that select a child of the node ``key``."""
         byte, is_low = divmod(len(key) - len(self._root), 2)
         return entry[byte] & 15 if is_low else entry[byte] >> 4
-
-
-def _entries_in(value: bytes) -> list[bytes]:
-    starts = range(0, len(value) - _ENTRY_BYTES + 1, _ENTRY_BYTES)
-    return [value[at : at + _ENTRY_BYTES] for at in starts]

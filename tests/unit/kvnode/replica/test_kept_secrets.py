@@ -101,3 +101,16 @@ async def test_secret_is_not_kept_while_its_erasure_is_being_committed():
     holder.replica.merge_verified(holder.id, holder.tombstone)
     assert holder.claim(TOKENS[0]) is ReserveResult.GRANTED
     assert not holder.replica.kept_secrets.entries
+
+
+@pytest.mark.parametrize("is_being_erased", [False, True])
+@virtually
+async def test_batch_keeps_the_record_that_it_has_read_unless_that_is_being_erased(is_being_erased):
+    holder = await Holder().start()
+    replica, stored = holder.replica, holder.replica.records.get_durable(holder.id)
+    if is_being_erased:
+        replica.merge_all([(holder.id, holder.tombstone)], lambda _: None)
+    outcomes = holder.takes.reserve_all([(holder.id, CLAIM)], TOKENS[0], 1, 5.0, has_claims=True)
+    assert outcomes == [(ReserveResult.GRANTED, stored)]
+    kept = [(entry.claim, entry.record) for entry in replica.kept_secrets.entries.values()]
+    assert kept == ([] if is_being_erased else [(CLAIM, stored)])

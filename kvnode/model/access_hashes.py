@@ -42,8 +42,11 @@ class AccessHasher:
             # Calling ``switch_id_mask`` would add half to the cost.
             stored = int.from_bytes(document_id) ^ self._mask_of(tenant)
             document_id = stored.to_bytes(DOCUMENT_ID_BYTES)
+        return self.hash_stored_id(document_id)
+
+    def hash_stored_id(self, stored_id: bytes) -> str:
         digest = self._documents.copy()
-        digest.update(document_id)
+        digest.update(stored_id)
         return digest.hexdigest()
 
     def hash_subject(self, stored_hash: bytes) -> str:

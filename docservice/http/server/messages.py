@@ -90,7 +90,7 @@ class HttpExchange(Protocol):
     request: Request
 
     def client_address(self) -> str:
-        """Return the peer's IP address, or an empty string if it has disconnected."""
+        """Return the peer's IP address, which is empty if it had left before the first call."""
 
     def read_body(
         self, bytes_max: int, done: BodyCallback, cost: Callable[[int], int] | None = None

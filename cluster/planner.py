@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from itertools import chain, count
 from operator import attrgetter
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -40,6 +40,17 @@ _EDGE_PORT_OFFSET, _NODE_PORT_OFFSET = 80, 100
 _REGION_PORT_STRIDE, _LISTENER_PORT_STRIDE = 100, 1000
 
 
+class Partitioning(NamedTuple):
+    """The fixed settings that a cluster must share with a backup in order to continue it."""
+
+    partitions: int
+    purge_bucket_s: float
+
+    @classmethod
+    def of(cls, settings: ClusterSettings) -> "Partitioning":
+        return cls(settings.replication.partitions, settings.lifecycle.purge_bucket_s)
+
+
 def format_option_name(name: str) -> str:
     """Format an option's name for a message, together with the equivalent make variable.
 
@@ -56,6 +67,7 @@ def plan_cluster(
     port_base: int,
     config: Path | None,
     secure: bool = False,
+    like: Partitioning | None = None,
 ) -> ClusterSettings:
     """Return the settings of a new local cluster with ``nodes`` nodes in each region.
 
@@ -107,11 +119,16 @@ def plan_cluster(
     settings = ClusterSettings(
         cluster_id=cluster_id, secure=secure, http=http, edge=edge, node=tuple(members)
     )
-    return apply_initial_settings(settings, config)
+    return apply_initial_settings(settings, config, like)
 
 
 def plan_single_node(
-    *, cluster_id: str, port: int, config: Path | None, secure: bool
+    *,
+    cluster_id: str,
+    port: int,
+    config: Path | None,
+    secure: bool,
+    like: Partitioning | None = None,
 ) -> ClusterSettings:
     """Return the settings of a new cluster for ``stele serve``, with three consecutive ports.
 
@@ -127,14 +144,18 @@ def plan_single_node(
         http=HttpSettings(allowed_hosts=()),
         node=(node,),
     )
-    return apply_initial_settings(settings, config)
+    return apply_initial_settings(settings, config, like)
 
 
-def apply_initial_settings(settings: ClusterSettings, config: Path | None) -> ClusterSettings:
+def apply_initial_settings(
+    settings: ClusterSettings, config: Path | None, like: Partitioning | None = None
+) -> ClusterSettings:
     """Choose a new cluster's replication factor, partitions and placement, then apply ``config``.
 
     A partition is the smallest unit of data that is assigned to a node, so regions with many nodes
     need more partitions for an even balance. The partition count cannot be changed later.
+
+    The partitioning ``like`` is kept, unless it has too few partitions for these nodes.
     """
     sizes = Counter(node.region for node in settings.node).values()
     # With fewer nodes than the default replication factor, the user wants a small cluster.
@@ -142,6 +163,11 @@ def apply_initial_settings(settings: ClusterSettings, config: Path | None) -> Cl
     partitions = ReplicationSettings().partitions
     while partitions < PARTITIONS_MAX and partitions < _PARTITIONS_PER_NODE_MIN * max(sizes):
         partitions *= 2
+    if like is not None:
+        if like.partitions >= _PARTITIONS_PER_NODE_MIN * max(sizes) or max(sizes) == copies:
+            partitions = like.partitions
+        lifecycle = msgspec.structs.replace(settings.lifecycle, purge_bucket_s=like.purge_bucket_s)
+        settings = msgspec.structs.replace(settings, lifecycle=lifecycle)
     replication = ReplicationSettings(copies=copies, partitions=partitions)
     plan = msgspec.structs.replace(
         settings, replication=replication, initial_format=NEWEST_FORMAT, initial_placement="grouped"

@@ -19,6 +19,7 @@ document's replicas. Read the package in this order:
     coordinator/          a client's request, across several replicas
     services/             background work
     node.py               assembles a node from these parts
+    follower_process.py   runs the backup's follower beside the node of ``stele serve``
     views/                the values that operators see, and the diagnosis of a cluster
     admin/                the admin API, metrics and the console
     capacity/             limits on clients' connections, memory and open files

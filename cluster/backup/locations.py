@@ -18,6 +18,16 @@ def is_url(location: str) -> bool:
     return _URL_PATTERN.fullmatch(location) is not None
 
 
+def parse_s3_url(location: str) -> tuple[str, str]:
+    """Return the bucket and the prefix. Raises BackupError."""
+    url = _URL_PATTERN.fullmatch(location)
+    if url is None or url[1].lower() != "s3" or not url[2]:
+        raise BackupError(
+            f"{location} is not a supported location; use a directory or s3://BUCKET/PREFIX."
+        )
+    return url[2], url[3]
+
+
 def storage_at(location: Location, keys: BackupKeys = NO_KEYS) -> Storage:
     """Return the storage backend for a path or S3 URL, without any IO. Raises BackupError.
 
@@ -25,14 +35,9 @@ def storage_at(location: Location, keys: BackupKeys = NO_KEYS) -> Storage:
     """
     if isinstance(location, Storage):
         return location
-    url = _URL_PATTERN.fullmatch(str(location))
-    if url is None:
+    if not is_url(str(location)):
         return DirectoryStorage(Path(location), keys)
-    scheme, bucket, prefix = url.groups()
-    if scheme.lower() != "s3" or not bucket:
-        raise BackupError(
-            f"{location} is not a supported location; use a directory or s3://BUCKET/PREFIX."
-        )
+    bucket, prefix = parse_s3_url(str(location))
     try:
         from cluster.backup.s3 import S3  # noqa: PLC0415 (an optional extra, and slow to import)
     except ModuleNotFoundError as error:
@@ -40,6 +45,6 @@ def storage_at(location: Location, keys: BackupKeys = NO_KEYS) -> Storage:
             raise
         raise BackupError(
             f"{location} needs S3 support (the s3 extra), which is not installed. Run `pip "
-            "install '.[s3]'` in a checkout of Stele."
+            "install '.[s3]'` in a checkout of Stele, or `pip install 'WHEEL[s3]'`."
         ) from error
     return S3(bucket, prefix, keys)

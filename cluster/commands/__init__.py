@@ -10,10 +10,10 @@
     export.py          export                    clocks.py       clocks
     audit.py           audit                     secrets.py      secret
     serve.py           serve                     node_keys.py    node-keys
-    access_log.py      access-log
+    access_log.py      access-log                units.py        unit
     repair.py          repair, replace, drain, trust, recover
     layout.py          layout, leave, forget     regions.py      region
-    hosts.py           cluster, add, renew       service.py      run, unit
+    hosts.py           cluster, add, renew       service.py      run
     tokens.py          token, tenant, operator   upgrade.py      upgrade
     configuration.py   config check, edge        prometheus.py   prometheus
     settings.py        config get, set, unset    capacity.py     capacity
@@ -28,6 +28,7 @@
     restore_configuration.py  restores settings, members and copies, for `stele restore`
     restore_format.py         finalizes an empty cluster to the format of its backup
     restore_helm.py           the advice of restores and backups in a release of the Helm chart
+    serve_backup.py           decides whether `stele serve --backup` restores, and sets up its keys
     tables.py    tables, events and findings for the terminal
 
 Invariant: a command reports what it did, as text or JSON, and its exit code matches the report.

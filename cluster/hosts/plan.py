@@ -22,7 +22,12 @@ from typing import Final, NamedTuple
 import msgspec
 
 from cluster.errors import UsageError
-from cluster.planner import SINGLE_NODE_BALLAST_BYTES, apply_initial_settings, plan_new_node
+from cluster.planner import (
+    SINGLE_NODE_BALLAST_BYTES,
+    Partitioning,
+    apply_initial_settings,
+    plan_new_node,
+)
 from kvnode.config.clusterfile import validate_settings
 from kvnode.config.ports import PORT_MAX
 from kvnode.security.identity import ANY_IPV4
@@ -155,6 +160,7 @@ def plan_secure_cluster(
     per_host: int = 1,
     port_base: int = PORT_BASE_DEFAULT,
     config: Path | None = None,
+    like: Partitioning | None = None,
 ) -> tuple[ClusterSettings, list[Host]]:
     """Return the settings of a new secure cluster, and the nodes of each host."""
     if not 1 <= per_host <= NODES_PER_HOST_MAX:
@@ -173,7 +179,7 @@ def plan_secure_cluster(
         hosts.append(Host(spec.name, tuple(nodes), spec.listen_address))
     all_nodes = tuple(node for host in hosts for node in host.nodes)
     return apply_initial_settings(
-        ClusterSettings(cluster_id=cluster_id, secure=True, node=all_nodes), config
+        ClusterSettings(cluster_id=cluster_id, secure=True, node=all_nodes), config, like
     ), hosts
 
 

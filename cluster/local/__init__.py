@@ -2,6 +2,7 @@
 
     launch.py       implements ``up``, ``down``, ``start`` and ``stop``
     foreground.py   turns ``stele serve`` into the only node of a cluster
+    restoring.py    runs that node without clients while its backup is restored
     preparation.py  creates a cluster, and checks that its nodes can start
     first_start.py  corrects the settings of a cluster whose first start has failed
     volumes.py      makes the keys private again after Kubernetes has applied ``fsGroup``

@@ -15,6 +15,7 @@ The types of the responses, and the diagnosis of a cluster, are in ``kvnode.view
     lookup.py      the route that searches all nodes for a document
     document_erasure.py  the route that erases a document
     erasure_routes.py    the routes that erase sets, subjects and tenants
+    restoring.py   the routes that work while ``stele serve`` restores a backup
     health.py      the health checks
     events.py      recent log events, in memory and as a stream
     traces.py      ``GET /admin/traces``

@@ -27,7 +27,7 @@ from kvnode.views.expiry import certificate_findings
 from kvnode.views.findings import Finding, Severity, describe_finding, make_finding
 from kvnode.views.formatting import format_count, format_tenant
 from kvnode.views.key_usage import key_list_findings, wrapping_findings
-from kvnode.views.nodes import DECLARED_GONE_REASON, DrainState
+from kvnode.views.nodes import DECLARED_GONE_REASON, RESTORING_REASON, DrainState
 from kvnode.views.templates import FindingValues
 
 #: Other modules find these health checks by name.
@@ -135,6 +135,8 @@ def run_checks(node: Node) -> list[HealthCheckResult]:
         "fences": f"rebuilding {format_count(fenced, 'partition')}" if fenced else "",
         CATCH_UP_CHECK_NAME: node.background.region_catch_up.describe_return(),
     }
+    if node.is_restoring:
+        unready["restore"] = RESTORING_REASON
     warnings = {
         "hellos": _handshake_problem(node),
         "regions": _unreachable_regions_problem(node),

@@ -3,6 +3,7 @@
 ports.py      the interfaces to the clock, randomness and disk space
 system.py     the real implementations, which the simulation replaces
 signals.py    the signal mask of a starting node
+children.py   child processes that cannot outlive their parent
 log.py        structured events
 log_file.py   writes those events, and counts the lost ones
 appending.py  appends lines to a file or a pipe, and never waits

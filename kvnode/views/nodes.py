@@ -43,6 +43,8 @@ class DrainState(Enum):
 
 #: The start of the reason why a node of a region that was declared gone is not ready.
 DECLARED_GONE_REASON: Final = "an operator has declared region"
+#: Why the node of ``stele serve --backup`` is not ready during its restore.
+RESTORING_REASON: Final = "restoring a backup"
 
 
 class Readiness(msgspec.Struct):

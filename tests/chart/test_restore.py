@@ -1,7 +1,9 @@
 """The `stele` commands that the controller runs for a cluster on empty volumes."""
 
 import json
+import tomllib
 from dataclasses import replace
+from pathlib import Path
 from unittest.mock import MagicMock
 
 import pytest
@@ -12,6 +14,7 @@ from deploy.helm.stele_chart import cli, controller
 from deploy.helm.stele_chart.plan import Layout, Pod
 from deploy.helm.stele_chart.release import Release
 from deploy.helm.stele_chart.state import Cluster, State
+from tests.support.clusters import typed
 
 RELEASE = Release("docs", "prod", revision="r")
 STATEFULSET = {
@@ -19,6 +22,14 @@ STATEFULSET = {
     "spec": {"replicas": 3},
     "status": {"observedGeneration": 1, "updateRevision": "r"},
 }
+
+
+def test_only_the_values_choose_the_partitioning_of_a_cluster_with_an_identity(monkeypatch):
+    monkeypatch.setattr(cli, "stele", lambda words, _: typed(words, Path.cwd())[1:])
+    fixed = {"replication": {"partitions": 16}, "lifecycle": {"purge_bucket_s": 60}}
+    identity = cli.create("old", ["--node=a1=127.0.0.1"], fixed, None)
+    file = tomllib.loads(cli.create("new", ["--node=a1=127.0.0.1"], {}, identity)["operator.stele"])
+    assert (file["replication"]["partitions"], file["lifecycle"]["purge_bucket_s"]) == (256, 3600)
 
 
 @pytest.fixture

@@ -5,10 +5,11 @@ The servers are Garage and MinIO, which must be on the PATH (conda-forge has bot
 
 import json
 import os
+import shutil
 import socket
 import subprocess
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from random import Random
 from urllib.request import urlopen
 
@@ -18,6 +19,7 @@ from cluster.backup.keys import add_key
 from cluster.backup.locations import storage_at
 from cluster.backup.storage import BackupLocked, RetainedCopies
 from scripts.stage.search import search, traces_of
+from tests.cluster.served import Served
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -232,3 +234,19 @@ def test_encryption_deletes_plain_versions_or_reports_them(minio, shared, tmp_pa
     assert text in cluster.stele("export", "-", "--from", URL, key).stdout
     cluster.stele("erase", "--subject", "encrypted", "--backup", URL, key, exit_code=is_locked)
     assert text not in cluster.stele("export", "-", "--from", URL, key).stdout
+
+
+def test_served_node_is_restored_from_its_bucket_and_continues_it(minio, tmp_path):
+    backup, key = ("--backup", URL), ("--backup-key", "recovery.key")
+    with closing(Served(tmp_path)) as host:
+        assert "needs that target to start" in host.rejection(*backup)
+        minio.create_bucket(Bucket="backups")
+        for name, options in (("first", ()), ("second", key)):
+            host.start("--secure", *backup, *options)
+            host.stele("put", "--tenant", "shop", "--key", name, content=name.encode())
+            assert host.stele("get", "--tenant", "shop", "--key", "first").strip() == "first"
+            assert host.stop() == 0
+            (tmp_path / "var/recovery.key").rename(tmp_path / "recovery.key")
+            shutil.rmtree(tmp_path / "var")
+        assert "with 2 documents" in host.stele("backup", "verify", URL, *key)
+        assert "has no backup" in host.rejection("--backup", f"{URL}-typo", *key)

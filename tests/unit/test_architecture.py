@@ -81,6 +81,7 @@ ADAPTERS = """
     docservice.standin.server kvnode.config kvnode.runtime.coredumps kvnode.runtime.streams
     kvnode.runtime.signals docservice.client docservice.standin.command cluster
     kvnode.runtime.appending kvnode.runtime.log_file kvnode.runtime.memory_files
+    kvnode.runtime.children kvnode.follower_process
 """
 #: Pure logic, which must not import any module in IO_MODULES.
 PURE = """

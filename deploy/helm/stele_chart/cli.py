@@ -4,6 +4,7 @@ The copy is gone when somebody reads a command's message, so the messages name i
 """
 
 import os
+import re
 import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -47,7 +48,7 @@ def create(
         config.write_text(to_toml(tables), encoding="utf-8")
         words = ["cluster", "new", str(directory), f"--config={config}", *options]
         if like is not None:
-            _write(old, like)
+            _write(old, {file: _without_partitioning(text) for file, text in like.items()})
             words.append(f"--like={old}")
         if error := stele(words, str(directory))[1]:
             error = error.replace(str(config), "config").replace(str(old), "the identity's Secret")
@@ -55,6 +56,14 @@ def create(
         # The Secret has both parts of the recovery key, and a rotation would outdate this copy.
         (directory / "recovery.key").unlink(missing_ok=True)
         return _read(directory)
+
+
+def _without_partitioning(text: str) -> str:
+    """Hide the settings that `--like` copies, because only the values may choose them.
+
+    An existing cluster's files are derived again from `existingSecret`, and must not change.
+    """
+    return re.sub(r"(?m)^\s*(partitions|purge_bucket_s)\s*=.*\n", "", text)
 
 
 def _name_secret(text: str, directory: str) -> str:

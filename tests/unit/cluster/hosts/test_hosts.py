@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from cluster.admin import api
 from cluster.admin.api import NoResponse
 from cluster.admin.cluster import Cluster
-from cluster.commands.service import systemd_unit_text
+from cluster.commands.units import systemd_unit_text
 from cluster.directory import ClusterDirectory, nodes_by_name
 from cluster.errors import UsageError
 from cluster.hosts import members
@@ -313,7 +313,7 @@ def test_generated_systemd_unit_matches_the_one_in_deploy(capsys):
 
 def test_systemd_unit_requires_the_data_disks_to_be_mounted(tmp_path, monkeypatch, capsys):
     """Otherwise the node would fill the system disk with data from other nodes."""
-    monkeypatch.setattr("cluster.commands.service.DATA_DIRECTORY", tmp_path)
+    monkeypatch.setattr("cluster.commands.units.DATA_DIRECTORY", tmp_path)
     for name in ("a1-1", "a1-2"):
         (tmp_path / name).mkdir()
     assert "mountpoint" not in stele(capsys, "unit")[0]

@@ -1,0 +1,218 @@
+"""``stele unit``: prints the systemd unit of a host's nodes, of ``stele serve``, or of a follower.
+
+The sandbox of all three is that of ``hosts/stele.service``.
+"""
+
+import os
+import re
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from cluster.backup.locations import is_url
+from cluster.commands.options import Reporter
+from cluster.commands.serve_backup import parse_target
+from cluster.commands.service import DATA_DIRECTORY, DEFAULT_NODE_FILE
+from cluster.directory import BACKUP_KEY_FILE
+from cluster.errors import UsageError
+from cluster.hosts import members
+from cluster.local.supervisor import read_node_file
+from kvnode.config.key_list import credential_source, key_list_path
+from kvnode.config.ports import PORT_MAX
+
+_TEMPLATES: Final = Path(members.__file__).parent
+#: The program path in the template of the nodes' unit.
+_EXECUTABLE_PATH_IN_UNIT_TEMPLATE: Final = "/opt/stele/bin/stele"
+_FOLLOWER_OPERATOR_FILE: Final = Path("/etc/stele/backup.stele")
+#: The units have their own of these, which systemd removes when they stop.
+_PRIVATE_DIRECTORIES: Final = ("/tmp", "/var/tmp", "/dev")  # noqa: S108 (they are rejected)
+
+
+def unit(
+    call: Reporter,
+    file: Annotated[
+        Path | None,
+        typer.Argument(
+            metavar="[FILE]",
+            help=f"Path of the node file on the host (default: {DEFAULT_NODE_FILE}), or of the "
+            f"follower's operator file (default: {_FOLLOWER_OPERATOR_FILE}).",
+        ),
+    ] = None,
+    directory: Annotated[
+        Path | None,
+        typer.Option(
+            "--serve",
+            metavar="DIR",
+            readable=False,
+            help=f"Run `stele serve DIR --secure`, for example in {DATA_DIRECTORY}.",
+        ),
+    ] = None,
+    backup: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TARGET",
+            help="Keep a backup in this directory or s3://BUCKET/PREFIX up to date. Without "
+            "--serve, the unit runs only the follower, for a cluster on several hosts.",
+        ),
+    ] = None,
+    port: Annotated[
+        int | None,
+        typer.Option(min=1, max=PORT_MAX - 2, metavar="PORT", help="As for `stele serve`."),
+    ] = None,
+    public: Annotated[bool, typer.Option("--public", help="As for `stele serve`.")] = False,
+    config: Annotated[
+        Path | None, typer.Option(metavar="FILE", readable=False, help="As for `stele serve`.")
+    ] = None,
+) -> None:
+    """Print a systemd unit for this host's nodes, `stele serve` or a backup's follower.
+
+    If the data directory is a mount point when you run this command, the unit requires that mount.
+    The nodes then never start without their disk.
+
+    If storage.node_keys in the node file names a file in /run/credentials/stele.service, the unit
+    loads that credential from /etc/credstore.
+
+    For a backup in S3, the unit reads the AWS_* variables from /etc/stele/s3.env.
+    """
+    program = str(Path(sys.executable).with_name("stele"))
+    options = [f"--port={port}"] * bool(port) + ["--public"] * public
+    options += [f"--config={_visible_path(config)}"] if config else []
+    if directory is not None:
+        if file is not None:
+            raise UsageError(f"--serve needs no node file. Omit {file}.")
+        text = serve_unit_text(program, _visible_path(directory), backup, options)
+    elif options:
+        raise UsageError(f"{options[0]} works only with --serve. Add --serve DIR, or omit it.")
+    elif backup is not None:
+        text = follower_unit_text(program, backup, _visible_path(file or _FOLLOWER_OPERATOR_FILE))
+    else:
+        text = _describe_nodes(program, file or DEFAULT_NODE_FILE)
+    call.write({"unit": text}, text)
+
+
+def _describe_nodes(program: str, file: Path) -> str:
+    if not file.is_absolute() or file.parent.name != DEFAULT_NODE_FILE.parent.name:
+        raise UsageError(
+            f"{file} must be an absolute path in a directory named stele, such as "
+            f"{DEFAULT_NODE_FILE}. The service takes ownership of the file's directory, so that "
+            "directory must not be shared."
+        )
+    disks = [
+        path for path in (DATA_DIRECTORY, *sorted(DATA_DIRECTORY.glob("*"))) if path.is_mount()
+    ]
+    return systemd_unit_text(program, file, disks, _credential_sources(file))
+
+
+def _credential_sources(file: Path) -> list[Path]:
+    """Return the lists of node keys that systemd must pass to the nodes of a node file."""
+    # The unit is usually installed before the node file, and any user may print it.
+    if not os.access(file, os.R_OK):
+        return []
+    settings, bundle = read_node_file(file)
+    paths = (key_list_path(settings.storage, file, own.name) for own in bundle.credentials)
+    return sorted({source for path in paths if path and (source := credential_source(path))})
+
+
+def systemd_unit_text(
+    program: str,
+    file: Path = DEFAULT_NODE_FILE,
+    mounted: Sequence[Path] = (),
+    credentials: Sequence[Path] = (),
+) -> str:
+    """Return the unit that runs the nodes of a node file.
+
+    The service starts only if each path in ``mounted`` is a mount point. It gets each file in
+    ``credentials`` as a credential of the same name.
+    """
+    names = {
+        _EXECUTABLE_PATH_IN_UNIT_TEMPLATE: program,
+        str(DEFAULT_NODE_FILE): str(file),
+        str(DEFAULT_NODE_FILE.parent): str(file.parent),
+    }
+    text = re.sub(
+        "|".join(names),
+        lambda name: names[name[0]],
+        _read_template("stele.service"),
+    )
+    checks = "".join(f"ExecStartPre=+mountpoint {disk}\n" for disk in mounted)
+    if checks:
+        checks = f"# Without its data disk, a node would be rebuilt on the system disk.\n{checks}"
+    loads = "".join(f"LoadCredential={source.name}:{source}\n" for source in credentials)
+    if loads:
+        loads = f"# The node keys. systemd reads them only when the service starts.\n{loads}"
+    return re.sub("(?m)^ExecStartPre=.*\n", lambda line: line[0] + checks + loads, text)
+
+
+def serve_unit_text(
+    program: str, directory: Path, backup: str | None, options: Sequence[str] = ()
+) -> str:
+    """Return the unit that runs ``stele serve`` with further ``options``."""
+    command = [program, "serve", str(directory), "--secure", "--no-token", *options]
+    access = [f"ReadWritePaths={_quote(str(directory))}"]
+    if directory.is_relative_to(DATA_DIRECTORY):
+        name = str(directory.relative_to(DATA_DIRECTORY.parent))
+        access = [f"StateDirectory={_quote(name)}", "StateDirectoryMode=0700"]
+    if disks := list(filter(os.path.ismount, (directory, *directory.parents[:-1]))):
+        access += ["# Without its data disk, the node would be restored onto the system disk."]
+        access += [f"ExecStartPre=+mountpoint {_quote_command([str(disks[0])])}"]
+    if backup is not None:
+        target = parse_target(backup, directory)
+        command += ["--backup", target]
+        access += _access_to_target(target)
+    return _fill_template("stele-serve.service", command, access)
+
+
+def follower_unit_text(program: str, backup: str, file: Path = _FOLLOWER_OPERATOR_FILE) -> str:
+    """Return the unit that runs the follower with the operator's file ``file``."""
+    target, key = parse_target(backup, file), str(file.with_name(BACKUP_KEY_FILE))
+    command = [program, "--cluster", str(file), "backup", target, "--follow", "--backup-key", key]
+    return _fill_template("stele-follower.service", command, _access_to_target(target))
+
+
+def _access_to_target(target: str) -> list[str]:
+    if is_url(target):
+        return [
+            "# The AWS_* variables, unless the machine has a role. Only root needs to read them.",
+            "EnvironmentFile=-/etc/stele/s3.env",
+        ]
+    return [
+        '# Create this directory for the user above. With "-", the service starts without it too.',
+        f"ReadWritePaths={_quote(f'-{_visible_path(Path(target))}')}",
+    ]
+
+
+def _visible_path(path: Path) -> Path:
+    """Return a path as systemd accepts it. Raises UsageError if the sandbox hides it."""
+    path = Path(os.path.abspath(path))  # noqa: PTH100 (it may be meant for another host)
+    if private := next(filter(path.is_relative_to, _PRIVATE_DIRECTORIES), ""):
+        raise UsageError(
+            f"the service cannot use {path}, because it has its own {private}, which is emptied "
+            "when it stops. Choose another directory."
+        )
+    return path
+
+
+def _fill_template(name: str, command: Sequence[str], access: Sequence[str]) -> str:
+    nodes = _read_template("stele.service")
+    sandbox = nodes[nodes.index("UMask=") :]
+    text = _read_template(name).format(command=_quote_command(command), access="\n".join(access))
+    return text + sandbox
+
+
+def _read_template(name: str) -> str:
+    return (_TEMPLATES / name).read_text(encoding="utf-8")
+
+
+def _quote_command(words: Sequence[str]) -> str:
+    return " ".join(_quote(word.replace("$", "$$")) for word in words)
+
+
+def _quote(word: str) -> str:
+    """Quote a word as in systemd.syntax(7), and escape specifiers. Raises UsageError."""
+    if not word.isprintable():
+        raise UsageError(f"a unit cannot name {word!r}. Choose a name of printable characters.")
+    escaped = re.sub(r'["\\]', r"\\\g<0>", word).replace("%", "%%")
+    return escaped if re.fullmatch(r"[\w/.:=@+-]+", word) else f'"{escaped}"'

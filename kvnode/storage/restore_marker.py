@@ -1,0 +1,37 @@
+"""Marks a database that ``stele serve --backup`` has not finished restoring.
+
+Such a database lacks documents and tombstones, and an erasure in it would be undone. The marker is
+in the node's directory, so that it also stops a node that another command starts, or a copy.
+"""
+
+from pathlib import Path
+from typing import Final
+
+from kvnode.errors import CannotStart
+from kvnode.storage.disk import exists, sync_directory, write_synced
+
+#: It is empty, so that it does not count as a place for content (``kvnode.storage.places``).
+_MARKER_NAME: Final = "RESTORING"
+
+
+def mark_as_restoring(directory: Path) -> None:
+    write_synced(directory / _MARKER_NAME, "")
+    sync_directory(directory)
+
+
+def mark_as_restored(directory: Path) -> None:
+    (directory / _MARKER_NAME).unlink()
+    sync_directory(directory)
+
+
+def is_restoring(directory: Path) -> bool:
+    return exists(directory / _MARKER_NAME)
+
+
+def require_restored(directory: Path) -> None:
+    """Raise CannotStart if the database in a directory is only partly restored."""
+    if is_restoring(directory):
+        raise CannotStart(
+            f"the restore of {directory} has not finished, so it must not serve; continue with "
+            "`stele serve --backup TARGET`"
+        )

@@ -1,0 +1,76 @@
+"""The units of ``stele serve`` and of the follower."""
+
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from cluster.commands.units import follower_unit_text, serve_unit_text, systemd_unit_text
+from tests.support.clusters import typed
+from tests.support.project import ROOT
+
+
+def values(unit, key):
+    lines = (line.partition("=") for line in unit.splitlines())
+    return [shlex.split(value) for name, _, value in lines if name == key]
+
+
+def test_deployed_follower_unit_is_the_printed_one():
+    printed = follower_unit_text("/opt/stele/bin/stele", "/backup/stele")
+    assert (ROOT / "deploy/backup/stele-follower.service").read_text() == printed
+
+
+def test_service_logs_no_token_and_may_write_only_its_data_and_its_optional_target(tmp_path):
+    words = ["unit", "--serve", "/srv/data", "--backup", "/mnt/my 100% $b", "--public"]
+    _, unit, _ = typed(words, tmp_path)
+    [command] = values(unit, "ExecStart")
+    assert command[3:] == [
+        *("serve", "/srv/data", "--secure", "--no-token", "--public"),
+        *("--backup", "/mnt/my 100%% $$b"),
+    ]
+    assert values(unit, "ReadWritePaths") == [["/srv/data"], ["-/mnt/my 100%% $b"]]
+    assert values(unit, "ProtectSystem") == [["strict"]]
+    assert values(unit, "LimitCORE") == [["0"]]
+
+
+def test_service_gets_s3_credentials_and_requires_its_data_disk(monkeypatch):
+    monkeypatch.setattr("os.path.ismount", lambda path: str(path) in ("/", "/var/lib"))
+    unit = serve_unit_text("/bin/stele", Path("/var/lib/stele"), "s3://bucket/prefix")
+    assert values(unit, "EnvironmentFile") == [["-/etc/stele/s3.env"]]
+    assert values(unit, "StateDirectory") == [["stele"]]
+    assert values(unit, "ExecStartPre") == [["+mountpoint", "/var/lib"]]
+    assert not values(unit, "ReadWritePaths")
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--public", "works only with --serve"),
+        ("/etc/stele/node.stele --serve /srv/data", "needs no node file"),
+        ("--serve /srv/data --backup /srv/data/backup", "lost together"),
+        ("--serve /srv/data --backup /var/tmp/backup", "emptied when it stops"),
+        ("--backup gs://bucket", "not a supported location"),
+        ("--backup '/a\nb'", "printable"),
+    ],
+)
+def test_rejects_a_unit_that_could_not_work(tmp_path, options, message):
+    code, out, err = typed(["unit", *shlex.split(options)], tmp_path)
+    assert (code, out) == (2, "")
+    assert message in err
+
+
+@pytest.mark.needs("systemd-analyze")
+def test_systemd_accepts_all_units(tmp_path):
+    units = [systemd_unit_text(sys.executable)]
+    for directory, target in (("/var/lib/stele", "s3://b/p"), ("/srv/a b", '/mnt/100% "$b"')):
+        units.append(serve_unit_text(sys.executable, Path(directory), target))
+        units.append(follower_unit_text(sys.executable, target))
+    for number, unit in enumerate(units):
+        (tmp_path / f"stele{number}.service").write_text(unit)
+    command = ["systemd-analyze", "verify", *tmp_path.iterdir()]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+    assert done.returncode == 0, done.stderr
+    # It also reports on the machine's own units.
+    assert "stele" not in done.stderr

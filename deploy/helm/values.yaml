@@ -140,6 +140,11 @@ networkPolicy:
 
 # Scheduled backups: to a volume if size is set, or to S3-compatible storage if url is set.
 backup:
+  # Also run a follower, which keeps the backup seconds behind the cluster. It needs backup.key in
+  # the cluster's Secret. With several regions, set this in one release only.
+  follow: false
+  # Passes --take-over to the follower. Set it only while you change the backup's location.
+  takeOver: false
   schedule: "30 2 * * *"
   # A backup that takes longer is stopped, and the next one resumes it. The default is 23 hours.
   deadlineSeconds: null

@@ -178,6 +178,40 @@ def test_only_backup_jobs_mount_the_backup_key_and_nothing_else_of_its_secret(va
             assert f'"{secret}"' not in json.dumps(volumes)
 
 
+@pytest.mark.parametrize("target", ["backup.size=1Gi", "backup.url=s3://b/new"])
+def test_follower_has_the_access_of_backup_jobs_and_pauses_for_a_restore(target):
+    name, values = ("Deployment", "docs-follower"), (target, "backup.follow=true")
+    before, manifests = rendered(target), rendered(*values)
+    assert name not in before
+    assert manifests["StatefulSet", "docs"] == before["StatefulSet", "docs"]
+    kubernetes_validate.validate(manifests[name], "1.27", strict=True)
+    pods = {spec["containers"][0]["name"]: spec for spec in pod_specs(manifests)}
+    follower, job = pods["follower"], pods["backup"]
+    for field in ("volumes", "serviceAccountName"):
+        assert follower[field] == job[field]
+    command = ["sh", "-c", 'exec stele backup "$STELE_HELM_BACKUP" --follow']
+    assert follower["containers"] == [
+        job["containers"][0] | {"name": "follower", "command": command}
+    ]
+    assert manifests[name]["spec"]["replicas"] == 1
+    assert "--follow --take-over" in json.dumps(rendered(*values, "backup.takeOver=true")[name])
+    assert rendered(*values, "restore.inPlace=true")[name]["spec"]["replicas"] == 0
+
+
+def test_pods_that_mount_the_followers_volume_share_a_machine_and_keep_their_own_affinity():
+    required = "requiredDuringSchedulingIgnoredDuringExecution"
+    own = f"jobs.affinity.podAffinity.{required}[0].topologyKey=zone"
+    specs = pod_specs(rendered("backup.size=1Gi", "backup.follow=true", own))
+    pods = {spec["containers"][0]["name"]: spec for spec in specs}
+    sharers = {name for name, spec in pods.items() if "claimName" in json.dumps(spec)}
+    assert "follower" in sharers
+    for name in sharers:
+        kept, added = pods[name]["affinity"]["podAffinity"][required]
+        assert (kept["topologyKey"], added["topologyKey"]) == ("zone", "kubernetes.io/hostname")
+        assert set(added["labelSelector"]["matchExpressions"][0]["values"]) == sharers
+    assert len(pods["controller"]["affinity"]["podAffinity"][required]) == 1
+
+
 def test_only_the_backup_is_scheduled():
     jobs = {
         name: found["spec"] for (kind, name), found in rendered(S3).items() if kind == "CronJob"
@@ -307,6 +341,7 @@ def test_helm_lint_passes():
         (["tokens.shop.allow={operate}", "tokens.shop.tenant=shop"], "access to all tenants"),
         (["image.tag=v2"], r"need image\.repository"),
         (["restore.from=s3://b/old"], r"needs restore\.identitySecret"),
+        (["backup.follow=true"], "the backup has no location"),
         (["restore.inPlace=true"], "own backup, but there is none"),
         (["restore.receiptsSecret=erased"], "no backup to restore"),
         ([*ADDED, "backup.url=s3://b/old/"], "another cluster's backup"),

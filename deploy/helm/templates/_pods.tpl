@@ -65,6 +65,7 @@ restartPolicy, and optionally:
   env       more variables, as a map
   probe     a readiness probe
   deadline  the seconds after which the pod fails
+  grace     the seconds that the pod may take to stop
   bare      whether to omit the extra volumes and variables, which a hook cannot rely on
 */}}
 {{- define "stele.jobPod" -}}
@@ -89,8 +90,20 @@ spec:
   {{- with .deadline }}
   activeDeadlineSeconds: {{ . }}
   {{- end }}
-  terminationGracePeriodSeconds: 5
-  {{- with $v.jobs.affinity }}
+  terminationGracePeriodSeconds: {{ .grace | default 5 }}
+  {{- $affinity := deepCopy ($v.jobs.affinity | default dict) }}
+  {{- $sharers := list "follower" "backup" "restore" "verify" "volume" }}
+  {{- if and .claim $v.backup.follow (has .component $sharers) }}
+  {{- /* Only one machine can mount the backup volume, and the follower never releases it. */}}
+  {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict
+    "matchLabels" (include "stele.selector" $root | fromYaml)
+    "matchExpressions" (list (dict "key" "app.kubernetes.io/component" "operator" "In" "values" $sharers))
+  ) }}
+  {{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
+  {{- $rules := $affinity.podAffinity | default dict }}
+  {{- $_ := set $affinity "podAffinity" (set $rules $required (append (get $rules $required | default list) $term)) }}
+  {{- end }}
+  {{- with $affinity }}
   affinity: {{ toJson . }}
   {{- end }}
   containers:

@@ -67,6 +67,9 @@ jobs:
 {{- fail "backup.url equals restore.from, so this release would write into another cluster's backup; choose another prefix" }}
 {{- end }}
 {{- $hasBackup := or $v.backup.url $v.backup.size }}
+{{- if and $v.backup.follow (not $hasBackup) }}
+{{- fail "backup.follow is set, but the backup has no location; set backup.url or backup.size" }}
+{{- end }}
 {{- if and $v.restore.inPlace (not $hasBackup) }}
 {{- fail "restore.inPlace restores this release's own backup, but there is none; set backup.url or backup.size" }}
 {{- end }}

@@ -44,6 +44,7 @@ metadata: {{- include "stele.metadata" (dict "root" . "component" "backup" "suff
 {{- $restore := prepend (include "stele.restoreOptions" . | fromJsonArray) `stele restore "$STELE_HELM_BACKUP"` | join " " }}
 {{- $verify := `stele backup verify "$STELE_HELM_BACKUP"` }}
 {{- $commands := dict "backup" (print `stele backup "$STELE_HELM_BACKUP" && ` $verify) "restore" $restore "verify" $verify }}
+{{- $env := dict "STELE_HELM_BACKUP" ($backup.url | default "/backup/stele") }}
 {{- range $component, $command := $commands }}
 ---
 apiVersion: batch/v1
@@ -72,8 +73,29 @@ spec:
           "deadline" $deadline
           "operator" true "backupKey" true
           "claim" $claim "s3" (not $claim) "receipts" (eq $component "restore")
-          "env" (dict "STELE_HELM_BACKUP" ($backup.url | default "/backup/stele"))
+          "env" $env
           "command" (list "sh" "-c" $command)
         ) | nindent 8 }}
+{{- end }}
+{{- if $backup.follow }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {{- include "stele.metadata" (dict "root" . "component" "follower" "suffix" "-follower") | nindent 2 }}
+spec:
+  replicas: {{ ternary 1 0 (empty .Values.restore.inPlace) }}
+  # Never two followers at once.
+  strategy: {type: Recreate}
+  revisionHistoryLimit: 2
+  selector:
+    matchLabels:
+      {{- include "stele.selector" . | nindent 6 }}
+      app.kubernetes.io/component: follower
+  template:
+    {{- include "stele.jobPod" (dict
+      "root" . "component" "follower" "restartPolicy" "Always" "account" "backup" "grace" 60
+      "operator" true "backupKey" true "claim" $claim "s3" (not $claim) "env" $env
+      "command" (list "sh" "-c" (print `exec stele backup "$STELE_HELM_BACKUP" --follow` (ternary "" " --take-over" (empty $backup.takeOver))))
+    ) | nindent 4 }}
 {{- end }}
 {{- end }}

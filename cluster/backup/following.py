@@ -140,6 +140,8 @@ class Follower:
         self._own_states: list[FollowState] = []
         #: While this follower stands by, when it last found a new commit.
         self._rival_seen_at_s: float | None = None
+        #: Whether the cluster followed another backup when it last followed any.
+        self._was_replaced = False
         self._may_clean, self._may_retry_clean_up_at_s = False, -inf
         self._clean_up_started_s = 0.0
         self._failed_read_count = 0
@@ -179,6 +181,7 @@ class Follower:
         state = state or FollowState(self._random_bytes(_BACKUP_ID_BYTES).hex())
         nodes = MarkedNodes(client, state.id)
         await nodes.mark()
+        await self._register_with_emptied_cluster(state, nodes)
         try:
             self._check_lineage(storage, found, state, nodes)
             if await self._should_stand_by(state, nodes):
@@ -211,6 +214,13 @@ class Follower:
             self.close()
             raise WrongTarget(str(error)) from error
         return found
+
+    async def _register_with_emptied_cluster(self, state: FollowState, nodes: MarkedNodes) -> None:
+        """Make the cluster report a lag until its restore, instead of having no follower."""
+        if nodes.followed_ids:
+            self._was_replaced = state.id not in nodes.followed_ids
+        elif nodes.commit < state.reserved and not self._was_replaced:
+            await nodes.follow()
 
     def _check_lineage(
         self, storage: Storage, found: Manifest | None, state: FollowState, nodes: MarkedNodes
@@ -510,7 +520,7 @@ def _describe_incomplete(storage: Storage, layer: BackupLayer) -> str:
         return f"too few replicas of some partitions were read. {_EFFECT} Check `stele status`."
     if layer.lost:
         return (
-            f"the cluster lacks {format_count(layer.lost, 'document')} that nobody deleted. "
+            f"the cluster has lost {format_count(layer.lost, 'document')} of the backup. "
             f"{_EFFECT} Run {lineage.restore_command(storage)}."
         )
     return ""

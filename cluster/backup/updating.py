@@ -10,8 +10,9 @@ Rules
    together with the backup's records, it has the node's digest. So a wrong clock only costs time.
 4. A restore skips expired documents, which the index lists until their bucket ends. They are not
    lost.
-5. A key's live generation that is newer than the cluster's counts as lost. No erasure would find
-   it, and a restore would bring it back.
+5. Any content that only the backup has counts as lost, because no erasure would find it, and a
+   restore would bring it back. That includes a key's generation that is newer than the cluster's,
+   and a deleted document that can still be recovered.
 """
 
 from collections.abc import Mapping, Sequence
@@ -60,13 +61,13 @@ class UpdateComparison(BackupComparison):
             else {}
             for partition in self.partitions
         }
-        #: For each id whose record in the backup is newer than the cluster's, whether it is live.
+        #: For each id whose record in the backup is newer than the cluster's, whether it is lost.
         self._newer_in_backup: dict[bytes, bool] = {}
         self._has_lost_tombstones = False
 
     async def run(self) -> None:
         await super().run()
-        self.lost_ids.update(key for key, is_live in self._newer_in_backup.items() if is_live)
+        self.lost_ids.update(key for key, is_lost in self._newer_in_backup.items() if is_lost)
 
     @property
     def is_cluster_behind(self) -> bool:
@@ -158,18 +159,32 @@ class UpdateComparison(BackupComparison):
         # If this update has read the newer record, the cluster has it, and one replica is stale.
         if is_newer and document_id not in self._current_range_by_id:
             backed_up = self._summarised_record(document_id)
-            self._newer_in_backup[document_id] = bool(backed_up and backed_up.tombstone is None)
+            self._newer_in_backup[document_id] = backed_up is not None and (
+                backed_up.tombstone is None
+                or (backed_up.generation > line.generation and not backed_up.tombstone.erased)
+            )
         return is_newer
+
+    async def _back_up_newest_records(
+        self, node: str, differing_ids: Sequence[bytes], alive_ms: int = 0
+    ) -> set[bytes]:
+        absent = await super()._back_up_newest_records(node, differing_ids, alive_ms)
+        info = self._cluster_info
+        for tree_range, lacking in self._nodes_lacking_record_counts.items() if absent else ():
+            start_ms = tree_range.first_leaf_or_bucket * info.bucket_ms
+            # No purge explains the absence of these tombstones.
+            if tree_range.family == DELETED and start_ms > info.latest_possible_now_ms:
+                gone = absent.intersection(lacking)
+                self._has_lost_tombstones |= bool(gone)
+                self.lost_ids |= gone - self._erased_ids
+        return absent - self.lost_ids
 
     async def _classify_records_missing_from_nodes(self) -> None:
         await super()._classify_records_missing_from_nodes()
         info = self._cluster_info
         for tree_range, lacking in self._nodes_lacking_record_counts.items():
             start_ms = tree_range.first_leaf_or_bucket * info.bucket_ms
-            if tree_range.family == DELETED and start_ms > info.now_ms:
-                gone = lacking.keys() - self._load_backup_records(tree_range).keys()
-                self._has_lost_tombstones |= not gone <= self._current_range_by_id.keys()
-            elif tree_range.family == EXPIRING and start_ms <= info.confirmed_now_ms:
+            if tree_range.family == EXPIRING and start_ms <= info.confirmed_now_ms:
                 self._forget_expired(tree_range, sorted(self.lost_ids.intersection(lacking)))
 
     def _forget_expired(self, bucket: MerkleTreeRange, lost_ids: Sequence[bytes]) -> None:

@@ -28,6 +28,7 @@ from tests.simulation.commands import SimNodes, run_on
 from tests.simulation.run import simulated
 from tests.simulation.support.backed_up_keys import BUCKET_MS, SETTINGS, Key
 from tests.simulation.support.backups import backed_up, restore, states
+from tests.support.buckets import Bucket, storage_in
 
 FOUR_PARTITIONS = replace(SETTINGS, replication=replace(SETTINGS.replication, partitions=4))
 
@@ -231,6 +232,7 @@ async def test_refuses_a_cluster_that_is_behind_until_it_is_restored(cluster, tm
     await replace_disks(cluster, disks)
     await record(cluster, encode_last_backup_time(key.now_ms))
     await rig.check_refuses("stele restore")
+    assert cluster.nodes["a1"].serving.followed_backup.backup_id
     await Rig(cluster, rig.path, take_over=True).check_refuses("stele restore")
     await restore(cluster, open_backup(rig.path))
     await rig.check_refuses("stele restore")
@@ -458,3 +460,44 @@ async def test_corrupt_backup_is_not_confirmed_and_stops_growing(cluster, tmp_pa
     assert await rig.follower.clean_up(1)
     await rig.clean_up()
     key.check_backup(rig.path)
+
+
+@pytest.mark.parametrize("is_reused", [False, True])
+@pytest.mark.parametrize("is_deleted", [False, True])
+@simulated(SETTINGS)
+async def test_content_that_only_the_backup_has_stops_confirmations_until_a_restore(
+    cluster, tmp_path, is_reused, is_deleted
+):
+    rig, first = await following(cluster, tmp_path)
+    key, disks = first if is_reused else Key(cluster, "lost"), copy_disks(cluster)
+    await key.create()
+    if is_deleted:
+        await key.delete()
+    # An ordinary run leaves the commit number alone, so only the comparison shows this loss.
+    await backed_up(cluster, rig.path)
+    await replace_disks(cluster, disks)
+    await Key(cluster, "later").create()
+    for saved_count in (1, 0):
+        update = await rig.try_update()
+        assert "has lost 1 document" in update.problem
+        assert update.record_count == saved_count
+    await rig.restore()
+    await rig.update()
+
+
+@simulated(SETTINGS)
+async def test_bucket_gets_no_idle_write_and_keeps_no_old_version(cluster, tmp_path, monkeypatch):
+    bucket, key, rig = Bucket("Enabled", ()), Key(cluster), Rig(cluster, tmp_path)
+    storage = storage_in(monkeypatch, bucket)
+    rig.follower = Follower(lambda: storage, lambda: key.now_ms, Random(0).randbytes)
+    await key.create()
+    await rig.update()
+    data = bucket.current()[f"prod/{rig.follower.manifest.files()[0].name}"]
+    await key.delete(erased=True)
+    await rig.start_clean_up()
+    while not (result := await rig.follower.clean_up(0)):
+        bodies = bucket.bodies()
+        await rig.update()
+        assert bucket.bodies() == bodies
+    assert not result.retained_copies.problems
+    assert data not in bucket.bodies()

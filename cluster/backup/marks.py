@@ -56,7 +56,7 @@ class MarkedNodes:
     @property
     def unread(self) -> dict[str, str]:
         """The members that have no mark or have failed since, each with the reason."""
-        errors = self._errors | self.client.errors_by_node
+        errors = self.client.errors_by_node | self._errors
         available = self._marks.keys() & available_members(self.client)
         return {
             node: errors.get(node, "it does not respond")

@@ -87,7 +87,7 @@ def test_table_names_the_stores_that_are_ahead_in_each_row():
     rows = {row[""]: row for row in stores_table(own, [], [slow, fast], []).rows}
     assert {name: row["Stele is behind"] for name, row in rows.items()} == {
         "CPU ms, 12 clients": "Fast",
-        "of that, deferred work": "Fast",
+        "of that, deferred work": "",
         "logins a second, 12 clients": "Fast",
         "p99 ms, 12 clients": "",
         "killed server: pause, ms": "",

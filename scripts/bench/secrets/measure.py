@@ -32,7 +32,7 @@ from scripts.bench.versions import THIS_TREE
 
 ROUNDS: Final = 8
 #: By number of clients, the duration of a burst. Each client must log in several times.
-_BURST_S: Final = {1: 0.5, TYPICAL_CLIENTS: 1.0, 64: 1.5}
+_BURST_S: Final = {1: 1.0, TYPICAL_CLIENTS: 1.0, 64: 1.5}
 _DEFERRED_ROW, _KILL_ROW = "secrets-deferred", "secrets-kill"
 ROWS: Final = [*(f"secrets-{clients}" for clients in _BURST_S), _DEFERRED_ROW, _KILL_ROW]
 _BEFORE_KILL_S: Final = 1.0
@@ -40,6 +40,8 @@ _BEFORE_KILL_S: Final = 1.0
 _AFTER_KILL_S: Final = 3.0
 _FAILOVER_S_MAX: Final = 60.0
 _QUIET_S: Final = 0.1
+#: After this many logins, a client has almost certainly connected to every node.
+_WARM_UP_LOGINS: Final = 10
 
 
 class _Lane:
@@ -51,14 +53,23 @@ class _Lane:
         self.figures = Figures(name, is_promoted=recipe.promote is not None)
         self._login_count = 0
 
+    async def warm_up(self, clients: int) -> None:
+        await self.clients.find_leader()
+        logins = _WARM_UP_LOGINS * clients
+        await self.clients.run(clients, lambda: len(self.clients.logins) >= logins)
+        await self._finish_run()
+
+    async def _finish_run(self) -> None:
+        self._login_count += len(self.clients.logins)
+        await asyncio.sleep(self.servers.deferred_s)
+        await self.servers.settle(_QUIET_S)
+
     async def burst(self, clients: int) -> Burst:
         await self.clients.find_leader()
         before_s, started_s = self.servers.busy_s(), time.monotonic()
         await self.clients.run(clients, lambda: time.monotonic() > started_s + _BURST_S[clients])
         seconds, logins = time.monotonic() - started_s, self.clients.logins
-        await asyncio.sleep(self.servers.deferred_s)
-        await self.servers.settle(_QUIET_S)
-        self._login_count += len(logins)
+        await self._finish_run()
         cpu_ms = 1000 * (self.servers.busy_s() - before_s) / len(logins)
         return Burst(cpu_ms, seconds, [1000 * login.took_s for login in logins])
 
@@ -72,7 +83,7 @@ class _Lane:
     async def kill_a_server(self) -> None:
         """Kill the leader, or any server if there is none, while clients log in."""
         clients, recipe = self.clients, self._recipe
-        await self.burst(TYPICAL_CLIENTS)
+        await self.warm_up(TYPICAL_CLIENTS)
         victim, due_s = await clients.find_leader() or 0, time.monotonic() + _BEFORE_KILL_S
 
         async def kill() -> float:
@@ -157,14 +168,13 @@ async def _start_peers(
 
 
 async def _measure_rounds(lanes: Sequence[_Lane], clients: int, rounds: int) -> None:
-    """Run a round that opens the connections, and then the measured rounds."""
     random = Random(clients)
     with high_priority():
-        for number in range(rounds + 1):
+        for lane in lanes:
+            await lane.warm_up(clients)
+        for _ in range(rounds):
             for lane in random.sample(lanes, len(lanes)):
-                burst = await lane.burst(clients)
-                if number:
-                    lane.figures.bursts.setdefault(clients, []).append(burst)
+                lane.figures.bursts.setdefault(clients, []).append(await lane.burst(clients))
     for lane in lanes:
         lane.figures.memory_mb = lane.servers.proportional_bytes() / 1e6
         lane.clients.close()

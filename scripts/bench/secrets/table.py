@@ -103,7 +103,8 @@ def stores_table(
         line |= {name: "" if cell is None else above_noise(cell) for name, cell in values.items()}
         ahead = []
         for peer in peers:
-            theirs = values[peer.name] or 0
+            if (theirs := values[peer.name]) is None:
+                continue
             if peer.is_promoted and row in {_PAUSE, _SLOWEST}:
                 line[peer.name] = f"{theirs:,.0f} + detection"
             if theirs > ours if row.startswith(_RATE) else theirs < ours:

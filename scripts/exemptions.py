@@ -85,6 +85,11 @@ EXEMPTIONS: Final = {
         "reference/failures.md",
         "Until then it may return 410 for a live document, or 200 for an expired one.",
     ),
+    "followed_clock": Exemption(
+        "a node that has started with a wrong clock reports a wrong followed time",
+        "reference/backup.md",
+        "A node that has started with its clock ahead reports a followed time that is ahead too.",
+    ),
     "hidden_step": Exemption(
         "a TTL ends early after a step back that is no larger than the downtime of all nodes",
         "reference/consistency.md",

@@ -19,7 +19,8 @@ the Python client; ``subject_readers.py`` fetches subjects; ``nemesis.py``, ``st
 settings of a whole run; ``plan.py`` selects faults; ``erasers.py`` and ``operators.py`` run
 commands, through ``commands.py``; ``swarm.py`` draws all that from a seed, and ``histories.py``
 plays it. ``secret_clients.py`` sends the requests for secrets, and ``secret_workload.py`` draws
-them.
+them. ``lookups.py`` reads new documents in other regions, and ``following`` runs the follower of a
+backup.
 
 Checks: ``invariants.py`` watches every commit, with ``atlas.py`` and ``erasure_marks.py``;
 ``reachability.py`` decides whether a request was cut off from its replicas;

@@ -272,10 +272,9 @@ class Clients:
                 operation.document_id = masked(answer.document_id, tenant)
                 answer = msgspec.structs.replace(answer, document_id=operation.document_id)
                 self._tenant_by_id[operation.document_id] = tenant
-            if (
-                isinstance(answer, CreateSuccess)
-                and answer.replayed
-                and operation.twins_among(self.history)
+            if isinstance(answer, CreateSuccess) and any(
+                answer.replayed or _has_created(twin, answer.stored_document, before=operation)
+                for twin in operation.twins_among(self.history)
             ):
                 operation.first_result = answer
                 operation.answer = WriteTimeout("it got the result of another arrival")
@@ -325,6 +324,14 @@ class Clients:
             operation.disturbed = True
         task.add_done_callback(ignore_late_answer)
         raise NoAnswer(f"{operation.via} did not answer")
+
+
+def _has_created(put, create, *, before):
+    """Whether an earlier put has created a document. Within one clock tick, no replay is marked."""
+    if not (isinstance(put.answer, CreateSuccess) and before.follows(put)):
+        return False
+    own = put.answer.stored_document
+    return (own.generation, own.created_at_ms) == (create.generation, create.created_at_ms)
 
 
 def _tag_in(how):

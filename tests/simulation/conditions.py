@@ -10,6 +10,7 @@ from random import Random
 import msgspec
 import pytest
 
+from cluster.backup import erasing, writing
 from kvnode.coordinator.read import Read
 from tests.simulation import sizes
 from tests.simulation.sizes import Sizes
@@ -47,6 +48,8 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     unfinalized: bool = False
     #: The share of the nodes that start with a list of node keys.
     own_keys_share: float = 0.0
+    #: Whether backups merge after a few layers, and clean-ups can pause after a few lines.
+    small_backups: bool = False
 
 
 USUAL = Conditions()
@@ -68,6 +71,7 @@ def conditions_of(seed, plan, features):
         erasures="erasures" in features,
         programs="programs" in features,
         hints_alone="hints_alone" in features,
+        small_backups="following" in features,
         secure="returns" in features,
         unfinalized="finalizing" in features,
         own_keys_share=_OWN_KEYS * ("own_keys" in features),
@@ -82,4 +86,7 @@ def in_force(conditions):
     with sizes.in_force(conditions.sizes), pytest.MonkeyPatch.context() as patch:
         if conditions.hints_alone:
             patch.setattr(Read, "_repair_after_last_response", lambda _: None)
+        if conditions.small_backups:
+            patch.setattr(writing, "UNMERGED_LAYERS_MAX", 3)
+            patch.setattr(erasing, "LINES_PER_STEP", 10)
         yield

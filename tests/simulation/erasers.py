@@ -103,6 +103,8 @@ class Erasers(Trouble):
         self.all = []
         #: The node that gets all requests. By default, each goes to a random machine.
         self.via = None
+        #: Called with an erasure and its documents whenever it is reported as backed up.
+        self.on_backed_up = lambda erasure, documents: None
         self._tasks, self._returns = [], []
         self._may_poll_all = asyncio.Event()
 
@@ -241,7 +243,7 @@ class Erasers(Trouble):
             if erasure.order_id and not waits:
                 await self._may_poll_all.wait()
             if receipt and receipt.unwiped_nodes:
-                await self._confirm_wiped_disks()
+                await self.confirm_wiped_disks()
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, _PAUSE_S[1])
 
@@ -267,6 +269,8 @@ class Erasers(Trouble):
         if erasure.targets and earlier is None:
             erasure.targets = dict(zip(erasure.targets, receipt.documents, strict=True))
             self._first_run_ended(erasure, has_waited=not error and timeout_s == max(_TIMEOUTS_S))
+        if receipt.backed_up:
+            self.on_backed_up(erasure, erasure.documents)
         if receipt.is_complete:
             self._completed(erasure, receipt.remaining)
         elif receipt.orders and receipt.orders[0].is_missing and not erasure.order_id:
@@ -298,7 +302,7 @@ class Erasers(Trouble):
         issued.responded_s = min(issued.responded_s, erasure.responded_s)
         erasure.order_id = order_id
 
-    async def _confirm_wiped_disks(self):
+    async def confirm_wiped_disks(self):
         """Confirm the former disks of the members whose disk was replaced (rule 3)."""
 
         async def confirm(node):
@@ -339,6 +343,8 @@ class Erasers(Trouble):
                 is_new, erasure.status = state is not erasure.status, state
                 if state and is_new and state.dropped_node_count == state.node_count:
                     self.receipts.unreadable(erasure)
+                if state and state.is_backed_up:
+                    self.on_backed_up(erasure, erasure.documents)
                 if state and state.remaining_count == 0:
                     self.receipts.found_nothing(erasure, erasure.documents)
             if state is None and erasure.order_id:
@@ -347,7 +353,7 @@ class Erasers(Trouble):
             if state and state.is_complete:
                 self._completed(erasure, state.remaining_count)
             elif state and state.unwiped_node_count:
-                await self._confirm_wiped_disks()
+                await self.confirm_wiped_disks()
             elif state and not self._reaches_files(erasure):
                 return
             await asyncio.sleep(self._chance.choice(_POLL_S[1:]))

@@ -30,6 +30,7 @@ from tests.simulation.cluster import DOCS, REGION, settings_of
 from tests.simulation.conditions import conditions_of
 from tests.simulation.convergence import converge, delivered, ended, fenced, level, sealed
 from tests.simulation.flow import WINDOW_BYTES
+from tests.simulation.following.faults import Following
 from tests.simulation.interruptions import InterruptedElections
 from tests.simulation.key_operators import Finalizer, FullDisks, Rotations, wrapped
 from tests.simulation.lookups import Lookups
@@ -124,6 +125,7 @@ def _clients(cluster, plan):
         "programs": lambda: Programs(cluster),
         "subject_reads": lambda: SubjectReaders(cluster),
         "backups": lambda: Backups(cluster, plan),
+        "following": lambda: Following(cluster, plan),
         "settings": lambda: SettingsChanges(cluster, plan),
     }
     return [build() for feature, build in builders.items() if feature in cluster.features]
@@ -193,7 +195,7 @@ async def _use_everything(cluster, clients):
         # A session gets 503 for a document that has been destroyed or purged.
         if isinstance(client, Sessions) and not features & {"purges", "disks", "gone"}:
             await client.reads_all()
-        if isinstance(client, Lookups):
+        if isinstance(client, Lookups | Following):
             await client.probe()
     await probe(cluster)
     if "secrets" in features:

@@ -81,9 +81,10 @@ class SimLoop(asyncio.BaseEventLoop):
         seed: Determines everything, together with the code.
         order: How callbacks that are ready at once are ordered.
         steps_max: Steps after which the run counts as a livelock.
+        start_s: The virtual time at the start.
     """
 
-    def __init__(self, seed, *, order=Order.UNIFORM, steps_max=5_000_000):
+    def __init__(self, seed, *, order=Order.UNIFORM, steps_max=5_000_000, start_s=0.0):
         super().__init__()
         self.seed = seed
         self.steps = 0
@@ -94,8 +95,8 @@ class SimLoop(asyncio.BaseEventLoop):
         #: The true time and the machine of each process's end.
         self.ends_s = []
         self.network = SimNetwork(self, self.processes, self.stream("network"), self.trace.record)
-        self._now_s = 0.0
-        self._now = "0.0"
+        self._now_s = start_s
+        self._now = repr(start_s)
         self.order = order
         self._schedule = self.stream("schedule")
         self._steps_max = steps_max

@@ -124,6 +124,9 @@ def simulate(scenario, seed, settings=None, *, order=Order.PROCESSES, conditions
                 cluster.requests(), decisions, loop.network, cluster.watch.exempt
             )
             _raise_first(cluster)
+            for sequel in cluster.sequels:
+                sequel()
+                _raise_first(cluster)
         except BaseException as error:
             for note in [f"conditions: {conditions}", *report(cluster, error)]:
                 error.add_note(note)

@@ -42,6 +42,7 @@ SHARES = {
     # Operators.
     "erasures": 0.22,
     "backups": 0.2,
+    "following": 0,
     "settings": 0.2,
     "layouts": 0.1,
     "copies": 0.03,
@@ -52,6 +53,7 @@ SHARES = {
     "regions": 0.22,
     "three_regions": 0.05,
     "more_nodes": 0.2,
+    "one_node": 0,
     "purges": 0.6,
     "drain": 0.15,
     "hints_alone": 0.05,
@@ -85,6 +87,8 @@ _NEEDS |= {"subject_reads": "erasures", "stalled_takes": "secrets", "total_loss"
 _LASTING = {"disks", "gone", "clocks", "returns", "layouts", "copies", "purges", "regions"}
 #: The features that each feature switches off.
 _EXCLUDED = {
+    # These need a second node.
+    "one_node": {*_LASTING - {"clocks", "purges"}, "more_nodes", "broken_link", "hints_alone"},
     # Hints repair everything only if no process dies, and every write comes from a client.
     "hints_alone": {*_LASTING, "erasures", "backups", "settings", "read_errors", "secrets"},
     # The check of a former host's writes needs every present disk, and fixed owners.
@@ -109,11 +113,14 @@ _EXCLUDED["returns"] |= _NODE_KEYS
 _EXCLUDED["secrets"] = {"finalizing"}
 # The checks of programs expect no 507.
 _EXCLUDED["full_disks"] = {"programs"}
+# The follower has its own loss of all disks.
+_EXCLUDED["following"] = {"total_loss"}
+_EXCLUDED["hints_alone"] |= {"following"}
 
 _ONLY_TRANSIENT = dict.fromkeys((*_LASTING, "erasures"), 0) | {"transient": 1}
 _NO_SPECIAL = {"hints_alone": 0, "returns": 0, "copies": 0}
 PRESETS = {
-    "all": {"lookups": 0.12},
+    "all": {"lookups": 0.12, "following": 0.12},
     "histories": _ONLY_TRANSIENT | {"documents": 1, "programs": 0.25, "hints_alone": 0.2},
     "lifetimes": _ONLY_TRANSIENT
     | _NO_SPECIAL
@@ -139,6 +146,11 @@ PRESETS = {
     | {"own_keys": 0.8, "finalizing": 0.6, "full_disks": 0.35, "secrets": 0.1, "programs": 0}
     | {"read_errors": 0.35, "disks": 0.3, "erasures": 0.35, "transient": 0.5, "regions": 0.1}
     | {"layouts": 0.04, "clocks": 0.05, "backups": 0.05, "drain": 0.05, "long": 0.05},
+    "following": _NO_SPECIAL
+    | dict.fromkeys(("following", "documents", "keys", "erasures", "secrets"), 1)
+    | {"one_node": 0.5, "regions": 0.25, "clocks": 0.35, "purges": 0.4, "lookups": 0.3}
+    | {"sessions": 0, "subject_reads": 0, "three_regions": 0, "drain": 0, "homes": 0.2}
+    | {"backups": 0.05, "layouts": 0.05, "long": 0.05, "more_nodes": 0.15, "each_quorum": 0.1},
 }
 
 
@@ -167,6 +179,8 @@ def draw_settings(features, chance):
         copies = chance.randint(1, 2)
         if regions == "a" and chance.random() < 0.4:
             nodes, spares = copies, nodes - copies
+    if "one_node" in features:
+        nodes = copies = 1
     hints, lifecycle = HintSettings(), LifecycleSettings()
     if not features & {"hints_alone", "returns"}:
         hints = chance.choice([hints, hints, hints, HintSettings(target_bytes_max=600)])

@@ -1,0 +1,10 @@
+"""Runs the follower of ``stele backup --follow`` beside a simulated cluster.
+
+    target.py         the backup's files, which can be full or unreachable
+    host.py           a machine that runs the follower, or ordinary backups
+    applications.py   erasures that are repeated until they are backed up
+    faults.py         the follower of a random history, and the faults that aim at it
+    recovery.py       a new cluster after the loss of all disks, and the restore into it
+
+``checker.followed`` judges the backup.
+"""

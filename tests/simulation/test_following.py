@@ -1,0 +1,182 @@
+"""Scenarios for the checker of a followed backup, which random histories seldom or never play."""
+
+import asyncio
+from unittest.mock import patch
+
+import pytest
+
+from cluster.backup.following import FollowingRefused
+from kvnode.services.backup.followed import FollowedBackup
+from tests.simulation.checker.followed import BackupWatch
+from tests.simulation.clocks import YEAR_S
+from tests.simulation.cluster import settings_of
+from tests.simulation.conditions import Conditions
+from tests.simulation.following.applications import BackedUpErasures
+from tests.simulation.following.host import CLEAN_UPS, BackupHost
+from tests.simulation.following.recovery import plan_recovery
+from tests.simulation.following.target import Target
+from tests.simulation.labels import Label
+from tests.simulation.run import simulated
+
+_INTERVAL_S = 0.5
+on_one_node = simulated(
+    settings_of(1, copies=1, partitions=2), conditions=Conditions(erasures=True, small_backups=True)
+)
+
+
+class Followed:
+    """A cluster with a running follower."""
+
+    def __init__(self, cluster):
+        self.cluster, self.target = cluster, Target()
+        self.watch = BackupWatch(cluster, self.target)
+        self.host = BackupHost(cluster, "follower", self.watch)
+        self.erasures = BackedUpErasures(cluster, self.watch)
+        self.host.follow(_INTERVAL_S)
+
+    async def catch_up(self):
+        now_s, updates = self.cluster.now_s(), self.host.updates
+        await self.cluster.until(
+            lambda: self.watch.followed_s > now_s, 10, lambda: f"not followed: {updates[-1:]}"
+        )
+        await asyncio.sleep(_INTERVAL_S / 2)
+
+    async def save(self, subject):
+        """Create a subject's document, and return its id once the backup has it."""
+        self.cluster.labels.by_content[subject] = Label("", (subject,))
+        created = await self.cluster.create("a1", subject)
+        await self.catch_up()
+        assert created.document_id in self.watch.copies
+        return created.document_id
+
+    async def erase(self, subject):
+        self.erasures.start(self.erasures.erase("", subject))
+        await self.cluster.until_none(self.erasures.unfinished, 20)
+
+
+async def follow(cluster):
+    followed = Followed(cluster)
+    await followed.catch_up()
+    return followed
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+@on_one_node
+async def test_no_run_beside_a_lost_cluster_undoes_an_erasure(cluster, is_rolled_back):
+    followed = await follow(cluster)
+    await followed.save("anna")
+    images = {"a1": cluster.nodes["a1"].disk.image()} if is_rolled_back else None
+    await followed.save("bob")
+    await followed.erase("anna")
+    plan_recovery(cluster, followed.watch, images, ordinary_run_count=3)
+
+
+@on_one_node
+async def test_erasure_that_is_lost_with_the_disks_is_repeated(cluster):
+    followed = await follow(cluster)
+    await followed.save("anna")
+    followed.host.kill()
+    followed.erasures.start(followed.erasures.erase("", "anna"))
+    await asyncio.sleep(6)
+    (pending,) = followed.erasures.pending
+    assert pending.state.is_backed_up is False
+    plan_recovery(cluster, followed.watch, erasures=[pending])
+
+
+@on_one_node
+async def test_erasure_after_the_take_of_the_last_document_waits_for_the_backup(cluster):
+    followed = await follow(cluster)
+    document_id = await followed.save("anna")
+    followed.host.kill()
+    await cluster.take("a1", document_id)
+    cluster.loop.call_later(8, followed.host.follow, _INTERVAL_S)
+    await followed.erase("anna")
+    assert document_id not in followed.watch.copies
+
+
+@on_one_node
+async def test_layers_are_merged_without_a_clean_up(cluster):
+    followed = await follow(cluster)
+    for number in range(16):
+        await followed.save(f"person {number}")
+    followed.watch.judge_layers()
+
+
+@on_one_node
+async def test_fork_of_the_backup_is_not_mistaken_for_its_successor(cluster):
+    """The disk and the target are rolled back, advance as far again, and meet the first copy."""
+    followed, disk = await follow(cluster), cluster.nodes["a1"].disk
+    await followed.save("anna")
+    image, files = disk.image(), dict(followed.target.files)
+    await followed.save("bob")
+    followed.host.kill()
+    cluster.replace_disk("a1", image)
+    await cluster.restart("a1")
+    await asyncio.sleep(2)
+    await cluster.create("a1", "only in the fork")
+    fork = BackupHost(cluster, "fork", BackupWatch(cluster, Target(files)))
+    fork.follow(_INTERVAL_S)
+    await cluster.until(lambda: fork.updates, 5, "no update")
+    fork.kill()
+    followed.host.follow(_INTERVAL_S)
+    await asyncio.sleep(2 * _INTERVAL_S)
+    assert isinstance(followed.host.updates[-1], FollowingRefused), "a fork is followed"
+
+
+@on_one_node
+async def test_manifest_never_lists_a_file_that_has_vanished(cluster):
+    followed, reserve = await follow(cluster), FollowedBackup.reserve
+    await followed.save("anna")
+    listed = set(followed.target.files)
+
+    def lose_new_files(*arguments):
+        for name in followed.target.files.keys() - listed:
+            del followed.target.files[name]
+        return reserve(*arguments)
+
+    with patch.object(FollowedBackup, "reserve", lose_new_files):
+        await cluster.create("a1", "written twice")
+        await asyncio.sleep(2 * _INTERVAL_S)
+    await followed.catch_up()
+
+
+@on_one_node
+async def test_clean_up_leaves_the_files_of_an_ordinary_run_alone(cluster):
+    followed = await follow(cluster)
+    await followed.save("anna")
+    follower, cron = followed.host.follower, BackupHost(cluster, "cron", followed.watch)
+    follower.clean_up_due_ms = 0
+    with patch.object(follower, "clean_up", asyncio.sleep):
+        await followed.erase("anna")
+    await cluster.until(lambda: not followed.target.lock_holder, 5, "locked")
+    cluster.loop.pause("follower")
+    await cluster.create("a1", "only in the ordinary run")
+    cron.back_up()
+    await cluster.until(lambda: not cron.is_alive, 5, "the run hangs")
+    files = dict(followed.target.files)
+    assert follower.has_clean_up_work
+    while follower.has_clean_up_work:
+        await follower.clean_up(0)
+    assert followed.target.files == files
+
+
+@simulated(settings_of(4, partitions=4))
+async def test_update_saves_a_document_that_is_only_a_hint(cluster):
+    followed = await follow(cluster)
+    cluster.cut_off("a4")
+    await cluster.until(lambda: not cluster.holds_for_up("a4", "a1"), 10, "still up")
+    await asyncio.sleep(3)
+    created = await cluster.create("a4", "hinted", key=cluster.key_of("a1", "a2", "a3"))
+    assert created.acks.hints == created.acks.acked
+    await followed.catch_up()
+
+
+@on_one_node
+async def test_clean_up_on_a_host_whose_clock_is_ahead_keeps_a_live_document(cluster):
+    followed = await follow(cluster)
+    created = await cluster.create("a1", "lives for a while", ttl_s=1000)
+    await followed.catch_up()
+    followed.host.clock.jump(YEAR_S)
+    followed.host.follower.clean_up_due_ms = 0
+    await cluster.until(lambda: cluster.met[CLEAN_UPS], 10, "no clean-up")
+    assert created.document_id in followed.watch.copies

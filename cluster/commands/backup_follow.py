@@ -3,6 +3,7 @@
 import asyncio
 import secrets
 import signal
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -111,7 +112,11 @@ def _stop_on_signal() -> Iterator[asyncio.Event]:
         for number in handled:
             signal.signal(number, signal.default_int_handler)
         loop.call_soon_threadsafe(stop.set)
-        loop.call_soon_threadsafe(loop.call_later, _SLOW_STOP_S, print_stderr, _SLOW_STOP_MESSAGE)
+        # The hint is for a person. Under `stele serve`, signals go to the node instead.
+        if sys.stderr.isatty():
+            loop.call_soon_threadsafe(
+                loop.call_later, _SLOW_STOP_S, print_stderr, _SLOW_STOP_MESSAGE
+            )
 
     for number in handled:
         signal.signal(number, request_stop)

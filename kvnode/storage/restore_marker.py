@@ -30,7 +30,11 @@ def is_restoring(directory: Path) -> bool:
 
 def require_restored(directory: Path) -> None:
     """Raise CannotStart if the database in a directory is only partly restored."""
-    if is_restoring(directory):
+    try:
+        is_marked = is_restoring(directory)
+    except OSError as error:
+        raise CannotStart(f"cannot check the database in {directory}: {error}") from error
+    if is_marked:
         raise CannotStart(
             f"the restore of {directory} has not finished, so it must not serve; continue with "
             "`stele serve --backup TARGET`"

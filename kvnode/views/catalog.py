@@ -179,6 +179,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                     "keep all nodes up and wait: it is ready once it has the writes that its "
                     "region missed, and confirms requests with the other region until then"
                 ),
+                "restore": "wait: it admits clients once its restore has finished",
                 "return": (
                     "start all nodes of its region and wait: the region serves again once it is "
                     "rebuilt, and the other regions serve without it until then"

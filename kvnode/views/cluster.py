@@ -21,7 +21,13 @@ from msgspec import UNSET
 
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.findings import Finding, Severity, make_finding
-from kvnode.views.nodes import CATCHING_UP_REASON, DrainState, NodeStatus, RegionLinkView
+from kvnode.views.nodes import (
+    CATCHING_UP_REASON,
+    RESTORING_REASON,
+    DrainState,
+    NodeStatus,
+    RegionLinkView,
+)
 
 #: Replication lag above this is reported. A few seconds are normal in a large region, whose nodes
 #: need that long to combine their progress (``kvnode.services.regions.watermark_tree``).
@@ -93,6 +99,8 @@ def node_view_from_status(
         trouble = make_finding(
             "not-ready", node.id, severity=Severity.WARNING, reasons=status.reasons, kind="catch-up"
         )
+    elif [*status.reasons] == [RESTORING_REASON]:
+        trouble = make_finding("not-ready", node.id, reasons=status.reasons, kind="restore")
     elif any(
         finding.code == "clock" and finding.severity is Severity.CRITICAL
         for finding in status.findings or ()

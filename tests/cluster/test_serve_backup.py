@@ -108,6 +108,7 @@ def test_unfinished_restore_admits_nobody_and_resumes(host, monkeypatch):
             with pytest.raises(ConnectionRefusedError):
                 socket.create_connection(("127.0.0.1", port))
         assert "restoring a backup" in host.stele("status", exit_code=1)
+        assert "once its restore has finished" in host.stele("doctor", exit_code=1)
         [node] = call.cluster.nodes
         assert not api.send(node, routes.READINESS()).ready
         for request in (

@@ -43,6 +43,7 @@ from kvnode.views.doctor import (
     suspected_peers,
 )
 from kvnode.views.findings import Finding, Severity, describe_finding, group_findings, make_finding
+from kvnode.views.follower import FollowedBackupView, least_lagging
 from kvnode.views.formatting import (
     LARGE_CLUSTER_THRESHOLD,
     format_count,
@@ -91,6 +92,11 @@ class HealthSnapshot(NamedTuple):
         names = [view.node.id for view in self.node_statuses]
         names += () if self.is_subset else self.members_without_address
         return summarise_key_usage({name: reports.get(name) for name in names})
+
+    @property
+    def followed_backup(self) -> FollowedBackupView | None:
+        views = self.node_statuses
+        return least_lagging(view.status.followed_backup for view in views if view.status)
 
     @property
     def state(self) -> ClusterHealth:
@@ -246,6 +252,7 @@ def format_status(
         output.append(
             f"{var.cluster_file} has no address for member {format_list(newer)}; {advice}"
         )
+    output += _format_backup_lag(snapshot)
     output += _format_key_usage(snapshot)
     pairs = region_replication_states(views)
     if behind := [
@@ -259,6 +266,14 @@ def format_status(
         in_rotation = format_list(edge.nodes_in_rotation)
         output.append(f"{LOAD_BALANCER_NAME} {edge.url} {activity} {in_rotation}".rstrip())
     return output
+
+
+def _format_backup_lag(snapshot: HealthSnapshot) -> list[str]:
+    """Return a line with the followed backup's lag, unless a finding reports it."""
+    followed = snapshot.followed_backup
+    if followed is None or any(finding.code == "backup-lagging" for finding in snapshot.findings):
+        return []
+    return [f"the followed backup {followed.describe()}"]
 
 
 def _format_key_usage(snapshot: HealthSnapshot) -> list[str]:
@@ -390,6 +405,7 @@ def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, ob
         "regions": region_replication_states(snapshot.node_statuses),
         "nodes": nodes,
         "all_nodes": not snapshot.is_subset,
+        "followed_backup": snapshot.followed_backup,
         "node_keys": snapshot.key_usage,
         "findings": findings_json(snapshot.findings, var),
     }
@@ -412,8 +428,12 @@ def show_doctor(call: Invocation) -> None:
     Exits with code 1 if a problem has the severity warning or critical. docs/troubleshooting.md
     explains every problem that this command can report.
     """
-    findings = _sync_files_and_check_health(call, full=True).findings
+    snapshot = _sync_files_and_check_health(call, full=True)
+    findings = snapshot.findings
     if not call.is_json:
         print_findings(findings, call.var, call.console)
     has_problems = any(finding.severity is not Severity.NOTE for finding in findings)
-    call.print_final_result({"findings": findings_json(findings, call.var)}, exit_code=has_problems)
+    result: dict[str, object] = {"findings": findings_json(findings, call.var)}
+    if snapshot.followed_backup:
+        result["followed_backup"] = snapshot.followed_backup
+    call.print_final_result(result, *_format_backup_lag(snapshot), exit_code=has_problems)

@@ -401,6 +401,13 @@ groups:
         annotations:
           summary: "the last complete backup in {{ $labels.backup }} is {{ $value | humanizeDuration }} old"
           do: "Check `journalctl -u stele-backup` on the backup host. An interrupted backup resumes where it stopped."
+      - alert: SteleBackupLagging
+        # An update covers all nodes, even if only one of them has received its confirmation.
+        expr: min by (stele_cluster) (stele_backup_lag_seconds > 0) > 60
+        labels: {severity: warning}
+        annotations:
+          summary: "the followed backup is {{ $value | humanizeDuration }} behind"
+          do: "Check that all nodes and the backup's follower are running, and read the follower's log. If you have stopped it for good, run `stele backup --unfollow`."
       - alert: SteleBackupMissing
         expr: max by (stele_cluster) (stele_last_backup_timestamp_seconds) == 0
         for: 26h

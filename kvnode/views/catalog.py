@@ -48,7 +48,7 @@ FindingCode = Literal[
     "unwrapped", "unwrapped-aside", "unchecked-aside",
     "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files", "disk-unreadable",
     "access-log", "access-log-off", "credentials-unread",
-    "backup-unencrypted", "backup-recipient",
+    "backup-unencrypted", "backup-recipient", "backup-lagging",
 ]  # fmt: skip
 
 _REMOVE_OLD_DATABASE_ADVICE: Final = (
@@ -1193,9 +1193,30 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
         ),
         "no-backup": FindingType(
             Severity.NOTE,
-            symptom="have no known complete backup",
-            advice="take a backup with `stele backup DIRECTORY`",
-            cause="This secure cluster holds documents, and no node knows of a backup.",
+            symptom=lambda v: (
+                "have a single copy, and no known complete backup"
+                if first_value(v.get("kind", "")) == "single"
+                else "have no known complete backup"
+            ),
+            advice=(
+                "take a backup with `stele backup DIRECTORY`; to keep it seconds behind, see "
+                '"Following" in docs/backup.md'
+            ),
+            cause="The cluster holds documents, is secure or keeps a single copy, and no node "
+            "knows of a backup.",
+        ),
+        "backup-lagging": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"have had no complete update of their backup for {format_durations(v['for_s'])}"
+            ),
+            advice=(
+                "check that all nodes and the backup's follower are running, and read the "
+                "follower's log; if you have stopped it for good, run `stele backup --unfollow`"
+            ),
+            cause="The followed backup is over a minute behind, so new erasures do not become "
+            "`backed_up`. The first update of a large cluster can take that long.",
+            degrades_cluster=False,
         ),
         "backup-unencrypted": FindingType(
             Severity.NOTE,

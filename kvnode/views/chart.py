@@ -57,7 +57,7 @@ class HelmRelease(NamedTuple):
         match words:
             case ["backup", "verify", *_]:
                 return self.create_job("verify")
-            case ["backup", *arguments] if "-" not in arguments:
+            case ["backup", *arguments] if {"-", "--unfollow"}.isdisjoint(arguments):
                 return f"{self.create_job('backup')} (needs the value backup.url or backup.size)"
             case ["restore", *_]:
                 runbook = cite_runbook("Restore after the loss of all volumes")

@@ -37,6 +37,7 @@ from kvnode.views.cluster import (
     regions_declared_gone,
 )
 from kvnode.views.findings import Finding, Severity, make_finding
+from kvnode.views.follower import BACKUP_LAG_WARNING_S, least_lagging
 from kvnode.views.formatting import format_count
 from kvnode.views.layout import LayoutView, count_moved_replicas, max_copies_per_zone
 from kvnode.views.nodes import NodeStatus
@@ -132,8 +133,7 @@ def diagnose(
         # Unless a member responds, the members and the replication factor are only a file's.
         *(_redundancy_findings(settings, views) if copies_by_region else ()),
         *_pending_hint_findings(views),
-        # A local cluster is for experiments, and needs no backups.
-        *_backup_findings(views if settings.secure else []),
+        *_backup_findings(settings, views),
         *_backup_encryption_findings(views, is_secure=settings.secure),
     ]
     return _sort_by_severity([*findings, *_suspected_peer_findings(views, findings)])
@@ -347,15 +347,24 @@ def _zone_redundancy_findings(
             )
 
 
-def _backup_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
-    """Report a backup that is too old or missing."""
+def _backup_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Iterator[Finding]:
+    """Report a backup that lags, is too old, or is missing."""
     statuses = [view.status for view in views if view.status]
+    if followed := least_lagging(status.followed_backup for status in statuses):
+        if followed.lag_s > BACKUP_LAG_WARNING_S:
+            yield make_finding("backup-lagging", "documents", for_s=followed.lag_s)
+        return
+    copies = settings.replication.copies * len({view.node.region for view in views})
+    is_single_copy = min(copies, len(views)) == 1
+    if not (settings.secure or is_single_copy):
+        # A local cluster of several nodes is for experiments, and needs no backups.
+        return
     ages_s = [status.backup_age_s for status in statuses if status.backup_age_s is not UNSET]
     known_s = [age_s for age_s in ages_s if isinstance(age_s, float)]
     if known_s and min(known_s) >= _BACKUP_AGE_WARNING_S:
         yield make_finding("backup", "documents", for_s=min(known_s))
     elif ages_s and not known_s and any(status.documents_estimate for status in statuses):
-        yield make_finding("no-backup", "documents")
+        yield make_finding("no-backup", "documents", kind="single" if is_single_copy else "")
 
 
 def _backup_encryption_findings(views: Sequence[NodeView], *, is_secure: bool) -> Iterator[Finding]:

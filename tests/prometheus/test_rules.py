@@ -181,6 +181,10 @@ SteleBackupOld 1h 26h 27h warning backup=any_location
     stele_last_backup_timestamp_seconds 30x30
     stele_last_backup_timestamp_seconds{node="a2"} 0x30
     stele_last_backup_timestamp_seconds{stele_cluster="other"} 90000x30
+SteleBackupLagging 1m 1m 2m warning stele_cluster
+    stele_backup_lag_seconds 3 59 119 179
+    stele_backup_lag_seconds{node="a2"} 900x4
+    stele_backup_lag_seconds{node="a3"} 0x4
 SteleBackupMissing 1h 25h 27h warning stele_cluster
     stele_last_backup_timestamp_seconds 0x30
 SteleControllerFailing 1m 11m 13m warning namespace service

@@ -299,7 +299,12 @@ function showErasure(response) {
       ? "They can no longer be read from the files of any node."
       : "No request can read them, and they are erased from the files next.";
   const remaining = `Remaining in a final search: ${erasure.remaining ?? "unknown"}.`;
-  showStatus(`Documents to erase: ${erasure.documents}. ${state} ${remaining} Keep the receipt.`);
+  const backup = erasure.backed_up
+    ? "No restore of the followed backup brings them back."
+    : erasure.backed_up === false
+      ? "The erasure has yet to reach the followed backup."
+      : "Keep the receipt.";
+  showStatus(`Documents to erase: ${erasure.documents}. ${state} ${remaining} ${backup}`);
 }
 
 const subjectActions = {

@@ -18,6 +18,7 @@ from kvnode.admin.console.plots import MISSING_VALUE_TEXT, render_plots
 from kvnode.views import tables
 from kvnode.views.cluster import NodeState
 from kvnode.views.findings import Finding, describe_finding, group_findings
+from kvnode.views.follower import least_lagging
 from kvnode.views.formatting import (
     LARGE_CLUSTER_THRESHOLD,
     format_count,
@@ -79,6 +80,7 @@ def render_sections(
         "hints": _render_table(hints, "No hints are pending."),
         "comparisons": render_antientropy(overview),
         "lifecycle": render_tombstones_and_expiry(overview),
+        "backup": render_backup(overview),
         "traces": render_traces(overview),
         "events": render_events(monitor.events),
     }
@@ -315,6 +317,18 @@ def render_tombstones_and_expiry(overview: Overview) -> str:
     blockers = tables.table_of_top_rows(("blocked by", "reason", "partitions", "for"), rows)
     facts = ((name, f"{total:,}") for name, total in totals.items())
     return _render_definition_list(facts) + _render_table(blockers, "No purge is blocked.")
+
+
+def render_backup(overview: Overview) -> str:
+    """Render the followed backup's lag, or else the age of the latest backup."""
+    statuses = [snapshot.status for snapshot in overview.status_snapshots_by_node.values()]
+    if followed := least_lagging(status.followed_backup for status in statuses):
+        return f"<p>The followed backup {followed.describe()}.</p>"
+    ages_s = [status.backup_age_s for status in statuses if isinstance(status.backup_age_s, float)]
+    if not ages_s:
+        return "<p>No backup is known.</p>"
+    age = format_duration(min(ages_s))
+    return f"<p>No backup follows the cluster. The latest backup is {age} old.</p>"
 
 
 def render_document_details(

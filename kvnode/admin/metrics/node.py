@@ -174,6 +174,17 @@ def _storage_metrics(node: Node) -> Iterator[Metric]:
         "Unix time up to which all acknowledged writes are backed up (0 = no backup is known).",
         node.access.backup_complete_until_s,
     )
+    followed = node.followed_backup.report()
+    yield gauge(
+        "stele_backup_lag_seconds",
+        "Time since the followed backup's last complete update started (0 = no backup follows).",
+        followed.lag_s,
+    )
+    yield gauge(
+        "stele_backup_followed_timestamp_seconds",
+        "Unix time up to which the followed backup has all acknowledged writes (0 = unknown).",
+        (followed.complete_to_ms or 0) / 1000,
+    )
 
 
 def _hint_metrics(node: Node) -> Iterator[Metric]:

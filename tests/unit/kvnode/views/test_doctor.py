@@ -18,6 +18,7 @@ from kvnode.views.doctor import (
     diagnose_node_subset,
 )
 from kvnode.views.findings import Severity, describe_finding, make_finding
+from kvnode.views.follower import FollowedBackupView
 from kvnode.views.nodes import DrainState, MemberView, PendingHints, RegionLinkView
 from kvnode.views.settings import SettingsView, settings_findings
 from tests.support.cluster_views import ALL, SETTINGS, changing, says, silent, sound
@@ -187,6 +188,23 @@ def test_outdated_backup_is_reported_only_in_a_secure_cluster(ages_s, code):
         says(views, name, backup_age_s=age_s, documents_estimate=5)
     assert findings(views) == []
     assert [one.code for one in findings(views, replace(SETTINGS, secure=True))] == code
+
+
+def test_single_copy_without_a_backup_is_a_note_even_in_a_local_cluster():
+    views = sound()
+    for name in views:
+        says(views, name, backup_age_s=None, documents_estimate=5, copies=1)
+    [note] = [finding for finding in findings(views) if finding.code == "no-backup"]
+    assert (note.severity.value, note.degrades_cluster) == ("note", False)
+    assert "a single copy" in describe_finding(note).symptom
+
+
+@pytest.mark.parametrize(("lag_s", "codes"), [(60, []), (61, ["backup-lagging"])])
+def test_followed_backup_lags_if_no_node_has_a_recent_confirmation(lag_s, codes):
+    views = sound()
+    for name, followed in zip(views, [("", 0), ("id", lag_s), ("id", 900)], strict=True):
+        says(views, name, backup_age_s=None, followed_backup=FollowedBackupView(*followed))
+    assert [finding.code for finding in findings(views)] == codes
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ account, the cluster needs ``documents.reuse_deleted_keys``.
 """
 
 import secrets
+import time
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -58,10 +59,26 @@ class Accounts:
         data = {document.key: document.content for document in found.documents if document.key}
         return data, found.complete
 
-    def delete_account(self, user: str) -> str | None:
-        """Erase the user's data. Returns a receipt to keep, or None if there was nothing."""
-        erasure = until_known(lambda: self.store.erase_subject(user, missing_ok=True))
-        return erasure.receipt if erasure else None
+    def delete_account(self, user: str, wait_s: int = 30) -> bool | None:
+        """Erase the user's data, and return whether no restore can bring it back.
+
+        After False, call it again later. None means that no backup follows the cluster.
+        """
+        erasure = self._erase(user)
+        for _ in range(wait_s):
+            if erasure.backed_up is not False:
+                break
+            time.sleep(1)
+            try:
+                erasure = self.store.get_erasure(erasure.id)
+            except stele.NoSuchErasure:
+                # The cluster was restored, perhaps from before the erasure.
+                erasure = self._erase(user)
+        return erasure.unreadable and erasure.backed_up
+
+    def _erase(self, user: str) -> stele.Erasure:
+        # Even if the cluster has no document of the user, the backup may still have one.
+        return until_known(lambda: self.store.erase_subject(user, record_missing=True))
 
 
 def until_known(call: Callable[[], T], attempts: int = 4) -> T:

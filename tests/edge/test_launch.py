@@ -55,7 +55,7 @@ def test_drained_node_is_removed_from_the_load_balancer_until_it_is_undrained(si
     assert call("GET", f"{single.edge_url}{path}").status == 503
     assert call("GET", f"{single.http_url('a1')}{path}").status == 200
     findings = json.loads(single.stele("doctor", "-o", "json", exit_code=1).stdout)["findings"]
-    (warning,) = (one for one in findings if one["code"] not in DISK_FINDINGS)
+    (warning,) = (one for one in findings if one["code"] not in {*DISK_FINDINGS, "no-backup"})
     assert "an operator has drained it" in warning["what"]
     assert "stele stop a1" in warning["do"]
     assert "a1 ready again" in single.stele("drain", "a1", "--back").stdout

@@ -6,11 +6,12 @@
 import secrets
 from unittest.mock import patch
 
+import msgspec
 import pytest
 import stele
 import stele.testing
 
-from tests.examples.accounts import race
+from tests.examples.accounts import Accounts, race
 from tests.examples.recipes import race_guesses, recipes_on
 
 DAY_S = 86_400
@@ -124,6 +125,29 @@ def test_logging_out_everywhere_ends_only_that_users_sessions(recipes, url):
     assert [recipes.user_of(token) for token in tokens] == [None, None, "bob"]
     assert recipes.store.get(record.id).content == "stays"
     assert recipes.log_out_everywhere("a user without sessions")
+
+
+@pytest.fixture(params=["recipe", "application"])
+def delete_account(request, recipes):
+    with patch("time.sleep"):
+        yield (recipes if request.param == "recipe" else Accounts(recipes.store)).delete_account
+
+
+def test_deleted_account_is_final_only_once_it_is_backed_up(delete_account, url):
+    with url.failing("incomplete"):
+        assert delete_account("a user without documents", wait_s=3) is False
+    assert delete_account("a user without documents") is True
+
+
+@pytest.mark.parametrize(("backed_up", "request_count"), [(False, 2), (None, 1)])
+def test_account_is_erased_again_after_a_restore_and_nothing_waits_without_a_follower(
+    delete_account, recipes, backed_up, request_count
+):
+    final = recipes.store.erase_subject("eve", record_missing=True)
+    lost = msgspec.structs.replace(final, id="0" * 32, backed_up=backed_up)
+    with patch.object(stele.Client, "erase_subject", side_effect=[lost, final]) as erase:
+        assert bool(delete_account("eve")) == (backed_up is not None)
+    assert erase.call_count == request_count
 
 
 def test_changed_record_leaves_neither_the_old_nor_a_rejected_version(recipes):

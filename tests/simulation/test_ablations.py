@@ -9,6 +9,7 @@ import pytest
 from tests.simulation.ablations import (
     ABLATIONS,
     applications,
+    backed_up,
     backups,
     client_deletes,
     clocks,
@@ -45,6 +46,7 @@ from tests.simulation.ablations import (
 
 #: The modules that register ablations when they are imported.
 REGISTERED = (
+    backed_up,
     *(applications, backups, client_deletes, clocks, copies, crashes, erasing_generations),
     *(erasure, exports, failback, final_search, fixes, formats, homes, keys, layouts, leveldb),
     *(lifetimes, receipts, regions, requests, reuse, sessions, stale_reads, subject_api, takes),

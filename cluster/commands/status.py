@@ -431,9 +431,10 @@ def show_doctor(call: Invocation) -> None:
     snapshot = _sync_files_and_check_health(call, full=True)
     findings = snapshot.findings
     if not call.is_json:
+        print_renderables(call.console, *_format_backup_lag(snapshot))
         print_findings(findings, call.var, call.console)
     has_problems = any(finding.severity is not Severity.NOTE for finding in findings)
     result: dict[str, object] = {"findings": findings_json(findings, call.var)}
     if snapshot.followed_backup:
         result["followed_backup"] = snapshot.followed_backup
-    call.print_final_result(result, *_format_backup_lag(snapshot), exit_code=has_problems)
+    call.print_final_result(result, exit_code=has_problems)

@@ -7,6 +7,7 @@ import subprocess
 from contextlib import closing
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 from aiohttp import web
 
@@ -14,6 +15,7 @@ from kvnode.admin.access_trails import NOTERS, UNLOGGED_PATHS
 from kvnode.admin.console.pages import Console
 from kvnode.security.tokens import Scope
 from kvnode.views import routes
+from kvnode.views.backup import RootsRequest
 from scripts.stage.cluster import wait_until
 from tests.cluster.hosts import Hosts, ask, start_document_service
 from tests.support.clusters import typed
@@ -121,6 +123,24 @@ def test_every_route_that_takes_a_body_or_a_document_logs_its_operator(stage):
             status, [line] = stage.admin(route.method, target, '"\n' * (route.method == "POST"))
             assert status < 500, route.path
             assert (line["via"], line["token"], line["client"]) == ("admin", "shop", "127.0.0.1")
+
+
+def test_follower_is_logged_when_it_starts_fails_or_retires_but_not_while_it_is_idle(stage):
+    def send(route, body=None):
+        status, lines = stage.admin(route.method, route.path, body and json.dumps(body))
+        return status, len(lines)
+
+    name = {"backup_id": "1" * 32}
+    assert send(routes.FOLLOW, name) == (200, 1)
+    with stage.hosts.connection(HOST, stage.node.ops_port) as connection:
+        _, mark = ask(connection, "POST", routes.FOLLOWER_MARK.path, name, bearer=stage.operator)
+    for route in (routes.FOLLOWER_MARK, routes.FOLLOWER_RESERVE, routes.FOLLOWER_CONFIRM):
+        assert send(route, name | mark) == (200, 0)
+        assert send(route, mark | {"backup_id": "invalid"}) == (400, 1)
+    roots = msgspec.msgpack.encode(RootsRequest())
+    assert stage.admin("POST", routes.BACKUP_QUERY.path, roots) == (200, [])
+    assert send(routes.UNFOLLOW) == (200, 1)
+    assert send(routes.FOLLOWER_CONFIRM, name | mark) == (409, 1)
 
 
 def test_the_command_finds_everybody_who_has_touched_a_subject_after_its_erasure(stage):

@@ -1,12 +1,15 @@
 """The nodes' side of a followed backup: when an erasure is backed up, and how far it lags.
 
-These tests send the follower's requests themselves, so that they can place each one exactly.
+Most tests send the follower's requests themselves, so that they can place each one exactly.
 """
 
 import asyncio
+from random import Random
 
 import pytest
 
+from cluster.backup.following import Follower
+from cluster.backup.locations import storage_at
 from kvnode.admin.actions import confirm_wiped
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, Overloaded, Unavailable
 from kvnode.replica import erasure_orders
@@ -14,8 +17,10 @@ from kvnode.rpc.handshake import RECORD_MISSING_FEATURE
 from kvnode.services.removal.order_execution import OrderExecutor
 from kvnode.services.service import RunOutcome
 from kvnode.views.follower import BackupName, Confirmation, Reservation
+from tests.simulation.commands import SimNodes
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
+from tests.simulation.support.backups import states
 from tests.simulation.support.erasure import erasing, erasing_delete
 from tests.simulation.support.erasure_orders import as_application, create, via_service
 from tests.simulation.support.nodes import on
@@ -277,3 +282,39 @@ async def test_lag_counts_from_the_mark_across_clock_jumps_and_restarts(cluster,
     assert report(cluster).complete_to_ms == pytest.approx(before.complete_to_ms, abs=1000)
     await update(cluster)
     assert report(cluster).lag_s < 0.5
+
+
+@pytest.mark.parametrize("fate", ["live", "taken", "purged", "lost"])
+@simulated(erasing(tombstone_retention_s=60.0))
+async def test_backed_up_erasure_leaves_no_document_in_a_real_backup(cluster, tmp_path, fate):
+    now_ms = cluster.nodes["a1"].clock.wall_ms
+    follower = Follower(lambda: storage_at(tmp_path), now_ms, Random(0).randbytes)
+
+    def contents():
+        return [line.content for line in states(tmp_path).values() if line.content]
+
+    if fate == "lost":
+        cluster.cut_off("a3")
+    document_id = await create(cluster, "a3", "profile", "ann", quorum=1 if fate == "lost" else 3)
+    await follower.update(SimNodes(cluster))
+    if fate == "lost":
+        cluster.wipe("a3")
+        cluster.loop.network.heal_all()
+        await cluster.restart("a3")
+    elif fate != "live":
+        await erasing_delete(cluster, "a2", document_id)
+    await asyncio.sleep(150 if fate == "purged" else 20)
+    assert (cluster.nodes["a1"].stored(document_id) is None) == (fate in ("purged", "lost"))
+    erasure = await erase(cluster, record_missing=True)
+    assert (erasure.is_backed_up, contents()) == (False, ["<profile>"])
+    await follower.update(SimNodes(cluster))
+    expected = (False, ["<profile>"]) if fate == "lost" else (True, [])
+    assert (await is_backed_up(cluster, erasure), contents()) == expected
+
+
+@simulated(erasing())
+async def test_node_that_reports_no_backup_as_in_the_previous_release_is_never_covered(cluster):
+    erasure = await backed_up_erasure(cluster)
+    for name in ("a2", "a1"):
+        cluster.nodes[name].serving.background.local_erasure.backup_coverage_of = lambda _: None
+        assert await is_backed_up(cluster, erasure) is False

@@ -385,3 +385,24 @@ def test_confirmation_outlasts_its_node_only_if_no_vote_can_have_followed(fake, 
         nodes=[*map(node, ("a1", "a2"), states.split() if " " in states else ["unreachable"] * 2)],
     )
     assert fake.receipt("--subject", "anna")["complete"] == is_complete
+
+
+@pytest.mark.parametrize(
+    ("saved_at_s", "backed_up", "waited_s"), [(None, None, 0), (4, True, 4), (99, False, 15)]
+)
+def test_subject_waits_briefly_for_a_followed_backup(fake, saved_at_s, backed_up, waited_s):
+    without_follower = fake.status
+
+    def status(*arguments):
+        found = without_follower(*arguments)
+        nodes = [replace(node, is_dropped=True) for node in found.nodes]
+        return replace(found, nodes=nodes, backed_up=saved_at_s and fake.now_s >= saved_at_s)
+
+    fake.status = status
+    receipt = fake.receipt("--subject", "ann")
+    assert (receipt["complete"], receipt["backed_up"]) == (True, backed_up)
+    assert fake.now_s == pytest.approx(waited_s, abs=0.5)
+    mixed = fake.replay(receipt, fake.receipt(IDS[0]))
+    assert (mixed["backed_up"], mixed["subjects"][0]["backed_up"]) == (None, backed_up)
+    fake.status = Mock(side_effect=CommandError("the cluster is down"))
+    assert fake.replay(receipt)["backed_up"] is None

@@ -4,27 +4,26 @@ The servers are Garage and MinIO, which must be on the PATH (conda-forge has bot
 """
 
 import json
-import os
 import shutil
 import socket
 import subprocess
 import time
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from random import Random
-from urllib.request import urlopen
 
 import pytest
 
 from cluster.backup.keys import add_key
 from cluster.backup.locations import storage_at
 from cluster.backup.storage import BackupLocked, RetainedCopies
+from scripts.stage.s3 import KEY, SECRET, boto3_pointed_at, running_minio
 from scripts.stage.search import search, traces_of
 from tests.cluster.served import Served
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
-KEY, SECRET, URL = "GK" + "0" * 24, "1" * 64, "s3://backups/prod"
+URL = "s3://backups/prod"
 
 
 def free_ports(count):
@@ -33,47 +32,17 @@ def free_ports(count):
         return [probe.getsockname()[1] for probe in probes]
 
 
-def point_boto3_at(monkeypatch, port):
-    for name in [name for name in os.environ if name.startswith("AWS_")]:
-        monkeypatch.delenv(name)
-    for name, value in {
-        "AWS_EC2_METADATA_DISABLED": "true",
-        "AWS_CONFIG_FILE": os.devnull,
-        "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
-        "AWS_ACCESS_KEY_ID": KEY,
-        "AWS_SECRET_ACCESS_KEY": SECRET,
-        "AWS_DEFAULT_REGION": "garage",
-        "AWS_ENDPOINT_URL": f"http://127.0.0.1:{port}",
-        "no_proxy": "127.0.0.1",
-    }.items():
-        monkeypatch.setenv(name, value)
-
-
 @pytest.fixture
-def minio(tmp_path, monkeypatch):
+def minio(tmp_path):
     """A client of MinIO on loopback. Unlike Garage, MinIO has versioning and Object Lock."""
-    boto3 = pytest.importorskip("boto3")
+    pytest.importorskip("boto3")
     require("minio")
-    (port,) = free_ports(1)
-    point_boto3_at(monkeypatch, port)
-    settings = {"ROOT_USER": KEY, "ROOT_PASSWORD": SECRET, "UPDATE": "off", "BROWSER": "off"}
-    environment = os.environ | {f"MINIO_{name}": value for name, value in settings.items()}
-    command = ["minio", "server", str(tmp_path / "minio"), "--address", f"127.0.0.1:{port}"]
-    command += ["--certs-dir", str(tmp_path / "certs"), "--quiet"]
-    with subprocess.Popen(command, env=environment, stderr=subprocess.DEVNULL) as server:
-        try:
-            deadline_s = time.monotonic() + 60
-            while time.monotonic() < deadline_s:
-                with suppress(OSError), urlopen(f"http://127.0.0.1:{port}/minio/health/cluster"):
-                    break
-                time.sleep(0.2)
-            yield boto3.session.Session().client("s3")
-        finally:
-            server.kill()
+    with running_minio(tmp_path) as client:
+        yield client
 
 
 @pytest.fixture
-def bucket(tmp_path, monkeypatch):
+def bucket(tmp_path):
     """A client of Garage on loopback. The environment points ``stele`` at it."""
     boto3 = pytest.importorskip("boto3")
     require("garage")
@@ -85,13 +54,15 @@ def bucket(tmp_path, monkeypatch):
         f'rpc_public_addr = "127.0.0.1:{rpc}"\n'
         f'[s3_api]\ns3_region = "garage"\napi_bind_addr = "127.0.0.1:{api}"\n'
     )
-    point_boto3_at(monkeypatch, api)
     command = ["garage", "-c", str(config)]
 
     def garage(*arguments, check=True):
         return subprocess.run([*command, *arguments], capture_output=True, text=True, check=check)
 
-    with subprocess.Popen([*command, "server"], stderr=subprocess.DEVNULL) as server:
+    with (
+        boto3_pointed_at(api),
+        subprocess.Popen([*command, "server"], stderr=subprocess.DEVNULL) as server,
+    ):
         try:
             deadline_s = time.monotonic() + 60
             while garage("status", check=time.monotonic() > deadline_s).returncode:

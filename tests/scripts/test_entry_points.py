@@ -43,6 +43,7 @@ SMALLEST_RUNS = {
     "package": ("", "dist/stele.pyz", ""),
     "programs": ("", "killed a1", "ccache haproxy npm"),
     "programs.benchmark": ("--size 100 --rounds 2", "p99 ms", "redis-server redis-benchmark"),
+    "recovery.losses": ("--count 4 --seed 0", "PASSED", "minio"),
     "scenarios": ("hints-delivered", "1 of 1 passed", ""),
     "upgrade": (f"{LAST_RELEASE.commit} sealing --regions 1 --documents 1000", ": passed", ""),
 }
@@ -50,7 +51,7 @@ SMALLEST_RUNS = {
 SEPARATE_RUNS = {
     "bench.erasure.isolation",
     *("corebuild.conda_pin", "drill", "kubernetes", "memory", "reference"),
-    "screenshot",
+    *("recovery.cost", "screenshot"),
 }
 #: The remaining scripts, each with the file that runs it.
 RUN_BY = {
@@ -66,6 +67,7 @@ RUN_BY = {
     "programs.clients.django_login": "scripts/programs/scenarios.py",
     "programs.clients.redis_py": "scripts/programs/scenarios.py",
     "recheck": "tests/scripts/test_recheck.py",
+    "recovery.probe": "scripts/recovery/measured.py",
 }
 
 
@@ -181,6 +183,17 @@ def test_ageing_benchmark_reports_its_table(table, row, python):
         Path(directory).chmod(0o711)
         options = "--rounds", "2", "--documents", "200", "--directory", directory
         assert f"| {row}" in python("-m", "scripts.bench", "--only", table, *options)
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+def test_follower_benchmark_reports_its_tables(python):
+    """Its targets for time are lifted, because a test must pass on a busy machine."""
+    limits = dict.fromkeys(("_GROWTH_MAX", "_NODE_RATIO_MAX", "_LAG_MAX_S"), TIMEOUT_S)
+    sizes = "--documents", "1000", "--records", "1000", "--rounds", "2", "--updates", "6"
+    output = python(*with_constants("recovery.cost", "main", _INTERVAL_S=1, **limits), *sizes)
+    for text in ("| an update at 1,000 documents", "| longest lag at 1,", "| layers |"):
+        assert text in output
 
 
 @pytest.mark.long

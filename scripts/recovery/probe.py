@@ -15,10 +15,10 @@ from typing import IO, Final
 from unittest.mock import patch
 
 import msgspec
-from cluster.backup.cleaning import CleanUpResult
-from cluster.backup.following import Follower, Update
 
 from cluster.__main__ import main as stele
+from cluster.backup.cleaning import CleanUpResult
+from cluster.backup.following import Follower, Update
 from cluster.backup.nodes import BackupClient
 from cluster.backup.storage import DirectoryStorage
 

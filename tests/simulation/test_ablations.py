@@ -21,6 +21,7 @@ from tests.simulation.ablations import (
     failback,
     final_search,
     fixes,
+    following,
     formats,
     homes,
     keys,
@@ -51,6 +52,7 @@ REGISTERED = (
     *(erasure, exports, failback, final_search, fixes, formats, homes, keys, layouts, leveldb),
     *(lifetimes, receipts, regions, requests, reuse, sessions, stale_reads, subject_api, takes),
     *(node_keys, read_errors, repeatable_takes, repeats, sealing, secrets),
+    following,
     waits,
 )
 # In an order that doesn't depend on who imports them.

@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cluster.backup.following import FollowingRefused
+from cluster.backup.following import Follower, FollowingRefused
 from kvnode.services.backup.followed import FollowedBackup
 from tests.simulation.checker.followed import BackupWatch
 from tests.simulation.clocks import YEAR_S
@@ -15,7 +15,7 @@ from tests.simulation.following.applications import BackedUpErasures
 from tests.simulation.following.host import CLEAN_UPS, BackupHost
 from tests.simulation.following.recovery import plan_recovery
 from tests.simulation.following.target import Target
-from tests.simulation.labels import Label
+from tests.simulation.labels import CLUSTER_ID, Label
 from tests.simulation.run import simulated
 
 _INTERVAL_S = 0.5
@@ -180,3 +180,67 @@ async def test_clean_up_on_a_host_whose_clock_is_ahead_keeps_a_live_document(clu
     followed.host.follower.clean_up_due_ms = 0
     await cluster.until(lambda: cluster.met[CLEAN_UPS], 10, "no clean-up")
     assert created.document_id in followed.watch.copies
+
+
+@on_one_node
+async def test_idle_updates_change_no_file(cluster):
+    followed = await follow(cluster)
+    await followed.save("anna")
+    count = followed.target.change_count
+    await followed.catch_up()
+    assert followed.target.change_count == count, "an idle update writes"
+
+
+@on_one_node
+async def test_write_whose_commit_outlasts_an_update_is_saved(cluster):
+    followed = await follow(cluster)
+    cluster.nodes["a1"].commit_latency_s = (1.2, 1.2)
+    await cluster.create("a1", "slow", timeout_s=10)
+    await followed.catch_up()
+
+
+@on_one_node
+async def test_erasure_of_a_document_that_was_deleted_long_ago_is_saved(cluster):
+    followed = await follow(cluster)
+    document_id = await followed.save("anna")
+    await cluster.delete("a1", document_id)
+    await asyncio.sleep(6)
+    assert followed.watch.copies[document_id].is_deleted
+    await followed.erase("anna")
+
+
+@on_one_node
+async def test_following_resumes_without_a_document_that_expired_before_the_restore(cluster):
+    followed = await follow(cluster)
+    await cluster.create("a1", "brief", ttl_s=5)
+    await followed.catch_up()
+    followed.host.kill()
+    await asyncio.sleep(20)
+    plan_recovery(cluster, followed.watch)
+
+
+@on_one_node
+async def test_erasure_during_a_clean_up_is_applied_by_the_next(cluster):
+    followed = await follow(cluster)
+    await followed.save("anna")
+    follower = followed.host.follower
+    with patch.object(follower, "clean_up", asyncio.sleep):
+        follower.clean_up_due_ms = 0
+        await followed.catch_up()
+        await Follower.clean_up(follower, 0)
+        await followed.erase("anna")
+    for count in (1, 2):
+        await cluster.until(lambda count=count: cluster.met[CLEAN_UPS] >= count, 20, "no clean-up")
+        follower.clean_up_due_ms = 0
+    assert followed.watch.erased_content() == [], "erased content is left"
+
+
+@on_one_node
+async def test_backup_of_another_cluster_is_left_alone(cluster):
+    followed = await follow(cluster)
+    files = followed.target.files
+    files["manifest.json"] = files["manifest.json"].replace(CLUSTER_ID.encode(), b"0" * 32)
+    before = dict(files)
+    await cluster.create("a1", "of this cluster")
+    await asyncio.sleep(2 * _INTERVAL_S)
+    assert files == before, "a foreign backup has changed"

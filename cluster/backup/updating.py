@@ -8,8 +8,8 @@ Rules
    digest is remembered, or else each update would fetch it again, and the node would log that.
 3. A bucket of tombstones is first listed only for recent deletes. That listing is used only if,
    together with the backup's records, it has the node's digest. So a wrong clock only costs time.
-4. A restore skips expired documents, which the index lists until their bucket ends. They are not
-   lost.
+4. The index lists expired documents until their bucket ends. If the cluster lacks them, they are
+   not lost.
 5. Any content that only the backup has counts as lost, because no erasure would find it, and a
    restore would bring it back. That includes a key's generation that is newer than the cluster's,
    and a deleted document that can still be recovered.

@@ -4,18 +4,21 @@ import asyncio
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
 from cluster.backup.following import Follower, FollowingRefused
 from kvnode.services.backup.followed import FollowedBackup
 from tests.simulation.checker.followed import BackupWatch
 from tests.simulation.clocks import YEAR_S
 from tests.simulation.cluster import settings_of
+from tests.simulation.commands import SimNodes
 from tests.simulation.conditions import Conditions
 from tests.simulation.following.applications import BackedUpErasures
 from tests.simulation.following.host import CLEAN_UPS, BackupHost
 from tests.simulation.following.recovery import plan_recovery
-from tests.simulation.following.target import Target
+from tests.simulation.following.target import Target, TargetStorage
 from tests.simulation.labels import CLUSTER_ID, Label
+from tests.simulation.loop import TEST
 from tests.simulation.run import simulated
 
 _INTERVAL_S = 0.5
@@ -210,13 +213,29 @@ async def test_erasure_of_a_document_that_was_deleted_long_ago_is_saved(cluster)
 
 
 @on_one_node
-async def test_following_resumes_without_a_document_that_expired_before_the_restore(cluster):
+async def test_following_resumes_once_a_lost_document_has_expired(cluster):
     followed = await follow(cluster)
-    await cluster.create("a1", "brief", ttl_s=5)
-    await followed.catch_up()
     followed.host.kill()
+    image = cluster.nodes["a1"].disk.image()
+    await cluster.create("a1", "brief", ttl_s=5)
+    # An ordinary run leaves the commit number alone, so the follower accepts the old disk.
+    followed.host.back_up()
+    await asyncio.sleep(1)
+    cluster.replace_disk("a1", image)
+    await cluster.restart("a1")
     await asyncio.sleep(20)
-    plan_recovery(cluster, followed.watch)
+    followed.host.follow(_INTERVAL_S)
+    await followed.catch_up()
+
+
+@on_one_node
+async def test_secure_cluster_gets_no_plaintext_backup_by_accident(cluster):
+    target, nodes = Target(), SimNodes(cluster)
+    nodes.cluster_info = replace(nodes.cluster_info, secure=True)
+    storage = TargetStorage(target, cluster.loop.processes[TEST])
+    with pytest.raises(FollowingRefused, match="--plaintext"):
+        await Follower(lambda: storage, cluster.nodes["a1"].clock.wall_ms, bytes).update(nodes)
+    assert not target.files
 
 
 @on_one_node

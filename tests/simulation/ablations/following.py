@@ -10,11 +10,12 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from cluster.backup import following, lineage, target
+from cluster.backup import follow_loop, following, lineage, target
 from cluster.backup.cleaning import Cleaner
 from cluster.backup.comparing import BackupComparison
 from cluster.backup.following import Follower
 from cluster.backup.keys import BackupKeys
+from cluster.backup.manifest import BackupLayer
 from cluster.backup.marks import MarkedNodes
 from cluster.backup.storage import BackupError, DirectoryStorage
 from cluster.backup.taking import layer_name
@@ -25,10 +26,12 @@ from kvnode.services.backup.followed import FollowedBackup
 from kvnode.services.backup.reading import BackupReader
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator
 from kvnode.views.backup import DELETED
-from tests.simulation.ablations import collect_tests, instead, played
+from tests.simulation.ablations import ablation, collect_tests, instead, played
 from tests.simulation.following.applications import BackedUpErasures
 
 follower = collect_tests("tests/simulation/test_backup_follower.py")
+loops = collect_tests("tests/unit/cluster/backup/test_follow_loop.py")
+losses = collect_tests("tests/simulation/test_backup_after_loss.py")
 nodes = collect_tests("tests/simulation/test_backed_up.py")
 scenarios = collect_tests("tests/simulation/test_following.py")
 
@@ -51,6 +54,9 @@ def _run(test, **parameters):
 _RANDOM = played("following", one_node=1, transient=0)
 _IDLE = _run(follower.test_expired_document_is_fetched_once, is_reused=False)
 _STANDBY = _run(follower.test_second_follower_stands_by_while_the_other_works)
+_SHARES_TIME = partial(
+    loops.test_updates_clean_up_and_other_commands_all_get_time, interval_s=5, update_s=0.1
+)
 _only_in_backup = partial(
     _run, follower.test_content_that_only_the_backup_has_stops_confirmations_until_a_restore
 )
@@ -272,6 +278,37 @@ def follower_drops_a_recipient(*_):
     return ()
 
 
+@instead(
+    lineage,
+    "check_is_encrypted",
+    "DID NOT RAISE",
+    _run(scenarios.test_secure_cluster_gets_no_plaintext_backup_by_accident),
+)
+def follower_writes_plaintext(*_):
+    """Rule 7."""
+
+
+# cluster.backup.follow_loop
+
+
+@ablation("<= ", _SHARES_TIME)
+def clean_up_blocks_updates(patch):
+    """Rule 1."""
+    patch.setattr(follow_loop, "_clean_up", lambda busy, *_: busy.clean_up(600))
+
+
+@ablation(r"< \(0\.9", _SHARES_TIME)
+def lock_is_never_free(patch):
+    """Rule 2."""
+    patch.setattr(follow_loop, "_PAUSE_RATIO", 0)
+
+
+@ablation("DID NOT RAISE", loops.test_wrong_target_is_fatal_only_before_the_first_complete_update)
+def wrong_target_is_waited_out(patch):
+    """Rule 3."""
+    patch.setattr(follow_loop, "WrongTarget", ())
+
+
 # cluster.backup.updating
 
 
@@ -313,8 +350,8 @@ async def recent_tombstones_are_taken_for_all(self, original, node, ranges, dige
 @instead(
     UpdateComparison,
     "_forget_expired",
-    "I107: .*has lost",
-    _run(scenarios.test_following_resumes_without_a_document_that_expired_before_the_restore),
+    "not followed: .*has lost",
+    _run(scenarios.test_following_resumes_once_a_lost_document_has_expired),
 )
 def expired_documents_count_as_lost(*_):
     """Rule 4."""
@@ -457,7 +494,15 @@ def followed_time_is_that_of_the_confirmation(self, _):
     return self._clock.now_ms()
 
 
-# Erasures and secrets
+# Ordinary runs, erasures and secrets
+
+
+@ablation(
+    "claims a lost delete",
+    _run(losses.test_runs_between_a_loss_and_the_restore_keep_the_time_of_the_backup),
+)
+def run_that_finds_lost_documents_advances_the_time(patch):
+    patch.setattr(BackupLayer, "has_all_writes_to_ms", property(lambda layer: layer.complete_to_ms))
 
 
 @instead(FollowedBackup, "coverage_of", "I103: ", _RANDOM)

@@ -21,6 +21,7 @@ from typing import Annotated, Final, NamedTuple
 
 import typer
 
+from cluster.backup.writing import UNMERGED_LAYERS_MAX
 from cluster.errors import CommandError
 from docservice.client.errors import SteleError
 from scripts.bench.results import Line, Table, machine
@@ -39,6 +40,8 @@ _INTERVAL_S: Final = 5
 _HOUR_S: Final = 3_600
 _SIZE_FACTOR: Final = 10
 _UPDATES_PER_ROUND: Final = 2
+#: One update exceeds the limit of layers, and the sample of the next one includes their merge.
+_UPDATES_WITH_MERGE: Final = UNMERGED_LAYERS_MAX + 2
 _LAG_POLL_S: Final = 0.2
 _SOAK_INTERVAL_S: Final = 0.1
 _SOAK_ROWS: Final = 6
@@ -84,20 +87,19 @@ def _measure_size(host: MeasuredHost, documents: int, rounds: int) -> _UpdateCos
     before, change_times = host.wait_caught_up(), host.backup_change_times()
     idle_bytes = host.wait_for_updates(_UPDATES_PER_ROUND).written_bytes - before.written_bytes
     changed_files = len(dict(change_times.items() ^ host.backup_change_times().items()))
-    alone, followed, cpu_s, written_bytes, updates = [], [], 0.0, 0, 0
+    alone, followed = [], []
     with host.under_load():
+        before, after = host.sample(), host.wait_for_updates(_UPDATES_WITH_MERGE)
         for _ in range(rounds):
             host.signal_follower(signal.SIGSTOP)
             alone.append(_node_ms_per_s(host, lambda: time.sleep(_UPDATES_PER_ROUND * _INTERVAL_S)))
             host.signal_follower(signal.SIGCONT)
             # This update has the changes of the pause, so it is not counted.
-            before = host.wait_for_updates(1)
+            host.wait_for_updates(1)
             followed.append(_node_ms_per_s(host, lambda: host.wait_for_updates(_UPDATES_PER_ROUND)))
-            after = host.sample()
-            updates += after.updates - before.updates
-            cpu_s += after.cpu_s - before.cpu_s
-            written_bytes += after.written_bytes - before.written_bytes
-    cpu_ms, size_bytes = 1000 * cpu_s / updates, written_bytes / updates
+    updates = after.updates - before.updates
+    cpu_ms = 1000 * (after.cpu_s - before.cpu_s) / updates
+    size_bytes = (after.written_bytes - before.written_bytes) / updates
     node_ratio = ratio(followed, alone)
     line: Line = {
         "documents": documents,
@@ -132,8 +134,8 @@ def _measure_updates(root: Path, documents: int, rounds: int) -> Iterator[_Resul
     _print_table(
         [small.line, large.line],
         f"Both nodes ran at the same time, and started with {tombstones:,} recent tombstones.",
-        f"Each of {rounds} rounds has {_UPDATES_PER_ROUND} updates with their merges, and a pause "
-        "of the follower that is as long.",
+        f"An update's cost is the mean of {_UPDATES_WITH_MERGE}, with the merge of their layers.",
+        f"The node's is from {rounds} rounds of {_UPDATES_PER_ROUND} updates and an equal pause.",
     )
     name = f"an update at {sizes[1]:,} documents to {sizes[0]:,}"
     yield _Result(f"{name}, CPU time", large.cpu_ms / small.cpu_ms, _GROWTH_MAX)
@@ -209,6 +211,7 @@ def _soak(root: Path, documents: int, updates: int) -> None:
         rows,
         f"{documents:,} documents, an interval of {_SOAK_INTERVAL_S} s, and one clean-up per row.",
         "A row has the most layers and the new log lines since the row before it.",
+        "Clients' requests are left out. The access log has a line for each copied document.",
     )
 
 

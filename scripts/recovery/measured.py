@@ -149,12 +149,12 @@ class MeasuredHost(ServedHost):
         return int(status.partition(f"{field}:")[2].split()[0]) * 1024 / 1e6
 
     def count_log_lines(self) -> dict[str, int]:
-        """Count the lines of each log. The access log's lines for clients are left out."""
+        """Count the lines of each log, except those of the clients' requests."""
         with self._access_log.open("rb") as access_log:
             admin_lines = sum(b'"admin"' in line for line in access_log)
         return {
             "own log": len(complete_lines(self.directory / "follower.out")),
-            "node's log": len(self.log("a1")),
+            "node's log": sum(not e["event"].startswith("document.") for e in self.log("a1")),
             "access log": admin_lines,
         }
 

@@ -1223,7 +1223,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             symptom="were last backed up without encryption",
             advice=(
                 "install backup.key wherever backups run, or give them the option --plaintext; "
-                'to create that key, see "Encryption" in docs/backup.md'
+                'to create that key, see "Changing keys" in docs/reference/backup.md'
             ),
             cause="The latest backup ran without a key file, or with an older release. This is a "
             "warning if an earlier backup was encrypted.",

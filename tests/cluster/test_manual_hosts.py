@@ -1,4 +1,4 @@
-"""The guide's commands set up three hosts, and then operate and upgrade them.
+"""The guide's commands set up three hosts, and then operate, upgrade and back up the cluster.
 
 Loopback addresses stand in for the hosts, directories for their disks, and shell functions for SSH,
 systemd, Prometheus and the installer. ``make hosts`` tests the real installer.
@@ -27,9 +27,9 @@ SECTIONS = (
 STAND_INS = """
 ip link set lo up
 export no_proxy='*'
-mkdir -p etc/prometheus root@127.0.1.{1,2,3}/{tmp,opt,etc/systemd/system}
+mkdir -p etc/prometheus root@127.0.1.{1,2,3,9}/{tmp,opt,etc/systemd/system}
 make() { mkdir dist; touch dist/stele.pyz; }
-scp() { cp "$1" "${2/://}"; }
+scp() { cp "${@/://}"; }
 ssh() (cd "$1"; shift; eval "$*")
 python3() { test -f "$1" && ln -sfn "$PWD/../.venv" "$2"; }
 useradd() { :; }
@@ -42,6 +42,22 @@ systemctl() {
 }
 wait_until_ready() { timeout 120 bash -c 'until stele status; do sleep 1; done'; }
 """
+ON_BACKUP_HOST = """
+cd root@127.0.1.9
+install() { command install "${@/#stele-backup/root}"; }
+systemctl() {
+  eval "$(sed -nE 's# /# ./#g; s#^ExecStart=##p' "etc/systemd/system/$3.service")" &> log &
+}
+journalctl() { timeout 120 sh -c 'until grep -s "follows the cluster" log; do sleep 1; done'; }
+"""
+#: The documents that the operator's commands erase.
+PERSONAL_DATA = """
+echo address | stele put --tenant shop --subject user:42
+echo invoice | stele put --tenant shop --key invoice/17
+echo other | stele put --tenant shop
+echo letter | stele put --subject user:7
+printf '%s\\n' subject user:7 > people.csv
+"""
 
 
 def commands_of(link):
@@ -51,19 +67,30 @@ def commands_of(link):
     return re.sub(r"stele status.*#.* until .*", "wait_until_ready", text)
 
 
-def test_three_hosts_are_set_up_configured_and_upgraded(tmp_path):
+def test_three_hosts_are_set_up_operated_and_backed_up(tmp_path):
     probe = [*ISOLATED, "ip", "link", "set", "lo", "up"]
     if not shutil.which("unshare") or subprocess.run(probe, check=False).returncode:
         pytest.skip("needs user namespaces and iproute2")
     (tmp_path / ".venv").symlink_to(sys.prefix)
     (tmp_path / "deploy").symlink_to(ROOT / "deploy")
-    checks = [
-        "stele export documents.jsonl",
-        "cd etc/prometheus/stele",
+    copy, _, follow = commands_of("docs/backup.md#following").partition("\n")
+    # The unit keeps the page's path, which the stand-in for systemd maps.
+    follow = follow.replace("unit --backup ./", "unit --backup /")
+    erase = commands_of("docs/personal-data.md#erase-now-with-a-receipt")
+    lines = [STAND_INS, *map(commands_of, SECTIONS), PERSONAL_DATA, copy, ON_BACKUP_HOST, follow]
+    lines += [
+        "mv ../people.csv .",
+        erase,
+        "stele backup backup/stele",
+        "tar -C backup/stele -czf backup.tar.gz .",
+        "mkdir receipts; mv receipt.json receipts",
+        commands_of("docs/backup.md#restoring"),
+        "stele export ../documents.jsonl",
+        "cd ../etc/prometheus/stele",
         'curl -fs --cacert ca.crt --oauth2-bearer "$(cat prometheus.token)" -o metrics '
         "https://127.0.1.1:10000/metrics",
     ]
-    printed = bash(tmp_path, [STAND_INS, *map(commands_of, SECTIONS), *checks], ISOLATED)
+    printed = bash(tmp_path, lines, ISOLATED)
     assert '"status":"ACTIVE"' in printed
     assert json.loads((tmp_path / "documents.jsonl").read_text())["content"] == "hello"
     assert "stele_documents" in (tmp_path / "etc/prometheus/stele/metrics").read_text()

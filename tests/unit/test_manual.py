@@ -94,3 +94,27 @@ def test_documented_make_targets_exist():
 )
 def test_shown_output_may_differ_only_in_spacing_and_omissions(printed, is_match):
     assert matches_output("a1 ready\n...\nok\n", printed) is is_match
+
+
+#: An installation that would fetch one of our names from a registry, or such a name with an extra.
+BY_NAME = re.compile(
+    r"""(?:\b(?:pip[3x]?|uv(?:\ tool)?|p?npm|yarn|poetry)\s+(?:install|i|add|run)|\buvx|\bnpx)
+        \s+(?:-\S+\s+)*['"]?stele(?:[-_]client)?(?![\w.-]|(?:\[[\w,]+\])?\ @)
+    | `stele(?:-client)?\[\w+\]`""",
+    re.VERBOSE,
+)
+
+
+def test_nothing_installs_stele_by_a_name_that_is_not_published():
+    for wrong in ("pip install -U '{}[s3]'", "npm i {}-client", "uvx {} serve", "`{}[otel]`"):
+        assert BY_NAME.search(wrong.format("stele"))
+    named = {file: text for file, text in texts().items() if not file.startswith("tests/")}
+    assert [(file, found) for file, text in named.items() for found in BY_NAME.findall(text)] == []
+
+
+def test_only_one_page_names_earlier_releases_and_formats():
+    earlier = re.compile(r"(?i)\breleases?\s+0\.\d|\bformat\s+\d\b(?!\.\d)")
+    pages = [README, *DOCS.glob("*.md"), *DOCS.glob("reference/*.md")]
+    naming = {page.name for page in pages if earlier.search(page.read_text("utf-8"))}
+    # These two pages are generated from the help and the findings, which also serve upgrades.
+    assert naming - {"commands.md", "troubleshooting.md"} == {"earlier-releases.md"}

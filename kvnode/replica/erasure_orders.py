@@ -20,6 +20,8 @@ Rules
    content may be in the files even after the document has gone.
 7. Once no durable row has content that an order covers, that *drop* gets the next number of this
    process. A backup's follower uses the numbers (``kvnode.services.backup.followed``).
+8. An order's search cannot find a document that only a backup has. If a restore adds such a
+   document and the order spares it, it may be an earlier one from a fast clock.
 """
 
 from bisect import bisect_right
@@ -33,7 +35,7 @@ from kvnode.errors import CorruptRecord, Overloaded
 from kvnode.model.attributes import decode_attributes, subjects_in
 from kvnode.model.codec import decode_without_verifying, lifetime_of
 from kvnode.model.endings import Cause
-from kvnode.model.erasure_order import ErasureOrder
+from kvnode.model.erasure_order import Coverage, ErasureOrder
 from kvnode.model.record import Create, Tombstone
 from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.storage.commit import Engine
@@ -124,14 +126,25 @@ class ErasureOrders:
         """Record an uncovered document in the orders for its subjects (rule 6)."""
         if create is None or not self.states or not subjects_in(create.attributes):
             return
+        for state, subject_hash in self._candidates_for(create):
+            if not state.spared_counts and state.order.is_for_subject(subject_hash):
+                state.spared_counts = {0: 1}
+                self.save(state)
+
+    def note_restored(self, create: Create) -> None:
+        """Withdraw the total coverage of the orders that spare a restored document (rule 8)."""
+        for state, subject_hash in self._candidates_for(create) if self.states else ():
+            if state.order.coverage is Coverage.TOTAL and state.order.is_for_subject(subject_hash):
+                state.order = msgspec.structs.replace(state.order, coverage=Coverage.UNKNOWN)
+                self.save(state)
+
+    def _candidates_for(self, create: Create) -> Iterator[tuple[OrderState, bytes]]:
+        """Yield each order that has the prefix of a document's subject, with the subject's hash."""
         attributes = decode_attributes(create.attributes)
         for subject_hash in attributes.subjects:
             key = attributes.tenant or "", subject_hash[:SUBJECT_PREFIX_BYTES]
             for order in self._by_tenant_and_prefix.get(key, ()):
-                state = self.states[order.id]
-                if not state.spared_counts and order.is_for_subject(subject_hash):
-                    state.spared_counts = {0: 1}
-                    self.save(state)
+                yield self.states[order.id], subject_hash
 
     def note_vote(self, create: Create) -> None:
         """Withdraw the confirmations of the orders that cover a new vote, in the current batch.

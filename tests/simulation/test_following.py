@@ -9,11 +9,11 @@ from msgspec.structs import replace
 from cluster.backup.following import Follower, FollowingRefused
 from kvnode.services.backup.followed import FollowedBackup
 from tests.simulation.checker.followed import BackupWatch
-from tests.simulation.clocks import YEAR_S
+from tests.simulation.clocks import HOUR_S, YEAR_S, jump
 from tests.simulation.cluster import settings_of
 from tests.simulation.commands import SimNodes
 from tests.simulation.conditions import Conditions
-from tests.simulation.following.applications import BackedUpErasures
+from tests.simulation.following.applications import BackedUpErasures, PendingErasure
 from tests.simulation.following.host import CLEAN_UPS, BackupHost
 from tests.simulation.following.recovery import plan_recovery
 from tests.simulation.following.target import Target, TargetStorage
@@ -263,3 +263,13 @@ async def test_backup_of_another_cluster_is_left_alone(cluster):
     await cluster.create("a1", "of this cluster")
     await asyncio.sleep(2 * _INTERVAL_S)
     assert files == before, "a foreign backup has changed"
+
+
+@on_one_node
+async def test_erasure_before_a_restore_does_not_vouch_for_a_document_from_a_fast_clock(cluster):
+    """Regression: the order had searched an empty cluster, so the document counted as new."""
+    followed = await follow(cluster)
+    jump(cluster, HOUR_S)
+    await followed.save("anna")
+    jump(cluster, -HOUR_S)
+    plan_recovery(cluster, followed.watch, erasures=[PendingErasure("", "anna")])

@@ -43,7 +43,7 @@ class OrderSummary(msgspec.Struct):
     unattributed_count: int
     #: The documents that were dated after the cutoff. None unless every node has counted them.
     spared_count: int | None
-    #: Whether any copy of the order has ``Coverage.TOTAL``, which release 0.5 did not store.
+    #: Whether every copy of the order has ``Coverage.TOTAL``. A restore can withdraw that.
     has_total_coverage: bool
 
 
@@ -60,7 +60,7 @@ def summarize_order(outcomes: Iterable[object]) -> OrderSummary:
         _count_without_replicas(report.erased_counts for report in reports) or int(has_copies),
         _count_without_replicas(report.unattributed_counts for report in reports),
         _count_without_replicas(spared) if len(spared) == len(outcomes) else None,
-        any(report.order and report.order.coverage is Coverage.TOTAL for report in reports),
+        {report.order.coverage for report in reports if report.order} == {Coverage.TOTAL},
     )
 
 

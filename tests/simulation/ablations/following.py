@@ -21,6 +21,7 @@ from cluster.backup.storage import BackupError, DirectoryStorage
 from cluster.backup.taking import layer_name
 from cluster.backup.target import Target
 from cluster.backup.updating import UpdateComparison
+from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.services.backup import followed, reading
 from kvnode.services.backup.followed import FollowedBackup
 from kvnode.services.backup.reading import BackupReader
@@ -539,3 +540,13 @@ async def application_compares_times(self, original, erasure):
 @instead(reading, "is_secret_id", "I105: ", _RANDOM)
 def follower_saves_secrets(*_):
     """A restore would make a ticket valid again."""
+
+
+@instead(
+    ErasureOrders,
+    "note_restored",
+    "I103: ",
+    _run(scenarios.test_erasure_before_a_restore_does_not_vouch_for_a_document_from_a_fast_clock),
+)
+def restored_document_counts_as_a_later_one(*_):
+    """An order from before a restore claims to have searched the restored documents."""

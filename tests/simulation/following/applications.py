@@ -92,7 +92,12 @@ class BackedUpErasures(Trouble):
             if state and state.is_backed_up:
                 self._watch.backed_up(erasure, erasure.documents)
                 break
-            if state and state.remaining_count and self._watch.has_future_document(*erasure.name):
+            has_failed = state and state.dropped_node_count < state.node_count
+            if (
+                has_failed
+                and state.remaining_count
+                and self._watch.has_future_document(*erasure.name)
+            ):
                 break
             await asyncio.sleep(self._chance.uniform(*_POLL_S))
         self.pending.remove(erasure)

@@ -34,6 +34,8 @@ _EMPTIED, _ROLLED_BACK = "follower: emptied clusters", "follower: rolled-back cl
 _RESTORES, _DOCUMENTS = "follower: restores into a new cluster", "follower: documents restored"
 COUNTED = _EMPTIED, _ROLLED_BACK, _RESTORES, _DOCUMENTS
 _INTERVAL_S = 0.5
+#: The time until the restore. New disks accept erasures by then.
+_UNNOTICED_S = 3.5
 _RESUMED_S = 40.0
 _TICKETS_TRIED = 5
 
@@ -107,7 +109,7 @@ async def _meet_lost_cluster(cluster, loss):
     watch = loss.watch
     cluster.met[_ROLLED_BACK if loss.images else _EMPTIED] += 1
     is_behind = not loss.images and watch.followed_s > 0
-    await asyncio.sleep(3 * _INTERVAL_S)
+    await asyncio.sleep(_UNNOTICED_S)
     if is_behind and (watch.target.change_count or watch.followed_s >= watch.lost_s):
         watch.violated("I108", "the follower follows an emptied cluster")
 

@@ -111,6 +111,11 @@ EXEMPTIONS: Final = {
         "reference/erasure.md",
         "has a document that a wrong clock dated in the future",
     ),
+    "future_key": Exemption(
+        "a replay erases a key's later document that is dated in the future",
+        "reference/erasure.md",
+        "a replay also erases a key's first document if a wrong clock has dated it in the future",
+    ),
     "blocked_subject": Exemption(
         "an erasure blocks its subject if all nodes had started with their clocks ahead",
         "reference/erasure.md",

@@ -434,7 +434,11 @@ class ReceiptWatch:
                     if _is_for(one, create) or self._blocks(document_id, one, create)
                 }
                 is_later = all(op.invoked_s > first_ended_s for op in self._origins(create))
-                if is_later and times_ms == {erased_at_ms}:
+                if not (is_later and times_ms == {erased_at_ms}):
+                    continue
+                is_future = create.created_at_ms > erased_at_ms + 2000 * self._margin_s
+                is_first = is_future and not create.generation
+                if not self._cluster.watch.exempt(document_id, future_key=is_first):
                     what = f"a repeated erasure removes the later document {create.content!r}"
                     yield Violation("I45", what, document_id)
 

@@ -79,7 +79,9 @@ async def _count_possibly_unerased(
     for node in nodes.available_nodes():
         with suppress(NodeFailed):
             while batch := [*ids[start : start + IDS_PER_REQUEST_MAX]]:
-                request = RecordsByIdRequest(batch, record_version=NEWEST_RECORD_VERSION)
+                request = RecordsByIdRequest(
+                    batch, record_version=NEWEST_RECORD_VERSION, witnesses=[]
+                )
                 page = await nodes.query(node, request, BackupPage)
                 queried = len(batch) - page.skipped_id_count
                 clean = sum(

@@ -21,7 +21,6 @@ from typing import NamedTuple
 
 from cluster.backup.comparing import BackupComparison
 from cluster.backup.index import RecordDigests, tree_range_digest
-from cluster.backup.nodes import available_members
 from cluster.backup.target import Target
 from kvnode.views.backup import (
     DELETED,
@@ -51,6 +50,7 @@ class UpdateComparison(BackupComparison):
     known: Mapping[int, KnownPartition] = field(default_factory=dict)
     #: The backup probably has all tombstones from before this time; 0 if that is unknown.
     deleted_since_ms: int = 0
+    is_followed: bool = field(default=True, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -96,10 +96,6 @@ class UpdateComparison(BackupComparison):
                 expired = known[bucket.partition].expired
                 expired.setdefault(bucket.first_leaf_or_bucket, {})[document_id] = digest
         return known
-
-    def _nodes_to_read(self) -> list[str]:
-        # A region that was declared gone may still have documents that the others have erased.
-        return available_members(self.nodes)
 
     def _known_expired_in(self, tree_range: MerkleTreeRange) -> RecordDigests:
         if tree_range.family != EXPIRING:

@@ -136,7 +136,9 @@ async def _fetch_records(nodes: BackupClient, stored_ids: Sequence[str]) -> list
     for node in nodes.available_nodes():
         with suppress(NodeFailed):
             while missing:
-                request = RecordsByIdRequest(sorted(missing), record_version=NEWEST_RECORD_VERSION)
+                request = RecordsByIdRequest(
+                    sorted(missing), record_version=NEWEST_RECORD_VERSION, witnesses=[]
+                )
                 page = await nodes.query(node, request, BackupPage)
                 lines += [decode_backup_line(row.json_line) for row in page.rows]
                 if not (settled := {*(row.id for row in page.rows), *page.absent_ids}):

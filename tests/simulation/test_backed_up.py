@@ -294,6 +294,7 @@ async def test_backed_up_erasure_leaves_no_document_in_a_real_backup(cluster, tm
         return [line.content for line in states(tmp_path).values() if line.content]
 
     if fate == "lost":
+        await follower.update(SimNodes(cluster))
         cluster.cut_off("a3")
     document_id = await create(cluster, "a3", "profile", "ann", quorum=1 if fate == "lost" else 3)
     await follower.update(SimNodes(cluster))

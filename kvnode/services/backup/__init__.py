@@ -3,6 +3,7 @@
     lines.py      converts between records and the lines of a backup
     reading.py    serves ``stele backup``, one limited page at a time
     followed.py   records how far ``stele backup --follow`` has got
+    order_gate.py keeps erased content out of the followed backup
     restoring.py  stores the documents of a backup and forwards them to all replicas
 
 Invariant: a record that is backed up and then restored is identical, byte for byte. Secrets are the

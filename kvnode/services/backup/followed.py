@@ -51,6 +51,12 @@ class _Mark(msgspec.Struct, frozen=True, array_like=True):
     membership: bytes
 
 
+def membership_digest(context: ServiceContext) -> bytes:
+    """Return a digest that changes with every layout and every region's state (rule 5)."""
+    versions = context.rings.layout_versions, context.node_state.region_states.change_count
+    return hashlib.blake2b(msgspec.msgpack.encode(versions), digest_size=8).digest()
+
+
 class FollowedBackup(ServiceBase):
     """Serves the follower's requests, and reports its lag and the erasures that it has saved."""
 
@@ -171,9 +177,7 @@ class FollowedBackup(ServiceBase):
         return mark
 
     def _membership(self) -> bytes:
-        """Return a digest that changes with every layout and every region's state (rule 5)."""
-        versions = self._rings.layout_versions, self._node_state.region_states.change_count
-        return hashlib.blake2b(msgspec.msgpack.encode(versions), digest_size=8).digest()
+        return membership_digest(self._context)
 
     def _time_of(self, mark: _Mark) -> int:
         """Return the Unix time of a mark, without a jump that this node has seen its clock make."""

@@ -10,7 +10,7 @@ Rules
    back with a covered document for which no tombstone exists.
 4. A node accepts no order that is older than an expired order. So nothing expires while a member
    has yet to offer its orders to this node.
-5. A node that has no orders sends nothing.
+5. A node that has no orders offers nothing.
 """
 
 import asyncio
@@ -40,6 +40,8 @@ class _Cursor(msgspec.Struct):
     serial: int = 0
     #: False if the peer has reconnected since, and so may have restarted.
     is_current: bool = False
+    #: Until an offer's response arrives, ``serial`` may refer to the peer's previous process.
+    is_offering: bool = False
 
 
 class OrderSync(ServiceBase):
@@ -80,14 +82,16 @@ class OrderSync(ServiceBase):
 
     def _is_behind(self, peer: NodeId) -> bool:
         cursor = self._cursors.setdefault(peer, _Cursor())
-        return not cursor.is_current or bool(self._orders.added_after(cursor.serial, 1))
+        is_known = cursor.is_current and not cursor.is_offering
+        return not is_known or bool(self._orders.added_after(cursor.serial, 1))
 
     async def _offer_next_page(self, peer: NodeId) -> None:
         cursor = self._cursors.setdefault(peer, _Cursor())
         page = self._orders.added_after(cursor.serial, ORDERS_PER_MESSAGE_MAX)
         # A reconnection during the exchange clears this again.
-        cursor.is_current = True
+        cursor.is_current = cursor.is_offering = True
         response = await self._send_offer_and_orders(peer, [order_id for _, order_id in page])
+        cursor.is_offering = False
         if response is None:
             cursor.is_current = False
             return

@@ -4,12 +4,17 @@ from functools import partial
 
 from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.services.backup.followed import FollowedBackup
+from kvnode.services.backup.order_gate import OrderGate
+from kvnode.services.backup.reading import BackupReader
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator
 from kvnode.services.removal.order_execution import OrderExecutor
+from kvnode.services.removal.order_sync import OrderSync
 from tests.simulation.ablations import collect_tests, instead
 
 tests = collect_tests("tests/simulation/test_backed_up.py")
+lasting = collect_tests("tests/simulation/test_backed_up_lasts.py")
 
+_UNDONE = "the erasure is undone"
 _TOO_EARLY = "backed up too early"
 _EARLY_MARK = partial(tests.test_erasure_needs_an_update_that_started_after_every_drop, 0)
 _GONE = partial(tests.test_region_that_leaves_may_have_supplied_a_document, 0)
@@ -54,3 +59,40 @@ def order_keeps_the_number_of_its_first_drop(self, original, job):
     original(self, job)
     numbers, first = self._orders.drop_numbers, vars(self).setdefault("first_numbers", {})
     numbers[job.state.order.id] = first.setdefault(job.state.order.id, self._orders.drop_count)
+
+
+def _stale_node(obstacle):
+    return partial(
+        lasting.test_late_create_on_an_empty_node_adds_no_erased_document, 0, obstacle, "ordinary"
+    )
+
+
+@instead(OrderGate, "_require_orders_of", _UNDONE, _stale_node("cut off"))
+def gate_admits_a_node_without_orders(*_):
+    pass
+
+
+@instead(OrderGate, "_require_orders_of", _UNDONE, _stale_node("alone"))
+def gate_admits_a_lone_node(self, original, witnesses):
+    if len(witnesses) > 1:
+        original(self, witnesses)
+
+
+@instead(
+    OrderGate,
+    "_require_orders_of",
+    _UNDONE,
+    partial(lasting.test_rolled_back_region_adds_no_erased_document, 0, "ordinary"),
+)
+def gate_needs_only_a_quorum(self, original, _):
+    original(self, [])
+
+
+@instead(BackupReader, "_is_erased", _UNDONE, _stale_node("slow drop"))
+def gate_passes_covered_content(*_):
+    return False
+
+
+@instead(OrderSync, "_is_behind", _UNDONE, _stale_node("slow offers"))
+def gate_trusts_an_offer_in_flight(self, original, peer):
+    return original(self, peer) and not self._cursors[peer].is_offering

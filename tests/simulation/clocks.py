@@ -112,6 +112,18 @@ class ClockFaults(Trouble):
     async def end(self):
         self.judge()
         await asyncio.sleep(NOTICED_S)
+        await self._confirm_corrected_first_time()
+
+    async def _confirm_corrected_first_time(self):
+        """Run ``stele clocks --confirm`` if a wrong clock has given a cluster its first time.
+
+        That can happen to a single node that has died before it could save any time.
+        """
+        loop, (machine, *others) = self._cluster.loop, self._cluster.nodes.values()
+        has_died = any(at_s < NOTICED_S and name == machine.name for at_s, name in loop.ends_s)
+        if has_died and not others and machine.serving.clock.rejects_ttls:
+            self._cluster.note("an operator confirms the time")
+            await loop.spawn(machine.process, machine.serving.clocks.accept_current_time())
 
     def judge(self):
         """Check rules 3 and 4. Call this after clients have stopped, before any other check."""

@@ -104,11 +104,10 @@ class BackupWatch:
 
     def _has_started_ahead(self, name):
         """Grant the exemption for a jump that a node cannot tell from downtime."""
-        watch, starts_s = self._cluster.watch, self._cluster.nodes[name].starts_s
+        watch, starts_s = self._cluster.watch, self._cluster.nodes[name].opened_s
         spans = [span for moved, *span in watch.wrong_clocks if moved == name]
         spans.append((watch.ahead_since_s.get(name, inf), inf))
-        # A process needs a moment to open its database, and only then watches its clock.
-        is_ahead = any(since - 1 <= at_s <= until for since, until in spans for at_s in starts_s)
+        is_ahead = any(since <= at_s <= until for since, until in spans for at_s in starts_s)
         return watch.exempt(name, followed_clock=is_ahead)
 
     def documents_of(self, tenant, subject_hash):

@@ -136,7 +136,16 @@ class ReceiptWatch:
         return max(1.0, self._cluster.settings.lifecycle.clock_skew_max_s) / 2
 
     def _has_booted_ahead(self, machine):
-        return self._cluster.watch.ahead_since_s.get(machine.name, inf) < machine.starts_s[-1]
+        cluster = self._cluster
+        if cluster.watch.ahead_since_s.get(machine.name, inf) < machine.starts_s[-1]:
+            return True
+        # A single node can get its first time from such a start, and keeps it after a correction.
+        spans = [span for name, *span in cluster.watch.wrong_clocks if name == machine.name]
+        is_wrong = any(since < s < until for since, until in spans for s in machine.opened_s)
+        if not (is_wrong and machine.node and len(cluster.nodes) == 1):
+            return False
+        steady_ms = machine.node.clock.wall_ms() - machine.node.clock.jump_ms
+        return self._ahead_s(steady_ms, cluster.now_s()) > 2 * self._margin_s
 
     def committed(self, disk, changes):
         for key, value in changes.items():

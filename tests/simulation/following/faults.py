@@ -26,11 +26,10 @@ from tests.simulation.labels import SUBJECTS, TENANTS
 from tests.simulation.plan import Trouble
 
 _WRONG_CLOCKS, _RIVALS = "follower: wrong clocks", "follower: second followers"
-_ADVISED_RESTORES = "follower: advised restores"
 COUNTED_IN_FOLLOWING = (
     *(host.COMPLETE, host.INCOMPLETE, host.CLEAN_UPS, host.REFUSALS, host.OUTAGES, host.KILLS),
     *(host.ORDINARY_RUNS, _WRONG_CLOCKS, _RIVALS, followed.CHECKS, followed.WRITES_CHECKED),
-    *(followed.BACKED_UP, followed.ERASED_DOCUMENTS, REPEATS, UNKNOWN_ORDERS, _ADVISED_RESTORES),
+    *(followed.BACKED_UP, followed.ERASED_DOCUMENTS, REPEATS, UNKNOWN_ORDERS),
     *recovery.COUNTED,
 )
 _INTERVALS_S = (0.4, 1.0, 2.0)
@@ -206,7 +205,6 @@ class Following(Trouble):
             assert cluster.now_s() < started_s + _PROGRESS_S, f"I107: {what}; last updates: {last}"
             if "stele restore" in str(last) and cluster.now_s() > restored_s + _ADVICE_FOLLOWED_S:
                 cluster.note(f"a restore starts, as the follower advises: {last}")
-                cluster.met[_ADVISED_RESTORES] += 1
                 cluster.watch.restores_s.append(restored_s := cluster.now_s())
                 await recovery.restore_target(cluster, self._target)
             if cluster.erasers and self._erasures.pending:

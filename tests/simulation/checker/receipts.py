@@ -136,8 +136,8 @@ class ReceiptWatch:
         return max(1.0, self._cluster.settings.lifecycle.clock_skew_max_s) / 2
 
     def _has_booted_ahead(self, machine):
-        cluster = self._cluster
-        if cluster.watch.ahead_since_s.get(machine.name, inf) < machine.starts_s[-1]:
+        cluster, started_s = self._cluster, max(machine.starts_s + machine.opened_s)
+        if cluster.watch.ahead_since_s.get(machine.name, inf) < started_s:
             return True
         # A single node can get its first time from such a start, and keeps it after a correction.
         spans = [span for name, *span in cluster.watch.wrong_clocks if name == machine.name]

@@ -52,13 +52,13 @@ RESOURCE_COST_COEFFICIENTS: Final = {
     "secret tombstone": 220,  # bytes on disk per tombstone of a secret
     "scrub": 9.0,  # us to scrub a record and check its sealing key; bench: history
     # ``make bench ONLY=logins`` prints the values that fit its run. Each is for one replica.
-    "keyed write": 1_400.0,  # us for a create with a key, a take or a delete
-    "keyed write bytes": 2_300,  # bytes written for the same, besides the content
-    "removal": 600.0,  # us of deferred work for a short-lived document
-    "removal bytes": 200,  # bytes written for the same
+    "keyed write": 860.0,  # us for a create with a key, a take or a delete
+    "keyed write bytes": 1_340,  # bytes written for the same, besides the content
+    "removal": 150.0,  # us of deferred work for a short-lived document
+    "removal bytes": 320,  # bytes written for the same
     # ``make bench ONLY=secrets`` prints these, also for one replica.
-    "secret": 2_800.0,  # us for a secret's create and its take, with TLS and 12 clients
-    "secret removal": 600.0,  # us to purge its tombstone, at one secret a second
+    "secret": 1_080.0,  # us for a secret's create and its take, with TLS and 12 clients
+    "secret removal": 80.0,  # us to purge its tombstone, at one secret a second
 }
 
 #: A node's resource limits. They are chosen, not measured: they leave CPU for peaks and for a

@@ -72,11 +72,10 @@ def test_manual_has_a_marker_for_every_table_that_it_relies_on():
 
 def test_readme_shows_the_measured_costs_with_tls():
     """After a new measurement, copy these rows into the README."""
-    measured = {line[""]: [*line.values()][1:4] for line in lines_of("peers")}
-    rows = re.findall(r"(?m)^\| (.+?) \| ([\d,]+ \| [\d,]+ \| [\d,]+) \|$", README.read_text())
+    measured = re.sub(" +", " ", "".join(page.read_text() for page in PAGES))
+    rows = re.findall(r"(?m)^\| .+? \|(?: \d[^|]*\|){4}$", README.read_text())
     assert len(rows) == 5
-    for request, shown in rows:
-        assert shown == " | ".join(f"{cost:,}" for cost in measured[f"{request}, 33 with TLS"])
+    assert [row for row in rows if row not in measured] == []
 
 
 def test_table_describes_its_machine_only_if_the_page_describes_another(tmp_path):

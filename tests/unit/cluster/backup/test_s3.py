@@ -159,3 +159,26 @@ def test_advice_matches_the_cause(uploads, error, advice):
     given = raised.value.strerror.rpartition("; ")[2]
     assert advice in given
     assert ("AWS_SECRET_ACCESS_KEY" in given) == (advice == "AWS_SECRET_ACCESS_KEY")
+
+
+@pytest.mark.parametrize("action", ["manifest", "file", "delete"])
+def test_no_write_is_retried_once_the_lock_has_expired(uploads, monkeypatch, action):
+    """The retry could replace what the lock's next holder has written meanwhile."""
+    storage, attempts = storage_at("s3://backups/prod"), []
+    storage._lock_renewed_at_s = storage._put_lock(".locks/own")
+
+    def time_out(request, **_):
+        attempts.append(request)
+        storage._lock_renewed_at_s -= 100
+        raise errors.ReadTimeoutError(endpoint_url=request.url)
+
+    storage._client.meta.events.register("before-send.s3", time_out)
+    monkeypatch.setattr(time, "sleep", lambda _: None)
+    write = {
+        "manifest": lambda: storage.write_or_replace_file("manifest.json", b"old"),
+        "file": lambda: storage._upload("file", io.BytesIO(b"old"), 3),
+        "delete": lambda: storage._delete("file"),
+    }[action]
+    with pytest.raises(OSError, match="could not be renewed"):
+        write()
+    assert len(attempts) == len(uploads) == 1

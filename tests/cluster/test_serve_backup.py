@@ -21,7 +21,7 @@ from cluster.local import foreground, processes
 from cluster.planner import Partitioning
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.views import routes
-from scripts.stage.cluster import wait_until
+from scripts.stage.cluster import call, wait_until
 from tests.cluster.served import PATIENT, WITHIN_S, Served
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.xdist_group("serve --backup")]
@@ -187,3 +187,13 @@ def test_like_copies_the_partitioning_of_a_backup_or_a_cluster_unless_it_does_no
     assert create("large", "--like", "heir", "--per-host", "9") == (256, 1800)
     (host.root / "own.toml").write_text("replication.partitions = 32")
     assert create("own", "--like", "heir", "--config", "own.toml") == (32, 1800)
+
+
+def test_erasure_waits_for_a_follower_that_has_never_registered(host):
+    host.start()
+    assert host.stop() == 0
+    # This backup belongs to another cluster, so the follower cannot start.
+    host.spawn(*BACKUP)
+    wait_until(lambda: "follower.exited" in host.errors, WITHIN_S)
+    body = {"subject": "ann", "record_missing": True}
+    assert call("POST", f"{host.url}/subjects/erase", body).json["backed_up"] is False

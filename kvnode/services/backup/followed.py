@@ -67,6 +67,8 @@ class FollowedBackup(ServiceBase):
         self._registry = registry
         self._sync = sync
         self._confirmed: _Mark | None = None
+        #: Whether this process runs a follower. Erasures wait for it even before it has registered.
+        self.expects_follower = False
         #: The followed backup's id, and the monotonic time at which this process first saw it.
         self._first_seen = self.backup_id, self._monotonic_s()
 
@@ -124,7 +126,7 @@ class FollowedBackup(ServiceBase):
 
     def coverage_of(self, order_id: bytes) -> BackupCoverage | None:
         """Return whether this node's drop is covered (rule 4), or None without a follower."""
-        if not self.backup_id:
+        if not (self.backup_id or self.expects_follower):
             return None
         mark = self._last_confirmed()
         number = self._replica.erasure_orders.drop_numbers.get(order_id)

@@ -231,6 +231,8 @@ class Follower:
         if not self._may_take_over:
             # A cluster that has lost its disks no longer knows that it had a follower.
             followed = nodes.followed_ids or {own.id for own in self._own_states}
+            if not followed:
+                nodes.require_majority()
             lineage.check_is_followed(storage, found, followed)
             lineage.check_target_is_current(storage, state, nodes.commit)
 

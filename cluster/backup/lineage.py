@@ -13,7 +13,8 @@ Rules
 3. If the cluster has a higher number, the target is an old copy of the backup.
 4. Numbers advance by random strides, so two histories that have forked do not meet again.
 5. An unmounted share looks like a new location. So a follower needs ``--take-over`` to replace the
-   followed backup, even with an empty location or an old copy.
+   followed backup, even with an empty location or an old copy. Only a majority of the members can
+   show that there is none.
 6. A backup without a commit number proves nothing about the cluster. It is adopted only if the
    cluster knows of a backup, and has all of this backup's documents and tombstones.
 7. Nobody reads a follower's warnings, so it refuses to write plaintext or to drop a recipient.
@@ -96,7 +97,8 @@ def cluster_lost_data_error(storage: Storage) -> FollowingRefused:
     return FollowingRefused(
         f"{storage} is ahead of the cluster, whose disks may have been lost or rolled back, so it "
         f"is not updated. Run {restore_command(storage)}; following resumes when that has "
-        "finished. To keep the cluster as it is, follow a new location with --take-over."
+        "finished. To keep the cluster as it is, follow a new location with --take-over. Do "
+        "that if a test of a restore has written to this backup, which then has the test's deletes."
     )
 
 

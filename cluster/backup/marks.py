@@ -64,6 +64,14 @@ class MarkedNodes:
             if node in errors or node not in available
         }
 
+    def require_majority(self) -> None:
+        """Raise BackupError if all the marked nodes may have missed another backup's start."""
+        if 2 * len(self._marks) <= len(self.client.cluster_info.members):
+            raise BackupError(
+                "too few nodes were read to check that no other backup follows the cluster "
+                f"({describe_unread(self.unread)}). Check `stele status`, or pass --take-over."
+            )
+
     async def fetch_lag_s(self) -> float:
         views = await self._call(self._marks, lambda _: routes.FOLLOWED_BACKUP())
         return min(view.lag_s if view.complete_to_ms else inf for view in views.values())

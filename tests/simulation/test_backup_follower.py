@@ -23,7 +23,7 @@ from cluster.backup.storage import BackupError, DirectoryStorage
 from kvnode.topology.ids import format_document_id
 from kvnode.views import routes
 from kvnode.views.backup import RootsRequest, encode_last_backup_time
-from kvnode.views.follower import encode_backup_commit
+from kvnode.views.follower import BACKUP_LAG_WARNING_S, encode_backup_commit
 from tests.simulation.commands import SimNodes, run_on
 from tests.simulation.run import simulated
 from tests.simulation.support.backed_up_keys import BUCKET_MS, SETTINGS, Key
@@ -225,7 +225,7 @@ async def test_refuses_a_cluster_that_is_behind_until_it_is_restored(cluster, tm
     rig, key = await following(cluster, tmp_path)
     disks = empty if loss == "emptied" else copy_disks(cluster)
     await key.delete(erased=True)
-    # A restore skips this document, which must not count as lost.
+    # This document expires before the restore, and must not count as lost.
     await Key(cluster, "brief").create(ttl_s=2)
     await rig.start_clean_up()
     await asyncio.sleep(3.0)
@@ -501,3 +501,64 @@ async def test_bucket_gets_no_idle_write_and_keeps_no_old_version(cluster, tmp_p
         assert bucket.bodies() == bodies
     assert not result.retained_copies.problems
     assert data not in bucket.bodies()
+
+
+@simulated(SETTINGS)
+async def test_ordinary_merge_gives_no_altered_file_a_new_checksum(cluster, tmp_path, monkeypatch):
+    for name in "ab":
+        await Key(cluster, name).create()
+        await backed_up(cluster, tmp_path)
+    file = tmp_path / read_manifest(tmp_path).layers[-1].parts[0].data.name
+    content = bytearray(file.read_bytes())
+    # Decoders ignore this bit of a zstd frame's header, so only the checksum shows the change.
+    content[4] ^= 0x10
+    file.write_bytes(content)
+    monkeypatch.setattr(writing, "UNMERGED_LAYERS_MAX", 1)
+    with pytest.raises(BackupError, match="SHA-256"):
+        await backed_up(cluster, tmp_path)
+    assert file.exists()
+
+
+@simulated(SETTINGS)
+async def test_ordinary_run_after_a_restore_misses_no_expired_document(cluster, tmp_path):
+    empty = copy_disks(cluster)
+    rig, _ = await following(cluster, tmp_path)
+    await Key(cluster, "brief").create(ttl_s=2)
+    await rig.update()
+    await asyncio.sleep(3.0)
+    await replace_disks(cluster, empty)
+    await asyncio.sleep(15.0)
+    assert SimNodes(cluster).cluster_info.confirmed_now_ms
+    assert (await compare_with_cluster(SimNodes(cluster), open_backup(rig.path))).lost == 2
+    await rig.restore()
+    differences = await compare_with_cluster(SimNodes(cluster), open_backup(rig.path))
+    await backed_up(cluster, rig.path)
+    assert (differences.lost, read_manifest(rig.path).layers[-1].lost) == (0, 0)
+
+
+@simulated(SETTINGS)
+async def test_node_that_has_missed_the_follower_admits_no_other_target(cluster, tmp_path):
+    cluster.kill("a1")
+    rig = Rig(cluster, tmp_path / "backup")
+    await rig.try_update()
+    cluster.kill("a2", "a3")
+    await cluster.restart("a1")
+    await Rig(cluster, tmp_path / "new").check_refuses("too few nodes", BackupError)
+    await cluster.restart("a2", "a3")
+    await rig.update()
+
+
+@simulated(SETTINGS)
+async def test_cluster_gets_no_confirmation_once_its_clone_has_the_backup(cluster, tmp_path):
+    empty = copy_disks(cluster)
+    rig, key = await following(cluster, tmp_path)
+    production = copy_disks(cluster)
+    await replace_disks(cluster, empty)
+    clone = Rig(cluster, rig.path)
+    await clone.restore()
+    await clone.update()
+    await replace_disks(cluster, production)
+    await key.delete(erased=True)
+    await asyncio.sleep(BACKUP_LAG_WARNING_S)
+    await rig.check_refuses("a test of a restore")
+    assert cluster.nodes["a1"].serving.followed_backup.report().lag_s > BACKUP_LAG_WARNING_S

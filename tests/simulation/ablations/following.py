@@ -1,5 +1,6 @@
 """Ablations for the follower of a backup, by the numbered rules of its modules."""
 
+import asyncio
 import os
 from functools import partial
 from inspect import signature
@@ -308,6 +309,22 @@ def lock_is_never_free(patch):
 def wrong_target_is_waited_out(patch):
     """Rule 3."""
     patch.setattr(follow_loop, "WrongTarget", ())
+
+
+@ablation(">= ", partial(_SHARES_TIME, interval_s=7))
+def loop_stops_without_a_last_update(patch):
+    """Rule 4."""
+
+    async def until_stopped(busy, connect, interval_s, stop, report):
+        never = asyncio.Event()
+        task = asyncio.create_task(
+            follow_loop.keep_following(busy, connect, interval_s, never, report)
+        )
+        await stop.wait()
+        task.cancel()
+        await asyncio.wait([task])
+
+    patch.setattr("tests.unit.cluster.backup.test_follow_loop.keep_following", until_stopped)
 
 
 # cluster.backup.updating

@@ -334,7 +334,7 @@ def test_examples_of_the_manual_compile_and_print_what_it_shows(project, url):
         "docs/reference/clients.md#the-test-server"
     )
     examples = examples_of(page.replace("http://127.0.0.1:8080", url))
-    assert [example.language for example in examples] == ["ts", "ts"]
+    assert [example.language for example in examples] == ["ts", "ts", "ts"]
     link_types_of_node(project)
     for example in examples:
         (project / "example.mts").write_text(example.code)

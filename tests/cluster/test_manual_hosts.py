@@ -41,6 +41,9 @@ systemctl() {
   echo $! > pid
 }
 wait_until_ready() { timeout 120 bash -c 'until stele status; do sleep 1; done'; }
+wait_for_follower() {
+  timeout 120 sh -c 'until grep -s "follows the cluster" log; do sleep 1; done'
+}
 """
 ON_BACKUP_HOST = """
 cd root@127.0.1.9
@@ -48,7 +51,7 @@ install() { command install "${@/#stele-backup/root}"; }
 systemctl() {
   eval "$(sed -nE 's# /# ./#g; s#^ExecStart=##p' "etc/systemd/system/$3.service")" &> log &
 }
-journalctl() { timeout 120 sh -c 'until grep -s "follows the cluster" log; do sleep 1; done'; }
+journalctl() { wait_for_follower; }
 """
 #: The documents that the operator's commands erase.
 PERSONAL_DATA = """
@@ -67,6 +70,20 @@ def commands_of(link):
     return re.sub(r"stele status.*#.* until .*", "wait_until_ready", text)
 
 
+def first_backup():
+    """Return the commands that open backup.md, and use the recovery key that it exports."""
+    follow, once, verify, *_ = commands_of("docs/backup.md#backup-and-restore").splitlines()
+    return [
+        f"{follow.partition('#')[0]} &> log &",
+        "wait_for_follower; kill $!; wait $!",
+        once,
+        verify,
+        commands_of("docs/backup.md#the-recovery-key"),
+        f"env -u STELE_CLUSTER {verify} --backup-key recovery.key > verified",
+        "stele backup --unfollow",
+    ]
+
+
 def test_three_hosts_are_set_up_operated_and_backed_up(tmp_path):
     probe = [*ISOLATED, "ip", "link", "set", "lo", "up"]
     if not shutil.which("unshare") or subprocess.run(probe, check=False).returncode:
@@ -77,8 +94,11 @@ def test_three_hosts_are_set_up_operated_and_backed_up(tmp_path):
     # The unit keeps the page's path, which the stand-in for systemd maps.
     follow = follow.replace("unit --backup ./", "unit --backup /")
     erase = commands_of("docs/personal-data.md#erase-now-with-a-receipt")
-    lines = [STAND_INS, *map(commands_of, SECTIONS), PERSONAL_DATA, copy, ON_BACKUP_HOST, follow]
+    lines = [STAND_INS, *map(commands_of, SECTIONS), PERSONAL_DATA, *first_backup()]
     lines += [
+        copy,
+        ON_BACKUP_HOST,
+        follow,
         "mv ../people.csv .",
         erase,
         "stele backup backup/stele",
@@ -92,5 +112,6 @@ def test_three_hosts_are_set_up_operated_and_backed_up(tmp_path):
     ]
     printed = bash(tmp_path, lines, ISOLATED)
     assert '"status":"ACTIVE"' in printed
+    assert re.search(r"(?s)intact.* 5 documents.*is encrypted", (tmp_path / "verified").read_text())
     assert json.loads((tmp_path / "documents.jsonl").read_text())["content"] == "hello"
     assert "stele_documents" in (tmp_path / "etc/prometheus/stele/metrics").read_text()

@@ -12,13 +12,14 @@ from tests.support.pages import RECIPE_PAGES, examples_of, text_of
 
 @contextmanager
 def recipes_on(url, directory):
-    """Run the page's examples against a server, and yield what they define."""
+    """Run the pages' Python examples against a server, and yield what they define."""
     recipes = ModuleType("recipes")
     page = text_of(RECIPE_PAGES).replace("http://127.0.0.1:8080", url)
     # The examples erase this user, whose keys a shared cluster then rejects.
     page = page.replace('"ann"', repr(new_name()))
+    program = "".join(example.code for example in examples_of(page) if example.language == "python")
     with chdir(directory):
-        exec("".join(example.code for example in examples_of(page)), vars(recipes))
+        exec(program, vars(recipes))
     try:
         yield recipes
     finally:

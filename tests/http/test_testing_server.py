@@ -53,10 +53,11 @@ def test_secure_test_server_requires_a_token():
 
 DOCS = ROOT / "docs"
 PAGE = (DOCS / "clients.md").read_text() + (DOCS / "reference/clients.md").read_text()
+UNFENCED = re.sub(r"(?ms)^```.*?^```", "", PAGE)
 #: The pages' indented code blocks, except for shell commands.
 BLOCKS = [
     textwrap.dedent(block)
-    for block in re.findall(r"(?:^    .*\n|^\n(?=\n*    ))+", PAGE, re.MULTILINE)
+    for block in re.findall(r"(?:^    .*\n|^\n(?=\n*    ))+", UNFENCED, re.MULTILINE)
     if not block.strip().startswith(("pip ", "npm ", "NODE_", "$ "))
 ]
 

@@ -221,3 +221,20 @@ def test_served_node_is_restored_from_its_bucket_and_continues_it(minio, tmp_pat
             shutil.rmtree(tmp_path / "var")
         assert "with 2 documents" in host.stele("backup", "verify", URL, *key)
         assert "has no backup" in host.rejection("--backup", f"{URL}-typo", *key)
+
+
+def test_writer_that_was_paused_past_its_lock_keeps_the_next_manifest(minio):
+    def pause_before_sending(request, **_):
+        if request.url.endswith("manifest.json"):
+            paused._lock_renewed_at_s -= 100
+            minio.put_object(Bucket="paused", Key="manifest.json", Body=b"of the next writer")
+
+    minio.create_bucket(Bucket="paused")
+    paused = storage_at("s3://paused")
+    with paused.lock():
+        paused.write_or_replace_file("manifest.json", b"first")
+        paused._client.meta.events.register("before-send.s3.PutObject", pause_before_sending)
+        with pytest.raises(OSError, match="lock could not be renewed"):
+            paused.write_or_replace_file("manifest.json", b"stale")
+    with paused.open("manifest.json") as manifest:
+        assert manifest.read() == b"of the next writer"

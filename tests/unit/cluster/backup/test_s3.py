@@ -13,6 +13,7 @@ from random import Random
 import pytest
 
 from cluster.backup.locations import storage_at
+from tests.support import buckets
 
 errors = pytest.importorskip("botocore.exceptions")
 
@@ -182,3 +183,19 @@ def test_no_write_is_retried_once_the_lock_has_expired(uploads, monkeypatch, act
     with pytest.raises(OSError, match="could not be renewed"):
         write()
     assert len(attempts) == len(uploads) == 1
+
+
+@pytest.mark.parametrize("status", [400, 412, 501])
+def test_server_that_rejects_conditional_writes_still_gets_the_manifest(monkeypatch, status):
+    class Unconditional(buckets.Bucket):
+        def put_object(self, **arguments):
+            if "IfMatch" in arguments:
+                raise errors.ClientError({"ResponseMetadata": {"HTTPStatusCode": status}}, "put")
+            return super().put_object(**arguments) | {"ETag": "1"}
+
+    bucket = Unconditional(None)
+    storage = buckets.storage_in(monkeypatch, bucket)
+    with storage.lock():
+        for content in (b"first", b"second"):
+            storage.write_or_replace_file("manifest.json", content)
+    assert bucket.current() == {"prod/manifest.json": b"second"}

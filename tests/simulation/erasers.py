@@ -404,7 +404,8 @@ class _AdminClient:
         for stored_id, found in zip(ids, response.documents, strict=True):
             if is_derived_from_key(stored_id):
                 receipts.repeated(stored_id, response.erased_at_ms, found.generation, first_ended_s)
-                if request.is_replay:
+                # With coarse clocks, another request's tombstone may have the replay's timestamp.
+                if request.is_replay and receipts.has_sent_tombstone(request, stored_id):
                     self._cluster.watch.replayed(stored_id, response.erased_at_ms, found)
         return response
 

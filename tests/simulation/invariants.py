@@ -219,7 +219,7 @@ class DiskWatch:
         self._untold = {}
         #: Each such write with its node, if nothing else had stored it when the outbox was dropped.
         self._failed_writes = set()
-        #: For each key in the response to a replay, its id and the time of that erasure.
+        #: For each key that a replay has sent a tombstone for, its id and the time of that erasure.
         self._replays = set()
         self._window_ms = int(settings.hints.window_s * 1000)
         self._bucket_ms = int(settings.lifecycle.purge_bucket_s * 1000)

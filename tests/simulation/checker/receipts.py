@@ -29,6 +29,7 @@ import msgspec
 
 from kvnode.model.erasure_order import ErasureOrder
 from kvnode.model.record import Create, Tombstone
+from kvnode.rpc.operations import Op
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX, HINT_PREFIX, OUTBOX_PREFIX, RECORD_PREFIX
 from kvnode.store import WriteOptions
 from kvnode.topology.ids import DocumentId
@@ -103,13 +104,34 @@ class ReceiptWatch:
         #: For each attempt to erase a key again: its id, the attempt's timestamp, its reported
         #: generation, and when the first attempt had ended.
         self._repeats = []
+        #: By a set's id and page number, the ids for which the page has ever had a tombstone.
+        self._page_ids = {}
         self._creates, self._indexed_count = {}, 0
         self.met = Counter()
         for machine in cluster.nodes.values():
             machine.disk.old_values = {}
-            machine.on_built = self._watch_orders
+            machine.on_built = self._watch
 
     # Observations -------------------------------------------------------------------------
+
+    def _watch(self, node):
+        self._watch_orders(node)
+        self._watch_pages(node)
+
+    def _watch_pages(self, node):
+        query_all = node.erasures.query_all
+
+        def watched(op, request, *arguments, **options):
+            if op is Op.ERASE_PAGE:
+                ids = self._page_ids.setdefault((request.erasure_id.hex(), request.page), set())
+                ids.update(stored_id for stored_id, _ in request.tombstones)
+            return query_all(op, request, *arguments, **options)
+
+        node.erasures.query_all = watched
+
+    def has_sent_tombstone(self, request, document_id):
+        """Whether a node has sent a tombstone for a document on behalf of a set's page."""
+        return document_id in self._page_ids.get((request.erasure, request.page), ())
 
     def _watch_orders(self, node):
         new_order = node.erasures.new_order

@@ -58,6 +58,8 @@ from tests.simulation.swarm import draw_settings, features_of, needs_antientropy
 
 #: Nodes that were away, or whose disk was struck, are rebuilt by then.
 _REBUILT_S = 60.0
+#: A connected document service has fetched the format and the settings by then.
+_READY_S = 3.0
 #: For how long new faults start, and how much longer if the history has a slow feature.
 _FAULTS_S = (7.0, 12.0)
 _SLOW_FEATURES, _SLOW_S = {"disks", "layouts", "copies"}, 6.0
@@ -225,6 +227,7 @@ async def recovered(cluster):
 async def works(cluster):
     """Check that everything works again after all faults."""
     await recovered(cluster)
+    await cluster.until(cluster.docs.is_ready, _READY_S, "the document service is not ready")
     for via in [*cluster.rings.nodes, DOCS]:
         content = f"after all, via {via}, at {cluster.now_s():.3f}"
         created = await cluster.create(via, content, write=3, sloppy=False)

@@ -409,6 +409,26 @@ async def test_document_service_keeps_polling_after_a_malformed_response(monkeyp
     await acceptor.transport.close()
 
 
+async def test_document_service_is_not_ready_until_it_knows_the_format():
+    """It rejects all writes until then."""
+    acceptor = Peer("a1")
+    address = await acceptor.listen()
+    rings = rings_with({"a": [(A1,)]})
+    acceptor.layouts = rings.layout_versions
+    polled = {Op.FORMAT: [0], Op.ACCESS_PAGE: [[]], Op.LAYOUT: []}
+    acceptor.answer = lambda connection, message: (
+        message[0] in polled and connection.reply(message[1], raw_response(polled[message[0]]), 1)
+    )
+    client = document_service(rings, address)
+    await acceptor.until(lambda: any(message[0] == Op.LAYOUT for *_, message in acceptor.requests))
+    assert not client.ready
+    polled[Op.FORMAT] = [6]
+    await eventually(lambda: client.ready)
+    client.require_ready()
+    await client.close()
+    await acceptor.transport.close()
+
+
 async def test_document_service_dials_a_new_node_at_its_updated_address():
     acceptor = Peer("a1")
     address = await acceptor.listen()

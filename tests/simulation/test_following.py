@@ -6,9 +6,13 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
+from cluster.backup.comparing import BackupComparison
 from cluster.backup.following import Follower, FollowingRefused
+from docservice.operations.keys import redis_quorums
 from kvnode.services.backup.followed import FollowedBackup
+from kvnode.topology.settings import DocumentSettings
 from tests.simulation.checker.followed import BackupWatch
+from tests.simulation.clients import id_of_key
 from tests.simulation.clocks import HOUR_S, YEAR_S, jump
 from tests.simulation.cluster import settings_of
 from tests.simulation.commands import SimNodes
@@ -273,3 +277,26 @@ async def test_erasure_before_a_restore_does_not_vouch_for_a_document_from_a_fas
     await followed.save("anna")
     jump(cluster, -HOUR_S)
     plan_recovery(cluster, followed.watch, erasures=[PendingErasure("", "anna")])
+
+
+@simulated(
+    replace(
+        settings_of(1, copies=1, partitions=1), documents=DocumentSettings(reuse_deleted_keys=True)
+    )
+)
+async def test_run_beside_an_emptied_cluster_keeps_a_key_that_was_set_during_an_update(cluster):
+    """Regression: the index still had the key's tombstone, whose absence passed for a purge."""
+    followed, finish = await follow(cluster), BackupComparison._back_up_missed_generations
+    key_id, quorums = id_of_key("k"), redis_quorums(cluster.settings)
+    await cluster.put("a1", "k", "first", quorums)
+    await cluster.take_key("a1", "k")
+    await followed.catch_up()
+
+    async def put_and_finish(*arguments):
+        await cluster.put("a1", "k", "second", quorums)
+        await finish(*arguments)
+
+    with patch.object(BackupComparison, "_back_up_missed_generations", put_and_finish):
+        await cluster.create("a1", "makes the next update compare the partition")
+        await cluster.until(lambda: key_id in followed.watch.copies, 5, "the put is not saved")
+    plan_recovery(cluster, followed.watch, ordinary_run_count=2)

@@ -23,6 +23,7 @@ from kvnode.views.follower import encode_backup_commit
 from tests.simulation import commands
 from tests.simulation.checker.followed import BackupWatch, Copy
 from tests.simulation.cluster import SimCluster
+from tests.simulation.convergence import fenced
 from tests.simulation.following.applications import BackedUpErasures, PendingErasure
 from tests.simulation.following.host import BackupHost
 from tests.simulation.following.target import Target, TargetStorage
@@ -36,6 +37,8 @@ COUNTED = _EMPTIED, _ROLLED_BACK, _RESTORES, _DOCUMENTS
 _INTERVAL_S = 0.5
 #: The time until the restore. New disks accept erasures by then.
 _UNNOTICED_S = 3.5
+#: A single node stays fenced for up to this much longer, and a run would read nothing from it.
+_FENCED_S = 2.5
 _RESUMED_S = 40.0
 _TICKETS_TRIED = 5
 
@@ -89,6 +92,8 @@ async def _recover(cluster, loss):
     await _meet_lost_cluster(cluster, loss)
     cron = BackupHost(cluster, "cron", watch)
     for _ in range(loss.ordinary_run_count):
+        if fenced(cluster):
+            await asyncio.sleep(_FENCED_S)
         cron.back_up()
         await cluster.until(lambda: not cron.is_alive, _RESUMED_S, "an ordinary run hangs")
     if loss.images:

@@ -2,16 +2,22 @@
 
 The last line for an id wins, so a backup run must not write a record that is older than the one
 that it has. The nodes may well return such a record: the replicas with the newer one may be down,
-or all disks may be old copies. A run reads no data files, and a digest shows no order. So the index
+or all disks may be old copies. Data files are slow to read, and a digest has no order. So the index
 has a *summary* of each key's newest record: the fields that order generations, and no content.
+
+Most keys have one document, so a live generation 0 has no summary. It may still be the successor of
+an expired document. If the nodes return a possible predecessor, the run does read the data files.
 """
 
 import struct
+from collections.abc import Collection
 from typing import Final
 
 from msgspec.structs import replace
 
-from cluster.backup.storage import BackupError
+from cluster.backup.manifest import BackupFile
+from cluster.backup.reading import document_id_of, read_lines
+from cluster.backup.storage import BackupError, Storage
 from kvnode.model.codec import decode, encode, first_format_of_version
 from kvnode.model.endings import Cause, new_ending
 from kvnode.model.generations import tombstone_of_expired
@@ -32,6 +38,17 @@ def summarise(line: BackupLine) -> int:
     document = line.deleted_document or line
     times = document.created_at_ms, document.expires_at_ms, line.delete_at_ms
     return int.from_bytes(_SUMMARY_STRUCT.pack(line.generation, *times, line.erased), "big")
+
+
+def read_summaries(
+    storage: Storage, file: BackupFile, partitions: Collection[int], partition_count: int
+) -> dict[bytes, int]:
+    """Summarise a data file's last line for each key in some partitions. Raises BackupError."""
+    return {
+        document_id: summarise(line)
+        for partition, line, _ in read_lines(storage, file, partition_count)
+        if partition in partitions and is_derived_from_key(document_id := document_id_of(line))
+    }
 
 
 def record_from_summary(summary: int) -> Record:

@@ -133,7 +133,8 @@ class Index:
         #: A function that takes a partition, and returns the time up to which the backup has every
         #: delete in that partition.
         self.deletions_complete_to_ms = make_delete_cutoff_lookup(layers)
-        files = (part.index for layer in layers if layer.kind == "records" for part in layer.parts)
+        self._parts = [part for layer in layers if layer.kind == "records" for part in layer.parts]
+        files = (part.index for part in self._parts)
         self._sections_by_file = {
             file: already_read.get(file) or _read_sections(storage, file) for file in files
         }
@@ -228,6 +229,11 @@ class Index:
             for entry in self._entries_newest_first(tree_range)
             if entry.record_count
         ]
+
+    def data_files_with_records(self, tree_range: MerkleTreeRange) -> list[BackupFile]:
+        """Return the data files that may have the lines of a Merkle tree range, oldest first."""
+        names = self.index_files_with_records(tree_range)
+        return [part.data for part in self._parts if part.index.name in names]
 
     def _entries_newest_first(self, tree_range: MerkleTreeRange) -> Iterator[_TreeRangeEntry]:
         for section in reversed(self._sections[tree_range.partition, tree_range.family]):

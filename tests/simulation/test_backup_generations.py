@@ -23,7 +23,7 @@ from tests.simulation.clocks import jump
 from tests.simulation.commands import SimNodes
 from tests.simulation.run import each_seed, simulate, simulated
 from tests.simulation.support.backed_up_keys import BUCKET_MS, SETTINGS, Key
-from tests.simulation.support.backups import backed_up, restore
+from tests.simulation.support.backups import backed_up, restore, states
 from tests.simulation.support.lifecycle import ending, purged
 
 _REPAIRS_AT_START_S = 10.0
@@ -107,6 +107,25 @@ def back_up_old_disks(ending, directory):
 @pytest.mark.parametrize("ending", ["live", "deleted", "erased", "expired", "expired unseen"])
 def test_backup_never_goes_back_to_an_earlier_generation(ending, tmp_path):
     back_up_old_disks(ending, tmp_path)
+
+
+@pytest.mark.parametrize("ttl_s", [None, 1000])
+def test_backup_never_goes_back_to_an_expired_document_of_generation_0(ttl_s, tmp_path):
+    """Regression: the key's next document has generation 0 too, so the index has no summary."""
+
+    async def scenario(cluster):
+        key_id = (await cluster.create("a1", "old", key="k", write=3, ttl_s=3)).document_id
+        disks = copy_disks(cluster)
+        await purged(cluster, key_id)
+        await asyncio.sleep(15.0)
+        await cluster.create("a1", "new", key="k", write=3, ttl_s=ttl_s)
+        await backed_up(cluster, tmp_path)
+        await replace_disks(cluster, disks)
+        for _ in range(2):
+            await backed_up(cluster, tmp_path)
+            assert [line.content for line in states(tmp_path).values()] == ["new"]
+
+    simulate(scenario, 0, ending(partitions=1))
 
 
 def back_up_just_after_expiry(directory):

@@ -130,6 +130,11 @@ def test_wrong_clock_excuses_no_early_final_status():
     assert violations([status(50, "expired")], **WRONG_CLOCK)
 
 
+def test_secret_from_a_fast_clock_may_expire_only_after_its_ttl():
+    assert violations([status(101, "expired")], lives_s=900, **WRONG_CLOCK) == []
+    assert violations([status(98, "expired")], lives_s=900, **WRONG_CLOCK)
+
+
 @pytest.mark.parametrize("late", [take(3), status(3, "waiting")])
 def test_nothing_is_left_after_a_complete_erasure(late):
     assert violations([late], erasable_s=1.0, erased_s=3.1) == []

@@ -6,7 +6,7 @@ import pytest
 
 from kvnode.errors import Unavailable
 from tests.simulation.clocks import NOTICED_S, YEAR_S, jump
-from tests.simulation.cluster import DOCS
+from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.run import simulated
 
 
@@ -41,3 +41,12 @@ async def test_coordinator_rejects_a_ttl_or_a_delete_from_a_clock_far_behind(clu
             with pytest.raises(Unavailable, match="would be purged early"):
                 await request(DOCS, permanent.document_id)
         jump(cluster, 40, DOCS)
+
+
+@simulated(settings_of(1, copies=1))
+async def test_only_node_detects_a_step_back_after_a_crash_right_after_its_first_start(cluster):
+    await asyncio.sleep(0.01)
+    cluster.kill("a1")
+    jump(cluster, -40, "a1")
+    await cluster.restart("a1")
+    assert cluster.nodes["a1"].serving.clock.rejects_ttls

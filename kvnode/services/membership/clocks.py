@@ -94,7 +94,10 @@ class ClockSkewMonitor(ServiceBase):
         if len(self._rings.region_of) == 1:
             self._clock_guard.trust_clock_without_peers()
         self._clock_guard.check_for_jump()
+        was_proven = self._clock_guard.is_proven
         self._detect_new_cluster()
+        if self._clock_guard.is_proven and not was_proven:
+            self._store_clock_checkpoint_if_due()
 
     def peer_connected(self, peer: NodeId) -> None:
         self._probe_peer_clocks([peer])

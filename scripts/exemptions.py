@@ -80,6 +80,11 @@ EXEMPTIONS: Final = {
         "regions.md",
         "Until then, b's nodes may serve documents that other regions have deleted",
     ),
+    "unreplicated_write": Exemption(
+        "the followed backup lacks a write while the only region that has it is declared gone",
+        "regions.md",
+        "Writes that b had acknowledged but not yet replicated are lost",
+    ),
     "wrong_clock": Exemption(
         "a wrong clock misjudges an expiry, or the age of a session's entry, while it is wrong",
         "reference/failures.md",

@@ -24,6 +24,8 @@ from tests.simulation.following.target import Target, TargetStorage
 from tests.simulation.labels import CLUSTER_ID, Label
 from tests.simulation.loop import TEST
 from tests.simulation.run import simulated
+from tests.simulation.strikes import say
+from tests.simulation.support.erasure import erasing
 
 _INTERVAL_S = 0.5
 on_one_node = simulated(
@@ -300,3 +302,20 @@ async def test_run_beside_an_emptied_cluster_keeps_a_key_that_was_set_during_an_
         await cluster.create("a1", "makes the next update compare the partition")
         await cluster.until(lambda: key_id in followed.watch.copies, 5, "the put is not saved")
     plan_recovery(cluster, followed.watch, ordinary_run_count=2)
+
+
+@pytest.mark.slow
+@simulated(erasing(regions="ab"))
+async def test_write_of_a_gone_region_is_saved_by_the_first_update_after_its_return(cluster):
+    followed = await follow(cluster)
+    cluster.cut_off("b")
+    say(cluster, "a1", "b", gone=True)
+    await followed.catch_up()
+    created = await cluster.create("b1", "only in region b", write=3)
+    await followed.catch_up()
+    assert created.document_id not in followed.watch.copies
+    cluster.loop.network.heal_all()
+    say(cluster, "a1", "b", gone=False)
+    back_s = cluster.now_s()
+    await cluster.until(lambda: followed.watch.followed_s > back_s, 60, "not followed")
+    assert created.document_id in followed.watch.copies

@@ -65,6 +65,8 @@ class BackupWatch:
         target.on_change = self._files_changed
         #: The true time before which all acknowledged writes must hold.
         self.followed_s = self._checked_s = -inf
+        #: The regions that were declared gone during the update that has reported that time.
+        self._gone_regions = []
         #: The newest content of each id in the backup.
         self.copies = {}
         #: The documents that must never be restored, each with its erasure.
@@ -91,6 +93,7 @@ class BackupWatch:
         # The time advances again after a restore, but the writes of the last seconds stay lost.
         if self._checked_s < until_s < self.lost_s:
             before, self._checked_s = len(self._writes()), until_s
+            self._gone_regions = self._cluster.watch.away_between(until_s, self.now_s())
             self._cluster.met[WRITES_CHECKED] += len(self._writes()) - before
             self.judge(self.copies, "the backup")
 
@@ -212,7 +215,7 @@ class BackupWatch:
                 is_wrong = self._is_missing(copies, op.document_id, op.answer.stored_document)
             else:
                 is_wrong = self._survives(copies.get(op.document_id), op)
-            if is_wrong and not self._is_destroyed(op.document_id):
+            if is_wrong and not (self._is_destroyed(op.document_id) or self._is_given_up(op)):
                 what = f"{place} lacks a write from before {self._checked_s:.4f} s: {op}"
                 self.violated("I102", what, op.document_id)
         for document, erasure in self._erased.items():
@@ -274,6 +277,20 @@ class BackupWatch:
     def _is_destroyed(self, document_id):
         watch = self._cluster.watch
         return watch.exempt(document_id, destroyed_copies=document_id in watch.atlas.lost)
+
+    def _is_given_up(self, write):
+        """Grant the exemption for a write that only regions had which were declared gone."""
+        watch, effect = self._cluster.watch, "tombstone"
+        if write.kind is Kind.CREATE:
+            effect = repr(write.answer.stored_document.content)
+        regions = {
+            watch.bounds.region_of[commit.machine]
+            for commit in watch.commits.get(write.document_id, ())
+            if effect in commit.what and commit.at_s < self._checked_s
+            if write.kind is Kind.CREATE or commit.at_s >= write.invoked_s
+        }
+        is_given_up = bool(regions) and regions <= {*self._gone_regions}
+        return watch.exempt(write.document_id, unreplicated_write=is_given_up)
 
     def violated(self, invariant, what, document_id=None):
         """Record the first violation of an invariant by a document."""

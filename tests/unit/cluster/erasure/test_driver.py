@@ -406,3 +406,19 @@ def test_subject_waits_briefly_for_a_followed_backup(fake, saved_at_s, backed_up
     assert (mixed["backed_up"], mixed["subjects"][0]["backed_up"]) == (None, backed_up)
     fake.status = Mock(side_effect=CommandError("the cluster is down"))
     assert fake.replay(receipt)["backed_up"] is None
+
+
+def test_replay_of_a_free_key_does_not_wait_for_a_followed_backup(fake):
+    """The order that only rewrites files has no part in the receipt's ``backed_up``."""
+    receipt, without_follower = fake.receipt("--key", "k"), fake.status
+
+    def status(*arguments):
+        found = without_follower(*arguments)
+        nodes = [replace(node, is_dropped=True) for node in found.nodes]
+        return replace(found, nodes=nodes, backed_up=False)
+
+    skipped = ErasedDocument(key_id("k"), "", "not_found", 3, remaining=0, is_skipped=True)
+    fake.erase_documents = lambda _: ErasedDocuments("anna", NOW_MS, [skipped], 5000)
+    fake.status = status
+    assert fake.replay(receipt)["complete"]
+    assert (len(fake.orders), fake.now_s) == (1, 0)

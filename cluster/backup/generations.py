@@ -6,7 +6,8 @@ or all disks may be old copies. Data files are slow to read, and a digest has no
 has a *summary* of each key's newest record: the fields that order generations, and no content.
 
 Most keys have one document, so a live generation 0 has no summary. It may still be the successor of
-an expired document. If the nodes return a possible predecessor, the run does read the data files.
+an expired or purged document. If the nodes return a possible predecessor, the run does read the
+data files.
 """
 
 import struct
@@ -73,6 +74,27 @@ def is_older(record: Record, backed_up: Record) -> bool:
     if backed_up.tombstone is None:
         return False
     return record.tombstone is None or (backed_up.tombstone.erased and not record.tombstone.erased)
+
+
+def earliest_forgotten_purge_ms(
+    line: BackupLine, cluster_info: BackupClusterInfo, complete_to_ms: int
+) -> int | None:
+    """Return the earliest time at which the cluster may have purged a record before a rollback.
+
+    Dates alone would mistake a rival from a slow clock for a purged document. So the result is None
+    unless the cluster has also forgotten the backup's last complete run, which a restore records.
+    """
+    last_backup_s = cluster_info.last_backup_s
+    if last_backup_s is None or last_backup_s >= complete_to_ms // 1000:
+        return None
+    copied_after_ms = max(1000 * last_backup_s, (line.deleted_document or line).created_at_ms)
+    purge_ms = copied_after_ms + cluster_info.retention_ms
+    if line.is_tombstone_of_expired:
+        # The document may have been live in the copies, and taken before it expired.
+        purge_ms = min(purge_ms, line.delete_at_ms)
+    elif line.deleted_at_ms is not None:
+        purge_ms = line.delete_at_ms
+    return max(purge_ms, copied_after_ms) if purge_ms <= complete_to_ms else None
 
 
 def line_of_expired(line: BackupLine, cluster_info: BackupClusterInfo) -> BackupLine:

@@ -43,7 +43,12 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from cluster.backup.generations import SUMMARY_BYTES
-from cluster.backup.manifest import BackupFile, BackupLayer, make_delete_cutoff_lookup
+from cluster.backup.manifest import (
+    BackupFile,
+    BackupLayer,
+    complete_to_ms_of,
+    make_delete_cutoff_lookup,
+)
 from cluster.backup.storage import BackupError, Storage
 from kvnode.views.backup import DELETED, EXPIRING, LASTING, MerkleTreeRange
 
@@ -133,6 +138,8 @@ class Index:
         #: A function that takes a partition, and returns the time up to which the backup has every
         #: delete in that partition.
         self.deletions_complete_to_ms = make_delete_cutoff_lookup(layers)
+        #: The same as ``Manifest.complete_to_ms``.
+        self.complete_to_ms = complete_to_ms_of(layers)
         self._parts = [part for layer in layers if layer.kind == "records" for part in layer.parts]
         files = (part.index for part in self._parts)
         self._sections_by_file = {

@@ -149,6 +149,10 @@ class UpdateComparison(BackupComparison):
             # The key's earlier generation must leave the index, or it would differ in each update.
             self._changed_ranges.add(tree_range)
 
+    def _has_lost_successor(self, document_id: bytes, line: BackupLine) -> bool:
+        # Once the backup has a commit number, that reveals a rollback (``cluster.backup.lineage``).
+        return not self.target.manifest.following and super()._has_lost_successor(document_id, line)
+
     def _has_newer_record(self, document_id: bytes, line: BackupLine, *, is_known: bool) -> bool:
         self._newer_in_backup.pop(document_id, None)
         is_newer = super()._has_newer_record(document_id, line, is_known=is_known)

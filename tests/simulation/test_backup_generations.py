@@ -4,6 +4,7 @@ The tests put records directly on the replicas, so that they control which repli
 """
 
 import asyncio
+import hashlib
 import os
 from random import Random
 from unittest.mock import patch
@@ -13,14 +14,24 @@ from msgspec.structs import replace
 
 from cluster.backup import writing
 from cluster.backup.comparing import BackupComparison, compare_with_cluster
+from cluster.backup.following import Follower, FollowingRefused
 from cluster.backup.index import Index
 from cluster.backup.nodes import NodeFailed
 from cluster.backup.reading import open_backup
-from kvnode.model.record import Record, Tombstone
+from cluster.backup.storage import DirectoryStorage
+from docservice.operations.keys import redis_quorums
+from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica import key_watches
-from kvnode.views.backup import BackupPageRequest, ChangedKeysRequest, MerkleTreesRequest
+from kvnode.topology.settings import DocumentSettings
+from kvnode.views.backup import (
+    BackupPageRequest,
+    ChangedKeysRequest,
+    MerkleTreesRequest,
+    encode_last_backup_time,
+)
+from tests.simulation.clients import id_of_key
 from tests.simulation.clocks import jump
-from tests.simulation.commands import SimNodes
+from tests.simulation.commands import SimNodes, run_on
 from tests.simulation.run import each_seed, simulate, simulated
 from tests.simulation.support.backed_up_keys import BUCKET_MS, SETTINGS, Key
 from tests.simulation.support.backups import backed_up, restore, states
@@ -126,6 +137,102 @@ def test_backup_never_goes_back_to_an_expired_document_of_generation_0(ttl_s, tm
             assert [line.content for line in states(tmp_path).values()] == ["new"]
 
     simulate(scenario, 0, ending(partitions=1))
+
+
+_REUSING = replace(ending(partitions=1), documents=DocumentSettings(reuse_deleted_keys=True))
+
+
+def contents(directory):
+    return [line.content for line in states(directory).values()]
+
+
+async def record_backup_time(cluster, directory):
+    """Do what the commands do after a complete run, and in a restore."""
+    machine = cluster.nodes["a1"]
+    entry = encode_last_backup_time(open_backup(directory).manifest.complete_to_ms)
+
+    async def merge():
+        machine.serving.access.merge([entry], machine.clock.wall_ms() // 1000)
+
+    await run_on(machine, merge)
+    await asyncio.sleep(1.0)
+
+
+async def reuse_after_purge(cluster, directory, copied="live", ttl_s=None):
+    """Set a key to "old", take it, and set it to "new" after the purge. Return the old disks."""
+    quorums = redis_quorums(cluster.settings)
+    if copied == "generation 1":
+        await cluster.put("a1", "k", "oldest", quorums)
+        await cluster.take_key("a1", "k")
+    await cluster.put("a1", "k", "old", quorums)
+    await backed_up(cluster, directory)
+    await record_backup_time(cluster, directory)
+    disks = copy_disks(cluster)
+    await cluster.take_key("a1", "k")
+    if copied == "tombstone":
+        disks = copy_disks(cluster)
+    await purged(cluster, id_of_key("k"))
+    await cluster.put("a1", "k", "new", quorums, ttl_s=ttl_s)
+    await backed_up(cluster, directory)
+    await record_backup_time(cluster, directory)
+    return disks
+
+
+@pytest.mark.parametrize("ttl_s", [None, 1000])
+@pytest.mark.parametrize("copied", ["live", "generation 1", "tombstone"])
+@simulated(_REUSING)
+async def test_backup_never_goes_back_to_a_purged_predecessor(cluster, tmp_path, copied, ttl_s):
+    """Regression: generations had restarted, so the taken value passed for the newer one."""
+    empty = copy_disks(cluster)
+    await replace_disks(cluster, await reuse_after_purge(cluster, tmp_path, copied, ttl_s))
+    for _ in range(2):
+        run = await backed_up(cluster, tmp_path)
+        assert (contents(tmp_path), run.new_layer.lost) == (["new"], 1)
+    await replace_disks(cluster, empty)
+    assert (await restore(cluster, open_backup(tmp_path))).restored == 1
+    run = await backed_up(cluster, tmp_path)
+    assert (contents(tmp_path), run.new_layer.lost) == (["new"], 0)
+
+
+@pytest.mark.parametrize("was_following", [False, True])
+@simulated(_REUSING)
+async def test_follower_refuses_a_purged_predecessor_until_a_restore(
+    cluster, tmp_path, was_following
+):
+    def update():
+        now_ms = cluster.nodes["a1"].clock.wall_ms
+        follower = Follower(lambda: DirectoryStorage(tmp_path), now_ms, Random(0).randbytes)
+        return follower.update(SimNodes(cluster))
+
+    disks = await reuse_after_purge(cluster, tmp_path)
+    if was_following:
+        assert (await update()).is_complete
+    await replace_disks(cluster, disks)
+    with pytest.raises(FollowingRefused, match="ahead of the cluster"):
+        await update()
+    assert contents(tmp_path) == ["new"]
+    if not was_following:
+        await restore(cluster, open_backup(tmp_path))
+        await record_backup_time(cluster, tmp_path)
+        assert (await update()).is_complete
+
+
+@pytest.mark.parametrize(
+    ("dates_s", "is_recorded"),
+    [((0, -60), False), ((0, -86_400), True), ((86_400, -7200), False)],
+    ids=["close rivals", "slow clock", "fast clock"],
+)
+@simulated(SETTINGS)
+async def test_winning_rival_is_no_purged_predecessor(cluster, tmp_path, dates_s, is_recorded):
+    key = Key(cluster)
+    for content, date_s in zip((b"loser", b"winner"), dates_s, strict=True):
+        key.traces.append({})
+        checksum = hashlib.sha256(content).digest()
+        await key.store(Record(Create(content, key.now_ms + 1000 * date_s, 0, checksum)))
+        run = await backed_up(cluster, tmp_path)
+        assert (contents(tmp_path), run.new_layer.lost) == ([content.decode()], 0)
+        if is_recorded:
+            await record_backup_time(cluster, tmp_path)
 
 
 def back_up_just_after_expiry(directory):

@@ -160,15 +160,18 @@ def _measure_lag(root: Path, records: int) -> Iterator[_Result]:
         host.wait_caught_up()
         with host.under_load():
             before, lags_s = host.wait_for_updates(1), []
+            samples = []
             say("starting a clean-up")
             started_s, creates = time.monotonic(), host.load_creates
             host.signal_follower(CLEAN_UP_SIGNAL)
             # The sample that counts a clean-up is that of the update after it.
             while (after := host.sample()).clean_ups == before.clean_ups:
                 lags_s.append(host.followed_backup("a1")["lag_s"])
+                samples.append(after)
                 expect(time.monotonic() < started_s + _HOUR_S, "a clean-up ends within its hour")
                 time.sleep(_LAG_POLL_S)
             seconds, creates = time.monotonic() - started_s, host.load_creates - creates
+        samples.append(after)
         removed = after.removed_documents - before.removed_documents
         expect(removed >= erasures // 2, f"the clean-up removes more documents than {removed}")
         line: Line = {
@@ -183,6 +186,8 @@ def _measure_lag(root: Path, records: int) -> Iterator[_Result]:
         [line],
         f"The changes of {erasures:,} s were sent in bulk. A signal then made the clean-up due.",
         f"Meanwhile, the load reached {creates / seconds:.1f} creates a second.",
+        f"The longest update took {max(sample.update_s for sample in samples):.1f} s, and the "
+        f"clean-up delayed one by up to {max(sample.clean_up_s for sample in samples):.1f} s.",
     )
     yield _Result(f"longest lag at {before.records:,} records, s", max(lags_s), _LAG_MAX_S)
 

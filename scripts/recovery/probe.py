@@ -37,6 +37,9 @@ class Sample(msgspec.Struct):
     records: int = 0
     #: The start of the last complete update, as a Unix time.
     complete_to_s: float = 0.0
+    #: The duration of this update, and of the clean-up work since the update before it.
+    update_s: float = 0.0
+    clean_up_s: float = 0.0
 
 
 def _run(samples: IO[bytes]) -> None:
@@ -50,18 +53,23 @@ def _run(samples: IO[bytes]) -> None:
             self.clean_up_due_ms = 0
         elif self.clean_up_due_ms:
             self.clean_up_due_ms = client.cluster_info.now_ms + client.cluster_info.bucket_ms
+        started_s = time.monotonic()
         result = await update(self, client)
+        sample.update_s = time.monotonic() - started_s
         sample.updates, sample.cpu_s = sample.updates + 1, time.process_time()
         if result.is_complete and (manifest := self.manifest):
             sample.complete_to_s, sample.layers = result.complete_to_ms / 1000, len(manifest.layers)
             sample.records = manifest.documents + manifest.deletions
         samples.write(msgspec.json.encode(sample) + b"\n")
+        sample.clean_up_s = 0.0
         return result
 
     async def counted_clean_up(self: Follower, for_s: float) -> CleanUpResult | None:
+        started_s = time.monotonic()
         if result := await clean_up(self, for_s):
             sample.clean_ups += 1
             sample.removed_documents += result.erased_record_count
+        sample.clean_up_s += time.monotonic() - started_s
         return result
 
     def counted_commit(self: DirectoryStorage, name: str, file: IO[bytes]) -> None:

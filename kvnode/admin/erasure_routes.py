@@ -105,7 +105,7 @@ async def erase_subject(node: Node, request: EraseSubjectRequest, operator: str)
         if request.dry_run or (is_unknown and not request.missing_ok):
             status = _report_search(node, search, operator or request.requested_by)
             status.remaining = None if request.dry_run else 0
-            if node.followed_backup.backup_id and not request.dry_run:
+            if node.followed_backup.has_follower and not request.dry_run:
                 status.backed_up = False
             return status
         order = node.erasures.new_order(search, is_urgent=True)

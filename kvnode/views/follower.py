@@ -52,7 +52,7 @@ class Reservation(BackupName, frozen=True):
 class FollowedBackupView(msgspec.Struct, frozen=True):
     """What one node knows about the followed backup."""
 
-    #: Empty if no backup follows the cluster.
+    #: Empty until a follower has registered its backup.
     backup_id: str = ""
     #: The time since the start of the last complete update, or else since the follower first ran.
     lag_s: float = 0.0
@@ -72,9 +72,8 @@ def least_lagging(views: Iterable[FollowedBackupView]) -> FollowedBackupView | N
 
     An update covers all nodes, even if its confirmation has reached only one of them.
     """
-    return min(
-        (view for view in views if view.backup_id), key=lambda view: view.lag_s, default=None
-    )
+    known = (view for view in views if view.backup_id or view.lag_s)
+    return min(known, key=lambda view: view.lag_s, default=None)
 
 
 def encode_backup_commit(backup_id: str, commit: int) -> tuple[bytes, bytes]:

@@ -16,7 +16,13 @@ from kvnode.replica import erasure_orders
 from kvnode.rpc.handshake import RECORD_MISSING_FEATURE
 from kvnode.services.removal.order_execution import OrderExecutor
 from kvnode.services.service import RunOutcome
-from kvnode.views.follower import BackupName, Confirmation, Reservation
+from kvnode.views.follower import (
+    BACKUP_LAG_WARNING_S,
+    BackupName,
+    Confirmation,
+    Reservation,
+    least_lagging,
+)
 from tests.simulation.commands import SimNodes
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
@@ -116,6 +122,18 @@ async def test_only_the_followed_backup_counts_and_none_is_reported_as_none(clus
     await send(cluster, "a2", "unfollow")
     await asyncio.sleep(1)
     assert (await is_backed_up(cluster, erasure), report(cluster).backup_id) == (None, "")
+
+
+@simulated(erasing())
+async def test_served_follower_that_never_reaches_its_target_lags(cluster):
+    await asyncio.sleep(BACKUP_LAG_WARNING_S + 1)
+    assert least_lagging([report(cluster)]) is None
+    cluster.nodes["a1"].serving.followed_backup.expects_follower = True
+    assert report(cluster).lag_s > BACKUP_LAG_WARNING_S
+    assert "no complete update" in least_lagging([report(cluster)]).describe()
+    await follow(cluster)
+    await update(cluster)
+    assert report(cluster).lag_s < 1
 
 
 @pytest.mark.parametrize("wait_s", [0, 30], ids=["dropped", "confirmed"])

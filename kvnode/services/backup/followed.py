@@ -67,7 +67,7 @@ class FollowedBackup(ServiceBase):
         self._registry = registry
         self._sync = sync
         self._confirmed: _Mark | None = None
-        #: Whether this process runs a follower. Erasures wait for it even before it has registered.
+        #: Whether this process runs a follower.
         self.expects_follower = False
         #: The followed backup's id, and the monotonic time at which this process first saw it.
         self._first_seen = self.backup_id, self._monotonic_s()
@@ -76,6 +76,11 @@ class FollowedBackup(ServiceBase):
     def backup_id(self) -> str:
         """The id of the followed backup, or "" if there is none."""
         return self._registry.followed_backup_id
+
+    @property
+    def has_follower(self) -> bool:
+        """This process's own follower counts even if it has never reached its target."""
+        return bool(self.backup_id) or self.expects_follower
 
     async def follow(self, request: BackupName) -> FollowedBackupView:
         """Make a backup the followed one, in place of any other. Raises AdminRequestRefused."""
@@ -126,7 +131,7 @@ class FollowedBackup(ServiceBase):
 
     def coverage_of(self, order_id: bytes) -> BackupCoverage | None:
         """Return whether this node's drop is covered (rule 4), or None without a follower."""
-        if not (self.backup_id or self.expects_follower):
+        if not self.has_follower:
             return None
         mark = self._last_confirmed()
         number = self._replica.erasure_orders.drop_numbers.get(order_id)
@@ -139,12 +144,12 @@ class FollowedBackup(ServiceBase):
         backup_id, now_s = self.backup_id, self._monotonic_s()
         if self._first_seen[0] != backup_id:
             self._first_seen = backup_id, now_s
+        now_ms, waited_s = self._clock.now_ms(), now_s - self._first_seen[1]
         if not backup_id:
-            return FollowedBackupView()
+            return FollowedBackupView(lag_s=round(waited_s, 3) if self.has_follower else 0.0)
         if mark := self._last_confirmed():
             lag_s = round(now_s - mark.issued_at_s, 3)
             return FollowedBackupView(backup_id, lag_s, self._time_of(mark))
-        now_ms, waited_s = self._clock.now_ms(), now_s - self._first_seen[1]
         stored_id, stored_ms = self._registry.followed_times.get(self._node, ("", 0))
         is_known = stored_id == backup_id and stored_ms <= now_ms
         since_ms = stored_ms if is_known else self._registry.followed_since_s * 1000

@@ -70,7 +70,8 @@ def new_token(
     token = call.cluster.send_to_any(routes.new_token_request(name, scopes, tenant, days))
     if not call.is_json:
         tenant_note = f" for tenant {tenant}" if tenant else ""
-        print_stderr(f"{name} may {', '.join(scopes)}{tenant_note} until {token.expires_at}")
+        granted = ", ".join(scopes) + tenant_note
+        print_stderr(f"the token of {name} grants {granted} until {token.expires_at}")
     call.write(token, token.token)
 
 

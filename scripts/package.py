@@ -98,7 +98,7 @@ def build(to: Path, build_name: str) -> Path:
     static = ",".join(name for name in Options.read().sources if name in STATIC_SOURCES) or "none"
     with TemporaryDirectory(prefix="stele-package-") as scratch:
         tree = Path(scratch)
-        built = shutil.ignore_patterns("*.pyc", "*.so", *OUTPUTS)
+        built = shutil.ignore_patterns("__pycache__", "*.so", *OUTPUTS)
         for package in ("cluster", "kvnode", "docservice", "scripts"):
             shutil.copytree(ROOT / package, tree / package, ignore=built)
         for file in ("pyproject.toml", "setup.py", "README.md"):

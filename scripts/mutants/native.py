@@ -92,7 +92,7 @@ class Workspace:
     def __init__(self, root: Path) -> None:
         self._root, self._native = root, root / NATIVE
         for name in _COPIED:
-            shutil.copytree(ROOT / name, root / name)
+            shutil.copytree(ROOT / name, root / name, ignore=shutil.ignore_patterns("__pycache__"))
         shutil.copy(ROOT / "pyproject.toml", root)
         options = Options.read()
         toolchain = find_compiler(options, typer.echo).toolchain

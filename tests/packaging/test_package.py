@@ -41,6 +41,19 @@ def test_a_dependency_without_a_pin_stops_the_build(tmp_path, monkeypatch):
         collect(tmp_path / "stele.whl", ["3.12"])
 
 
+def test_build_skips_bytecode_that_another_process_is_writing(tmp_path, monkeypatch):
+    for name in ("cluster", "kvnode/__pycache__", "docservice/stele", "scripts"):
+        (tmp_path / name).mkdir(parents=True)
+    for name in ("pyproject.toml", "setup.py", "README.md", "docservice/stele/__init__.py"):
+        (tmp_path / name).touch()
+    # Like Python's temporary file, it is listed but cannot be opened.
+    (tmp_path / "kvnode/__pycache__/node.cpython-311.pyc.1234").symlink_to("renamed")
+    monkeypatch.setattr("scripts.package.ROOT", tmp_path)
+    monkeypatch.setattr("scripts.package.build_wheels", lambda *_: sys.exit("copied"))
+    with pytest.raises(SystemExit, match="copied"):
+        build(tmp_path, "1")
+
+
 def test_an_installation_is_readable_by_the_service_user_under_any_umask(tmp_path):
     """Regression: under umask 027 the service could not start. Also reports a missing core."""
     python = f"cp3{sys.version_info[1]}"

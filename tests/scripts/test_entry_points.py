@@ -234,7 +234,9 @@ def test_screenshot_is_a_picture(python, tmp_path):
 def test_reference_rewrites_its_pages(python, tmp_path):
     """The pages are in a copy of the scripts and docs, so the test cannot change the source."""
     for folder in ("scripts", "docs", "deploy"):
-        shutil.copytree(ROOT / folder, tmp_path / folder)
+        shutil.copytree(
+            ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("__pycache__")
+        )
     page = "docs/reference/commands.md"
     (tmp_path / page).write_text((ROOT / page).read_text().replace("| `--", "| `--outdated-"))
     assert (tmp_path / page).read_text() != (ROOT / page).read_text()

@@ -402,10 +402,10 @@ class _AdminClient:
             receipts.deleting(stored_id)
         response = self._send(erasure_routes.erase_documents, request, "")
         for stored_id, found in zip(ids, response.documents, strict=True):
-            if is_derived_from_key(stored_id):
+            # With coarse clocks, another request's tombstone may have this one's timestamp.
+            if is_derived_from_key(stored_id) and receipts.has_sent_tombstone(request, stored_id):
                 receipts.repeated(stored_id, response.erased_at_ms, found.generation, first_ended_s)
-                # With coarse clocks, another request's tombstone may have the replay's timestamp.
-                if request.is_replay and receipts.has_sent_tombstone(request, stored_id):
+                if request.is_replay:
                     self._cluster.watch.replayed(stored_id, response.erased_at_ms, found)
         return response
 

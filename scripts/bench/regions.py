@@ -5,8 +5,8 @@ Rules
 1. A closed-loop phase first measures the create capacity of region a. The measured load is
    open-loop at half that rate.
 2. Meanwhile, probes create a document in region a, and poll region b until it appears. Half of them
-   send their session token, and must find it on the first read. All probes use a key: such ids have
-   no timestamp, so no node in region b fetches them from region a on its own.
+   send their session token, and must find it on the first read. All probes read by key, because
+   region b would look up a missing id in region a.
 3. The lag that nodes report is higher than the real lag, because it is based on watermarks, which
    are sent only periodically.
 4. A backlog is written while all nodes of region b are stopped. The catch-up time runs from the
@@ -60,11 +60,11 @@ async def probe(cluster: LocalCluster, seconds: float) -> list[Probe]:
 
     async def client(http: aiohttp.ClientSession, *, with_token: bool) -> None:
         while time.monotonic() < until_s:
-            key, body = {"Idempotency-Key": token_hex(8)}, {"content": "a probe"}
-            async with http.post(f"{next(source)}/documents", json=body, headers=key) as response:
+            path = f"/objects/{token_hex(8)}"
+            async with http.put(f"{next(source)}{path}", data="a probe") as response:
                 if response.status != 201:
                     raise ClusterError(f"a create returned status {response.status}.")
-                path, session = response.headers["Location"], response.headers["Stele-Session"]
+                session = response.headers["Stele-Session"]
             headers, started_s = {"Stele-Session": session} if with_token else {}, time.monotonic()
             url, reads = f"{next(target)}{path}", 1
             while (await _status(http, url, headers)) != 200:

@@ -66,6 +66,7 @@ async def erase_documents(
         selected_document_id(node, document)
     response = ErasedDocuments(operator or request.requested_by, erasure_time_ms(node), [])
     response.clock_tolerance_ms = node.state.clock_guard.tolerance_ms
+    response.clock_lead_ms = node.state.clock_guard.witnessed_lead_ms
     page = SetPage(bytes.fromhex(request.erasure), request.page, [])
     unread_nodes: set[NodeId] = set()
     with _rejecting_store_errors():

@@ -245,6 +245,8 @@ class ErasedDocuments(msgspec.Struct):
     documents: list[ErasedDocument]
     #: A key's document is spared only if it is dated more than this after ``created_until_ms``.
     clock_tolerance_ms: int = 0
+    #: The part of ``erased_at_ms`` that is due to an unconfirmed jump of the clocks.
+    clock_lead_ms: int = 0
 
 
 class _OrderRequest(_ErasureRequest, forbid_unknown_fields=True, omit_defaults=True, kw_only=True):

@@ -20,6 +20,7 @@ class DocumentResponse(NamedTuple):
     found: ErasedDocument
     at_ms: int
     clock_tolerance_ms: int
+    clock_lead_ms: int = 0
 
 
 class DocumentLog(msgspec.Struct):

@@ -18,8 +18,9 @@ Rules
 6. A tenant has no index, so its final search is the order's own scan. A hint may move during that
    scan. If it has spared nothing, only a second order with the same cutoff can confirm that.
 7. If a key is missing and gets no tombstone, its next document has generation 0 again. So its
-   cutoff excludes the allowance for clock skew: the search has ruled out a document from that time.
-   If the run fails before that is certain, the verdict names no generation.
+   cutoff excludes the allowance for clock skew, and a jump that may yet be undone: the search has
+   ruled out a document from that time. If the run fails before that is certain, the verdict names
+   no generation.
 """
 
 from collections.abc import Iterable, Sequence
@@ -210,7 +211,7 @@ def judge_document(run: Observations, log: DocumentLog) -> DocumentOutcome:
             target = _with_clock_cutoff(run, target, preview.at_ms)
     was_stored = preview is not None and preview.found.result == "erased"
     times_ms, is_skipped = [], False
-    for found, at_ms, tolerance_ms in log.responses:
+    for found, at_ms, tolerance_ms, lead_ms in log.responses:
         is_first = target.result is None and not run.is_replay
         # A node that died before it responded may have erased the document for this run.
         is_ours = was_stored and found.result == "already_erased"
@@ -227,7 +228,7 @@ def judge_document(run: Observations, log: DocumentLog) -> DocumentOutcome:
         )
         if is_first and target.is_left_alone and target.has_key:
             # Rule 7. A node adds its tolerance, and the next document's clock may be that slow.
-            target = replace(target, created_until_ms=at_ms - 2 * tolerance_ms)
+            target = replace(target, created_until_ms=at_ms - lead_ms - 2 * tolerance_ms)
         if found.result and not (run.dry_run or target.is_left_alone):
             times_ms.append(at_ms)
             is_skipped |= found.is_skipped

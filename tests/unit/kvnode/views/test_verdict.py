@@ -321,6 +321,13 @@ def test_preview_fixes_the_generation_or_else_the_cutoff():
     ("target", "responses", "is_replay", "cutoff_ms"),
     [
         (KEY, [response("not_found")], False, AT_MS - 2 * TOLERANCE_MS),
+        (
+            KEY,
+            [response("not_found")._replace(clock_lead_ms=7)],
+            False,
+            AT_MS - 7 - 2 * TOLERANCE_MS,
+        ),
+        (KEY, [response()._replace(clock_lead_ms=7)], False, AT_MS),
         (KEY, [response("not_found")], True, AT_MS),
         (PLAIN, [response("not_found")], False, AT_MS),
         (

@@ -117,7 +117,12 @@ EVENTS: Final[Mapping[str, Event]] = {
 async def _running(program: Sequence[str], urls: Sequence[str]) -> AsyncIterator[list[Result]]:
     """Run an application. The list has its results once the ``with`` block has ended."""
     process = await asyncio.create_subprocess_exec(
-        *program, str(_LOGINS_PER_S), *urls, stdin=PIPE, stdout=PIPE, cwd=Path(__file__).parents[2]
+        *(*program, str(_LOGINS_PER_S), *urls),
+        stdin=PIPE,
+        stdout=PIPE,
+        cwd=Path(__file__).parents[2],
+        # Linux can divide CPU time by session, and each node has its own.
+        start_new_session=True,
     )
     assert process.stdin is not None
     assert process.stdout is not None

@@ -11,6 +11,7 @@ responses.
 from kvnode.model.codec import decode
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder
 from kvnode.rpc.operations import OPERATIONS, Op
+from kvnode.services.integrity import is_record_valid
 from kvnode.topology.ids import partition_of
 from tests.simulation.loop import TEST
 
@@ -52,6 +53,23 @@ def ids_by_sent_content(cluster, document_ids):
     }
 
 
+def sent_creates(cluster, document_id):
+    """Return the documents that any request has sent under an id, for example for a vote."""
+    return {
+        create
+        for _, message in _decoded(cluster.loop.network.sent)
+        if _mentions(message, document_id)
+        for field in _flattened(message)
+        if isinstance(field, bytes) and is_record_valid(document_id, field)
+        if (create := decode(document_id, field).create)
+    }
+
+
+def _flattened(fields):
+    for field in fields:
+        yield from _flattened(field) if isinstance(field, list) else [field]
+
+
 def _decoded(everything):
     """Every message, with the part that brought its last byte."""
     decoders = {}
@@ -66,6 +84,4 @@ def _decoded(everything):
 
 
 def _mentions(fields, document_id):
-    if isinstance(fields, list):
-        return any(_mentions(field, document_id) for field in fields)
-    return bool(fields == document_id)
+    return document_id in _flattened(fields)

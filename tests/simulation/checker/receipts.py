@@ -36,7 +36,7 @@ from kvnode.topology.ids import DocumentId
 from tests.simulation.checker.generations import is_expiry, names
 from tests.simulation.checker.history import Kind, Operation, Violation
 from tests.simulation.erasure_marks import CONTENT_PREFIXES
-from tests.simulation.messages import ids_by_sent_content
+from tests.simulation.messages import ids_by_sent_content, sent_creates
 
 #: A conflict's row has only this much of a fingerprint.
 _TRACE_BYTES = 8
@@ -298,6 +298,7 @@ class ReceiptWatch:
             *(op.document_id for op in self._cluster.history if op.kind is Kind.CREATE),
         }
         sent = ids_by_sent_content(self._cluster, unseen) if unseen and self.orders else {}
+        unstored = {}
         for content, requests in self._requests_by_content().items():
             # The client of a failed create has not learned the id.
             stored_id = watch.contents.get(content.encode()) or sent.get(content.encode())
@@ -307,6 +308,9 @@ class ReceiptWatch:
             known += [op.answer.stored_document for op in requests if op.acknowledged]
             own = [create for create in known if create.content.decode() == content]
             if document_id and (since_s := self._erasable_since_s(requests, own)) < inf:
+                if document_id not in unstored:
+                    unstored[document_id] = self._erased_on_arrival(document_id, known)
+                own += [one for one in unstored[document_id] if one.content.decode() == content]
                 rivals = [
                     rival.content.decode()
                     for rival in known
@@ -315,6 +319,17 @@ class ReceiptWatch:
                 for removed in dict.fromkeys([content, *rivals]):
                     implied.append(self._new_delete(document_id, since_s, removed))
         return implied
+
+    def _erased_on_arrival(self, document_id, known):
+        """Return the rivals of a key's known documents of which only a tombstone was stored."""
+        orphans = [
+            one
+            for one in self._cluster.watch.applied_tombstones.get(document_id, ())
+            if one.erased and one.is_named and not any(names(one, create) for create in known)
+            if any(_are_rivals(one, create) for create in known)
+        ]
+        sent = sent_creates(self._cluster, document_id) if orphans else ()
+        return [create for create in sent if any(names(one, create) for one in orphans)]
 
     def _new_delete(self, document_id, since_s, content=None):
         options = _EVERYWHERE if content else WriteOptions(1, sloppy=True)
@@ -415,6 +430,7 @@ class ReceiptWatch:
             if min(causes_s) <= (at_s := min(erasures_s, default=inf)):
                 continue
             rivals = [one for one in stored if isinstance(one, Create) and one != create]
+            rivals += self._erased_on_arrival(document_id, [create, *rivals])
             ahead_s = self._ahead_s(create.created_at_ms, requests[0].invoked_s)
             orders = self._orders_for(requests[0].content)
             is_slow = any(

@@ -49,6 +49,7 @@ from kvnode.model.attributes import decode_attributes
 from kvnode.model.endings import Cause, Ending
 from kvnode.model.record import (
     NEVER_EXPIRES_MS,
+    Create,
     Record,
     Tombstone,
     merge,
@@ -943,9 +944,18 @@ class DiskWatch:
     def replayed(self, document_id, erased_at_ms, report):
         """Check that a replay has erased a key's document by its name, or stored no tombstone."""
         self._replays.add((document_id, erased_at_ms))
+        parts = self.stored_s.get(document_id, ())
+        # A real document may have the replay's timestamp too.
+        documents = {
+            (part.generation, part.expires_at_ms)
+            for part in parts
+            if isinstance(part, Create) and part.created_at_ms == erased_at_ms
+        }
         is_invented = any(
-            isinstance(part, Tombstone) and part.created_at_ms == part.deleted_at_ms == erased_at_ms
-            for part in self.stored_s.get(document_id, ())
+            isinstance(part, Tombstone)
+            and part.created_at_ms == part.deleted_at_ms == erased_at_ms
+            and (part.is_blind or (part.generation, part.expires_at_ms) not in documents)
+            for part in parts
         )
         # The tombstone of a generation that a later one has replaced cannot know its date.
         if is_invented and report.result in ("erased", "not_found") and not report.recovered_copies:

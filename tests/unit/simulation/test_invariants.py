@@ -301,6 +301,14 @@ def test_replay_must_name_the_document_that_it_erases(disks, named, verdicts):
     assert disks.verdicts == verdicts
 
 
+@pytest.mark.parametrize("is_named", [False, True])
+def test_replay_may_erase_a_document_with_its_own_timestamp(disks, is_named):
+    disks.store(document := value(30, expires_at_ms=ms(35)))
+    disks.store(deleted(document if is_named else None, 30, erased=True), *disks.b)
+    disks.watch.replayed(ID, ms(30), ErasedDocument("", "", "erased"))
+    assert disks.verdicts == (set() if is_named else {"I45"})
+
+
 @pytest.mark.parametrize(("repair", "verdicts"), [(b"", set()), (None, {"I15"})])
 def test_hint_of_an_expired_generation_must_leave_a_repair(disks, repair, verdicts):
     disks.store(VALUE)

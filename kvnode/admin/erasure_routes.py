@@ -66,7 +66,8 @@ async def erase_documents(
         selected_document_id(node, document)
     response = ErasedDocuments(operator or request.requested_by, erasure_time_ms(node), [])
     response.clock_tolerance_ms = node.state.clock_guard.tolerance_ms
-    response.clock_lead_ms = node.state.clock_guard.witnessed_lead_ms
+    # What looks like downtime counts too, because the clocks may have been set meanwhile.
+    response.clock_lead_ms = max(0, node.state.clock_guard.jump_ms)
     page = SetPage(bytes.fromhex(request.erasure), request.page, [])
     unread_nodes: set[NodeId] = set()
     with _rejecting_store_errors():

@@ -402,3 +402,24 @@ async def test_record_that_an_order_fails_to_read_is_not_reported_as_unreadable(
         assert erasure.status.dropped_node_count == 2, "I44"
     await complete(cluster, erasure)
     assert erasure.status.dropped_node_count == 3
+
+
+@with_erasers(regions="ab")
+async def test_unreadable_leaves_out_a_region_only_if_it_was_gone_for_that_report(cluster):
+    cluster.cut_off("b")
+    await create(cluster, "b1", "only in region b", write=3)
+    say(cluster, "a1", "b", gone=True)
+    await asyncio.sleep(3)
+    erasure = start(cluster, "application", "a1", is_polled=False)
+    await asyncio.sleep(1)
+    assert not erasure.status, "the client is still waiting for the cutoff"
+    say(cluster, "a1", "b", gone=False)
+    await cluster.until(lambda: erasure.status, 20.0, "no response")
+    state = erasure.status
+    assert (state.node_count, state.dropped_node_count, state.unwiped_node_count) == (3, 3, 3)
+    assert not cluster.watch.violations
+    state = await poll(cluster, erasure)
+    assert state.dropped_node_count < state.node_count == 6
+    with patch.object(cluster.watch, "violations", []) as violations:
+        cluster.erasers.receipts.unreadable(erasure)
+    assert violations, "the same claim is false after the region's return"

@@ -106,6 +106,8 @@ class ReceiptWatch:
         self._repeats = []
         #: By a set's id and page number, the ids for which the page has ever had a tombstone.
         self._page_ids = {}
+        #: By an order's id, the nodes of gone regions that its latest report has left out.
+        self._left_out = {}
         self._creates, self._indexed_count = {}, 0
         self.met = Counter()
         for machine in cluster.nodes.values():
@@ -117,6 +119,20 @@ class ReceiptWatch:
     def _watch(self, node):
         self._watch_orders(node)
         self._watch_pages(node)
+        self._watch_reports(node)
+
+    def _watch_reports(self, node):
+        summarize = node.erasures._summarize
+
+        def watched(order, outcomes, deadline_s):
+            self._left_out[order.id] = {
+                name
+                for name, machine in self._cluster.nodes.items()
+                if name not in outcomes and node.state.region_states.is_gone(machine.region)
+            }
+            return summarize(order, outcomes, deadline_s)
+
+        node.erasures._summarize = watched
 
     def _watch_pages(self, node):
         query_all = node.erasures.query_all
@@ -378,8 +394,10 @@ class ReceiptWatch:
         self._note_unreadable(erasure.documents)
         nodes = self._cluster.nodes
         states = [one.node.state.region_states for one in self._cluster.alive() if one.node]
+        # A region may be declared back after the report, while the client waits for the cutoff.
+        left_out = self._left_out.get(erasure.status.erasure_id, ())
         for name, what, document in self.copies(erasure.documents, in_files=False, kinds=_SERVED):
-            is_gone = any(state.is_gone(nodes[name].region) for state in states)
+            is_gone = name in left_out or any(state.is_gone(nodes[name].region) for state in states)
             if not self._cluster.watch.exempt(document.document_id, gone_region=is_gone):
                 self._violated("I44", f"{what}, although it is unreadable", document, erasure)
 

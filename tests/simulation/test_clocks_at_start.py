@@ -50,3 +50,26 @@ async def test_only_node_detects_a_step_back_after_a_crash_right_after_its_first
     jump(cluster, -40, "a1")
     await cluster.restart("a1")
     assert cluster.nodes["a1"].serving.clock.rejects_ttls
+
+
+@pytest.mark.parametrize("is_disk_low", [False, True])
+@simulated(settings_of(1, copies=1))
+async def test_corrected_step_back_is_not_applied_to_a_later_one(cluster, is_disk_low):
+    """The node is down during both steps, so it witnesses only the correction."""
+    node = cluster.nodes["a1"]
+    await asyncio.sleep(1)
+    cluster.kill("a1")
+    jump(cluster, -YEAR_S, "a1")
+    await cluster.restart("a1")
+    await asyncio.sleep(1)
+    with pytest.MonkeyPatch.context() as patch:
+        disk_low = property(lambda _: is_disk_low, lambda *_: None)
+        patch.setattr(type(node.serving.replica), "disk_low", disk_low, raising=False)
+        jump(cluster, YEAR_S, "a1")
+        await asyncio.sleep(NOTICED_S)
+    cluster.kill("a1")
+    jump(cluster, -40, "a1")
+    await cluster.restart("a1")
+    jump(cluster, 40, "a1")
+    await asyncio.sleep(NOTICED_S)
+    assert not node.serving.clock.rejects_ttls

@@ -13,8 +13,9 @@ Rules
 2. On a new connection, the node probes the peer's clock before it requests a lease
    (``kvnode.services.membership.lease_manager``). So a node that starts with a wrong clock detects
    this before it serves any partition.
-3. The steady time is stored regularly, and at once when it is proven or a jump is witnessed. It
-   is stored more often while removal waits for it, so that restarts lose little of that wait.
+3. The steady time is stored regularly, and at once when it is proven, a jump is witnessed, or a
+   backward jump ends. It is stored more often while removal waits for it, so that restarts lose
+   little of that wait.
 4. The timestamps that record the progress of tombstone purges and cross-region replication normally
    only increase. If they were stored while a clock was ahead, they would stay in the future after
    that clock is corrected. So the node moves them back as soon as its clock agrees with its peers'
@@ -67,6 +68,8 @@ class ClockSkewMonitor(ServiceBase):
         self._checkpoint_stored_at_s = -inf
         #: In the last checkpoint, whether a jump was witnessed, and whether the time was proven.
         self._stored_flags = False, False
+        #: Whether the last checkpoint has a backward jump.
+        self._has_stored_backward_jump = False
         #: The peers whose clock skew has been logged, so that the warning is not repeated.
         self._peers_with_clock_skew: dict[NodeId, None] = {}
         #: Whether the current jump of this node's clock has been logged.
@@ -217,7 +220,10 @@ class ClockSkewMonitor(ServiceBase):
         flags = guard.is_jump_witnessed, guard.is_proven
         is_waiting = bool(guard.jump_ms) or not guard.is_proven
         interval_s = self._checkpoint_interval_s
-        if self._replica.disk_low:
+        if self._has_stored_backward_jump and guard.jump_ms >= 0 and not self._disk.out_of_space:
+            # A later start with a slow clock would add the old jump to it, and end up far ahead.
+            interval_s = 0.0
+        elif self._replica.disk_low:
             # The remaining space is reserved for deletes, but the end of a wait frees more of it.
             if self._disk.out_of_space or not is_waiting:
                 return
@@ -227,6 +233,7 @@ class ClockSkewMonitor(ServiceBase):
         if flags != self._stored_flags or now_s >= self._checkpoint_stored_at_s + interval_s:
             self._node_state.store_clock_checkpoint()
             self._checkpoint_stored_at_s, self._stored_flags = now_s, flags
+            self._has_stored_backward_jump = guard.jump_ms < 0
 
     def _rewind_future_timestamps(self) -> None:
         """Correct future timestamps that were stored while a clock was ahead.

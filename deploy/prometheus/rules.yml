@@ -407,7 +407,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the followed backup is {{ $value | humanizeDuration }} behind"
-          do: "Check that all nodes and the backup's follower are running, and read the follower's log. If you no longer want it, run `stele backup --unfollow`."
+          do: "Check that all nodes and the backup's follower are running, and read the follower's log. If that backup is retired, run `stele backup --unfollow`."
       - alert: SteleBackupMissing
         expr: max by (stele_cluster) (stele_last_backup_timestamp_seconds) == 0
         for: 26h

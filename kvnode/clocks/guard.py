@@ -155,11 +155,6 @@ class ClockGuard:
         return self.certainty is Certainty.EXACT and not self.jump_ms
 
     @property
-    def witnessed_lead_ms(self) -> int:
-        """How far ``now_ms`` is ahead after an unconfirmed jump that downtime does not excuse."""
-        return max(0, self.jump_ms) if self.is_jump_witnessed else 0
-
-    @property
     def seconds_until_confirmed(self) -> float:
         """The time left until the wall clock is accepted as correct, if no peer confirms it."""
         left_ms = self._jump.ms_until_confirmed(self._jump_wait_max_ms) if self.jump_ms else 0

@@ -1212,7 +1212,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice=(
                 "check that all nodes and the backup's follower are running, and read the "
-                "follower's log; if you no longer want it, run `stele backup --unfollow`"
+                "follower's log; if that backup is retired, run `stele backup --unfollow`"
             ),
             cause="The followed backup is over a minute behind, so new erasures do not become "
             "`backed_up`. The first update of a large cluster can take that long.",

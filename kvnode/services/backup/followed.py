@@ -79,7 +79,7 @@ class FollowedBackup(ServiceBase):
 
     @property
     def has_follower(self) -> bool:
-        """This process's own follower counts even if it has never reached its target."""
+        """Whether a backup follows, or this process runs a follower that has yet to register."""
         return bool(self.backup_id) or self.expects_follower
 
     async def follow(self, request: BackupName) -> FollowedBackupView:
@@ -189,8 +189,9 @@ class FollowedBackup(ServiceBase):
     def _time_of(self, mark: _Mark) -> int:
         """Return the Unix time of a mark, without a jump that this node has seen its clock make."""
         guard = self._node_state.clock_guard
+        jump_ms = max(0, guard.jump_ms) if guard.is_jump_witnessed else 0
         age_ms = ceil(1000 * (self._monotonic_s() - mark.issued_at_s))
-        return max(0, guard.now_ms() - guard.witnessed_lead_ms - age_ms)
+        return max(0, guard.now_ms() - jump_ms - age_ms)
 
     def _monotonic_s(self) -> float:
         return self._node_state.clock_guard.monotonic_with_suspend_s()

@@ -24,6 +24,7 @@ from cluster.errors import EXIT_DEGRADED, CommandError, Interrupted
 from cluster.terminal import step_progress_bar
 from kvnode.views.erasure import DocumentToErase
 from kvnode.views.erasure_targets import TenantTarget
+from kvnode.views.verdict import documents_for_backups
 
 _DEFAULT_TIMEOUT_S: Final = 600.0
 
@@ -223,7 +224,7 @@ def _clean_backups(call: Invocation, erasure: Erasure, keys: BackupKeys) -> Inte
     receipt = erasure.build_receipt()
     items: list[ErasedItem] = [
         DocumentToErase(name, None, item.tenant, generation, item.created_until_ms)
-        for item in receipt.documents
+        for item in documents_for_backups(erasure.observations)
         for name, generation in [
             (item.id, item.generation if item.is_found else None),
             *((copy, None) for copy in item.recovered_copies),

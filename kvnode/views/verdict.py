@@ -235,6 +235,19 @@ def judge_document(run: Observations, log: DocumentLog) -> DocumentOutcome:
     return DocumentOutcome(target, times_ms, is_skipped)
 
 
+def documents_for_backups(run: Observations) -> list[DocumentTarget]:
+    """Return the documents with the cutoffs by which this run cleans backups.
+
+    Rule 7 leaves out a jump only for the sake of later replays. The jump may be the age of a
+    restored disk, and a backup then has documents from that time which the cluster lacks.
+    """
+    logs = [
+        replace(log, responses=[one._replace(clock_lead_ms=0) for one in log.responses])
+        for log in run.documents
+    ]
+    return [*judge(replace(run, documents=logs)).documents]
+
+
 def _conclude_document(
     run: Observations, log: DocumentLog, target: DocumentTarget, *, is_search_final: bool
 ) -> DocumentTarget:

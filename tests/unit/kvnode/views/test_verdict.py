@@ -18,6 +18,7 @@ from kvnode.views.observations import Attempt, DocumentLog, DocumentResponse, Ob
 from kvnode.views.verdict import (
     Obstacle,
     combine_node_reports,
+    documents_for_backups,
     judge,
     judge_document,
     judge_order,
@@ -588,3 +589,10 @@ def test_failed_request_does_not_make_a_document_certainly_missing():
     log = DocumentLog(DocumentTarget(tenant="", id=name), responses=responses)
     target = judge_document(Observations(started_at_ms=START_MS), log).target
     assert (target.unchecked_nodes, target.is_left_alone) == ({"a2": "unreachable"}, False)
+
+
+def test_backups_are_cleaned_of_a_missing_key_from_the_time_of_a_jump():
+    run = of_document(KEY, response("not_found")._replace(clock_lead_ms=7))
+    [document] = documents_for_backups(run)
+    assert document.created_until_ms == AT_MS - 2 * TOLERANCE_MS
+    assert target_of(run).created_until_ms == document.created_until_ms - 7

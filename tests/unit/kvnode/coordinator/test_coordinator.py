@@ -72,6 +72,7 @@ from tests.support.coordinators import (
     Region,
     heres,
 )
+from tests.support.garbage import only_new_garbage
 from tests.support.owners import Fate, virtually
 from tests.support.replicas import node_state_of
 
@@ -562,10 +563,7 @@ async def test_coordinator_stores_a_hint_if_a_replica_times_out_after_the_write_
 async def test_finished_requests_leave_no_reference_cycles(fate):
     """Collecting the cycles would stall other requests for 100 ms after a node outage."""
     region = Region(A1)
-    gc.disable()
-    # Hide the objects of earlier tests: the traceback of a failed one keeps its requests alive.
-    gc.freeze()
-    try:
+    with only_new_garbage():
         for sloppy in (False, True):
             region.begin(a3=fate)
             await region.create(2, sloppy=sloppy)
@@ -574,9 +572,6 @@ async def test_finished_requests_leave_no_reference_cycles(fate):
         await region.settled()
         kinds = (Write, DocumentWrite, Read)
         assert [one for one in gc.get_objects() if type(one) in kinds] == []
-    finally:
-        gc.unfreeze()
-        gc.enable()
 
 
 @virtually

@@ -22,6 +22,7 @@ from kvnode.storage.sealing.key_ring import (
 )
 from kvnode.storage.sealing.page_files import open_key_files
 from kvnode.storage.sealing.pages import KEYS_PER_PAGE
+from tests.support.garbage import only_new_garbage
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.key_files import MemoryKeyFiles, MemoryPageFile, lose_key
 from tests.support.memory import MemoryDisk
@@ -88,17 +89,11 @@ def test_key_is_destroyed_a_second_after_its_row_and_nothing_is_rewritten():
 async def test_sealing_and_destroying_keys_leaves_no_reference_cycles():
     """The garbage collector rarely runs, so a node's memory would grow with every erasure."""
     engine = sealing_engine()
-    gc.disable()
-    # Hide the objects of earlier tests, whose finalisers may leave more garbage.
-    gc.freeze()
-    try:
+    with only_new_garbage():
         for number in range(5):
             engine.put(b"h", b"%d" % number)
             await engine.destroy_dropped_keys()
         assert gc.collect() == 0
-    finally:
-        gc.unfreeze()
-        gc.enable()
 
 
 @pytest.mark.parametrize("is_in_flight", [True, False])

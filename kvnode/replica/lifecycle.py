@@ -64,6 +64,9 @@ Rules for times
     copy. That tombstone outlasts the purge, and would replace the key's next document. So rule 2
     applies to it as to the copy, but it is dropped, not quarantined. No client relies on it,
     because every replica derives its own.
+14. A key's next generation may arrive after its own tombstone would have been purged, for example
+    from an election that was blocked. It would then be removed at once, although the tombstone that
+    it replaces may not have reached every replica. So it inherits that tombstone's purge time.
 """
 
 from collections.abc import Callable
@@ -74,7 +77,7 @@ import msgspec
 
 from kvnode.clocks.guard import ClockGuard
 from kvnode.model.codec import DELETED, EXPIRING, RecordLifetime, time_bucket_of
-from kvnode.model.generations import is_tombstone_of_expired
+from kvnode.model.generations import is_tombstone_of_expired, tombstone_of_expired
 from kvnode.model.record import NEVER_EXPIRES_MS, Record, Tombstone, presumes_purge_of
 from kvnode.storage.rows import FixedSizeRowStruct
 from kvnode.topology.settings import LifecycleSettings
@@ -335,6 +338,21 @@ class ExpiryAndPurgePolicy:
         if new.tombstone is not None and new.tombstone.erased and not old.tombstone.erased:
             return Record(tombstone=old.tombstone.erasing(old))
         return old
+
+    def inherit_purge_time(
+        self, partition: int, old: Record, new: Record, cluster_format: int
+    ) -> Record:
+        """Return the record to store when ``new`` supersedes ``old`` (rule 14)."""
+        if old.tombstone is None or not new.generation:
+            return new
+        ended = new
+        if new.tombstone is None and new.has_expired(self.time_passed_on_all_clocks_ms()):
+            ended = tombstone_of_expired(new, self.retention_ms, cluster_format)
+        promised_ms = self._purge_states[partition].purge_agreed_up_to_bucket * self.bucket_ms
+        tombstone, purge_at_ms = ended.tombstone, old.tombstone.purge_at_ms
+        if tombstone is not None and tombstone.purge_at_ms < promised_ms <= purge_at_ms:
+            return Record(ended.create, msgspec.structs.replace(tombstone, purge_at_ms=purge_at_ms))
+        return new
 
     def name_tombstone_if_purging(self, partition: int, record: Record) -> Record:
         """Name a key's unnamed tombstone if other replicas may have purged it (rule 11).

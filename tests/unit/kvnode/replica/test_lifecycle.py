@@ -158,3 +158,29 @@ def test_late_tombstone_that_identifies_its_document_applies_whatever_its_date(h
     tombstone = Tombstone(1, 2, created_at_ms=created_ms * has_key)
     _, _, stored = _met(created_ms, tombstone, has_key)
     assert stored.tombstone.purge_at_ms > 1000 * NOW_S
+
+
+@pytest.mark.parametrize("end", ["expired", "deleted", "expires later", "never expires"])
+@pytest.mark.parametrize("old_purge_ms", [59_999, 60_000, 120_000])
+@pytest.mark.parametrize("new_purge_ms", [59_999, 60_000])
+def test_late_successor_stays_until_the_purge_of_the_tombstone_that_it_replaces(
+    end, old_purge_ms, new_purge_ms
+):
+    """Otherwise, a replica that has missed both could bring the deleted document back."""
+    guard = ClockGuard(CLOCK, SETTINGS)
+    guard.accept_current_time()
+    lifecycle = ExpiryAndPurgePolicy(guard, SETTINGS, partitions=1)
+    lifecycle.set_purge_state(0, PurgeState(purge_agreed_up_to_bucket=60))
+    old = Record(tombstone=Tombstone(2_000, old_purge_ms, created_at_ms=1_000))
+    ended_ms = new_purge_ms - RETENTION_MS
+    expires_at_ms = {"expired": ended_ms, "expires later": 200_000}.get(end, 0)
+    new = Record(Create(b"x", 3_000, expires_at_ms, b"c" * 32, generation=1))
+    if end == "deleted":
+        new = Record(new.create, Tombstone(ended_ms, new_purge_ms).naming(new))
+    stored = lifecycle.inherit_purge_time(0, old, new, 8)
+    if end in ("expired", "deleted") and new_purge_ms < 60_000 <= old_purge_ms:
+        assert lifetime_of(encode(bytes(16), stored)).expires_or_purge_at_ms == old_purge_ms
+        assert stored.tombstone.deleted_at_ms == ended_ms
+        assert merge(old, stored) == merge(new, stored) == stored
+    else:
+        assert stored is new

@@ -10,6 +10,7 @@ from docservice.operations.takes import Taking
 from docservice.sessions.session import Session
 from kvnode.coordinator.fast_take import FastTakes
 from kvnode.errors import StoreError, Unavailable
+from kvnode.rpc.connection import Connection
 from kvnode.rpc.operations import Op
 from kvnode.runtime.waits import ClientWait
 from kvnode.topology.ids import format_document_id
@@ -105,6 +106,37 @@ async def test_forwarded_request_in_a_paused_node_erases_nothing(cluster, kind):
     for name in cluster.loop.stream("order").sample(A, len(A)):
         await _resume(cluster, name)
     await _resume(cluster, DOCS)
+    await _assert_can_be_taken(cluster, document_id)
+
+
+@each_kind
+@pytest.mark.parametrize("stage", ["queued", "partly sent"])
+@simulated()
+async def test_request_that_a_paused_service_was_sending_erases_nothing(cluster, kind, stage):
+    """The service's withdrawal comes too late, because it follows the request."""
+    document_id = await secret(cluster, key="key")
+    network, send, pauses = cluster.loop.network, Connection.send, []
+    window_bytes = network.window_bytes
+
+    def send_and_pause(connection, message, size_bytes):
+        if message[0] == Op.ABANDON:
+            cluster.loop.call_later(0.05, send, connection, message, size_bytes)
+            return
+        send(connection, message, size_bytes)
+        if message[0] in (Op.TAKE, Op.DELETE) and not pauses:
+            pauses.append(message)
+            if stage == "queued":
+                cluster.pause(DOCS)
+            else:
+                network.window_bytes = 16
+                cluster.loop.call_soon(cluster.pause, DOCS)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Connection, "send", send_and_pause)
+        await asyncio.gather(_erase(cluster, kind, DOCS, document_id), asyncio.sleep(_PAUSE_S))
+        assert pauses
+        network.window_bytes = window_bytes
+        await _resume(cluster, DOCS)
     await _assert_can_be_taken(cluster, document_id)
 
 

@@ -67,6 +67,7 @@ _LONG_S = 20.0
 #: A change of owners has four phases of over 6 s each. Clients and faults must meet the last too.
 _PHASED_FEATURES, _PHASES_S = {"layouts", "copies"}, 26.0
 _SLOW_LINK_S = (0.001, 0.08)
+_DRAINED_S = 30.0
 _WINDOWS_BYTES = (WINDOW_BYTES, WINDOW_BYTES, 2048, 256)
 
 
@@ -202,6 +203,9 @@ async def _use_everything(cluster, clients):
     await probe(cluster)
     if "secrets" in features:
         await SecretWorkload(cluster).probe()
+    if features & {"layouts", "full_disks"}:
+        # Their probes need every replica, and those above can fill a slow link for seconds.
+        await cluster.until_none(cluster.loop.network.congested, _DRAINED_S)
     if "layouts" in features:
         await works_without_one(cluster)
 

@@ -34,6 +34,7 @@ LINK_LATENCY_S = (0.000_2, 0.002)
 LOOPBACK_LATENCY_S = (0.000_02, 0.000_05)
 #: One in this many reads returns less than has arrived.
 _SHORT_READ_ONE_IN = 16
+_CONGESTED_WINDOWS = 8
 _FIRST_EPHEMERAL_PORT = 49_152
 
 Link = tuple[str, str]
@@ -129,6 +130,11 @@ class SimNetwork:
     def half_open(self):
         """Return the connection ends that have not noticed that their other end is gone."""
         return [transport for transport in self._open if transport.half_open]
+
+    def congested(self):
+        """Return the connection ends whose unsent bytes need several round trips."""
+        limit = _CONGESTED_WINDOWS * self.window_bytes
+        return [transport for transport in self._open if transport.get_write_buffer_size() > limit]
 
     def longest_delay_s(self, source, target, from_s, until_s):
         """Return the longest time that the network has held back bytes sent during a period."""

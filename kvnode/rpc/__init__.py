@@ -12,7 +12,7 @@
     timers.py       a shared timer for request deadlines, and timer coalescing
     requests.py     sends a request to one node, to all nodes, or to each in turn
     abandoning.py   withdraws a take or a delete whose client has left
-    delays.py       deducts a connection's delays from the timeouts of such requests
+    delays.py       deducts a connection's delays from the timeouts of requests that erase
     failures.py     converts an error response into a StoreError
     peer_batches.py combines the records of many writes into one request per peer
     merges.py       sends records to replicas in such batches

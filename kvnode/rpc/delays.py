@@ -1,8 +1,8 @@
 """Deducts a connection's delays from the timeouts of requests that erase.
 
 A timeout is relative, so a delay between two processes would extend it. The receiver could then
-erase a document for a client that has long given up (``kvnode.runtime.waits``). Each end deducts
-the delay that it can see, either of which is long if the sender is paused at that moment:
+erase a document for a client that has timed out (``kvnode.runtime.waits``). A pause of the sender
+can cause such a delay in two places:
 
 - The sender deducts the time for which the request was queued before its frame was written.
 - The receiver deducts the time from the frame's first byte to its last.

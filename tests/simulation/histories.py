@@ -204,7 +204,7 @@ async def _use_everything(cluster, clients):
     if "secrets" in features:
         await SecretWorkload(cluster).probe()
     if features & {"layouts", "full_disks"}:
-        # Their probes need every replica, and those above can fill a slow link for seconds.
+        # The next probes need every replica, but the previous ones may have filled a slow link.
         await cluster.until_none(cluster.loop.network.congested, _DRAINED_S)
     if "layouts" in features:
         await works_without_one(cluster)

@@ -109,12 +109,8 @@ async def test_forwarded_request_in_a_paused_node_erases_nothing(cluster, kind):
     await _assert_can_be_taken(cluster, document_id)
 
 
-@each_kind
-@pytest.mark.parametrize("stage", ["queued", "partly sent"])
-@simulated()
-async def test_request_that_a_paused_service_was_sending_erases_nothing(cluster, kind, stage):
-    """The service's withdrawal comes too late, because it follows the request."""
-    document_id = await secret(cluster, key="key")
+async def _erase_with_a_pause_while_sending(cluster, kind, document_id, stage):
+    """The service's withdrawal is delayed, so that only the timeout can stop the request."""
     network, send, pauses = cluster.loop.network, Connection.send, []
     window_bytes = network.window_bytes
 
@@ -137,7 +133,26 @@ async def test_request_that_a_paused_service_was_sending_erases_nothing(cluster,
         assert pauses
         network.window_bytes = window_bytes
         await _resume(cluster, DOCS)
+
+
+each_stage = pytest.mark.parametrize("stage", ["queued", "partly sent"])
+
+
+@each_kind
+@each_stage
+@simulated()
+async def test_request_that_a_paused_service_was_sending_erases_nothing(cluster, kind, stage):
+    document_id = await secret(cluster, key="key")
+    await _erase_with_a_pause_while_sending(cluster, kind, document_id, stage)
     await _assert_can_be_taken(cluster, document_id)
+
+
+@each_stage
+@simulated()
+async def test_delete_without_a_key_is_applied_after_a_pause_while_sending(cluster, stage):
+    document_id = await secret(cluster)
+    await _erase_with_a_pause_while_sending(cluster, Kind.DELETE, document_id, stage)
+    assert all(cluster.nodes[name].stored(document_id).tombstone for name in A)
 
 
 async def _forward_slow_take(cluster, document_id, has_left):

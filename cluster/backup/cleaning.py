@@ -1,17 +1,22 @@
-"""Does for a follower what an ordinary run does after reading the cluster, but in short steps.
+"""Cleans a backup up: removes obsolete content, merges layers, and finishes a change of keys.
 
-A *clean-up* removes obsolete content, merges layers, and finishes a change of keys.
+A run ends with a clean-up without pauses. A follower updates the backup between the steps.
 
 Rules
 -----
 1. Each step needs the lock. Between two steps, updates may append layers, and the work may be
    abandoned. It must be abandoned if anything else has written to the backup.
-2. A clean-up works on the layers that existed at its start. It commits each rewritten part at once,
-   oldest first, and marks the layers as ``erasure_applied`` only after the last part.
-3. It removes the documents that had expired when the current time bucket started. The nodes still
-   list those that have expired since, so updates would fetch them again.
+2. A clean-up works on the layers that existed at its start, and marks them as ``erasure_applied``
+   only after the last part. If it may be paused, it commits each rewritten part at once, oldest
+   first. Otherwise one commit switches to all of them.
+3. A run removes the documents that had expired at its start. A follower removes only those that had
+   expired when the current time bucket started. The nodes still list the others, so updates would
+   fetch them again.
 4. The layers of updates are merged only with each other until a clean-up has applied them. So such
    a merge costs the same for a backup of any size. It takes precedence over the clean-up.
+5. The copies that the storage keeps of deleted files are removed, except by a first run. They may
+   then be all that is left of a backup that was deleted by mistake.
+6. The manifest's own recipients change last, so the clean-up that finishes a change reports it.
 """
 
 from functools import partial
@@ -19,25 +24,30 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup.erasing import ContentRemover
+from cluster.backup.erasing import ContentRemover, ScopeFindings
 from cluster.backup.integrity import require_intact_files
-from cluster.backup.manifest import BackupLayer, LayerPart
-from cluster.backup.reencrypting import reencrypt_parts
-from cluster.backup.steps import Steps
+from cluster.backup.manifest import BackupLayer, Manifest
+from cluster.backup.reencrypting import reencrypt_next_part
+from cluster.backup.scope import ErasureScope
+from cluster.backup.steps import Steps, run_steps
 from cluster.backup.storage import RetainedCopies
-from cluster.backup.taking import finish_change_of_keys
 from cluster.backup.target import Target
-from cluster.backup.writing import layers_to_merge, merge_layers_in_steps
+from cluster.backup.writing import layers_to_merge, merge_layers
 from kvnode.views.backup import BackupClusterInfo
 
 
 class CleanUpResult(msgspec.Struct, frozen=True):
-    """The result of a finished clean-up. ``BackupRunResult`` describes the fields."""
+    """The result of a finished clean-up."""
 
+    #: The number of lines whose content was removed from the backup.
     erased_record_count: int
     retained_copies: RetainedCopies
+    #: Set if it has finished a change of recipients: the earlier ones, or none for plaintext.
     replaced_recipients: tuple[str, ...] | None
+    #: The recipients that the manifest no longer lists as dropped, or that the key file removes.
     settled_recipients: tuple[str, ...]
+    #: What the search for an erasure's documents has found after the ordinary removal.
+    scope_findings: ScopeFindings
     seconds: float = 0.0
 
 
@@ -65,7 +75,15 @@ class Cleaner:
         return self.is_paused or bool(self._updates_to_merge())
 
     def start_clean_up(self, now_ms: int, info: BackupClusterInfo) -> None:
-        self._clean_up = self._clean(now_ms, info)
+        """Start a clean-up that ``step`` carries out."""
+        bucket_start_ms = min(now_ms, info.confirmed_now_ms) // info.bucket_ms * info.bucket_ms
+        self._clean_up = self._clean(bucket_start_ms, info)
+
+    def clean_without_pause(
+        self, now_ms: int, info: BackupClusterInfo, scope: ErasureScope | None, *, is_first: bool
+    ) -> CleanUpResult:
+        """Carry out the clean-up of a run, which also removes the documents in ``scope``."""
+        return run_steps(self._clean(now_ms, info, scope, is_first=is_first))
 
     def step(self) -> CleanUpResult | None:
         """Do a little work, and return any result. Raises BackupError or OSError."""
@@ -112,55 +130,66 @@ class Cleaner:
             yield
         target.staged_layers.add(name)
         try:
-            merged = yield from merge_layers_in_steps(target.storage, target.manifest, chosen, name)
+            merged = yield from merge_layers(target.storage, target.manifest, chosen, name)
         finally:
             target.staged_layers.remove(name)
         target.replace_layers(start, len(chosen), [merged])
         return len(chosen) - 1
 
-    def _clean(self, now_ms: int, info: BackupClusterInfo) -> Steps[CleanUpResult]:
-        target, storage = self._target, self._target.storage
+    def _clean(
+        self,
+        now_ms: int,
+        info: BackupClusterInfo,
+        scope: ErasureScope | None = None,
+        *,
+        is_first: bool = False,
+    ) -> Steps[CleanUpResult]:
+        target, keys = self._target, self._target.storage.keys
         self._layer_count = len(target.manifest.layers)
-        erased_count = yield from self._remove_obsolete_content(now_ms, info)
+        erased_count, findings, retained = 0, ScopeFindings([], 0), RetainedCopies()
+        if not is_first:
+            remover = ContentRemover(target.index, target.manifest, now_ms, info)
+            yield from remover.find_obsolete_content()
+            erased_count += yield from self._remove_content(remover)
+        if scope is not None:
+            remover = ContentRemover(target.index, target.manifest, now_ms, info)
+            findings = remover.find_content_in_scope(scope)
+            erased_count += yield from self._remove_content(remover)
         if all(layer.kind == "records" for layer in target.manifest.layers):
             while chosen := layers_to_merge(target.manifest.layers[: self._layer_count]):
                 self._layer_count -= yield from self._merge_layers(chosen)
-        while changed := next(reencrypt_parts(storage, target.manifest), None):
-            target.commit(changed)
+        while reencrypt_next_part(target):
             yield
-        retained = yield from storage.remove_retained_copies_in_steps(
-            partial(require_intact_files, storage, target.manifest)
-        )
+        if scope is not None or not is_first:
+            retained = yield from target.remove_retained_copies()
         before = target.manifest
-        documents, deletions = target.index.count_documents_and_tombstones()
-        final = finish_change_of_keys(before, storage.keys)
-        if (final := replace(final, documents=documents, deletions=deletions)) != before:
-            target.commit(final)
-        replaced = None if before.recipients == final.recipients else before.recipients
-        settled = {*before.dropped_recipients, *storage.keys.removed} - {*final.dropped_recipients}
-        return CleanUpResult(erased_count, retained, replaced, tuple(sorted(settled)))
+        dropped = keys.find_dropped(before.dropped_recipients)
+        self._commit(replace(before, recipients=keys.recipients, dropped_recipients=dropped))
+        replaced = None if before.recipients == keys.recipients else before.recipients
+        settled = {*before.dropped_recipients, *keys.removed} - {*dropped}
+        return CleanUpResult(erased_count, retained, replaced, tuple(sorted(settled)), findings)
 
-    def _remove_obsolete_content(self, now_ms: int, info: BackupClusterInfo) -> Steps[int]:
-        """Apply rules 2 and 3. Returns the number of lines whose content was removed."""
+    def _remove_content(self, remover: ContentRemover) -> Steps[int]:
+        """Apply rule 2. Returns the number of lines whose content was removed."""
         target, count = self._target, self._layer_count
-        bucket_start_ms = min(now_ms, info.confirmed_now_ms) // info.bucket_ms * info.bucket_ms
-        remover = ContentRemover(target.index, target.manifest, bucket_start_ms, info)
-        yield from remover.find_obsolete_content()
-        for position, layer in enumerate(target.manifest.layers[:count]):
+        layers = target.manifest.layers[:count]
+        for position, layer in enumerate(layers):
             for part in layer.parts if layer.kind == "records" else ():
-                self._replace_part(position, part, (yield from remover.rewrite_part(part)))
+                if (rewritten := (yield from remover.rewrite_part(part))) != part:
+                    layers[position] = layers[position].with_part(part, rewritten)
+                    if self.is_paused:
+                        target.replace_layers(position, 1, [layers[position]])
                 yield
-        layers, rewrite = target.manifest.layers, partial(remover.rewrite_later_part, target.index)
+        rewrite = partial(remover.rewrite_later_part, target.index)
+        later = target.manifest.layers[count:]
         cleaned = [
-            *(replace(old, erasure_applied=old.kind == "records") for old in layers[:count]),
-            *(replace(new, parts=[*map(rewrite, new.parts)]) for new in layers[count:]),
+            *(replace(old, erasure_applied=old.kind == "records") for old in layers),
+            *(replace(new, parts=[*map(rewrite, new.parts)]) for new in later),
         ]
-        if cleaned != layers:
-            target.replace_layers(0, len(layers), cleaned)
+        self._commit(replace(target.manifest, layers=cleaned))
         return remover.removed_content_count
 
-    def _replace_part(self, position: int, old: LayerPart, new: LayerPart) -> None:
-        if new != old:
-            layer = self._target.manifest.layers[position]
-            parts = [new if part == old else part for part in layer.parts]
-            self._target.replace_layers(position, 1, [replace(layer, parts=parts)])
+    def _commit(self, manifest: Manifest) -> None:
+        """Commit a manifest with exact counts, unless it is the stored one."""
+        if (counted := self._target.with_counts(manifest)) != self._target.manifest:
+            self._target.commit(counted)

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from cluster.backup.manifest import BackupLayer, Manifest
+from cluster.backup.manifest import Manifest
 from kvnode.config.overrides import DEFAULT_BY_KEY, KIND_BY_KEY
 from kvnode.topology.settings import COPIES_KEY
 from kvnode.views.backup import BackupClusterInfo, ClusterConfiguration
@@ -98,12 +98,21 @@ def should_restore_layout(
     )
 
 
-def may_replace_configuration(
-    before: Manifest, layer: BackupLayer, cluster: BackupClusterInfo
-) -> bool:
-    """Return whether a run may save the cluster's configuration in place of the last (rule 3)."""
-    if cluster.configuration is None or before.configuration in (None, cluster.configuration):
-        return True
+def has_other_configuration(manifest: Manifest, cluster: BackupClusterInfo) -> bool:
+    current = cluster.configuration
+    return current is not None and manifest.configuration not in (None, current)
+
+
+def has_lost_configuration(manifest: Manifest, cluster: BackupClusterInfo) -> bool:
+    """Return whether a cluster's configuration differs because it has lost its disks (rule 3)."""
     # Each complete run is recorded in the cluster, and so is a restore.
-    was_recorded = any(earlier.is_complete for earlier in before.layers)
-    return not layer.lost and (cluster.knows_a_backup or not was_recorded)
+    was_recorded = any(layer.is_complete for layer in manifest.layers)
+    return (
+        was_recorded and not cluster.knows_a_backup and has_other_configuration(manifest, cluster)
+    )
+
+
+def clock_skew_max_ms(cluster: BackupClusterInfo) -> int:
+    """Return the cluster's limit on clock skew, or the default if it reports no settings."""
+    settings = DEFAULT_BY_KEY | (cluster.configuration.settings if cluster.configuration else {})
+    return round(1000 * msgspec.convert(settings["lifecycle.clock_skew_max_s"], float))

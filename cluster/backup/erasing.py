@@ -42,10 +42,10 @@ from msgspec.structs import replace
 
 from cluster.backup.generations import line_of_erased, line_of_expired
 from cluster.backup.index import Index, RecordDigests, filter_index_file
-from cluster.backup.manifest import BackupFile, BackupLayer, LayerPart, Manifest
+from cluster.backup.manifest import BackupFile, LayerPart, Manifest
 from cluster.backup.reading import Backup, document_id_of, read_lines, verify_size_and_checksum
 from cluster.backup.scope import ErasureScope
-from cluster.backup.steps import LINES_PER_STEP, Steps, run_steps
+from cluster.backup.steps import LINES_PER_STEP, Steps
 from cluster.backup.storage import BackupError, next_revision_name
 from cluster.backup.writing import commit_spool, earliest_nonzero_time, write_file
 from cluster.spool import Spool
@@ -78,7 +78,7 @@ class ScopeFindings(NamedTuple):
 class ContentRemover:
     """Removes erased, expired and purged content from a backup.
 
-    Call either ``find_obsolete_content`` or ``find_content_in_scope``, and then ``rewrite_layers``.
+    Call either ``find_obsolete_content`` or ``find_content_in_scope``, and then ``rewrite_part``.
 
     Args:
         index: An index of any layers of the backup.
@@ -269,19 +269,6 @@ class ContentRemover:
             tree_range.family == EXPIRING
             and tree_range.first_leaf_or_bucket == self._current_bucket
         )
-
-    def rewrite_layers(self) -> list[BackupLayer]:
-        """Remove the content that was found, and return the layers for the manifest."""
-        return [
-            replace(
-                layer,
-                parts=[run_steps(self.rewrite_part(part)) for part in layer.parts],
-                erasure_applied=True,
-            )
-            if layer.kind == "records"
-            else layer
-            for layer in self._manifest.layers
-        ]
 
     def rewrite_part(self, part: LayerPart) -> Steps[LayerPart]:
         """Remove the content that was found from one part.

@@ -11,8 +11,9 @@ Rules
 2. It skips each partition whose replicas all have the root digest of the backup's records, and no
    hints. If nothing has changed, it takes no lock and writes nothing. But it waits for any other
    writer, which may be about to commit a document that the cluster has dropped since.
-3. It confirms the marks only if it is *complete*: every member was read, no partition is doubtful,
-   no document is lost, and the storage still has the manifest and all its files.
+3. It confirms the marks only if its verdict is *complete* (``cluster.backup.verdict``), and
+   the storage still has the manifest and all its files. Content that only the backup has would
+   escape every erasure, and come back with a restore.
 4. An incomplete update still saves the changes that it has found.
 5. All state in memory can be rebuilt from the backup, and is dropped when something else has
    written to it. The next update then writes a manifest even without changes, because the other
@@ -26,39 +27,28 @@ Rules
 """
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from math import inf
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup import lineage, taking
+from cluster.backup import lineage
 from cluster.backup.cleaning import Cleaner, CleanUpResult
+from cluster.backup.comparing import Baseline
 from cluster.backup.lineage import FollowingRefused as FollowingRefused  # noqa: PLC0414
 from cluster.backup.lineage import WrongTarget
-from cluster.backup.manifest import (
-    BackupLayer,
-    FollowState,
-    Manifest,
-    read_manifest,
-    write_manifest,
-)
+from cluster.backup.manifest import FollowState, Manifest, read_manifest
 from cluster.backup.marks import MarkedNodes, describe_unread
 from cluster.backup.nodes import BackupClient
 from cluster.backup.storage import BackupError, LockTimeout, Storage
-from cluster.backup.target import LOCK_WAIT_S, Target, TargetChanged
-from cluster.backup.updating import KnownPartition, UpdateComparison
-from cluster.backup.writing import LayerWriter, PartitionGroupBuffer
-from kvnode.views.backup import (
-    DELETED,
-    EXPIRING,
-    LASTING,
-    MERKLE_TREES_PER_REQUEST_MAX,
-    BackupClusterInfo,
-)
+from cluster.backup.target import LOCK_WAIT_S, Target, TargetChanged, backup_write_lock
+from cluster.backup.updating import NewLayer, partitions_per_group, with_cluster_state
+from cluster.backup.verdict import Facts, Verdict
+from cluster.backup.working_index import KnownPartition
+from kvnode.views.backup import MERKLE_TREES_PER_REQUEST_MAX, BackupClusterInfo
 from kvnode.views.formatting import format_count
 
 #: A follower that stands by takes over after this long without a sign of the other one.
@@ -102,15 +92,6 @@ class _Session:
         #: The start of the last update that compared all changed partitions; 0 before the first.
         self.compared_ms = 0
         self.has_committed = False
-
-
-class _Changes(msgspec.Struct):
-    """What an update has read. It counts only once the update is committed."""
-
-    writer: LayerWriter
-    known: dict[int, KnownPartition] = {}
-    #: By family, how many records the index gains.
-    growth: Counter[int] = msgspec.field(default_factory=Counter)
 
 
 class Follower:
@@ -254,17 +235,19 @@ class Follower:
     ) -> Manifest:
         """Write an empty manifest, so that the cluster never follows an id that no backup has."""
         info = client.cluster_info
-        async with taking.backup_write_lock(storage, LOCK_WAIT_S):
+        async with backup_write_lock(storage, LOCK_WAIT_S):
             if read_manifest(storage):
                 raise TargetChanged(storage)
             try:
-                manifest = taking.read_or_create_manifest(storage, info)
+                target = Target.open_or_create(storage, info, self._random_bytes)
             except BackupError as error:
                 raise WrongTarget(str(error)) from error
-            manifest = taking.start_run(manifest, info, storage.keys, self._plaintext_intended)
-            manifest = write_manifest(storage, replace(manifest, following=state))
+            manifest = replace(target.manifest, following=state)
+            target.commit(
+                with_cluster_state(manifest, info, storage.keys, self._plaintext_intended)
+            )
         self._schedule_clean_up(info)
-        return manifest
+        return target.manifest
 
     def _open_session(self, manifest: Manifest) -> _Session:
         if self._session is None or self._session.target.manifest != manifest:
@@ -279,27 +262,27 @@ class Follower:
         self, session: _Session, state: FollowState, nodes: MarkedNodes
     ) -> Update:
         target, info = session.target, nodes.client.cluster_info
-        started_ms = min(self._now_ms(), info.now_ms, info.likely_now_ms)
+        new = NewLayer(
+            target, nodes.client, self._now_ms(), plaintext_intended=self._plaintext_intended
+        )
         roots = {partition: known.root for partition, known in session.known.items()}
         changed = await nodes.find_changed_partitions(roots)
-        layer = BackupLayer(started_ms, 0, unread=nodes.unread)
-        update = Update(started_ms)
-        is_idle = not (changed or self._needs_commit(session, state, nodes, layer))
+        new.facts += Facts(unread=nodes.unread)
+        is_idle = not (changed or self._needs_commit(session, state, nodes, new))
         if not is_idle or target.storage.may_be_locked():
             _check_layer_count(target)
             async with target.locked():
-                changes = await self._read_changes(session, state, nodes, layer, changed)
-                writer = changes.writer
-                layer = replace(writer.layer, unread=writer.layer.unread | nodes.unread)
-                if self._needs_commit(session, state, nodes, layer):
-                    await self._commit(session, state, nodes, layer, changes.growth)
-            session.known |= changes.known
-            update = Update(started_ms, writer.record_count, writer.size_bytes)
-        if not layer.doubtful:
-            session.compared_ms = started_ms
+                await _copy_changes(session, state, new, changed, info)
+                new.facts += Facts(unread=nodes.unread)
+                if self._needs_commit(session, state, nodes, new):
+                    await self._commit(session, state, nodes, new)
+            session.known |= new.known
+        if not new.facts.doubtful:
+            session.compared_ms = new.started_ms
         self._start_clean_up_if_due(session, info)
-        layer = replace(layer, unread=layer.unread | nodes.unread)
-        if problem := _describe_incomplete(target.storage, layer):
+        new.facts += Facts(unread=nodes.unread)
+        update = Update(new.started_ms, new.record_count, new.size_bytes)
+        if problem := _describe_incomplete(target.storage, new.verdict):
             return replace(update, problem=problem)
         if self._failed_read_count >= _FAILED_READS_MAX:
             problem = f"{target.storage} may be corrupt. {_EFFECT} Run `stele backup verify` on it."
@@ -309,92 +292,31 @@ class Follower:
         return update
 
     def _needs_commit(
-        self, session: _Session, state: FollowState, nodes: MarkedNodes, layer: BackupLayer
+        self, session: _Session, state: FollowState, nodes: MarkedNodes, new: NewLayer
     ) -> bool:
-        manifest, info = session.target.manifest, nodes.client.cluster_info
-        if layer.parts or self._with_cluster_state(session.target, info, layer) != manifest:
+        if new.has_changes:
             return True
-        if not layer.is_complete or layer.lost:
+        if not new.verdict.is_complete:
             # An empty layer would only make a complete backup look incomplete.
             return False
         if not session.has_committed or nodes.commit != state.commit:
             return True
-        last = manifest.layers[-1]
+        last = session.target.manifest.layers[-1]
+        was_complete = last.is_complete and last.complete_before_loss_ms is None
         # The time in an idle backup's manifest advances with each clean-up.
-        return bool(last.lost) or not last.is_complete or self._is_clean_up_due(session, info)
-
-    def _with_cluster_state(
-        self, target: Target, info: BackupClusterInfo, layer: BackupLayer
-    ) -> Manifest:
-        keys = target.storage.keys
-        manifest = taking.start_run(target.manifest, info, keys, self._plaintext_intended)
-        if layer.lost or layer.doubtful or info.configuration is None:
-            return manifest
-        return replace(manifest, configuration=info.configuration)
-
-    async def _read_changes(
-        self,
-        session: _Session,
-        state: FollowState,
-        nodes: MarkedNodes,
-        layer: BackupLayer,
-        partitions: Sequence[int],
-    ) -> _Changes:
-        """Compare partitions, and write the files of a new layer."""
-        target, info = session.target, nodes.client.cluster_info
-        before, index, storage = target.manifest, target.index, target.storage
-        since_ms = max(0, session.compared_ms - _TOMBSTONE_DELAY_MS)
-
-        async def compare(chosen: Sequence[int], group: PartitionGroupBuffer) -> None:
-            comparison = UpdateComparison(
-                nodes.client, index, chosen, group.write, target, session.known, since_ms
-            )
-            await taking.fill_group(group, comparison)
-            group.errors_by_node = comparison.errors_by_node | nodes.unread
-            if not state.commit and before.files():
-                _check_may_adopt(storage, comparison)
-            changes.known |= comparison.known_partitions()
-            for tree_range, records in group.changed_tree_ranges.items():
-                changes.growth[tree_range.family] += len(records) - index.record_count(tree_range)
-
-        def commit_part() -> None:
-            # The first copy may take hours, so it continues after an interruption.
-            is_first_copy = not (state.commit or before.complete_to_ms)
-            if is_first_copy and writer.next_partition <= partitions[-1]:
-                unfinished = taking.unfinished_layer(writer, before.partitions)
-                target.commit(replace(before, layers=[*before.layers, unfinished]))
-
-        is_first = not before.layers
-        name = target.new_layer_name(layer.complete_to_ms)
-        writer = LayerWriter(storage, name, replace(layer, erasure_applied=is_first), commit_part)
-        changes = _Changes(writer)
-        is_recent = abs(layer.complete_to_ms - session.compared_ms) < _RECENT_MS
-        size = MERKLE_TREES_PER_REQUEST_MAX if is_recent else taking.partitions_per_group(info)
-        try:
-            with writer, ExitStack() as on_error:
-                on_error.callback(writer.discard_open_part)
-                await taking.read_partitions(partitions, size, compare, writer)
-                on_error.pop_all()
-        except FollowingRefused:
-            target.remove_unused_files()
-            raise
-        return changes
+        return not was_complete or self._is_clean_up_due(session, nodes.client.cluster_info)
 
     async def _commit(
-        self,
-        session: _Session,
-        state: FollowState,
-        nodes: MarkedNodes,
-        layer: BackupLayer,
-        growth: Counter[int],
+        self, session: _Session, state: FollowState, nodes: MarkedNodes, new: NewLayer
     ) -> None:
         """Add a layer to the manifest, with a new commit number."""
         target = session.target
         if target.manifest.following is None:
             target.commit(replace(target.manifest, following=state))
             await nodes.follow()
-        manifest = self._with_cluster_state(target, nodes.client.cluster_info, layer)
-        manifest = _add_layer(session, manifest, replace(layer, finished_ms=self._now_ms()), growth)
+        manifest = new.finish(
+            self._now_ms(), recount=not session.has_committed, keep_layers=session.cleaner.is_paused
+        )
         stride = int.from_bytes(self._random_bytes(lineage.STRIDE_BYTES))
         new_state = lineage.next_state(state, nodes.commit, stride)
         await nodes.reserve(new_state.reserved)
@@ -485,44 +407,50 @@ def _check_layer_count(target: Target) -> None:
         )
 
 
-def _check_may_adopt(storage: Storage, comparison: UpdateComparison) -> None:
-    """Apply rule 6 of ``cluster.backup.lineage``. Raises FollowingRefused."""
-    if comparison.incomplete_partitions():
-        raise FollowingRefused(
-            f"too few nodes were read to check that the cluster has everything in {storage}. "
-            "Following starts once `stele status` shows them as ready."
-        )
-    if comparison.is_cluster_behind:
-        raise lineage.cluster_lost_data_error(storage)
+async def _copy_changes(
+    session: _Session,
+    state: FollowState,
+    new: NewLayer,
+    partitions: Sequence[int],
+    info: BackupClusterInfo,
+) -> None:
+    """Write the files of an update. Raises FollowingRefused."""
+    target, before = session.target, session.target.manifest
+
+    def check(verdict: Verdict) -> None:
+        if not state.commit and before.files():
+            lineage.check_may_adopt(target.storage, verdict)
+
+    baseline = Baseline(
+        target.index,
+        is_followed=True,
+        may_be_rolled_back=not before.following,
+        known=session.known,
+        deleted_since_ms=max(0, session.compared_ms - _TOMBSTONE_DELAY_MS),
+    )
+    is_recent = abs(new.started_ms - session.compared_ms) < _RECENT_MS
+    size = MERKLE_TREES_PER_REQUEST_MAX if is_recent else partitions_per_group(info)
+    # The first copy may take hours, so it continues after an interruption.
+    is_first_copy = not (state.commit or before.complete_to_ms)
+    try:
+        await new.copy(baseline, partitions, size, is_resumable=is_first_copy, check=check)
+    except FollowingRefused:
+        target.remove_unused_files()
+        raise
 
 
-def _add_layer(
-    session: _Session, manifest: Manifest, layer: BackupLayer, growth: Counter[int]
-) -> Manifest:
-    """Return a manifest with a new layer, and with current counts."""
-    if layer.lost:
-        layer = replace(layer, complete_before_loss_ms=manifest.complete_to_ms)
-    # The first copy has already committed some of its parts.
-    earlier = [old for old in manifest.layers if not (old.parts and old.parts[0] in layer.parts)]
-    layers = [*earlier, layer] if session.cleaner.is_paused else taking.append_layer(earlier, layer)
-    documents = manifest.documents + growth[LASTING] + growth[EXPIRING]
-    deletions = manifest.deletions + growth[DELETED]
-    if not session.has_committed or min(documents, deletions) < 0:
-        index = session.target.index.with_layers(layers)
-        documents, deletions = index.count_documents_and_tombstones()
-    return replace(manifest, layers=layers, documents=documents, deletions=deletions)
-
-
-def _describe_incomplete(storage: Storage, layer: BackupLayer) -> str:
+def _describe_incomplete(storage: Storage, verdict: Verdict) -> str:
     """Return why an update must not be confirmed (rule 3), or ""."""
-    if layer.unread:
-        reasons = describe_unread(layer.unread)
+    if verdict.is_complete:
+        return ""
+    if verdict.unread:
+        reasons = describe_unread(verdict.unread)
         return f"not all nodes were read ({reasons}). {_EFFECT} Check `stele status`."
-    if layer.doubtful:
+    if verdict.doubtful:
         return f"too few replicas of some partitions were read. {_EFFECT} Check `stele status`."
-    if layer.lost:
-        return (
-            f"the cluster has lost {format_count(layer.lost, 'document')} of the backup. "
-            f"{_EFFECT} Run {lineage.restore_command(storage)}."
-        )
-    return ""
+    counts = {"document": verdict.lost_documents, "delete": verdict.lost_deletes}
+    lost = " and ".join(format_count(count, noun) for noun, count in counts.items() if count)
+    return (
+        f"the cluster has lost {lost} of the backup. {_EFFECT} Run "
+        f"{lineage.restore_command(storage)}."
+    )

@@ -46,8 +46,8 @@ async def erase_in_backup(
 ) -> tuple[BackupErasure, BackupRunResult]:
     """Run a backup that also removes the documents in ``scope``. Raises BackupError or OSError."""
     run = await take_backup(nodes, storage, now_ms, report=report, scope=scope)
-    found = run.scope_findings
-    pending = [f"{storage}: {problem}." for problem in run.retained_copies.problems]
+    found = run.clean_up.scope_findings
+    pending = [f"{storage}: {problem}." for problem in run.clean_up.retained_copies.problems]
     if doubtful := run.new_layer.doubtful:
         pending.append(
             f"{storage}: too few replicas of {format_count(len(doubtful), 'partition')} were read, "
@@ -63,9 +63,9 @@ async def erase_in_backup(
         str(storage),
         pending,
         run.manifest.complete_to_ms,
-        run.erased_record_count,
+        run.clean_up.erased_record_count,
         len(found.ids),
-        run.retained_copies.removed_count,
+        run.clean_up.retained_copies.removed_count,
         found.unattributed_count,
     )
     return erasure, run

@@ -12,7 +12,7 @@ data files.
 
 import struct
 from collections.abc import Collection
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -41,12 +41,19 @@ def summarise(line: BackupLine) -> int:
     return int.from_bytes(_SUMMARY_STRUCT.pack(line.generation, *times, line.erased), "big")
 
 
-def read_summaries(
+class KeyState(NamedTuple):
+    """What a comparison needs of a key's line in a data file."""
+
+    summary: int
+    deleted_at_ms: int | None
+
+
+def read_key_states(
     storage: Storage, file: BackupFile, partitions: Collection[int], partition_count: int
-) -> dict[bytes, int]:
+) -> dict[bytes, KeyState]:
     """Summarise a data file's last line for each key in some partitions. Raises BackupError."""
     return {
-        document_id: summarise(line)
+        document_id: KeyState(summarise(line), line.deleted_at_ms)
         for partition, line, _ in read_lines(storage, file, partition_count)
         if partition in partitions and is_derived_from_key(document_id := document_id_of(line))
     }

@@ -49,8 +49,9 @@ from cluster.backup.manifest import (
     complete_to_ms_of,
     make_delete_cutoff_lookup,
 )
+from cluster.backup.reading import document_id_of, read_lines
 from cluster.backup.storage import BackupError, Storage
-from kvnode.views.backup import DELETED, EXPIRING, LASTING, MerkleTreeRange
+from kvnode.views.backup import DELETED, EXPIRING, BackupClusterInfo, MerkleTreeRange
 
 #: The ``MerkleTreeRange.family`` (kind of range) of the index entries that list the ids of erased
 #: documents. It exists only in backups, not in the nodes' Merkle trees (rule 4).
@@ -149,10 +150,15 @@ class Index:
         self._sections: defaultdict[tuple[int, int], list[_Section]] = defaultdict(list)
         for section in chain.from_iterable(self._sections_by_file.values()):
             self._sections[section.partition, section.family].append(section)
+        #: By data file and bucket, the expiry time of each document.
+        self._expiry_times: dict[tuple[BackupFile, int], dict[bytes, int]] = {}
 
     def with_layers(self, layers: Sequence[BackupLayer]) -> "Index":
         """Return the index of other layers of this backup. It reads only their new files."""
-        return Index(self.storage, layers, self._sections_by_file)
+        index = Index(self.storage, layers, self._sections_by_file)
+        files = {part.data for part in index._parts}
+        index._expiry_times = {key: at for key, at in self._expiry_times.items() if key[0] in files}
+        return index
 
     def digests_by_number(self, partition: int, family: int) -> dict[int, int]:
         """Return the digest of each non-empty Merkle tree range of one family in a partition."""
@@ -242,19 +248,29 @@ class Index:
         names = self.index_files_with_records(tree_range)
         return [part.data for part in self._parts if part.index.name in names]
 
+    def read_expiry_times(
+        self, bucket: MerkleTreeRange, ids: Sequence[bytes], info: BackupClusterInfo
+    ) -> dict[bytes, int]:
+        """Return when some documents of an EXPIRING bucket expire. Only their lines show that."""
+        found, number = dict[bytes, int](), bucket.first_leaf_or_bucket
+        for file in self.data_files_with_records(bucket) if ids else ():
+            if (file, number) not in self._expiry_times:
+                self._expiry_times[file, number] = {
+                    document_id_of(line): line.expires_at_ms
+                    for _, line, _ in read_lines(self.storage, file, info.partitions)
+                    if line.expires_at_ms // info.bucket_ms == number
+                }
+            times = self._expiry_times[file, number]
+            found |= {key: times[key] for key in ids if key in times}
+        return found
+
     def _entries_newest_first(self, tree_range: MerkleTreeRange) -> Iterator[_TreeRangeEntry]:
         for section in reversed(self._sections[tree_range.partition, tree_range.family]):
             if entry := section.entry(tree_range.first_leaf_or_bucket):
                 yield entry
 
-    def count_documents_and_tombstones(self, first_expiring: int = 0) -> tuple[int, int]:
-        """Return the numbers of documents and of tombstones in the backup.
-
-        Args:
-            first_expiring: Documents with a TTL are grouped into numbered buckets by expiry time.
-                This is the number of the bucket for the current time. Documents in earlier buckets
-                have expired, and are not counted.
-        """
+    def count_documents_and_tombstones(self) -> tuple[int, int]:
+        """Return the numbers of documents and of tombstones in the backup."""
         documents = deletions = 0
         for (_, family), sections in self._sections.items():
             counts: dict[int, int] = {}
@@ -262,10 +278,8 @@ class Index:
                 counts.update(zip(section.numbers, section.record_counts, strict=True))
             if family == DELETED:
                 deletions += sum(counts.values())
-            elif family == LASTING:
-                documents += sum(counts.values())
             else:
-                documents += sum(counts[number] for number in counts if number >= first_expiring)
+                documents += sum(counts.values())
         return documents, deletions
 
 

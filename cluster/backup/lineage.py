@@ -31,6 +31,7 @@ from cluster.backup.manifest import (
     describe_missing_key,
 )
 from cluster.backup.storage import BackupError, Storage
+from cluster.backup.verdict import Verdict
 from kvnode.views.backup import BackupClusterInfo
 
 #: The number of random bytes in a stride. Ten updates per second then last for 1,700 years.
@@ -51,9 +52,14 @@ def next_state(state: FollowState, cluster_commit: int, stride: int) -> FollowSt
     return FollowState(state.id, reserved + 1 + stride, reserved)
 
 
+def is_behind(state: FollowState, cluster_commit: int) -> bool:
+    """Return whether a cluster with this commit number lacks updates of the backup (rule 2)."""
+    return cluster_commit < state.commit and cluster_commit != state.reserved
+
+
 def check_cluster_is_current(storage: Storage, state: FollowState, cluster_commit: int) -> None:
     """Raise FollowingRefused if the cluster is behind the backup (rule 2)."""
-    if cluster_commit < state.commit and cluster_commit != state.reserved:
+    if is_behind(state, cluster_commit):
         raise cluster_lost_data_error(storage)
 
 
@@ -90,6 +96,17 @@ def check_cluster_knows_backup(
     """Raise FollowingRefused if the cluster has forgotten a backup's ordinary runs (rule 6)."""
     was_recorded = manifest.following is None and any(old.is_complete for old in manifest.layers)
     if was_recorded and not info.knows_a_backup:
+        raise cluster_lost_data_error(storage)
+
+
+def check_may_adopt(storage: Storage, verdict: Verdict) -> None:
+    """Raise FollowingRefused unless the cluster has all of a backup's records (rule 6)."""
+    if verdict.doubtful or (verdict.may_be_behind and not verdict.is_behind):
+        raise FollowingRefused(
+            f"too few nodes were read to check that the cluster has everything in {storage}. "
+            "Following starts once `stele status` shows them as ready."
+        )
+    if verdict.is_behind:
         raise cluster_lost_data_error(storage)
 
 

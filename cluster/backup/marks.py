@@ -36,13 +36,20 @@ class MarkedNodes:
 
     async def mark(self) -> None:
         """Get the marks, and only then the members, settings and revocations that they cover."""
-        request = routes.FOLLOWER_MARK(body=BackupName(self.backup_id))
-        marks = await self._call(available_members(self.client), lambda _: request)
-        self.client.refresh()
-        members = self.client.cluster_info.members
-        self._marks = {node: mark for node, mark in marks.items() if node in members}
-        if not self._marks:
+        if await self.fetch_commit() is None:
             raise self._failure()
+
+    async def fetch_commit(self) -> int | None:
+        """Like ``mark``. Returns the cluster's commit number, or None if no member has a mark."""
+        client, request = self.client, routes.FOLLOWER_MARK(body=BackupName(self.backup_id))
+        marks = await self._try_each(
+            available_members(client), lambda node: client.call(node, request)
+        )
+        # This also clears the errors of nodes that only lack the route.
+        client.refresh()
+        members = client.cluster_info.members
+        self._marks = {node: mark for node, mark in marks.items() if node in members}
+        return self.commit if self._marks else None
 
     @property
     def commit(self) -> int:

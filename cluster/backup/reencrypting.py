@@ -10,21 +10,19 @@ Rules
 """
 
 import shutil
-from collections.abc import Iterator
 
 from msgspec.structs import replace
 
 from cluster.backup.integrity import require_intact_files
-from cluster.backup.manifest import BackupFile, Manifest
-from cluster.backup.storage import Storage, next_revision_name
+from cluster.backup.manifest import BackupFile
+from cluster.backup.storage import next_revision_name
+from cluster.backup.target import Target
 from cluster.backup.writing import commit_file, create_file
 
 
-def reencrypt_parts(storage: Storage, manifest: Manifest) -> Iterator[Manifest]:
-    """Rewrite one part after the other, and yield the manifest that lists it.
-
-    The caller must write each manifest, and remove the files that it no longer lists.
-    """
+def reencrypt_next_part(target: Target) -> bool:
+    """Rewrite and commit the first part that has other recipients. Returns False if none has."""
+    storage, manifest = target.storage, target.manifest
     outdated = {file for file in manifest.files() if file.recipients != storage.keys.recipients}
     assert storage.keys or not outdated, "a backup is never decrypted"
 
@@ -37,13 +35,10 @@ def reencrypt_parts(storage: Storage, manifest: Manifest) -> Iterator[Manifest]:
             shutil.copyfileobj(content, copy)
             return commit_file(storage, name, copy)
 
-    for layer_number in range(len(manifest.layers)):
-        for part_number, part in enumerate(manifest.layers[layer_number].parts):
+    for position, layer in enumerate(manifest.layers):
+        for part in layer.parts:
             if part.data in outdated or part.index in outdated:
-                layers, parts = [*manifest.layers], [*manifest.layers[layer_number].parts]
-                parts[part_number] = replace(
-                    part, data=rewrite(part.data), index=rewrite(part.index)
-                )
-                layers[layer_number] = replace(layers[layer_number], parts=parts)
-                manifest = replace(manifest, layers=layers)
-                yield manifest
+                new = replace(part, data=rewrite(part.data), index=rewrite(part.index))
+                target.replace_layers(position, 1, [layer.with_part(part, new)])
+                return True
+    return False

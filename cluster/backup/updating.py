@@ -1,195 +1,270 @@
-"""A follower's comparison with the cluster, which uses what its earlier updates have learned.
+"""Copies a cluster's changes into a new layer, for a run and for a follower's update alike.
+
+Partitions are read in *groups* of consecutive partitions, which limits memory use.
 
 Rules
 -----
-1. A partition's remembered root is computed from the backup's records. A node's earlier root would
-   not do, because it includes uncommitted writes, which the node could not list yet.
-2. An expired document never enters the index, but the nodes list it until its bucket ends. Its
-   digest is remembered, or else each update would fetch it again, and the node would log that.
-3. A bucket of tombstones is first listed only for recent deletes. That listing is used only if,
-   together with the backup's records, it has the node's digest. So a wrong clock only costs time.
-4. The index lists expired documents until their bucket ends. If the cluster lacks them, they are
-   not lost.
-5. Any content that only the backup has counts as lost, because no erasure would find it, and a
-   restore would bring it back. That includes a key's generation that is newer than the cluster's,
-   and a deleted document that can still be recovered.
+1. A run backs up every write that was acknowledged before its start time, because such a write is
+   on a replica or in a hint. The start time is recorded before any record is read. A document that
+   is deleted during the run may be missed, along with its tombstone. So the start time must not be
+   later than the timestamp of such a delete, which a node assigns. The run therefore uses the
+   earlier of this host's time and the nodes' time, without a jump that may yet be reverted.
+2. Several groups are read concurrently, from different nodes. They are written in order.
+3. The layer lists the partitions that may be incomplete (``cluster.backup.comparing``).
+4. A long copy is *resumable*: each part (a data file and its index) is added to the manifest as
+   soon as it is durable, and the partitions that have not been read yet are marked as ``doubtful``.
+   After an interruption, the next comparison finds what is missing, as usual.
+5. If the cluster may be behind, the time up to which the backup is complete does not advance. The
+   operator uses that time to decide which erasures and revocations to repeat.
+6. The backup keeps its configuration if the cluster may be behind, or if too few replicas were read
+   to know that (``cluster.backup.configuration``, rule 3).
+7. A recipient that the key file lacks may be the key that is kept for a disaster. The manifest
+   lists it as dropped before any file changes, until a key file has it again or confirms that.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import NamedTuple
+import asyncio
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from typing import Final, NamedTuple
 
-from cluster.backup.comparing import BackupComparison
-from cluster.backup.index import RecordDigests, tree_range_digest
+from msgspec.structs import replace
+
+from cluster.backup.comparing import BackupComparison, Baseline
+from cluster.backup.keys import BackupKeys
+from cluster.backup.lineage import FollowingRefused
+from cluster.backup.manifest import BackupLayer, Manifest
+from cluster.backup.nodes import BackupClient
 from cluster.backup.target import Target
+from cluster.backup.verdict import Facts, Verdict, judge
+from cluster.backup.working_index import KnownPartition
+from cluster.backup.writing import LayerWriter, PartitionGroupBuffer
+from kvnode.model.record import DEFAULT_CONTENT_BYTES_MAX
 from kvnode.views.backup import (
     DELETED,
     EXPIRING,
-    BackupLine,
-    BackupPageRequest,
-    BackupRow,
-    MerkleTreeDigests,
-    MerkleTreeRange,
+    LASTING,
+    MERKLE_TREES_PER_REQUEST_MAX,
+    BackupClusterInfo,
+    merge_token_and_quota_entries,
 )
 
-
-class KnownPartition(NamedTuple):
-    """What a follower remembers about a partition of the backup."""
-
-    #: The root digest of a replica that has nothing to back up (rule 1).
-    root: int
-    #: By bucket, the expired documents that the index lacks (rule 2).
-    expired: dict[int, RecordDigests]
+#: The number of groups of consecutive partitions that are read concurrently.
+_CONCURRENT_PARTITION_GROUPS: Final = 4
+#: The approximate number of records per group, which limits memory use.
+_RECORDS_PER_PARTITION_GROUP: Final = 40_000
+#: The minimum number of groups in a run, so that the progress bar moves.
+_PARTITION_GROUPS_MIN: Final = 16
 
 
-@dataclass
-class UpdateComparison(BackupComparison):
-    """A ``BackupComparison`` for one update of a follower."""
+class _Group(NamedTuple):
+    """The result of comparing one group of partitions."""
 
-    target: Target
-    known: Mapping[int, KnownPartition] = field(default_factory=dict)
-    #: The backup probably has all tombstones from before this time; 0 if that is unknown.
-    deleted_since_ms: int = 0
-    is_followed: bool = field(default=True, kw_only=True)
+    buffer: PartitionGroupBuffer
+    facts: Facts
+    known: dict[int, KnownPartition]
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        # ``known`` must stay as it is, because this update may never be committed.
-        self._known_expired = {
-            partition: {number: {**records} for number, records in known.expired.items()}
-            if (known := self.known.get(partition))
-            else {}
-            for partition in self.partitions
-        }
-        #: For each id whose record in the backup is newer than the cluster's, whether it is lost.
-        self._newer_in_backup: dict[bytes, bool] = {}
-        self._has_lost_tombstones = False
 
-    async def run(self) -> None:
-        await super().run()
-        self.lost_ids.update(key for key, is_lost in self._newer_in_backup.items() if is_lost)
+class NewLayer:
+    """One update of a backup, from its start to the manifest that the caller commits.
+
+    Args:
+        plaintext_intended: Whether the operator chose not to encrypt. None keeps the last choice.
+    """
+
+    def __init__(
+        self, target: Target, nodes: BackupClient, now_ms: int, *, plaintext_intended: bool | None
+    ) -> None:
+        info = nodes.cluster_info
+        self._target, self._nodes = target, nodes
+        self._before = with_cluster_state(
+            target.manifest, info, target.storage.keys, plaintext_intended
+        )
+        self.started_ms = min(now_ms, info.now_ms, info.likely_now_ms)
+        self._layer = BackupLayer(self.started_ms, 0, erasure_applied=not self._before.layers)
+        self.facts = Facts()
+        #: What a follower may cache once the layer is committed.
+        self.known: dict[int, KnownPartition] = {}
+        #: By family, how many records the index gains.
+        self._growth = Counter[int]()
+        #: The number of lines, and the total size of the files.
+        self.record_count = self.size_bytes = 0
 
     @property
-    def is_cluster_behind(self) -> bool:
-        """Whether the cluster lacks a document or a delete that the backup has."""
-        return bool(self.lost_ids or self._newer_in_backup) or self._has_lost_tombstones
+    def verdict(self) -> Verdict:
+        return judge(self.facts, self._nodes.cluster_info.members)
 
-    def known_partitions(self) -> dict[int, KnownPartition]:
-        """Return what to remember once the update is durable."""
-        known = {}
-        for partition, expired in self._known_expired.items():
-            root, firsts = 0, self._oldest_retained_time_bucket
-            for family, digests in enumerate(self._digests_by_partition[partition]):
-                first = firsts[partition, family]
-                for number, digest in digests.items():
-                    root ^= digest if number >= first else 0
-            first = firsts[partition, EXPIRING]
-            for number, records in expired.items():
-                root ^= tree_range_digest(records) if number >= first else 0
-            # The bucket that has just ended is searched until the nodes have swept it.
-            kept = {key: {**records} for key, records in expired.items() if key >= first - 1}
-            known[partition] = KnownPartition(root, kept)
-        for document_id in self._expired_generations:
-            bucket = self._current_range_by_id[document_id]
-            digest = self._load_backup_records(bucket).get(document_id, 0)
-            if digest and bucket.family == EXPIRING:
-                expired = known[bucket.partition].expired
-                expired.setdefault(bucket.first_leaf_or_bucket, {})[document_id] = digest
-        return known
+    @property
+    def has_changes(self) -> bool:
+        """Whether there are new files, settings, members, revocations or recipients to commit."""
+        return bool(self._layer.parts) or self._with_configuration() != self._target.manifest
 
-    def _known_expired_in(self, tree_range: MerkleTreeRange) -> RecordDigests:
-        if tree_range.family != EXPIRING:
-            return {}
-        return self._known_expired[tree_range.partition].get(tree_range.first_leaf_or_bucket, {})
+    async def copy(
+        self,
+        baseline: Baseline,
+        partitions: Sequence[int],
+        group_size: int,
+        *,
+        is_resumable: bool,
+        check: Callable[[Verdict], None] = lambda _: None,
+        report: Callable[[int, int], None] = lambda *_: None,
+    ) -> None:
+        """Compare sorted partitions, and write the layer's files. This needs the lock.
 
-    def _digests_of_tree(self, tree: MerkleTreeDigests) -> list[dict[int, int]]:
-        digests = super()._digests_of_tree(tree)
-        first = self._oldest_retained_time_bucket[tree.partition, EXPIRING]
-        for number, records in self._known_expired[tree.partition].items():
-            rest = digests[EXPIRING].pop(number, 0) ^ tree_range_digest(records)
-            if rest and number >= first:
-                digests[EXPIRING][number] = rest
-        return digests
+        Args:
+            check: Gets the verdict so far before a group is written. It may raise FollowingRefused.
+            report: Gets the numbers of partitions and of records after a group is written.
+        """
+        target, before = self._target, self._before
 
-    async def _list_records(
-        self, node: str, ranges: Sequence[MerkleTreeRange], digests: Mapping[MerkleTreeRange, int]
-    ) -> dict[MerkleTreeRange, RecordDigests]:
-        await self._list_recent_tombstones(node, ranges)
-        listed = await super()._list_records(node, ranges, digests)
-        for tree_range, records in listed.items():
-            if expired := self._known_expired_in(tree_range):
-                for document_id, _ in expired.items() - records.items():
-                    del expired[document_id]
-                listed[tree_range] = {key: records[key] for key in records if key not in expired}
-        return listed
+        def commit_part() -> None:
+            self._layer = writer.layer
+            if is_resumable and writer.next_partition <= partitions[-1]:
+                layer, rest = self._judged_layer(), range(writer.next_partition, before.partitions)
+                layer = replace(layer, doubtful=sorted({*layer.doubtful, *rest}))
+                target.commit(replace(before, layers=[*before.layers, layer]))
 
-    async def _list_recent_tombstones(self, node: str, ranges: Sequence[MerkleTreeRange]) -> None:
-        """Apply rule 3. Raises NodeFailed."""
-        buckets = [tree_range for tree_range in ranges if tree_range.family == DELETED]
-        if not (buckets and self.deleted_since_ms):
-            return
-        guesses = {bucket: {**self._load_backup_records(bucket)} for bucket in buckets}
-        request = BackupPageRequest(buckets, deleted_since_ms=self.deleted_since_ms)
-        async for rows in self._fetch_pages(node, request):
-            for row in rows:
-                guesses[self._tree_range_of_record(row)][row.id] = row.digest
-        for bucket, records in guesses.items():
-            self._listings[bucket, tree_range_digest(records)] = records
+        name = target.new_layer_name(self.started_ms)
+        writer: LayerWriter = LayerWriter(target.storage, name, self._layer, commit_part)
 
-    def _is_in_backup(self, row: BackupRow) -> bool:
-        expired = self._known_expired_in(self._tree_range_of_record(row))
-        return expired.get(row.id) == row.digest or super()._is_in_backup(row)
+        def write(group: _Group) -> None:
+            buffer, done = group.buffer, writer.next_partition
+            self.facts += group.facts
+            check(self.verdict)
+            self.known |= group.known
+            for tree_range, records in buffer.changed_tree_ranges.items():
+                self._growth[tree_range.family] += len(records)
+                self._growth[tree_range.family] -= baseline.index.record_count(tree_range)
+            writer.add_partition_group(buffer)
+            report(buffer.end_partition_exclusive - done, buffer.record_count)
 
-    def _add_record(self, row: BackupRow) -> None:
-        tree_range = self._tree_range_of_record(row)
-        self._known_expired_in(tree_range).pop(row.id, None)
-        was_listed = self._load_backup_records(tree_range).get(row.id) not in (None, row.digest)
-        super()._add_record(row)
-        if was_listed and row.id in self._expired_generations:
-            # The key's earlier generation must leave the index, or it would differ in each update.
-            self._changed_ranges.add(tree_range)
+        with writer:
+            try:
+                await self._compare_in_order(baseline, partitions, group_size, write)
+            except BaseException as error:
+                if not is_resumable or isinstance(error, FollowingRefused):
+                    writer.discard_open_part()
+                raise
+        self.record_count, self.size_bytes = writer.record_count, writer.size_bytes
 
-    def _has_lost_successor(self, document_id: bytes, line: BackupLine) -> bool:
-        # Once the backup has a commit number, that reveals a rollback (``cluster.backup.lineage``).
-        return not self.target.manifest.following and super()._has_lost_successor(document_id, line)
+    def finish(self, now_ms: int, *, recount: bool = True, keep_layers: bool = False) -> Manifest:
+        """Return the manifest that ends with this layer.
 
-    def _has_newer_record(self, document_id: bytes, line: BackupLine, *, is_known: bool) -> bool:
-        self._newer_in_backup.pop(document_id, None)
-        is_newer = super()._has_newer_record(document_id, line, is_known=is_known)
-        # If this update has read the newer record, the cluster has it, and one replica is stale.
-        if is_newer and document_id not in self._current_range_by_id:
-            backed_up = self._summarised_record(document_id)
-            self._newer_in_backup[document_id] = backed_up is not None and (
-                backed_up.tombstone is None
-                or (backed_up.generation > line.generation and not backed_up.tombstone.erased)
-            )
-        return is_newer
+        Args:
+            recount: False if the stored counts are known to be right. Counting reads every range.
+            keep_layers: Whether paused work relies on the positions of the earlier layers.
+        """
+        before, growth = self._with_configuration(), self._growth
+        layer = replace(self._judged_layer(), finished_ms=now_ms)
+        manifest = replace(
+            before,
+            layers=[*before.layers, layer] if keep_layers else append_layer(before.layers, layer),
+            documents=before.documents + growth[LASTING] + growth[EXPIRING],
+            deletions=before.deletions + growth[DELETED],
+        )
+        if recount or min(manifest.documents, manifest.deletions) < 0:
+            return self._target.with_counts(manifest)
+        return manifest
 
-    async def _back_up_newest_records(
-        self, node: str, differing_ids: Sequence[bytes], alive_ms: int = 0
-    ) -> set[bytes]:
-        absent = await super()._back_up_newest_records(node, differing_ids, alive_ms)
-        info = self._cluster_info
-        for tree_range, lacking in self._nodes_lacking_record_counts.items() if absent else ():
-            start_ms = tree_range.first_leaf_or_bucket * info.bucket_ms
-            # No purge explains the absence of these tombstones.
-            if tree_range.family == DELETED and start_ms > info.latest_possible_now_ms:
-                gone = absent.intersection(lacking)
-                self._has_lost_tombstones |= bool(gone)
-                self.lost_ids |= gone - self._erased_ids
-        return absent - self.lost_ids
+    def _judged_layer(self) -> BackupLayer:
+        """Apply rules 3 and 5."""
+        verdict = self.verdict
+        return replace(
+            self._layer,
+            unread=verdict.unread,
+            doubtful=verdict.doubtful,
+            lost=verdict.lost_documents,
+            complete_before_loss_ms=self._before.complete_to_ms if verdict.may_be_behind else None,
+        )
 
-    async def _classify_records_missing_from_nodes(self) -> None:
-        await super()._classify_records_missing_from_nodes()
-        info = self._cluster_info
-        for tree_range, lacking in self._nodes_lacking_record_counts.items():
-            start_ms = tree_range.first_leaf_or_bucket * info.bucket_ms
-            if tree_range.family == EXPIRING and start_ms <= info.confirmed_now_ms:
-                self._forget_expired(tree_range, sorted(self.lost_ids.intersection(lacking)))
+    def _with_configuration(self) -> Manifest:
+        """Apply rule 6."""
+        verdict, configuration = self.verdict, self._nodes.cluster_info.configuration
+        if verdict.may_be_behind or verdict.doubtful or configuration is None:
+            return self._before
+        return replace(self._before, configuration=configuration)
 
-    def _forget_expired(self, bucket: MerkleTreeRange, lost_ids: Sequence[bytes]) -> None:
-        """Apply rule 4."""
-        for document_id, at_ms in self.target.read_expiry_times(bucket, lost_ids).items():
-            if at_ms <= self._cluster_info.confirmed_now_ms:
-                self.lost_ids.remove(document_id)
-                self._set_record_digest(bucket, document_id, None)
+    async def _compare_in_order(
+        self,
+        baseline: Baseline,
+        partitions: Sequence[int],
+        size: int,
+        write: Callable[[_Group], None],
+    ) -> None:
+        """Apply rule 2."""
+        waiting = deque(partitions[at : at + size] for at in range(0, len(partitions), size))
+        running: deque[asyncio.Task[_Group]] = deque()
+        try:
+            while waiting or running:
+                while waiting and len(running) < _CONCURRENT_PARTITION_GROUPS:
+                    running.append(asyncio.create_task(self._compare(baseline, waiting.popleft())))
+                group = await running[0]
+                running.popleft()
+                with closing(group.buffer):
+                    write(group)
+        finally:
+            for task in running:
+                task.cancel()
+            for outcome in await asyncio.gather(*running, return_exceptions=True):
+                if isinstance(outcome, _Group):
+                    outcome.buffer.close()
+
+    async def _compare(self, baseline: Baseline, partitions: Sequence[int]) -> _Group:
+        buffer = PartitionGroupBuffer(self._target.storage.temp_directory, partitions[-1] + 1)
+        try:
+            comparison = BackupComparison(self._nodes, baseline, partitions, buffer.write)
+            facts = await comparison.run()
+            buffer.changed_tree_ranges = comparison.working.changed_tree_ranges()
+            return _Group(buffer, facts, comparison.working.known_partitions())
+        except BaseException:
+            buffer.close()
+            raise
+
+
+def with_cluster_state(
+    before: Manifest, info: BackupClusterInfo, keys: BackupKeys, plaintext_intended: bool | None
+) -> Manifest:
+    """Return the manifest with everything that even an interrupted run records."""
+    if plaintext_intended is not None:
+        before = replace(before, plaintext_intended=plaintext_intended)
+    return replace(
+        before,
+        cluster_format=max(before.cluster_format, info.cluster_format),
+        dropped_recipients=_list_dropped_recipients(before, keys),
+        access=merge_token_and_quota_entries(before.access, info.token_and_quota_entries),
+        configuration=before.configuration or info.configuration,
+        secure=before.secure or info.secure,
+        rotations=max(before.rotations, info.rotations),
+        recipients=before.recipients if before.files() else keys.recipients,
+    )
+
+
+def _list_dropped_recipients(manifest: Manifest, keys: BackupKeys) -> tuple[str, ...]:
+    """Return the recipients that earlier runs have dropped, and those that this run will drop."""
+    dropping = keys.find_dropped(manifest.all_recipients)
+    return tuple(sorted({*manifest.dropped_recipients, *dropping}))
+
+
+def partitions_per_group(info: BackupClusterInfo) -> int:
+    """Return how many partitions fit into memory together, even if all their records are new."""
+    # Groups are spooled to disk, so they have fewer records where documents may be large.
+    records = _RECORDS_PER_PARTITION_GROUP * DEFAULT_CONTENT_BYTES_MAX // info.content_bytes_max
+    size = min(
+        MERKLE_TREES_PER_REQUEST_MAX,
+        records // max(1, info.records_per_partition),
+        info.partitions // _PARTITION_GROUPS_MIN,
+    )
+    return max(1, size)
+
+
+def append_layer(earlier: Sequence[BackupLayer], layer: BackupLayer) -> list[BackupLayer]:
+    """Return a backup's layers after a run has added one.
+
+    If the run read the whole cluster, two kinds of earlier layers become redundant and are dropped:
+    empty layers, and the tombstone-only layers that older releases wrote.
+    """
+    # A complete layer covers everything that empty layers and journals of deletions recorded.
+    layers = [
+        old for old in earlier if not layer.is_complete or (old.kind == "records" and old.parts)
+    ]
+    return [*layers, layer]

@@ -18,6 +18,7 @@ from cluster.backup.keys import BackupKeys
 from cluster.backup.locations import storage_at
 from cluster.backup.manifest import Manifest
 from cluster.backup.nodes import BackupClient
+from cluster.backup.records import record_backup
 from cluster.backup.storage import LAYER_DIRECTORY_SUFFIX
 from cluster.commands.backup_keys import (
     describe_encryption,
@@ -25,11 +26,7 @@ from cluster.commands.backup_keys import (
     warn_if_recovery_key,
     warn_of_dropped_recipients,
 )
-from cluster.commands.backup_records import (
-    record_follower_state,
-    warn_if_operator_file_expires,
-    warn_of_retained_copies,
-)
+from cluster.commands.backup_records import warn_if_operator_file_expires, warn_of_retained_copies
 from cluster.commands.options import Invocation
 from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.terminal import print_json, print_stderr
@@ -250,7 +247,8 @@ class _Reporter:
         warn_of_dropped_recipients(manifest, self._target)
         try:
             if self._complete_to_ms:
-                record_follower_state(self._call.cluster, manifest, settled, self._complete_to_ms)
+                cluster = self._call.cluster
+                record_backup(cluster, manifest, self._complete_to_ms, print_stderr, settled)
             warn_if_operator_file_expires(self._call)
         except (CommandError, ConfigError) as error:
             print_stderr(f"stele: cannot record this backup for `stele doctor`: {error}")

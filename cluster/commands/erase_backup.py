@@ -13,10 +13,10 @@ from cluster.backup.keys import BackupKeys
 from cluster.backup.locations import is_url, storage_at
 from cluster.backup.nodes import BackupClient
 from cluster.backup.scope import ErasedItem, build_scope
-from cluster.backup.taking import check_is_backup_of
-from cluster.commands.backup import explain_write_errors, now_ms
+from cluster.backup.taking import record_backup_run
+from cluster.backup.target import check_is_backup_of
+from cluster.commands.backup import explain_write_errors, now_ms, warn_of_loss
 from cluster.commands.backup_keys import describe_key_change, warn_of_key_accidents
-from cluster.commands.backup_records import record_backup_run
 from cluster.errors import CommandError, UsageError
 from cluster.terminal import print_stderr, progress_bars
 from kvnode.views import routes
@@ -71,8 +71,9 @@ def erase_from_backup(
     except CommandError as error:
         problem = f"{target} may still have the content: {str(error).rstrip('.')}"
         return BackupErasure(target, [f"{problem}. Then repeat this command."])
-    record_backup_run(cluster, run)
+    record_backup_run(cluster, run, print_stderr)
+    warn_of_loss(run.verdict, "restore this backup with `stele restore`")
     warn_of_key_accidents(run, target, keys)
-    if change := describe_key_change(run, run.manifest):
+    if change := describe_key_change(run.clean_up, run.manifest):
         print_stderr("\n".join([f"{target} has other keys than before:", *change]))
     return replace(erasure, target=target)

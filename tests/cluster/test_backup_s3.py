@@ -15,6 +15,7 @@ import pytest
 
 from cluster.backup.keys import add_key
 from cluster.backup.locations import storage_at
+from cluster.backup.steps import run_steps
 from cluster.backup.storage import BackupLocked, RetainedCopies
 from scripts.stage.s3 import KEY, SECRET, boto3_pointed_at, running_minio
 from scripts.stage.search import search, traces_of
@@ -94,7 +95,7 @@ def test_lock_excludes_other_writers_and_expires(bucket, monkeypatch):
         with pytest.raises(BackupLocked), second.lock():
             pass
         bucket.create_multipart_upload(Bucket="backups", Key="prod/1.records/000.jsonl.zst")
-        assert first.remove_retained_copies(lambda _: None) == RetainedCopies(1, [])
+        assert run_steps(first.remove_retained_copies(lambda _: None)) == RetainedCopies(1, [])
         assert not bucket.list_multipart_uploads(Bucket="backups").get("Uploads")
         monkeypatch.setattr("cluster.backup.s3.LOCK_TTL_S", -1.0)
         with second.lock(), pytest.raises(OSError, match="lock could not be renewed"):

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 from greenlet import getcurrent, greenlet
 
-from cluster.backup import restoring, taking
+from cluster.backup import restoring, taking, target
 from cluster.backup.nodes import NodeFailed
 from cluster.backup.storage import BackupError
 from cluster.erasure import driver
@@ -50,8 +50,10 @@ def in_virtual_time(loop):
     with pytest.MonkeyPatch.context() as patch:
         for module in (driver, restoring):
             patch.setattr(module, "time", time)
-        for module in (driver, taking):
+        for module in (driver, target):
             patch.setattr(module, "secrets", secrets)
+        names = SimpleNamespace(token_bytes=loop.stream("layer names").randbytes)
+        patch.setattr(taking, "secrets", names)
         patch.setattr(driver, "DOCUMENTS_PER_PAGE_MAX", _PAGE_SIZE)
         patch.setattr(driver, "_POLL_INTERVAL_S", _POLL_INTERVAL_S)
         patch.setattr(driver, "ErasureClient", lambda client: client)

@@ -9,9 +9,9 @@ from unittest.mock import patch
 
 import pytest
 
-from cluster.backup.comparing import BackupComparison
 from cluster.backup.following import Follower, FollowingRefused
 from cluster.backup.locations import storage_at
+from cluster.backup.queries import PartitionQueries
 from kvnode.model.codec import encode
 from kvnode.rpc.operations import Op
 from kvnode.services.removal.order_execution import OrderExecutor
@@ -45,7 +45,7 @@ class Backup:
             return await self.follower.update(SimNodes(self.cluster))
         if writer == "ordinary":
             return await backed_up(self.cluster, self.path)
-        with patch.object(BackupComparison, "_witnesses", lambda *_: None):
+        with patch.object(PartitionQueries, "_witnesses", lambda *_: None):
             return await backed_up(self.cluster, self.path)
 
     def contents(self):

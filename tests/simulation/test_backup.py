@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from cluster.backup import comparing, index, taking, writing
+from cluster.backup import index, queries, taking, updating, writing
 from cluster.backup.manifest import write_manifest
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError, DirectoryStorage
@@ -87,11 +87,11 @@ def missing(cluster, found, before_s):
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch):
     """Shrink the limits so that a few dozen documents fill many pages and groups."""
-    monkeypatch.setattr(taking, "_PARTITION_GROUPS_MIN", 8)
-    monkeypatch.setattr(taking, "MERKLE_TREES_PER_REQUEST_MAX", 3)
+    monkeypatch.setattr(updating, "_PARTITION_GROUPS_MIN", 8)
+    monkeypatch.setattr(updating, "MERKLE_TREES_PER_REQUEST_MAX", 3)
     monkeypatch.setattr(writing, "UNMERGED_LAYERS_MAX", 2)
-    monkeypatch.setattr(comparing, "_RANGES_PER_REQUEST_MAX", 3)
-    monkeypatch.setattr(comparing, "IDS_PER_REQUEST_MAX", 4)
+    monkeypatch.setattr(queries, "_RANGES_PER_REQUEST_MAX", 3)
+    monkeypatch.setattr(queries, "IDS_PER_REQUEST_MAX", 4)
     monkeypatch.setattr(reading, "PAGE_RECORDS", 5)
     monkeypatch.setattr(os, "fsync", lambda _: None)
 

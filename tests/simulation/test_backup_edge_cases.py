@@ -11,11 +11,12 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from cluster.backup import taking
-from cluster.backup.comparing import BackupComparison, compare_with_cluster
+from cluster.backup import taking, target, updating
 from cluster.backup.nodes import NodeFailed
+from cluster.backup.queries import PartitionQueries
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError
+from cluster.backup.verifying import compare_with_cluster
 from kvnode.services.backup.reading import BackupReader
 from kvnode.services.repair.handoff import Handoff
 from kvnode.topology.ids import format_document_id
@@ -58,7 +59,7 @@ async def test_backup_works_on_a_network_share(cluster, monkeypatch):
 @simulated()
 async def test_the_manifest_is_only_written_under_the_lock(cluster, monkeypatch):
     """Otherwise a waiting run would delete the new layer's files as strays, or drop the layer."""
-    write_manifest, written = taking.write_manifest, []
+    write_manifest, written = target.write_manifest, []
 
     def write_if_locked(storage, manifest):
         with (storage.path / ".records.lock").open("rb") as lock, pytest.raises(BlockingIOError):
@@ -66,7 +67,7 @@ async def test_the_manifest_is_only_written_under_the_lock(cluster, monkeypatch)
         written.append(write_manifest(storage, manifest))
         return written[-1]
 
-    monkeypatch.setattr(taking, "write_manifest", write_if_locked)
+    monkeypatch.setattr(target, "write_manifest", write_if_locked)
     await cluster.create("a1", "a document", write=3)
     with TemporaryDirectory() as place:
         taken = await backed_up(cluster, Path(place))
@@ -92,14 +93,16 @@ def test_comparing_a_backup_with_a_different_cluster_is_rejected():
             await cluster.create("a1", "one", write=3)
             await backed_up(cluster, Path(place))
             found = await compare_with_cluster(SimNodes(cluster), open_backup(Path(place)))
-            assert (found.missing, found.doubtful) == (0, 0)
+            assert (found.missing, found.verdict.doubtful) == (0, [])
             nodes = SimNodes(cluster)
             nodes.errors_by_node = {"a9": "it is down"}
             taken = await taking.take_backup(nodes, Path(place), cluster.nodes["a1"].clock.wall_ms)
             assert taken.new_layer.unread == nodes.errors_by_node
             cluster.kill("a2", "a3")
             found = await compare_with_cluster(SimNodes(cluster), open_backup(Path(place)))
-            assert found.doubtful == 16, "regression: two of three owners were not asked"
+            assert len(found.verdict.doubtful) == 16, (
+                "regression: two of three owners were not asked"
+            )
 
         async def another(cluster):
             with pytest.raises(
@@ -139,7 +142,7 @@ async def test_backup_completes_even_if_replicas_briefly_cannot_confirm_a_purge(
     cluster, monkeypatch
 ):
     """Some replicas are down for a moment, and the backup is still complete."""
-    monkeypatch.setattr(taking, "_PARTITION_GROUPS_MIN", 1)
+    monkeypatch.setattr(updating, "_PARTITION_GROUPS_MIN", 1)
     is_absent, is_lost = BackupReader._is_absent_on_majority, BackupReader._was_document_lost
     knows, misses = iter([False]), iter([True])
     made = [await cluster.create("a1", "purged soon", write=3) for _ in range(2)]
@@ -213,8 +216,8 @@ def test_backup_keeps_a_document_that_the_cluster_lost_after_an_incomplete_backu
 
 def test_backup_includes_a_hint_delivered_while_the_backup_runs(monkeypatch):
     """The hint is delivered after the trees were read, so reading hints later would miss it."""
-    monkeypatch.setattr(taking, "_PARTITION_GROUPS_MIN", 1)
-    is_ready, trees, deliver = Handoff._should_process_hints_for, BackupComparison._fetch_trees, []
+    monkeypatch.setattr(updating, "_PARTITION_GROUPS_MIN", 1)
+    is_ready, trees, deliver = Handoff._should_process_hints_for, PartitionQueries.fetch_trees, []
     monkeypatch.setattr(
         Handoff,
         "_should_process_hints_for",
@@ -234,7 +237,7 @@ def test_backup_includes_a_hint_delivered_while_the_backup_runs(monkeypatch):
             await cluster.create(DOCS, str(number), write=3)
         with TemporaryDirectory() as place:
             await backed_up(cluster, Path(place))
-            monkeypatch.setattr(BackupComparison, "_fetch_trees", then_delivered)
+            monkeypatch.setattr(PartitionQueries, "fetch_trees", then_delivered)
             owners = cluster.owners(bytes(16))
             await cluster.lose(*owners)
             made = [await cluster.create(DOCS, "hinted", write=2) for _ in range(30)]

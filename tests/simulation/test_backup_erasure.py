@@ -82,7 +82,7 @@ async def test_content_is_removed_from_the_backup_once_the_cluster_has_removed_i
     await create(cluster, "<new>", key="replaced")
     assert (await run(leaving={"kept"})).documents == 2
     again = await backed_up(cluster, tmp_path)
-    assert (again.written_record_count, again.erased_record_count) == (0, 0)
+    assert (again.written_record_count, again.clean_up.erased_record_count) == (0, 0)
     # The history checker does not know that a key may be reused after the purge.
     cluster.history.clear()
 

@@ -13,13 +13,14 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.backup import erasing, writing
-from cluster.backup.comparing import compare_with_cluster
 from cluster.backup.following import STANDBY_S, Follower, FollowingRefused
 from cluster.backup.keys import NO_KEYS, generate_key, parse_keys
 from cluster.backup.manifest import read_manifest, write_manifest
 from cluster.backup.reading import open_backup
 from cluster.backup.restoring import documents_then_tombstones
 from cluster.backup.storage import BackupError, DirectoryStorage
+from cluster.backup.verdict import Verdict
+from cluster.backup.verifying import compare_with_cluster
 from kvnode.topology.ids import format_document_id
 from kvnode.views import routes
 from kvnode.views.backup import RootsRequest, encode_last_backup_time
@@ -27,7 +28,7 @@ from kvnode.views.follower import BACKUP_LAG_WARNING_S, encode_backup_commit
 from tests.simulation.commands import SimNodes, run_on
 from tests.simulation.run import simulated
 from tests.simulation.support.backed_up_keys import BUCKET_MS, SETTINGS, Key
-from tests.simulation.support.backups import backed_up, restore, states
+from tests.simulation.support.backups import backed_up, copy_disks, replace_disks, restore, states
 from tests.support.buckets import Bucket, storage_in
 
 FOUR_PARTITIONS = replace(SETTINGS, replication=replace(SETTINGS.replication, partitions=4))
@@ -106,17 +107,6 @@ async def record(cluster, entry):
         machine.serving.access.merge([entry], machine.clock.wall_ms() // 1000)
 
     await run_on(machine, merge)
-
-
-def copy_disks(cluster):
-    return {name: dict(machine.disk.values) for name, machine in cluster.nodes.items()}
-
-
-async def replace_disks(cluster, disks):
-    cluster.kill(*cluster.nodes)
-    for name, values in disks.items():
-        cluster.replace_disk(name, values)
-    await cluster.restart(*cluster.nodes)
 
 
 def line_of(rig, key):
@@ -426,7 +416,7 @@ async def test_readers_survive_the_merge_of_their_layers(cluster, tmp_path, monk
     await rig.clean_up()
     assert [item.backup_record for item in tombstones] == [line_of(rig, key)]
     differences = await compare_with_cluster(SimNodes(cluster), opened)
-    assert (differences.changed, differences.missing, differences.lost) == (0, 0, 0)
+    assert (differences.changed, differences.missing, differences.verdict) == (0, 0, Verdict())
 
 
 @simulated(SETTINGS)
@@ -479,7 +469,7 @@ async def test_content_that_only_the_backup_has_stops_confirmations_until_a_rest
     await Key(cluster, "later").create()
     for saved_count in (1, 0):
         update = await rig.try_update()
-        assert "has lost 1 document" in update.problem
+        assert f"has lost 1 {'delete' if is_deleted else 'document'}" in update.problem
         assert update.record_count == saved_count
     await rig.restore()
     await rig.update()
@@ -503,11 +493,15 @@ async def test_bucket_gets_no_idle_write_and_keeps_no_old_version(cluster, tmp_p
     assert data not in bucket.bodies()
 
 
+@pytest.mark.parametrize("is_followed", [False, True])
 @simulated(SETTINGS)
-async def test_ordinary_merge_gives_no_altered_file_a_new_checksum(cluster, tmp_path, monkeypatch):
+async def test_merge_gives_no_altered_file_a_new_checksum(
+    cluster, tmp_path, monkeypatch, is_followed
+):
+    write = Rig(cluster, tmp_path).clean_up if is_followed else lambda: backed_up(cluster, tmp_path)
     for name in "ab":
         await Key(cluster, name).create()
-        await backed_up(cluster, tmp_path)
+        await write()
     file = tmp_path / read_manifest(tmp_path).layers[-1].parts[0].data.name
     content = bytearray(file.read_bytes())
     # Decoders ignore this bit of a zstd frame's header, so only the checksum shows the change.
@@ -515,7 +509,7 @@ async def test_ordinary_merge_gives_no_altered_file_a_new_checksum(cluster, tmp_
     file.write_bytes(content)
     monkeypatch.setattr(writing, "UNMERGED_LAYERS_MAX", 1)
     with pytest.raises(BackupError, match="SHA-256"):
-        await backed_up(cluster, tmp_path)
+        await write()
     assert file.exists()
 
 
@@ -529,11 +523,12 @@ async def test_ordinary_run_after_a_restore_misses_no_expired_document(cluster, 
     await replace_disks(cluster, empty)
     await asyncio.sleep(15.0)
     assert SimNodes(cluster).cluster_info.confirmed_now_ms
-    assert (await compare_with_cluster(SimNodes(cluster), open_backup(rig.path))).lost == 2
+    differences = await compare_with_cluster(SimNodes(cluster), open_backup(rig.path))
+    assert differences.verdict.lost_documents == 1
     await rig.restore()
     differences = await compare_with_cluster(SimNodes(cluster), open_backup(rig.path))
     await backed_up(cluster, rig.path)
-    assert (differences.lost, read_manifest(rig.path).layers[-1].lost) == (0, 0)
+    assert (differences.verdict, read_manifest(rig.path).layers[-1].lost) == (Verdict(), 0)
 
 
 @simulated(SETTINGS)

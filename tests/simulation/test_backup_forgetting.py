@@ -13,13 +13,15 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.backup import forgetting, writing
-from cluster.backup.comparing import compare_with_cluster
 from cluster.backup.forgetting import erase_in_backup
 from cluster.backup.nodes import NodeFailed
 from cluster.backup.reading import open_backup, read_lines
 from cluster.backup.scope import build_scope
 from cluster.backup.storage import BackupError, DirectoryStorage
-from cluster.backup.taking import check_is_backup_of, take_backup
+from cluster.backup.taking import take_backup
+from cluster.backup.target import check_is_backup_of
+from cluster.backup.verdict import Verdict
+from cluster.backup.verifying import compare_with_cluster
 from kvnode.admin import erasure_routes
 from kvnode.admin.stored_names import translate_to_stored_names
 from kvnode.model.codec import encode
@@ -275,7 +277,7 @@ def test_restore_counts_the_documents_that_the_cluster_has_erased_as_deleted(tmp
         erased = "ann", "ann with key", "ann deleted", "named"
         assert [name for name in (*erased, "bob") if holders(cluster, name)] == ["bob"]
         differences = await compare_with_cluster(SimNodes(cluster), open_backup(tmp_path))
-        assert (differences.changed, differences.missing, differences.lost) == (4, 0, 0)
+        assert (differences.changed, differences.missing, differences.verdict) == (4, 0, Verdict())
         await backed_up(cluster, tmp_path)
         assert {line.content for line in all_lines(tmp_path)} == {"<bob>", None}
 

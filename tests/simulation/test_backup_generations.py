@@ -13,12 +13,14 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.backup import writing
-from cluster.backup.comparing import BackupComparison, compare_with_cluster
+from cluster.backup.comparing import BackupComparison, Baseline
 from cluster.backup.following import Follower, FollowingRefused
 from cluster.backup.index import Index
 from cluster.backup.nodes import NodeFailed
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import DirectoryStorage
+from cluster.backup.verdict import Verdict
+from cluster.backup.verifying import compare_with_cluster
 from docservice.operations.keys import redis_quorums
 from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica import key_watches
@@ -34,7 +36,7 @@ from tests.simulation.clocks import jump
 from tests.simulation.commands import SimNodes, run_on
 from tests.simulation.run import each_seed, simulate, simulated
 from tests.simulation.support.backed_up_keys import BUCKET_MS, SETTINGS, Key
-from tests.simulation.support.backups import backed_up, restore, states
+from tests.simulation.support.backups import backed_up, copy_disks, replace_disks, restore, states
 from tests.simulation.support.lifecycle import ending, purged
 
 _REPAIRS_AT_START_S = 10.0
@@ -43,17 +45,6 @@ _REPAIRS_AT_START_S = 10.0
 @pytest.fixture(autouse=True)
 def _fast_disk(monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda _: None)
-
-
-def copy_disks(cluster):
-    return {name: dict(machine.disk.values) for name, machine in cluster.nodes.items()}
-
-
-async def replace_disks(cluster, disks):
-    cluster.kill(*cluster.nodes)
-    for name, values in disks.items():
-        cluster.replace_disk(name, values)
-    await cluster.restart(*cluster.nodes)
 
 
 def follow_random_history(seed, directory):
@@ -76,7 +67,8 @@ def follow_random_history(seed, directory):
             for key in keys:
                 key.check_backup(directory)
             differences = await compare_with_cluster(SimNodes(cluster), open_backup(directory))
-            assert (differences.missing, differences.lost, differences.purged) == (0, 0, 0)
+            assert (differences.missing, differences.purged) == (0, 0)
+            assert differences.verdict == Verdict()
 
     simulate(scenario, seed, SETTINGS)
 
@@ -429,9 +421,10 @@ async def test_full_backup_has_an_erased_key_that_is_set_again_during_the_run(
 
     with patch.object(SimNodes, "query", query_late):
         if node_state in ("failing", "overwhelmed"):
-            comparison = BackupComparison(SimNodes(cluster), Index(None, []), [0], lambda *_: None)
-            await comparison.run()
-            assert comparison.incomplete_partitions() == [0]
+            comparison = BackupComparison(
+                SimNodes(cluster), Baseline(Index(None, [])), [0], lambda *_: None
+            )
+            assert (await comparison.run()).doubtful == [0]
         else:
             await backed_up(cluster, tmp_path)
             key.check_backup(tmp_path)

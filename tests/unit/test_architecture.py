@@ -99,6 +99,7 @@ PURE = """
     docservice.operations.deletes docservice.operations.takes docservice.operations.tenant_check
     docservice.sessions.rules docservice.sessions.judge cluster.edge cluster.access_search.verdict
     cluster.access_search.evidence cluster.access_search.parsing cluster.access_search.selection
+    cluster.backup.verdict
 """
 #: The code that may read a wall clock directly, as modules or as functions in them.
 WALL_CLOCK_READERS = {
@@ -275,6 +276,18 @@ def test_http_server_and_document_service_logic_do_not_import_each_other(imports
     ]
     for protocol in (["docservice.http"], ["docservice.redis"]):
         assert [(a, b) for a, b in service if within(b, protocol) and not within(a, protocol)] == []
+
+
+def test_only_the_target_writes_a_manifest_or_deletes_a_file_of_a_backup(modules):
+    changes = {"write_manifest", "remove_unused_layer_files"}
+    callers = {
+        module
+        for module, tree in modules.items()
+        if within(module, ["cluster"])
+        for node in ast.walk(tree)
+        if getattr(node, "id", None) in changes or getattr(node, "attr", None) in changes
+    }
+    assert callers == {"cluster.backup.target"}
 
 
 def test_no_handler_repeats_a_step_of_the_pipeline(modules):

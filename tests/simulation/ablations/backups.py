@@ -7,8 +7,9 @@ from tempfile import TemporaryDirectory
 import pytest
 from msgspec.structs import replace
 
-from cluster.backup import comparing, erasing
+from cluster.backup import comparing, erasing, working_index
 from cluster.backup.comparing import BackupComparison
+from cluster.backup.queries import PartitionQueries
 from cluster.backup.scope import ErasureScope
 from kvnode.services.backup import reading
 from kvnode.services.backup.lines import record_to_line
@@ -35,8 +36,8 @@ def deletions_left_out(document_id, encoded):
 
 
 @instead(
-    BackupComparison,
-    "_fetch_hinted_records",
+    PartitionQueries,
+    "fetch_hints",
     "only a fallback node has it",
     partial(test_backup.test_backup_includes_documents_stored_only_as_hints, 0),
 )
@@ -82,7 +83,7 @@ def in_temporary_directory(check, *arguments):
 
 
 @instead(
-    comparing,
+    working_index,
     "is_older",
     "lacks the newest",
     in_temporary_directory(

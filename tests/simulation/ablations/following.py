@@ -19,9 +19,8 @@ from cluster.backup.keys import BackupKeys
 from cluster.backup.manifest import BackupLayer
 from cluster.backup.marks import MarkedNodes
 from cluster.backup.storage import BackupError, DirectoryStorage
-from cluster.backup.taking import layer_name
-from cluster.backup.target import Target
-from cluster.backup.updating import UpdateComparison
+from cluster.backup.target import Target, layer_name
+from cluster.backup.working_index import WorkingIndex
 from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.services.backup import followed, reading
 from kvnode.services.backup.followed import FollowedBackup
@@ -122,9 +121,9 @@ def idle_update_overtakes_another_writer(*_):
     "'a3' in ''",
     _run(follower.test_changes_are_saved_but_not_confirmed_while_a_node_is_down),
 )
-def update_is_complete_without_a_node(original, storage, layer):
+def update_is_complete_without_a_node(original, storage, verdict):
     """Rule 3."""
-    return original(storage, replace(layer, unread={}))
+    return original(storage, replace(verdict, unread={}))
 
 
 @instead(
@@ -133,9 +132,9 @@ def update_is_complete_without_a_node(original, storage, layer):
     "'has lost 1 document' in ''",
     _only_in_backup(is_reused=False, is_deleted=False),
 )
-def update_is_complete_despite_lost_documents(original, storage, layer):
+def update_is_complete_despite_lost_documents(original, storage, verdict):
     """Rule 3."""
-    return original(storage, replace(layer, lost=0))
+    return original(storage, replace(verdict, may_be_behind=False))
 
 
 @instead(
@@ -154,9 +153,9 @@ def update_is_complete_without_its_files(*_):
     "\\.erased",
     _run(follower.test_changes_are_saved_but_not_confirmed_while_a_node_is_down),
 )
-def incomplete_update_saves_nothing(self, original, session, state, marked, layer):
+def incomplete_update_saves_nothing(self, original, session, state, marked, new):
     """Rule 4."""
-    return layer.is_complete and original(self, session, state, marked, layer)
+    return new.verdict.is_complete and original(self, session, state, marked, new)
 
 
 @instead(Follower, "_open_session", "changed during an update", _STANDBY)
@@ -248,8 +247,8 @@ def any_target_takes_over(*_):
 
 
 @instead(
-    following,
-    "_check_may_adopt",
+    lineage,
+    "check_may_adopt",
     "DID NOT RAISE",
     _run(follower.test_adopts_an_ordinary_backup_only_if_the_cluster_has_all_of_it, lacks="delete"),
 )
@@ -327,7 +326,7 @@ def loop_stops_without_a_last_update(patch):
     patch.setattr("tests.unit.cluster.backup.test_follow_loop.keep_following", until_stopped)
 
 
-# cluster.backup.updating
+# cluster.backup.working_index and cluster.backup.comparing
 
 
 @instead(
@@ -337,7 +336,7 @@ def loop_stops_without_a_last_update(patch):
     _run(scenarios.test_write_whose_commit_outlasts_an_update_is_saved),
 )
 async def nodes_root_is_remembered(self, original, roots):
-    """Rule 1."""
+    """Rule 4 of the working index."""
     # The root that a node reported in the last update counts as saved.
     seen = vars(self.client._cluster).setdefault("seen_roots", {})
     changed = await original(self, {key: seen.get(key) for key in roots})
@@ -346,55 +345,74 @@ async def nodes_root_is_remembered(self, original, roots):
     return changed
 
 
-@instead(UpdateComparison, "known_partitions", " not in ", _IDLE)
+@instead(WorkingIndex, "known_partitions", " not in ", _IDLE)
 def expired_documents_are_fetched_again(self, original):
-    """Rule 2."""
+    """Rule 3 of the working index."""
     return {key: known._replace(expired={}) for key, known in original(self).items()}
 
 
 @instead(
-    UpdateComparison,
+    BackupComparison,
     "_list_records",
     "I103: ",
     _run(scenarios.test_erasure_of_a_document_that_was_deleted_long_ago_is_saved),
 )
 async def recent_tombstones_are_taken_for_all(self, original, node, ranges, digests):
-    """Rule 3."""
+    """Rule 11 of the comparison."""
     await self._list_recent_tombstones(node, ranges)
     guessed = {bucket: digest for bucket, digest in self._listings if bucket.family == DELETED}
     return await original(self, node, ranges, {**digests, **guessed})
 
 
 @instead(
-    UpdateComparison,
-    "_forget_expired",
+    WorkingIndex,
+    "remove_expired",
     "not followed: .*has lost",
     _run(scenarios.test_following_resumes_once_a_lost_document_has_expired),
 )
 def expired_documents_count_as_lost(*_):
-    """Rule 4."""
+    """Rule 4 of the comparison."""
+    return []
 
 
 @instead(
-    UpdateComparison,
-    "run",
+    WorkingIndex,
+    "_note_outdated",
     "'has lost 1 document' in ''",
     _only_in_backup(is_reused=True, is_deleted=False),
 )
-def newer_generation_in_the_backup_is_not_lost(self):
-    """Rule 5."""
-    return BackupComparison.run(self)
+def newer_generation_in_the_backup_is_not_lost(*_):
+    """Rule 1 of the working index."""
 
 
 @instead(
-    UpdateComparison,
-    "_back_up_newest_records",
-    "'has lost 1 document' in ''",
+    BackupComparison,
+    "_is_purged_in_future",
+    "'has lost 1 delete' in ''",
     _only_in_backup(is_reused=False, is_deleted=True),
 )
-def recoverable_document_is_not_lost(*arguments):
-    """Rule 5."""
-    return BackupComparison._back_up_newest_records(*arguments)
+def recoverable_document_is_not_lost(*_):
+    """Rule 5 of the comparison."""
+
+
+@instead(
+    BackupComparison,
+    "_search_replicas_for_outdated",
+    "a false alarm",
+    _run(losses.test_stale_replica_is_no_rollback, change="delete", holder="a3"),
+)
+async def one_replica_speaks_for_all(*_):
+    """Rule 5 of the comparison."""
+
+
+@instead(
+    BackupComparison,
+    "_back_up_recreated_keys",
+    "is not saved",
+    _run(losses.test_key_that_is_set_again_after_its_tombstone_was_lost_is_saved),
+)
+async def lost_tombstone_hides_a_later_document(*_):
+    """Rule 10 of the comparison."""
 
 
 # cluster.backup.target and cluster.backup.cleaning
@@ -428,7 +446,7 @@ def layer_names_are_reused(self, at_ms):
 
 @instead(
     Cleaner,
-    "_remove_obsolete_content",
+    "_remove_content",
     "erased content is left",
     _run(scenarios.test_erasure_during_a_clean_up_is_applied_by_the_next),
 )

@@ -71,3 +71,14 @@ async def send(cluster, phase, total):
                 total.add(answer)
                 break
             await asyncio.sleep(0.5 / len(owners))
+
+
+def copy_disks(cluster):
+    return {name: dict(machine.disk.values) for name, machine in cluster.nodes.items()}
+
+
+async def replace_disks(cluster, disks):
+    cluster.kill(*cluster.nodes)
+    for name, values in disks.items():
+        cluster.replace_disk(name, values)
+    await cluster.restart(*cluster.nodes)

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from cluster import backup
-from cluster.backup import reading, taking, writing
+from cluster.backup import reading, writing
 from cluster.backup.index import Index, IndexWriter, tree_range_digest
 from cluster.backup.manifest import (
     BackupFile,
@@ -25,13 +25,15 @@ from cluster.backup.manifest import (
     write_manifest,
 )
 from cluster.backup.reading import open_backup
+from cluster.backup.steps import run_steps
 from cluster.backup.storage import BackupError, DirectoryStorage
+from cluster.backup.target import Target
+from cluster.backup.updating import append_layer
 from cluster.backup.writing import (
     UNMERGED_LAYERS_MAX,
     LayerWriter,
     PartitionGroupBuffer,
     layers_to_merge,
-    merge_layers,
 )
 from kvnode.topology.ids import format_document_id, parse_document_id, partition_of
 from kvnode.views.backup import BackupLine, MerkleTreeRange
@@ -64,6 +66,10 @@ def _without_waiting_for_the_disk():
 
 def partition(line):
     return partition_of(parse_document_id(line.id), PARTITIONS)
+
+
+def merge_layers(*arguments):
+    return run_steps(writing.merge_layers(*arguments))
 
 
 def add_layer(directory, manifest, found, places=None):
@@ -289,8 +295,8 @@ def test_deletes_that_an_older_release_logged_in_a_backup_are_kept_until_a_compl
     )
     whole, journal = manifest.layers
     manifest = replace(manifest, layers=[whole, replace(journal, kind="deletions")])
-    index = Index(DirectoryStorage(tmp_path), [])
-    taking._add_layer_to_manifest(index, manifest, BackupLayer(2, 2, **doubt))
+    target = Target(DirectoryStorage(tmp_path), write_manifest(tmp_path, manifest), bytes)
+    target.replace_layers(0, 2, append_layer(manifest.layers, BackupLayer(2, 2, **doubt)))
     (line,) = open_backup(tmp_path).newest_records()
     assert (line.deleted_at_ms is not None) is bool(doubt)
 
@@ -307,7 +313,7 @@ def test_reader_continues_when_a_concurrent_backup_run_replaces_files(
     lines = reader.newest_records()
     found = [next(lines) for _ in range(already_read)]
     merged = merge_layers(storage, manifest, manifest.layers, "merged.records")
-    taking._write_manifest_and_prune_files(Index(storage, []), manifest, [merged])
+    Target(storage, reader.manifest, bytes).replace_layers(0, 2, [merged])
     assert [path.name for path in tmp_path.glob("*.records")] == ["merged.records"]
     assert [*found, *lines] == [BackupLine(one, "new", 1) for one in IDS]
     assert {fault for _, fault in reader.verify_files()} == {""}

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster.backup.configuration import (
     compare_settings,
-    may_replace_configuration,
+    has_lost_configuration,
     should_restore_layout,
 )
 from cluster.backup.manifest import BackupLayer, Manifest
@@ -57,11 +57,9 @@ def test_only_the_backed_up_cluster_gets_its_members_and_copies(changes, known, 
     assert should_restore_layout(GROWN, replace(EMPTY, **changes), known.split()) == is_restored
 
 
-@pytest.mark.parametrize("lost", [0, 1])
 @pytest.mark.parametrize("knows_a_backup", [False, True])
-def test_an_emptied_cluster_does_not_replace_the_configuration(lost, knows_a_backup):
+def test_an_emptied_cluster_does_not_replace_the_configuration(knows_a_backup):
     """If all documents have expired, the run finds none that is lost."""
     before = Manifest(1, "", 1, 1, "", layers=[BackupLayer(1, 1)], configuration=GROWN)
     cluster = SimpleNamespace(configuration=EMPTY, knows_a_backup=knows_a_backup)
-    is_replaced = may_replace_configuration(before, BackupLayer(2, 2, lost=lost), cluster)
-    assert is_replaced == (knows_a_backup and not lost)
+    assert has_lost_configuration(before, cluster) != knows_a_backup

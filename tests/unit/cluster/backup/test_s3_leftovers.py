@@ -4,6 +4,7 @@ from itertools import combinations
 
 import pytest
 
+from cluster.backup.steps import run_steps
 from cluster.backup.storage import RetainedCopies
 from tests.support.buckets import Bucket, storage_in
 
@@ -28,7 +29,7 @@ def rewrite_and_clean(monkeypatch, bucket, versioning):
         bucket.put_object(_NEW, b"clean")
         storage.write_or_replace_file("manifest.json", b"clean")
         storage.remove_unused_layer_files(keep=[_NEW.removeprefix("prod/")])
-        return storage.remove_retained_copies(lambda _: None)
+        return run_steps(storage.remove_retained_copies(lambda _: None))
 
 
 @pytest.mark.parametrize("versioning", [None, "Enabled", "Suspended"])

@@ -72,7 +72,7 @@ def test_erased_line_leaves_a_tombstone_whose_version_the_manifest_states(tmp_pa
     backup, remover = backup_with_remover(tmp_path, [line_of_key()])
     found = remover.find_content_in_scope(scope_of(DocumentToErase(key="k")))
     assert (len(found.ids), found.unattributed_count) == (1, 0)
-    (part,) = remover.rewrite_layers()[0].parts
+    part = run_steps(remover.rewrite_part(*backup.manifest.layers[0].parts))
     ((_, line, _),) = read_lines(backup.storage, part.data, 16)
     assert (line.content, line.erased) == (None, True)
     assert part.record_version == required_record_version(line) > 1
@@ -93,7 +93,7 @@ def test_expired_line_is_removed_wherever_it_is_in_its_partition(tmp_path, names
     ]
     backup, remover = backup_with_remover(tmp_path, lines)
     run_steps(remover.find_obsolete_content())
-    (part,) = remover.rewrite_layers()[0].parts
+    part = run_steps(remover.rewrite_part(*backup.manifest.layers[0].parts))
     kept = {line.content for _, line, _ in read_lines(backup.storage, part.data, 16)}
     assert kept == {"permanent", "deleted"}
     assert part.review_at_ms == NOW_MS + 2000, "a tombstone is purged when its bucket ends"

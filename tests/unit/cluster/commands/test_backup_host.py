@@ -6,9 +6,11 @@ import sys
 
 import pytest
 
+from cluster.backup.cleaning import CleanUpResult
 from cluster.backup.manifest import BackupLayer, Manifest
 from cluster.backup.storage import MANIFEST_FILE, DirectoryStorage, RetainedCopies
 from cluster.backup.taking import BackupRunResult
+from cluster.backup.verdict import Facts, judge
 from cluster.commands import backup
 from cluster.commands.options import Invocation
 from kvnode.config.commands import stele_executable_command
@@ -28,13 +30,22 @@ def test_files_that_root_adds_belong_to_the_owner_of_the_backup(tmp_path):
     assert [path.stat().st_uid for path in tmp_path.rglob("*")] == [OWNER] * 4
 
 
+@pytest.mark.parametrize(
+    ("facts", "sentence"),
+    [
+        (Facts(absent_documents=1), "lacks 1 document"),
+        (Facts(missing_deletes=2), "has lost 2 deletes"),
+        (Facts(has_older_commit=True), "is behind its backup"),
+    ],
+)
 def test_run_after_a_loss_prints_the_earlier_time_and_a_command_for_this_cluster(
-    tmp_path, capsys, monkeypatch
+    tmp_path, capsys, monkeypatch, facts, sentence
 ):
     """Regression: the command lacked the cluster, and the receipts were not mentioned."""
-    layer = BackupLayer(9_000, 9_000, lost=1, complete_before_loss_ms=2_000)
+    layer = BackupLayer(9_000, 9_000, complete_before_loss_ms=2_000)
     manifest = Manifest(1, "5e" * 16, 16, 1_000, "", layers=[layer])
-    result = BackupRunResult(layer, manifest, 0, 0, 0, RetainedCopies(), None)
+    clean_up = CleanUpResult(0, RetainedCopies(), None, (), None)
+    result = BackupRunResult(layer, manifest, 0, 0, judge(facts, []), clean_up)
     monkeypatch.setattr(Invocation, "cluster", None)
     monkeypatch.setattr(backup, "run_backup", lambda *_, **__: result)
     monkeypatch.setattr(backup, "record_backup_run", lambda *_: None)
@@ -44,6 +55,7 @@ def test_run_after_a_loss_prints_the_earlier_time_and_a_command_for_this_cluster
     assert "all writes from before 1970-01-01 00:00:02" in out
     assert "restore '/my  backup' --var prod`" in err
     assert "--replay" in err
+    assert sentence in err
 
 
 def test_advice_of_a_service_has_the_absolute_path_of_the_program(tmp_path, monkeypatch):

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 import typer
@@ -29,6 +29,20 @@ _WIDTH_WITHOUT_TERMINAL: Final = 1_000
 #: The width of a terminal that does not report its size.
 _DEFAULT_WIDTH: Final = 80
 _cached_redactor: Final = lru_cache(maxsize=1)(Redactor)
+
+
+class Report(Protocol):
+    """Where long-running work shows its progress and its warnings."""
+
+    @property
+    def console(self) -> "Console":
+        """The console for progress bars."""
+
+    def report(self, text: str) -> None:
+        """Print a progress message."""
+
+    def warn(self, text: str) -> None:
+        """Print a warning."""
 
 
 def create_console(*, stderr: bool = False) -> "Console":

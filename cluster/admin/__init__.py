@@ -9,4 +9,6 @@ polling.py        polls nodes repeatedly, for live commands
 erasure.py        looks for a document, and erases it
 settings.py       reads the nodes' settings, and waits for a change
 jobs.py           follows repairs, drains and layout changes
+copies.py         raises the replication factor
+upgrade.py        explains what blocks the end of an upgrade
 """

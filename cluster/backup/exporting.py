@@ -27,7 +27,7 @@ from typing import Final, NamedTuple, TextIO
 import msgspec
 
 from cluster.backup.origin import Origin
-from cluster.backup.reading import document_id_of
+from cluster.backup.reading import document_id_of, is_live_document
 from cluster.encodings import format_value
 from cluster.loading.documents import (
     DOCUMENT_FIELDS,
@@ -97,13 +97,6 @@ def live_documents(
             continue
         if until_ms is None or line.created_at_ms < until_ms:
             yield line
-
-
-def is_live_document(line: BackupLine, now_ms: int) -> bool:
-    """Return whether a document is readable: neither deleted nor expired."""
-    if line.deleted_at_ms is not None or line.content is None:
-        return False
-    return not line.expires_at_ms or line.expires_at_ms > now_ms
 
 
 def loses_key(line: BackupLine, file_format: ExportFormat) -> bool:

@@ -8,11 +8,13 @@ and cannot be computed again, because the subjects themselves are stored nowhere
 """
 
 from collections.abc import Iterable
+from typing import Literal
 
 import msgspec
 
-from cluster.backup.exporting import ExportedLine, is_live_document
-from cluster.backup.reading import Backup, document_id_of
+from cluster.backup.exporting import ExportedLine
+from cluster.backup.reading import Backup, document_id_of, is_live_document
+from cluster.errors import UsageError
 from cluster.loading.keys import is_protected_key
 from kvnode.model.attributes import decode_attributes
 from kvnode.services.backup.lines import has_subjects
@@ -35,6 +37,29 @@ class IdentityLosses(msgspec.Struct):
     subjects_lost: int = 0
     #: Live documents that a repeated ``stele load`` stores again (``cluster.loading.keys``).
     load_keys_lost: int = 0
+
+
+class OtherIdentity(UsageError):
+    """A restore would lose keys, subjects or tenants' documents. The command adds the remedy."""
+
+    def __init__(self, differs: Literal["id", "secret"], losses: IdentityLosses) -> None:
+        super().__init__(
+            f"nothing was restored, because this cluster's {differs} differs from the backup's."
+        )
+        self.differs, self.losses = differs, losses
+
+
+def require_same_identity(
+    backup: Backup, cluster_info: BackupClusterInfo, losses: IdentityLosses, *, is_secure: bool
+) -> None:
+    """Raise OtherIdentity if a restore would lose keys, subjects or tenants' documents."""
+    has_other_id = backup.manifest.cluster_id != cluster_info.cluster_id
+    if losses.keys_lost or losses.deleted_keys_lost or (has_other_id and losses.subjects_lost):
+        raise OtherIdentity("id", losses)
+    # A cluster that is not secure has no tenants, so documents of unknown tenant are only counted.
+    may_lose_tenants = is_secure and loses_tenants(backup, cluster_info)
+    if losses.tenant_documents_lost or losses.subjects_lost or may_lose_tenants:
+        raise OtherIdentity("secret", losses)
 
 
 def loses_tenants(backup: Backup, cluster_info: BackupClusterInfo) -> bool:

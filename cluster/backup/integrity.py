@@ -1,14 +1,15 @@
-"""Checks that a backup still has the files that it needs, before a run deletes anything.
+"""Checks that a backup still has the files that it needs, before anything is deleted or restored.
 
 A run compares the cluster with the backup's index, so it would never copy the documents of a lost
 data file again. And the files and old versions that a run deletes may be the only way to repair the
-backup. These checks cost one listing. Only ``stele backup verify`` reads every file.
+backup. A run's checks cost one listing. Only a restore and a verification read every file.
 """
 
+from dataclasses import replace
 from typing import Final
 
 from cluster.backup.manifest import Manifest
-from cluster.backup.reading import verify_size_and_checksum
+from cluster.backup.reading import Backup, is_access_failure, verify_size_and_checksum
 from cluster.backup.storage import (
     DATA_FILE_SUFFIX,
     INDEX_SUFFIX,
@@ -18,6 +19,7 @@ from cluster.backup.storage import (
     is_data_or_index_file,
     plain_name,
 )
+from cluster.errors import UsageError
 from kvnode.views.formatting import format_count
 
 #: A run writes the manifest as soon as its layer has these files.
@@ -41,6 +43,22 @@ def require_intact_files(storage: Storage, manifest: Manifest, names: set[str]) 
     for file in manifest.files():
         if file.name in names and (fault := verify_size_and_checksum(storage, file)):
             raise _unusable_backup_error(storage, file.name, fault)
+
+
+def check_backup_intact(backup: Backup, outcome: str = "nothing was restored") -> Backup:
+    """Verify a backup's data files before they are used. A truncated file may still decompress."""
+    if backup.is_verified:
+        return backup
+    for file, fault in backup.verify_files():
+        if fault and not plain_name(file.name).endswith(INDEX_SUFFIX):
+            advice = (
+                "Fix that, or use another copy of the backup."
+                if is_access_failure(fault)
+                else "Use another copy of the backup. To use everything except this file, remove "
+                "its entry from `parts` in manifest.json."
+            )
+            raise UsageError(f"{backup.storage}/{file.name} {fault}, so {outcome}. {advice}")
+    return replace(backup, is_verified=True)
 
 
 def require_no_lost_manifest(storage: Storage) -> None:

@@ -25,6 +25,7 @@ import msgspec
 
 from cluster.backup.generations import CLOCK_SKEW_ALLOWANCE_MS
 from cluster.backup.manifest import make_delete_cutoff_lookup
+from cluster.backup.nodes import RestoreError
 from cluster.backup.reading import Backup
 from cluster.concurrency import for_each_concurrently
 from kvnode.topology.ids import parse_document_id, partition_of
@@ -48,10 +49,6 @@ _RETRY_DELAY_S: Final = 0.5
 #: A function that sends a batch to the named node. If the node does not respond, the result counts
 #: all documents of the batch as failed.
 BatchSender = Callable[[str, RestoreBatch], Awaitable[RestoreResult]]
-
-
-class RestoreError(Exception):
-    """A restore cannot continue. The message gives the reason, with no final period."""
 
 
 class RecordToRestore(msgspec.Struct, frozen=True):

@@ -7,7 +7,6 @@ from typing import Final
 import msgspec
 
 from cluster.backup.comparing import BackupComparison, Baseline, compare_history
-from cluster.backup.exporting import is_live_document
 from cluster.backup.generations import CLOCK_SKEW_ALLOWANCE_MS
 from cluster.backup.index import Index
 from cluster.backup.manifest import (
@@ -17,7 +16,7 @@ from cluster.backup.manifest import (
     require_keys,
 )
 from cluster.backup.nodes import BackupClient
-from cluster.backup.reading import Backup, decode_backup_line, document_id_of
+from cluster.backup.reading import Backup, decode_backup_line, document_id_of, is_live_document
 from cluster.backup.storage import BackupError
 from cluster.backup.verdict import Verdict, judge
 from kvnode.topology.ids import is_secret_id

@@ -24,9 +24,6 @@
     selection.py selects a document by its id or its key
     erase_selection.py  validates the ids, keys, lists and subjects of `stele erase`
     export_selection.py  selects a tenant's or a subject's documents for `stele export`
-    copies.py    raises the replication factor, for `stele config set`
-    restore_configuration.py  restores settings, members and copies, for `stele restore`
-    restore_format.py         finalizes an empty cluster to the format of its backup
     restore_helm.py           the advice of restores and backups in a release of the Helm chart
     serve_backup.py           decides whether `stele serve --backup` restores, and sets up its keys
     tables.py    tables, events and findings for the terminal

@@ -26,7 +26,7 @@ from cluster.commands.backup_keys import (
     warn_if_recovery_key,
     warn_of_dropped_recipients,
 )
-from cluster.commands.backup_records import warn_if_operator_file_expires, warn_of_retained_copies
+from cluster.commands.backup_warnings import warn_if_operator_file_expires, warn_of_retained_copies
 from cluster.commands.options import Invocation
 from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.terminal import print_json, print_stderr

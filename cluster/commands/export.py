@@ -12,6 +12,7 @@ import msgspec
 import typer
 
 from cluster.backup.exporting import ExportFormat, live_documents, loses_key, open_export
+from cluster.backup.integrity import check_backup_intact
 from cluster.backup.keys import generate_key, parse_keys
 from cluster.backup.manifest import require_keys
 from cluster.backup.nodes import BackupClient
@@ -29,7 +30,7 @@ from cluster.commands.backup import (
 from cluster.commands.backup_keys import BackupKeyOption, find_keys
 from cluster.commands.export_selection import Selection
 from cluster.commands.options import Invocation, path
-from cluster.commands.restore import STDIN_OR_STDOUT_PATH, check_backup_intact, open_backup_source
+from cluster.commands.restore import STDIN_OR_STDOUT_PATH, open_backup_source
 from cluster.commands.selection import decode_as_utf_8
 from cluster.errors import EXIT_DEGRADED, UsageError
 from cluster.loading.documents import EXPORT_KEY_PREFIX, UNKNOWN_TENANT

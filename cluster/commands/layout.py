@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from cluster.admin import jobs
 from cluster.admin.cluster import Cluster, ClusterUnreachable
-from cluster.commands.copies import advise_more_copies
+from cluster.admin.copies import advise_more_copies
 from cluster.commands.options import (
     Invocation,
     NodeArgument,

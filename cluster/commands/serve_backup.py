@@ -15,19 +15,18 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from cluster.backup.driver import Restored, RestoreOptions, check_restorable, restore
 from cluster.backup.keys import NO_KEYS, BackupKeys, generate_key, merge_keys, read_keys
 from cluster.backup.locations import is_url, parse_s3_url, storage_at
-from cluster.backup.manifest import Manifest, describe_invalid_access, read_manifest
+from cluster.backup.manifest import Manifest, read_manifest
 from cluster.backup.reading import Backup
 from cluster.backup.recovery_key import install_keys, is_recovery_key, recover_identity
 from cluster.backup.storage import MANIFEST_FILE, BackupLocked, DirectoryStorage, Storage
 from cluster.commands.backup import describe_completeness, explain_write_errors, warn_if_incomplete
-from cluster.commands.backup_records import record_finished_restore
 from cluster.commands.like import describe_unfit_key, partitioning_of
 from cluster.commands.options import BACKUP_KEY_VARIABLE, Invocation, OutputFormat
-from cluster.commands.restore import check_backup_intact, restore_backup
 from cluster.directory import RECOVERY_KEY_FILE, ClusterDirectory
-from cluster.errors import CommandError, UsageError, translate_keyboard_interrupt
+from cluster.errors import UsageError, translate_keyboard_interrupt
 from cluster.local import credentials, first_start, foreground, processes
 from cluster.local.foreground import ServeOptions
 from cluster.local.restoring import node_for_restore
@@ -35,15 +34,9 @@ from cluster.terminal import print_stderr
 from kvnode.config.secret import ClusterIdentity, read_secret
 from kvnode.topology.ids import fingerprint_secret
 from kvnode.topology.settings import NodeSettings
-from kvnode.views import routes
-from kvnode.views.follower import BackupName
 from kvnode.views.formatting import format_count
 
 _UNREACHABLE_ADVICE: Final = "the node has no complete data, so it needs that target to start"
-_MANUAL_RESTORE_ADVICE: Final = (
-    "Use another copy of the backup. To restore what this one has, pass it to --like instead of "
-    "--backup, and then to `stele restore`."
-)
 
 
 def parse_target(target: str, directory: Path) -> str:
@@ -192,20 +185,12 @@ def _recover_identity(var: ClusterDirectory, backup: Backup) -> ClusterIdentity:
     return identity
 
 
-def _require_complete(backup: Backup) -> None:
-    problem = describe_invalid_access(backup.manifest)
-    if not backup.manifest.complete_to_ms:
-        problem = "has never been complete"
-    if problem:
-        raise UsageError(f"{backup.storage} {problem}. {_MANUAL_RESTORE_ADVICE}")
-    check_backup_intact(backup)
-
-
 def _restore(var: ClusterDirectory, options: ServeOptions, backup: Backup) -> NodeSettings:
     """Create the backed-up cluster unless an earlier attempt has, and restore it."""
     manifest, identity = backup.manifest, _recover_identity(var, backup)
     print_stderr(f"restoring {var.root} from {backup.storage}")
-    _require_complete(backup)
+    how = RestoreOptions(configure=True, is_unattended=True)
+    backup = check_restorable(backup, how)
     options = options._replace(
         secure=options.secure or bool(manifest.secure),
         identity=identity,
@@ -222,39 +207,18 @@ def _restore(var: ClusterDirectory, options: ServeOptions, backup: Backup) -> No
         node_for_restore(var, node, options),
     ):
         first_start.mark_as_done(var)
-        _restore_completely(call, backup)
+        with explain_write_errors(backup.storage, _UNREACHABLE_ADVICE):
+            restored = restore(call.cluster, backup, how, call)
+        _print_restored(call, manifest, restored)
     if options.secure:
         print_stderr(f"applications need new tokens, and the new {credentials.authority_file(var)}")
     return node
 
 
-def _restore_completely(call: Invocation, backup: Backup) -> None:
-    """Restore a backup into the running node. Raises CommandError if anything is missing."""
-    manifest, cluster_info = backup.manifest, call.cluster.send_to_any(routes.BACKUP_INFO())
-    total, configuration, has_access = restore_backup(call, backup, cluster_info, configure=True)
-    if not has_access:
-        raise CommandError("the restore has not finished. Run the same command to continue.")
-    if held_back := total.skipped_as_possibly_deleted:
-        raise CommandError(
-            f"the node has rejected {format_count(held_back, 'document')}, because it has purged "
-            "tombstones since the restore began. Restore into an empty directory."
-        )
-    _require_unchanged(backup.storage, manifest)
-    record_finished_restore(call.cluster, manifest)
-    if manifest.following:
-        # Until the follower has started, erasures would otherwise report that there is no backup.
-        call.cluster.send_to_any(routes.FOLLOW(body=BackupName(manifest.following.id)))
-    for line in configuration.describe():
+def _print_restored(call: Invocation, manifest: Manifest, restored: Restored) -> None:
+    for line in restored.configuration.describe():
         call.report(line)
     warn_if_incomplete(manifest.newest_layer_of_each_kind, call.console)
-    call.report(f"restored {format_count(total.restored + total.already_present, 'document')}")
+    count = restored.counts.restored + restored.counts.already_present
+    call.report(f"restored {format_count(count, 'document')}")
     call.report(describe_completeness(manifest))
-
-
-def _require_unchanged(storage: Storage, restored: Manifest) -> None:
-    with explain_write_errors(storage, _UNREACHABLE_ADVICE):
-        if read_manifest(storage) != restored:
-            raise CommandError(
-                f"{storage} has changed during the restore, so its cluster still runs. Stop that "
-                "cluster, and run the same command. To test a restore, use a copy of the backup."
-            )

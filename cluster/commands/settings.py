@@ -9,15 +9,13 @@ from typing import Annotated, Any, Final
 import msgspec
 import typer
 
-from cluster.admin import api
-from cluster.admin.cluster import ClusterUnreachable
-from cluster.admin.settings import ChangeOutcome, wait_for_change
-from cluster.commands.copies import accept_restored_copies, raise_replication_factor
+from cluster.admin.copies import accept_restored_copies, raise_replication_factor
+from cluster.admin.settings import ChangeOutcome
 from cluster.commands.options import Invocation
 from cluster.commands.tables import AutoFitTable, Printable
 from cluster.edge.policy import LOAD_BALANCER_KEYS
 from cluster.errors import EXIT_DEGRADED, UsageError
-from cluster.local import balancer_settings
+from cluster.hosts.settings import apply_change
 from kvnode.config.overrides import KIND_BY_KEY, require_known_key, require_overridable
 from kvnode.config.running import pinned_key_message
 from kvnode.config.template import SETTING_DESCRIPTIONS
@@ -149,9 +147,9 @@ def set_setting(
     if type(parsed) is not int:
         raise UsageError(f"{key} must be a number such as 3, not {_format_value(parsed):.80}.")
     is_pinned = any(view.settings[key].source == "pinned" for view in _fetch_views(call).values())
-    if not accept_restored_copies(call, parsed) and is_pinned:
+    if not accept_restored_copies(call.cluster, call, parsed) and is_pinned:
         raise UsageError(pinned_key_message(key))
-    layouts = raise_replication_factor(call, parsed, wait=wait)
+    layouts = raise_replication_factor(call.cluster, call, parsed, wait=wait)
     call.print_final_result({"key": key, "regions": layouts})
 
 
@@ -172,33 +170,9 @@ def unset_setting(call: Invocation, key: KeyArgument) -> None:
     _change(call, key, SettingsChange(unset=[key]), f"The file's value of {key}")
 
 
-def apply_change(call: Invocation, change: SettingsChange) -> ChangeOutcome:
-    """Validate and store a change, update a local load balancer, and wait for the nodes."""
-    nodes, views = call.cluster.nodes, _fetch_views(call)
-    responding = [node for node in nodes if node.id in views]
-
-    def send(body: SettingsChange) -> SettingsView:
-        return call.cluster.send_to_any(routes.CHANGE_SETTINGS(body=body), responding)
-
-    try:
-        before = send(msgspec.structs.replace(change, dry_run=True)).overrides
-    except api.RequestRejected as error:
-        raise UsageError(f"{error}. Nothing was changed.".replace("?.", "?")) from error
-    after = {name: value for name, value in before.items() if name not in change.unset}
-    after |= change.values
-    with balancer_settings.reconfiguring(call.var, before, after, call.report):
-        try:
-            send(change)
-        except ClusterUnreachable as error:
-            raise ClusterUnreachable(
-                f"{error} The change may have been stored; check with `stele config get`."
-            ) from error
-        return wait_for_change(call.cluster, change)
-
-
 def _change(call: Invocation, key: str, change: SettingsChange, subject: str) -> None:
     require_overridable(key)
-    outcome, nodes = apply_change(call, change), call.cluster.nodes
+    outcome, nodes = apply_change(call.cluster, change, call.report), call.cluster.nodes
     lines = list(_describe_outcome(key, subject, outcome, len(nodes)))
     if key in LOAD_BALANCER_KEYS:
         lines.append(

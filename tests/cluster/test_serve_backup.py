@@ -13,9 +13,9 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.admin import api
+from cluster.backup import driver
 from cluster.backup.keys import generate_key
 from cluster.backup.manifest import read_manifest, write_manifest
-from cluster.commands import restore
 from cluster.errors import CommandError
 from cluster.local import foreground, processes
 from cluster.planner import Partitioning
@@ -28,6 +28,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.xdist_group("se
 
 BACKUP = ("--backup", "backup")
 KEY = ("--backup-key", "recovery.key")
+MAKE_INCOMPLETE = r"""sed -i 's/"doubtful": \[\]/"doubtful": [0]/' backup/manifest.json"""
 
 
 @pytest.fixture(scope="module")
@@ -100,16 +101,16 @@ def test_restored_host_continues_its_backup_through_crashes_and_an_outage(host):
 
 
 def test_unfinished_restore_admits_nobody_and_resumes(host, monkeypatch):
-    send = restore.send_documents
+    send = driver.send_documents
 
-    def fail_before_tombstones(call, phases, *arguments, **options):
-        send(call, phases[:1], *arguments, **options)
+    def fail_before_tombstones(cluster, phases, *arguments, **options):
+        send(cluster, phases[:1], *arguments, **options)
         for port in (host.port, host.redis_port):
             with pytest.raises(ConnectionRefusedError):
                 socket.create_connection(("127.0.0.1", port))
         assert "restoring a backup" in host.stele("status", exit_code=1)
         assert "once its restore has finished" in host.stele("doctor", exit_code=1)
-        [node] = call.cluster.nodes
+        [node] = cluster.nodes
         assert not api.send(node, routes.READINESS()).ready
         for request in (
             routes.ERASE_SUBJECT(body={"subject": "bob"}),
@@ -119,7 +120,7 @@ def test_unfinished_restore_admits_nobody_and_resumes(host, monkeypatch):
                 api.send(node, request)
         raise CommandError("the share has failed")
 
-    monkeypatch.setattr(restore, "send_documents", fail_before_tombstones)
+    monkeypatch.setattr(driver, "send_documents", fail_before_tombstones)
     options = ("--port", str(host.port), "--config", "config.toml")
     assert "share has failed" in host.stele("serve", *options, *BACKUP, *KEY, exit_code=1)
     assert "has not finished" in host.stele("serve", exit_code=2)
@@ -132,7 +133,7 @@ def test_unfinished_restore_admits_nobody_and_resumes(host, monkeypatch):
         write_manifest(host.root / "backup", replace(manifest, rotations=1))
         return send(*arguments, **options)
 
-    monkeypatch.setattr(restore, "send_documents", send_beside_the_old_host)
+    monkeypatch.setattr(driver, "send_documents", send_beside_the_old_host)
     assert "its cluster still runs" in host.stele("serve", *BACKUP, exit_code=1)
     host.start(*BACKUP)
     check_restored(host)
@@ -154,6 +155,7 @@ def test_unfinished_restore_admits_nobody_and_resumes(host, monkeypatch):
         ('sed -i /^AGE/d recovery.key; echo "$0" >> recovery.key', BACKUP + KEY, "no matching"),
         ("truncate -s -1 backup/*/*.zst.age", BACKUP + KEY, "nothing was restored"),
         ("truncate -s 9 backup/manifest.json", BACKUP + KEY, "not a valid backup manifest"),
+        (MAKE_INCOMPLETE, BACKUP + KEY, "has never been complete"),
         ("rm backup/manifest.json", BACKUP, "has files, but no manifest.json"),
         ("rm -r backup/*", BACKUP + KEY, "share is mounted"),
         ("rm -r backup; mkdir var; mv recovery.key var", BACKUP, "share is mounted"),

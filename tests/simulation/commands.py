@@ -39,17 +39,21 @@ _PAGE_SIZE = 3
 _POLL_INTERVAL_S = 0.7
 
 
+def virtual_time(loop):
+    """Return a substitute for the module ``time``."""
+    return SimpleNamespace(monotonic=loop.time, sleep=lambda for_s: wait_for(asyncio.sleep(for_s)))
+
+
 @contextmanager
 def in_virtual_time(loop):
     """Give the commands a simulation's clock and randomness, and let them take any client."""
     chance = loop.stream("commands")
-    time = SimpleNamespace(monotonic=loop.time, sleep=lambda for_s: wait_for(asyncio.sleep(for_s)))
     secrets = SimpleNamespace(
         token_hex=lambda size: chance.randbytes(size).hex(), randbelow=chance.randrange
     )
     with pytest.MonkeyPatch.context() as patch:
         for module in (driver, restoring):
-            patch.setattr(module, "time", time)
+            patch.setattr(module, "time", virtual_time(loop))
         for module in (driver, target):
             patch.setattr(module, "secrets", secrets)
         names = SimpleNamespace(token_bytes=loop.stream("layer names").randbytes)

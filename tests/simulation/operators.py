@@ -20,18 +20,17 @@ from tempfile import TemporaryDirectory
 from msgspec.structs import replace
 
 from cluster.backup.reading import open_backup
-from cluster.backup.restoring import RestoreError, Restorer, documents_then_tombstones
-from cluster.backup.storage import BackupError
 from cluster.backup.taking import take_backup
+from cluster.errors import CommandError
 from kvnode.admin.settings import change_settings
 from kvnode.config.overrides import values_by_key
 from kvnode.topology.ids import format_document_id, partition_of
-from kvnode.views.backup import RestoreResult
 from kvnode.views.settings import SettingsChange
 from tests.simulation.checker.history import Kind, Violation
 from tests.simulation.commands import FAILURES, SimNodes, run_on
 from tests.simulation.plan import Trouble
 from tests.simulation.ports import START_MS
+from tests.simulation.support.backups import restore
 
 _QUIET_S = (0.5, 5.0)
 _AGREED_S = 30.0
@@ -92,7 +91,7 @@ class Backups(Trouble):
                 if self._line.admits(step.__name__, cluster.now_s()):
                     try:
                         await step(Path(directory))
-                    except (BackupError, RestoreError) as error:
+                    except CommandError as error:
                         cluster.note(f"the command fails: {type(error).__name__}")
                     else:
                         has_backup = True
@@ -131,15 +130,5 @@ class Backups(Trouble):
         cluster = self._cluster
         cluster.note("a restore starts")
         cluster.watch.restores_s.append(cluster.now_s())
-        restorer = Restorer(cluster.ring.owners, self._send_batch, lambda _: None, _QUIET_S[1])
-        await restorer.run(*documents_then_tombstones(open_backup(directory)))
+        await restore(cluster, open_backup(directory), configure=False, retry_for_s=_QUIET_S[1])
         cluster.met["backup restored"] += 1
-
-    async def _send_batch(self, name, batch):
-        machine = self._cluster.nodes[name]
-        try:
-            return await run_on(
-                machine, lambda: machine.node.background.restorer.restore_batch(batch)
-            )
-        except FAILURES as error:
-            return RestoreResult(failed=len(batch.lines), reason=str(error))

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from kvnode.topology.formats import WRAPPING_FORMAT
 from kvnode.topology.ids import DocumentId
 from tests.simulation import commands
+from tests.simulation.admin import admin_api_of
 from tests.simulation.checker import history
 from tests.simulation.checker.checks import Violation, judge
 from tests.simulation.checker.waits import judge_waits, recording_decisions
@@ -108,6 +109,7 @@ def simulate(scenario, seed, settings=None, *, order=Order.PROCESSES, conditions
 
     with (
         commands.in_virtual_time(loop),
+        admin_api_of(cluster),
         contextlib.closing(loop),
         in_force(conditions),
         recording_decisions(loop.time) as decisions,

@@ -12,18 +12,18 @@ import pytest
 from cluster.backup.following import Follower, FollowingRefused
 from cluster.backup.locations import storage_at
 from cluster.backup.queries import PartitionQueries
+from cluster.backup.restoring import documents_then_tombstones
 from kvnode.model.codec import encode
 from kvnode.rpc.operations import Op
 from kvnode.services.removal.order_execution import OrderExecutor
 from kvnode.services.repair.handoff import Handoff
 from kvnode.services.service import RunOutcome
 from kvnode.topology.layout import RebalancePhase
-from kvnode.views.follower import encode_backup_commit
 from tests.simulation.cluster import settings_of
 from tests.simulation.commands import SimNodes
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
-from tests.simulation.support.backups import SimBackup, backed_up, restore, states
+from tests.simulation.support.backups import SimBackup, backed_up, restore, send, states
 from tests.simulation.support.erasure import erasing
 from tests.simulation.support.erasure_orders import as_application, create
 from tests.simulation.support.interception import intercept
@@ -244,19 +244,14 @@ async def test_erasure_during_a_restore_is_backed_up_only_after_it(cluster, rest
         for name, disk in empty.items():
             cluster.replace_disk(name, disk)
         await cluster.restart(*empty)
-        await restore(cluster, saved.but(lambda line: line.content == restored and line))
+        part = saved.but(lambda line: line.content == restored and line)
+        await send(cluster, *documents_then_tombstones(part))
         await backup.erase()
         with pytest.raises(FollowingRefused, match="stele restore"):
             await backup.write()
         assert await backup.is_backed_up() is False
-        await restore(cluster, saved)
+        await send(cluster, *documents_then_tombstones(saved))
         assert await backup.is_backed_up() is False
-        state = saved.manifest.following
-
-        async def finish(node):
-            entry = encode_backup_commit(state.id, state.commit)
-            node.access.merge([entry], node.clock.wall_ms() // 1000)
-
-        await on(cluster, "a1", finish)
+        await restore(cluster, saved)
         await backup.check_settles()
         assert backup.contents() == ["<other>"]

@@ -24,11 +24,18 @@ from cluster.backup.verifying import compare_with_cluster
 from kvnode.topology.ids import format_document_id
 from kvnode.views import routes
 from kvnode.views.backup import RootsRequest, encode_last_backup_time
-from kvnode.views.follower import BACKUP_LAG_WARNING_S, encode_backup_commit
+from kvnode.views.follower import BACKUP_LAG_WARNING_S
 from tests.simulation.commands import SimNodes, run_on
 from tests.simulation.run import simulated
 from tests.simulation.support.backed_up_keys import BUCKET_MS, SETTINGS, Key
-from tests.simulation.support.backups import backed_up, copy_disks, replace_disks, restore, states
+from tests.simulation.support.backups import (
+    backed_up,
+    copy_disks,
+    replace_disks,
+    restore,
+    send,
+    states,
+)
 from tests.support.buckets import Bucket, storage_in
 
 FOUR_PARTITIONS = replace(SETTINGS, replication=replace(SETTINGS.replication, partitions=4))
@@ -81,8 +88,6 @@ class Rig:
 
     async def restore(self):
         await restore(self.cluster, open_backup(self.path))
-        state = read_manifest(self.path).following
-        await record(self.cluster, encode_backup_commit(state.id, state.commit))
 
 
 async def following(cluster, path, **options):
@@ -224,7 +229,7 @@ async def test_refuses_a_cluster_that_is_behind_until_it_is_restored(cluster, tm
     await rig.check_refuses("stele restore")
     assert cluster.nodes["a1"].serving.followed_backup.backup_id
     await Rig(cluster, rig.path, take_over=True).check_refuses("stele restore")
-    await restore(cluster, open_backup(rig.path))
+    await send(cluster, *documents_then_tombstones(open_backup(rig.path)))
     await rig.check_refuses("stele restore")
     await rig.restore()
     await rig.update()

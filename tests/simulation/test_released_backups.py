@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from cluster.backup.reading import open_backup
-from cluster.backup.restoring import batch_by_replicas, documents_then_tombstones
 from kvnode.errors import AdminRequestRefused
 from kvnode.services.backup.lines import record_to_line
 from kvnode.storage.keys import record_key
@@ -17,6 +16,7 @@ from kvnode.topology.formats import OLDEST_FORMAT
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.views.backup import BackupLine, RestoreBatch
 from tests.simulation.run import simulated
+from tests.simulation.support.backups import restore
 
 
 @pytest.mark.parametrize("commit", ["933b0182", "8609ff15"])
@@ -24,10 +24,7 @@ from tests.simulation.run import simulated
 async def test_backup_written_by_an_earlier_release_can_be_restored(cluster, commit):
     backup = open_backup(Path(__file__).with_name("released_backups") / commit)
     assert not any(fault for _, fault in backup.verify_files())
-    for phase in documents_then_tombstones(backup):
-        for _, batch in batch_by_replicas(phase, [["a1"]]):
-            restored = await cluster.nodes["a1"].serving.background.restorer.restore_batch(batch)
-            assert not restored.failed
+    await restore(cluster, backup, new_identity=True)
     lines = list(backup.newest_records())
     assert {line.content: line.deleted_at_ms is None for line in lines} == {
         "kept": True,

@@ -167,7 +167,7 @@ def test_restore_must_send_tombstones_last_to_avoid_losing_live_documents(living
         await asyncio.sleep(2 * RETENTION_S)
         total, phases = RestoreResult(), documents_then_tombstones(found[0])
         for phase in phases if living_first else reversed(phases):
-            await send(cluster, phase, total)
+            total.add(await send(cluster, phase))
             await asyncio.sleep(PURGED_WITHIN_S)
         assert (total.restored, total.skipped_as_possibly_deleted) == (
             (1, 0) if living_first else (0, 1)

@@ -117,7 +117,7 @@ WALL_CLOCK_READERS = {
     "dates or checks certificates, which TLS judges by the wall clock": """
         cluster.hosts.ca_key cluster.hosts.files.create_operator_credentials
         cluster.hosts.rotation_status.credentials_findings
-        cluster.commands.backup_records.warn_if_operator_file_expires
+        cluster.commands.backup_warnings.warn_if_operator_file_expires
         docservice.__main__._health_checks
         kvnode.admin.health.findings_by_check kvnode.admin.reports.report_status
     """,

@@ -12,6 +12,7 @@ Rules
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from unittest.mock import patch
 
 from msgspec.structs import replace
@@ -35,7 +36,6 @@ from kvnode.security.tokens import TokenVerifier
 from kvnode.state.registry import ClusterRegistry
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.topology.settings import DocumentSettings
-from kvnode.views.backup import RestoreResult
 from kvnode.views.erasure import EraseSubjectRequest
 from tests.simulation import machine
 from tests.simulation.catching_up import staying_behind
@@ -182,8 +182,8 @@ def _through_backup(copies, directory, bring_in, secret=machine.SECRET, **target
         simulate_with_tokens(fill_another, replace(settings_of(4, partitions=8), **target))
 
 
-async def _restore(cluster, backup, _):
-    await restore(cluster, backup)
+async def _restore(cluster, backup, _, **options):
+    await restore(cluster, backup, **options)
 
 
 def restore_like(copies, directory):
@@ -197,7 +197,7 @@ def restore_fresh(copies, directory):
     ``stele restore`` rejects a cluster with another id
     (``tests/unit/cluster/commands/test_restore_identity.py``).
     """
-    _through_backup(copies, directory, _restore, secret=bytes(32))
+    _through_backup(copies, directory, partial(_restore, new_identity=True), secret=bytes(32))
 
 
 def _export(backup, file, now_ms, *, with_ids):
@@ -236,7 +236,7 @@ def export_and_load_with_ids(copies, directory):
     async def load(cluster, backup, exported_at_ms):
         files = _export(backup, directory / "export.jsonl", exported_at_ms, with_ids=True)
         records = [RecordToRestore(line, 0) for line in read_exported_lines(files)]
-        await send(cluster, records, RestoreResult())
+        await send(cluster, records)
 
     _through_backup(copies, directory, load)
 

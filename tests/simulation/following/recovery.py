@@ -15,12 +15,10 @@ from copy import copy
 from typing import NamedTuple
 
 from cluster.backup.reading import open_backup
-from kvnode.admin.access import restore_tokens_and_quotas
 from kvnode.errors import StoreError
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of
-from kvnode.views.backup import encode_last_backup_time
-from kvnode.views.follower import encode_backup_commit
 from tests.simulation import commands
+from tests.simulation.admin import admin_api_of
 from tests.simulation.checker.followed import BackupWatch, Copy
 from tests.simulation.cluster import SimCluster
 from tests.simulation.convergence import fenced
@@ -78,7 +76,7 @@ def _play(loss):
         machine.disk.on_commit = lambda *_: None
         if loss.images:
             machine.disk.replace(loss.images[name])
-    with commands.in_virtual_time(loop), closing(loop):
+    with commands.in_virtual_time(loop), admin_api_of(cluster), closing(loop):
         loop.run(_recover(cluster, loss))
 
 
@@ -142,11 +140,4 @@ def _stored_copies(cluster):
 
 
 async def restore_target(cluster, target):
-    """Restore a backup as ``stele restore`` does, and record that in the cluster."""
-    backup = open_backup(TargetStorage(target, cluster.loop.processes[TEST]))
-    await restore(cluster, backup)
-    entries = [encode_last_backup_time(backup.manifest.complete_to_ms)]
-    if state := backup.manifest.following:
-        entries.append(encode_backup_commit(state.id, state.commit))
-    machine = cluster.nodes[next(iter(cluster.rings.nodes))]
-    await commands.run_on(machine, lambda: restore_tokens_and_quotas(machine.serving, entries))
+    await restore(cluster, open_backup(TargetStorage(target, cluster.loop.processes[TEST])))

@@ -1,17 +1,17 @@
 """Takes, reads and restores backups of a simulated cluster."""
 
-import asyncio
-from itertools import cycle
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import msgspec
 
+from cluster.backup import driver
 from cluster.backup.manifest import Manifest
 from cluster.backup.reading import open_backup
-from cluster.backup.restoring import batch_by_replicas, documents_then_tombstones
+from cluster.backup.storage import UnpackedStorage
 from cluster.backup.taking import take_backup
-from kvnode.views.backup import BackupLine, RestoreResult
+from kvnode.views.backup import BackupLine
+from tests.simulation.admin import run_command
 from tests.simulation.commands import SimNodes
 
 
@@ -32,6 +32,8 @@ class SimBackup(msgspec.Struct):
 
     manifest: Manifest
     lines: list[BackupLine]
+    storage = UnpackedStorage("the backup")
+    is_verified = True
 
     def newest_records(self):
         return iter(self.lines)
@@ -50,27 +52,15 @@ async def taken(cluster, directory=None):
         return SimBackup(found.manifest, list(found.newest_records()))
 
 
-async def restore(cluster, backup):
-    """Do what ``stele restore`` does, one batch at a time."""
-    total = RestoreResult()
-    for phase in documents_then_tombstones(backup):
-        await send(cluster, phase, total)
-    return total
+async def restore(cluster, backup, **options):
+    """Run the restore of ``stele restore``, and return its counts."""
+    options = driver.RestoreOptions(**options)
+    return (await run_command(cluster, driver.restore, backup, options)).counts
 
 
-async def send(cluster, phase, total):
-    """Send documents until all have arrived, and count them."""
-    for owners, batch in batch_by_replicas(phase, cluster.ring.owners):
-        for node in cycle(owners):
-            machine = cluster.nodes[node]
-            answer = RestoreResult(failed=len(batch.lines))
-            if not machine.process.dead:
-                restoring = machine.serving.background.restorer
-                answer = await cluster.loop.spawn(machine.process, restoring.restore_batch(batch))
-            if not answer.failed:
-                total.add(answer)
-                break
-            await asyncio.sleep(0.5 / len(owners))
+async def send(cluster, *phases):
+    """Send only documents, as a load with ids or an interrupted restore does, and count them."""
+    return await run_command(cluster, driver.send_documents, phases, 0, driver.RestoreOptions())
 
 
 def copy_disks(cluster):

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from cluster.admin import api
 from cluster.admin.api import RequestRejected
+from cluster.backup import driver
 from cluster.backup.exporting import ExportFormat as Written
 from cluster.backup.exporting import live_documents, open_export, read_exported_lines
 from cluster.backup.manifest import read_manifest, write_manifest
@@ -174,8 +175,8 @@ def brought(monkeypatch):
 
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: replace(SETTINGS, secure=True))
     fake_admin_api(monkeypatch, first_answer)
-    monkeypatch.setattr(restore, "trust_empty_founders", lambda _: None)
-    monkeypatch.setattr(restore, "send_documents", lambda *_, **__: RestoreResult(restored=1))
+    monkeypatch.setattr(driver, "trust_empty_founders", lambda _: None)
+    monkeypatch.setattr(driver, "send_documents", lambda *_, **__: RestoreResult(restored=1))
     return told
 
 
@@ -227,8 +228,8 @@ def test_restore_sends_all_token_revocations_in_batches_before_it_sends_document
         assert max(map(len, brought)) == 1000
         return RestoreResult()
 
-    monkeypatch.setattr(restore, "trust_empty_founders", lambda _: None)
-    monkeypatch.setattr(restore, "send_documents", bring)
+    monkeypatch.setattr(driver, "trust_empty_founders", lambda _: None)
+    monkeypatch.setattr(driver, "send_documents", bring)
     stele(capsys, "restore", str(backup))
 
 

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.admin.cluster import Cluster
+from cluster.backup import driver
 from cluster.backup.manifest import read_manifest
-from cluster.commands import restore
 from cluster.directory import ClusterDirectory
 from cluster.loading.documents import RejectedInput
 from cluster.loading.files import InputFile, parse_input_files
@@ -127,8 +127,8 @@ def test_copy_with_ids_stops_if_subjects_would_not_match(
     )
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: SETTINGS)
     monkeypatch.setattr(Cluster, "send_to_any", lambda *_: info)
-    monkeypatch.setattr(restore, "trust_empty_founders", lambda _: None)
-    monkeypatch.setattr(restore, "send_documents", lambda *_, **__: RestoreResult())
+    monkeypatch.setattr(driver, "trust_empty_founders", lambda _: None)
+    monkeypatch.setattr(driver, "send_documents", lambda *_, **__: RestoreResult())
     if "record_version" in changes:
         error = " ".join(stele(capsys, *arguments, "--new-identity", exit_code=1)[1].split())
         assert "need record version 3" in error

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from cluster.admin.cluster import Cluster
+from cluster.backup import driver
 from cluster.backup.exporting import ExportFormat, open_export
 from cluster.backup.origin import Origin
-from cluster.commands import restore
 from cluster.directory import ClusterDirectory
 from cluster.loading import sending
 from cluster.loading.documents import Document, FilePosition
@@ -314,7 +314,7 @@ class TestWithIds:
             return json.loads(out) if out else err
 
         monkeypatch.setattr(ClusterDirectory, "settings", lambda _: replace(SETTINGS, secure=True))
-        monkeypatch.setattr(restore, "send_documents", lambda *_, **__: RestoreResult())
+        monkeypatch.setattr(driver, "send_documents", lambda *_, **__: RestoreResult())
         return run
 
     @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.admin.cluster import Cluster
+from cluster.backup import driver
 from cluster.backup.manifest import read_manifest, write_manifest
 from cluster.commands import restore
 from cluster.commands.like import read_inheritance
@@ -75,9 +76,9 @@ def test_restore_counts_lost_keys_and_tenants_before_it_sends_anything(
     sent = []
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: replace(SETTINGS, secure=is_secure))
     monkeypatch.setattr(Cluster, "send_to_any", lambda *_: info)
-    monkeypatch.setattr(restore, "trust_empty_founders", lambda _: None)
+    monkeypatch.setattr(driver, "trust_empty_founders", lambda _: None)
     monkeypatch.setattr(
-        restore, "send_documents", lambda *_, **__: sent.append(1) or RestoreResult()
+        driver, "send_documents", lambda *_, **__: sent.append(1) or RestoreResult()
     )
 
     out, err = stele(capsys, "restore", str(backup), exit_code=2 if differs else 0)

@@ -1,4 +1,4 @@
-"""Gives an empty cluster the format of its backup, before ``stele restore`` sends any document.
+"""Gives an empty cluster the format of its backup, before a restore sends any document.
 
 On empty disks, nodes start in the format that their files name, which is that of the release that
 created the cluster. Finalizing cannot be undone, so a restore never does it to a cluster in use,
@@ -7,28 +7,29 @@ and never goes beyond the backup's format.
 
 from cluster.admin.api import NotFound, RequestRejected
 from cluster.admin.cluster import Cluster, ClusterUnreachable
-from cluster.commands.options import Invocation
-from cluster.commands.restore_configuration import is_empty
-from cluster.commands.upgrade import describe_upgrade_blockers
-from cluster.terminal import print_stderr
+from cluster.admin.upgrade import describe_upgrade_blockers
+from cluster.backup.configuring import is_empty
+from cluster.terminal import Report
 from kvnode.topology.formats import NEWEST_FORMAT, SEALING_FORMAT, SECRETS_FORMAT, WRAPPING_FORMAT
 from kvnode.views import routes
 
 
-def restore_format(call: Invocation, saved: int, current: int, *, may_change: bool) -> bool:
+def restore_format(
+    cluster: Cluster, output: Report, saved: int, current: int, *, may_change: bool
+) -> bool:
     """Finalize to the backup's format, or warn of an older one. Returns whether it has changed.
 
     Args:
         saved: The backup's format; 0 if an older release did not record it.
         current: The cluster's format; 0 if its nodes are too old to report it to a backup.
     """
-    cluster, wanted = call.cluster, min(saved or NEWEST_FORMAT, NEWEST_FORMAT)
+    wanted = min(saved or NEWEST_FORMAT, NEWEST_FORMAT)
     if current >= wanted:
         return False
     try:
         view = cluster.send_to_any(routes.UPGRADE())
     except (NotFound, ClusterUnreachable) as error:
-        print_stderr(f"stele: cannot check the cluster's format: {error}")
+        output.warn(f"stele: cannot check the cluster's format: {error}")
         return False
     wanted, obstacle = min(wanted, view.newest_format), ""
     if view.format >= wanted:
@@ -36,7 +37,7 @@ def restore_format(call: Invocation, saved: int, current: int, *, may_change: bo
     if saved and may_change and is_empty(cluster):
         obstacle = _finalize(cluster, wanted, view.newest_format)
         if not obstacle:
-            call.report(f"finalized the cluster to format {wanted}, as at the backup")
+            output.report(f"finalized the cluster to format {wanted}, as at the backup")
             return True
     before = f"it had format {saved} at the backup" if saved else "the backup records no format"
     sentences = [
@@ -45,7 +46,7 @@ def restore_format(call: Invocation, saved: int, current: int, *, may_change: bo
         obstacle,
         "Unless you may roll back, run `stele upgrade finalize`.",
     ]
-    print_stderr(call.var.add_cluster_option_to_commands(" ".join(filter(None, sentences))))
+    output.warn(" ".join(filter(None, sentences)))
     return False
 
 

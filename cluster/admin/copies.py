@@ -1,4 +1,4 @@
-"""Raises the replication factor, for ``stele config set replication.copies N``.
+"""Raises the replication factor, for ``stele config set replication.copies N`` and for a restore.
 
 Rules
 -----
@@ -14,8 +14,8 @@ from typing import Final
 
 from cluster.admin import jobs
 from cluster.admin.cluster import Cluster
-from cluster.commands.options import Invocation
 from cluster.errors import CommandError, UsageError
+from cluster.terminal import Report
 from kvnode.topology.layout import find_copies_problem
 from kvnode.topology.settings import COPIES_KEY, ReplicationSettings
 from kvnode.views import routes
@@ -29,58 +29,56 @@ _POLL_INTERVAL_S: Final = 0.2
 
 
 def raise_replication_factor(
-    call: Invocation, copies: int, *, wait: bool = True
+    cluster: Cluster, output: Report, copies: int, *, wait: bool = True
 ) -> dict[str, RegionLayout]:
     """Raise every active region's replication factor, and return the regions' layouts.
 
     Raises UsageError or CommandError.
     """
-    cluster = call.cluster
     gone = cluster.roster.gone_regions
     views = {
         region: _check_region(cluster, region, copies)
         for region in cluster.regions
         if region not in gone
     }
-    layouts = _start_regions(call, views, copies)
+    layouts = _start_regions(cluster, output, views, copies)
     for region in gone:
-        call.report(f"region {region} is declared gone; repeat this command if it comes back")
+        output.report(f"region {region} is declared gone; repeat this command if it comes back")
     if not wait:
-        call.report("`stele layout --watch` shows the progress")
+        output.report("`stele layout --watch` shows the progress")
         return layouts
     for region, started in layouts.items():
-        view = jobs.follow_layout_change(cluster, region, started.epoch - 1, call.console)
+        view = jobs.follow_layout_change(cluster, region, started.epoch - 1, output.console)
         layouts[region] = layout = view.own_region_layout
         _require_members_in_effect(cluster, layout, copies)
         kept = format_count(layout.copies, "copy", "copies")
-        call.report(f"region {region} keeps {kept} of each document")
+        output.report(f"region {region} keeps {kept} of each document")
     return layouts
 
 
-def accept_restored_copies(call: Invocation, copies: int) -> bool:
+def accept_restored_copies(cluster: Cluster, output: Report, copies: int) -> bool:
     """End the warning about a backup's higher replication factor, if ``copies`` is the present one.
 
     Returns whether there was such a warning.
     """
-    cluster = call.cluster
     status = cluster.send_to_any(routes.STATUS(query=routes.BRIEF))
     if not copies == status.copies < status.restored_copies:
         return False
     infos = cluster.send_to_all(routes.BACKUP_INFO(query=routes.BRIEF)).received.values()
     entry = encode_restored_copies(0, max(info.now_ms for info in infos))
     cluster.send_to_all(routes.RESTORE_ACCESS(body=[entry]))
-    call.report(f"accepted fewer copies than the restored backup's {status.restored_copies}")
+    output.report(f"accepted fewer copies than the restored backup's {status.restored_copies}")
     return True
 
 
-def advise_more_copies(call: Invocation, view: LayoutView) -> None:
+def advise_more_copies(output: Report, view: LayoutView) -> None:
     """Print the next step for a cluster whose requests cannot survive the loss of a node."""
     copies, advised = view.own_region_layout.target_copies, ReplicationSettings().copies
     if not 0 < copies < advised:
         return
     has_nodes = all(len(layout.members) >= advised for layout in view.regions.values())
     condition = "" if has_nodes else f"once each region has {advised} nodes, "
-    call.report(
+    output.report(
         f"the replication factor is {copies}, so some requests fail while any node is down; "
         f"{condition}raise it with `stele config set {COPIES_KEY} {advised}`"
     )
@@ -109,15 +107,15 @@ def _check_region(cluster: Cluster, region: str, copies: int) -> LayoutView:
 
 
 def _start_regions(
-    call: Invocation, views: Mapping[str, LayoutView], copies: int
+    cluster: Cluster, output: Report, views: Mapping[str, LayoutView], copies: int
 ) -> dict[str, RegionLayout]:
     layouts: dict[str, RegionLayout] = {}
     for region, view in views.items():
         layout = view.own_region_layout
         if layout.target_copies != copies:
-            first = call.cluster.node_named(view.change_initiator_node)
+            first = cluster.node_named(view.change_initiator_node)
             try:
-                layout = call.cluster.send(first, routes.RAISE_COPIES(body=CopiesRequest(copies)))
+                layout = cluster.send(first, routes.RAISE_COPIES(body=CopiesRequest(copies)))
             except CommandError as error:
                 if not layouts:
                     raise
@@ -127,7 +125,7 @@ def _start_regions(
                     error.exit_code,
                 ) from error
         if layout.copies < copies:
-            call.report(
+            output.report(
                 f"region {region}: raising the replication factor from {layout.copies} to "
                 f"{copies}, copying {format_count(layout.moves_left, 'replica')}"
             )

@@ -3,7 +3,8 @@
 from itertools import product
 from types import SimpleNamespace
 
-from cluster.commands import restore_format as module
+from cluster.backup import finalizing as module
+from cluster.terminal import print_stderr
 from kvnode.topology.formats import NEWEST_FORMAT, ProcessUpgradeStatus, UpgradeView
 from kvnode.views import routes
 
@@ -18,13 +19,14 @@ class Nodes(SimpleNamespace):
 
 def test_cluster_gets_the_backups_format_or_a_warning(monkeypatch, capsys):
     monkeypatch.setattr(module, "is_empty", lambda nodes: nodes.is_empty)
-    var, formats = SimpleNamespace(add_cluster_option_to_commands=str), range(6, NEWEST_FORMAT + 1)
+    output, formats = SimpleNamespace(report=print, warn=print_stderr), range(6, NEWEST_FORMAT + 1)
     for saved, before, is_reported, is_empty, are_up, may_change in product(
         [0, *formats], formats, *[(False, True)] * 4
     ):
         nodes = Nodes(format=before, is_empty=is_empty, are_up=are_up)
-        call = SimpleNamespace(cluster=nodes, var=var, report=print)
-        changed = module.restore_format(call, saved, before * is_reported, may_change=may_change)
+        changed = module.restore_format(
+            nodes, output, saved, before * is_reported, may_change=may_change
+        )
         can_change = is_empty and are_up and may_change
         assert nodes.format == (max(saved, before) if can_change else before)
         assert changed == (nodes.format != before)

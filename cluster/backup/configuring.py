@@ -1,4 +1,4 @@
-"""Restores a backup's members, copies and settings, before ``stele restore`` sends any document.
+"""Restores a backup's members, copies and settings, before a restore sends any document.
 
 ``cluster.backup.configuration`` decides what to apply. The changes are the ordinary ones, so an
 interrupted restore can be repeated. The settings come last, because a quorum may need the copies.
@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from cluster.admin import api, jobs
 from cluster.admin.cluster import Cluster
+from cluster.admin.copies import raise_replication_factor
 from cluster.backup.configuration import (
     Difference,
     compare_layouts,
@@ -20,13 +21,11 @@ from cluster.backup.configuration import (
     should_restore_layout,
 )
 from cluster.backup.manifest import Manifest
-from cluster.commands.copies import raise_replication_factor
-from cluster.commands.options import Invocation
-from cluster.commands.settings import apply_change
 from cluster.edge.policy import LOAD_BALANCER_KEYS
 from cluster.errors import CommandError
 from cluster.hosts import members
-from cluster.terminal import escape_control_characters
+from cluster.hosts.settings import apply_change
+from cluster.terminal import Report, escape_control_characters
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import routes
 from kvnode.views.backup import (
@@ -66,14 +65,14 @@ def _format(value: object) -> str:
 
 
 def restore_configuration(
-    call: Invocation, manifest: Manifest, configure: bool | None
+    cluster: Cluster, output: Report, manifest: Manifest, configure: bool | None
 ) -> ConfigurationResult:
     """Apply a backup's configuration, and report what still differs. Raises CommandError.
 
     Args:
         configure: Whether to change the cluster. None means only if it is empty.
     """
-    cluster, saved, result = call.cluster, manifest.configuration, ConfigurationResult()
+    saved, result = manifest.configuration, ConfigurationResult()
     if saved is None:
         result.notes.append(
             "an older release wrote this backup, so it has no settings, replication factor or "
@@ -91,8 +90,8 @@ def restore_configuration(
     if configure or (configure is None and is_empty(cluster)):
         known = {node.id for node in cluster.roster.nodes}
         if manifest.cluster_id == cluster.id and should_restore_layout(saved, current, known):
-            _restore_layout(call, saved, current)
-        differences = _restore_settings(call, differences, result)
+            _restore_layout(cluster, output, saved, current)
+        differences = _restore_settings(cluster, output, differences, result)
         # Receipts must keep naming these disks, because they may hold the restored documents.
         entries += [
             encode_former_disk(replace(disk, cause=INHERITED))
@@ -144,10 +143,10 @@ def is_empty(cluster: Cluster) -> bool:
 
 
 def _restore_layout(
-    call: Invocation, saved: ClusterConfiguration, current: ClusterConfiguration
+    cluster: Cluster, output: Report, saved: ClusterConfiguration, current: ClusterConfiguration
 ) -> None:
     """Admit the backup's other members, and restore the weights and the replication factor."""
-    cluster, returning = call.cluster, _find_returning_nodes(call.cluster, saved, current)
+    returning = _find_returning_nodes(cluster, saved, current)
     # Only now is it certain that no earlier member still has its data.
     trust_empty_founders(cluster)
     weights, sizes = {node.id: node.weight for node in saved.members}, []
@@ -164,16 +163,16 @@ def _restore_layout(
         sizes.append(len(present) + len(change.add))
         layout = jobs.fetch_current_layout(cluster, region).own_region_layout
         if not layout.is_stable:
-            jobs.follow_layout_change(cluster, region, layout.epoch, call.console)
+            jobs.follow_layout_change(cluster, region, layout.epoch, output.console)
         if change:
             names = format_list([*(node.id for node in change.add), *change.weights])
-            call.report(f"region {region}: restoring the share of {names}")
+            output.report(f"region {region}: restoring the share of {names}")
             members.stage_change(cluster, region, change)
-            members.commit_staged_change(cluster, region, call.console)
+            members.commit_staged_change(cluster, region, output.console)
     # All regions are raised together, so they differ only while a raise is in progress.
     copies = max(saved.copies.values())
     if min(current.copies.values()) < copies <= min(sizes):
-        raise_replication_factor(call, copies)
+        raise_replication_factor(cluster, output, copies)
     cluster.refresh()
 
 
@@ -213,14 +212,14 @@ def _find_returning_nodes(
 
 
 def _restore_settings(
-    call: Invocation, differences: Sequence[Difference], result: ConfigurationResult
+    cluster: Cluster, output: Report, differences: Sequence[Difference], result: ConfigurationResult
 ) -> list[Difference]:
     """Store the backup's settings that the nodes accept, and return the remaining differences."""
     wanted = {item.name: item.backup for item in differences if not item.reason}
-    rejected = _find_rejected(call.cluster, wanted)
+    rejected = _find_rejected(cluster, wanted)
     result.applied = {key: value for key, value in wanted.items() if key not in rejected}
     if result.applied:
-        outcome = apply_change(call, SettingsChange(result.applied))
+        outcome = apply_change(cluster, SettingsChange(result.applied), output.report)
         result.notes += [
             f"a restored setting is not in effect on {name}: {reason}"
             for name, reason in outcome.failed.items()
@@ -231,7 +230,7 @@ def _restore_settings(
             )
         if outcome.awaiting_restart:
             result.notes.append("some settings take effect only after `stele restart --all`")
-        has_load_balancer = call.var.is_remote and not call.var.helm_release
+        has_load_balancer = cluster.var.is_remote and not cluster.var.helm_release
         if has_load_balancer and any(key in LOAD_BALANCER_KEYS for key in result.applied):
             result.notes.append("update your load balancer with the output of `stele edge config`")
     return [

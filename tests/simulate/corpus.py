@@ -1,10 +1,12 @@
-"""Cases that once failed, each in a small file that CI plays: ``tests/simulation/corpus/*.toml``.
+"""Cases that once failed, each in a small file: ``tests/simulation/corpus/*.toml``.
 
     kind = "lifetimes"
     seed = 17
     only = ["n0.3", "s.1"]      # if a few of its faults are enough
     found = "What was wrong, in a sentence."
-    fixed_by = "The subject of the commit that mended it"
+    fixed_by = "The subject of the commit that fixed it"
+    bug_in = "product"          # or "simulator", which includes the checker
+    ablation = "its_name"       # undoes a product bug's fix, and names the test that then fails
 
 The file of a staged history has its whole script, so it outlasts any change of the generator.
 
@@ -14,6 +16,7 @@ numbers up to that point. When a change makes it play another history, the file 
 
 import tomllib
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
@@ -34,6 +37,8 @@ class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     seed: int
     found: str
     fixed_by: str
+    bug_in: Literal["product", "simulator"] = "product"
+    ablation: str = ""
     only: tuple[str, ...] | None = None
     script: Script | None = None
 
@@ -65,7 +70,7 @@ def as_text(case, found):
     lines = [f'kind = "{case.kind}"', f"seed = {case.seed}"]
     if case.only is not None:
         lines.append(f"only = [{', '.join(map(quoted, case.only))}]")
-    lines += [f"found = {quoted(found)}", 'fixed_by = ""']
+    lines += [f"found = {quoted(found)}", 'fixed_by = ""', 'bug_in = "product"', 'ablation = ""']
     if case.script is not None:
         steps = [f"  {_inline_table(step)}," for step in case.script.steps]
         setup = f"setup = {_inline_table(case.script.setup)}"

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.simulate.corpus import entries
 from tests.simulation.ablations import (
     ABLATIONS,
     applications,
@@ -14,6 +15,7 @@ from tests.simulation.ablations import (
     client_deletes,
     clocks,
     copies,
+    corpus,
     crashes,
     erasing_generations,
     erasure,
@@ -52,8 +54,7 @@ REGISTERED = (
     *(erasure, exports, failback, final_search, fixes, formats, homes, keys, layouts, leveldb),
     *(lifetimes, receipts, regions, requests, reuse, sessions, stale_reads, subject_api, takes),
     *(node_keys, read_errors, repeatable_takes, repeats, sealing, secrets),
-    following,
-    waits,
+    *(corpus, following, waits),
 )
 # In an order that doesn't depend on who imports them.
 ABLATIONS.sort(key=lambda one: (one.patch.__module__, one.patch.__name__))
@@ -79,6 +80,12 @@ def test_every_ablation_still_applies():
             assert patch.changes, f"{ablated.patch.__name__} changes nothing"
             for name, old, new in patch.changes:
                 assert _accepts_calls_of(new, old), f"{ablated.patch.__name__} does not fit {name}"
+
+
+def test_every_product_bug_of_the_corpus_has_an_ablation():
+    """A seed soon plays another history, and then passes without its fix."""
+    named = {entry.ablation for entry in entries().values() if entry.bug_in == "product"}
+    assert named - {*NAMES} == set()
 
 
 def test_ablations_use_only_private_names_that_exist():

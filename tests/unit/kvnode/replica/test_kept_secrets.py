@@ -37,6 +37,18 @@ async def test_large_secrets_stay_within_their_share_and_leave_space_for_small_o
     assert (capacity.reserved_bytes, len(kept.entries)) == (0, 0)
 
 
+@virtually
+async def test_secret_that_is_kept_after_an_idle_period_leaves_memory_too():
+    now_s = asyncio.get_running_loop().time
+    kept = KeptSecrets(now_s)
+    capacity = kept.capacity = Capacity(HttpSettings(), now_s)
+    for document_id in (b"first", b"after the idle period"):
+        kept.keep(document_id, CLAIM, TOKENS[0], b"ciphertext")
+        assert [*kept.entries] == [document_id]
+        await asyncio.sleep(REPEAT_WINDOW_S + 2.1)
+        assert (capacity.reserved_bytes, len(kept.entries)) == (0, 0)
+
+
 class Holder:
     """A replica with one secret."""
 

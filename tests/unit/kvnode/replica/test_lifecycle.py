@@ -15,7 +15,11 @@ from kvnode.replica.lifecycle import (
     decode_purge_state,
 )
 from kvnode.topology.settings import LifecycleSettings
+from tests.support.generations import ID as KEY_ID
+from tests.support.generations import document
 from tests.support.handcranked import HandCrankedLoop
+from tests.support.owners import LoopClock, virtually
+from tests.support.replicas import memory_engine, new_replica
 
 PROMISED = 10
 BUCKET_MS, SKEW_MS, RETENTION_MS = 1_000, 2_000, 50_000
@@ -184,3 +188,21 @@ def test_late_successor_stays_until_the_purge_of_the_tombstone_that_it_replaces(
         assert merge(old, stored) == merge(new, stored) == stored
     else:
         assert stored is new
+
+
+@virtually
+async def test_replica_keeps_a_tombstone_when_an_expired_successor_arrives():
+    """The replicas have agreed to purge the bucket of the successor's own tombstone."""
+    settings = LifecycleSettings(purge_bucket_s=1.0, tombstone_retention_s=20.0)
+    replica = new_replica(memory_engine(), LoopClock(began_ms=1_000_000), lifecycle=settings)
+    replica.load_from_disk()
+    first = Record(document(900_000))
+    deleted = Record(tombstone=Tombstone(990_000, 1_010_000).naming(first))
+    for record in (first, deleted):
+        replica.merge_verified(KEY_ID, encode(KEY_ID, record))
+    replica.lifecycle.set_purge_state(0, PurgeState(purge_agreed_up_to_bucket=950))
+    late = Record(document(901_000, ttl_ms=1_000, generation=1))
+    replica.merge_verified(KEY_ID, encode(KEY_ID, late))
+    await replica.disk.wait_until_durable()
+    lifetime = lifetime_of(replica.records.get_durable(KEY_ID))
+    assert lifetime.expires_or_purge_at_ms == 1_010_000, "the key is swept without a purge"

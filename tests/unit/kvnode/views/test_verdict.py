@@ -596,3 +596,14 @@ def test_backups_are_cleaned_of_a_missing_key_from_the_time_of_a_jump():
     [document] = documents_for_backups(run)
     assert document.created_until_ms == AT_MS - 2 * TOLERANCE_MS
     assert target_of(run).created_until_ms == document.created_until_ms - 7
+
+
+@given(st.lists(st.sampled_from([True, False, None]), min_size=1, max_size=3))
+def test_erasure_is_backed_up_only_if_each_of_its_subjects_is(states):
+    orders = [
+        OrderLog(replace(ANN, subject=f"{number}"), [Attempt([status(backed_up=state)])])
+        for number, state in enumerate(states)
+    ]
+    verdict = judge(Observations(started_at_ms=START_MS, orders=orders))
+    assert [subject.backed_up for subject in verdict.subjects] == states
+    assert verdict.backed_up is (None if {*states} == {None} else all(states))

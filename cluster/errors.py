@@ -55,3 +55,15 @@ def translate_keyboard_interrupt(
         yield
     except KeyboardInterrupt:
         raise Interrupted(message) from None
+
+
+@contextmanager
+def explain_write_errors(where: object, remedy: str) -> Iterator[None]:
+    """Turn an OSError into a CommandError that names the file and the remedy."""
+    try:
+        yield
+    except BrokenPipeError:
+        raise
+    except OSError as error:
+        reason = error.strerror or error
+        raise CommandError(f"{error.filename or where}: {reason}; {remedy}.") from error

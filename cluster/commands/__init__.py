@@ -25,7 +25,7 @@
     erase_selection.py  validates the ids, keys, lists and subjects of `stele erase`
     export_selection.py  selects a tenant's or a subject's documents for `stele export`
     restore_helm.py           the advice of restores and backups in a release of the Helm chart
-    serve_backup.py           decides whether `stele serve --backup` restores, and sets up its keys
+    serve_backup.py           the option --backup of `stele serve`
     tables.py    tables, events and findings for the terminal
 
 Invariant: a command reports what it did, as text or JSON, and its exit code matches the report.

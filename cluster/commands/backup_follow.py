@@ -1,24 +1,20 @@
-"""``stele backup --follow`` and ``--unfollow``: connections, signals and output of a follower."""
+"""``stele backup --follow`` and ``--unfollow``: starts a follower, and prints its events."""
 
-import asyncio
 import secrets
-import signal
-import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import Callable
 from math import inf
-from pathlib import Path
 from typing import Final
 
 from cluster.backup.cleaning import CleanUpResult
-from cluster.backup.follow_loop import CleanUpFailed, Outcome, keep_following
+from cluster.backup.follow_loop import CleanUpFailed, Outcome
+from cluster.backup.follow_process import KeyFile, follow_until_signal
 from cluster.backup.following import Follower, Update
 from cluster.backup.keys import BackupKeys
 from cluster.backup.locations import storage_at
 from cluster.backup.manifest import Manifest
-from cluster.backup.nodes import BackupClient
 from cluster.backup.records import record_backup
+from cluster.backup.running import now_ms
 from cluster.backup.storage import LAYER_DIRECTORY_SUFFIX
 from cluster.commands.backup_keys import (
     describe_encryption,
@@ -28,34 +24,29 @@ from cluster.commands.backup_keys import (
 )
 from cluster.commands.backup_warnings import warn_if_operator_file_expires, warn_of_retained_copies
 from cluster.commands.options import Invocation
-from cluster.errors import CommandError, translate_keyboard_interrupt
+from cluster.errors import CommandError
 from cluster.terminal import print_json, print_stderr
 from kvnode.errors import ConfigError
 from kvnode.views import routes
 from kvnode.views.formatting import format_count
 
 DEFAULT_INTERVAL_S: Final = 5.0
-#: How long connections are kept. New ones use the current addresses and credentials.
-_RECONNECT_INTERVAL_S: Final = 60.0
 #: A cluster that keeps failing and recovering must not fill the log.
 _PROBLEMS_PER_PERIOD_MAX: Final = 10
 _PROBLEM_PERIOD_S: Final = 60.0
-_SLOW_STOP_S: Final = 3.0
-_SLOW_STOP_MESSAGE: Final = "stele: finishing a last update; a second Ctrl-C or SIGTERM skips it."
 
 
 def follow_cluster(
     call: Invocation,
     target: str,
     read_keys: Callable[[], BackupKeys],
-    now_ms: Callable[[], int],
     interval_s: float,
     *,
     plaintext: bool,
     take_over: bool,
 ) -> None:
     """Keep a backup up to date until the process gets a signal."""
-    key_file = _KeyFile(read_keys, call.var.backup_key_file)
+    key_file = KeyFile(read_keys, call.var.backup_key_file)
     # An invalid cluster file or URL is no outage, so it ends the command.
     _ = call.cluster.file, storage_at(target)
     warn_if_recovery_key(key_file.keys)
@@ -66,24 +57,8 @@ def follow_cluster(
         plaintext_intended=plaintext,
         take_over=take_over,
     )
-    reporter, connections = _Reporter(call, target, follower), _Connections(call)
-
-    def connect() -> BackupClient:
-        if key_file.reload():
-            follower.close()
-        return connections.open(renew=not reporter.is_following)
-
-    async def run() -> None:
-        with _stop_on_signal() as stop:
-            await keep_following(follower, connect, interval_s, stop, reporter.report)
-
-    with (
-        closing(follower),
-        closing(connections),
-        translate_keyboard_interrupt("the backup is intact, but may lack the latest changes"),
-    ):
-        asyncio.run(run())
-    if not reporter.is_following:
+    report = _Reporter(call, target, follower).report
+    if not follow_until_signal(follower, call.cluster, key_file, interval_s, report):
         print_stderr(f"stele: the last update of {target} failed, so it may lack recent changes.")
 
 
@@ -97,90 +72,11 @@ def unfollow_cluster(call: Invocation) -> None:
     )
 
 
-@contextmanager
-def _stop_on_signal() -> Iterator[asyncio.Event]:
-    """Yield an event that the first signal sets. The second raises KeyboardInterrupt."""
-    loop, stop = asyncio.get_running_loop(), asyncio.Event()
-    numbers = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
-    handlers = {number: signal.getsignal(number) for number in numbers}
-    handled = [number for number in numbers if handlers[number] is not signal.SIG_IGN]
-
-    def request_stop(*_: object) -> None:
-        for number in handled:
-            signal.signal(number, signal.default_int_handler)
-        loop.call_soon_threadsafe(stop.set)
-        # The hint is for a person. Under `stele serve`, signals go to the node instead.
-        if sys.stderr.isatty():
-            loop.call_soon_threadsafe(
-                loop.call_later, _SLOW_STOP_S, print_stderr, _SLOW_STOP_MESSAGE
-            )
-
-    for number in handled:
-        signal.signal(number, request_stop)
-    try:
-        yield stop
-    finally:
-        for number in handled:
-            signal.signal(number, handlers[number])
-
-
-class _KeyFile:
-    """The current keys. They are read only after a change, because reading may print a warning."""
-
-    def __init__(self, read: Callable[[], BackupKeys], default: Path) -> None:
-        self._read, self.keys = read, read()
-        self._path = Path(self.keys.source or default)
-        self._version = self._read_version()
-
-    def reload(self) -> bool:
-        """Read the file if it has changed, and return whether it has. Raises UsageError."""
-        version = self._read_version()
-        if version in (None, self._version):
-            return False
-        self.keys, self._version = self._read(), version
-        return True
-
-    def _read_version(self) -> tuple[int, int, int] | None:
-        # A pipe cannot be read again, and a missing file must not turn encryption off.
-        if not self._path.is_file():
-            return None
-        status = self._path.stat()
-        return status.st_ino, status.st_size, status.st_mtime_ns
-
-
-class _Connections:
-    """Keeps one client for many updates, which saves the nodes a TLS handshake in each."""
-
-    def __init__(self, call: Invocation) -> None:
-        self._cluster, self._stack = call.cluster, ExitStack()
-        self._client: BackupClient | None = None
-        self._opened_at_s = -inf
-
-    def open(self, *, renew: bool) -> BackupClient:
-        """Return the client. Raises CommandError."""
-        is_old = time.monotonic() - self._opened_at_s > _RECONNECT_INTERVAL_S
-        if self._client is None or self._client.errors_by_node or renew or is_old:
-            self.close()
-            try:
-                self._cluster.rediscover()
-                self._client = self._stack.enter_context(BackupClient(self._cluster))
-            except ConfigError as error:
-                raise CommandError(str(error)) from error
-            self._opened_at_s = time.monotonic()
-        return self._client
-
-    def close(self) -> None:
-        self._client = None
-        self._stack.close()
-
-
 class _Reporter:
     """Prints what has changed about a follower. Updates that succeed print nothing."""
 
     def __init__(self, call: Invocation, target: str, follower: Follower) -> None:
         self._call, self._target, self._follower = call, target, follower
-        #: Whether the last update was complete.
-        self.is_following = False
         self._complete_to_ms = 0
         #: The last problems that were printed.
         self._update_problem = self._clean_up_problem = ""
@@ -196,7 +92,6 @@ class _Reporter:
         elif isinstance(outcome, Update) and outcome.is_complete:
             self._report_complete_update(outcome)
         else:
-            self.is_following = False
             problem = outcome.problem if isinstance(outcome, Update) else self._describe(outcome)
             self._update_problem = self._print_problem(problem, self._update_problem)
 
@@ -227,7 +122,7 @@ class _Reporter:
             self._print("following", manifest, [text, describe_encryption(manifest)])
         elif self._update_problem:
             print_stderr("stele: the backup follows the cluster again.")
-        self.is_following, self._update_problem = True, ""
+        self._update_problem = ""
 
     def _report_clean_up(self, result: CleanUpResult) -> None:
         manifest = self._record_and_warn(result.settled_recipients)

@@ -1,6 +1,5 @@
 """The option ``--backup`` of ``stele erase``, which removes erased content from a backup."""
 
-import asyncio
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -8,19 +7,18 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from cluster.admin.cluster import Cluster
-from cluster.backup.forgetting import BackupErasure, erase_in_backup
+from cluster.backup.forgetting import BackupErasure
 from cluster.backup.keys import BackupKeys
 from cluster.backup.locations import is_url, storage_at
-from cluster.backup.nodes import BackupClient
-from cluster.backup.scope import ErasedItem, build_scope
+from cluster.backup.running import run_backup_after_erasure
+from cluster.backup.scope import ErasedItem
 from cluster.backup.taking import record_backup_run
 from cluster.backup.target import check_is_backup_of
-from cluster.commands.backup import explain_write_errors, now_ms, warn_of_loss
+from cluster.commands.backup import warn_of_loss
 from cluster.commands.backup_keys import describe_key_change, warn_of_key_accidents
-from cluster.errors import CommandError, UsageError
-from cluster.terminal import print_stderr, progress_bars
+from cluster.errors import CommandError, UsageError, explain_write_errors
+from cluster.terminal import print_stderr
 from kvnode.views import routes
-from kvnode.views.backup import StoredNames, StoredNamesRequest
 
 
 def is_tar_backup(target: str) -> bool:
@@ -47,27 +45,10 @@ def erase_from_backup(
     erased: Iterable[ErasedItem],
     erased_at_ms: int,
 ) -> BackupErasure:
-    """Update a backup after an erasure in the cluster. A failure is returned as pending.
-
-    Args:
-        erased: All that was requested, even if the cluster had none of it.
-        erased_at_ms: The time of the erasure. Documents that were created later are spared.
-    """
-
-    def fetch_stored_names(request: StoredNamesRequest) -> StoredNames:
-        return cluster.send_to_any(routes.STORED_NAMES(body=request))
-
+    """Update a backup after an erasure in the cluster. A failure is returned as pending."""
     try:
         storage = storage_at(target, keys)
-        with (
-            explain_write_errors(storage, "fix that"),
-            BackupClient(cluster) as nodes,
-            progress_bars(console) as start_bar,
-        ):
-            check_is_backup_of(storage, nodes.cluster_info)
-            scope = build_scope(erased, erased_at_ms, nodes.cluster_info, fetch_stored_names)
-            report = start_bar("updating the backup", nodes.cluster_info.partitions)
-            erasure, run = asyncio.run(erase_in_backup(nodes, storage, scope, now_ms, report))
+        erasure, run = run_backup_after_erasure(cluster, storage, console, erased, erased_at_ms)
     except CommandError as error:
         problem = f"{target} may still have the content: {str(error).rstrip('.')}"
         return BackupErasure(target, [f"{problem}. Then repeat this command."])

@@ -18,13 +18,11 @@ from cluster.backup.manifest import require_keys
 from cluster.backup.nodes import BackupClient
 from cluster.backup.origin import Origin
 from cluster.backup.reading import TEMP_FILE_WRITE_ERROR_ADVICE, Backup, open_backup
+from cluster.backup.running import now_ms, run_backup
 from cluster.backup.storage import DirectoryStorage
 from cluster.commands.backup import (
     describe_completeness,
-    explain_write_errors,
     location,
-    now_ms,
-    run_backup,
     warn_if_incomplete,
 )
 from cluster.commands.backup_keys import BackupKeyOption, find_keys
@@ -32,7 +30,7 @@ from cluster.commands.export_selection import Selection
 from cluster.commands.options import Invocation, path
 from cluster.commands.restore import STDIN_OR_STDOUT_PATH, open_backup_source
 from cluster.commands.selection import decode_as_utf_8
-from cluster.errors import EXIT_DEGRADED, UsageError
+from cluster.errors import EXIT_DEGRADED, UsageError, explain_write_errors
 from cluster.loading.documents import EXPORT_KEY_PREFIX, UNKNOWN_TENANT
 from cluster.terminal import create_console, print_stderr
 from kvnode.model.subjects import SUBJECT_BYTES_MAX

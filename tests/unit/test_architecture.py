@@ -121,7 +121,7 @@ WALL_CLOCK_READERS = {
         docservice.__main__._health_checks
         kvnode.admin.health.findings_by_check kvnode.admin.reports.report_status
     """,
-    "is a host's time, which backups limit by the cluster's": "cluster.commands.backup.now_ms",
+    "is a host's time, which backups limit by the cluster's": "cluster.backup.running.now_ms",
     "logs, reports, or labels a file": """
         cluster.commands.logs cluster.commands.prometheus.show_backup_age
         cluster.commands.tables.format_log_event cluster.local.supervisor._warning_log_line

@@ -19,11 +19,10 @@ from cluster.backup.exporting import ExportFormat as Written
 from cluster.backup.exporting import live_documents, open_export, read_exported_lines
 from cluster.backup.manifest import read_manifest, write_manifest
 from cluster.backup.storage import DirectoryStorage
-from cluster.commands import backup as taking
 from cluster.commands import export, restore
 from cluster.commands.options import OutputFormat, Reporter
 from cluster.directory import ClusterDirectory
-from cluster.errors import CommandError
+from cluster.errors import CommandError, explain_write_errors
 from cluster.loading.documents import Document
 from cluster.loading.files import InputFile, parse_input_files
 from cluster.loading.formats import InputFormat, InputOptions
@@ -263,7 +262,7 @@ def test_restore_sends_documents_even_if_nodes_reject_revocations(
 
 @pytest.mark.parametrize("filename", [None, "/backup/stele/manifest.json.new"])
 def test_backup_write_error_includes_the_file_name_and_the_fix(tmp_path, filename):
-    with pytest.raises(CommandError) as caught, taking.explain_write_errors(tmp_path, "go on"):
+    with pytest.raises(CommandError) as caught, explain_write_errors(tmp_path, "go on"):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), filename)
     assert str(caught.value) == f"{filename or tmp_path}: No space left on device; go on."
 

@@ -649,7 +649,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice="to protect the data from theft and snapshots, give it a disk of its own",
             advice_by_kind={
-                "local": "a local cluster does not protect its data at rest, so encrypt the disk"
+                "local": "this directory holds the key beside the data, so encrypt the disk"
             },
             cause=(
                 "The node file, or the node's own list of keys, would be in every copy of the "

@@ -46,7 +46,11 @@ def steps_of_manual():
     page = (ROOT / "docs/three-hosts.md").read_text("utf-8")
     section = page.partition("## From `stele serve` to three hosts\n")[2].partition("\n## ")[0]
     blocks = re.findall(r"```sh\n(.*?) *```", section.replace("10.0.0.", NETWORK), re.DOTALL)
-    return [[line.strip() for line in block.splitlines()] for block in blocks]
+    steps = [[line.strip() for line in block.splitlines()] for block in blocks]
+    # A secure node's application keeps its token, but this node is not secure.
+    assert not any("token new" in line for step in steps for line in step)
+    steps[2] += re.findall(r"`(stele token new .*)`", section)
+    return steps
 
 
 class Site(Served):

@@ -10,6 +10,7 @@
     spool.py       temporary files that leave no plaintext
     errors.py      failures and exit codes      concurrency.py   limits concurrent tasks
     audit/         searches a node's files    access_search/   searches access logs
+    recovery/      recovers the documents that were deleted in a period
     key_sources.py finds the node keys for an audit
     key_lists.py   creates and changes a list of node keys
 

@@ -13,7 +13,7 @@ from cluster.backup.generations import CLOCK_SKEW_ALLOWANCE_MS
 from cluster.backup.origin import Origin
 from cluster.backup.reading import document_id_of
 from cluster.loading.documents import UNKNOWN_TENANT
-from kvnode.model.attributes import decode_attributes
+from kvnode.model.attributes import decode_attributes, recovery_in
 from kvnode.model.erasure_order import ErasureOrder
 from kvnode.model.erasure_receipt import SubjectClaim, read_claim
 from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
@@ -58,9 +58,11 @@ class ErasureScope:
         """Return whether a line has content that must be erased."""
         if line.content is None:
             return False
-        created_ms = line.created_at_ms
+        created_ms, first_generation = line.created_at_ms, line.generation
+        if recovery := recovery_in(line.attributes):
+            created_ms, first_generation = recovery.first_created_at_ms, recovery.first_generation
         for generation, until_ms in self.limits_by_id.get(line.id, ()):
-            is_earlier = line.generation <= generation and created_ms <= until_ms
+            is_earlier = first_generation <= generation and created_ms <= until_ms
             if is_earlier or not is_derived_from_key(document_id_of(line)):
                 return True
         if self.until_ms_by_subject and any(

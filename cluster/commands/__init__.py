@@ -11,7 +11,8 @@
     audit.py           audit                     secrets.py      secret
     serve.py           serve                     node_keys.py    node-keys
     access_log.py      access-log                units.py        unit
-    repair.py          repair, replace, drain, trust, recover
+    repair.py          repair, replace, drain, trust
+    recover.py         recover                   recover_period.py  its option --since
     layout.py          layout, leave, forget     regions.py      region
     hosts.py           cluster, add, renew       service.py      run
     tokens.py          token, tenant, operator   upgrade.py      upgrade

@@ -3,7 +3,6 @@
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -27,7 +26,7 @@ from cluster.commands.backup import (
 )
 from cluster.commands.backup_keys import BackupKeyOption, find_keys
 from cluster.commands.export_selection import Selection
-from cluster.commands.options import Invocation, path
+from cluster.commands.options import Invocation, parse_time_ms, path
 from cluster.commands.restore import STDIN_OR_STDOUT_PATH, open_backup_source
 from cluster.commands.selection import decode_as_utf_8
 from cluster.errors import EXIT_DEGRADED, UsageError, explain_write_errors
@@ -36,16 +35,6 @@ from cluster.terminal import create_console, print_stderr
 from kvnode.model.subjects import SUBJECT_BYTES_MAX
 from kvnode.views.backup import BackupLine
 from kvnode.views.formatting import format_count
-
-
-def parse_time_ms(text: str) -> int:
-    """Parse an ISO 8601 time as a Unix time. Without a zone, it is in UTC."""
-    try:
-        at = datetime.fromisoformat(text)
-    except ValueError:
-        raise typer.BadParameter(f"{text} is not a time such as 2026-12-31T23:59.") from None
-    return round((at if at.tzinfo else at.replace(tzinfo=UTC)).timestamp() * 1000)
-
 
 SinceOption = Annotated[
     int | None,

@@ -1,6 +1,5 @@
-"""Commands that repair nodes and data: replace, repair, drain, trust and recover."""
+"""Commands that repair nodes: replace, repair, drain, trust, and the recovery of databases."""
 
-import getpass
 from collections.abc import Sequence, Set
 from typing import Annotated, Final
 
@@ -16,10 +15,8 @@ from cluster.commands.options import (
     NodeArgument,
     NodesArgument,
     OptionalNodesArgument,
-    TenantOption,
     WaitOption,
 )
-from cluster.commands.selection import DocumentKeyOption, advising_on_tenant, selected_id
 from cluster.commands.status import print_start_or_stop_result
 from cluster.errors import CommandError, translate_keyboard_interrupt
 from cluster.local import launch, processes
@@ -248,44 +245,7 @@ def trust(
     print_start_or_stop_result(call)
 
 
-def recover(
-    call: Invocation,
-    document: Annotated[
-        str | None,
-        typer.Argument(metavar="ID", help="Id of the deleted document."),
-    ] = None,
-    key: DocumentKeyOption = None,
-    tenant: TenantOption = "",
-) -> None:
-    """Copy a deleted document's content into a new document, and print the new id.
-
-    This works only until the deleted content is erased. The setting lifecycle.recovery_window_s
-    specifies how long that content is kept. Reusing a key erases its deleted document.
-
-    Without an ID or --key, the command recovers whole databases instead, and then starts the
-    cluster. You need this if all replicas have set their databases aside: after they started on
-    file-by-file copies of running nodes, or after a power cut under an older release. If the nodes
-    then wait for each other, continue with `stele trust`. Secrets are never recovered.
-    """
-    if document is None and key is None:
-        _recover_databases(call)
-        return
-    document = selected_id(call, document, key, tenant)
-    body = {"by": getpass.getuser()}
-    with advising_on_tenant(call, document, key, tenant):
-        recovered = call.cluster.send_to_any(
-            routes.TENANT_RECOVER(tenant, document, body=body)
-            if tenant
-            else routes.RECOVER(document, body=body)
-        )
-    call.write(recovered, recovered.id)
-    if not call.is_json:
-        if recovered.generation:
-            document = f"generation {recovered.generation} of {document}"
-        print_stderr(f"{recovered.id} has the content of {document}, which stays deleted.")
-
-
-def _recover_databases(call: Invocation) -> None:
+def recover_databases(call: Invocation) -> None:
     """Recover databases that were wrongly treated as corrupt, and start the cluster.
 
     Older releases replaced a database with an empty one if a power cut had left a write unfinished.

@@ -11,6 +11,7 @@ The types of the responses, and the diagnosis of a cluster, are in ``kvnode.view
     credentials.py the routes that rotate the CA and the signing secret
     token_usage.py the tokens that were used recently
     recovery.py    the route that recovers a deleted document
+    recovery_search.py, period_recovery.py  the routes that find and recover a period's deletes
     settings.py    the route that changes settings
     lookup.py      the route that searches all nodes for a document
     document_erasure.py  the route that erases a document

@@ -61,6 +61,11 @@ _OUTCOME_BY_STATUS: Final = {
     500: "internal",
     503: "unavailable",
 }
+_OUTCOME_BY_RECOVERY_RESULT: Final = {
+    "key_reused": "rejected",
+    "gone": "not-found",
+    "failed": "unavailable",
+}
 _REJECTING_STATUSES: Final = (401, 403, 429)
 _DRY_RUN: Final = "dry-run"
 
@@ -104,6 +109,15 @@ class AdminCall(msgspec.Struct):
         if self.result is not None:
             copy_id = parse_document_id(self.result.id) or b""
             self.trail.accesses.append(Access(copy_id, operation="create"))
+
+    def note_recoveries(self) -> None:
+        is_dry_run = self.arguments[0].dry_run
+        for report in () if self.result is None else self.result.documents:
+            outcome = _DRY_RUN if is_dry_run else _OUTCOME_BY_RECOVERY_RESULT.get(report.result, "")
+            self._add_selected(DocumentSelector(report.id, None, report.tenant), outcome)
+            if report.result == "recovered":
+                new_id = parse_document_id(report.new_id) or b""
+                self.trail.accesses.append(Access(new_id, None, "", "create", report.tenant))
 
     def note_lookup(self) -> None:
         self._add_selected(self.arguments[0])
@@ -192,6 +206,7 @@ NOTERS: Final[Mapping[AdminRoute[Any], tuple[str, Callable[[AdminCall], None]]]]
     routes.LOOKUP: ("inspect", AdminCall.note_lookup),
     routes.RECOVER: ("recover", AdminCall.note_recovery),
     routes.TENANT_RECOVER: ("recover", AdminCall.note_recovery),
+    routes.RECOVERIES: ("recover", AdminCall.note_recoveries),
     routes.ERASE: ("erase", AdminCall.note_erasure),
     routes.ERASE_DOCUMENTS: ("erase", AdminCall.note_erasure_of_set),
     routes.ERASE_SUBJECT: (ERASE_SUBJECT, AdminCall.note_erasure_of_subject),

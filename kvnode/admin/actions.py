@@ -9,7 +9,9 @@ from kvnode.admin.access import access_routes
 from kvnode.admin.document_erasure import erase
 from kvnode.admin.listener import Route, RouteResult
 from kvnode.admin.lookup import serve_lookup
+from kvnode.admin.period_recovery import recover_page
 from kvnode.admin.recovery import recover_deleted_document
+from kvnode.admin.recovery_search import list_candidates
 from kvnode.admin.settings import change_settings
 from kvnode.admin.stored_names import translate_to_stored_names
 from kvnode.errors import AdminRequestRefused
@@ -34,6 +36,7 @@ from kvnode.views.layout import CopiesRequest, LayoutCommitRequest, StagedChange
 from kvnode.views.nodes import (
     RegionsView,
 )
+from kvnode.views.recovery import CandidatesRequest, RecoveriesRequest
 from kvnode.views.routes import AdminRoute
 from kvnode.views.settings import SettingsChange
 
@@ -85,6 +88,8 @@ def admin_routes(node: Node) -> Sequence[Route]:
             bytes,
             True,
         ),
+        Route(routes.RECOVERY_CANDIDATES, partial(list_candidates, node), CandidatesRequest),
+        Route(routes.RECOVERIES, partial(recover_page, node), RecoveriesRequest, True),
         Route(routes.LOOKUP, partial(serve_lookup, node), LookupRequest),
         Route(routes.ERASE, partial(erase, node), EraseRequest, True),
         erasure_route(

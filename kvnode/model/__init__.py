@@ -8,6 +8,7 @@ repeats.py          recognises a put or a take that arrives twice
 rivals.py           when a returning replica must give up its record of a key
 secrets.py          the status of a secret, a document that only its ticket opens
 restored_secrets.py what may return of a secret from a backup
+recovery.py         when a deleted document can be recovered, and what it becomes
 attributes.py       a document's metadata, such as its media type
 subjects.py         the keyed hashes of the people whose data a document holds
 access_hashes.py    the keyed hashes of documents and subjects in the access log

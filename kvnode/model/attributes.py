@@ -50,6 +50,18 @@ class Attributes(
     home: RegionName | None = None
 
 
+class Recovery(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """What a recovered document knows of its original (``kvnode.model.recovery``)."""
+
+    #: The original's date. After several recoveries, that of the first original.
+    first_created_at_ms: int
+    #: The first generation of this id that had the content.
+    first_generation: int = 0
+    #: The dates of the generation that this one replaces. Both are 0 in a copy with a new id.
+    predecessor_created_at_ms: int = 0
+    deleted_at_ms: int = 0
+
+
 class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
     """A document's metadata as stored: the client's attributes plus internal fields."""
 
@@ -75,6 +87,8 @@ class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
     traces: bytes = b""
     #: What a secret is for (``docservice.operations.secrets``). Other documents have no purpose.
     purpose: str = ""
+    #: Set by ``stele recover``. It is not part of the fingerprint.
+    recovered: Recovery | None = None
 
     def belongs_to(self, tenant: str, subject_hash: bytes) -> bool:
         """Return whether the document has this tenant and this subject."""
@@ -114,6 +128,7 @@ _SUBJECTS_FIELD: Final = b"\xa8subjects"
 _HOME_FIELD: Final = b"\xa4home"
 _PUT_TAG_FIELD: Final = b"\xa7put_tag"
 _TRACES_FIELD: Final = b"\xa6traces"
+_RECOVERED_FIELD: Final = b"\xa9recovered"
 _decode_stored_attributes: Final = msgspec.msgpack.Decoder(StoredAttributes).decode
 _decode_client_part: Final = msgspec.msgpack.Decoder(_UncheckedAttributes).decode
 _encode_json: Final = msgspec.json.Encoder().encode
@@ -166,6 +181,21 @@ def with_home_state(encoded: bytes, state: int) -> bytes:
     if not state:
         del fields["home_state"]
     return msgspec.msgpack.encode(fields)
+
+
+def may_be_recovered(encoded: bytes) -> bool:
+    """Return False if encoded attributes, or an encoded record, certainly lack ``recovered``."""
+    return _RECOVERED_FIELD in encoded
+
+
+def recovery_in(encoded: bytes) -> Recovery | None:
+    """Return ``recovered`` of a record's attributes. Invalid attributes have none."""
+    if _RECOVERED_FIELD not in encoded:
+        return None
+    try:
+        return decode_attributes(encoded).recovered
+    except CorruptRecord:
+        return None
 
 
 def requests_in(encoded: bytes) -> tuple[bytes, bytes]:

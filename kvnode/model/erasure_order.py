@@ -6,6 +6,7 @@ another, so the instruction itself is replicated, and every node carries it out 
 Rules
 -----
 1. An order *covers* the documents of its subject or tenant that were created up to its cutoff.
+   A recovered document has the date of its original (``kvnode.model.recovery``).
 2. An order outlasts the content that it erases, so it contains no subject's hash. It has the prefix
    by which replicas index the hash, and a salted digest that recognises the hash.
 3. All replicas derive the same tombstone from an order, so they agree without exchanging records.

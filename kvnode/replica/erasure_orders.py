@@ -32,11 +32,12 @@ from typing import Final
 import msgspec
 
 from kvnode.errors import CorruptRecord, Overloaded
-from kvnode.model.attributes import decode_attributes, subjects_in
+from kvnode.model.attributes import decode_attributes, may_be_recovered, subjects_in
 from kvnode.model.codec import decode_without_verifying, lifetime_of
 from kvnode.model.endings import Cause
 from kvnode.model.erasure_order import Coverage, ErasureOrder
 from kvnode.model.record import Create, Tombstone
+from kvnode.model.recovery import original_date_ms
 from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import ERASURE_ORDER_PREFIX, scan_prefix_skipping_corruption
@@ -101,7 +102,9 @@ class ErasureOrders:
 
     def covering(self, create: Create | None) -> ErasureOrder | None:
         """Return an order that covers a document, or None."""
-        if create is None or create.created_at_ms > self.created_until_ms or not create.attributes:
+        if create is None or not create.attributes or not self.states:
+            return None
+        if (date_ms := original_date_ms(create)) > self.created_until_ms:
             return None
         try:
             attributes = decode_attributes(create.attributes)
@@ -110,7 +113,7 @@ class ErasureOrders:
         for subject_hash in (b"", *attributes.subjects):
             key = attributes.tenant or "", subject_hash[:SUBJECT_PREFIX_BYTES]
             for order in self._by_tenant_and_prefix.get(key, ()):
-                if create.created_at_ms <= order.created_until_ms and order.concerns(attributes):
+                if date_ms <= order.created_until_ms and order.concerns(attributes):
                     return order
         return None
 
@@ -153,11 +156,11 @@ class ErasureOrders:
         """
         if self.covering(create) is None:
             return
-        attributes = decode_attributes(create.attributes)
+        attributes, date_ms = decode_attributes(create.attributes), original_date_ms(create)
         for subject_hash in (b"", *attributes.subjects):
             key = attributes.tenant or "", subject_hash[:SUBJECT_PREFIX_BYTES]
             for order in self._by_tenant_and_prefix.get(key, ()):
-                if create.created_at_ms <= order.created_until_ms and order.concerns(attributes):
+                if date_ms <= order.created_until_ms and order.concerns(attributes):
                     state = self.states[order.id]
                     state.confirmed_at_ms = None
                     state.locations = [*dict.fromkeys((*state.locations, "vote"))]
@@ -167,12 +170,13 @@ class ErasureOrders:
 
     def covers_new_document(self, encoded: bytes) -> bool:
         """Return whether an order covers a document that a client is creating (rule 2)."""
-        if lifetime_of(encoded).created_at_ms > self.created_until_ms:
+        is_later = lifetime_of(encoded).created_at_ms > self.created_until_ms
+        if is_later and not may_be_recovered(encoded):
             return False
         return self.covering(decode_without_verifying(encoded).create) is not None
 
     def blocked_until_ms(self, create: Create) -> int:
-        """Return the latest cutoff among the orders that cover a document."""
+        """Return the latest cutoff among the orders that cover a document that is not recovered."""
         until_ms = create.created_at_ms - 1
         while order := self.covering(msgspec.structs.replace(create, created_at_ms=until_ms + 1)):
             until_ms = order.created_until_ms

@@ -15,6 +15,7 @@ its types, and the ``stele`` command starts quickly. ``kvnode.admin`` serves the
     erasure_targets.py   the documents, subjects and tenants that a receipt lists
     observations.py what the nodes have reported during an erasure
     verdict.py      what those reports prove
+    recovery.py     the messages that recover the deletes of a period
     settings.py     a node's settings, and the findings from comparing them
     credentials.py  the stage of a rotation, and the tokens in use
     access_log.py   a line of the access log, and the request for its hashes

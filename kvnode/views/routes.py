@@ -37,12 +37,14 @@ if TYPE_CHECKING:
         layout,
         members,
         nodes,
+        recovery,
         settings,
         traces,
     )
 else:
     access_log = _LazyViews("kvnode.views.access_log")
     follower = _LazyViews("kvnode.views.follower")
+    recovery = _LazyViews("kvnode.views.recovery")
     backup, credentials, erasure, former_disks, layout, members, nodes, settings, traces = (
         _LazyViews(f"kvnode.views.{name}")
         for name in (
@@ -175,6 +177,8 @@ RECOVER = _post("recover/{document_id}", lambda: nodes.RecoveredDocumentView)
 TENANT_RECOVER = _post(
     "tenants/{tenant}/recover/{document_id}", lambda: nodes.RecoveredDocumentView
 )
+RECOVERY_CANDIDATES = _post("recoveries/candidates", lambda: recovery.Candidates, _BACKUP_TIMEOUT_S)
+RECOVERIES = _erasure("recoveries", lambda: recovery.Recoveries)
 LOOKUP = _erasure("lookup", lambda: erasure.DocumentLookup)
 ERASE = _erasure("erase", lambda: erasure.ErasureReceipt)
 ERASE_DOCUMENTS = _erasure("erasures/documents", lambda: erasure.ErasedDocuments)

@@ -1,4 +1,4 @@
-"""Tests and measures a backup that follows its cluster, with the real commands.
+"""Tests and measures recovery with the real commands: by a followed backup, and of deletes.
 
 hosts.py        secure clusters with a follower, which can be destroyed and restored
 ledger.py       what applications were told, and the rules that a restored cluster must meet
@@ -8,4 +8,5 @@ probe.py        runs the follower, and records the cost of each update
 unthrottled.py  speeds up a node's first backup, before the measurement
 measured.py     one node under a steady load, whose follower runs under the probe
 cost.py         ``make follow-cost``: CPU time, bytes, lag and memory
+deletes.py      ``make recover-cost``: the recovery of mistaken deletes
 """

@@ -43,6 +43,7 @@ SMALLEST_RUNS = {
     "package": ("", "dist/stele.pyz", ""),
     "programs": ("", "killed a1", "ccache haproxy npm"),
     "programs.benchmark": ("--size 100 --rounds 2", "p99 ms", "redis-server redis-benchmark"),
+    "recovery.deletes": ("--documents 2000", "of the load", ""),
     "recovery.losses": ("--count 4 --seed 0", "PASSED", "minio"),
     "scenarios": ("hints-delivered", "1 of 1 passed", ""),
     "upgrade": (f"{LAST_RELEASE.commit} sealing --regions 1 --documents 1000", ": passed", ""),

@@ -31,6 +31,7 @@ from tests.simulation.ablations import (
     leveldb,
     lifetimes,
     node_keys,
+    period_recovery,
     read_errors,
     receipts,
     regions,
@@ -54,7 +55,7 @@ REGISTERED = (
     *(erasure, exports, failback, final_search, fixes, formats, homes, keys, layouts, leveldb),
     *(lifetimes, receipts, regions, requests, reuse, sessions, stale_reads, subject_api, takes),
     *(node_keys, read_errors, repeatable_takes, repeats, sealing, secrets),
-    *(corpus, following, waits),
+    *(corpus, following, period_recovery, waits),
 )
 # In an order that doesn't depend on who imports them.
 ABLATIONS.sort(key=lambda one: (one.patch.__module__, one.patch.__name__))

@@ -65,7 +65,7 @@ LAYERS = """
     cluster.local
     cluster.hosts cluster.loading
     cluster.backup
-    cluster.erasure
+    cluster.erasure cluster.recovery
     cluster.commands
 """
 ORDER = {name: at for at, names in enumerate(LAYERS.split("\n")) for name in names.split()}

@@ -9,7 +9,8 @@ Rules
    not be checked, or if the caller insists. Its tombstone is then marked as blind, so that a later
    request does not take it for proof that the document was erased.
 2. A key's tombstone names the newest generation that any node has, unless the caller specifies one.
-3. The copies that ``stele recover`` has created are erased too.
+3. The documents that ``stele recover`` has created of it are erased too: copies, and a later
+   generation of its key.
 4. A poll of ``POST /admin/erase`` includes the erasure's timestamp and generation, from which any
    node can rebuild the tombstone, even if the key has its next document by then.
 5. Replicas that could not be read (``kvnode.admin.newest_record``) may have a later generation or a
@@ -37,6 +38,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvnode.errors import AdminRequestRefused
+from kvnode.model.attributes import recovery_in
 from kvnode.model.endings import UNKNOWN_ENDING
 from kvnode.model.record import Record, Tombstone
 from kvnode.topology.ids import (
@@ -127,7 +129,9 @@ def plan_document(
             raise _unknown_generation_error(generation, 0)
         return replace(empty, tombstones={empty.stored_id: tombstone.erasing(newest)})
     plan = replace(empty, newest=newest, unread_nodes=frozenset(unread_nodes))
-    if (until_ms := selector.created_until_ms) is not None:
+    if not is_poll and _recovers_selected_document(newest, selector, clock):
+        generation = newest.generation
+    elif (until_ms := selector.created_until_ms) is not None:
         earliest_ms = newest.created_at_ms - clock.tolerance_ms
         is_misdated = earliest_ms > _existed_by_ms(newest, clock.now_ms)
         is_identified = generation is not None or not newest.generation
@@ -267,6 +271,18 @@ def add_stale_copies(
     )
     tombstones = plan.tombstones | {plan.stored_id: expired}
     return replace(plan, tombstones=tombstones, erases_only_stale_copies=True)
+
+
+def _recovers_selected_document(
+    newest: Record, selector: DocumentToErase, clock: PlanningClock
+) -> bool:
+    """Return whether a key's newest document has the content of the one to erase (rule 3)."""
+    if newest.create is None or not (recovery := recovery_in(newest.create.attributes)):
+        return False
+    generation, until_ms = selector.generation, selector.created_until_ms
+    return (
+        generation is None or recovery.first_generation <= generation <= newest.generation
+    ) and (until_ms is None or recovery.first_created_at_ms - clock.tolerance_ms <= until_ms)
 
 
 def _predates_later_documents(

@@ -16,6 +16,7 @@ from kvnode.model.attributes import StoredAttributes, decode_attributes
 from kvnode.model.codec import decode
 from kvnode.model.erasure_order import ErasureOrder
 from kvnode.model.record import Create
+from kvnode.model.recovery import original_date_ms
 from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.replica.copies import pages_of_subject_copies
 from kvnode.replica.replica import Replica
@@ -70,11 +71,11 @@ async def _add_documents(
 ) -> SearchResult:
     async def search(rows: Iterator[_Row], limit: int) -> None:
         for number, (document_id, create) in enumerate(islice(rows, limit), 1):
-            if create is not None and (until_ms is None or create.created_at_ms <= until_ms):
+            if create is not None and (until_ms is None or original_date_ms(create) <= until_ms):
                 attributes = decode_attributes(create.attributes)
                 if concerns(attributes):
                     result.ids.append(document_id)
-                    newest_ms = max(result.newest_created_at_ms, create.created_at_ms)
+                    newest_ms = max(result.newest_created_at_ms, original_date_ms(create))
                     result.newest_created_at_ms = newest_ms
             if number % _ROWS_PER_SLICE == 0:
                 await next_iteration()

@@ -19,8 +19,8 @@ from cluster.backup.exporting import ExportFormat as Written
 from cluster.backup.exporting import live_documents, open_export, read_exported_lines
 from cluster.backup.manifest import read_manifest, write_manifest
 from cluster.backup.storage import DirectoryStorage
-from cluster.commands import export, restore
-from cluster.commands.options import OutputFormat, Reporter
+from cluster.commands import restore
+from cluster.commands.options import OutputFormat, Reporter, parse_time_ms
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, explain_write_errors
 from cluster.loading.documents import Document
@@ -126,7 +126,7 @@ def test_time_without_a_zone_is_parsed_as_utc(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setenv("TZ", "XYZ-9")
         time.tzset()
-        times = [export.parse_time_ms(text) for text in ("1970-01-02", "1970-01-02T09:00+09:00")]
+        times = [parse_time_ms(text) for text in ("1970-01-02", "1970-01-02T09:00+09:00")]
     time.tzset()
     assert times == [86_400_000] * 2
 

@@ -134,6 +134,14 @@ class SubjectSecret(PydanticSupport, frozen=True, kw_only=True):  # type: ignore
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)
+class RecoverableDocument(PydanticSupport, frozen=True, kw_only=True):  # type: ignore[misc]
+    """A subject's deleted document. Its content is kept, and an operator can recover it."""
+
+    id: str
+    deleted_at: datetime
+
+
+@dataclass(init=False, repr=False, eq=False, match_args=False)
 class SubjectDocuments(PydanticSupport, frozen=True, kw_only=True):  # type: ignore[misc]
     """A subject's live documents, in no particular order, and what was searched to find them."""
 
@@ -148,6 +156,9 @@ class SubjectDocuments(PydanticSupport, frozen=True, kw_only=True):  # type: ign
     cursor: str | None = None
     #: The subject's waiting secrets.
     secrets: list[SubjectSecret] = []  # noqa: RUF008 (msgspec gives each instance its own list)
+    #: The subject's deleted documents whose content still exists. None if a server has release 0.7
+    #: or an earlier one.
+    recoverable: list[RecoverableDocument] | None = []  # noqa: RUF008 (as above)
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)

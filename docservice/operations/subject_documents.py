@@ -14,6 +14,7 @@ Rules
 """
 
 import struct
+from collections.abc import Container
 from hashlib import blake2b
 from typing import Final
 
@@ -25,7 +26,7 @@ from docservice.sessions.session import Session
 from kvnode.errors import StoreError, Unavailable
 from kvnode.model.attributes import decode_attributes
 from kvnode.model.record import Create
-from kvnode.model.subject_lookup import Coverage, SubjectQuery
+from kvnode.model.subject_lookup import Coverage, SubjectCandidates, SubjectQuery
 from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.runtime.ports import Clock
 from kvnode.runtime.work import run_concurrently
@@ -70,6 +71,8 @@ class SubjectPage(msgspec.Struct, frozen=True):
     read_count: int
     #: The waiting secrets, whose content is ciphertext.
     secrets: list[Create]
+    #: The id of each recoverable document, and when it was deleted. None if that is unknown.
+    recoverable: list[tuple[DocumentId, int]] | None
 
 
 class _Misses(msgspec.Struct):
@@ -98,7 +101,9 @@ class SubjectReader:
         """Return at most ``limit`` documents. Raises InvalidCursor or another StoreError."""
         after, misses = (None, _Misses()) if cursor is None else _parse_cursor(cursor, subject_hash)
         stored_after = after and documents.switch_id_mask(after)
-        query = SubjectQuery(documents.tenant, subject_hash, stored_after, limit)
+        query = SubjectQuery(
+            documents.tenant, subject_hash, stored_after, limit, with_recoverable=True
+        )
         candidates = await self._store.find_subject(query, deadline_s)
         coverage, stored_ids = bytearray(candidates.coverage), candidates.stored_ids
         found: list[tuple[DocumentId, FoundDocument]] = []
@@ -125,8 +130,15 @@ class SubjectReader:
             last_id = documents.switch_id_mask(candidates.resume_after)
             cursor = _format_cursor(last_id, misses, subject_hash)
         is_complete = cursor is None and not misses.any_replica
+        recoverable = _list_recoverable(candidates, documents, dict(found))
         return SubjectPage(
-            found, cursor, is_complete, misses.partition_count, len(stored_ids), secrets
+            found,
+            cursor,
+            is_complete,
+            misses.partition_count,
+            len(stored_ids),
+            secrets,
+            recoverable,
         )
 
     async def _read(
@@ -157,6 +169,19 @@ class SubjectReader:
                 return error.with_traceback(None)
             level -= 1
             coverage[partition] = min(coverage[partition], level)
+
+
+def _list_recoverable(
+    candidates: SubjectCandidates, documents: DocumentService, live_ids: Container[bytes]
+) -> list[tuple[DocumentId, int]] | None:
+    """A stale replica may still have the deleted document of a key that has been set again."""
+    if candidates.recoverable is msgspec.UNSET:
+        return None
+    return [
+        (document_id, found.deleted_at_ms)
+        for found in candidates.recoverable
+        if (document_id := DocumentId(documents.switch_id_mask(found.stored_id))) not in live_ids
+    ]
 
 
 def _read_options(level: int, copies: int) -> ReadOptions:

@@ -26,6 +26,7 @@ from kvnode.model.subject_lookup import (
     SubjectQuery,
     coverage_in_region,
     merge_listings,
+    merge_recoverable,
 )
 from kvnode.replica.subject_listing import list_subject
 from kvnode.rpc.connection import Handler, RpcFailure
@@ -64,7 +65,14 @@ class SubjectLookup:
         may_be_hinted |= _has_foreign_hints(listings) or len(listings) < len(members)
         # A node may have joined since the members were listed.
         may_be_hinted |= epochs != [rings.by_region[region].epoch for region in regions]
-        return SubjectCandidates(stored_ids, resume_after, coverage, may_be_hinted)
+        recoverable = merge_recoverable(listings.values(), resume_after)
+        return SubjectCandidates(
+            stored_ids,
+            resume_after,
+            coverage,
+            may_be_hinted,
+            recoverable if query.with_recoverable else msgspec.UNSET,
+        )
 
     def _coverage(self, region: str, listings: Mapping[NodeId, NodeListing]) -> list[Coverage]:
         ring = self._context.rings.by_region[region]

@@ -12,14 +12,17 @@ Rules
 4. An erasure order that any node has excludes the document, even if the others still serve it.
 5. A partition's ``Coverage`` counts only replicas that vouch for their data in the layout that the
    coordinator has.
+6. A deleted document is *recoverable* while any node has its content. It is no candidate, because
+   nobody may read it. Release 0.7 ignores the request for such documents, so they are then unknown.
 """
 
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
+from operator import attrgetter
 from typing import Annotated, Final
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from kvnode.model.subjects import SUBJECT_HASH_BYTES
 from kvnode.topology.ids import DOCUMENT_ID_BYTES
@@ -62,6 +65,8 @@ class SubjectQuery(msgspec.Struct, frozen=True, array_like=True):
     after: _StoredId | None
     #: With 0, a node only reports its hints.
     limit: Annotated[int, Meta(ge=0, le=CANDIDATES_PER_PAGE_MAX)]
+    #: Whether the response should list recoverable documents. Release 0.7 would reject that field.
+    with_recoverable: bool = False
 
 
 class ListedDocument(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -73,6 +78,13 @@ class ListedDocument(msgspec.Struct, frozen=True, array_like=True, gc=False):
     size_bytes: int
     #: Whether one of the node's erasure orders covers the document.
     is_erased: bool
+
+
+class RecoverableDocument(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A deleted document of the subject whose content a node still has (rule 6)."""
+
+    stored_id: _StoredId
+    deleted_at_ms: int
 
 
 class NodeListing(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -87,6 +99,7 @@ class NodeListing(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     trust: bytes
     #: Whether it has a hint in a partition that it does not own. That may be a write's only copy.
     has_foreign_hints: bool
+    recoverable: list[RecoverableDocument] | UnsetType = UNSET
 
 
 class SubjectCandidates(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -99,6 +112,7 @@ class SubjectCandidates(msgspec.Struct, frozen=True, array_like=True, forbid_unk
     coverage: bytes
     #: Whether a write may be on none of the replicas: a node has such a hint, or did not respond.
     may_be_hinted: bool
+    recoverable: list[RecoverableDocument] | UnsetType = UNSET
 
 
 def index_position(stored_id: bytes) -> bytes:
@@ -125,6 +139,21 @@ def merge_listings(listings: Sequence[NodeListing], limit: int) -> tuple[list[by
         page.append(stored_id)
         page_bytes += sizes[stored_id]
     return page, stop
+
+
+def merge_recoverable(
+    listings: Iterable[NodeListing], stop: bytes | None
+) -> list[RecoverableDocument] | UnsetType:
+    """Return the recoverable documents of a page that ends with the id ``stop`` (rule 6)."""
+    by_id: dict[bytes, RecoverableDocument] = {}
+    for listing in listings:
+        if listing.recoverable is UNSET:
+            return UNSET
+        for found in listing.recoverable:
+            if stop is None or index_position(found.stored_id) <= index_position(stop):
+                known = by_id.get(found.stored_id, found)
+                by_id[found.stored_id] = max(known, found, key=attrgetter("deleted_at_ms"))
+    return [*by_id.values()]
 
 
 def coverage_in_region(trust: Iterable[int], majority: int) -> Coverage:

@@ -8,13 +8,17 @@ because this node's clock may be wrong.
 from collections.abc import Callable
 from typing import Final
 
+from msgspec import UNSET
+
 from kvnode.errors import Unreadable, UnsupportedFormat
 from kvnode.model.attributes import decode_attributes
 from kvnode.model.record import Record, Status
+from kvnode.model.recovery import deletion_time_ms, why_not_recoverable
 from kvnode.model.subject_lookup import (
     PAGE_BYTES_MAX,
     ListedDocument,
     NodeListing,
+    RecoverableDocument,
     ReplicaTrust,
     SubjectQuery,
 )
@@ -22,7 +26,7 @@ from kvnode.model.subjects import SUBJECT_PREFIX_BYTES
 from kvnode.replica.replica import Replica
 from kvnode.rpc.response_types import FetchCaveat
 from kvnode.runtime.work import next_iteration
-from kvnode.topology.ids import partition_of
+from kvnode.topology.ids import is_secret_id, partition_of
 
 #: The limit on the subject's records that one page examines, including deleted and expired ones.
 _RECORDS_PER_PAGE_MAX: Final = 1000
@@ -37,28 +41,33 @@ async def list_subject(
     unreadable: set[int] = set()
     gaps: list[tuple[bytes, bytes]] = []
     documents: list[ListedDocument] = []
+    recoverable: list[RecoverableDocument] = []
     resume_after = None
     if query.limit:
-        documents, resume_after = await _scan(replica, query, gaps, unreadable, partitions)
+        documents, resume_after = await _scan(
+            replica, query, recoverable, gaps, unreadable, partitions
+        )
     # A partition may have been fenced or rebuilt during the scan.
     trust = bytearray(map(min, trust_before, _trust_by_partition(replica, partitions)))
     for partition in range(partitions) if gaps or epoch != layout_epoch() else unreadable:
         trust[partition] = ReplicaTrust.NOTHING
     has_hints = _has_foreign_hints(replica, partitions)
-    return NodeListing(documents, resume_after, epoch, bytes(trust), has_hints)
+    requested = recoverable if query.with_recoverable else UNSET
+    return NodeListing(documents, resume_after, epoch, bytes(trust), has_hints, requested)
 
 
 async def _scan(
     replica: Replica,
     query: SubjectQuery,
+    recoverable: list[RecoverableDocument],
     gaps: list[tuple[bytes, bytes]],
     unreadable: set[int],
     partitions: int,
 ) -> tuple[list[ListedDocument], bytes | None]:
     """Return the documents, and the id after which there are more.
 
-    Unreadable parts of the index are added to ``gaps``, and the partitions of unreadable records to
-    ``unreadable``.
+    Deleted documents are added to ``recoverable``, unreadable parts of the index to ``gaps``, and
+    the partitions of unreadable records to ``unreadable``.
     """
     prefix = query.subject_hash[:SUBJECT_PREFIX_BYTES]
     documents: list[ListedDocument] = []
@@ -83,7 +92,17 @@ async def _scan(
         if record.status(passed_ms) is Status.ACTIVE:
             is_erased = replica.erasure_orders.covering(create) is not None
             documents.append(ListedDocument(stored_id, create.created_at_ms, size_bytes, is_erased))
+        elif _is_recoverable(replica, stored_id, record, passed_ms):
+            recoverable.append(RecoverableDocument(stored_id, deletion_time_ms(record) or 0))
     return documents, None
+
+
+def _is_recoverable(replica: Replica, stored_id: bytes, record: Record, now_ms: int) -> bool:
+    return not (
+        is_secret_id(stored_id)
+        or why_not_recoverable(record, now_ms, replica.lifecycle.content_expiry_ms(record))
+        or replica.erasure_orders.covering(record.create)
+    )
 
 
 def _record_of_subject(replica: Replica, stored_id: bytes, query: SubjectQuery) -> Record | None:

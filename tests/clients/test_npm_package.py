@@ -289,6 +289,7 @@ def test_types_have_exactly_the_names_of_the_code_and_of_the_api(project, url):
         "keyof S.CreatedDocument": fields(bodies.CreatedDocument) - only_on_request | {"replayed"},
         "keyof S.SubjectDocument": fields(subject_bodies.SubjectDocument) | accessors,
         "keyof S.SubjectDocuments": fields(subject_bodies.SubjectDocuments),
+        "keyof S.RecoverableDocument": fields(subject_bodies.RecoverableDocument),
         "keyof S.SubjectSecret": fields(secret_bodies.SubjectSecret),
         "keyof S.CreatedSecret": fields(secret_bodies.CreatedSecretResponse),
         "keyof S.TakenSecret": fields(secret_bodies.TakenSecretResponse) | {"data"},

@@ -44,6 +44,7 @@ async def test_returns_the_live_documents_of_the_tokens_tenant():
         await put(served, "expired", Stele_TTL="1", **shop)
         await put(served, "stranger", subject="bob", **shop)
         await put(served, "foreign", **other)
+        deleted = (await served.call("GET", "/documents?key=deleted", **shop)).json(dict)
         await served.call("DELETE", "/objects/deleted", **shop)
         served.clock.now_ms = NOW_MS + 1000
         response = await read(served, shop)
@@ -51,6 +52,7 @@ async def test_returns_the_live_documents_of_the_tokens_tenant():
         assert response.json(dict) == {
             "documents": [as_read | {"key": "live"}],
             "secrets": [],
+            "recoverable": [{"id": deleted["id"], "deleted_at": deleted["created_at"]}],
             "cursor": None,
             "complete": True,
             "unsearched_partitions": 0,

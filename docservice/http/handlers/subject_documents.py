@@ -19,12 +19,17 @@ from docservice.http.wire.bodies import encode_json
 from docservice.http.wire.headers import ORIGIN
 from docservice.http.wire.replies import Reply, ReplyWriter
 from docservice.http.wire.secret_bodies import SubjectSecret
-from docservice.http.wire.subject_bodies import SubjectDocuments, SubjectDocumentsRequest
+from docservice.http.wire.subject_bodies import (
+    RecoverableDocument,
+    SubjectDocuments,
+    SubjectDocumentsRequest,
+)
 from docservice.http.wire.times import format_time
 from docservice.operations.subject_documents import DOCUMENTS_PER_PAGE_DEFAULT, SubjectPage
 from kvnode.access_log import Access
 from kvnode.errors import ShortOfMemory
 from kvnode.model.attributes import decode_attributes, subjects_in
+from kvnode.topology.ids import format_document_id
 from kvnode.views.access_log import OK
 
 _WEB_PAGE_MESSAGE: Final = (
@@ -77,10 +82,15 @@ def _encode(replies: ReplyWriter, page: SubjectPage) -> bytes:
         )
         for secret in page.secrets
     ]
+    recoverable = [
+        RecoverableDocument(id=format_document_id(document_id), deleted_at=format_time(at_ms))
+        for document_id, at_ms in page.recoverable or ()
+    ]
     return encode_json(
         SubjectDocuments(
             documents=documents,  # type: ignore[arg-type]
             secrets=secrets,
+            recoverable=msgspec.UNSET if page.recoverable is None else recoverable,
             cursor=page.cursor,
             complete=page.is_complete,
             unsearched_partitions=page.unsearched_partition_count,

@@ -5,7 +5,7 @@ from typing import Annotated
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from docservice.http.wire.bodies import Document
+from docservice.http.wire.bodies import Document, UtcTimestampString
 from docservice.http.wire.secret_bodies import SubjectSecret
 from docservice.operations.subject_documents import DOCUMENTS_PER_PAGE_DEFAULT
 from kvnode.model.subject_lookup import CANDIDATES_PER_PAGE_MAX
@@ -35,11 +35,22 @@ class SubjectDocument(Document, frozen=True, kw_only=True):
     key: Annotated[str | None, Meta(description="Null if the document was created without one.")]
 
 
+class RecoverableDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """A deleted document of the subject. Its content is kept, and an operator can recover it."""
+
+    id: str
+    deleted_at: UtcTimestampString
+
+
 class SubjectDocuments(msgspec.Struct, frozen=True, kw_only=True):
     """One page of a subject's live documents and waiting secrets, in no particular order."""
 
     documents: list[SubjectDocument]
     secrets: list[SubjectSecret]
+    recoverable: Annotated[
+        list[RecoverableDocument] | UnsetType,
+        Meta(description="Absent while a node runs a release that does not report them."),
+    ] = UNSET
     cursor: Annotated[
         str | None,
         Meta(description="Null on the last page. Any page may be short, or even empty."),

@@ -20,10 +20,10 @@ from typing import Annotated, Final
 
 import typer
 
-from cluster.backup.exporting import live_documents
-from cluster.backup.keys import NO_KEYS, read_keys
-from cluster.backup.manifest import require_keys
-from cluster.backup.reading import Backup, open_backup
+from cluster.backup.format.manifest import require_keys
+from cluster.backup.format.reading import Backup, open_backup
+from cluster.backup.keys.key_file import NO_KEYS, read_keys
+from cluster.backup.restore.exporting import live_documents
 from cluster.errors import CommandError
 from kvnode.views.backup import BackupLine
 from kvnode.views.formatting import format_time

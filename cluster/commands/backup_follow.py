@@ -6,16 +6,16 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from cluster.backup.cleaning import CleanUpResult
-from cluster.backup.follow_loop import CleanUpFailed, Outcome
-from cluster.backup.follow_process import KeyFile, follow_until_signal
-from cluster.backup.following import Follower, Update
-from cluster.backup.keys import BackupKeys
-from cluster.backup.locations import storage_at
-from cluster.backup.manifest import Manifest
-from cluster.backup.records import record_backup
-from cluster.backup.running import now_ms
-from cluster.backup.storage import LAYER_DIRECTORY_SUFFIX
+from cluster.backup.format.manifest import Manifest
+from cluster.backup.keys.key_file import BackupKeys
+from cluster.backup.nodes.records import record_backup
+from cluster.backup.storage.backends import LAYER_DIRECTORY_SUFFIX
+from cluster.backup.storage.locations import storage_at
+from cluster.backup.writer.cleaning import CleanUpResult
+from cluster.backup.writer.follow_loop import CleanUpFailed, Outcome
+from cluster.backup.writer.follow_process import KeyFile, follow_until_signal
+from cluster.backup.writer.following import Follower, Update
+from cluster.backup.writer.running import now_ms
 from cluster.commands.backup_keys import (
     describe_encryption,
     describe_key_change,

@@ -3,7 +3,7 @@
 import time
 
 from cluster.admin import api
-from cluster.backup.cleaning import CleanUpResult
+from cluster.backup.writer.cleaning import CleanUpResult
 from cluster.commands.options import Invocation
 from cluster.terminal import print_stderr
 from kvnode.views.findings import describe_finding

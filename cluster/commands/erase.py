@@ -6,9 +6,9 @@ from typing import Annotated, Final
 
 import typer
 
-from cluster.backup.forgetting import BackupErasure
-from cluster.backup.keys import NO_KEYS, BackupKeys
-from cluster.backup.scope import ErasedItem
+from cluster.backup.format.scope import ErasedItem
+from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
+from cluster.backup.writer.forgetting import BackupErasure
 from cluster.commands.backup import location
 from cluster.commands.backup_keys import BackupKeyOption, find_keys
 from cluster.commands.erase_backup import check_backup_target, erase_from_backup

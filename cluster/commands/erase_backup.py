@@ -7,13 +7,13 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from cluster.admin.cluster import Cluster
-from cluster.backup.forgetting import BackupErasure
-from cluster.backup.keys import BackupKeys
-from cluster.backup.locations import is_url, storage_at
-from cluster.backup.running import run_backup_after_erasure
-from cluster.backup.scope import ErasedItem
-from cluster.backup.taking import record_backup_run
-from cluster.backup.target import check_is_backup_of
+from cluster.backup.format.scope import ErasedItem
+from cluster.backup.keys.key_file import BackupKeys
+from cluster.backup.storage.locations import is_url, storage_at
+from cluster.backup.writer.forgetting import BackupErasure
+from cluster.backup.writer.running import run_backup_after_erasure
+from cluster.backup.writer.taking import record_backup_run
+from cluster.backup.writer.target import check_is_backup_of
 from cluster.commands.backup import warn_of_loss
 from cluster.commands.backup_keys import describe_key_change, warn_of_key_accidents
 from cluster.errors import CommandError, UsageError, explain_write_errors

@@ -10,15 +10,15 @@ from typing import Annotated
 import msgspec
 import typer
 
-from cluster.backup.exporting import ExportFormat, live_documents, loses_key, open_export
-from cluster.backup.integrity import check_backup_intact
-from cluster.backup.keys import generate_key, parse_keys
-from cluster.backup.manifest import require_keys
-from cluster.backup.nodes import BackupClient
-from cluster.backup.origin import Origin
-from cluster.backup.reading import TEMP_FILE_WRITE_ERROR_ADVICE, Backup, open_backup
-from cluster.backup.running import now_ms, run_backup
-from cluster.backup.storage import DirectoryStorage
+from cluster.backup.format.integrity import check_backup_intact
+from cluster.backup.format.manifest import require_keys
+from cluster.backup.format.origin import Origin
+from cluster.backup.format.reading import TEMP_FILE_WRITE_ERROR_ADVICE, Backup, open_backup
+from cluster.backup.keys.key_file import generate_key, parse_keys
+from cluster.backup.nodes.client import BackupClient
+from cluster.backup.restore.exporting import ExportFormat, live_documents, loses_key, open_export
+from cluster.backup.storage.backends import DirectoryStorage
+from cluster.backup.writer.running import now_ms, run_backup
 from cluster.commands.backup import (
     describe_completeness,
     location,

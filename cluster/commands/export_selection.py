@@ -13,9 +13,9 @@ from typing import Final
 
 import docservice.client as stele
 from cluster.admin.cluster import Cluster
-from cluster.backup.nodes import BackupClient, NodeFailed
-from cluster.backup.origin import Origin
-from cluster.backup.reading import decode_backup_line
+from cluster.backup.format.origin import Origin
+from cluster.backup.format.reading import decode_backup_line
+from cluster.backup.nodes.client import BackupClient, NodeFailed
 from cluster.commands.access import explain_client_errors, find_usable_nodes
 from cluster.errors import CommandError, UsageError
 from cluster.loading.documents import UNKNOWN_TENANT

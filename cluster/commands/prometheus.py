@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from cluster.backup.reading import open_backup
+from cluster.backup.format.reading import open_backup
 from cluster.commands.configuration import (
     CACertificateOption,
     ClusterFileOption,

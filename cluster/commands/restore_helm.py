@@ -7,8 +7,8 @@ import os
 from typing import Final
 
 from cluster.admin.cluster import Cluster
-from cluster.backup.manifest import read_manifest
-from cluster.backup.storage import Storage
+from cluster.backup.format.manifest import read_manifest
+from cluster.backup.storage.backends import Storage
 from cluster.errors import CommandError
 from kvnode.views.chart import HelmRelease, cite_runbook
 

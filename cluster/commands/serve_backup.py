@@ -1,22 +1,22 @@
-"""The option ``--backup`` of ``stele serve``. Its rules are in ``cluster.backup.startup``."""
+"""The option ``--backup`` of ``stele serve`` (``cluster.backup.restore.startup``)."""
 
 import os
 from pathlib import Path
 from typing import Final
 
-from cluster.backup.driver import Restored, RestoreOptions, check_restorable, restore
-from cluster.backup.keys import NO_KEYS, BackupKeys, read_keys
-from cluster.backup.locations import is_url, parse_s3_url, storage_at
-from cluster.backup.manifest import Manifest, read_manifest
-from cluster.backup.reading import Backup
-from cluster.backup.recovery_key import install_keys
-from cluster.backup.startup import (
+from cluster.backup.format.manifest import Manifest, read_manifest
+from cluster.backup.format.reading import Backup
+from cluster.backup.keys.key_file import NO_KEYS, BackupKeys, read_keys
+from cluster.backup.keys.recovery_key import install_keys
+from cluster.backup.restore.driver import Restored, RestoreOptions, check_restorable, restore
+from cluster.backup.restore.startup import (
     read_own_keys,
     reject_key_of_other_cluster,
     require_identity,
     require_new_target,
     set_up_keys,
 )
+from cluster.backup.storage.locations import is_url, parse_s3_url, storage_at
 from cluster.commands.backup import describe_completeness, warn_if_incomplete
 from cluster.commands.like import partitioning_of
 from cluster.commands.options import BACKUP_KEY_VARIABLE, Invocation, OutputFormat

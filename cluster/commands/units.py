@@ -12,7 +12,7 @@ from typing import Annotated, Final
 
 import typer
 
-from cluster.backup.locations import is_url
+from cluster.backup.storage.locations import is_url
 from cluster.commands.options import Reporter
 from cluster.commands.serve_backup import parse_target
 from cluster.commands.service import DATA_DIRECTORY, DEFAULT_NODE_FILE

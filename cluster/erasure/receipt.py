@@ -6,7 +6,7 @@ cluster's id, so the complete id would let a reader test guesses of a key.
 
 from typing import Final, Literal
 
-from cluster.backup.forgetting import BackupErasure
+from cluster.backup.writer.forgetting import BackupErasure
 from kvnode.views.verdict import Verdict
 
 #: How many hexadecimal digits of the cluster's id a receipt has. The other 80 bits stay unknown.

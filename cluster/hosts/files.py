@@ -2,8 +2,8 @@
 
     ca.key            the CA's key and the cluster's secrets; needed to add nodes, and to renew or
                       rotate certificates
-    backup.key        encrypts and decrypts backups (``cluster.backup.keys``)
-    recovery.key      backup.key with the cluster secret (``cluster.backup.recovery_key``)
+    backup.key        encrypts and decrypts backups (``cluster.backup.keys.key_file``)
+    recovery.key      backup.key with the cluster secret (``cluster.backup.keys.recovery_key``)
     ca.crt            the CA certificate, with which applications verify the cluster
     operator.stele    gives an operator access from any machine
     NAME.stele        everything that a host needs to run its nodes
@@ -130,7 +130,7 @@ def create_cluster_directory(
         )
         signing.write(draft / CA_KEY_FILE)
         if backup_key:
-            from cluster.backup.recovery_key import install_keys
+            from cluster.backup.keys.recovery_key import install_keys
 
             install_keys(ClusterDirectory(draft), backup_key, secret)
         (draft / CA_CERTIFICATE_FILE).write_text(signing.trust.authority, encoding="ascii")

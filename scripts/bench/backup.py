@@ -14,8 +14,8 @@ from random import Random
 from statistics import median
 from typing import Final, NamedTuple
 
-from cluster.backup.keys import add_key
-from cluster.backup.reading import open_backup
+from cluster.backup.format.reading import open_backup
+from cluster.backup.keys.key_file import add_key
 from scripts.bench.clusters import Stele
 from scripts.bench.requests import contents
 from scripts.bench.results import ROOT, Line, Table, machine

@@ -49,7 +49,7 @@ GUARANTEE_MODULES: Final = (
     *_files("kvnode/services/removal", "receipts rewrites"),
     *_files("kvnode/views", "observations verdict"),
     *_files("cluster/erasure", "driver receipt replay"),
-    *_files("cluster/backup", "erasing forgetting scope s3_leftovers"),
+    *_files("cluster/backup", "writer/erasing writer/forgetting format/scope storage/s3_leftovers"),
 )
 _GUARANTEE_TOPICS: Final = (
     *("backup", "blind", "coordinator", "cutoff", "elect", "eras", "former_disks"),

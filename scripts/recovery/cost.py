@@ -21,7 +21,7 @@ from typing import Annotated, Final, NamedTuple
 
 import typer
 
-from cluster.backup.writing import UNMERGED_LAYERS_MAX
+from cluster.backup.format.writing import UNMERGED_LAYERS_MAX
 from cluster.errors import CommandError
 from docservice.client.errors import SteleError
 from scripts.bench.results import Line, Table, machine

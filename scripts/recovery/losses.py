@@ -28,9 +28,9 @@ from typing import Annotated, Final, NamedTuple
 
 import typer
 
-from cluster.backup.keys import read_keys
-from cluster.backup.reading import open_backup
-from cluster.backup.storage import BackupError
+from cluster.backup.format.reading import open_backup
+from cluster.backup.keys.key_file import read_keys
+from cluster.backup.storage.backends import BackupError
 from cluster.errors import CommandError
 from docservice.client.errors import SteleError
 from scripts.command import run

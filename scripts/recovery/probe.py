@@ -17,10 +17,10 @@ from unittest.mock import patch
 import msgspec
 
 from cluster.__main__ import main as stele
-from cluster.backup.cleaning import CleanUpResult
-from cluster.backup.following import Follower, Update
-from cluster.backup.nodes import BackupClient
-from cluster.backup.storage import DirectoryStorage
+from cluster.backup.nodes.client import BackupClient
+from cluster.backup.storage.backends import DirectoryStorage
+from cluster.backup.writer.cleaning import CleanUpResult
+from cluster.backup.writer.following import Follower, Update
 
 CLEAN_UP_SIGNAL: Final = signal.SIGRTMIN + 1
 

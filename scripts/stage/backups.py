@@ -3,8 +3,8 @@
 from contextlib import suppress
 from pathlib import Path
 
-from cluster.backup.keys import read_keys
-from cluster.backup.storage import BackupError, DirectoryStorage
+from cluster.backup.keys.key_file import read_keys
+from cluster.backup.storage.backends import BackupError, DirectoryStorage
 from cluster.directory import BACKUP_KEY_FILE
 from scripts.stage.cluster import ClusterError
 

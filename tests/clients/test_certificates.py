@@ -13,7 +13,7 @@ import structlog
 from botocore.config import Config
 from botocore.exceptions import SSLError
 
-from cluster.backup.s3_advice import advice_for_exception
+from cluster.backup.storage.s3_advice import advice_for_exception
 from docservice.http import providerkeys
 from kvnode.security.authority import new_certificate_authority
 from kvnode.topology.settings import AuthSettings

@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from cluster.backup.keys import add_key
-from cluster.backup.reading import open_backup
+from cluster.backup.format.reading import open_backup
+from cluster.backup.keys.key_file import add_key
 from scripts.stage.cluster import wait_until
 
 pytestmark = pytest.mark.cluster

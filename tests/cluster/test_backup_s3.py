@@ -13,10 +13,10 @@ from random import Random
 
 import pytest
 
-from cluster.backup.keys import add_key
-from cluster.backup.locations import storage_at
+from cluster.backup.keys.key_file import add_key
 from cluster.backup.steps import run_steps
-from cluster.backup.storage import BackupLocked, RetainedCopies
+from cluster.backup.storage.backends import BackupLocked, RetainedCopies
+from cluster.backup.storage.locations import storage_at
 from scripts.stage.s3 import KEY, SECRET, boto3_pointed_at, running_minio
 from scripts.stage.search import search, traces_of
 from tests.cluster.served import Served
@@ -97,7 +97,7 @@ def test_lock_excludes_other_writers_and_expires(bucket, monkeypatch):
         bucket.create_multipart_upload(Bucket="backups", Key="prod/1.records/000.jsonl.zst")
         assert run_steps(first.remove_retained_copies(lambda _: None)) == RetainedCopies(1, [])
         assert not bucket.list_multipart_uploads(Bucket="backups").get("Uploads")
-        monkeypatch.setattr("cluster.backup.s3.LOCK_TTL_S", -1.0)
+        monkeypatch.setattr("cluster.backup.storage.s3.LOCK_TTL_S", -1.0)
         with second.lock(), pytest.raises(OSError, match="lock could not be renewed"):
             first.write_or_replace_file("manifest.json", b"")
     assert "Contents" not in bucket.list_objects_v2(Bucket="backups")

@@ -9,8 +9,8 @@ from contextlib import closing
 
 import pytest
 
-from cluster.backup.keys import read_keys
-from cluster.backup.reading import open_backup
+from cluster.backup.format.reading import open_backup
+from cluster.backup.keys.key_file import read_keys
 from scripts.stage.cluster import wait_until
 from tests.cluster.served import PATIENT, WITHIN_S, Served
 from tests.support.released_tree import released_tree

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from cluster.backup.reading import open_backup
+from cluster.backup.format.reading import open_backup
 from scripts.corebuild.options import ROOT
 from scripts.stage.cluster import call, wait_until
 from scripts.stage.releases import LAST_RELEASE

@@ -17,7 +17,7 @@ import typer
 from aiohttp import web
 
 from cluster.__main__ import build_app
-from cluster.backup.manifest import read_manifest
+from cluster.backup.format.manifest import read_manifest
 from docservice.operations.tickets import TicketCodec
 from docservice.redis.dispatch import _key_commands
 from docservice.redis.metrics import RedisMetrics

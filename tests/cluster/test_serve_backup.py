@@ -13,9 +13,9 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.admin import api
-from cluster.backup import driver
-from cluster.backup.keys import generate_key
-from cluster.backup.manifest import read_manifest, write_manifest
+from cluster.backup.format.manifest import read_manifest, write_manifest
+from cluster.backup.keys.key_file import generate_key
+from cluster.backup.restore import driver
 from cluster.errors import CommandError
 from cluster.local import foreground, processes
 from cluster.planner import Partitioning

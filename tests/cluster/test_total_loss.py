@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from cluster.admin.cluster import Cluster
-from cluster.backup.manifest import read_manifest
+from cluster.backup.format.manifest import read_manifest
 from kvnode.state.registry_kinds import KINDS
 from kvnode.storage import keys
 from kvnode.views import routes

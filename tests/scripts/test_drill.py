@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from cluster.backup.reading import open_backup
+from cluster.backup.format.reading import open_backup
 from kvnode.topology.ids import format_document_id
 from kvnode.views.backup import BackupLine
 from scripts.drill import differences

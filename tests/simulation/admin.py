@@ -14,8 +14,8 @@ from rich.console import Console
 
 from cluster.admin import api, copies, jobs, settings
 from cluster.admin import cluster as live_view
-from cluster.backup import driver
-from cluster.backup.nodes import BackupClient
+from cluster.backup.nodes.client import BackupClient
+from cluster.backup.restore import driver
 from kvnode.admin.actions import admin_routes
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, StoreError
 from kvnode.services.jobs import Job

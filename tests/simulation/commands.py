@@ -11,9 +11,10 @@ from types import SimpleNamespace
 import pytest
 from greenlet import getcurrent, greenlet
 
-from cluster.backup import restoring, taking, target
-from cluster.backup.nodes import NodeFailed
-from cluster.backup.storage import BackupError
+from cluster.backup.nodes.client import NodeFailed
+from cluster.backup.restore import restoring
+from cluster.backup.storage.backends import BackupError
+from cluster.backup.writer import taking, target
 from cluster.erasure import driver
 from kvnode.admin.reports import report_backup_info
 from kvnode.errors import AdminRequestRefused, ReadFailed, StoreError

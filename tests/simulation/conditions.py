@@ -10,7 +10,8 @@ from random import Random
 import msgspec
 import pytest
 
-from cluster.backup import erasing, writing
+from cluster.backup.format import writing
+from cluster.backup.writer import erasing
 from kvnode.coordinator.read import Read
 from tests.simulation import sizes
 from tests.simulation.sizes import Sizes

@@ -19,8 +19,8 @@ from tempfile import TemporaryDirectory
 
 from msgspec.structs import replace
 
-from cluster.backup.reading import open_backup
-from cluster.backup.taking import take_backup
+from cluster.backup.format.reading import open_backup
+from cluster.backup.writer.taking import take_backup
 from cluster.errors import CommandError
 from kvnode.admin.settings import change_settings
 from kvnode.config.overrides import values_by_key

@@ -10,11 +10,13 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from cluster.backup import index, queries, taking, updating, writing
-from cluster.backup.manifest import write_manifest
-from cluster.backup.reading import open_backup
-from cluster.backup.storage import BackupError, DirectoryStorage
-from cluster.backup.taking import take_backup
+from cluster.backup.format import index, writing
+from cluster.backup.format.manifest import write_manifest
+from cluster.backup.format.reading import open_backup
+from cluster.backup.nodes import queries
+from cluster.backup.storage.backends import BackupError, DirectoryStorage
+from cluster.backup.writer import taking, updating
+from cluster.backup.writer.taking import take_backup
 from kvnode.errors import StoreError
 from kvnode.model.codec import decode, encode
 from kvnode.model.record import merge

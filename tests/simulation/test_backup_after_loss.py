@@ -8,13 +8,13 @@ from tempfile import TemporaryDirectory
 import pytest
 from msgspec.structs import replace
 
-from cluster.backup.following import Follower, FollowingRefused
-from cluster.backup.manifest import read_manifest, write_manifest
-from cluster.backup.reading import open_backup
-from cluster.backup.storage import DirectoryStorage
-from cluster.backup.verdict import Verdict
-from cluster.backup.verifying import compare_with_cluster
-from cluster.backup.writing import UNMERGED_LAYERS_MAX
+from cluster.backup.format.manifest import read_manifest, write_manifest
+from cluster.backup.format.reading import open_backup
+from cluster.backup.format.writing import UNMERGED_LAYERS_MAX
+from cluster.backup.restore.verifying import compare_with_cluster
+from cluster.backup.storage.backends import DirectoryStorage
+from cluster.backup.writer.following import Follower, FollowingRefused
+from cluster.backup.writer.verdict import Verdict
 from tests.simulation.commands import SimNodes
 from tests.simulation.run import simulated
 from tests.simulation.support.backed_up_keys import SETTINGS, Key

@@ -11,12 +11,12 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from cluster.backup import taking, target, updating
-from cluster.backup.nodes import NodeFailed
-from cluster.backup.queries import PartitionQueries
-from cluster.backup.reading import open_backup
-from cluster.backup.storage import BackupError
-from cluster.backup.verifying import compare_with_cluster
+from cluster.backup.format.reading import open_backup
+from cluster.backup.nodes.client import NodeFailed
+from cluster.backup.nodes.queries import PartitionQueries
+from cluster.backup.restore.verifying import compare_with_cluster
+from cluster.backup.storage.backends import BackupError
+from cluster.backup.writer import taking, target, updating
 from kvnode.services.backup.reading import BackupReader
 from kvnode.services.repair.handoff import Handoff
 from kvnode.topology.ids import format_document_id

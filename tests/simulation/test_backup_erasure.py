@@ -6,9 +6,9 @@ from itertools import count
 
 import pytest
 
-from cluster.backup import writing
-from cluster.backup.reading import open_backup
-from cluster.backup.storage import DirectoryStorage
+from cluster.backup.format import writing
+from cluster.backup.format.reading import open_backup
+from cluster.backup.storage.backends import DirectoryStorage
 from docservice.operations.deletes import Deletion
 from kvnode.model.codec import encode
 from kvnode.replica.hashtree import digest_of

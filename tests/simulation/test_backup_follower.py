@@ -12,15 +12,16 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from cluster.backup import erasing, writing
-from cluster.backup.following import STANDBY_S, Follower, FollowingRefused
-from cluster.backup.keys import NO_KEYS, generate_key, parse_keys
-from cluster.backup.manifest import read_manifest, write_manifest
-from cluster.backup.reading import open_backup
-from cluster.backup.restoring import documents_then_tombstones
-from cluster.backup.storage import BackupError, DirectoryStorage
-from cluster.backup.verdict import Verdict
-from cluster.backup.verifying import compare_with_cluster
+from cluster.backup.format import writing
+from cluster.backup.format.manifest import read_manifest, write_manifest
+from cluster.backup.format.reading import open_backup
+from cluster.backup.keys.key_file import NO_KEYS, generate_key, parse_keys
+from cluster.backup.restore.restoring import documents_then_tombstones
+from cluster.backup.restore.verifying import compare_with_cluster
+from cluster.backup.storage.backends import BackupError, DirectoryStorage
+from cluster.backup.writer import erasing
+from cluster.backup.writer.following import STANDBY_S, Follower, FollowingRefused
+from cluster.backup.writer.verdict import Verdict
 from kvnode.topology.ids import format_document_id
 from kvnode.views import routes
 from kvnode.views.backup import RootsRequest, encode_last_backup_time
@@ -447,7 +448,7 @@ async def test_corrupt_backup_is_not_confirmed_and_stops_growing(cluster, tmp_pa
     assert "may be corrupt" in (await rig.try_update()).problem
     await key.create()
     with (
-        patch("cluster.backup.following._LAYERS_MAX", 2),
+        patch("cluster.backup.writer.following._LAYERS_MAX", 2),
         pytest.raises(BackupError, match="merge"),
     ):
         await rig.try_update()

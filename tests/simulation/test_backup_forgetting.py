@@ -12,16 +12,17 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from cluster.backup import forgetting, writing
-from cluster.backup.forgetting import erase_in_backup
-from cluster.backup.nodes import NodeFailed
-from cluster.backup.reading import open_backup, read_lines
-from cluster.backup.scope import build_scope
-from cluster.backup.storage import BackupError, DirectoryStorage
-from cluster.backup.taking import take_backup
-from cluster.backup.target import check_is_backup_of
-from cluster.backup.verdict import Verdict
-from cluster.backup.verifying import compare_with_cluster
+from cluster.backup.format import writing
+from cluster.backup.format.reading import open_backup, read_lines
+from cluster.backup.format.scope import build_scope
+from cluster.backup.nodes.client import NodeFailed
+from cluster.backup.restore.verifying import compare_with_cluster
+from cluster.backup.storage.backends import BackupError, DirectoryStorage
+from cluster.backup.writer import forgetting
+from cluster.backup.writer.forgetting import erase_in_backup
+from cluster.backup.writer.taking import take_backup
+from cluster.backup.writer.target import check_is_backup_of
+from cluster.backup.writer.verdict import Verdict
 from kvnode.admin import erasure_routes
 from kvnode.admin.stored_names import translate_to_stored_names
 from kvnode.model.codec import encode

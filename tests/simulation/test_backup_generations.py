@@ -12,15 +12,15 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from cluster.backup import writing
-from cluster.backup.comparing import BackupComparison, Baseline
-from cluster.backup.following import Follower, FollowingRefused
-from cluster.backup.index import Index
-from cluster.backup.nodes import NodeFailed
-from cluster.backup.reading import open_backup
-from cluster.backup.storage import DirectoryStorage
-from cluster.backup.verdict import Verdict
-from cluster.backup.verifying import compare_with_cluster
+from cluster.backup.format import writing
+from cluster.backup.format.index import Index
+from cluster.backup.format.reading import open_backup
+from cluster.backup.nodes.client import NodeFailed
+from cluster.backup.restore.verifying import compare_with_cluster
+from cluster.backup.storage.backends import DirectoryStorage
+from cluster.backup.writer.comparing import BackupComparison, Baseline
+from cluster.backup.writer.following import Follower, FollowingRefused
+from cluster.backup.writer.verdict import Verdict
 from docservice.operations.keys import redis_quorums
 from kvnode.model.record import Create, Record, Tombstone
 from kvnode.replica import key_watches

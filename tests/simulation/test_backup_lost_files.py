@@ -8,9 +8,9 @@ from itertools import count
 
 import pytest
 
-from cluster.backup.reading import open_backup
-from cluster.backup.storage import BackupError, DirectoryStorage
-from cluster.backup.taking import take_backup
+from cluster.backup.format.reading import open_backup
+from cluster.backup.storage.backends import BackupError, DirectoryStorage
+from cluster.backup.writer.taking import take_backup
 from tests.simulation.commands import SimNodes
 from tests.simulation.run import simulated
 from tests.simulation.support.backups import backed_up

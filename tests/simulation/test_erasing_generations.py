@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from cluster.backup.exporting import ExportFormat, loses_key
-from cluster.backup.reading import open_backup
+from cluster.backup.format.reading import open_backup
+from cluster.backup.restore.exporting import ExportFormat, loses_key
 from kvnode.admin.lookup import serve_lookup
 from kvnode.admin.recovery import recover_deleted_document
 from kvnode.errors import AdminRequestRefused

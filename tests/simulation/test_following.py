@@ -6,8 +6,8 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from cluster.backup.comparing import BackupComparison
-from cluster.backup.following import Follower, FollowingRefused
+from cluster.backup.writer.comparing import BackupComparison
+from cluster.backup.writer.following import Follower, FollowingRefused
 from docservice.operations.keys import redis_quorums
 from kvnode.services.backup.followed import FollowedBackup
 from kvnode.topology.settings import DocumentSettings

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.backup.reading import open_backup
+from cluster.backup.format.reading import open_backup
 from kvnode.errors import AdminRequestRefused
 from kvnode.services.backup.lines import record_to_line
 from kvnode.storage.keys import record_key

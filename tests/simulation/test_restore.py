@@ -8,8 +8,8 @@ from tempfile import TemporaryDirectory
 import pytest
 from msgspec.structs import replace
 
-from cluster.backup.restoring import documents_then_tombstones
-from cluster.backup.taking import take_backup
+from cluster.backup.restore.restoring import documents_then_tombstones
+from cluster.backup.writer.taking import take_backup
 from docservice.outcomes import CreateSuccess, FoundDocument
 from kvnode.errors import StoreError
 from kvnode.storage.keys import record_key

@@ -4,8 +4,7 @@ import hashlib
 
 import msgspec
 
-from cluster.backup.keys import generate_key, parse_keys
-from cluster.backup.manifest import (
+from cluster.backup.format.manifest import (
     MANIFEST_VERSION_MAX,
     BackupFile,
     BackupLayer,
@@ -13,7 +12,8 @@ from cluster.backup.manifest import (
     Manifest,
     write_manifest,
 )
-from cluster.backup.storage import DirectoryStorage
+from cluster.backup.keys.key_file import generate_key, parse_keys
+from cluster.backup.storage.backends import DirectoryStorage
 from cluster.zstd import zstd
 from kvnode.services.backup.lines import required_record_version
 from kvnode.topology.ids import parse_document_id, partition_of

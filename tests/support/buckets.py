@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 errors = pytest.importorskip("botocore.exceptions")
-s3 = pytest.importorskip("cluster.backup.s3")
+s3 = pytest.importorskip("cluster.backup.storage.s3")
 
 
 class Bucket:

@@ -59,12 +59,17 @@ LAYERS = """
     cluster cluster.edge
     cluster.admin.operator_file cluster.admin.api cluster.planner
     cluster.directory
-    cluster.backup.key_errors cluster.backup.keys cluster.backup.recovery_key
+    cluster.backup.keys
     cluster.admin
     cluster.hosts.ca_key cluster.hosts.files cluster.hosts.plan
     cluster.local
     cluster.hosts cluster.loading
     cluster.backup
+    cluster.backup.storage
+    cluster.backup.format
+    cluster.backup.nodes
+    cluster.backup.writer
+    cluster.backup.restore
     cluster.erasure cluster.recovery
     cluster.commands
 """
@@ -99,7 +104,7 @@ PURE = """
     docservice.operations.deletes docservice.operations.takes docservice.operations.tenant_check
     docservice.sessions.rules docservice.sessions.judge cluster.edge cluster.access_search.verdict
     cluster.access_search.evidence cluster.access_search.parsing cluster.access_search.selection
-    cluster.backup.verdict
+    cluster.backup.writer.verdict
 """
 #: The code that may read a wall clock directly, as modules or as functions in them.
 WALL_CLOCK_READERS = {
@@ -112,7 +117,7 @@ WALL_CLOCK_READERS = {
         kvnode.services.regions.watermark_tree._send_report
         kvnode.services.regions.watermark_tree._handle_report
         kvnode.coordinator.handlers._handle_watermark kvnode.admin.reports.report_backup_info
-        cluster.backup.s3._translate_errors
+        cluster.backup.storage.s3._translate_errors
     """,
     "dates or checks certificates, which TLS judges by the wall clock": """
         cluster.hosts.ca_key cluster.hosts.files.create_operator_credentials
@@ -121,12 +126,12 @@ WALL_CLOCK_READERS = {
         docservice.__main__._health_checks
         kvnode.admin.health.findings_by_check kvnode.admin.reports.report_status
     """,
-    "is a host's time, which backups limit by the cluster's": "cluster.backup.running.now_ms",
+    "is a host's time, which the cluster's limits": "cluster.backup.writer.running.now_ms",
     "logs, reports, or labels a file": """
         cluster.commands.logs cluster.commands.prometheus.show_backup_age
         cluster.commands.tables.format_log_event cluster.local.supervisor._warning_log_line
         cluster.loading.sending._may_have_expired cluster.loading.sending._verify_read_back
-        cluster.backup.storage._upload cluster.local.balancer.write_reloadable_config
+        cluster.backup.storage.backends._upload cluster.local.balancer.write_reloadable_config
         kvnode.__main__._recover_database kvnode.storage.__main__
     """,
 }
@@ -287,7 +292,7 @@ def test_only_the_target_writes_a_manifest_or_deletes_a_file_of_a_backup(modules
         for node in ast.walk(tree)
         if getattr(node, "id", None) in changes or getattr(node, "attr", None) in changes
     }
-    assert callers == {"cluster.backup.target"}
+    assert callers == {"cluster.backup.writer.target"}
 
 
 def test_no_handler_repeats_a_step_of_the_pipeline(modules):

@@ -22,8 +22,8 @@ NOT_COUNTED = {"bytes", "does", "needs", "this", "was"}
 EXCEEDED_LIMIT = re.compile("limit (is|of)|at most")
 #: The other counts that are never 1, or that read correctly as 1, by file and noun.
 NEVER_ONE = {
-    "cluster/backup/reading.py": {"backups"},
-    "cluster/backup/s3_advice.py": {"minutes"},
+    "cluster/backup/format/reading.py": {"backups"},
+    "cluster/backup/storage/s3_advice.py": {"minutes"},
     "cluster/local/foreground.py": {"nodes"},
     "cluster/planner.py": {"nodes"},
     "docservice/http/wire/headers.py": {"times"},

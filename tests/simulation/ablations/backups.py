@@ -7,10 +7,10 @@ from tempfile import TemporaryDirectory
 import pytest
 from msgspec.structs import replace
 
-from cluster.backup import comparing, erasing, working_index
-from cluster.backup.comparing import BackupComparison
-from cluster.backup.queries import PartitionQueries
-from cluster.backup.scope import ErasureScope
+from cluster.backup.format.scope import ErasureScope
+from cluster.backup.nodes.queries import PartitionQueries
+from cluster.backup.writer import comparing, erasing, working_index
+from cluster.backup.writer.comparing import BackupComparison
 from kvnode.services.backup import reading
 from kvnode.services.backup.lines import record_to_line
 from kvnode.services.backup.reading import BackupReader

@@ -5,7 +5,7 @@ from tempfile import TemporaryDirectory
 
 from msgspec.structs import replace
 
-from cluster.backup.origin import Origin
+from cluster.backup.format.origin import Origin
 from docservice.http.handlers import bulk
 from docservice.operations import creates
 from tests.simulation.ablations import instead

@@ -11,16 +11,16 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from cluster.backup import follow_loop, following, lineage, target
-from cluster.backup.cleaning import Cleaner
-from cluster.backup.comparing import BackupComparison
-from cluster.backup.following import Follower
-from cluster.backup.keys import BackupKeys
-from cluster.backup.manifest import BackupLayer
-from cluster.backup.marks import MarkedNodes
-from cluster.backup.storage import BackupError, DirectoryStorage
-from cluster.backup.target import Target, layer_name
-from cluster.backup.working_index import WorkingIndex
+from cluster.backup.format.manifest import BackupLayer
+from cluster.backup.keys.key_file import BackupKeys
+from cluster.backup.nodes.marks import MarkedNodes
+from cluster.backup.storage.backends import BackupError, DirectoryStorage
+from cluster.backup.writer import follow_loop, following, lineage, target
+from cluster.backup.writer.cleaning import Cleaner
+from cluster.backup.writer.comparing import BackupComparison
+from cluster.backup.writer.following import Follower
+from cluster.backup.writer.target import Target, layer_name
+from cluster.backup.writer.working_index import WorkingIndex
 from kvnode.replica.erasure_orders import ErasureOrders
 from kvnode.services.backup import followed, reading
 from kvnode.services.backup.followed import FollowedBackup
@@ -31,7 +31,7 @@ from tests.simulation.ablations import ablation, collect_tests, instead, played
 from tests.simulation.following.applications import BackedUpErasures
 
 follower = collect_tests("tests/simulation/test_backup_follower.py")
-loops = collect_tests("tests/unit/cluster/backup/test_follow_loop.py")
+loops = collect_tests("tests/unit/cluster/backup/writer/test_follow_loop.py")
 losses = collect_tests("tests/simulation/test_backup_after_loss.py")
 nodes = collect_tests("tests/simulation/test_backed_up.py")
 scenarios = collect_tests("tests/simulation/test_following.py")
@@ -64,7 +64,7 @@ _only_in_backup = partial(
 _beside_lost_cluster = partial(_run, scenarios.test_no_run_beside_a_lost_cluster_undoes_an_erasure)
 
 
-# cluster.backup.following
+# cluster.backup.writer.following
 
 
 @instead(
@@ -186,7 +186,7 @@ def corrupt_backup_is_confirmed(self, original, client):
     return original(self, client)
 
 
-# cluster.backup.lineage
+# cluster.backup.writer.lineage
 
 
 @instead(
@@ -289,7 +289,7 @@ def follower_writes_plaintext(*_):
     """Rule 7."""
 
 
-# cluster.backup.follow_loop
+# cluster.backup.writer.follow_loop
 
 
 @ablation("<= ", _SHARES_TIME)
@@ -323,10 +323,10 @@ def loop_stops_without_a_last_update(patch):
         task.cancel()
         await asyncio.wait([task])
 
-    patch.setattr("tests.unit.cluster.backup.test_follow_loop.keep_following", until_stopped)
+    patch.setattr("tests.unit.cluster.backup.writer.test_follow_loop.keep_following", until_stopped)
 
 
-# cluster.backup.working_index and cluster.backup.comparing
+# cluster.backup.writer.working_index and cluster.backup.writer.comparing
 
 
 @instead(
@@ -415,7 +415,7 @@ async def lost_tombstone_hides_a_later_document(*_):
     """Rule 10 of the comparison."""
 
 
-# cluster.backup.target and cluster.backup.cleaning
+# cluster.backup.writer.target and cluster.backup.writer.cleaning
 
 
 @instead(

@@ -4,7 +4,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from cluster.backup.manifest import BackupLayer
+from cluster.backup.format.manifest import BackupLayer
 from kvnode.admin import newest_record
 from kvnode.coordinator.write_starter import WriteStarter
 from kvnode.model.erasure_order import ErasureOrder

@@ -24,7 +24,7 @@ from math import inf
 from typing import NamedTuple
 from uuid import UUID
 
-from cluster.backup import writing
+from cluster.backup.format import writing
 from cluster.zstd import zstd
 from kvnode.model.record import Create, Tombstone
 from kvnode.topology.ids import is_derived_from_key, is_secret_id

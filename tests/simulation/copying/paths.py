@@ -17,10 +17,15 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from cluster.backup.exporting import ExportFormat, live_documents, open_export, read_exported_lines
-from cluster.backup.origin import Origin
-from cluster.backup.reading import open_backup
-from cluster.backup.restoring import RecordToRestore
+from cluster.backup.format.origin import Origin
+from cluster.backup.format.reading import open_backup
+from cluster.backup.restore.exporting import (
+    ExportFormat,
+    live_documents,
+    open_export,
+    read_exported_lines,
+)
+from cluster.backup.restore.restoring import RecordToRestore
 from cluster.loading.documents import EXPORT_KEY_PREFIX
 from cluster.loading.files import find_input_files
 from cluster.loading.formats import InputOptions

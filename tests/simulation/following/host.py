@@ -3,12 +3,12 @@
 import asyncio
 from contextlib import suppress
 
-from cluster.backup.cleaning import CleanUpResult
-from cluster.backup.follow_loop import CleanUpFailed, keep_following
-from cluster.backup.following import Follower, FollowingRefused, Update
-from cluster.backup.nodes import NodeFailed
-from cluster.backup.storage import BackupError
-from cluster.backup.taking import take_backup
+from cluster.backup.nodes.client import NodeFailed
+from cluster.backup.storage.backends import BackupError
+from cluster.backup.writer.cleaning import CleanUpResult
+from cluster.backup.writer.follow_loop import CleanUpFailed, keep_following
+from cluster.backup.writer.following import Follower, FollowingRefused, Update
+from cluster.backup.writer.taking import take_backup
 from kvnode.errors import AdminRequestRefused, ReadFailed
 from kvnode.views import routes
 from tests.simulation.commands import SimNodes

@@ -14,7 +14,7 @@ from contextlib import closing, suppress
 from copy import copy
 from typing import NamedTuple
 
-from cluster.backup.reading import open_backup
+from cluster.backup.format.reading import open_backup
 from kvnode.errors import StoreError
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of
 from tests.simulation import commands

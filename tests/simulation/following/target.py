@@ -13,7 +13,7 @@ import os
 from contextlib import contextmanager
 from io import BytesIO
 
-from cluster.backup.storage import BackupLocked, RemoteStorage
+from cluster.backup.storage.backends import BackupLocked, RemoteStorage
 
 
 class Killed(BaseException):

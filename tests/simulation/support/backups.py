@@ -5,11 +5,11 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
-from cluster.backup import driver
-from cluster.backup.manifest import Manifest
-from cluster.backup.reading import open_backup
-from cluster.backup.storage import UnpackedStorage
-from cluster.backup.taking import take_backup
+from cluster.backup.format.manifest import Manifest
+from cluster.backup.format.reading import open_backup
+from cluster.backup.restore import driver
+from cluster.backup.storage.backends import UnpackedStorage
+from cluster.backup.writer.taking import take_backup
 from kvnode.views.backup import BackupLine
 from tests.simulation.admin import run_command
 from tests.simulation.commands import SimNodes
@@ -28,7 +28,7 @@ def states(directory):
 
 
 class SimBackup(msgspec.Struct):
-    """An in-memory backup with the interface of ``cluster.backup.reading.Backup``."""
+    """An in-memory backup with the interface of ``cluster.backup.format.reading.Backup``."""
 
     manifest: Manifest
     lines: list[BackupLine]

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from cluster.backup.manifest import write_manifest
-from cluster.backup.reading import open_backup
+from cluster.backup.format.manifest import write_manifest
+from cluster.backup.format.reading import open_backup
 from cluster.commands import load as load_command
 from cluster.erasure import driver
 from cluster.loading import sending

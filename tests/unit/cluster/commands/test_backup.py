@@ -14,11 +14,11 @@ from msgspec.structs import replace
 
 from cluster.admin import api
 from cluster.admin.api import RequestRejected
-from cluster.backup import driver
-from cluster.backup.exporting import ExportFormat as Written
-from cluster.backup.exporting import live_documents, open_export, read_exported_lines
-from cluster.backup.manifest import read_manifest, write_manifest
-from cluster.backup.storage import DirectoryStorage
+from cluster.backup.format.manifest import read_manifest, write_manifest
+from cluster.backup.restore import driver
+from cluster.backup.restore.exporting import ExportFormat as Written
+from cluster.backup.restore.exporting import live_documents, open_export, read_exported_lines
+from cluster.backup.storage.backends import DirectoryStorage
 from cluster.commands import restore
 from cluster.commands.options import OutputFormat, Reporter, parse_time_ms
 from cluster.directory import ClusterDirectory

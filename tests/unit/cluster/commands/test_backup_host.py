@@ -6,11 +6,11 @@ import sys
 
 import pytest
 
-from cluster.backup.cleaning import CleanUpResult
-from cluster.backup.manifest import BackupLayer, Manifest
-from cluster.backup.storage import MANIFEST_FILE, DirectoryStorage, RetainedCopies
-from cluster.backup.taking import BackupRunResult
-from cluster.backup.verdict import Facts, judge
+from cluster.backup.format.manifest import BackupLayer, Manifest
+from cluster.backup.storage.backends import MANIFEST_FILE, DirectoryStorage, RetainedCopies
+from cluster.backup.writer.cleaning import CleanUpResult
+from cluster.backup.writer.taking import BackupRunResult
+from cluster.backup.writer.verdict import Facts, judge
 from cluster.commands import backup
 from cluster.commands.options import Invocation
 from kvnode.config.commands import stele_executable_command

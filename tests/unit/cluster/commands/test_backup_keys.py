@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster.backup.keys import add_key, read_keys
+from cluster.backup.keys.key_file import add_key, read_keys
 from cluster.directory import ClusterDirectory
 from cluster.hosts.files import read_cluster_id_and_secret
 from kvnode.topology.ids import fingerprint_secret

@@ -18,9 +18,9 @@ from cluster import __main__ as entry
 from cluster.admin import jobs
 from cluster.admin.api import NoResponse
 from cluster.admin.cluster import Cluster
-from cluster.backup.manifest import BackupLayer, write_manifest
-from cluster.backup.reading import open_backup
-from cluster.backup.storage import DirectoryStorage
+from cluster.backup.format.manifest import BackupLayer, write_manifest
+from cluster.backup.format.reading import open_backup
+from cluster.backup.storage.backends import DirectoryStorage
 from cluster.commands import access
 from cluster.commands.options import autocomplete_node_id
 from cluster.directory import ClusterDirectory

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.admin.cluster import Cluster
-from cluster.backup import driver
-from cluster.backup.manifest import read_manifest
+from cluster.backup.format.manifest import read_manifest
+from cluster.backup.restore import driver
 from cluster.directory import ClusterDirectory
 from cluster.loading.documents import RejectedInput
 from cluster.loading.files import InputFile, parse_input_files

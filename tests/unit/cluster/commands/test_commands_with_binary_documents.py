@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.backup.exporting import ExportFormat as Written
-from cluster.backup.exporting import open_export, read_exported_lines
-from cluster.backup.locations import storage_at
-from cluster.backup.restoring import RecordToRestore, batch_by_replicas
-from cluster.backup.storage import BackupError
+from cluster.backup.restore.exporting import ExportFormat as Written
+from cluster.backup.restore.exporting import open_export, read_exported_lines
+from cluster.backup.restore.restoring import RecordToRestore, batch_by_replicas
+from cluster.backup.storage.backends import BackupError
+from cluster.backup.storage.locations import storage_at
 from cluster.commands.documents import _print_document
 from cluster.loading.documents import Document, RejectedInput
 from cluster.loading.files import InputFile, parse_input_files
@@ -127,7 +127,7 @@ def test_pipes_get_exact_bytes_and_binary_is_not_printed_to_terminals(
 
 
 def test_missing_s3_dependency_error_shows_the_install_command(monkeypatch):
-    monkeypatch.delitem(sys.modules, "cluster.backup.s3", raising=False)
+    monkeypatch.delitem(sys.modules, "cluster.backup.storage.s3", raising=False)
     monkeypatch.setitem(sys.modules, "boto3", None)
     with pytest.raises(BackupError, match=r"pip install '\.\[s3\]'"):
         storage_at("s3://bucket/prefix")

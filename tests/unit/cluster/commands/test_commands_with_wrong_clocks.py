@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from cluster.backup.exporting import ExportedLine
-from cluster.backup.identity import count_export_identity_losses, count_identity_losses
-from cluster.backup.reading import open_backup
+from cluster.backup.format.reading import open_backup
+from cluster.backup.restore.exporting import ExportedLine
+from cluster.backup.restore.identity import count_export_identity_losses, count_identity_losses
 from cluster.commands import export
 from cluster.commands.options import Invocation
 from kvnode.views.backup import BackupClusterInfo

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from cluster.admin.cluster import Cluster
-from cluster.backup import driver
-from cluster.backup.exporting import ExportFormat, open_export
-from cluster.backup.origin import Origin
+from cluster.backup.format.origin import Origin
+from cluster.backup.restore import driver
+from cluster.backup.restore.exporting import ExportFormat, open_export
 from cluster.directory import ClusterDirectory
 from cluster.loading import sending
 from cluster.loading.documents import Document, FilePosition

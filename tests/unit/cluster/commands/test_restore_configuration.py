@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from cluster.__main__ import build_app
 from cluster.admin.api import NoResponse
-from cluster.backup.manifest import read_manifest, write_manifest
+from cluster.backup.format.manifest import read_manifest, write_manifest
 from cluster.planner import plan_cluster
 from kvnode.config.template import render_cluster_file
 from kvnode.topology.formats import NEWEST_FORMAT

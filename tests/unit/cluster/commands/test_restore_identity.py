@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.admin.cluster import Cluster
-from cluster.backup import driver
-from cluster.backup.manifest import read_manifest, write_manifest
+from cluster.backup.format.manifest import read_manifest, write_manifest
+from cluster.backup.restore import driver
 from cluster.commands import restore
 from cluster.commands.like import read_inheritance
 from cluster.directory import ClusterDirectory

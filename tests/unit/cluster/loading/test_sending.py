@@ -16,18 +16,18 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import docservice.client as stele
-from cluster.backup import restoring
-from cluster.backup.integrity import check_backup_intact
-from cluster.backup.manifest import MANIFEST_VERSION_MAX, BackupLayer, Manifest
-from cluster.backup.nodes import RestoreError
-from cluster.backup.reading import open_backup
-from cluster.backup.restoring import (
+from cluster.backup.format.integrity import check_backup_intact
+from cluster.backup.format.manifest import MANIFEST_VERSION_MAX, BackupLayer, Manifest
+from cluster.backup.format.reading import open_backup
+from cluster.backup.nodes.client import RestoreError
+from cluster.backup.restore import restoring
+from cluster.backup.restore.restoring import (
     RecordToRestore,
     Restorer,
     batch_by_replicas,
     documents_then_tombstones,
 )
-from cluster.backup.storage import BackupError
+from cluster.backup.storage.backends import BackupError
 from cluster.commands.restore import open_backup_source
 from cluster.errors import UsageError
 from cluster.loading import sending

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from cluster.backup.forgetting import BackupErasure
+from cluster.backup.writer.forgetting import BackupErasure
 from kvnode.topology.ids import format_document_id, id_from_idempotency_key
 from kvnode.views.erasure import ErasedDocument, ErasureStatus, NodeErasureReceipt, UnwipedNode
 from kvnode.views.erasure_targets import DocumentTarget, SubjectTarget, TenantTarget

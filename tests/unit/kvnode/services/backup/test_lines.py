@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from cluster.admin.cluster import Cluster
-from cluster.backup.manifest import read_manifest
+from cluster.backup.format.manifest import read_manifest
 from cluster.directory import ClusterDirectory
 from kvnode.errors import AdminRequestRefused
 from kvnode.model.codec import encode

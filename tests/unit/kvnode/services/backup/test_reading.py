@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from cluster.admin import discovery
-from cluster.backup.nodes import BackupClient, NodeFailed
+from cluster.backup.nodes.client import BackupClient, NodeFailed
 from kvnode.errors import MalformedAdminRequest
 from kvnode.model.codec import encode
 from kvnode.model.record import Create, Record, Tombstone

@@ -1,0 +1,12 @@
+"""Reads and writes the files that ../FORMAT.md describes.
+
+manifest.py       lists the files of a backup
+reading.py        reads the newest state of each document, and verifies files
+writing.py        writes and merges layers
+index.py          lists a backup's records
+integrity.py      checks that a backup has lost no file
+generations.py    decides whether the cluster's record of a key is older than the backup's
+configuration.py  decides which settings, members and copies a restore applies
+origin.py         determines the tenants of documents
+scope.py          recognises the documents that an erasure covers
+"""

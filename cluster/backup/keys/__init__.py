@@ -1,0 +1,7 @@
+"""The keys of a backup, and its encryption.
+
+key_file.py      reads and creates ``backup.key``
+key_errors.py    explains an invalid key file
+recovery_key.py  the key file with the cluster secret
+encryption.py    streams in the age format
+"""

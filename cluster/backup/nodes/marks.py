@@ -1,0 +1,177 @@
+"""Sends the requests with which a follower starts and reports one update.
+
+``kvnode.services.backup.followed`` describes the protocol.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from math import inf
+from typing import TypeVar
+
+from cluster.admin.api import NotFound
+from cluster.backup.nodes.client import BackupClient, NodeFailed, available_members
+from cluster.backup.storage.backends import BackupError
+from kvnode.views import routes
+from kvnode.views.backup import RootsRequest, RootsResponse
+from kvnode.views.follower import (
+    BackupName,
+    Confirmation,
+    FollowedBackupView,
+    NodeMark,
+    Reservation,
+)
+from kvnode.views.routes import Request
+
+_Response = TypeVar("_Response")
+
+
+class MarkedNodes:
+    """The members of a cluster during one update. Methods raise BackupError if all nodes fail."""
+
+    def __init__(self, client: BackupClient, backup_id: str) -> None:
+        self.client, self.backup_id = client, backup_id
+        self._marks: dict[str, NodeMark] = {}
+        self._errors: dict[str, str] = {}
+
+    async def mark(self) -> None:
+        """Get the marks, and only then the members, settings and revocations that they cover."""
+        if await self.fetch_commit() is None:
+            raise self._failure()
+
+    async def fetch_commit(self) -> int | None:
+        """Like ``mark``. Returns the cluster's commit number, or None if no member has a mark."""
+        client, request = self.client, routes.FOLLOWER_MARK(body=BackupName(self.backup_id))
+        marks = await self._try_each(
+            available_members(client), lambda node: client.call(node, request)
+        )
+        # This also clears the errors of nodes that only lack the route.
+        client.refresh()
+        members = client.cluster_info.members
+        self._marks = {node: mark for node, mark in marks.items() if node in members}
+        return self.commit if self._marks else None
+
+    @property
+    def commit(self) -> int:
+        """The cluster's commit number. A node that was down or replaced may have a lower one."""
+        return max(mark.commit for mark in self._marks.values())
+
+    @property
+    def followed_ids(self) -> set[str]:
+        return {mark.followed_id for mark in self._marks.values()} - {""}
+
+    @property
+    def unread(self) -> dict[str, str]:
+        """The members that have no mark or have failed since, each with the reason."""
+        errors = self.client.errors_by_node | self._errors
+        available = self._marks.keys() & available_members(self.client)
+        return {
+            node: errors.get(node, "it does not respond")
+            for node in self.client.cluster_info.members
+            if node in errors or node not in available
+        }
+
+    def require_majority(self) -> None:
+        """Raise BackupError if all the marked nodes may have missed another backup's start."""
+        if 2 * len(self._marks) <= len(self.client.cluster_info.members):
+            raise BackupError(
+                "too few nodes were read to check that no other backup follows the cluster "
+                f"({describe_unread(self.unread)}). Check `stele status`, or pass --take-over."
+            )
+
+    async def fetch_lag_s(self) -> float:
+        views = await self._call(self._marks, lambda _: routes.FOLLOWED_BACKUP())
+        return min(view.lag_s if view.complete_to_ms else inf for view in views.values())
+
+    async def find_changed_partitions(self, roots: Mapping[int, int]) -> list[int]:
+        """Return the partitions in which the cluster may differ from a backup with these roots."""
+        info, changed = self.client.cluster_info, set[int]()
+        if len(info.members) > 1:
+            # A hint that is delivered between two nodes' responses is in neither of them.
+            changed |= await self._find_unsettled_partitions()
+        agreeing = Counter[tuple[str, int]]()
+        for node, response in (await self._fetch_roots()).items():
+            changed.update(response.unsettled)
+            changed.update(key for key, root in response.roots.items() if roots.get(key) != root)
+            agreeing.update((info.members[node], partition) for partition in response.roots)
+        regions = {*info.members.values()}
+        return [
+            partition
+            for partition in range(info.partitions)
+            if partition in changed
+            or any(agreeing[region, partition] < info.quorum for region in regions)
+        ]
+
+    async def follow(self) -> None:
+        """Make this backup the followed one, unless it is already."""
+        if self.backup_id not in self.followed_ids:
+            await self._call(self._marks, lambda _: routes.FOLLOW(body=BackupName(self.backup_id)))
+
+    async def reserve(self, commit: int) -> None:
+        """Store a commit number on the nodes."""
+
+        def request(node: str) -> Request[FollowedBackupView]:
+            mark = self._marks[node].mark
+            return routes.FOLLOWER_RESERVE(body=Reservation(self.backup_id, mark, commit))
+
+        # Only a node that had the cluster's number shows that the disks have survived the update.
+        current = [node for node, mark in self._marks.items() if mark.commit == self.commit]
+        await self._call(current, request)
+        others = [node for node in self._marks if node not in current]
+        await self._try_each(others, lambda node: self.client.call(node, request(node)))
+
+    async def confirm(self) -> None:
+        """Report that the backup has everything that the cluster had at the marks."""
+
+        def request(node: str) -> Request[FollowedBackupView]:
+            mark = self._marks[node].mark
+            return routes.FOLLOWER_CONFIRM(body=Confirmation(self.backup_id, mark))
+
+        await self._call(self._marks, request)
+
+    async def _find_unsettled_partitions(self) -> set[int]:
+        responses = (await self._fetch_roots()).values()
+        return {partition for response in responses for partition in response.unsettled}
+
+    async def _fetch_roots(self) -> dict[str, RootsResponse]:
+        query = self.client.query
+        return await self._try_each(
+            self._marks, lambda node: query(node, RootsRequest(), RootsResponse)
+        )
+
+    async def _call(
+        self, nodes: Iterable[str], request: Callable[[str], Request[_Response]]
+    ) -> dict[str, _Response]:
+        responses = await self._try_each(nodes, lambda node: self.client.call(node, request(node)))
+        if not responses:
+            raise self._failure()
+        return responses
+
+    async def _try_each(
+        self, nodes: Iterable[str], send: Callable[[str], Awaitable[_Response]]
+    ) -> dict[str, _Response]:
+        responses: dict[str, _Response] = {}
+
+        async def try_one(node: str) -> None:
+            try:
+                responses[node] = await send(node)
+            except NodeFailed as error:
+                is_old = isinstance(error.__cause__, NotFound)
+                reason = "its release supports no follower; upgrade it" if is_old else str(error)
+                self._errors[node] = reason
+
+        # A node that has timed out would delay each further request again.
+        failed = self.client.errors_by_node
+        await asyncio.gather(*(try_one(node) for node in nodes if node not in failed))
+        return responses
+
+    def _failure(self) -> BackupError:
+        return BackupError(
+            f"the backup is not updated ({describe_unread(self.unread)}). Check `stele status`."
+        )
+
+
+def describe_unread(reasons: Mapping[str, str]) -> str:
+    return ", ".join(
+        f"{node}: {reason.removeprefix(f'{node}: ')}" for node, reason in sorted(reasons.items())
+    )

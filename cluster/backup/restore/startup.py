@@ -1,0 +1,126 @@
+"""Checks the keys and the target with which ``stele serve --backup`` starts a directory.
+
+Rules
+-----
+1. A directory with data starts without any access to the target, which may be down.
+2. An empty directory becomes a new cluster only if the target is empty and writable, and there is
+   no key. A key shows that a backup has existed, and an unmounted share looks empty.
+3. In all other cases an empty directory is restored, or the command fails. The database is marked
+   from its creation until the restore has finished (``kvnode.storage.restore_marker``).
+4. A new cluster gets its key only once it exists, so that an interrupted creation can be repeated.
+"""
+
+import os
+from contextlib import suppress
+
+from cluster.backup.format.manifest import Manifest, find_missing_recipients
+from cluster.backup.keys.key_file import NO_KEYS, BackupKeys, generate_key, merge_keys, read_keys
+from cluster.backup.keys.recovery_key import install_keys, is_recovery_key, recover_identity
+from cluster.backup.storage.backends import MANIFEST_FILE, BackupLocked, DirectoryStorage, Storage
+from cluster.directory import RECOVERY_KEY_FILE, ClusterDirectory
+from cluster.errors import UsageError
+from cluster.terminal import print_stderr
+from kvnode.config.secret import ClusterIdentity, read_secret
+from kvnode.topology.ids import fingerprint_secret
+from kvnode.views.formatting import format_list
+
+
+def read_own_keys(var: ClusterDirectory) -> BackupKeys:
+    """Return the directory's recovery key, or else its backup key, if it has either."""
+    return next(map(read_keys, reversed(var.existing_backup_keys())), NO_KEYS)
+
+
+def reject_key_of_other_cluster(var: ClusterDirectory, keys: BackupKeys) -> None:
+    """Whoever passes another cluster's recovery key expects its data, which is not here."""
+    # ``set_up_keys`` reports a key file that cannot be read.
+    with suppress(UsageError):
+        keys = keys or read_own_keys(var)
+    secret_id = fingerprint_secret(read_secret(var.secret_file))
+    if is_recovery_key(keys) and not recover_identity(keys, "", secret_id, 0):
+        raise UsageError(
+            f"{var.root} has another cluster than the one of {keys.source}. Restore into an empty "
+            "directory, or take that key away to serve this cluster."
+        )
+
+
+def set_up_keys(var: ClusterDirectory, given: BackupKeys) -> None:
+    """Write the key files that are missing. An old copy of a key must not undo a rotation."""
+    if os.path.lexists(var.backup_key_file):
+        keys = read_keys(var.backup_key_file)
+        if merge_keys(keys, given) != keys.text:
+            print_stderr(
+                f"stele: the backup uses {keys.source}, which lacks a key of {given.source}. If "
+                "the backup needs that key, append it."
+            )
+    else:
+        keys = given or read_own_keys(var)
+    install_keys(var, keys.text or generate_key(), read_secret(var.secret_file).hex())
+
+
+def require_new_target(var: ClusterDirectory, storage: Storage) -> None:
+    """Raise CommandError or OSError unless a target without a manifest passes rule 2."""
+    check = "Check the location, and that its disk or share is mounted."
+    if var.has_cluster():
+        raise UsageError(f"cannot continue the restore, because {storage} has no backup. {check}")
+    if storage.keys:
+        raise UsageError(
+            f"{storage} has no backup, although there is the key {storage.keys.source}, so nothing "
+            f"was started. {check} To create an empty cluster, use a new directory and no key."
+        )
+    if isinstance(storage, DirectoryStorage):
+        if not storage.path.parent.is_dir():
+            raise UsageError(f"there is no directory {storage.path.parent} for the backup. {check}")
+        storage.path.mkdir(mode=0o700, exist_ok=True)
+    if any(not name.startswith(".") for name in storage.top_level_names()):
+        raise UsageError(
+            f"{storage} has files, but no {MANIFEST_FILE}, so nothing was started. To restore, use "
+            "another copy of the backup. To create an empty cluster, choose an empty location."
+        )
+    try:
+        # Taking the lock shows that the target is writable.
+        with storage.lock():
+            return
+    except BackupLocked:
+        raise UsageError(
+            f"another cluster is writing its first backup to {storage}. Choose another location."
+        ) from None
+
+
+def require_identity(
+    var: ClusterDirectory, storage: Storage, manifest: Manifest
+) -> ClusterIdentity:
+    """Return the backed-up cluster's identity. Raises UsageError unless the key restores it."""
+    keys = storage.keys
+    if not is_recovery_key(keys):
+        lack = f"{keys.source} lacks the cluster secret" if keys else "no key was given"
+        raise UsageError(
+            f"{var.root} must be restored from {storage}, but {lack}. Pass the saved "
+            f"{RECOVERY_KEY_FILE} to --backup-key, or copy it into {var.root}. To create an empty "
+            "cluster, choose another --backup."
+        )
+    identity = recover_identity(keys, manifest.cluster_id, manifest.secret_id, manifest.rotations)
+    if problem := describe_unfit_key(keys, manifest, has_secret=identity is not None):
+        raise UsageError(problem)
+    assert identity is not None
+    if var.has_cluster() and read_secret(var.secret_file).hex() != identity.secret:
+        raise UsageError(
+            f"{var.root} has a part of another backup than {storage}. Pass that backup, or "
+            "restore into an empty directory."
+        )
+    return identity
+
+
+def describe_unfit_key(keys: BackupKeys, manifest: Manifest, *, has_secret: bool) -> str:
+    """Return why a key file will not restore a backup, or "" if it will."""
+    if is_recovery_key(keys) and not has_secret:
+        return (
+            f"the cluster secret in {keys.source} is mistyped, or belongs to another cluster than "
+            "the backup. Pass this cluster's recovery key to --backup-key."
+        )
+    if missing := find_missing_recipients(keys, manifest):
+        lack = f"{keys.source} has no matching private key" if keys else "no key was given"
+        return (
+            f"the backup is encrypted to {format_list(missing)}, but {lack}. A restore needs "
+            "--backup-key with the current recovery key or backup.key."
+        )
+    return ""

@@ -1,0 +1,429 @@
+"""Storage backends for a backup's files: a directory or a tar stream. S3 has a module of its own.
+
+Files have names such as ``LAYER/000.index``. Methods raise OSError, with the file in ``filename``.
+
+Rules
+-----
+1. A file is written once, and it is durable when ``commit_file`` returns. Only
+   ``write_or_replace_file`` overwrites a file, and it does so atomically.
+2. Temporary files are spools (``cluster.spool``), which leave no document content behind.
+3. A file is encrypted if and only if its name ends with ENCRYPTED_SUFFIX. ``open_content`` and
+   ``read_at`` decrypt it. All other methods handle the stored bytes.
+"""
+
+import errno
+import fcntl
+import os
+import re
+import shutil
+import tarfile
+import time
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from io import BytesIO
+from pathlib import Path, PurePosixPath
+from typing import IO, Final, NoReturn
+
+from cluster.backup.keys.encryption import DecryptionError, decrypt
+from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
+from cluster.backup.steps import Steps
+from cluster.errors import EXIT_USAGE, CommandError
+from cluster.spool import Spool, SpooledFile
+from kvnode.storage.disk import SYSTEM_FILE_NAMES, replace_file, sync_directory
+
+DATA_FILE_SUFFIX: Final = ".jsonl.zst"
+INDEX_SUFFIX: Final = ".index"
+#: Follows one of the two suffixes above.
+ENCRYPTED_SUFFIX: Final = ".age"
+LAYER_DIRECTORY_SUFFIX: Final = ".records"
+MANIFEST_FILE: Final = "manifest.json"
+#: The suffixes of layer directories. Only older releases wrote ".deletions" layers, which hold
+#: nothing but tombstones.
+ALL_LAYER_DIRECTORY_SUFFIXES: Final = (LAYER_DIRECTORY_SUFFIX, ".deletions")
+_LOCK_FILE: Final = ".records.lock"
+#: NFS, SMB and FUSE give such a name to a deleted file that some process still has open.
+_DELETED_OPEN_FILE_PREFIXES: Final = (".nfs", ".__nfs", ".__smb", ".smbdelete", ".fuse_hidden")
+_REVISION_PATTERN: Final = re.compile(r"(.*?)(?:\.r(\d+))?")
+
+
+class BackupError(CommandError):
+    """A backup can't be read or continued."""
+
+    default_exit_code = EXIT_USAGE
+
+
+class BackupLocked(Exception):
+    """Another process holds the backup's lock."""
+
+
+class LockTimeout(BackupError):
+    """Another process has held the backup's lock for the whole wait."""
+
+
+def plain_name(name: str) -> str:
+    """Return the name that a file would have without encryption."""
+    return name.removesuffix(ENCRYPTED_SUFFIX)
+
+
+def is_data_or_index_file(name: str) -> bool:
+    return plain_name(name).endswith((DATA_FILE_SUFFIX, INDEX_SUFFIX))
+
+
+def next_revision_name(name: str) -> str:
+    """Return the next plain name of a rewritten file: 000.index, 000.r1.index, 000.r2.index."""
+    name = plain_name(name)
+    suffix = INDEX_SUFFIX if name.endswith(INDEX_SUFFIX) else DATA_FILE_SUFFIX
+    match = _REVISION_PATTERN.fullmatch(name.removesuffix(suffix))
+    assert match is not None
+    return f"{match[1]}.r{int(match[2] or 0) + 1}{suffix}"
+
+
+@dataclass
+class RetainedCopies:
+    """What became of the copies that a storage keeps of deleted files."""
+
+    removed_count: int = 0
+    #: The copies that remain and the checks that failed, each with a remedy and no final period.
+    problems: list[str] = field(default_factory=list)
+
+
+class Storage(ABC):
+    """The interface for reading and writing a backup's files. ``str(storage)`` is the location."""
+
+    #: The directory for temporary files. None: the system's default.
+    temp_directory: Path | None = None
+    #: How to get a lost or corrupt file back.
+    recovery_advice = "Copy the file back from a copy of the backup"
+
+    def __init__(self, keys: BackupKeys = NO_KEYS) -> None:
+        #: With keys, all new data and index files are encrypted.
+        self.keys = keys
+        self._cached_files: dict[str, SpooledFile] = {}
+        self._close_cache = ExitStack()
+        weakref.finalize(self, self._close_cache.close)
+
+    @abstractmethod
+    def open(self, name: str) -> IO[bytes]:
+        """Open a file for reading. Raises FileNotFoundError if it does not exist."""
+
+    def open_content(self, name: str) -> IO[bytes]:
+        """Like ``open``, but decrypt an encrypted file. Raises BackupError if that fails."""
+        if not name.endswith(ENCRYPTED_SUFFIX):
+            return self.open(name)
+        # pyrage decrypts only a whole stream at once, and readers keep a file of each layer open.
+        with ExitStack() as on_error, self.open(name) as stored:
+            content = on_error.enter_context(Spool().as_file())
+            try:
+                decrypt(stored, content, self.keys)
+            except DecryptionError as error:
+                raise BackupError(
+                    f"{self}/{name} can't be decrypted ({error}); check it with `stele backup "
+                    "verify`."
+                ) from error
+            content.seek(0)
+            on_error.pop_all()
+        return content
+
+    def read_at(self, name: str, offset: int, size: int) -> bytes:
+        """Read up to ``size`` bytes of an index file's content, starting at ``offset``.
+
+        This is cheap even for remote or encrypted files, which are cached locally.
+        """
+        return self._cached_file(name).read_at(offset, size)
+
+    def content_size(self, name: str) -> int:
+        """Return the size of an index file's content."""
+        return self._cached_file(name).size
+
+    def add_to_cache(self, name: str, content: IO[bytes]) -> None:
+        """Keep the rest of ``content`` for ``read_at``."""
+        start = self._cache.size
+        shutil.copyfileobj(content, self._cache)
+        self._cached_files[name] = SpooledFile(self._cache, start, self._cache.size - start)
+
+    def trim_cache(self, *, keep: Collection[str]) -> None:
+        """Evict all files except those in ``keep``. Once half of the space is unused, free it."""
+        kept = {name: file for name, file in self._cached_files.items() if name in keep}
+        self._cached_files = kept
+        if 2 * sum(file.size for file in kept.values()) < self._cache.size:
+            self._cached_files = {}
+            with self._close_cache.pop_all():
+                del self._cache
+                for name, file in kept.items():
+                    self.add_to_cache(name, file.open())
+
+    def _cached_file(self, name: str) -> SpooledFile:
+        if name not in self._cached_files:
+            with self.open_content(name) as content:
+                self.add_to_cache(name, content)
+        return self._cached_files[name]
+
+    @cached_property
+    def _cache(self) -> Spool:
+        return self._close_cache.enter_context(Spool())
+
+    @abstractmethod
+    def create_file(self, name: str) -> IO[bytes]:
+        """Open a new file for writing and reading.
+
+        The caller must pass the file to ``commit_file``, and then close it.
+        """
+
+    @abstractmethod
+    def commit_file(self, name: str, file: IO[bytes]) -> None:
+        """Durably store a file that ``create_file`` opened."""
+
+    @abstractmethod
+    def write_or_replace_file(self, name: str, content: bytes) -> None:
+        """Write a small file atomically and durably."""
+
+    @abstractmethod
+    def top_level_names(self) -> set[str]:
+        """Return the names of the files and directories at the top level."""
+
+    @abstractmethod
+    def layer_file_sizes(self) -> dict[str, int]:
+        """Return the size of each file in the layers' directories, by name."""
+
+    @abstractmethod
+    def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
+        """Remove the files of all layers, except those named in ``keep``."""
+
+    @abstractmethod
+    def lock(self) -> AbstractContextManager[object]:
+        """Return a context manager that holds the backup's write lock.
+
+        Raises BackupLocked if another process holds the lock.
+        """
+
+    def may_be_locked(self) -> bool:
+        """Return False only if no process holds the write lock. This writes nothing."""
+        return True
+
+    def remove_retained_copies(
+        self, _check: Callable[[set[str]], None], /
+    ) -> Steps[RetainedCopies]:
+        """Remove the copies that this storage keeps of deleted files. Each step needs the lock.
+
+        The argument is first called with the names of the files that have old versions. It raises
+        an error if one of those versions may still be needed.
+        """
+        yield
+        return RetainedCopies()
+
+
+class DirectoryStorage(Storage):
+    """A backup in a directory, which may be on a network share."""
+
+    def __init__(self, path: Path, keys: BackupKeys = NO_KEYS) -> None:
+        super().__init__(keys)
+        self.path = self.temp_directory = path
+
+    def __str__(self) -> str:
+        return str(self.path)
+
+    def open(self, name: str) -> IO[bytes]:
+        return (self.path / name).open("rb")
+
+    def read_at(self, name: str, offset: int, size: int) -> bytes:
+        if name.endswith(ENCRYPTED_SUFFIX):
+            return super().read_at(name, offset, size)
+        # An erasure reads every tree range, and a buffered file takes several times as long.
+        descriptor = os.open(f"{self.path}/{name}", os.O_RDONLY)
+        try:
+            return os.pread(descriptor, size, offset)
+        finally:
+            os.close(descriptor)
+
+    def create_file(self, name: str) -> IO[bytes]:
+        path = self.path / name
+        if not path.parent.exists():
+            # The backup's directory may have existed before, and be open to all users.
+            path.parent.mkdir(mode=0o770)
+            self._give_to_owner(path.parent)
+            sync_directory(self.path)
+        file = path.open("w+b")
+        self._give_to_owner(path)
+        return file
+
+    def _give_to_owner(self, path: Path) -> None:
+        """Give a file that root has created to the owner of the backup's directory.
+
+        Otherwise a single run as root would lock out the user who takes the scheduled backups.
+        """
+        if path.lstat().st_uid == 0 and (owner := self.path.stat().st_uid):
+            # Root may lack the right in a container or on a share. The backup is valid anyway.
+            with suppress(OSError):
+                os.chown(path, owner, -1, follow_symlinks=False)
+
+    def commit_file(self, name: str, file: IO[bytes]) -> None:
+        file.flush()
+        os.fsync(file.fileno())
+        sync_directory((self.path / name).parent)
+
+    def write_or_replace_file(self, name: str, content: bytes) -> None:
+        replace_file(self.path / name, content)
+        self._give_to_owner(self.path / name)
+
+    def top_level_names(self) -> set[str]:
+        return {path.name for path in self.path.iterdir()} - SYSTEM_FILE_NAMES
+
+    def layer_file_sizes(self) -> dict[str, int]:
+        return {
+            f"{layer.name}/{path.name}": path.stat().st_size
+            for layer in self.path.iterdir()
+            if layer.name.endswith(ALL_LAYER_DIRECTORY_SUFFIXES) and layer.is_dir()
+            for path in layer.iterdir()
+            if path.is_file()
+        }
+
+    def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
+        kept_layers = {name.partition("/")[0] for name in keep}
+        for layer in list(self.path.iterdir()):
+            if not layer.name.endswith(ALL_LAYER_DIRECTORY_SUFFIXES) or not layer.is_dir():
+                continue
+            if layer.name not in kept_layers:
+                shutil.rmtree(layer)
+                sync_directory(self.path)
+                continue
+            # Some shares add directories of their own, such as @eaDir.
+            for path in list(layer.iterdir()):
+                if is_data_or_index_file(path.name) and f"{layer.name}/{path.name}" not in keep:
+                    path.unlink()
+                    sync_directory(layer)
+
+    def remove_retained_copies(
+        self, _check: Callable[[set[str]], None], /
+    ) -> Steps[RetainedCopies]:
+        yield
+        return RetainedCopies(
+            problems=[
+                f"{path} was deleted while it was open, and may have erased content; end the "
+                "process that reads it"
+                for path in sorted(self.path.glob(f"*{LAYER_DIRECTORY_SUFFIX}/.*"))
+                if path.name.startswith(_DELETED_OPEN_FILE_PREFIXES)
+            ]
+        )
+
+    def may_be_locked(self) -> bool:
+        try:
+            with (self.path / _LOCK_FILE).open("rb") as file:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except (BlockingIOError, FileNotFoundError):
+            return True
+        return False
+
+    @contextmanager
+    def lock(self) -> Iterator[None]:
+        # NFS locks only files that are open for writing, and other hosts don't see the lock of a
+        # directory.
+        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        descriptor = os.open(self.path / _LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o666)
+        try:
+            self._give_to_owner(self.path / _LOCK_FILE)
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError as error:
+                raise BackupLocked from error
+            except OSError as error:
+                raise BackupError(
+                    f"{self} can't be locked ({error.strerror}); mount the share with locking "
+                    "enabled, or back up to a local disk and copy the backup afterwards."
+                ) from error
+            yield
+        finally:
+            os.close(descriptor)
+
+
+class RemoteStorage(Storage):
+    """Base class for storage without random access, such as S3 or a tar stream.
+
+    New files are written to a temporary file first, and index files are cached locally.
+    """
+
+    @abstractmethod
+    def _upload(self, name: str, file: IO[bytes], size: int) -> None:
+        """Upload the content of ``file``, whose read position is 0, under ``name``."""
+
+    def create_file(self, name: str) -> IO[bytes]:  # noqa: ARG002 (the name is needed on commit)
+        return Spool().as_file()
+
+    def commit_file(self, name: str, file: IO[bytes]) -> None:
+        if name.endswith(INDEX_SUFFIX):
+            file.seek(0)
+            self.add_to_cache(name, file)
+        size = file.seek(0, os.SEEK_END)
+        file.seek(0)
+        self._upload(name, file, size)
+
+
+class TarStreamStorage(RemoteStorage):
+    """A new backup, written to a tar stream. ``write_deferred_files`` appends the manifest."""
+
+    def __init__(self, archive: tarfile.TarFile, keys: BackupKeys = NO_KEYS) -> None:
+        super().__init__(keys)
+        self._archive = archive
+        self._files_to_write_at_finish: dict[str, bytes] = {}
+        self._written_sizes: dict[str, int] = {}
+
+    def __str__(self) -> str:
+        return "the stream"
+
+    def write_deferred_files(self) -> None:
+        for name, content in self._files_to_write_at_finish.items():
+            self._upload(name, BytesIO(content), len(content))
+
+    def open(self, name: str) -> IO[bytes]:
+        if name not in self._files_to_write_at_finish:
+            raise FileNotFoundError(name)
+        return BytesIO(self._files_to_write_at_finish[name])
+
+    def write_or_replace_file(self, name: str, content: bytes) -> None:
+        self._files_to_write_at_finish[name] = content
+
+    def top_level_names(self) -> set[str]:
+        return set()
+
+    def layer_file_sizes(self) -> dict[str, int]:
+        return self._written_sizes
+
+    def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
+        """Do nothing: a tar stream holds a single backup run, so it has no unused files."""
+
+    def lock(self) -> AbstractContextManager[object]:
+        return nullcontext()
+
+    def _upload(self, name: str, file: IO[bytes], size: int) -> None:
+        member = tarfile.TarInfo(name)
+        member.size, member.mtime, member.mode = size, int(time.time()), 0o600
+        member.uid, member.gid = os.getuid(), os.getgid()
+        self._archive.addfile(member, file)
+        self._written_sizes[name] = size
+
+
+class UnpackedStorage(Storage):
+    """The files of a tar stream, which ``add_to_cache`` collects. They can only be read."""
+
+    def __init__(self, location: str, keys: BackupKeys = NO_KEYS) -> None:
+        super().__init__(keys)
+        self._location = location
+        #: The backup's directory within the archive.
+        self.directory = PurePosixPath()
+
+    def __str__(self) -> str:
+        return self._location
+
+    def open(self, name: str) -> IO[bytes]:
+        if (file := self._cached_files.get(str(self.directory / name))) is None:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), f"{self}/{name}")
+        return file.open()
+
+    def _reject(self, *_: object, **__: object) -> NoReturn:
+        raise BackupError(f"{self} is a tar file, which cannot be updated. Unpack it first.")
+
+    read_at = create_file = commit_file = write_or_replace_file = lock = _reject
+    top_level_names = layer_file_sizes = remove_unused_layer_files = _reject

@@ -1,0 +1,324 @@
+"""Backups in S3-compatible object storage, through boto3 (the ``s3`` extra).
+
+Credentials, region and endpoint come from boto3's usual sources, such as the AWS_* variables.
+
+Rules
+-----
+1. A lock allows only one writer at a time. The lock does not use conditional writes, because some
+   S3 servers lack them. A writer creates its own lock object and then lists all lock objects.
+   Listings are strongly consistent, so if two writers do this at once, at least one sees the
+   other's object and backs off.
+2. The lock's holder rewrites its lock object periodically. A lock object that is older than
+   LOCK_TTL_S, by the server's clock, was left by a process that died.
+3. If the holder could not renew its lock for half of LOCK_TTL_S, it stops writing and deleting,
+   because another writer may have taken over. That includes boto3's retries, which can outlast
+   the lock. A writer can be paused just after this check, so it also replaces the manifest only
+   if that is unchanged. A server that rejects the condition gets the write again without it, if
+   the lock is still held.
+4. Every upload has a checksum, which buckets with Object Lock require. It is Content-MD5 wherever
+   possible, because many compatible servers reject the newer checksum headers.
+5. A file is uploaded in one request if S3 allows that. The parts of an unfinished multipart upload
+   would keep its content, and not every server lists such uploads reliably.
+"""
+
+import base64
+import errno
+import hashlib
+import os
+import secrets
+import threading
+import time
+import weakref
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from math import inf
+from typing import IO, Any, Final
+
+import boto3
+from boto3.exceptions import Boto3Error
+from boto3.s3.transfer import TransferConfig
+from botocore.awsrequest import AWSRequest
+from botocore.config import Config
+from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
+
+from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
+from cluster.backup.steps import Steps
+from cluster.backup.storage.backends import (
+    ALL_LAYER_DIRECTORY_SUFFIXES,
+    MANIFEST_FILE,
+    BackupError,
+    BackupLocked,
+    RemoteStorage,
+    RetainedCopies,
+)
+from cluster.backup.storage.s3_advice import advice_for_exception, advice_for_response
+from cluster.backup.storage.s3_leftovers import LeftoverRemover
+from cluster.spool import Spool
+from kvnode.runtime.system import SystemClock
+
+LOCK_TTL_S: Final = 90.0
+_LOCK_RENEWAL_INTERVAL_S: Final = 10.0
+_LOCK_PREFIX: Final = ".locks/"
+_CLIENT_CONFIG: Final = Config(
+    connect_timeout=10,
+    read_timeout=30,
+    retries={"mode": "standard", "total_max_attempts": 4},
+    # The manifest has the SHA-256 of every file.
+    response_checksum_validation="when_required",
+)
+#: Without threads, a transfer holds one chunk in memory and stops at once on Ctrl-C. S3 accepts up
+#: to 5 GB in one request (rule 5).
+_TRANSFER_CONFIG: Final = TransferConfig(use_threads=False, multipart_threshold=5 * 10**9)
+_NOT_FOUND_CODES: Final = ("NoSuchKey", "404")
+#: If-Match is unsupported or has failed, as it also does for a retry after a lost response.
+_REJECTED_CONDITION_STATUSES: Final = (400, 404, 409, 412, 501)
+#: The end of the name of an Amazon S3 directory bucket, which does not support Content-MD5.
+_DIRECTORY_BUCKET_SUFFIX: Final = "--x-s3"
+
+
+class S3(RemoteStorage):
+    """Stores a backup under a key prefix in an S3 bucket."""
+
+    recovery_advice = (
+        "If the bucket has versioning, restore the object's previous version, or else upload the "
+        "file from a copy of the backup"
+    )
+
+    def __init__(self, bucket: str, prefix: str, keys: BackupKeys = NO_KEYS) -> None:
+        super().__init__(keys)
+        self._bucket = bucket
+        self._prefix = f"{prefix.strip('/')}/".lstrip("/")
+        #: When the last successful renewal of the lock started. The clock includes suspension, in
+        #: which the lock expires too.
+        self._lock_renewed_at_s = -inf
+        self._has_seen_version_id = False
+        #: The ETag of the manifest that was last read or written.
+        self._manifest_etag: str | None = None
+        uses_md5 = _should_use_md5(bucket)
+        sdk_checksums = "when_required" if uses_md5 else "when_supported"
+        config = _CLIENT_CONFIG.merge(Config(request_checksum_calculation=sdk_checksums))
+        try:
+            self._client = boto3.session.Session().client("s3", config=config)
+        except (BotoCoreError, ValueError) as error:
+            raise BackupError(
+                f"cannot create an S3 client for {self}: {error}; check the AWS_* variables."
+            ) from error
+        # A reference cycle would keep the cached files until the next garbage collection.
+        check = partial(S3._require_lock_for_attempt, weakref.proxy(self))
+        for operation in ("PutObject", "CompleteMultipartUpload", "DeleteObject"):
+            self._client.meta.events.register(f"request-created.s3.{operation}", check)
+        if uses_md5:
+            # ``upload_fileobj`` has no argument for the checksum of each part.
+            for operation in ("PutObject", "UploadPart"):
+                self._client.meta.events.register(f"before-call.s3.{operation}", _add_content_md5)
+
+    def __str__(self) -> str:
+        return f"s3://{self._bucket}/{self._prefix}".removesuffix("/")
+
+    def open(self, name: str) -> IO[bytes]:
+        # Readers keep a file of each layer open for a long time, and an idle download would time
+        # out.
+        file = Spool().as_file()
+        try:
+            with self._translate_errors(name):
+                response = self._client.get_object(**self._bucket_and_key_arguments(name))
+                self._note_etag(name, response)
+                body = response["Body"]
+                with body:
+                    file.writelines(iter(lambda: body.read(1024 * 1024), b""))
+            file.seek(0)
+        except BaseException:
+            file.close()
+            raise
+        return file
+
+    def write_or_replace_file(self, name: str, content: bytes) -> None:
+        self._require_lock()
+        put = partial(self._client.put_object, **self._bucket_and_key_arguments(name), Body=content)
+        etag = self._manifest_etag if name == MANIFEST_FILE else None
+        with self._translate_errors(name):
+            try:
+                response = put(IfMatch=etag) if etag else put()
+            except ClientError as error:
+                status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+                if not etag or status not in _REJECTED_CONDITION_STATUSES:
+                    raise
+                self._require_lock()
+                response = put()
+        self._note_etag(name, response)
+
+    def _note_etag(self, name: str, response: dict[str, Any]) -> None:
+        if name == MANIFEST_FILE:
+            self._manifest_etag = response.get("ETag")
+
+    def top_level_names(self) -> set[str]:
+        # Web consoles create an empty object for a "folder", whose name here is "".
+        return {name.partition("/")[0] for name, _ in self._list_objects("")} - {""}
+
+    def layer_file_sizes(self) -> dict[str, int]:
+        objects = self._list_objects("")
+        return {name: entry["Size"] for name, entry in objects if _is_layer_file(name)}
+
+    def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
+        for name in [name for name, _ in self._list_objects("")]:
+            if _is_layer_file(name) and name not in keep:
+                self._require_lock()
+                self._delete(name)
+
+    def may_be_locked(self) -> bool:
+        return bool([*self._list_objects(_LOCK_PREFIX)])
+
+    @contextmanager
+    def lock(self) -> Iterator[None]:
+        own_lock, released = f"{_LOCK_PREFIX}{secrets.token_hex(16)}", threading.Event()
+        renewing = threading.Thread(
+            target=self._renew_lock_periodically, args=(own_lock, released), daemon=True
+        )
+        self._lock_renewed_at_s = self._put_lock(own_lock)
+        try:
+            self._raise_if_locked_by_other_writer(own_lock)
+            renewing.start()
+            yield
+        finally:
+            released.set()
+            if renewing.is_alive():
+                renewing.join()
+            self._lock_renewed_at_s = -inf
+            # A lock that can't be deleted expires.
+            with suppress(OSError):
+                self._delete(own_lock)
+
+    def remove_retained_copies(self, check: Callable[[set[str]], None], /) -> Steps[RetainedCopies]:
+        def is_backup_file(key: str) -> bool:
+            name = key.removeprefix(self._prefix)
+            return key.startswith(self._prefix) and (name == MANIFEST_FILE or _is_layer_file(name))
+
+        def is_lock(key: str) -> bool:
+            return key.startswith(self._prefix + _LOCK_PREFIX)
+
+        remover = LeftoverRemover(
+            self._client, self._bucket, self._prefix, is_backup_file, is_lock, self._require_lock
+        )
+        with self._translate_errors(""):
+            remover.abort_uploads()
+            yield from remover.delete_old_versions(
+                check, has_seen_version_id=self._has_seen_version_id
+            )
+        return remover.result
+
+    def _upload(self, name: str, file: IO[bytes], size: int) -> None:  # noqa: ARG002
+        self._require_lock()
+        with self._translate_errors(name):
+            self._client.upload_fileobj(
+                file, **self._bucket_and_key_arguments(name), Config=_TRANSFER_CONFIG
+            )
+
+    def _put_lock(self, name: str) -> float:
+        """Create or renew a lock object, and return the time at which the request started."""
+        started_s = SystemClock.monotonic_with_suspend_s()
+        with self._translate_errors(name):
+            response = self._client.put_object(**self._bucket_and_key_arguments(name), Body=b"")
+        self._has_seen_version_id |= "VersionId" in response
+        return started_s
+
+    def _raise_if_locked_by_other_writer(self, own_lock: str) -> None:
+        """Raise BackupLocked if another writer holds the lock. Delete expired lock objects."""
+        written_s = {
+            name: entry["LastModified"].timestamp()
+            for name, entry in self._list_objects(_LOCK_PREFIX)
+        }
+        if own_lock not in written_s:
+            raise BackupError(
+                f"{self} can't be locked, because a newly written object was missing from the "
+                "bucket's listing. Use storage with read-after-write consistency."
+            )
+        now_s = written_s.pop(own_lock)
+        for name, at_s in written_s.items():
+            if now_s - at_s <= LOCK_TTL_S:
+                raise BackupLocked
+            self._delete(name)
+
+    def _renew_lock_periodically(self, name: str, released: threading.Event) -> None:
+        while not released.wait(_LOCK_RENEWAL_INTERVAL_S):
+            # If renewals keep failing, ``_require_lock`` stops the run.
+            with suppress(OSError):
+                started_s = self._put_lock(name)
+                if not self._holds_lock():
+                    return
+                self._lock_renewed_at_s = started_s
+
+    def _holds_lock(self) -> bool:
+        return SystemClock.monotonic_with_suspend_s() - self._lock_renewed_at_s < LOCK_TTL_S / 2
+
+    def _require_lock(self) -> None:
+        if not self._holds_lock():
+            raise OSError(errno.ENOLCK, "the backup's lock could not be renewed in time", str(self))
+
+    def _require_lock_for_attempt(self, request: AWSRequest, **_: object) -> None:
+        """Apply rule 3 to one attempt of a request that writes or deletes."""
+        if f"/{_LOCK_PREFIX}" not in request.url:
+            self._require_lock()
+
+    def _list_objects(self, prefix: str) -> Iterator[tuple[str, dict[str, Any]]]:
+        """Yield the name and listing entry of each object whose name starts with a prefix."""
+        with self._translate_errors(""):
+            paginator = self._client.get_paginator("list_objects_v2")
+            for page in paginator.paginate(Bucket=self._bucket, Prefix=self._prefix + prefix):
+                for entry in page.get("Contents", ()):
+                    yield entry["Key"].removeprefix(self._prefix), entry
+
+    def _delete(self, name: str) -> None:
+        with self._translate_errors(name):
+            response = self._client.delete_object(**self._bucket_and_key_arguments(name))
+        # Where versioning is suspended, only a delete shows it.
+        self._has_seen_version_id |= bool(response.get("DeleteMarker"))
+
+    def _bucket_and_key_arguments(self, name: str) -> dict[str, Any]:
+        return {"Bucket": self._bucket, "Key": self._prefix + name}
+
+    @contextmanager
+    def _translate_errors(self, name: str) -> Iterator[None]:
+        """Turn the errors of boto3 into OSError."""
+        url = str(self) if not name or name.startswith(_LOCK_PREFIX) else f"{self}/{name}"
+        try:
+            yield
+        except ClientError as error:
+            details = error.response.get("Error", {})
+            code, message = details.get("Code", ""), details.get("Message", "").rstrip(".")
+            if code in _NOT_FOUND_CODES:
+                raise FileNotFoundError(errno.ENOENT, "no such object", url) from error
+            advice = advice_for_response(error, time.time())
+            raise OSError(errno.EIO, f"{message} ({code}); {advice}", url) from error
+        except NoCredentialsError as error:
+            reason = "no credentials found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+            raise OSError(errno.EIO, reason, url) from error
+        except (BotoCoreError, Boto3Error) as error:
+            reason = " ".join(str(error).split()).rstrip(".")
+            raise OSError(errno.EIO, f"{reason}; {advice_for_exception(error)}", url) from error
+
+
+def _should_use_md5(bucket: str) -> bool:
+    """Whether uploads get Content-MD5 instead of the checksum that boto3 chooses."""
+    try:
+        hashlib.md5(usedforsecurity=False)
+    except ValueError:
+        # Some FIPS builds lack MD5 even for checksums.
+        return False
+    wants_sdk_checksum = os.environ.get("AWS_REQUEST_CHECKSUM_CALCULATION") == "when_supported"
+    return not (wants_sdk_checksum or bucket.endswith(_DIRECTORY_BUCKET_SUFFIX))
+
+
+def _add_content_md5(params: dict[str, Any], **_: object) -> None:
+    """Add Content-MD5 to an upload request of boto3, whose body is a seekable file."""
+    body, digest = params["body"], hashlib.md5(usedforsecurity=False)
+    start = body.tell()
+    while chunk := body.read(1024 * 1024):
+        digest.update(chunk)
+    body.seek(start)
+    params["headers"]["Content-MD5"] = base64.b64encode(digest.digest()).decode()
+
+
+def _is_layer_file(name: str) -> bool:
+    layer, slash, _ = name.partition("/")
+    return bool(slash) and layer.endswith(ALL_LAYER_DIRECTORY_SUFFIXES)

@@ -1,0 +1,151 @@
+"""Decides whether a follower may write to a backup. This module does no IO.
+
+A cluster's id and secret survive the loss of its disks, so they do not show that the cluster still
+has what the backup has. A *commit number* does. The manifest and the nodes both store it.
+
+Rules
+-----
+1. An update that changes the backup takes three steps: the nodes store a reserved number, the
+   manifest gets a higher one, and the nodes store that. So after a crash at any point, the cluster
+   has the manifest's reserved number, its commit number, or the next reserved number.
+2. A cluster with a lower number was emptied or rolled back, or its restore has not finished. No
+   option overrides that refusal. Only a finished restore gives the cluster the manifest's number.
+3. If the cluster has a higher number, the target is an old copy of the backup.
+4. Numbers advance by random strides, so two histories that have forked do not meet again.
+5. An unmounted share looks like a new location. So a follower needs ``--take-over`` to replace the
+   followed backup, even with an empty location or an old copy. Only a majority of the members can
+   show that there is none.
+6. A backup without a commit number proves nothing about the cluster. It is adopted only if the
+   cluster knows of a backup, and has all of this backup's documents and tombstones.
+7. Nobody reads a follower's warnings, so it refuses to write plaintext or to drop a recipient.
+"""
+
+import shlex
+from collections.abc import Collection
+from typing import Final
+
+from cluster.backup.format.manifest import (
+    FollowState,
+    Manifest,
+    describe_cluster_mismatch,
+    describe_missing_key,
+)
+from cluster.backup.storage.backends import BackupError, Storage
+from cluster.backup.writer.verdict import Verdict
+from kvnode.views.backup import BackupClusterInfo
+
+#: The number of random bytes in a stride. Ten updates per second then last for 1,700 years.
+STRIDE_BYTES: Final = 3
+
+
+class FollowingRefused(BackupError):
+    """The follower leaves the backup alone until an operator has acted."""
+
+
+class WrongTarget(FollowingRefused):
+    """The follower needs another location, key file or option."""
+
+
+def next_state(state: FollowState, cluster_commit: int, stride: int) -> FollowState:
+    """Return the numbers for the next update that changes the backup (rules 1 and 4)."""
+    reserved = max(state.commit + 1, cluster_commit)
+    return FollowState(state.id, reserved + 1 + stride, reserved)
+
+
+def is_behind(state: FollowState, cluster_commit: int) -> bool:
+    """Return whether a cluster with this commit number lacks updates of the backup (rule 2)."""
+    return cluster_commit < state.commit and cluster_commit != state.reserved
+
+
+def check_cluster_is_current(storage: Storage, state: FollowState, cluster_commit: int) -> None:
+    """Raise FollowingRefused if the cluster is behind the backup (rule 2)."""
+    if is_behind(state, cluster_commit):
+        raise cluster_lost_data_error(storage)
+
+
+def check_target_is_current(storage: Storage, state: FollowState, cluster_commit: int) -> None:
+    """Raise FollowingRefused if the target lacks updates that were reported as saved (rule 3)."""
+    if cluster_commit > state.commit + 1:
+        raise FollowingRefused(
+            f"{storage} is an old copy of the backup that follows this cluster, so it is not "
+            "updated. Put the current backup there, or pass --take-over to continue with this copy."
+        )
+
+
+def check_is_followed(
+    storage: Storage, manifest: Manifest | None, followed_ids: Collection[str]
+) -> None:
+    """Raise FollowingRefused if another backup follows the cluster (rule 5)."""
+    if not followed_ids:
+        return
+    if manifest is None:
+        raise FollowingRefused(
+            f"there is no backup in {storage}, but this cluster has a followed backup. Check the "
+            "location, and that it is mounted. To start a new backup there, pass --take-over."
+        )
+    if manifest.following is None or manifest.following.id not in followed_ids:
+        raise FollowingRefused(
+            f"{storage} is not the backup that follows this cluster, and only one can. Stop this "
+            "follower, or pass --take-over to replace the other backup with this one."
+        )
+
+
+def check_cluster_knows_backup(
+    storage: Storage, manifest: Manifest, info: BackupClusterInfo
+) -> None:
+    """Raise FollowingRefused if the cluster has forgotten a backup's ordinary runs (rule 6)."""
+    was_recorded = manifest.following is None and any(old.is_complete for old in manifest.layers)
+    if was_recorded and not info.knows_a_backup:
+        raise cluster_lost_data_error(storage)
+
+
+def check_may_adopt(storage: Storage, verdict: Verdict) -> None:
+    """Raise FollowingRefused unless the cluster has all of a backup's records (rule 6)."""
+    if verdict.doubtful or (verdict.may_be_behind and not verdict.is_behind):
+        raise FollowingRefused(
+            f"too few nodes were read to check that the cluster has everything in {storage}. "
+            "Following starts once `stele status` shows them as ready."
+        )
+    if verdict.is_behind:
+        raise cluster_lost_data_error(storage)
+
+
+def cluster_lost_data_error(storage: Storage) -> FollowingRefused:
+    return FollowingRefused(
+        f"{storage} is ahead of the cluster, whose disks may have been lost or rolled back, so it "
+        f"is not updated. Run {restore_command(storage)}; following resumes when that has "
+        "finished. To keep the cluster as it is, follow a new location with --take-over. Do "
+        "that if a test of a restore has written to this backup, which then has the test's deletes."
+    )
+
+
+def restore_command(storage: Storage) -> str:
+    return f"`stele restore {shlex.quote(str(storage))}`"
+
+
+def check_identity(storage: Storage, manifest: Manifest, info: BackupClusterInfo) -> None:
+    """Raise WrongTarget if a backup belongs to another cluster."""
+    if mismatch := describe_cluster_mismatch(storage, manifest, info):
+        raise WrongTarget(f"{mismatch}; choose another location.")
+
+
+def check_keys(storage: Storage, manifest: Manifest) -> None:
+    """Raise WrongTarget unless the keys open a backup and keep its recipients (rule 7)."""
+    if problem := describe_missing_key(storage, manifest):
+        raise WrongTarget(problem)
+    if dropped := storage.keys.find_dropped(manifest.all_recipients):
+        raise WrongTarget(
+            f"the key {dropped[0]} would no longer open {storage}, because {storage.keys.source} "
+            "lacks that recipient. Install the current key file, or confirm the removal with the "
+            f"line `# removed: {dropped[0]}` in it."
+        )
+
+
+def check_is_encrypted(storage: Storage, info: BackupClusterInfo) -> None:
+    """Raise WrongTarget if the cluster expects encryption, but there is no key (rule 7)."""
+    if not storage.keys and (info.secure or info.knows_an_encrypted_backup):
+        raise WrongTarget(
+            "the backup would not be encrypted, because there is no key file. Pass the cluster's "
+            "backup.key with --backup-key; `stele backup new-key FILE` creates the first one. If "
+            "you want no encryption, pass --plaintext."
+        )

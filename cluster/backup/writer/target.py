@@ -1,0 +1,235 @@
+"""``Target`` is a backup open for writing. No other code writes a manifest or deletes a file.
+
+A run holds the lock throughout. A follower releases it, so other commands may write between steps.
+
+Rules
+-----
+1. Nothing is written or deleted unless the stored manifest is still the one in memory.
+2. A manifest is written only if the storage has all its files.
+3. A layer's name is never used twice. A reader with an older manifest thus finds a file missing and
+   rereads the manifest, instead of finding other content.
+4. Files that the manifest does not name may still hold erased content. They are deleted before the
+   first write, and after each commit that replaces files.
+"""
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
+from datetime import UTC, datetime
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from cluster.backup.format.index import Index
+from cluster.backup.format.integrity import (
+    require_all_files,
+    require_intact_files,
+    require_no_lost_manifest,
+)
+from cluster.backup.format.manifest import (
+    MANIFEST_FILE,
+    BackupLayer,
+    Manifest,
+    describe_cluster_mismatch,
+    read_manifest,
+    require_keys,
+    write_manifest,
+)
+from cluster.backup.steps import Steps
+from cluster.backup.storage.backends import (
+    ALL_LAYER_DIRECTORY_SUFFIXES,
+    LAYER_DIRECTORY_SUFFIX,
+    BackupError,
+    BackupLocked,
+    LockTimeout,
+    RetainedCopies,
+    Storage,
+)
+from kvnode.views.backup import BackupClusterInfo
+
+#: After this wait, the follower reports the delay and starts another update.
+LOCK_WAIT_S: Final = 10.0
+_NAME_SUFFIX_BYTES: Final = 4
+#: Older releases wrote this file during a run, and the manifest only at its end.
+_UNFINISHED_RUN_FILE: Final = "unfinished.json"
+#: The files that an interrupted first run may leave, including runs of older releases.
+_INTERRUPTED_RUN_FILE_SUFFIXES: Final = (
+    *ALL_LAYER_DIRECTORY_SUFFIXES,
+    _UNFINISHED_RUN_FILE,
+    f"{MANIFEST_FILE}.new",
+)
+
+
+class TargetChanged(BackupError):
+    """Something else has replaced or removed the manifest."""
+
+    def __init__(self, storage: Storage) -> None:
+        super().__init__(
+            f"{storage} changed during an update, so that update must be repeated. Check that the "
+            "location is mounted, and that no other program writes to it."
+        )
+
+
+class Target:
+    """A backup with its manifest and index. Methods raise BackupError or OSError."""
+
+    def __init__(
+        self,
+        storage: Storage,
+        manifest: Manifest,
+        random_bytes: Callable[[int], bytes],
+        *,
+        is_new: bool = False,
+    ) -> None:
+        self.storage, self.manifest, self._random_bytes = storage, manifest, random_bytes
+        #: Whether the storage has no manifest yet.
+        self._is_new = is_new
+        self.index = Index(storage, manifest.layers)
+        #: The directories of unfinished merges, which the manifest does not list yet.
+        self.staged_layers: set[str] = set()
+        #: Whether an interrupted step may have left files, which can hold erased content.
+        self.has_leftovers = True
+
+    @classmethod
+    def open_or_create(
+        cls, storage: Storage, info: BackupClusterInfo, random_bytes: Callable[[int], bytes]
+    ) -> "Target":
+        """Open a cluster's backup or an empty location, and apply rule 4. This needs the lock."""
+        if stored := read_manifest(storage):
+            if mismatch := describe_cluster_mismatch(storage, stored, info):
+                raise BackupError(f"{mismatch}; choose another location.")
+            require_keys(storage, stored)
+            require_all_files(storage, stored)
+        manifest = stored or _new_manifest(storage, info)
+        target = cls(storage, manifest, random_bytes, is_new=stored is None)
+        target._prune()
+        return target
+
+    def new_layer_name(self, at_ms: int) -> str:
+        return layer_name(at_ms, self._random_bytes(_NAME_SUFFIX_BYTES).hex())
+
+    def require_unchanged(self) -> None:
+        if read_manifest(self.storage) != (None if self._is_new else self.manifest):
+            raise TargetChanged(self.storage)
+
+    def require_intact(self) -> None:
+        """Check that the storage still has the manifest and its files. This needs no lock."""
+        try:
+            require_all_files(self.storage, self.manifest)
+        finally:
+            # Another writer explains a missing file, so this error takes precedence.
+            self.require_unchanged()
+
+    @asynccontextmanager
+    async def locked(self) -> AsyncIterator[None]:
+        """Hold the write lock."""
+        # Locking would create the directory of a share that is no longer mounted.
+        self.require_unchanged()
+        async with backup_write_lock(self.storage, LOCK_WAIT_S):
+            self.require_unchanged()
+            if self.has_leftovers:
+                self.remove_unused_files()
+            try:
+                yield
+            except BaseException:
+                self.has_leftovers = True
+                raise
+
+    def with_counts(self, manifest: Manifest) -> Manifest:
+        """Return a manifest with the numbers of documents and tombstones that its layers have."""
+        index = self.index.with_layers(manifest.layers)
+        documents, deletions = index.count_documents_and_tombstones()
+        return replace(manifest, documents=documents, deletions=deletions)
+
+    def commit(self, manifest: Manifest) -> None:
+        """Write a manifest, and delete the files that it no longer lists. This needs the lock."""
+        index, before = self.index.with_layers(manifest.layers), self.manifest
+        self.require_unchanged()
+        require_all_files(self.storage, manifest)
+        self.manifest, self.index = write_manifest(self.storage, manifest), index
+        self._is_new = False
+        if not {*before.files()} <= {*manifest.files()}:
+            self._prune()
+
+    def replace_layers(self, start: int, count: int, layers: Sequence[BackupLayer]) -> None:
+        """Commit ``layers`` in place of ``count`` layers from the position ``start``."""
+        old = self.manifest.layers
+        self.commit(replace(self.manifest, layers=[*old[:start], *layers, *old[start + count :]]))
+
+    def remove_unused_files(self) -> None:
+        """Delete the files that neither the manifest nor a merge needs. This needs the lock."""
+        self.require_intact()
+        self._prune()
+
+    def remove_retained_copies(self) -> Steps[RetainedCopies]:
+        """Delete the copies that the storage keeps of deleted files. Each step needs the lock."""
+        self.require_intact()
+        check = partial(require_intact_files, self.storage, self.manifest)
+        return (yield from self.storage.remove_retained_copies(check))
+
+    def _prune(self) -> None:
+        keep = {file.name for file in self.manifest.files()}
+        if self.staged_layers:
+            names = self.storage.layer_file_sizes()
+            keep.update(name for name in names if name.partition("/")[0] in self.staged_layers)
+        self.storage.remove_unused_layer_files(keep=keep)
+        self.storage.trim_cache(keep=keep)
+        self.has_leftovers = False
+
+
+def check_is_backup_of(storage: Storage, cluster_info: BackupClusterInfo) -> None:
+    """Raise BackupError unless a run can update this cluster's backup there. Raises OSError."""
+    if manifest := read_manifest(storage):
+        if mismatch := describe_cluster_mismatch(storage, manifest, cluster_info):
+            raise BackupError(f"{mismatch}; pass the location of this cluster's backup.")
+        require_keys(storage, manifest)
+        return
+    with suppress(FileNotFoundError):
+        # An interrupted first run leaves content, but no manifest.
+        if any(name.endswith(ALL_LAYER_DIRECTORY_SUFFIXES) for name in storage.top_level_names()):
+            return
+    raise BackupError(f"{storage} is not a backup; pass the TARGET of `stele backup`.")
+
+
+def _new_manifest(storage: Storage, info: BackupClusterInfo) -> Manifest:
+    """Return the manifest for a location that has none. Raises BackupError unless it is empty."""
+    names = storage.top_level_names()
+    if any(
+        not name.startswith(".") and not name.endswith(_INTERRUPTED_RUN_FILE_SUFFIXES)
+        for name in names
+    ):
+        raise BackupError(
+            f"{storage} is not empty, and its files are not a backup; choose an empty or new "
+            "location."
+        )
+    if not any(name.endswith(_UNFINISHED_RUN_FILE) for name in names):
+        require_no_lost_manifest(storage)
+    return Manifest(1, info.cluster_id, info.partitions, info.bucket_ms, info.secret_id)
+
+
+def layer_name(started_ms: int, suffix: str) -> str:
+    started = datetime.fromtimestamp(started_ms / 1000, UTC)
+    return f"{started:%Y-%m-%dT%H%M%SZ}-{suffix}{LAYER_DIRECTORY_SUFFIX}"
+
+
+@asynccontextmanager
+async def backup_write_lock(storage: Storage, wait_s: float) -> AsyncIterator[None]:
+    """Hold the backup's write lock, waiting for another run if needed. Raises BackupError."""
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + wait_s
+    with ExitStack() as held:
+        while True:
+            try:
+                held.enter_context(storage.lock())
+                break
+            except BackupLocked as error:
+                if loop.time() >= deadline_s:
+                    raise LockTimeout(
+                        f"another backup to {storage} is in progress. Try again when it has "
+                        "finished."
+                    ) from error
+            # In S3, two runs that try at the same moment both back off.
+            await asyncio.sleep(1.0 + secrets.randbelow(1000) / 1000)
+        yield

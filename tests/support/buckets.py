@@ -13,6 +13,8 @@ s3 = pytest.importorskip("cluster.backup.storage.s3")
 class Bucket:
     """A model of boto3's client for one bucket. A body of None is a delete marker."""
 
+    meta = SimpleNamespace(events=SimpleNamespace(register=lambda *_: None))
+
     def __init__(self, versioning, denied=()):
         self.versioning, self.denied = versioning, denied
         self.versions, self.uploads, self.serial = {}, set(), 0
@@ -81,9 +83,6 @@ class Bucket:
 
 
 def storage_in(monkeypatch, bucket):
-    client = SimpleNamespace(meta=SimpleNamespace(events=SimpleNamespace(register=lambda *_: None)))
-    session = SimpleNamespace(client=lambda *_, **__: client)
+    session = SimpleNamespace(client=lambda *_, **__: bucket)
     monkeypatch.setattr(s3.boto3.session, "Session", lambda: session)
-    storage = s3.S3("bucket", "prod")
-    storage._client = bucket
-    return storage
+    return s3.S3("bucket", "prod")

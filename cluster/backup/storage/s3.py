@@ -9,16 +9,19 @@ Rules
    Listings are strongly consistent, so if two writers do this at once, at least one sees the
    other's object and backs off.
 2. The lock's holder rewrites its lock object periodically. A lock object that is older than
-   LOCK_TTL_S, by the server's clock, was left by a process that died.
+   LOCK_TTL_S, by the server's clock, was left by a process that died. A writer recognises the lock
+   objects that it has failed to delete, and does not wait for them.
 3. If the holder could not renew its lock for half of LOCK_TTL_S, it stops writing and deleting,
    because another writer may have taken over. That includes boto3's retries, which can outlast
    the lock. A writer can be paused just after this check, so it also replaces the manifest only
-   if that is unchanged. A server that rejects the condition gets the write again without it, if
-   the lock is still held.
+   if that is unchanged. If the server rejects the condition, the writer reads the manifest. Only
+   if it is unchanged, so that the server must lack conditions, is it written without one.
 4. Every upload has a checksum, which buckets with Object Lock require. It is Content-MD5 wherever
    possible, because many compatible servers reject the newer checksum headers.
 5. A file is uploaded in one request if S3 allows that. The parts of an unfinished multipart upload
    would keep its content, and not every server lists such uploads reliably.
+6. boto3 reads a file of credentials once for each client. So the client is replaced whenever the
+   server rejects them.
 """
 
 import base64
@@ -29,9 +32,9 @@ import secrets
 import threading
 import time
 import weakref
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from typing import IO, Any, Final
 
@@ -71,6 +74,10 @@ _CLIENT_CONFIG: Final = Config(
 #: to 5 GB in one request (rule 5).
 _TRANSFER_CONFIG: Final = TransferConfig(use_threads=False, multipart_threshold=5 * 10**9)
 _NOT_FOUND_CODES: Final = ("NoSuchKey", "404")
+_REJECTED_CREDENTIALS_CODES: Final = (
+    *("AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch"),
+    *("ExpiredToken", "InvalidToken", "TokenRefreshRequired"),
+)
 #: If-Match is unsupported or has failed, as it also does for a retry after a lost response.
 _REJECTED_CONDITION_STATUSES: Final = (400, 404, 409, 412, 501)
 #: The end of the name of an Amazon S3 directory bucket, which does not support Content-MD5.
@@ -93,25 +100,34 @@ class S3(RemoteStorage):
         #: which the lock expires too.
         self._lock_renewed_at_s = -inf
         self._has_seen_version_id = False
-        #: The ETag of the manifest that was last read or written.
+        #: The manifest that was last read or written, and its ETag.
+        self._manifest = b""
         self._manifest_etag: str | None = None
-        uses_md5 = _should_use_md5(bucket)
-        sdk_checksums = "when_required" if uses_md5 else "when_supported"
-        config = _CLIENT_CONFIG.merge(Config(request_checksum_calculation=sdk_checksums))
+        #: How the names of this writer's lock objects begin, and those that it has not released.
+        self._own_lock_prefix = f"{_LOCK_PREFIX}{secrets.token_hex(8)}"
+        self._held_locks: set[str] = set()
         try:
-            self._client = boto3.session.Session().client("s3", config=config)
+            _ = self._client
         except (BotoCoreError, ValueError) as error:
             raise BackupError(
                 f"cannot create an S3 client for {self}: {error}; check the AWS_* variables."
             ) from error
+
+    @cached_property
+    def _client(self) -> Any:  # noqa: ANN401 (boto3 creates the class at run time)
+        uses_md5 = _should_use_md5(self._bucket)
+        sdk_checksums = "when_required" if uses_md5 else "when_supported"
+        config = _CLIENT_CONFIG.merge(Config(request_checksum_calculation=sdk_checksums))
+        client = boto3.session.Session().client("s3", config=config)
         # A reference cycle would keep the cached files until the next garbage collection.
         check = partial(S3._require_lock_for_attempt, weakref.proxy(self))
         for operation in ("PutObject", "CompleteMultipartUpload", "DeleteObject"):
-            self._client.meta.events.register(f"request-created.s3.{operation}", check)
+            client.meta.events.register(f"request-created.s3.{operation}", check)
         if uses_md5:
             # ``upload_fileobj`` has no argument for the checksum of each part.
             for operation in ("PutObject", "UploadPart"):
-                self._client.meta.events.register(f"before-call.s3.{operation}", _add_content_md5)
+                client.meta.events.register(f"before-call.s3.{operation}", _add_content_md5)
+        return client
 
     def __str__(self) -> str:
         return f"s3://{self._bucket}/{self._prefix}".removesuffix("/")
@@ -123,10 +139,12 @@ class S3(RemoteStorage):
         try:
             with self._translate_errors(name):
                 response = self._client.get_object(**self._bucket_and_key_arguments(name))
-                self._note_etag(name, response)
                 body = response["Body"]
                 with body:
                     file.writelines(iter(lambda: body.read(1024 * 1024), b""))
+            if name == MANIFEST_FILE:
+                file.seek(0)
+                self._manifest, self._manifest_etag = file.read(), response.get("ETag")
             file.seek(0)
         except BaseException:
             file.close()
@@ -135,22 +153,39 @@ class S3(RemoteStorage):
 
     def write_or_replace_file(self, name: str, content: bytes) -> None:
         self._require_lock()
-        put = partial(self._client.put_object, **self._bucket_and_key_arguments(name), Body=content)
-        etag = self._manifest_etag if name == MANIFEST_FILE else None
         with self._translate_errors(name):
-            try:
-                response = put(IfMatch=etag) if etag else put()
-            except ClientError as error:
-                status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
-                if not etag or status not in _REJECTED_CONDITION_STATUSES:
-                    raise
-                self._require_lock()
-                response = put()
-        self._note_etag(name, response)
+            if name == MANIFEST_FILE:
+                self._manifest_etag = self._put_manifest(content).get("ETag")
+                self._manifest = content
+            else:
+                self._client.put_object(**self._bucket_and_key_arguments(name), Body=content)
 
-    def _note_etag(self, name: str, response: dict[str, Any]) -> None:
-        if name == MANIFEST_FILE:
-            self._manifest_etag = response.get("ETag")
+    def _put_manifest(self, content: bytes) -> Mapping[str, Any]:
+        """Apply rule 3, and return a response that has the new manifest's ETag."""
+        where = self._bucket_and_key_arguments(MANIFEST_FILE)
+        put: Callable[..., Mapping[str, Any]] = partial(
+            self._client.put_object, **where, Body=content
+        )
+        if not self._manifest_etag:
+            return put()
+        try:
+            return put(IfMatch=self._manifest_etag)
+        except ClientError as error:
+            status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+            if status not in _REJECTED_CONDITION_STATUSES:
+                raise
+        # If the manifest is missing, there is nothing to overwrite.
+        with suppress(FileNotFoundError), self._translate_errors(MANIFEST_FILE):
+            response: Mapping[str, Any] = self._client.get_object(**where)
+            with response["Body"] as body:
+                stored = body.read()
+            if stored == content:
+                return response
+            if stored != self._manifest:
+                reason = "another writer has replaced the manifest; run only one writer at a time"
+                raise OSError(errno.ENOLCK, reason, str(self))
+        self._require_lock()
+        return put()
 
     def top_level_names(self) -> set[str]:
         # Web consoles create an empty object for a "folder", whose name here is "".
@@ -171,11 +206,12 @@ class S3(RemoteStorage):
 
     @contextmanager
     def lock(self) -> Iterator[None]:
-        own_lock, released = f"{_LOCK_PREFIX}{secrets.token_hex(16)}", threading.Event()
+        own_lock, released = self._own_lock_prefix + secrets.token_hex(8), threading.Event()
         renewing = threading.Thread(
             target=self._renew_lock_periodically, args=(own_lock, released), daemon=True
         )
         self._lock_renewed_at_s = self._put_lock(own_lock)
+        self._held_locks.add(own_lock)
         try:
             self._raise_if_locked_by_other_writer(own_lock)
             renewing.start()
@@ -185,6 +221,7 @@ class S3(RemoteStorage):
             if renewing.is_alive():
                 renewing.join()
             self._lock_renewed_at_s = -inf
+            self._held_locks.remove(own_lock)
             # A lock that can't be deleted expires.
             with suppress(OSError):
                 self._delete(own_lock)
@@ -197,10 +234,9 @@ class S3(RemoteStorage):
         def is_lock(key: str) -> bool:
             return key.startswith(self._prefix + _LOCK_PREFIX)
 
-        remover = LeftoverRemover(
-            self._client, self._bucket, self._prefix, is_backup_file, is_lock, self._require_lock
-        )
         with self._translate_errors(""):
+            where = (self._client, self._bucket, self._prefix)
+            remover = LeftoverRemover(*where, is_backup_file, is_lock, self._require_lock)
             remover.abort_uploads()
             yield from remover.delete_old_versions(
                 check, has_seen_version_id=self._has_seen_version_id
@@ -235,7 +271,8 @@ class S3(RemoteStorage):
             )
         now_s = written_s.pop(own_lock)
         for name, at_s in written_s.items():
-            if now_s - at_s <= LOCK_TTL_S:
+            is_released = name.startswith(self._own_lock_prefix) and name not in self._held_locks
+            if now_s - at_s <= LOCK_TTL_S and not is_released:
                 raise BackupLocked
             self._delete(name)
 
@@ -274,6 +311,10 @@ class S3(RemoteStorage):
         # Where versioning is suspended, only a delete shows it.
         self._has_seen_version_id |= bool(response.get("DeleteMarker"))
 
+    def _drop_client(self) -> None:
+        """Apply rule 6. The thread that renews the lock may have done so already."""
+        vars(self).pop("_client", None)
+
     def _bucket_and_key_arguments(self, name: str) -> dict[str, Any]:
         return {"Bucket": self._bucket, "Key": self._prefix + name}
 
@@ -288,9 +329,12 @@ class S3(RemoteStorage):
             code, message = details.get("Code", ""), details.get("Message", "").rstrip(".")
             if code in _NOT_FOUND_CODES:
                 raise FileNotFoundError(errno.ENOENT, "no such object", url) from error
+            if code in _REJECTED_CREDENTIALS_CODES:
+                self._drop_client()
             advice = advice_for_response(error, time.time())
             raise OSError(errno.EIO, f"{message} ({code}); {advice}", url) from error
         except NoCredentialsError as error:
+            self._drop_client()
             reason = "no credentials found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             raise OSError(errno.EIO, reason, url) from error
         except (BotoCoreError, Boto3Error) as error:

@@ -12,6 +12,7 @@ from random import Random
 
 import pytest
 
+from cluster.backup.storage.backends import BackupLocked
 from cluster.backup.storage.locations import storage_at
 from tests.support import buckets
 
@@ -199,3 +200,76 @@ def test_server_that_rejects_conditional_writes_still_gets_the_manifest(monkeypa
         for content in (b"first", b"second"):
             storage.write_or_replace_file("manifest.json", content)
     assert bucket.current() == {"prod/manifest.json": b"second"}
+
+
+class Conditional(buckets.Bucket):
+    """Honours If-Match. With ``repeats``, it gets each write twice, as after a lost response."""
+
+    repeats = False
+
+    def put_object(self, Key, Body, IfMatch=None, **_):  # noqa: N803 (boto3 names them)
+        for _ in range(1 + self.repeats):
+            if IfMatch and IfMatch != self.current()[Key].hex():
+                raise errors.ClientError({"ResponseMetadata": {"HTTPStatusCode": 412}}, "put")
+            super().put_object(Key, Body)
+        return {"ETag": (Body or b"").hex()}
+
+    def get_object(self, Key, **_):  # noqa: N803
+        return super().get_object(Key) | {"ETag": self.current()[Key].hex()}
+
+
+def test_writer_that_lost_its_lock_unawares_spares_the_next_manifest(monkeypatch):
+    """A writer's clock stands still while its virtual machine is paused."""
+    bucket = Conditional(None)
+    storage = buckets.storage_in(monkeypatch, bucket)
+    with storage.lock():
+        storage.write_or_replace_file("manifest.json", b"first")
+        bucket.put_object("prod/manifest.json", b"of the next writer")
+        for _ in range(2):
+            with pytest.raises(OSError, match="another writer has replaced the manifest"):
+                storage.write_or_replace_file("manifest.json", b"outdated")
+    assert bucket.current() == {"prod/manifest.json": b"of the next writer"}
+
+
+def test_lost_response_is_not_mistaken_for_another_writer(monkeypatch):
+    bucket = Conditional(None)
+    storage, bucket.repeats = buckets.storage_in(monkeypatch, bucket), True
+    with storage.lock():
+        for content in (b"first", b"second", b"third"):
+            storage.write_or_replace_file("manifest.json", content)
+    assert bucket.current() == {"prod/manifest.json": b"third"}
+
+
+def test_lock_that_could_not_be_deleted_stops_only_other_writers(monkeypatch):
+    def unavailable(**_):
+        raise errors.EndpointConnectionError(endpoint_url="u")
+
+    bucket = buckets.Bucket(None)
+    storage, other = (buckets.storage_in(monkeypatch, bucket) for _ in range(2))
+    with monkeypatch.context() as outage, storage.lock():
+        outage.setattr(bucket, "delete_object", unavailable)
+    with pytest.raises(BackupLocked), other.lock():
+        pass
+    with storage.lock(), pytest.raises(BackupLocked), storage.lock():
+        pass
+    assert bucket.current() == {}
+
+
+@pytest.mark.slow
+def test_rotated_credentials_are_read_once_the_old_ones_are_rejected(
+    uploads, monkeypatch, tmp_path
+):
+    file, text = tmp_path / "credentials", "[default]\naws_secret_access_key = dummy\n"
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(file))
+    file.write_text(f"{text}aws_access_key_id = old")
+    storage = storage_at("s3://bucket/prod")
+    file.write_text(f"{text}aws_access_key_id = new")
+    storage._put_lock(".locks/1")
+    error = rejection(403, "InvalidAccessKeyId")()
+    with pytest.raises(OSError, match="InvalidAccessKeyId"), storage._translate_errors(""):
+        raise error
+    storage._put_lock(".locks/1")
+    signers = [headers["Authorization"].split("=")[1].split("/")[0] for headers, _ in uploads]
+    assert signers == ["old", "new"]

@@ -344,7 +344,7 @@ class AdminListener:
             if logged is not None:
                 logged.actor = replace(logged.actor, token=error.token, operator=error.operator)
             if request.path in ("/", "/ui") and authorization is None and not error.is_transient:
-                raise web.HTTPSeeOther(SIGN_IN_PATH) from error
+                raise web.HTTPSeeOther(f".{SIGN_IN_PATH}") from error
             return _error_response(error.status, str(error))
         if logged is not None:
             logged.actor = logged.actor.authenticated_as(grant)

@@ -4,6 +4,7 @@ import asyncio
 import ssl
 import time
 from http.cookies import SimpleCookie
+from urllib.parse import urljoin
 
 import aiohttp
 import jwt
@@ -237,13 +238,18 @@ async def test_plain_http_request_is_told_to_use_https(listening):
         assert "https://" in await answer.text()
 
 
+def redirect_behind_proxy(answer):
+    """Return the status, and where a browser goes if a proxy serves the node under /stele."""
+    return answer.status, urljoin(f"/stele{answer.url.path}", answer.headers["Location"])
+
+
 async def test_browser_can_sign_in_with_a_token_and_sign_out(listening):
     """Its cookie is short-lived, no script can read it, and no other site can use it."""
     url = f"https://127.0.0.1:{listening.port}"
     tls = client_context(OURS)
     async with aiohttp.ClientSession(url, cookie_jar=aiohttp.DummyCookieJar()) as client:
         answer = await client.get("/ui", ssl=tls, allow_redirects=False)
-        assert (answer.status, answer.headers["Location"]) == (303, SIGN_IN_PATH)
+        assert redirect_behind_proxy(answer) == (303, f"/stele{SIGN_IN_PATH}")
         wrong = token(scopes=frozenset([Scope.READ]))
         for sent, status in (("", 401), ("<b>", 401), (wrong, 403)):
             answer = await client.post(SIGN_IN_PATH, ssl=tls, data={"token": sent})
@@ -258,7 +264,7 @@ async def test_browser_can_sign_in_with_a_token_and_sign_out(listening):
         for given in (provided, f" {token()}\n"):
             sent = {"token": given}
             answer = await client.post(SIGN_IN_PATH, ssl=tls, data=sent, allow_redirects=False)
-            assert (answer.status, answer.headers["Location"]) == (303, "/ui")
+            assert redirect_behind_proxy(answer) == (303, "/stele/ui")
         morsel = SimpleCookie(answer.headers["Set-Cookie"])[SESSION_COOKIE_NAME]
         assert (morsel["httponly"], morsel["secure"]) == (True, True)
         assert (morsel["samesite"], morsel["path"]) == ("Strict", "/")

@@ -11,6 +11,7 @@ Rules
 4. In a secure cluster, operators sign in with a token. ``kvnode.admin.operators`` defines the
    session that their browser receives. Only then can they list a subject's documents: without
    authentication, no web page may do that.
+5. Links and redirects are relative, because a proxy may serve the console under another path.
 """
 
 import asyncio
@@ -91,7 +92,7 @@ SIGN_OUT_PATH: Final = "/ui/sign-out"
 #: The deadline for receiving the sign-in form. Anyone can post it, and connections are limited.
 SIGN_IN_TIMEOUT_S = 3.0
 _SIGN_OUT_FORM: Final = (
-    f'<form method="post" action="{SIGN_OUT_PATH}"><button>Sign out</button></form>'
+    f'<form method="post" action=".{SIGN_OUT_PATH}"><button>Sign out</button></form>'
 )
 #: Only secure clusters have tenants.
 _TENANT_INPUT_HTML: Final = (
@@ -143,7 +144,7 @@ class SignInPage:
             session, lifetime_s = self._authenticator.begin_session(token, request.remote or "")
         except AuthError as error:
             return await self._show_form(request, str(error), error.status)
-        response = web.HTTPSeeOther("/ui")
+        response = web.HTTPSeeOther("../ui")
         response.set_cookie(
             SESSION_COOKIE_NAME,
             session,
@@ -155,7 +156,7 @@ class SignInPage:
         raise response
 
     async def _sign_out(self, _: web.Request) -> web.Response:
-        response = web.HTTPSeeOther(SIGN_IN_PATH)
+        response = web.HTTPSeeOther(f"..{SIGN_IN_PATH}")
         response.del_cookie(SESSION_COOKIE_NAME, secure=True, httponly=True, samesite="Strict")
         raise response
 
@@ -244,7 +245,7 @@ class Console:
             )
 
     async def _redirect_to_console(self, _: web.Request) -> web.Response:
-        raise web.HTTPFound("/ui")
+        raise web.HTTPFound("ui")
 
     async def _show_page(self, request: web.Request) -> web.Response:
         if request.query.get("cluster", self._short_cluster_id) != self._short_cluster_id:

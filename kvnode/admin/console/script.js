@@ -15,7 +15,7 @@ function showFeedStatus(text, isLost) {
 }
 
 function subscribe() {
-  const source = new EventSource("/ui/live");
+  const source = new EventSource("ui/live");
   source.onmessage = (message) => {
     for (const [id, html] of Object.entries(JSON.parse(message.data))) {
       const section = element(id);
@@ -34,9 +34,9 @@ function subscribe() {
       showFeedStatus(`disconnected: ${feed.dataset.by} does not respond; retrying`, true);
     }
     if (source.readyState !== EventSource.CLOSED) return;
-    const response = await fetch("/ui/glance", { method: "HEAD" }).catch(() => null);
+    const response = await fetch("ui/glance", { method: "HEAD" }).catch(() => null);
     // The session has expired, so /ui redirects to the sign-in page.
-    if (response?.status === 401) location.assign("/ui");
+    if (response?.status === 401) location.assign("ui");
     else setTimeout(subscribe, 2000);
   };
 }
@@ -214,7 +214,7 @@ async function create(event) {
   if (element("new-key").value) body.idempotency_key = element("new-key").value;
   const subjects = element("subjects").value.split("\n").filter(Boolean);
   if (subjects.length) body.subjects = subjects;
-  const response = await sendLatest("POST", "/ui/documents", body);
+  const response = await sendLatest("POST", "ui/documents", body);
   if (response.ok) select(JSON.parse(response.text).id, "");
   if (response.ok && file) {
     // Browsers offer no obvious way to clear a file input, and it disables the text field.
@@ -250,19 +250,19 @@ function abbreviated(stored) {
 // Each action gets the end of its URL, which selects the document: `/ID` or `?key=KEY`.
 const actions = {
   async read(which) {
-    const response = await sendLatest("GET", `/ui/documents${which}`);
+    const response = await sendLatest("GET", `ui/documents${which}`);
     if (response.ok) showDocument(JSON.parse(response.text));
     showResult("Read.", response);
   },
   async delete(which) {
     if (!confirm("Delete this document? This cannot be undone.")) return;
-    const response = await sendLatest("DELETE", `/ui/documents${which}`);
+    const response = await sendLatest("DELETE", `ui/documents${which}`);
     showResult("Deleted (or it never existed).", response);
   },
   async erase(which) {
     if (!confirm("Erase this document? Its content cannot be recovered.")) return;
     const separator = which.includes("?") ? "&" : "?";
-    const response = await sendLatest("DELETE", `/ui/documents${which}${separator}erase=true`);
+    const response = await sendLatest("DELETE", `ui/documents${which}${separator}erase=true`);
     if (response.receipt) showBody(`Receipt: ${response.receipt}`);
     showResult("Erased (or it never existed). Its content leaves the files later.", response);
   },
@@ -271,12 +271,12 @@ const actions = {
     const path = which.startsWith("?") ? `/take${which}` : `${which}/take`;
     // A later click must not discard the response, which has the only copy.
     requestCount++;
-    const response = await send("POST", `/ui/documents${path}`);
+    const response = await send("POST", `ui/documents${path}`);
     if (response.ok) showDocument(JSON.parse(response.text));
     showResult("Taken. This page now has the only copy.", response);
   },
   async inspect(which) {
-    const response = await sendLatest("GET", `/ui/inspect${which}`);
+    const response = await sendLatest("GET", `ui/inspect${which}`);
     if (response.ok) element("inspected").innerHTML = response.text;
     reveal("inspected", response.ok);
     showResult("Queried all nodes.", response);
@@ -309,7 +309,7 @@ function showErasure(response) {
 
 const subjectActions = {
   async listSubject(subject, after) {
-    const response = await sendLatest("POST", "/ui/subjects/documents", { subject, cursor: after });
+    const response = await sendLatest("POST", "ui/subjects/documents", { subject, cursor: after });
     if (!response.ok) return showResult("", response);
     const page = JSON.parse(response.text);
     cursor = page.cursor;
@@ -325,7 +325,7 @@ const subjectActions = {
   },
   async eraseSubject(subject) {
     if (!confirm(`Erase the documents and secrets of ${subject}? This cannot be undone.`)) return;
-    showErasure(await sendLatest("POST", "/ui/subjects/erase", { subject }));
+    showErasure(await sendLatest("POST", "ui/subjects/erase", { subject }));
   },
 };
 
@@ -362,7 +362,7 @@ element("next-page")?.addEventListener("click", () =>
   subjectActions.listSubject(element("subject").value, cursor),
 );
 element("progress").addEventListener("click", async () =>
-  showErasure(await sendLatest("GET", `/ui/subjects/erasures/${erasureId}`)),
+  showErasure(await sendLatest("GET", `ui/subjects/erasures/${erasureId}`)),
 );
 if (location.search) history.replaceState(null, "", location.pathname);
 subscribe();

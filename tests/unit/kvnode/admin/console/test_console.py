@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from contextlib import asynccontextmanager
 from html.parser import HTMLParser
+from importlib.resources import files
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, patch
 
@@ -280,7 +281,7 @@ async def test_page_is_fully_rendered_with_a_strict_csp():
         assert sources.pop("connect-src").split() == ["'self'", *others], "to ask if they answer"
         assert "http:" not in str(sources)
         for name in ("style.css", "script.js", "icon.svg"):
-            assert f'"/ui/{name}"' in html
+            assert f'"ui/{name}"' in html
             assert (await client.get(f"/ui/{name}")).status == 200
         assert "<!-- " not in html, "a section without its place, or a place without its section"
         assert " style=" not in html, "the policy forbids it"
@@ -472,3 +473,10 @@ async def test_rates_of_sampled_nodes_are_extrapolated_to_the_whole_cluster():
     (point,) = watch.history.plot_points
     assert point.traffic_rates.reads_per_s == pytest.approx(7.0 * len(MANY.node))
     assert point.traffic_rates.p99_s == pytest.approx(0.099)
+
+
+@pytest.mark.parametrize("name", ["page.html", "signin.html", "script.js", "style.css"])
+def test_console_links_to_no_absolute_path(name):
+    """A proxy may serve the console under a path."""
+    text = files("kvnode.admin.console").joinpath(name).read_text()
+    assert re.findall(r"""["'`(]/(?:ui|admin)\b.*""", text) == []

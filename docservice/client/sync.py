@@ -34,6 +34,7 @@ from docservice.client.errors import NoAnswer, TakeOutcomeUnknown
 from docservice.client.model import Erasure
 from docservice.client.secrets import AsyncSecrets
 from docservice.client.session import Session
+from docservice.client.sockets import context_for_this_process
 from docservice.client.threads import STATE_LOCK, BackgroundCall
 from docservice.client.wire import Answer, Batch, Request
 
@@ -103,7 +104,9 @@ class BlockingCore(ClientCore):
             if self.is_closed:
                 raise TransportClosed
             if self._transport is None or self._transport.owner_pid != os.getpid():
-                self._transport = BlockingTransport(self._connections_max, self._tls_context)
+                trust = self._tls_context
+                trust = trust and context_for_this_process(trust, self._ca_file)
+                self._transport = BlockingTransport(self._connections_max, trust)
             return self._transport
 
     async def _sleep(self, seconds: float) -> None:

@@ -84,6 +84,15 @@ def test_eight_racing_guesses_get_at_most_five_comparisons_and_one_login(recipes
     assert comparisons <= 5
 
 
+def test_racing_resends_get_three_codes_in_each_hour(recipes, url):
+    for _ in range(2):
+        assert sum(race(*[lambda: recipes.may_send_code("ann")] * 10)) == 3
+        url.advance(3500)
+        assert not recipes.may_send_code("ann")
+        url.advance(101)
+    assert recipes.may_send_code("eve")
+
+
 def test_forged_ticket_or_lost_take_allows_no_comparison(recipes, url):
     ticket, code = recipes.new_code("ann")
     assert race_guesses(recipes, "forged" * 100, [code]) == (0, [])

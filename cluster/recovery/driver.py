@@ -4,8 +4,8 @@ Rules
 -----
 1. Every node is searched, because a delete may be on any one replica. A node that fails is noted,
    and the search continues without it.
-2. The plan is a dry run of all candidates. It is spooled, and the search has only one partition's
-   ids in memory.
+2. The plan is a dry run of all candidates. It is spooled, and the search has only one range of
+   partitions' ids in memory.
 3. The recovery checks each planned document again, and no other. So it may recover fewer documents
    than the operator has seen, but never more.
 """
@@ -38,6 +38,8 @@ from kvnode.views.recovery import (
 _Planned = list[tuple[bytes, DocumentRecovery]]
 _decode_planned: Final = msgspec.msgpack.Decoder(_Planned).decode
 _LENGTH_BYTES: Final = 4
+#: Each range costs a request to every node, and more ranges need less memory (rule 2).
+_RANGES_MAX: Final = 64
 
 
 class PeriodRecovery(AbstractContextManager["PeriodRecovery"]):
@@ -65,13 +67,15 @@ class PeriodRecovery(AbstractContextManager["PeriodRecovery"]):
     def search(self, report: Callable[[int, int], None] = lambda *_: None) -> None:
         """Make the plan. ``report`` gets the numbers of new partitions and of their candidates."""
         ids: list[bytes] = []
-        for partition in range(self.partitions):
-            found = self._search_partition(partition)
+        width = -(-self.partitions // _RANGES_MAX)
+        for first in range(0, self.partitions, width):
+            partitions = range(self.partitions)[first : first + width]
+            found = self._search_range(partitions)
             ids += found
             while len(ids) >= DOCUMENTS_PER_RECOVERY_MAX:
                 self._add_to_plan(ids[-DOCUMENTS_PER_RECOVERY_MAX:])
                 del ids[-DOCUMENTS_PER_RECOVERY_MAX:]
-            report(1, len(found))
+            report(len(partitions), len(found))
         self._add_to_plan(ids)
 
     def planned(self) -> Iterator[DocumentRecovery]:
@@ -86,8 +90,8 @@ class PeriodRecovery(AbstractContextManager["PeriodRecovery"]):
             yield from (document for _, document in page if not _needs_request(document))
             yield from self._send(ids, dry_run=False)
 
-    def _search_partition(self, partition: int) -> list[bytes]:
-        search = partial(self._search_node, partition)
+    def _search_range(self, partitions: range) -> list[bytes]:
+        search = partial(self._search_node, partitions)
         received, errors = self._cluster.try_each(search, self._nodes)
         for name, error in errors.items():
             if isinstance(error, api.NotFound):
@@ -99,15 +103,15 @@ class PeriodRecovery(AbstractContextManager["PeriodRecovery"]):
             self.unsearched[name] = str(error)
         if not received:
             raise unreachable_error(self._nodes, *errors.values())
-        # A hung node would delay every partition by a timeout.
+        # A hung node would delay every range by a timeout.
         self._nodes = [node for node in self._nodes if node.id in received]
         return sorted({stored_id for ids in received.values() for stored_id in ids})
 
-    def _search_node(self, partition: int, node: NodeSettings) -> list[bytes]:
+    def _search_node(self, partitions: range, node: NodeSettings) -> list[bytes]:
         ids: list[bytes] = []
-        position: ScanPosition | None = ScanPosition()
+        position: ScanPosition | None = ScanPosition(partitions.start)
         while position is not None:
-            request = CandidatesRequest(self._selection, partition, position)
+            request = CandidatesRequest(self._selection, position, partitions.stop)
             page = api.send(node, routes.RECOVERY_CANDIDATES(body=request))
             ids += page.stored_ids
             position = page.next_position

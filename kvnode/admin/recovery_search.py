@@ -69,47 +69,63 @@ class Selector:
 
 async def list_candidates(node: Node, request: CandidatesRequest) -> Candidates:
     """Read one page. Raises MalformedAdminRequest, AdminRequestRefused or StoreError."""
-    selector, partition, replica = (
-        Selector(node, request.selection),
-        request.partition,
-        node.replica,
-    )
-    if partition >= node.rings.partitions:
-        raise MalformedAdminRequest(f"the partition must be below {node.rings.partitions}")
-    if not replica.states.may_read(partition):
-        return Candidates([], problem=_describe_unread(node, partition))
-    reader, since_ms, start = (
-        MerkleTreeReader(replica),
-        request.selection.since_ms,
-        request.position,
-    )
-    found: list[bytes] = []
-    left = _RECORDS_PER_PAGE
-    for name, segment in _segments(node, partition):
-        after = (start.after or b"") if name == start.segment else b""
-        while name >= start.segment:
-            if left <= 0:
-                return Candidates(found, ScanPosition(name, after or None))
-            if isinstance(segment, TimeBucket) and segment.family is DELETED:
-                rows, count, more = reader.read_recent_tombstones(
-                    segment, after, _RECORDS_PER_SLICE, since_ms
-                )
-            else:
-                rows, count, more = reader.read_record_batch(segment, after, _RECORDS_PER_SLICE)
-                rows = [row for row in rows if generation_of(row[1])]
-            found += [
-                stored_id
-                for stored_id, encoded in rows
-                if not is_secret_id(stored_id) and selector.is_candidate(decode(stored_id, encoded))
-            ]
-            left -= max(1, count)
-            await next_iteration()
-            if more is None:
-                break
-            after = more
-    # The partition may have been fenced or moved meanwhile.
-    problem = "" if replica.states.may_read(partition) else "it has stopped serving a partition"
-    return Candidates(found, problem=problem)
+    page, start = _Page(node, Selector(node, request.selection)), request.position
+    if not start.partition < request.end_partition <= node.rings.partitions:
+        raise MalformedAdminRequest(
+            f"end_partition must be above the position's, and at most {node.rings.partitions}"
+        )
+    may_read, problem, position = node.replica.states.may_read, "", None
+    for partition in range(start.partition, request.end_partition):
+        if not may_read(partition):
+            problem = problem or _describe_unread(node, partition)
+            continue
+        first = start if partition == start.partition else ScanPosition(partition)
+        position = await page.read_partition(first)
+        # The partition may have been fenced or moved meanwhile.
+        if not may_read(partition):
+            problem = "it has stopped serving a partition"
+        if position is not None:
+            break
+    return Candidates(page.found, position, problem)
+
+
+class _Page:
+    """Collects the candidates among a limited number of records."""
+
+    def __init__(self, node: Node, selector: Selector) -> None:
+        self._node, self._selector, self._reader = node, selector, MerkleTreeReader(node.replica)
+        self.found: list[bytes] = []
+        self._records_left = _RECORDS_PER_PAGE
+
+    async def read_partition(self, start: ScanPosition) -> ScanPosition | None:
+        """Return where the next page begins, or None at the partition's end."""
+        for name, segment in _segments(self._node, start.partition):
+            if name < start.segment:
+                continue
+            after: bytes | None = (start.after or b"") if name == start.segment else b""
+            while after is not None:
+                if self._records_left <= 0:
+                    return ScanPosition(start.partition, name, after or None)
+                after = self._read_slice(segment, after)
+                await next_iteration()
+        return None
+
+    def _read_slice(self, segment: LeafRangeOrBucket, after: bytes) -> bytes | None:
+        selector = self._selector
+        if isinstance(segment, TimeBucket) and segment.family is DELETED:
+            rows, count, more = self._reader.read_recent_tombstones(
+                segment, after, _RECORDS_PER_SLICE, selector.selection.since_ms
+            )
+        else:
+            rows, count, more = self._reader.read_record_batch(segment, after, _RECORDS_PER_SLICE)
+            rows = [row for row in rows if generation_of(row[1])]
+        self.found += [
+            stored_id
+            for stored_id, encoded in rows
+            if not is_secret_id(stored_id) and selector.is_candidate(decode(stored_id, encoded))
+        ]
+        self._records_left -= max(1, count)
+        return more
 
 
 def _describe_unread(node: Node, partition: int) -> str:

@@ -65,8 +65,13 @@ class SubjectQuery(msgspec.Struct, frozen=True, array_like=True):
     after: _StoredId | None
     #: With 0, a node only reports its hints.
     limit: Annotated[int, Meta(ge=0, le=CANDIDATES_PER_PAGE_MAX)]
-    #: Whether the response should list recoverable documents. Release 0.7 would reject that field.
+    #: Whether the response should list recoverable documents. Release 0.7 ignores this field, but
+    #: would reject such a response.
     with_recoverable: bool = False
+
+    def flatten(self) -> tuple[object, ...]:
+        """Return the fields as they are sent: the last one only if it is set."""
+        return msgspec.structs.astuple(self)[: None if self.with_recoverable else -1]
 
 
 class ListedDocument(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -99,5 +99,5 @@ def parse_fields(fields: Sequence[Any], expected: type[Request]) -> Request:
     return msgspec.convert(fields, expected, builtin_types=BUILTIN_TYPES)
 
 
-def encoded_size(message: msgspec.Struct) -> int:
+def encoded_size(message: msgspec.Struct | Sequence[Any]) -> int:
     return len(msgspec.msgpack.encode(message))

@@ -39,8 +39,9 @@ class RecoverySelection(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
 
 
 class ScanPosition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A place in one node's records of a partition."""
+    """A place in one node's records."""
 
+    partition: Annotated[int, Meta(ge=0)]
     #: The lifetime family, and the number of a time bucket or 0.
     segment: tuple[int, int] = (0, 0)
     after: _StoredId | None = None
@@ -50,8 +51,9 @@ class CandidatesRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     """The body of ``POST /admin/recoveries/candidates``."""
 
     selection: RecoverySelection
-    partition: Annotated[int, Meta(ge=0)]
-    position: ScanPosition = ScanPosition()
+    position: ScanPosition
+    #: The search ends before this partition.
+    end_partition: int
 
 
 class Candidates(msgspec.Struct, frozen=True):
@@ -60,7 +62,7 @@ class Candidates(msgspec.Struct, frozen=True):
     stored_ids: list[bytes]
     #: None on the last page.
     next_position: ScanPosition | None = None
-    #: Why this node may have further candidates in the partition; normally empty.
+    #: Why this node may have further candidates on this page; normally empty.
     problem: str = ""
 
 

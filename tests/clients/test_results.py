@@ -47,6 +47,9 @@ def results():
             page = client.get_subject_documents("ann")
             found += [made, page, *page.secrets, client.secrets.take(made.ticket, purpose="login")]
         found.append(client.get(client.create(SECRET, media_type="x/y", subjects=["ann"]).id))
+        client.delete(found[-1].id)
+        page = client.get_subject_documents("ann")
+        found += [page, *page.recoverable]
         found.append(client.erase_subject("ann"))
     return found
 

@@ -69,9 +69,9 @@ def test_tenant_gets_its_deleted_documents_back_and_nothing_else(secure, tmp_pat
     def logged():
         lines = map(json.loads, (tmp_path / "access.log").read_text().splitlines())
         return [
-            line["operation"]
+            line["op"]
             for line in lines
-            if (line["via"], line.get("tenant"), line["outcome"]) == ("admin", "eu", "ok")
+            if [*map(line.get, ("via", "tenant", "outcome"))] == ["admin", "eu", "ok"]
         ]
 
     wait_until(lambda: logged().count("create") == 2 and logged().count("recover") >= 2)

@@ -113,7 +113,7 @@ async def test_recovery_by_release_0_3_can_be_repeated(cluster, monkeypatch):
     await cluster.put("a1", KEY, "first", QUORUMS)
     await cluster.delete_key("a1", KEY, QUORUMS)
     with monkeypatch.context() as patch:
-        patch.setattr("kvnode.admin.recovery._copy_without_key", copy_of_release_0_3)
+        patch.setattr("kvnode.admin.recovery.copy_without_key", copy_of_release_0_3)
         first = await on(cluster, "a2", recover)
     assert await on(cluster, "a3", recover) == first
 

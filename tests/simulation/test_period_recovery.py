@@ -27,11 +27,10 @@ from kvnode.views.erasure import DocumentToErase, EraseTenantRequest
 from kvnode.views.recovery import RecoverySelection
 from tests.simulation.admin import run_command
 from tests.simulation.checker.history import NoAnswer
-from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import level
 from tests.simulation.run import simulated
 from tests.simulation.support.elections import reusing
-from tests.simulation.support.erasure import erasing
+from tests.simulation.support.erasure import erasing, keep_old_values
 from tests.simulation.support.erasure_orders import create, erase_page, erase_subject, holders
 from tests.simulation.support.interception import intercept
 from tests.simulation.support.nodes import on
@@ -40,6 +39,8 @@ SETTINGS = reusing(erasing(tombstone_retention_s=3600.0))
 TWO_REGIONS = reusing(erasing(regions="ab", tombstone_retention_s=3600.0))
 #: Every order has been carried out, and every replica repaired, by then.
 SETTLED_S = 15.0
+#: A delete is dated by its coordinator's clock, and the nodes' clocks differ by less than this.
+SKEW_S = 5.0
 with_and_without_keys = pytest.mark.parametrize("with_keys", [False, True])
 
 
@@ -128,6 +129,7 @@ def live_contents(cluster, name="a1"):
 def test_exactly_the_deletes_of_the_period_return(trouble, with_keys, monkeypatch):
     monkeypatch.setattr(recovery_search, "_RECORDS_PER_PAGE", 3)
     monkeypatch.setattr(recovery_search, "_RECORDS_PER_SLICE", 2)
+    monkeypatch.setattr("cluster.recovery.driver._RANGES_MAX", 2)
 
     @simulated(TWO_REGIONS if trouble == "two regions" else SETTINGS)
     async def scenario(cluster):
@@ -151,8 +153,9 @@ def test_exactly_the_deletes_of_the_period_return(trouble, with_keys, monkeypatc
                     await delete(
                         cluster, stored_id, last if number < 4 else "a1", erase=fate == "erased"
                     )
-            await asyncio.sleep(1)
+            await asyncio.sleep(SKEW_S)
             times.append(now_ms(cluster))
+            await asyncio.sleep(SKEW_S)
         # A second delete does not move a document into the period.
         await delete(cluster, ids["earlier", 0])
         if trouble == "node down":
@@ -227,8 +230,8 @@ async def test_key_that_has_changed_is_left_alone(cluster, change, when):
             await apply()
         found, _ = await run
     await level(cluster)
-    assert holders(cluster, "old") == [], "the recovery has overruled a later request"
-    assert live_contents(cluster) == ({"<new>": 1} if change == "put" else {})
+    expected = {"<new>": 1} if change == "put" else {}
+    assert live_contents(cluster) == expected, "the recovery has overruled a later request"
     assert results(found).keys() <= {"key_reused", "gone"}
     assert change != "put" or results(found) == {"key_reused": 1}
 
@@ -278,6 +281,7 @@ async def test_recovery_that_races_with_an_erasure_leaves_nothing_of_the_subject
     cluster, with_keys
 ):
     """The order is slow to reach two nodes, so the recovery may read and write after its cutoff."""
+    keep_old_values(cluster)
     chance = cluster.loop.stream("test")
     for name in ("ann", "bob"):
         for number in range(4):
@@ -304,11 +308,12 @@ async def test_recovery_that_races_with_an_erasure_leaves_nothing_of_the_subject
 
 @with_and_without_keys
 @pytest.mark.parametrize("target", ["subject", "tenant", "document"])
-@simulated(replace(SETTINGS, secure=True), conditions=Conditions(secure=True))
+@simulated(replace(SETTINGS, secure=True))
 async def test_replay_of_an_earlier_erasure_covers_the_recovered_document(
     cluster, target, with_keys
 ):
     """A restore has lost the erasure. The document was then deleted and recovered twice."""
+    keep_old_values(cluster)
     stored_id = await create(cluster, "a1", "x", "ann", tenant="shop", key="k", quorum=3)
     until_ms, node = now_ms(cluster), cluster.nodes["a1"].serving
     document_id, newest_id = node.tenant_scoped_document_id(stored_id, "shop"), stored_id

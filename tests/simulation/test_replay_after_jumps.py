@@ -15,6 +15,7 @@ from tests.simulation.admin import run_command
 from tests.simulation.clients import id_of_key
 from tests.simulation.clocks import HOUR_S, NOTICED_S, jump
 from tests.simulation.run import simulated
+from tests.simulation.support.erasure import DEADLINE_S, erasing, keep_old_values
 from tests.simulation.support.erasure_orders import create, holders
 
 _JUMP_S = 5 * HOUR_S
@@ -60,16 +61,17 @@ async def test_replay_spares_the_next_document_of_a_missing_key(cluster, jumps_w
     assert holders(cluster, "next") == ["a1", "a2", "a3"], "the replay has erased a later document"
 
 
-@simulated()
+@simulated(erasing())
 async def test_first_replay_of_a_failed_erasure_fixes_its_cutoff(cluster, tmp_path):
     path, ann = tmp_path / "receipt.json", SubjectTarget(subject="ann", tenant="")
+    keep_old_values(cluster)
     await create(cluster, "a1", "earlier", "ann", quorum=3)
     await _jump(cluster, _JUMP_S)
     with patch.object(ErasureClient, "order_erasure", side_effect=CommandError("no response")):
         path.write_bytes(await run_command(cluster, _erase, ann))
     await _jump(cluster, -_JUMP_S)
     path.write_bytes(await run_command(cluster, _replay, path))
-    assert holders(cluster, "earlier") == []
+    await cluster.until_none(lambda: holders(cluster, "earlier"), 2 * DEADLINE_S)
     await asyncio.sleep(_LATER_S)
     await create(cluster, "a1", "next", "ann", quorum=3)
     await run_command(cluster, _replay, path)

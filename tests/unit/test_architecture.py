@@ -290,7 +290,8 @@ def test_only_the_target_writes_a_manifest_or_deletes_a_file_of_a_backup(modules
         for module, tree in modules.items()
         if within(module, ["cluster"])
         for node in ast.walk(tree)
-        if getattr(node, "id", None) in changes or getattr(node, "attr", None) in changes
+        if isinstance(getattr(node, "ctx", None), ast.Load)
+        and (getattr(node, "id", None) in changes or getattr(node, "attr", None) in changes)
     }
     assert callers == {"cluster.backup.writer.target"}
 

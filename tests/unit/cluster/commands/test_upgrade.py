@@ -42,7 +42,7 @@ def run(monkeypatch, command, upgraded, can_finalize=False):
 
 @pytest.mark.parametrize(("upgraded", "outdated"), [([], "a1, a2, a3"), (["a2"], "a1, a3")])
 def test_older_nodes_do_not_report_the_upgrade_as_finalized(monkeypatch, upgraded, outdated):
-    monkeypatch.setattr(upgrade, "OLDEST_PEER_FORMAT", PREVIOUS)
+    monkeypatch.setattr("cluster.admin.upgrade.OLDEST_PEER_FORMAT", PREVIOUS)
     advice = f"Older release on {outdated}: upgrade and restart each."
     assert run(monkeypatch, upgrade.finalize, upgraded) == (
         upgraded,
@@ -67,13 +67,13 @@ def test_status_and_finalizing_mention_secrets(monkeypatch):
 
 
 def test_cluster_that_this_release_cannot_serve_is_sent_to_release_0_3(monkeypatch):
-    monkeypatch.setattr(upgrade, "OLDEST_SERVED_FORMAT", NEWEST_FORMAT)
+    monkeypatch.setattr("cluster.admin.upgrade.OLDEST_SERVED_FORMAT", NEWEST_FORMAT)
     _, summary, _ = run(monkeypatch, upgrade.status, [])
     assert "install release 0.3 on each, or stop all nodes and migrate" in summary
 
 
 def test_cluster_that_may_have_nodes_before_0_6_is_sent_to_that_release(monkeypatch):
-    monkeypatch.setattr(upgrade, "OLDEST_PEER_FORMAT", NEWEST_FORMAT)
+    monkeypatch.setattr("cluster.admin.upgrade.OLDEST_PEER_FORMAT", NEWEST_FORMAT)
     assert "first to 0.6 if it is older" in run(monkeypatch, upgrade.status, [])[1]
 
 

@@ -20,7 +20,7 @@ async def test_context_of_a_ca_file_is_made_again(monkeypatch):
     monkeypatch.setattr(ssl, "create_default_context", create_default_context)
     with Client("https://127.0.0.1:1", ca="ca.crt") as client:
         patched = patch_like_gevent(monkeypatch)
-        assert isinstance((await client._open_transport()).tls_context, patched)
+        assert isinstance((await client._core._open_transport()).tls_context, patched)
 
 
 def test_error_names_gevent_if_the_context_is_the_programs_own(monkeypatch):

@@ -112,8 +112,8 @@ class HealthCheckResult(msgspec.Struct, frozen=True, omit_defaults=True):
     findings: Sequence[Finding] = ()
 
 
-def run_checks(node: Node) -> list[HealthCheckResult]:
-    """Run all health checks of a node."""
+def run_readiness_checks(node: Node) -> list[HealthCheckResult]:
+    """Run the health checks that can make a node unready."""
     joining = sum(
         node.placement.serves_reads_by_partition[partition]
         for partition in node.lease_manager.partitions_without_lease
@@ -137,13 +137,18 @@ def run_checks(node: Node) -> list[HealthCheckResult]:
     }
     if node.is_restoring:
         unready["restore"] = RESTORING_REASON
+    return [HealthCheckResult(name, CheckSeverity.UNREADY, text) for name, text in unready.items()]
+
+
+def run_checks(node: Node) -> list[HealthCheckResult]:
+    """Run all health checks of a node."""
     warnings = {
         "hellos": _handshake_problem(node),
         "regions": _unreachable_regions_problem(node),
         "layout": _stuck_layout_change_problem(node),
     }
     return [
-        *(HealthCheckResult(name, CheckSeverity.UNREADY, text) for name, text in unready.items()),
+        *run_readiness_checks(node),
         *(HealthCheckResult(name, CheckSeverity.WARNING, text) for name, text in warnings.items()),
         HealthCheckResult("links", CheckSeverity.NOTE, _unreachable_peers_problem(node)),
         *(

@@ -5,7 +5,7 @@ import contextlib
 from itertools import islice
 
 from docservice.outcomes import DocumentDeleted, DocumentNotFound
-from kvnode.admin.reports import report_status
+from kvnode.admin import health
 from kvnode.errors import Unavailable
 from kvnode.model.codec import lifetime_of
 from kvnode.model.record import Status
@@ -381,4 +381,4 @@ def visible(record):
 
 def unready_reasons(node):
     """Return the reasons why a node is not ready; empty if it is ready."""
-    return report_status(node).reasons
+    return [check.problem for check in health.run_readiness_checks(node) if check.problem]

@@ -130,6 +130,8 @@ class MemoryDisk:
         return is_damaged or any(f.has_key(reference, durably=True) for f in self.key_files.copies)
 
     def _check_no_live_key_is_destroyed(self, number, before, after):
+        if not self._rows_by_key:
+            return
         old_pages, new_page = self.key_files.readings_of(before), self.key_files.unwrap(after)
         for old_page in old_pages:
             for index, at in enumerate(range(0, KEYS_PER_PAGE * KEY_BYTES, KEY_BYTES)):

@@ -4,6 +4,7 @@ import gc
 import os
 import signal
 import sys
+import zlib
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
@@ -22,6 +23,7 @@ pytest.register_assert_rewrite(
     *("tests.packaging.environments", "tests.redis.support"),
 )
 
+from tests.support.forking import Forking  # noqa: E402
 from tests.support.tools import require  # noqa: E402
 
 # As in a shell with the environment activated: commands are printed as ``stele``, not by its path.
@@ -41,6 +43,9 @@ settings.load_profile("repeatable")
 
 #: With more workers than this, the tests with real processes finish last.
 _COMPUTING_MAX = 8
+#: The files whose tests start their own clusters are spread over this many groups.
+_OWN_CLUSTER_GROUPS = 2
+_FORKING = pytest.StashKey[Forking]()
 
 
 @pytest.fixture
@@ -81,7 +86,7 @@ def pytest_collection(session):
                 import_module(".".join(place.parts))
 
 
-def pytest_configure():
+def pytest_configure(config):
     """Let SIGTERM end a run as Ctrl-C does, together with the processes that it has started.
 
     A shell makes its background jobs ignore Ctrl-C. The processes that are tested here would
@@ -89,6 +94,8 @@ def pytest_configure():
     """
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.default_int_handler)
+    config.stash[_FORKING] = Forking()
+    config.stash[_FORKING].install()
 
 
 def pytest_itemcollected(item):
@@ -97,10 +104,10 @@ def pytest_itemcollected(item):
 
 
 def pytest_collection_modifyitems(items):
-    """Run real-process tests in four groups of similar length, because they are timing-sensitive.
+    """Run real-process tests in a few groups, because they are timing-sensitive.
 
-    They run first, followed by the tests that compile code. Otherwise one of them would finish long
-    after all other tests.
+    The tests that share a cluster form one group. The groups run first, followed by the tests that
+    compile code. Otherwise one of them would finish long after all other tests.
     """
     items.sort(
         key=lambda one: not (one.get_closest_marker("cluster") or "native" in one.path.parts)
@@ -108,12 +115,14 @@ def pytest_collection_modifyitems(items):
     for item in items:
         if item.get_closest_marker("cluster"):
             uses = {*item.fixturenames, item.path.parent.name}
-            line = "two" if uses & {"two", "edge"} else "shared" if "shared" in uses else "own"
-            line = "scripts" if line == "own" and "scripts" in uses else line
+            own = f"own {zlib.crc32(item.path.name.encode()) % _OWN_CLUSTER_GROUPS}"
+            line = "two" if uses & {"two", "edge"} else "shared" if "shared" in uses else own
             item.add_marker(pytest.mark.xdist_group(f"real processes: {line}"))
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item):
+    item.config.stash[_FORKING].is_enabled = not item.get_closest_marker("real_starts")
     for marker in item.iter_markers("needs"):
         require(*marker.args)
 
@@ -128,6 +137,7 @@ def pytest_collection_finish():
 
 def pytest_unconfigure(config):
     """Leave no process behind: after Ctrl-C, a worker has ten seconds to end what it started."""
+    config.stash[_FORKING].close()
     directory = config._tmp_path_factory._basetemp
     if directory is not None:
         kill_all_under(directory)

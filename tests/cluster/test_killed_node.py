@@ -4,7 +4,7 @@ import pytest
 
 from scripts.stage.cluster import call, wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.real_starts]
 
 
 def test_no_write_or_delete_is_lost_when_a_node_is_killed(cluster):

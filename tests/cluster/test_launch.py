@@ -18,7 +18,7 @@ from kvnode.native import NO_CORE_WARNING
 from scripts.stage.cluster import call, wait_until
 from tests.support.clusters import QUICK, typed
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.real_starts]
 
 
 @pytest.fixture

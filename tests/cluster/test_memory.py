@@ -12,7 +12,7 @@ from scripts.memory.nodes import Target
 from scripts.stage.cluster import wait_until
 from tests.support.clusters import Cluster
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.real_starts]
 
 LIMIT_MIB = 64
 CONFIG = f"""

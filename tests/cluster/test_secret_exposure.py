@@ -35,7 +35,7 @@ from scripts.stage.search import search, traces_of
 from tests.cluster.hosts import Hosts
 from tests.support.clusters import typed
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.real_starts]
 
 PLACES = {"a1": "127.0.1.1", "a2": "127.0.1.2"}
 PARTITIONS = 4

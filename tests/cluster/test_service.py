@@ -5,7 +5,7 @@ import pytest
 from scripts.stage.cluster import call
 from tests.support.clusters import routing
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.real_starts]
 
 
 def test_nodes_and_document_service_return_the_same_responses(cluster):

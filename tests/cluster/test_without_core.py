@@ -11,7 +11,7 @@ from scripts.stage.cluster import call
 from tests.redis.support import each_step_on_another_node
 from tests.support.clusters import QUICK
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.real_starts]
 
 #: A busy machine must not cause timeouts.
 CONFIG = f"{QUICK}{REDIS_ENABLED}[http]\nrequest_timeout_ms = 30000\n"

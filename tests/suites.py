@@ -9,14 +9,14 @@ from pathlib import Path
 TESTS = Path(__file__).parent
 SLOW_PATHS = (
     *("chart", "cluster", "edge", "packaging", "prometheus", "scripts", "simulation"),
-    # These compile C++.
-    *("native/test_core.py", "native/test_env.py", "native/test_headers.py"),
-    "contract/test_unsynced_data.py",
-    # These start a browser, Node or Redis.
-    *("clients/test_conformance.py", "http/test_other_language_clients.py"),
-    *("clients/test_failover_under_load.py", "clients/test_load_balancer_errors.py"),
-    *("clients/test_npm_package.py", "redis/test_differential.py"),
-    *("clients/test_network_failures.py", "clients/test_javascript_runtime.py", "frameworks"),
+    # These compile C++, or start Node or Redis.
+    *("native", "clients", "frameworks", "contract/test_unsynced_data.py"),
+    *("http/test_other_language_clients.py", "redis/test_differential.py"),
+    # These have many dear cases, about code that rarely changes.
+    *("contract/test_old_databases.py", "contract/test_wrapping.py"),
+    *("unit/cluster/hosts", "unit/cluster/loading"),
+    *("unit/kvnode/services/repair/test_scrub.py", "unit/kvnode/topology/test_claim.py"),
+    "unit/kvnode/topology/test_claim_replica_sets.py",
 )
 #: The exceptions in the slow folders: one real cluster, and short simulations.
 QUICK_FILES = (
@@ -25,7 +25,6 @@ QUICK_FILES = (
     "simulation/test_client_deletes.py",
     "simulation/test_documented_examples.py",
     "simulation/test_erasing_generations.py",
-    "simulation/test_erasure_orders.py",
     "simulation/test_forwarding.py",
     "simulation/test_handoff.py",
     "simulation/test_idempotency_keys.py",

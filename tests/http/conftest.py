@@ -14,6 +14,12 @@ def pytest_asyncio_loop_factories():
     return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
 
 
+def pytest_itemcollected(item):
+    """`make test` uses only the production loop."""
+    if hasattr(item, "callspec") and "asyncio" in item.callspec.id.split("-"):
+        item.add_marker(pytest.mark.slow)
+
+
 @pytest.fixture(params=["plain", "TLS"])
 def is_encrypted(request, monkeypatch):
     monkeypatch.setattr(support, "ENCRYPTED", request.param == "TLS")

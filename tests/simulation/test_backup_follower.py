@@ -380,11 +380,13 @@ async def test_recovers_from_a_failure_after_any_write(cluster, tmp_path, is_kil
             await rig.update()
             await key.delete(erased=True)
             await rig.clean_up()
-        states(rig.path)
+        # The first write removes leftovers, and the second is the manifest.
+        if limit:
+            states(rig.path)
         if is_killed:
             rig.follower.close()
-            # The second write makes the new backup the followed one.
-            rig = Rig(cluster, rig.path, take_over=not limit)
+            # The third write makes the new backup the followed one.
+            rig = Rig(cluster, rig.path, take_over=limit < 2)
         with patch.object(Follower, "_is_waiting_to_retry", lambda _: False):
             await rig.clean_up()
         key.check_backup(rig.path)
@@ -530,7 +532,8 @@ async def test_ordinary_run_after_a_restore_misses_no_expired_document(cluster, 
     await asyncio.sleep(15.0)
     assert SimNodes(cluster).cluster_info.confirmed_now_ms
     differences = await compare_with_cluster(SimNodes(cluster), open_backup(rig.path))
-    assert differences.verdict.lost_documents == 1
+    # The old disks have not confirmed the time of the expiry yet.
+    assert differences.verdict.lost_documents == 2
     await rig.restore()
     differences = await compare_with_cluster(SimNodes(cluster), open_backup(rig.path))
     await backed_up(cluster, rig.path)

@@ -2,8 +2,6 @@
 
 import subprocess
 import sys
-import tarfile
-from io import BytesIO
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
@@ -31,12 +29,13 @@ def check_out(commit: str, cache: Path) -> Path:
     if tree.exists():
         return tree
     archive = ["git", "-C", str(ROOT), "archive", "--format=tar", full_hash]
-    files = BytesIO(subprocess.run(archive, capture_output=True, check=True).stdout)
+    files = subprocess.run(archive, capture_output=True, check=True).stdout
     cache.mkdir(parents=True, exist_ok=True)
     # Renamed when complete, so that an interrupted build is never taken for a finished one.
-    with TemporaryDirectory(dir=cache) as scratch, tarfile.open(fileobj=files) as opened:
+    with TemporaryDirectory(dir=cache) as scratch:
         unfinished = Path(scratch) / "tree"
-        opened.extractall(unfinished, filter="data")
+        unfinished.mkdir()
+        subprocess.run(["tar", "-x", "-C", str(unfinished)], input=files, check=True)
         build_core(unfinished)
         unfinished.rename(tree)
     return tree

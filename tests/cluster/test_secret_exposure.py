@@ -229,12 +229,16 @@ MANAGEMENT_ROUTES = {
 ROUTES_BY_ID = routes.OWNERS, routes.TENANT_OWNERS, routes.RECOVER, routes.TENANT_RECOVER
 
 
-def admin_bodies(tenant, name):
+def admin_bodies(stage, tenant, name):
     """Return the body for each other POST route. An erasure only searches, or misses."""
     document, dry = {"id": name, "tenant": tenant}, {"dry_run": True}
-    erasure = {"erasure": "e" * 32}
+    erasure, period = {"erasure": "e" * 32}, {"selection": {"since_ms": 0}}
+    stored_ids = msgspec.to_builtins([secret.stored_id for secret in stage.secrets])
     return {
         **dict.fromkeys((routes.RECOVER, routes.TENANT_RECOVER, routes.REPAIR), b""),
+        routes.RECOVERY_CANDIDATES: period
+        | {"position": {"partition": 0}, "end_partition": PARTITIONS},
+        routes.RECOVERIES: period | dry | {"stored_ids": stored_ids},
         routes.LOOKUP: document,
         routes.HASH_FOR_ACCESS_LOG: document,
         routes.ERASE: {"key": f"unused {name}", "tenant": tenant},
@@ -257,7 +261,7 @@ def test_admin_api(stage):
         for tenant, name in stage.names():
             target = re.sub(r"{\w+}", name, route.path.replace("{tenant}", tenant or "shop"))
             target = routes.TRACE("1" * 32).target if route is routes.TRACE else target
-            body = None if route.method == "GET" else admin_bodies(tenant, name)[route]
+            body = None if route.method == "GET" else admin_bodies(stage, tenant, name)[route]
             response = stage.admin(route.method, target, body, is_stream=route is routes.EVENTS)
             assert response.status < 500, (route.path, response.body)
             if route in (*ROUTES_BY_ID, routes.LOOKUP, routes.RESTORE):

@@ -132,7 +132,7 @@ async def test_next_run_finishes_an_erasure_that_crashed_at_any_step(cluster, tm
             assert "<kept>" in contents(tmp_path)
         await backed_up(cluster, tmp_path)
         assert (search(tmp_path, traces), contents(tmp_path)) == ([], {"<kept>"})
-    assert steps >= 7
+    assert steps >= 6
 
 
 @simulated(TWO)

@@ -420,7 +420,8 @@ async def test_full_backup_has_an_erased_key_that_is_set_again_during_the_run(
         return await query(self, node, request, *rest)
 
     with patch.object(SimNodes, "query", query_late):
-        if node_state in ("failing", "overwhelmed"):
+        # An overwhelmed node is read again, and by then the key has stopped moving.
+        if node_state == "failing":
             comparison = BackupComparison(
                 SimNodes(cluster), Baseline(Index(None, [])), [0], lambda *_: None
             )

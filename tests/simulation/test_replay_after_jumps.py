@@ -46,6 +46,7 @@ async def _jump(cluster, seconds):
 @pytest.mark.parametrize("jumps_while", ["running", "down"])
 @simulated()
 async def test_replay_spares_the_next_document_of_a_missing_key(cluster, jumps_while, tmp_path):
+    keep_old_values(cluster)
     path, key = tmp_path / "receipt.json", format_document_id(id_of_key("k"))
     if jumps_while == "down":
         cluster.kill(*cluster.nodes)

@@ -53,7 +53,8 @@ async def cutoff_of_a_missing_key_includes_a_jump(original, node, request, opera
 )
 async def cutoff_of_a_missing_key_includes_downtime(original, node, request, operator):
     """Only a jump that the node has witnessed is left out of a missing key's cutoff."""
-    lead_ms = node.state.clock_guard.witnessed_lead_ms
+    guard = node.state.clock_guard
+    lead_ms = max(0, guard.jump_ms) if guard.is_jump_witnessed else 0
     return replace(await original(node, request, operator), clock_lead_ms=lead_ms)
 
 

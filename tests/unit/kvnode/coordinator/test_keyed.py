@@ -28,4 +28,7 @@ async def test_replay_that_meets_an_expired_successor_is_elected_if_it_may_reuse
     creates = IdempotentCreates(context, writes, elections, Mock(), lambda _: (True, (stale, b"")))
     options = replace(WriteOptions(1, sloppy=True), reuses_key=reuses_key)
     result = await creates._create_one(bytes(16), Record(WANTED), options, 1.0)
-    assert result == "elected" if reuses_key else isinstance(result, IdempotencyKeyDeleted)
+    if reuses_key:
+        assert result == "elected", "the put was not elected"
+    else:
+        assert isinstance(result, IdempotencyKeyDeleted)

@@ -12,7 +12,7 @@ SLOW_PATHS = (
     # These compile C++, or start Node or Redis.
     *("native", "clients", "frameworks", "contract/test_unsynced_data.py"),
     *("http/test_other_language_clients.py", "redis/test_differential.py"),
-    # These have many dear cases, about code that rarely changes.
+    # These have many expensive cases, about code that rarely changes.
     *("contract/test_old_databases.py", "contract/test_wrapping.py"),
     *("unit/cluster/hosts", "unit/cluster/loading"),
     *("unit/kvnode/services/repair/test_scrub.py", "unit/kvnode/topology/test_claim.py"),

@@ -55,6 +55,7 @@ OUTDATED = {"9f7d4212": OUTDATED_IN_0_5, "7647c1ab": OUTDATED_IN_0_6}
 MOVED = {
     r"docservice\.http(?=\.routing|\.problems| import bodies)": "docservice.http.wire",
     r"(?<=bodies, )subject_documents\n": "subject_bodies as subject_documents\n",
+    r"cluster\.backup(?=\.s3_advice)": "cluster.backup.storage",
 }
 
 

@@ -133,8 +133,8 @@ class SubjectSecret(PydanticSupport, frozen=True, kw_only=True):  # type: ignore
     expires_at: datetime
 
 
-@dataclass(init=False, repr=False, eq=False, match_args=False)
-class RecoverableDocument(PydanticSupport, frozen=True, kw_only=True):  # type: ignore[misc]
+@dataclass(frozen=True, kw_only=True)
+class RecoverableDocument:
     """A subject's deleted document. Its content is kept, and an operator can recover it."""
 
     id: str

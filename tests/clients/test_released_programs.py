@@ -33,8 +33,6 @@ OUTDATED_IN_0_5 = (
 OUTDATED_IN_0_6 = (
     # This very test, which needs the git history.
     "tests/clients/test_released_programs.py",
-    # This lists all types of results, and recoverable documents have added one.
-    "tests/clients/test_results.py::test_every_type_of_result_is_covered",
     # A pasted ticket may end in a line break.
     *(
         "tests/clients/test_secrets.py::"

@@ -49,7 +49,8 @@ def results():
         found.append(client.get(client.create(SECRET, media_type="x/y", subjects=["ann"]).id))
         client.delete(found[-1].id)
         page = client.get_subject_documents("ann")
-        found += [page, *page.recoverable]
+        assert [one.id for one in page.recoverable] == [found[-1].id]
+        found.append(page)
         found.append(client.erase_subject("ann"))
     return found
 

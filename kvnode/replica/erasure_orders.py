@@ -27,7 +27,7 @@ Rules
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -73,6 +73,14 @@ class OrderState(msgspec.Struct, array_like=True):
         return bool(self.order.found_count or self.order.has_predecessor or self.locations)
 
 
+class Arrival(NamedTuple):
+    """When this process got a new order (``kvnode.services.removal.repeats``)."""
+
+    at_ms: int
+    monotonic_s: float
+    membership: bytes
+
+
 class ErasureOrders:
     """The durable set of erasure orders, indexed by what they cover."""
 
@@ -88,6 +96,8 @@ class ErasureOrders:
         #: The number of the latest drop, and of each order's drop by its id (rule 7).
         self.drop_count = 0
         self.drop_numbers: dict[bytes, int] = {}
+        #: By id, the orders that this process got from their coordinator.
+        self.arrivals: dict[bytes, Arrival] = {}
         self._serials_and_ids: list[tuple[int, bytes]] = []
         #: The request time of the newest order that has expired (rule 3).
         self._expired_until_ms = -1
@@ -219,13 +229,16 @@ class ErasureOrders:
         unused = "", 0, ORDERS_PER_TENANT_MAX
         return max(usages, key=lambda usage: usage[1] / max(1, usage[2]), default=unused)
 
+    def operators_usage(self) -> tuple[int, int]:
+        """Return the number of the operators' orders, and their limit."""
+        unused = ORDERS_MAX - len(self.states) + self._urgent_count
+        return self._urgent_count, max(unused, ORDERS_MAX - APPLICATION_ORDERS_MAX)
+
     def require_space(self, tenant: str, *, is_operator: bool) -> None:
         """Raise Overloaded if a new request would exceed a limit."""
         count, limit, who = self._count_by_tenant[tenant], self.limit_for(tenant), "the tenant has"
         if is_operator:
-            count, who = self._urgent_count, "operators have"
-            unused = ORDERS_MAX - len(self.states) + count
-            limit = max(unused, ORDERS_MAX - APPLICATION_ORDERS_MAX)
+            (count, limit), who = self.operators_usage(), "operators have"
         if count >= limit:
             raise Overloaded(
                 f"the erasure was not started, because {who} {count:,} recent ones and the limit "
@@ -259,6 +272,7 @@ class ErasureOrders:
             self._expired_until_ms = max(self._expired_until_ms, order.requested_at_ms)
             self._engine.delete(ERASURE_ORDER_PREFIX + order.id)
             self.drop_numbers.pop(order.id, None)
+            self.arrivals.pop(order.id, None)
         self._engine.put(ERASURE_ORDER_PREFIX, msgspec.msgpack.encode(self._expired_until_ms))
         self._drop_expired_serials(len(expired))
         self._remove_from_indexes(expired)

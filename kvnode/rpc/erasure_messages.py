@@ -94,6 +94,8 @@ class NodeProgress(DocumentProgress):
     caveats: list[str] | None = None
     #: None if the node knows no followed backup, and from release 0.6.
     backup: BackupCoverage | None = None
+    #: Whether the order may stand for a repeat (``kvnode.services.removal.repeats``).
+    is_reusable: bool = False
 
     @property
     def is_clean(self) -> bool:

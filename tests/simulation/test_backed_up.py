@@ -15,6 +15,7 @@ from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, Overloaded
 from kvnode.replica import erasure_orders
 from kvnode.rpc.handshake import RECORD_MISSING_FEATURE
 from kvnode.services.removal.order_execution import OrderExecutor
+from kvnode.services.removal.repeats import ReusableOrders
 from kvnode.services.service import RunOutcome
 from kvnode.views.follower import (
     BACKUP_LAG_WARNING_S,
@@ -205,6 +206,72 @@ async def test_repeated_erasure_is_backed_up_unless_there_was_another_document(c
         await asyncio.sleep(30)
     await update(cluster)
     assert (await erase(cluster)).is_backed_up is True
+
+
+def order_counts(cluster):
+    return {
+        len(machine.serving.replica.erasure_orders.states) for machine in cluster.nodes.values()
+    }
+
+
+@simulated(erasing())
+async def test_repeats_through_any_node_use_one_order_even_at_the_limit(cluster, monkeypatch):
+    monkeypatch.setattr(erasure_orders, "ORDERS_PER_TENANT_MAX", 1)
+    await follow(cluster)
+    await create(cluster, "a2", "profile", "ann")
+    first = await erase(cluster)
+    for name in ["a1", "a2", "a3"] * 3:
+        repeat = await as_application(cluster, name, "erase_subject", "", "ann")
+        assert (repeat.order, repeat.document_count, repeat.is_backed_up) == (first.order, 0, False)
+    await update(cluster)
+    assert (await erase(cluster)).is_backed_up is True
+    assert order_counts(cluster) == {1}
+
+
+async def _erased_document(cluster):
+    await erasing_delete(cluster, "a2", await create(cluster, "a2", "later", "ann", quorum=3))
+
+
+async def _node_down(cluster):
+    cluster.kill("a3")
+
+
+async def _replaced_disk(cluster):
+    cluster.kill("a3")
+    cluster.nodes["a3"].disk.replace(cluster.nodes["a3"].empty)
+    await cluster.restart("a3")
+    await asyncio.sleep(10)
+    assert await erase(cluster, "bob") is None
+
+
+async def _resumed_snapshot(cluster):
+    for machine in cluster.nodes.values():
+        machine.clock.jump(40)
+    await asyncio.sleep(45)
+
+
+async def _passing_time(cluster):
+    await asyncio.sleep(cluster.settings.lifecycle.tombstone_retention_s / 30)
+
+
+@pytest.mark.parametrize(
+    "event", [_erased_document, _node_down, _replaced_disk, _resumed_snapshot, _passing_time]
+)
+@simulated(erasing(tombstone_retention_s=HOUR_S))
+async def test_repeat_gets_a_new_cutoff_if_a_document_may_have_existed(cluster, event):
+    await create(cluster, "a2", "profile", "ann")
+    first = await erase(cluster)
+    await event(cluster)
+    repeat = await erase(cluster)
+    assert repeat.order.created_until_ms > first.order.created_until_ms, "the old order was reused"
+
+
+@simulated(erasing())
+async def test_repeat_is_backed_up_beside_a_node_that_vouches_for_no_order(cluster, monkeypatch):
+    monkeypatch.setattr(ReusableOrders, "vouches_for", lambda *_: False)
+    first = await backed_up_erasure(cluster)
+    repeat = await erase(cluster)
+    assert (repeat.is_backed_up, repeat.erasure_id == first.erasure_id) == (True, False)
 
 
 @simulated(erasing())

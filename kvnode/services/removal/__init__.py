@@ -26,6 +26,7 @@ Erasure with a receipt, for ``stele erase`` and for applications:
     subject_search.py           lists a subject's documents
     order_execution.py          erases a subject or a tenant
     order_sync.py               delivers those orders to the nodes that missed them
+    repeats.py                  decides whether an order may stand for a repeated request
     rewrites.py                 runs an erasure pass at once, and tracks when it is done
 
 Invariant: a tombstone is removed only when every replica holds exactly the same tombstones, and no

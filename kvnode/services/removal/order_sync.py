@@ -7,7 +7,8 @@ Rules
 2. A node offers each order once to each process of a peer. A restarted peer may have lost its disk.
 3. An order expires after the tombstone retention, but only once this node has confirmed it, and has
    seen that every member has it. That includes a region that is declared gone, because it may come
-   back with a covered document for which no tombstone exists.
+   back with a covered document for which no tombstone exists. The retention counts from the last
+   repeat that the order may have stood for (``kvnode.services.removal.repeats``).
 4. A node accepts no order that is older than an expired order. So nothing expires while a member
    has yet to offer its orders to this node.
 5. A node that has no orders offers nothing.
@@ -23,6 +24,7 @@ from kvnode.rpc.erasure_messages import ORDERS_PER_MESSAGE_MAX, OfferResponse, O
 from kvnode.rpc.operations import Op
 from kvnode.rpc.schema import encoded_size
 from kvnode.services.context import ServiceBase, ServiceContext
+from kvnode.services.removal.repeats import reuse_period_ms
 from kvnode.services.service import RunOutcome, Sleeper
 from kvnode.topology.ids import NodeId
 
@@ -124,6 +126,7 @@ class OrderSync(ServiceBase):
 
     async def _expire_old_orders(self) -> None:
         until_ms = self._replica.lifecycle.time_passed_on_all_clocks_ms() - self._retention_ms
+        until_ms -= reuse_period_ms(self._retention_ms)
         expired: list[bytes] = []
         states = [*self._orders.states.values()]
         for start in range(0, len(states), _ORDERS_PER_STEP):

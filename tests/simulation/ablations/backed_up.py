@@ -9,6 +9,7 @@ from kvnode.services.backup.reading import BackupReader
 from kvnode.services.removal.erasure_coordinator import ErasureCoordinator
 from kvnode.services.removal.order_execution import OrderExecutor
 from kvnode.services.removal.order_sync import OrderSync
+from kvnode.services.removal.repeats import ReusableOrders
 from tests.simulation.ablations import collect_tests, instead
 
 tests = collect_tests("tests/simulation/test_backed_up.py")
@@ -52,6 +53,22 @@ def spared_document_is_never_in_the_backup(self, original, order, outcomes, **_)
 @instead(ErasureOrders, "note_arrival", _TOO_EARLY, _REPEATED)
 def repeated_erasure_ignores_a_document_in_between(*_):
     pass
+
+
+def _reused_after(event):
+    test = tests.test_repeat_gets_a_new_cutoff_if_a_document_may_have_existed
+    return "the old order was reused", partial(test, 0, event=event)
+
+
+@instead(ReusableOrders, "note_offered", *_reused_after(tests._replaced_disk))
+def order_that_arrives_late_stands_for_a_repeat(self, _):
+    self.note_search()
+
+
+@instead(ReusableOrders, "_present_arrival", *_reused_after(tests._resumed_snapshot))
+def order_stands_for_a_repeat_after_a_clock_jump(self, original):
+    arrival = original(self)
+    return arrival._replace(monotonic_s=arrival.at_ms / 1000)
 
 
 @instead(OrderExecutor, "_number_drop", _TOO_EARLY, _REPEATED)

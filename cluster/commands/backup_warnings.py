@@ -10,7 +10,8 @@ from kvnode.views.findings import describe_finding
 
 
 def warn_of_retained_copies(result: CleanUpResult) -> None:
-    if result.erased_record_count or result.replaced_recipients is not None:
+    retained = result.retained_copies
+    if result.erased_record_count or result.replaced_recipients is not None or retained.has_files:
         for problem in result.retained_copies.problems:
             print_stderr(f"stele: {problem}.")
     if result.retained_copies.problems and result.replaced_recipients is not None:

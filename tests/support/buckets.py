@@ -1,6 +1,7 @@
 """An S3 bucket in memory, with versions and unfinished uploads."""
 
 from datetime import UTC, datetime
+from hashlib import sha256
 from io import BytesIO
 from types import SimpleNamespace
 
@@ -8,6 +9,10 @@ import pytest
 
 errors = pytest.importorskip("botocore.exceptions")
 s3 = pytest.importorskip("cluster.backup.storage.s3")
+
+
+def _etag(body):
+    return sha256(body or b"").hexdigest()
 
 
 class Bucket:
@@ -29,7 +34,9 @@ class Bucket:
         versions = self.versions.setdefault(Key, {})
         versions.pop(version, None)
         versions[version] = Body
-        return {"VersionId": version} if self.versioning == "Enabled" else {}
+        return {"ETag": _etag(Body)} | (
+            {"VersionId": version} if self.versioning == "Enabled" else {}
+        )
 
     def upload_fileobj(self, file, Key, **_):  # noqa: N803
         self.put_object(Key, file.read())
@@ -37,7 +44,10 @@ class Bucket:
     def get_object(self, Key, **_):  # noqa: N803
         if Key not in self.current():
             raise errors.ClientError({"Error": {"Code": "NoSuchKey"}}, "get_object")
-        return {"Body": BytesIO(self.current()[Key])}
+        return {"Body": BytesIO(self.current()[Key]), "ETag": _etag(self.current()[Key])}
+
+    def head_object(self, Key, **_):  # noqa: N803
+        return {"ETag": Bucket.get_object(self, Key)["ETag"]}
 
     def delete_object(self, Key, VersionId=None, **_):  # noqa: N803
         if VersionId is not None:

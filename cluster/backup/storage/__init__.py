@@ -3,6 +3,7 @@
 backends.py      the interface, a directory and a tar stream
 locations.py     chooses the storage for a path or URL
 s3.py            S3-compatible object storage
+local_copies.py  the files that a writer need not download again
 s3_advice.py     the remedy for each S3 error
 s3_leftovers.py  removes old versions and unfinished uploads from a bucket
 """

@@ -89,6 +89,8 @@ class RetainedCopies:
     removed_count: int = 0
     #: The copies that remain and the checks that failed, each with a remedy and no final period.
     problems: list[str] = field(default_factory=list)
+    #: Whether the problems include ordinary files that could not be deleted.
+    has_files: bool = False
 
 
 class Storage(ABC):
@@ -98,6 +100,8 @@ class Storage(ABC):
     temp_directory: Path | None = None
     #: How to get a lost or corrupt file back.
     recovery_advice = "Copy the file back from a copy of the backup"
+    #: Whether requests cost money, so that an idle follower should send few.
+    is_billed = False
 
     def __init__(self, keys: BackupKeys = NO_KEYS) -> None:
         #: With keys, all new data and index files are encrypted.
@@ -156,6 +160,20 @@ class Storage(ABC):
                 for name, file in kept.items():
                     self.add_to_cache(name, file.open())
 
+    def keep_local_copies(self) -> None:  # noqa: B027 (only a remote storage has any)
+        """From now on, avoid downloading a file that was read or written before."""
+
+    def drop_local_copies(self) -> None:  # noqa: B027
+        """Make the next ``open`` of each file read the stored bytes."""
+
+    def has_space_for(self, _size: int, /) -> bool:
+        """Return False if that many more bytes are known not to fit."""
+        return True
+
+    def may_have_new_manifest(self) -> bool:
+        """Return False only if the manifest is the one that was last read or written."""
+        return True
+
     def _cached_file(self, name: str) -> SpooledFile:
         if name not in self._cached_files:
             with self.open_content(name) as content:
@@ -190,8 +208,11 @@ class Storage(ABC):
         """Return the size of each file in the layers' directories, by name."""
 
     @abstractmethod
-    def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
-        """Remove the files of all layers, except those named in ``keep``."""
+    def remove_unused_layer_files(self, *, keep: Collection[str]) -> list[OSError]:
+        """Remove the files of all layers, except those named in ``keep``.
+
+        Returns an error for each that remains, because one such file must not stop a backup.
+        """
 
     @abstractmethod
     def lock(self) -> AbstractContextManager[object]:
@@ -281,20 +302,28 @@ class DirectoryStorage(Storage):
             if path.is_file()
         }
 
-    def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
-        kept_layers = {name.partition("/")[0] for name in keep}
+    def remove_unused_layer_files(self, *, keep: Collection[str]) -> list[OSError]:
+        kept_layers, errors = {name.partition("/")[0] for name in keep}, list[OSError]()
         for layer in list(self.path.iterdir()):
             if not layer.name.endswith(ALL_LAYER_DIRECTORY_SUFFIXES) or not layer.is_dir():
                 continue
-            if layer.name not in kept_layers:
-                shutil.rmtree(layer)
-                sync_directory(self.path)
-                continue
+            is_used = layer.name in kept_layers
             # Some shares add directories of their own, such as @eaDir.
-            for path in list(layer.iterdir()):
-                if is_data_or_index_file(path.name) and f"{layer.name}/{path.name}" not in keep:
-                    path.unlink()
-                    sync_directory(layer)
+            failures = [
+                error
+                for path in list(layer.iterdir())
+                if not is_used or is_data_or_index_file(path.name)
+                if f"{layer.name}/{path.name}" not in keep and (error := _try_to_remove(path))
+            ]
+            if not (is_used or failures) and (error := _try_to_remove(layer)):
+                failures.append(error)
+            errors += failures
+        return errors
+
+    def has_space_for(self, size: int, /) -> bool:
+        usage = shutil.disk_usage(self.path)
+        # Some FUSE file systems report no size.
+        return usage.free >= size or not usage.total
 
     def remove_retained_copies(
         self, _check: Callable[[set[str]], None], /
@@ -337,6 +366,19 @@ class DirectoryStorage(Storage):
             yield
         finally:
             os.close(descriptor)
+
+
+def _try_to_remove(path: Path) -> OSError | None:
+    """Delete a file or a directory durably. Returns why that has failed, if it has."""
+    try:
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink(missing_ok=True)
+        sync_directory(path.parent)
+    except OSError as error:
+        return OSError(error.errno, error.strerror, str(path))
+    return None
 
 
 class RemoteStorage(Storage):
@@ -391,8 +433,9 @@ class TarStreamStorage(RemoteStorage):
     def layer_file_sizes(self) -> dict[str, int]:
         return self._written_sizes
 
-    def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
+    def remove_unused_layer_files(self, *, keep: Collection[str]) -> list[OSError]:  # noqa: ARG002
         """Do nothing: a tar stream holds a single backup run, so it has no unused files."""
+        return []
 
     def lock(self) -> AbstractContextManager[object]:
         return nullcontext()

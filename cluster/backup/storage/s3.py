@@ -20,8 +20,8 @@ Rules
    possible, because many compatible servers reject the newer checksum headers.
 5. A file is uploaded in one request if S3 allows that. The parts of an unfinished multipart upload
    would keep its content, and not every server lists such uploads reliably.
-6. boto3 reads a file of credentials once for each client. So the client is replaced whenever the
-   server rejects them.
+6. boto3 reads a file of credentials once for each client. So the client is replaced after every
+   error other than a missing object.
 """
 
 import base64
@@ -29,6 +29,7 @@ import errno
 import hashlib
 import os
 import secrets
+import shutil
 import threading
 import time
 import weakref
@@ -55,6 +56,7 @@ from cluster.backup.storage.backends import (
     RemoteStorage,
     RetainedCopies,
 )
+from cluster.backup.storage.local_copies import LocalCopies
 from cluster.backup.storage.s3_advice import advice_for_exception, advice_for_response
 from cluster.backup.storage.s3_leftovers import LeftoverRemover
 from cluster.spool import Spool
@@ -74,10 +76,8 @@ _CLIENT_CONFIG: Final = Config(
 #: to 5 GB in one request (rule 5).
 _TRANSFER_CONFIG: Final = TransferConfig(use_threads=False, multipart_threshold=5 * 10**9)
 _NOT_FOUND_CODES: Final = ("NoSuchKey", "404")
-_REJECTED_CREDENTIALS_CODES: Final = (
-    *("AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch"),
-    *("ExpiredToken", "InvalidToken", "TokenRefreshRequired"),
-)
+#: Each lock deletes this many expired ones, so that those which cannot be deleted cost little.
+_EXPIRED_LOCKS_PER_LOCK_MAX: Final = 4
 #: If-Match is unsupported or has failed, as it also does for a retry after a lost response.
 _REJECTED_CONDITION_STATUSES: Final = (400, 404, 409, 412, 501)
 #: The end of the name of an Amazon S3 directory bucket, which does not support Content-MD5.
@@ -87,6 +87,7 @@ _DIRECTORY_BUCKET_SUFFIX: Final = "--x-s3"
 class S3(RemoteStorage):
     """Stores a backup under a key prefix in an S3 bucket."""
 
+    is_billed = True
     recovery_advice = (
         "If the bucket has versioning, restore the object's previous version, or else upload the "
         "file from a copy of the backup"
@@ -106,6 +107,7 @@ class S3(RemoteStorage):
         #: How the names of this writer's lock objects begin, and those that it has not released.
         self._own_lock_prefix = f"{_LOCK_PREFIX}{secrets.token_hex(8)}"
         self._held_locks: set[str] = set()
+        self._local_copies: LocalCopies | None = None
         try:
             _ = self._client
         except (BotoCoreError, ValueError) as error:
@@ -133,9 +135,35 @@ class S3(RemoteStorage):
         return f"s3://{self._bucket}/{self._prefix}".removesuffix("/")
 
     def open(self, name: str) -> IO[bytes]:
+        copies = self._local_copies
+        if copies is None or name == MANIFEST_FILE:
+            return self._download(name).as_file()
+        while (copy := copies.open(name)) is None:
+            copies.add(name, self._download(name))
+        return copy
+
+    def keep_local_copies(self) -> None:
+        self._local_copies = LocalCopies()
+
+    def drop_local_copies(self) -> None:
+        if self._local_copies:
+            self._local_copies.retain(())
+
+    def trim_cache(self, *, keep: Collection[str]) -> None:
+        super().trim_cache(keep=keep)
+        if self._local_copies:
+            self._local_copies.retain(keep)
+
+    def may_have_new_manifest(self) -> bool:
+        with suppress(FileNotFoundError), self._translate_errors(MANIFEST_FILE):
+            response = self._client.head_object(**self._bucket_and_key_arguments(MANIFEST_FILE))
+            return not self._manifest_etag or response.get("ETag") != self._manifest_etag
+        return True
+
+    def _download(self, name: str) -> Spool:
         # Readers keep a file of each layer open for a long time, and an idle download would time
         # out.
-        file = Spool().as_file()
+        file = Spool()
         try:
             with self._translate_errors(name):
                 response = self._client.get_object(**self._bucket_and_key_arguments(name))
@@ -195,11 +223,15 @@ class S3(RemoteStorage):
         objects = self._list_objects("")
         return {name: entry["Size"] for name, entry in objects if _is_layer_file(name)}
 
-    def remove_unused_layer_files(self, *, keep: Collection[str]) -> None:
-        for name in [name for name, _ in self._list_objects("")]:
-            if _is_layer_file(name) and name not in keep:
-                self._require_lock()
+    def remove_unused_layer_files(self, *, keep: Collection[str]) -> list[OSError]:
+        errors = []
+        for name in [name for name in self.layer_file_sizes() if name not in keep]:
+            self._require_lock()
+            try:
                 self._delete(name)
+            except OSError as error:
+                errors.append(error)
+        return errors
 
     def may_be_locked(self) -> bool:
         return bool([*self._list_objects(_LOCK_PREFIX)])
@@ -245,10 +277,17 @@ class S3(RemoteStorage):
 
     def _upload(self, name: str, file: IO[bytes], size: int) -> None:  # noqa: ARG002
         self._require_lock()
+        copy = Spool()
+        if self._local_copies:
+            # boto3 closes the file.
+            shutil.copyfileobj(file, copy)
+            file.seek(0)
         with self._translate_errors(name):
             self._client.upload_fileobj(
                 file, **self._bucket_and_key_arguments(name), Config=_TRANSFER_CONFIG
             )
+        if self._local_copies:
+            self._local_copies.add(name, copy)
 
     def _put_lock(self, name: str) -> float:
         """Create or renew a lock object, and return the time at which the request started."""
@@ -274,7 +313,10 @@ class S3(RemoteStorage):
             is_released = name.startswith(self._own_lock_prefix) and name not in self._held_locks
             if now_s - at_s <= LOCK_TTL_S and not is_released:
                 raise BackupLocked
-            self._delete(name)
+        for name in sorted(written_s, key=written_s.__getitem__)[-_EXPIRED_LOCKS_PER_LOCK_MAX:]:
+            # An expired lock blocks no writer.
+            with suppress(OSError):
+                self._delete(name)
 
     def _renew_lock_periodically(self, name: str, released: threading.Event) -> None:
         while not released.wait(_LOCK_RENEWAL_INTERVAL_S):
@@ -329,8 +371,7 @@ class S3(RemoteStorage):
             code, message = details.get("Code", ""), details.get("Message", "").rstrip(".")
             if code in _NOT_FOUND_CODES:
                 raise FileNotFoundError(errno.ENOENT, "no such object", url) from error
-            if code in _REJECTED_CREDENTIALS_CODES:
-                self._drop_client()
+            self._drop_client()
             advice = advice_for_response(error, time.time())
             raise OSError(errno.EIO, f"{message} ({code}); {advice}", url) from error
         except NoCredentialsError as error:
@@ -338,6 +379,7 @@ class S3(RemoteStorage):
             reason = "no credentials found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             raise OSError(errno.EIO, reason, url) from error
         except (BotoCoreError, Boto3Error) as error:
+            self._drop_client()
             reason = " ".join(str(error).split()).rstrip(".")
             raise OSError(errno.EIO, f"{reason}; {advice_for_exception(error)}", url) from error
 

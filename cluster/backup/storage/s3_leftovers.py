@@ -4,12 +4,14 @@ Rules
 -----
 1. A bucket counts as clean only if it has listed its versions, or has reported that versioning was
    never enabled. A request that is denied or not implemented proves nothing.
-2. Delete markers are deleted last, and only if no old version remains. Otherwise an old version
-   would become the current one.
+2. Delete markers are deleted last, and only those of objects that have no old version left.
+   Otherwise that version would become the current one.
 3. The old versions of the manifest are deleted too, because they have the SHA-256 of the files that
    held the erased content.
 4. If a file that the backup needs was deleted or overwritten, an old version is its only intact
    copy. So the caller checks the files that have old versions, before any version is deleted.
+5. Object Lock always retains a follower's latest versions. That must not keep the released locks
+   and markers, or every listing would have to skip them.
 """
 
 from collections.abc import Callable, Iterator
@@ -25,6 +27,8 @@ from kvnode.views.formatting import format_count, format_time
 
 #: Stop after this many rejected deletes. Object Lock may protect thousands of versions.
 _REJECTED_DELETES_MAX: Final = 20
+#: The size of a page of the listing, which takes about 0.2 s of CPU time.
+_VERSIONS_PER_STEP: Final = 1000
 _VERSION_PERMISSIONS: Final = "s3:ListBucketVersions and s3:DeleteObjectVersion"
 
 
@@ -81,8 +85,10 @@ class LeftoverRemover:
         markers: list[_Version] = []
         is_listed, reason = False, "the server ignores the request"
         try:
-            for entry, is_marker in self._list_versions():
+            for number, (entry, is_marker) in enumerate(self._list_versions(), 1):
                 is_listed = True
+                if number % _VERSIONS_PER_STEP == 0:
+                    yield
                 if is_marker or not entry["IsLatest"]:
                     version = _Version(entry["LastModified"], entry["Key"], entry["VersionId"])
                     (markers if is_marker else versions).append(version)
@@ -103,12 +109,11 @@ class LeftoverRemover:
                 f"at {oldest} UTC; allow s3:DeleteObjectVersion, or wait until Object Lock "
                 "releases them"
             )
-            return
         # Locks and delete markers hold no content, so those that remain are not reported.
         locks = [lock for lock in versions if self.is_lock(lock.key)]
-        remaining, _ = yield from self._delete_versions(locks)
-        if not remaining:
-            yield from self._delete_versions(markers)
+        remaining_locks, _ = yield from self._delete_versions(locks)
+        retained = {version.key for version in (*remaining, *remaining_locks)}
+        yield from self._delete_versions([mark for mark in markers if mark.key not in retained])
 
     def _list_versions(self) -> Iterator[tuple[dict[str, Any], bool]]:
         """Yield each version of the backup's files and locks, and whether it is a delete marker."""

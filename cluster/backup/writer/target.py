@@ -9,7 +9,8 @@ Rules
 3. A layer's name is never used twice. A reader with an older manifest thus finds a file missing and
    rereads the manifest, instead of finding other content.
 4. Files that the manifest does not name may still hold erased content. They are deleted before the
-   first write, and after each commit that replaces files.
+   first write, and after each commit that replaces files. One that cannot be deleted stops nothing,
+   and each clean-up reports it.
 """
 
 import asyncio
@@ -17,7 +18,6 @@ import secrets
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from datetime import UTC, datetime
-from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -48,6 +48,7 @@ from cluster.backup.storage.backends import (
     Storage,
 )
 from kvnode.views.backup import BackupClusterInfo
+from kvnode.views.formatting import format_count
 
 #: After this wait, the follower reports the delay and starts another update.
 LOCK_WAIT_S: Final = 10.0
@@ -86,11 +87,14 @@ class Target:
         self.storage, self.manifest, self._random_bytes = storage, manifest, random_bytes
         #: Whether the storage has no manifest yet.
         self._is_new = is_new
+        storage.keep_local_copies()
         self.index = Index(storage, manifest.layers)
         #: The directories of unfinished merges, which the manifest does not list yet.
         self.staged_layers: set[str] = set()
         #: Whether an interrupted step may have left files, which can hold erased content.
         self.has_leftovers = True
+        #: Why some unused files were not deleted in the last attempt.
+        self._removal_errors: list[OSError] = []
 
     @classmethod
     def open_or_create(
@@ -165,16 +169,31 @@ class Target:
 
     def remove_retained_copies(self) -> Steps[RetainedCopies]:
         """Delete the copies that the storage keeps of deleted files. Each step needs the lock."""
+
+        def check(names: set[str]) -> None:
+            # A local copy would hide an overwritten file.
+            self.storage.drop_local_copies()
+            require_intact_files(self.storage, self.manifest, names)
+
         self.require_intact()
-        check = partial(require_intact_files, self.storage, self.manifest)
-        return (yield from self.storage.remove_retained_copies(check))
+        if self._removal_errors:
+            self._prune()
+        retained = yield from self.storage.remove_retained_copies(check)
+        if errors := self._removal_errors:
+            retained.has_files = True
+            others = f" and {format_count(len(errors) - 1, 'other file')}" * (len(errors) > 1)
+            retained.problems.append(
+                f"{errors[0].filename}{others} cannot be deleted ({errors[0].strerror}), and may "
+                "have erased content; fix that, and the next clean-up tries again"
+            )
+        return retained
 
     def _prune(self) -> None:
         keep = {file.name for file in self.manifest.files()}
         if self.staged_layers:
             names = self.storage.layer_file_sizes()
             keep.update(name for name in names if name.partition("/")[0] in self.staged_layers)
-        self.storage.remove_unused_layer_files(keep=keep)
+        self._removal_errors = self.storage.remove_unused_layer_files(keep=keep)
         self.storage.trim_cache(keep=keep)
         self.has_leftovers = False
 

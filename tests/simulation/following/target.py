@@ -85,6 +85,7 @@ class TargetStorage(RemoteStorage):
             if name not in keep:
                 self._target.store(name, None)
                 self._step()
+        return []
 
     def may_be_locked(self):
         self._step()

@@ -67,3 +67,20 @@ def test_problem_names_the_error_code_if_the_server_sends_no_message(monkeypatch
     bucket = Bucket("Enabled", denied=["delete_version"])
     (problem,) = rewrite_and_clean(monkeypatch, bucket, "Enabled").problems
     assert "(AccessDenied)" in problem
+
+
+def test_retained_version_keeps_no_released_lock_or_marker(monkeypatch):
+    bucket = Bucket("Enabled")
+    delete = bucket.delete_object
+
+    def delete_unless_retained(Key, VersionId=None, **_):  # noqa: N803
+        bucket.denied = ["delete_version"] * (Key == _OLD)
+        return delete(Key, VersionId)
+
+    bucket.delete_object = delete_unless_retained
+    with storage_in(monkeypatch, bucket).lock():
+        (lock,) = bucket.current()
+    (problem,) = rewrite_and_clean(monkeypatch, bucket, "Enabled").problems
+    assert "keeps 1 old version" in problem
+    assert not bucket.versions[lock]
+    assert _OLD not in bucket.current()

@@ -34,6 +34,8 @@ class NodeMark(msgspec.Struct, frozen=True):
     commit: int
     #: The id of the followed backup, or "" if there is none.
     followed_id: str
+    #: Whether a confirmation of this mark could make another erasure ``backed_up``.
+    covers_more: bool = True
 
 
 class Confirmation(BackupName, frozen=True):

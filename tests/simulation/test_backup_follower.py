@@ -15,12 +15,12 @@ from msgspec.structs import replace
 from cluster.backup.format import writing
 from cluster.backup.format.manifest import read_manifest, write_manifest
 from cluster.backup.format.reading import open_backup
-from cluster.backup.keys.key_file import NO_KEYS, generate_key, parse_keys
+from cluster.backup.keys.key_file import generate_key, parse_keys
 from cluster.backup.restore.restoring import documents_then_tombstones
 from cluster.backup.restore.verifying import compare_with_cluster
 from cluster.backup.storage.backends import BackupError, DirectoryStorage
 from cluster.backup.writer import erasing
-from cluster.backup.writer.following import STANDBY_S, Follower, FollowingRefused
+from cluster.backup.writer.following import STANDBY_S, Follower
 from cluster.backup.writer.verdict import Verdict
 from kvnode.topology.ids import format_document_id
 from kvnode.views import routes
@@ -37,6 +37,7 @@ from tests.simulation.support.backups import (
     send,
     states,
 )
+from tests.simulation.support.followers import Rig, confirmed_marks
 from tests.support.buckets import Bucket, storage_in
 
 FOUR_PARTITIONS = replace(SETTINGS, replication=replace(SETTINGS.replication, partitions=4))
@@ -45,50 +46,6 @@ FOUR_PARTITIONS = replace(SETTINGS, replication=replace(SETTINGS.replication, pa
 @pytest.fixture(autouse=True)
 def _fast_disk(monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda _: None)
-
-
-class Rig:
-    """A follower of a simulated cluster."""
-
-    def __init__(self, cluster, path, keys=NO_KEYS, **options):
-        self.cluster, self.path, self.keys = cluster, path, keys
-        self.follower = Follower(
-            lambda: DirectoryStorage(path, self.keys),
-            lambda: Key(cluster).now_ms,
-            Random(f"{path.name} {cluster.loop.time()}").randbytes,
-            **options,
-        )
-
-    async def try_update(self):
-        return await self.follower.update(SimNodes(self.cluster))
-
-    async def update(self):
-        update = await self.try_update()
-        assert update.is_complete, update.problem
-        return update
-
-    async def start_clean_up(self):
-        self.follower.clean_up_due_ms = 0
-        await self.update()
-
-    async def clean_up(self):
-        await self.start_clean_up()
-        while self.follower.has_clean_up_work:
-            await self.follower.clean_up(1)
-
-    def files(self):
-        return {path: path.read_bytes() for path in self.path.rglob("*") if path.is_file()}
-
-    async def check_refuses(self, message, error=FollowingRefused):
-        before, marks = self.files(), confirmed_marks(self.cluster)
-        with pytest.raises(error, match=message):
-            await self.try_update()
-        await self.follower.clean_up(1)
-        assert self.files() == before
-        assert confirmed_marks(self.cluster) == marks
-
-    async def restore(self):
-        await restore(self.cluster, open_backup(self.path))
 
 
 async def following(cluster, path, **options):
@@ -100,10 +57,6 @@ async def following(cluster, path, **options):
     rig = Rig(cluster, path / "backup", **options)
     await rig.update()
     return rig, key
-
-
-def confirmed_marks(cluster):
-    return [machine.serving.followed_backup._confirmed for machine in cluster.alive()]
 
 
 async def record(cluster, entry):
@@ -355,9 +308,9 @@ async def test_recovers_from_a_failure_after_any_write(cluster, tmp_path, is_kil
 
     def failing(method):
         def run(*arguments, **options):
-            if left >= 0:
-                method(*arguments, **options)
+            result = method(*arguments, **options) if left >= 0 else None
             count_down()
+            return result
 
         return run
 

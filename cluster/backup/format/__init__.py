@@ -6,6 +6,7 @@ writing.py        writes and merges layers
 index.py          lists a backup's records
 integrity.py      checks that a backup has lost no file
 generations.py    decides whether the cluster's record of a key is older than the backup's
+lifetimes.py      decides when a tombstone is no longer needed
 configuration.py  decides which settings, members and copies a restore applies
 origin.py         determines the tenants of documents
 scope.py          recognises the documents that an erasure covers

@@ -113,7 +113,7 @@ def line_of_expired(line: BackupLine, cluster_info: BackupClusterInfo) -> Backup
     document_id, record = _decode_line(line)
     cluster_format = first_format_of_version(cluster_info.record_version)
     expired = tombstone_of_expired(record, cluster_info.retention_ms, cluster_format)
-    return record_to_line(document_id, encode(document_id, expired))
+    return _tombstone_line(line, document_id, expired)
 
 
 def line_of_erased(line: BackupLine, now_ms: int, cluster_info: BackupClusterInfo) -> BackupLine:
@@ -124,7 +124,12 @@ def line_of_erased(line: BackupLine, now_ms: int, cluster_info: BackupClusterInf
     if is_derived_from_key(document_id):
         named = replace(tombstone, ending=None).naming(record_from_summary(summarise(line)))
         tombstone = replace(named, ending=tombstone.ending)
-    return record_to_line(document_id, encode(document_id, Record(None, tombstone)))
+    return _tombstone_line(line, document_id, Record(None, tombstone))
+
+
+def _tombstone_line(replaced: BackupLine, document_id: bytes, record: Record) -> BackupLine:
+    line = record_to_line(document_id, encode(document_id, record))
+    return replace(line, expired_by_ms=replaced.expired_by_ms)
 
 
 def _decode_line(line: BackupLine) -> tuple[bytes, Record]:

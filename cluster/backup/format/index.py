@@ -18,7 +18,9 @@ Rules
    content from a replica that missed the erasure.
 5. In another extra family, KEY_SUMMARIES_FAMILY, range N lists keys in Merkle tree leaf N. Instead
    of a digest, each has the summary of its newest record (``cluster.backup.format.generations``).
-6. A month of tombstones fills several hundred thousand ranges, of which a run needs few. So the
+6. In EXPIRY_BOUNDS_FAMILY, range N has the expiry bounds of ids in leaf N
+   (``cluster.backup.format.lifetimes``). Older releases copy or drop these entries unread.
+7. A month of tombstones fills several hundred thousand ranges, of which a run needs few. So the
    table of ranges is handled in columns, and an entry is built only on request. A run reads
    each file's table once, although it indexes several lists of layers (``Index.with_layers``).
 
@@ -58,6 +60,8 @@ from kvnode.views.backup import DELETED, EXPIRING, BackupClusterInfo, MerkleTree
 ERASED_IDS_FAMILY: Final = 3
 #: The family of the index entries that hold summaries (rule 5).
 KEY_SUMMARIES_FAMILY: Final = 4
+#: The family of the index entries that hold expiry bounds (rule 6).
+EXPIRY_BOUNDS_FAMILY: Final = 5
 _TIME_FAMILIES: Final = EXPIRING, DELETED
 _DIGEST_BYTES: Final = 8
 _RANGE_COUNT_STRUCT: Final = struct.Struct(">I")
@@ -93,7 +97,8 @@ class _Section:
         is_summary = family == KEY_SUMMARIES_FAMILY
         self._record_struct = _ID_AND_SUMMARY_STRUCT if is_summary else _ID_AND_DIGEST_STRUCT
         self._offset_bytes = offset_bytes
-        self.size_bytes = sum(self.record_counts) * self._record_struct.size
+        self.record_bytes = self._record_struct.size
+        self.size_bytes = sum(self.record_counts) * self.record_bytes
         self._positions: dict[int, int] = {}
         self._records_before: list[int] = []
 
@@ -179,7 +184,7 @@ class Index:
             tree_range: self.records(tree_range)
             for partition in partitions
             for tree_range in self._select(
-                partition, range(KEY_SUMMARIES_FAMILY + 1), lambda section: section.numbers
+                partition, range(EXPIRY_BOUNDS_FAMILY + 1), lambda section: section.numbers
             )
         }
 
@@ -281,6 +286,18 @@ class Index:
             else:
                 documents += sum(counts.values())
         return documents, deletions
+
+    def obsolete_bytes(self) -> int:
+        """Return the size of the entries that are superseded or empty."""
+        total, entry_bytes = 0, _TREE_RANGE_ENTRY_STRUCT.size
+        for sections in filter(None, self._sections.values()):
+            counts: dict[int, int] = {}
+            for section in sections:
+                counts.update(zip(section.numbers, section.record_counts, strict=True))
+                total += len(section.numbers) * entry_bytes + section.size_bytes
+            total -= sum(map(bool, counts.values())) * entry_bytes
+            total -= sum(counts.values()) * sections[0].record_bytes
+        return total
 
 
 def filter_index_file(

@@ -89,6 +89,10 @@ class BackupLayer(msgspec.Struct, frozen=True):
     #: Set if the cluster had lost data: the time up to which the earlier layers were complete. The
     #: cluster may also have lost later writes, erasures among them, that no run has read.
     complete_before_loss_ms: _Time | None = None
+    #: After a compaction, the number of purged tombstones that it has kept, and the time at which
+    #: another is worthwhile for them, or 0 (``cluster.backup.writer.compacting``).
+    kept_tombstones: _Count = 0
+    compact_at_ms: _Count = 0
 
     @property
     def has_all_writes_to_ms(self) -> int:
@@ -155,6 +159,8 @@ class Manifest(msgspec.Struct, frozen=True):
     cluster_format: _Count = 0
     #: None unless ``stele backup --follow`` has written to the backup.
     following: FollowState | None = None
+    #: The longest tombstone retention that any run has seen; 0 if none has recorded it.
+    retention_ms: _Count = 0
 
     @property
     def is_encrypted(self) -> bool:

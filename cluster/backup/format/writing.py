@@ -52,7 +52,7 @@ from cluster.backup.storage.backends import (
 from cluster.spool import Spool
 from cluster.zstd import zstd
 from kvnode.services.backup.lines import required_record_version
-from kvnode.views.backup import MerkleTreeRange
+from kvnode.views.backup import BackupLine, MerkleTreeRange
 
 #: A part is closed once its compressed lines reach this size.
 DATA_FILE_TARGET_BYTES: Final = 32 * 1024 * 1024
@@ -302,19 +302,18 @@ def earliest_nonzero_time(a_ms: int, b_ms: int) -> int:
     return min(a_ms, b_ms) or max(a_ms, b_ms)
 
 
-def layers_to_merge(layers: Sequence[BackupLayer]) -> list[BackupLayer]:
-    """Return the small recent backup layers that should be merged into one.
+def layers_to_merge(layers: Sequence[BackupLayer], count_min: int = 2) -> list[BackupLayer]:
+    """Return the small recent backup layers that should be merged into one, at least ``count_min``.
 
     Returns an empty list while the backup does not have too many layers.
     """
     complete = [position for position, layer in enumerate(layers, 1) if layer.is_complete]
     complete_count = complete[-1] if complete else 0
-    return _newest_small_layers(layers[:complete_count]) or _newest_small_layers(
-        layers[complete_count:]
-    )
+    groups = layers[:complete_count], layers[complete_count:]
+    return next(filter(None, (_newest_small_layers(group, count_min) for group in groups)), [])
 
 
-def _newest_small_layers(layers: Sequence[BackupLayer]) -> list[BackupLayer]:
+def _newest_small_layers(layers: Sequence[BackupLayer], count_min: int) -> list[BackupLayer]:
     """Return the newest backup layers, to be merged so that the number of files stays small.
 
     Returns an empty list if there are at most UNMERGED_LAYERS_MAX layers. Rule 3 in the module
@@ -326,15 +325,36 @@ def _newest_small_layers(layers: Sequence[BackupLayer]) -> list[BackupLayer]:
     size = 0
     for layer in reversed(layers):
         layer_bytes = sum(file.bytes for file in layer.files())
-        if len(chosen) > 1 and layer_bytes > size:
+        if len(chosen) >= count_min and layer_bytes > size:
             break
         chosen.insert(0, layer)
         size += layer_bytes
     return chosen
 
 
+class MergeFilter:
+    """Chooses what a merge keeps. This one keeps everything, as the earlier layers require."""
+
+    def keeps(self, _partition: int, _line: BackupLine, /) -> bool:
+        return True
+
+    def filter_index(
+        self, ranges: Mapping[MerkleTreeRange, RecordDigests]
+    ) -> Mapping[MerkleTreeRange, RecordDigests]:
+        """Return the entries of a group of partitions, after ``keeps`` has seen its lines."""
+        return ranges
+
+    def describe(self, merged: BackupLayer) -> BackupLayer:
+        """Return the manifest's entry for the merged layer."""
+        return merged
+
+
 def merge_layers(
-    storage: Storage, manifest: Manifest, layers: Sequence[BackupLayer], name: str
+    storage: Storage,
+    manifest: Manifest,
+    layers: Sequence[BackupLayer],
+    name: str,
+    chooser: MergeFilter,
 ) -> Steps[BackupLayer]:
     """Merge consecutive layers into one, which is written to the new directory ``name``.
 
@@ -351,18 +371,17 @@ def merge_layers(
         on_error.callback(writer.discard_open_part)
         for number, first in enumerate(range(0, manifest.partitions, size)):
             partitions = range(first, min(first + size, manifest.partitions))
-            group = PartitionGroupBuffer(
-                storage.temp_directory,
-                partitions.stop,
-                index.record_digests_by_tree_range(partitions),
-            )
+            group = PartitionGroupBuffer(storage.temp_directory, partitions.stop)
             with closing(group):
                 if next_group is not None and next_group[0] == number:
                     for partition, newest in next_group[1]:
                         for line in newest:
-                            group.write(partition, msgspec.json.encode(line))
+                            if chooser.keeps(partition, line):
+                                group.write(partition, msgspec.json.encode(line))
                         yield
                     next_group = next(states, None)
+                entries = index.record_digests_by_tree_range(partitions)
+                group.changed_tree_ranges = chooser.filter_index(entries)
                 writer.add_partition_group(group)
         on_error.pop_all()
-    return writer.layer
+    return chooser.describe(writer.layer)

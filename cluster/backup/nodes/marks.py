@@ -57,6 +57,11 @@ class MarkedNodes:
         return max(mark.commit for mark in self._marks.values())
 
     @property
+    def covers_more(self) -> bool:
+        """Whether a confirmation could make another erasure ``backed_up``."""
+        return any(mark.covers_more for mark in self._marks.values())
+
+    @property
     def followed_ids(self) -> set[str]:
         return {mark.followed_id for mark in self._marks.values()} - {""}
 

@@ -7,8 +7,9 @@ working_index.py  the index as a comparison changes it
 verdict.py        judges the facts: complete, incomplete, or the cluster is behind
 lineage.py        the commit number, which reveals a rollback
 
-cleaning.py       a clean-up, which runs the next two and merges layers
+cleaning.py       a clean-up, which runs the next three and merges layers
 erasing.py        removes erased, expired and purged content
+compacting.py     drops the tombstones and index entries that nothing needs any more
 reencrypting.py   encrypts an old backup, and rotates keys
 
 taking.py         a run: one update and one clean-up, without pauses

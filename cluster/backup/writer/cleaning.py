@@ -13,13 +13,17 @@ Rules
    expired when the current time bucket started. The nodes still list the others, so updates would
    fetch them again.
 4. The layers of updates are merged only with each other until a clean-up has applied them. So such
-   a merge costs the same for a backup of any size. It takes precedence over the clean-up.
+   a merge costs the same for a backup of any size. It takes precedence over the clean-up, and it
+   takes many layers at once, because a bucket charges for each file.
 5. The copies that the storage keeps of deleted files are removed, except by a first run. They may
    then be all that is left of a backup that was deleted by mistake.
 6. The manifest's own recipients change last, so the clean-up that finishes a change reports it.
+7. A compaction (``cluster.backup.writer.compacting``) starts only if it leaves space for updates,
+   and not while an operator waits for an erasure.
 """
 
 from functools import partial
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -27,13 +31,16 @@ from msgspec.structs import replace
 from cluster.backup.format.integrity import require_intact_files
 from cluster.backup.format.manifest import BackupLayer, Manifest
 from cluster.backup.format.scope import ErasureScope
-from cluster.backup.format.writing import layers_to_merge, merge_layers
+from cluster.backup.format.writing import MergeFilter, layers_to_merge, merge_layers
 from cluster.backup.steps import Steps, run_steps
 from cluster.backup.storage.backends import RetainedCopies
+from cluster.backup.writer.compacting import Compaction, is_compaction_due, size_of
 from cluster.backup.writer.erasing import ContentRemover, ScopeFindings
 from cluster.backup.writer.reencrypting import reencrypt_next_part
 from cluster.backup.writer.target import Target
 from kvnode.views.backup import BackupClusterInfo
+
+_UPDATES_PER_MERGE_MIN: Final = 12
 
 
 class CleanUpResult(msgspec.Struct, frozen=True):
@@ -88,7 +95,7 @@ class Cleaner:
     def step(self) -> CleanUpResult | None:
         """Do a little work, and return any result. Raises BackupError or OSError."""
         if self._merge is None and (chosen := self._updates_to_merge()):
-            self._merge = self._merge_layers(chosen)
+            self._merge = self._merge_layers(chosen, MergeFilter())
         if self._merge is not None:
             try:
                 next(self._merge)
@@ -117,9 +124,9 @@ class Cleaner:
         ends = (
             at for at, old in enumerate(layers, 1) if old.erasure_applied or old.kind != "records"
         )
-        return layers_to_merge(layers[max([self._layer_count, *ends]) :])
+        return layers_to_merge(layers[max([self._layer_count, *ends]) :], _UPDATES_PER_MERGE_MIN)
 
-    def _merge_layers(self, chosen: list[BackupLayer]) -> Steps[int]:
+    def _merge_layers(self, chosen: list[BackupLayer], chooser: MergeFilter) -> Steps[int]:
         """Merge consecutive layers. Returns by how much the number of layers has shrunk."""
         target = self._target
         start = next(at for at, layer in enumerate(target.manifest.layers) if layer is chosen[0])
@@ -130,7 +137,7 @@ class Cleaner:
             yield
         target.staged_layers.add(name)
         try:
-            merged = yield from merge_layers(target.storage, target.manifest, chosen, name)
+            merged = yield from merge_layers(target.storage, target.manifest, chosen, name, chooser)
         finally:
             target.staged_layers.remove(name)
         target.replace_layers(start, len(chosen), [merged])
@@ -156,10 +163,13 @@ class Cleaner:
             findings = remover.find_content_in_scope(scope)
             erased_count += yield from self._remove_content(remover)
         if all(layer.kind == "records" for layer in target.manifest.layers):
+            if scope is None and not is_first:
+                yield from self._compact(min(now_ms, info.confirmed_now_ms))
             while chosen := layers_to_merge(target.manifest.layers[: self._layer_count]):
-                self._layer_count -= yield from self._merge_layers(chosen)
+                self._layer_count -= yield from self._merge_layers(chosen, MergeFilter())
         while reencrypt_next_part(target):
             yield
+        target.storage.drop_local_copies()
         if scope is not None or not is_first:
             retained = yield from target.remove_retained_copies()
         before = target.manifest
@@ -168,6 +178,15 @@ class Cleaner:
         replaced = None if before.recipients == keys.recipients else before.recipients
         settled = {*before.dropped_recipients, *keys.removed} - {*dropped}
         return CleanUpResult(erased_count, retained, replaced, tuple(sorted(settled)), findings)
+
+    def _compact(self, now_ms: int) -> Steps[None]:
+        """Apply rule 7."""
+        target = self._target
+        layers = target.manifest.layers[: self._layer_count]
+        is_due = is_compaction_due(target.index, layers, now_ms)
+        if is_due and target.storage.has_space_for(2 * size_of(layers)):
+            compaction = Compaction(target.index.with_layers(layers), target.manifest, now_ms)
+            self._layer_count -= yield from self._merge_layers(layers, compaction)
 
     def _remove_content(self, remover: ContentRemover) -> Steps[int]:
         """Apply rule 2. Returns the number of lines whose content was removed."""

@@ -15,7 +15,7 @@ Rules
    (``cluster.backup.writer.comparing``, rule 4), unless an erasure names it (rule 6).
 3. Tombstones stay, without content. A restore needs them if the cluster's disks are old copies that
    still have the deleted documents. For the same reason, an expired generation above 0 leaves a
-   tombstone.
+   tombstone. Only a compaction drops tombstones (``cluster.backup.writer.compacting``).
 4. Removal is crash-safe. A single write of the manifest switches to the rewritten files, and after
    a crash the next run finds the remaining work in the manifest. A run examines each layer (the
    files of one run) whose ``erasure_applied`` flag is not set. It also examines each part (a data
@@ -370,6 +370,7 @@ class ContentRemover:
                 generation=line.generation,
                 deleted_document=line.deleted_document,
                 ending=line.ending,
+                expired_by_ms=line.expired_by_ms,
             )
         if line.generation and 0 < line.expires_at_ms <= self._now_ms:
             return line_of_expired(line, self._cluster_info)

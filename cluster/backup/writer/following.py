@@ -24,6 +24,9 @@ Rules
    one is retried later, and does not stop the updates.
 8. If clean-ups repeatedly cannot read a file, a restore would fail too. Updates are then not
    confirmed, so that the lag raises an alert.
+9. A billed storage gets few requests while the cluster is idle: one for the manifest's version, to
+   notice a second writer, and rarely the checks of rules 1 to 3. A change or an erasure always gets
+   those checks.
 """
 
 import asyncio
@@ -66,6 +69,9 @@ _FAILED_READS_MAX: Final = 2
 _LAYERS_MAX: Final = 400
 _EFFECT: Final = "Changes are still saved, but the followed time stands still."
 _BACKUP_ID_BYTES: Final = 16
+#: The two intervals of rule 9.
+IDLE_POLL_INTERVAL_S: Final = 20.0
+IDLE_CHECK_INTERVAL_S: Final = 600.0
 
 
 class Update(msgspec.Struct, frozen=True):
@@ -92,6 +98,9 @@ class _Session:
         #: The start of the last update that compared all changed partitions; 0 before the first.
         self.compared_ms = 0
         self.has_committed = False
+        #: When a complete update last found no change, if none has happened since (rule 9).
+        self.idle_check_s = -inf
+        self.idle_poll_s = -inf
 
 
 class Follower:
@@ -144,6 +153,8 @@ class Follower:
     async def update(self, client: BackupClient) -> Update:
         """Add the cluster's changes to the backup, and report that to the nodes."""
         try:
+            if update := await self._confirm_if_idle(client):
+                return update
             with suppress(TargetChanged):
                 return await self._try_update(client)
             return await self._try_update(client)
@@ -153,6 +164,29 @@ class Follower:
                 f"{self._storage} is locked by another command. Updates continue when that has "
                 "finished, or when the lock of a killed command has expired."
             ) from error
+
+    async def _confirm_if_idle(self, client: BackupClient) -> Update | None:
+        """Apply rule 9. Returns None if an ordinary update is needed."""
+        session, now_s = self._session, asyncio.get_running_loop().time()
+        if session is None or now_s - session.idle_check_s >= IDLE_CHECK_INTERVAL_S:
+            return None
+        checked_s, session.idle_check_s = session.idle_check_s, -inf
+        state = session.target.manifest.following
+        assert state is not None
+        nodes = MarkedNodes(client, state.id)
+        await nodes.mark()
+        if nodes.covers_more or nodes.followed_ids != {state.id}:
+            return None
+        new, changed = await self._start_layer(session, nodes)
+        if changed or nodes.unread or self._needs_commit(session, state, nodes, new):
+            return None
+        if now_s - session.idle_poll_s >= IDLE_POLL_INTERVAL_S:
+            if session.target.storage.may_have_new_manifest():
+                return None
+            session.idle_poll_s = now_s
+        await nodes.confirm()
+        session.idle_check_s, session.compared_ms = checked_s, new.started_ms
+        return Update(new.started_ms)
 
     async def _try_update(self, client: BackupClient) -> Update:
         self._may_clean = False
@@ -258,16 +292,24 @@ class Follower:
             self._session = _Session(Target(self._storage, manifest, self._random_bytes))
         return self._session
 
-    async def _update_backup(
-        self, session: _Session, state: FollowState, nodes: MarkedNodes
-    ) -> Update:
-        target, info = session.target, nodes.client.cluster_info
+    async def _start_layer(
+        self, session: _Session, nodes: MarkedNodes
+    ) -> tuple[NewLayer, list[int]]:
+        """Return an empty layer, and the partitions that may have changes for it (rule 2)."""
+        target = session.target
         new = NewLayer(
             target, nodes.client, self._now_ms(), plaintext_intended=self._plaintext_intended
         )
         roots = {partition: known.root for partition, known in session.known.items()}
         changed = await nodes.find_changed_partitions(roots)
         new.facts += Facts(unread=nodes.unread)
+        return new, changed
+
+    async def _update_backup(
+        self, session: _Session, state: FollowState, nodes: MarkedNodes
+    ) -> Update:
+        target, info = session.target, nodes.client.cluster_info
+        new, changed = await self._start_layer(session, nodes)
         is_idle = not (changed or self._needs_commit(session, state, nodes, new))
         if not is_idle or target.storage.may_be_locked():
             _check_layer_count(target)
@@ -289,6 +331,8 @@ class Follower:
             return replace(update, problem=problem)
         target.require_intact()
         await nodes.confirm()
+        if is_idle and target.storage.is_billed:
+            session.idle_check_s = session.idle_poll_s = asyncio.get_running_loop().time()
         return update
 
     def _needs_commit(
@@ -357,6 +401,7 @@ class Follower:
             self._may_clean = False
             return None
         except BaseException as error:
+            session.idle_check_s = -inf
             self._failed_read_count += isinstance(error, BackupError)
             self.clean_up_due_ms = 0
             self._may_retry_clean_up_at_s = clock() + _CLEAN_UP_RETRY_S

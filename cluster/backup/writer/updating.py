@@ -230,6 +230,7 @@ def with_cluster_state(
     return replace(
         before,
         cluster_format=max(before.cluster_format, info.cluster_format),
+        retention_ms=max(before.retention_ms, info.retention_ms),
         dropped_recipients=_list_dropped_recipients(before, keys),
         access=merge_token_and_quota_entries(before.access, info.token_and_quota_entries),
         configuration=before.configuration or info.configuration,

@@ -14,6 +14,8 @@ Rules
    caches its digest. Otherwise each update would fetch it again, and the node would log that.
 4. A partition's cached root is computed from the backup's records. A node's earlier root would not
    do, because it includes uncommitted writes, which the node could not list yet.
+5. A tombstone or a later generation gets an expiry bound if the index shows one
+   (``cluster.backup.format.lifetimes``).
 """
 
 import struct
@@ -38,16 +40,24 @@ from cluster.backup.format.generations import (
 )
 from cluster.backup.format.index import (
     ERASED_IDS_FAMILY,
+    EXPIRY_BOUNDS_FAMILY,
     KEY_SUMMARIES_FAMILY,
     Index,
     RecordDigests,
     tree_range_digest,
 )
+from cluster.backup.format.lifetimes import (
+    Earlier,
+    earlier_in_bucket,
+    expiry_bound_ms,
+    pack_bound,
+    unpack_bound,
+)
 from cluster.backup.format.manifest import BackupFile
 from cluster.backup.format.reading import decode_backup_line
 from kvnode.model.record import Record, Status, Tombstone, supersedes
 from kvnode.replica.hashtree import leaf_number_of
-from kvnode.topology.ids import format_document_id, is_derived_from_key, partition_of
+from kvnode.topology.ids import format_document_id, is_derived_from_key, is_secret_id, partition_of
 from kvnode.views.backup import (
     DELETED,
     EXPIRING,
@@ -121,6 +131,8 @@ class WorkingIndex:
         self._deleted_ids: set[bytes] = set()
         #: The subset of ``_deleted_ids`` that was erased.
         self._erased_ids: set[bytes] = set()
+        #: By id, the number of the loaded EXPIRING bucket in which the stored index lists it.
+        self._expiry_buckets: dict[bytes, int] = {}
         self._changed_ranges: set[MerkleTreeRange] = set()
         #: The number of the oldest time bucket that no replica has dropped, by partition and kind
         #: of bucket (EXPIRING or DELETED).
@@ -194,7 +206,13 @@ class WorkingIndex:
             if tree_range.family == DELETED:
                 self._deleted_ids.update(self._records_by_range[tree_range])
                 self._erased_ids.update(self.records(_index_range_of_erased_ids(tree_range)))
+            elif tree_range.family == EXPIRING:
+                self._note_expiring(tree_range, self._records_by_range[tree_range])
         return self._records_by_range[tree_range]
+
+    def _note_expiring(self, bucket: MerkleTreeRange, ids: Iterable[bytes]) -> None:
+        known, number = self._expiry_buckets, bucket.first_leaf_or_bucket
+        known.update((key, max(number, known.get(key, 0))) for key in ids)
 
     def has(self, row: BackupRow) -> bool:
         """Return whether a node's record is in the backup, or is known to have expired."""
@@ -268,6 +286,8 @@ class WorkingIndex:
             digests = self.digests[partition][family]
             for number in [*filter(first.__gt__, digests)]:
                 tree_range = MerkleTreeRange(partition, family, number)
+                if family == EXPIRING:
+                    self._note_expiring(tree_range, self._stored.records(tree_range))
                 self._records_by_range[tree_range] = {}
                 self._changed_ranges.add(tree_range)
                 del digests[number]
@@ -448,6 +468,8 @@ class WorkingIndex:
 
     def _write_line(self, document_id: bytes, line: BackupLine, text: bytes) -> None:
         """Add a line and its JSON ``text`` to the backup, and update the summary of its key."""
+        if bound_ms := self._update_expiry_bound(document_id, line):
+            text = msgspec.json.encode(replace(line, expired_by_ms=bound_ms))
         self._write(self.partition_of(document_id), text)
         if not is_derived_from_key(document_id):
             return
@@ -459,6 +481,39 @@ class WorkingIndex:
             summaries[document_id] = summarise(line)
             if line.purged:
                 del summaries[document_id]
+
+    def _update_expiry_bound(self, document_id: bytes, line: BackupLine) -> int:
+        """Apply rule 5. Returns the bound that a new line must store, or 0."""
+        if is_secret_id(document_id) or not (line.generation or line.deleted_at_ms is not None):
+            return 0
+        tree_range = replace(self._index_range_of_summary(document_id), family=EXPIRY_BOUNDS_FAMILY)
+        bounds, document = self.records(tree_range), line.deleted_document or line
+        earlier = self._earlier_state(document_id, line, bounds.get(document_id))
+        bound_ms = expiry_bound_ms(document_id, line, earlier)
+        if bounds.pop(document_id, 0) or bound_ms:
+            self._changed_ranges.add(tree_range)
+        if bound_ms:
+            created_at_ms = document.created_at_ms if is_derived_from_key(document_id) else 0
+            bounds[document_id] = pack_bound(line.generation, created_at_ms, bound_ms)
+        return bound_ms
+
+    def _earlier_state(
+        self, document_id: bytes, line: BackupLine, packed: int | None
+    ) -> Earlier | None:
+        """Return the bound of the line that ``line`` replaces, if it is known."""
+        if summarised := self._summarised_record(document_id):
+            if packed is None:
+                return None
+            return unpack_bound(summarised.generation, summarised.created_at_ms, packed)
+        if packed is not None and not is_derived_from_key(document_id):
+            return unpack_bound(0, 0, packed)
+        if (number := self._expiry_buckets.get(document_id)) is None:
+            return None
+        # A key may have had a rival without a TTL.
+        leaf = replace(self._index_range_of_summary(document_id), family=LASTING)
+        if document_id in self.records(leaf):
+            return None
+        return earlier_in_bucket(line, (number + 1) * self._info.bucket_ms)
 
     def _summarised_record(self, document_id: bytes) -> Record | None:
         """Return the summary of a key's newest record, unless the cluster has removed that."""

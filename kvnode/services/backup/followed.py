@@ -24,6 +24,7 @@ from math import ceil
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest
 from kvnode.rpc.erasure_messages import BackupCoverage
@@ -106,7 +107,9 @@ class FollowedBackup(ServiceBase):
             self._membership(),
         )
         commit = self._registry.backup_commits.get(request.backup_id, 0)
-        return NodeMark(msgspec.msgpack.encode(mark).hex(), commit, self.backup_id)
+        last = self._last_confirmed()
+        covers_more = last is None or mark != replace(last, issued_at_s=mark.issued_at_s)
+        return NodeMark(msgspec.msgpack.encode(mark).hex(), commit, self.backup_id, covers_more)
 
     async def reserve(self, request: Reservation) -> FollowedBackupView:
         """Store a commit number (rule 2). Raises AdminRequestRefused or MalformedAdminRequest."""

@@ -62,10 +62,7 @@ class ReusableOrders(ServiceBase):
     def vouches_for(self, progress: NodeProgress) -> bool:
         """Apply the module's rules to this node's report on an order."""
         order, now = progress.order, self._present_arrival()
-        if (
-            order is None
-            or (arrival := self._replica.erasure_orders.arrivals.get(order.id)) is None
-        ):
+        if not (order and (arrival := self._replica.erasure_orders.arrivals.get(order.id))):
             return False
         guard = self._node_state.clock_guard
         age_ms = now.at_ms - order.requested_at_ms

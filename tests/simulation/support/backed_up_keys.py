@@ -49,7 +49,8 @@ class Key:
         await self.store(Record(create), nodes)
 
     async def delete(self, *, erased=False, nodes=None):
-        tombstone = Tombstone(self.now_ms, self.now_ms + int(1000 * _RETENTION_S), erased)
+        retention_s = self._cluster.settings.lifecycle.tombstone_retention_s
+        tombstone = Tombstone(self.now_ms, self.now_ms + int(1000 * retention_s), erased)
         await self.store(Record(None, tombstone.naming(self.record)), nodes)
 
     async def store(self, record, nodes=None):

@@ -69,7 +69,7 @@ def partition(line):
 
 
 def merge_layers(*arguments):
-    return run_steps(writing.merge_layers(*arguments))
+    return run_steps(writing.merge_layers(*arguments, writing.MergeFilter()))
 
 
 def add_layer(directory, manifest, found, places=None):

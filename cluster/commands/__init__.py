@@ -26,6 +26,7 @@
     erase_selection.py  validates the ids, keys, lists and subjects of `stele erase`
     export_selection.py  selects a tenant's or a subject's documents for `stele export`
     restore_helm.py           the advice of restores and backups in a release of the Helm chart
+    backup_damage.py          `stele backup --heal`, and reports of damage to the cluster
     serve_backup.py           the option --backup of `stele serve`
     tables.py    tables, events and findings for the terminal
 

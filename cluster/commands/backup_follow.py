@@ -16,6 +16,7 @@ from cluster.backup.writer.follow_loop import CleanUpFailed, Outcome
 from cluster.backup.writer.follow_process import KeyFile, follow_until_signal
 from cluster.backup.writer.following import Follower, Update
 from cluster.backup.writer.running import now_ms
+from cluster.commands.backup_damage import describe_healing, tell_cluster
 from cluster.commands.backup_keys import (
     describe_encryption,
     describe_key_change,
@@ -77,12 +78,14 @@ class _Reporter:
 
     def __init__(self, call: Invocation, target: str, follower: Follower) -> None:
         self._call, self._target, self._follower = call, target, follower
+        self._storage = storage_at(target)
         self._complete_to_ms = 0
         #: The last problems that were printed.
         self._update_problem = self._clean_up_problem = ""
         self._period_end_s, self._problem_count = -inf, 0
 
     def report(self, outcome: Outcome) -> None:
+        self._report_damage()
         if isinstance(outcome, CleanUpResult):
             self._report_clean_up(outcome)
         elif isinstance(outcome, CleanUpFailed):
@@ -94,6 +97,22 @@ class _Reporter:
         else:
             problem = outcome.problem if isinstance(outcome, Update) else self._describe(outcome)
             self._update_problem = self._print_problem(problem, self._update_problem)
+
+    def _report_damage(self) -> None:
+        suspicion = self._follower.suspicion
+        news, suspicion.news = suspicion.news, None
+        if news:
+            tell_cluster(self._call, self._storage, is_damaged=news.is_damaged)
+            if news.healed:
+                print_stderr(f"stele: {describe_healing(news.healed)}; check the target's disk.")
+
+    def _warn_of_weakness(self) -> None:
+        try:
+            weakness = self._storage.find_weakness()
+        except OSError as error:
+            weakness = f"cannot check whether {self._target} supports If-Match: {error.strerror}"
+        if weakness:
+            print_stderr(f"stele: {weakness}.")
 
     def _describe(self, error: BaseException) -> str:
         if not isinstance(error, OSError):
@@ -117,6 +136,7 @@ class _Reporter:
         is_first, self._complete_to_ms = not self._complete_to_ms, update.complete_to_ms
         if is_first:
             manifest = self._record_and_warn(())
+            self._warn_of_weakness()
             documents = format_count(manifest.documents, "document")
             text = f"{self._target} follows the cluster, and has {documents}"
             self._print("following", manifest, [text, describe_encryption(manifest)])

@@ -48,7 +48,7 @@ FindingCode = Literal[
     "unwrapped", "unwrapped-aside", "unchecked-aside",
     "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files", "disk-unreadable",
     "access-log", "access-log-off", "credentials-unread",
-    "backup-unencrypted", "backup-recipient", "backup-lagging",
+    "backup-unencrypted", "backup-recipient", "backup-lagging", "backup-damaged",
 ]  # fmt: skip
 
 _REMOVE_OLD_DATABASE_ADVICE: Final = (
@@ -1216,6 +1216,17 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             cause="The followed backup is over a minute behind, so new erasures do not become "
             "`backed_up`. The first update of a large cluster can take that long.",
+            degrades_cluster=False,
+        ),
+        "backup-damaged": FindingType(
+            Severity.CRITICAL,
+            symptom="is a backup with a missing or corrupt file, so its restore would fail",
+            advice=lambda v: (
+                f"copy the data again with `stele backup {first_value(v['arguments'])} --heal`, on "
+                "the host that writes that backup"
+            ),
+            cause="A verification or the follower has found the damage. A follower heals its own "
+            "backup once all nodes are up.",
             degrades_cluster=False,
         ),
         "backup-unencrypted": FindingType(

@@ -16,6 +16,7 @@ Rules
    late repairs and lost quorums.
 """
 
+import shlex
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
@@ -348,8 +349,10 @@ def _zone_redundancy_findings(
 
 
 def _backup_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Iterator[Finding]:
-    """Report a backup that lags, is too old, or is missing."""
+    """Report a backup that is damaged, lags, is too old, or is missing."""
     statuses = [view.status for view in views if view.status]
+    for location in sorted({where for status in statuses for where in status.damaged_backups}):
+        yield make_finding("backup-damaged", location, arguments=shlex.quote(location))
     if followed := least_lagging(status.followed_backup for status in statuses):
         if followed.lag_s > BACKUP_LAG_WARNING_S:
             yield make_finding("backup-lagging", "documents", for_s=followed.lag_s)

@@ -218,6 +218,8 @@ class NodeStatus(msgspec.Struct):
     knows_an_encrypted_backup: bool = False
     #: The public keys that a backup has lost without the operator's confirmation.
     dropped_backup_recipients: list[str] = []
+    #: The locations of the backups in which a command has found damage.
+    damaged_backups: list[str] = []
     followed_backup: FollowedBackupView = msgspec.field(default_factory=FollowedBackupView)
     #: The replication factor that is in effect; 0 from releases that use the file's.
     copies: int = 0

@@ -65,6 +65,7 @@ STATE = {
         "last_backup_at"
     ],
     REGISTRY + b"e": lambda hosts: fetch(hosts, routes.STATUS).backup_encrypted,
+    REGISTRY + b"a": "A restore that succeeds shows that its backup is intact.",
     REGISTRY + b"d": lambda hosts: fetch(hosts, routes.STATUS).dropped_backup_recipients,
     REGISTRY + b"p": "It excludes the encrypted backup of this test; see test_recovery_key.py.",
     REGISTRY + b"c": "Each restore compares the copies with its own backup.",

@@ -18,18 +18,12 @@ from kvnode.topology.ids import format_document_id
 from kvnode.topology.settings import LifecycleSettings
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
-from tests.simulation.support.backed_up_keys import Key
+from tests.simulation.support.backed_up_keys import SHORT, Key
 from tests.simulation.support.backups import backed_up, copy_disks, replace_disks, states
 from tests.simulation.support.erasure_orders import as_application
 from tests.simulation.support.followers import Rig
 from tests.support.buckets import Bucket, storage_in
 
-_RETENTION_S, _BUCKET_S = 40, 5
-SHORT = settings_of(
-    1,
-    partitions=1,
-    lifecycle=LifecycleSettings(tombstone_retention_s=_RETENTION_S, purge_bucket_s=_BUCKET_S),
-)
 _ONE_NODE = settings_of(1, partitions=2, lifecycle=LifecycleSettings())
 
 

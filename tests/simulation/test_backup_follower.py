@@ -26,7 +26,7 @@ from kvnode.topology.ids import format_document_id
 from kvnode.views import routes
 from kvnode.views.backup import RootsRequest, encode_last_backup_time
 from kvnode.views.follower import BACKUP_LAG_WARNING_S
-from tests.simulation.commands import SimNodes, run_on
+from tests.simulation.commands import SimNodes
 from tests.simulation.run import simulated
 from tests.simulation.support.backed_up_keys import BUCKET_MS, SETTINGS, Key
 from tests.simulation.support.backups import (
@@ -37,7 +37,7 @@ from tests.simulation.support.backups import (
     send,
     states,
 )
-from tests.simulation.support.followers import Rig, confirmed_marks
+from tests.simulation.support.followers import Rig, confirmed_marks, record
 from tests.support.buckets import Bucket, storage_in
 
 FOUR_PARTITIONS = replace(SETTINGS, replication=replace(SETTINGS.replication, partitions=4))
@@ -57,15 +57,6 @@ async def following(cluster, path, **options):
     rig = Rig(cluster, path / "backup", **options)
     await rig.update()
     return rig, key
-
-
-async def record(cluster, entry):
-    machine = cluster.nodes["a1"]
-
-    async def merge():
-        machine.serving.access.merge([entry], machine.clock.wall_ms() // 1000)
-
-    await run_on(machine, merge)
 
 
 def line_of(rig, key):

@@ -52,7 +52,7 @@ from cluster.backup.format.manifest import (
     make_delete_cutoff_lookup,
 )
 from cluster.backup.format.reading import document_id_of, read_lines
-from cluster.backup.storage.backends import BackupError, Storage
+from cluster.backup.storage.backends import BackupDamaged, Storage
 from kvnode.views.backup import DELETED, EXPIRING, BackupClusterInfo, MerkleTreeRange
 
 #: The ``MerkleTreeRange.family`` (kind of range) of the index entries that list the ids of erased
@@ -436,8 +436,8 @@ def _pack_entry(tree_range: MerkleTreeRange, records: RecordDigests) -> tuple[by
     return row, b"".join([key + value.to_bytes(size, "big") for key, value in records.items()])
 
 
-def _unusable_index_error(storage: Storage, name: str, problem: str) -> BackupError:
-    return BackupError(
-        f"{storage}/{name} {problem}, so nothing can be added to this backup; start a new backup "
-        "in another location."
+def _unusable_index_error(storage: Storage, name: str, problem: str) -> BackupDamaged:
+    return BackupDamaged(
+        f"{storage}/{name} {problem}, so nothing can be added to this backup. Run "
+        f"{storage.heal_command}, or start a new backup in another location."
     )

@@ -8,13 +8,15 @@ backup. A run's checks cost one listing. Only a restore and a verification read 
 from dataclasses import replace
 from typing import Final
 
-from cluster.backup.format.manifest import Manifest
+from cluster.backup.format.manifest import BackupFile, Manifest
 from cluster.backup.format.reading import Backup, is_access_failure, verify_size_and_checksum
 from cluster.backup.storage.backends import (
     DATA_FILE_SUFFIX,
     INDEX_SUFFIX,
     MANIFEST_FILE,
+    BackupDamaged,
     BackupError,
+    ManifestDamaged,
     Storage,
     is_data_or_index_file,
     plain_name,
@@ -41,8 +43,14 @@ def require_all_files(storage: Storage, manifest: Manifest) -> None:
 def require_intact_files(storage: Storage, manifest: Manifest, names: set[str]) -> None:
     """Read the files of the manifest that are among ``names``. Raises BackupError at a fault."""
     for file in manifest.files():
-        if file.name in names and (fault := verify_size_and_checksum(storage, file)):
-            raise _unusable_backup_error(storage, file.name, fault)
+        if file.name in names:
+            require_intact_file(storage, file)
+
+
+def require_intact_file(storage: Storage, file: BackupFile) -> None:
+    """Read a file. Raises BackupDamaged, or another BackupError if it cannot be accessed."""
+    if fault := verify_size_and_checksum(storage, file):
+        raise _unusable_backup_error(storage, file.name, fault)
 
 
 def check_backup_intact(backup: Backup, outcome: str = "nothing was restored") -> Backup:
@@ -74,8 +82,9 @@ def require_no_lost_manifest(storage: Storage) -> None:
 
 
 def _unusable_backup_error(storage: Storage, name: str, fault: str) -> BackupError:
-    return BackupError(
+    kind = ManifestDamaged if name == MANIFEST_FILE else BackupDamaged
+    return (BackupError if is_access_failure(fault) else kind)(
         f"{storage}/{name} {fault}, so this backup can't be restored or continued. "
-        f"{storage.recovery_advice}. Otherwise, back up to a new location, and then delete this "
-        "backup, because erased content is no longer removed from it."
+        f"{storage.recovery_advice}. Otherwise, {storage.heal_command} copies the data from the "
+        "cluster again. Until then, erased content is not removed from the backup."
     )

@@ -2,6 +2,9 @@
 
 The manifest is written after the files that it lists, so it never lists an incomplete file. Times
 are Unix milliseconds. Unless stated otherwise, counts are numbers of JSON lines in data files.
+
+The field ``checksum`` covers all other fields. Older releases drop it when they write a manifest,
+so it is optional.
 """
 
 import hashlib
@@ -12,7 +15,7 @@ from typing import IO, Annotated, Final, Literal
 import msgspec
 
 from cluster.backup.keys.key_file import BackupKeys
-from cluster.backup.storage.backends import ENCRYPTED_SUFFIX, Storage
+from cluster.backup.storage.backends import ENCRYPTED_SUFFIX, ManifestDamaged, Storage
 from cluster.backup.storage.backends import MANIFEST_FILE as MANIFEST_FILE  # noqa: PLC0414 (re-exported)
 from cluster.backup.storage.backends import BackupError as BackupError  # noqa: PLC0414 (re-exported)
 from cluster.backup.storage.locations import Location, storage_at
@@ -27,6 +30,7 @@ from kvnode.views.former_disks import encode_former_disk
 MANIFEST_VERSION_MAX: Final = 5
 #: The versions before this one equal the newest record version in the backup.
 _FIRST_ENCRYPTED_VERSION: Final = 5
+_CHECKSUM_FIELD: Final = "checksum"
 
 #: A later time could not be printed, because its year has five digits.
 _Time = Annotated[int, msgspec.Meta(ge=0, lt=253_402_300_800_000)]
@@ -161,6 +165,8 @@ class Manifest(msgspec.Struct, frozen=True):
     following: FollowState | None = None
     #: The longest tombstone retention that any run has seen; 0 if none has recorded it.
     retention_ms: _Count = 0
+    #: When a follower last read all files; 0 if none has.
+    scrubbed_ms: _Count = 0
 
     @property
     def is_encrypted(self) -> bool:
@@ -283,13 +289,15 @@ def read_manifest(location: Location) -> Manifest | None:
     path = f"{storage}/{MANIFEST_FILE}"
     try:
         with storage.open(MANIFEST_FILE) as stream:
-            manifest = msgspec.json.decode(stream.read(), type=Manifest)
+            content = stream.read()
+        manifest = msgspec.json.decode(content, type=Manifest)
+        fields = msgspec.json.decode(content, type=dict[str, object])
     except FileNotFoundError:
         return None
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise BackupError(
-            f"{path} is not a valid backup manifest: {error}. Use another copy of the backup."
-        ) from error
+        raise _damaged_manifest(storage, f"is not a valid backup manifest: {error}") from error
+    if (checksum := fields.pop(_CHECKSUM_FIELD, None)) and checksum != _checksum_of(fields):
+        raise _damaged_manifest(storage, "does not match its checksum")
     if not 1 <= manifest.version <= MANIFEST_VERSION_MAX:
         raise BackupError(
             f"{path} has format version {manifest.version}, but this release reads only up to "
@@ -302,15 +310,25 @@ def read_manifest(location: Location) -> Manifest | None:
                 "or was edited; use another copy of the backup."
             )
     if problem := next(_layer_problems(manifest), ""):
-        raise BackupError(
-            f"{path} is not a valid backup manifest: {problem}. Use another copy of the backup."
-        )
+        raise _damaged_manifest(storage, f"is not a valid backup manifest: {problem}")
     if manifest.configuration and (problem := next(_shape_problems(manifest.configuration), "")):
         raise BackupError(
             f"{path} has an invalid configuration: {problem}. Use another copy of the backup, or "
-            'set "configuration" to null in that file to do without the settings and members.'
+            'set "configuration" and "checksum" to null in that file to do without the settings '
+            "and members."
         )
     return manifest
+
+
+def _damaged_manifest(storage: Storage, fault: str) -> ManifestDamaged:
+    return ManifestDamaged(
+        f"{storage}/{MANIFEST_FILE} {fault}. Use another copy of the backup. If its cluster still "
+        f"has all data, {storage.heal_command} repairs this one."
+    )
+
+
+def _checksum_of(fields: object) -> str:
+    return hashlib.sha256(msgspec.json.encode(fields, order="sorted")).hexdigest()
 
 
 def _layer_problems(manifest: Manifest) -> Iterator[str]:
@@ -370,6 +388,8 @@ def write_manifest(location: Location, manifest: Manifest) -> Manifest:
     """
     version = max(manifest.record_version, _FIRST_ENCRYPTED_VERSION * manifest.is_encrypted)
     manifest = msgspec.structs.replace(manifest, version=version)
-    content = msgspec.json.format(msgspec.json.encode(manifest), indent=1)
+    fields = msgspec.json.decode(msgspec.json.encode(manifest))
+    fields[_CHECKSUM_FIELD] = _checksum_of(fields)
+    content = msgspec.json.format(msgspec.json.encode(fields), indent=1)
     storage_at(location).write_or_replace_file(MANIFEST_FILE, content + b"\n")
     return manifest

@@ -36,7 +36,7 @@ from cluster.backup.format.manifest import (
     require_keys,
 )
 from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
-from cluster.backup.storage.backends import BackupError, Storage, UnpackedStorage
+from cluster.backup.storage.backends import BackupDamaged, BackupError, Storage, UnpackedStorage
 from cluster.backup.storage.locations import Location, storage_at
 from cluster.spool import Spool, SpoolError
 from cluster.zstd import zstd
@@ -185,7 +185,8 @@ def read_lines(
         raise _spool_error(error) from error
     except (OSError, EOFError, zstd.ZstdError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
-        raise BackupError(
+        is_outage = isinstance(error, OSError) and not isinstance(error, FileNotFoundError)
+        raise (BackupError if is_outage else BackupDamaged)(
             f"{storage}/{file.name} can't be read ({reason}); check it with `stele backup verify`."
         ) from error
 

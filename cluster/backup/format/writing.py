@@ -176,6 +176,9 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
     layer: BackupLayer
     #: Called after a part has been added to ``layer``.
     on_part_committed: Callable[[], None] = lambda: None
+    #: Whether the layer replaces others. Its files then never look like those of an interrupted
+    #: first run, which the next run deletes if it finds no manifest.
+    is_rewrite: bool = False
     next_partition: int = 0
     #: The number of lines, and the total size of the files.
     record_count: int = 0
@@ -188,7 +191,7 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
         self._commit_data_and_index_files()
 
     def _start_data_and_index_files(self) -> None:
-        self._part_name = f"{self.name}/{len(self.layer.parts):03}"
+        self._part_name = f"{self.name}/{len(self.layer.parts):03}" + ".r1" * self.is_rewrite
         #: None until the part has a change.
         self._data_file: IO[bytes] | None = None
         self._index_writer = IndexWriter()
@@ -365,7 +368,7 @@ def merge_layers(
     states = groupby(backup.newest_records_by_partition(), key=lambda entry: entry[0] // size)
     next_group = next(states, None)
     with (
-        LayerWriter(storage, name, replace(layers[-1], parts=[])) as writer,
+        LayerWriter(storage, name, replace(layers[-1], parts=[]), is_rewrite=True) as writer,
         ExitStack() as on_error,
     ):
         on_error.callback(writer.discard_open_part)

@@ -15,6 +15,7 @@ import errno
 import fcntl
 import os
 import re
+import shlex
 import shutil
 import tarfile
 import time
@@ -56,6 +57,14 @@ class BackupError(CommandError):
     default_exit_code = EXIT_USAGE
 
 
+class BackupDamaged(BackupError):
+    """A file of a backup is missing or corrupt (``cluster.backup.writer.healing``)."""
+
+
+class ManifestDamaged(BackupDamaged):
+    """The manifest is missing or corrupt, so nothing is known about the other files."""
+
+
 class BackupLocked(Exception):
     """Another process holds the backup's lock."""
 
@@ -73,13 +82,21 @@ def is_data_or_index_file(name: str) -> bool:
     return plain_name(name).endswith((DATA_FILE_SUFFIX, INDEX_SUFFIX))
 
 
+def split_revision(name: str) -> tuple[str, int]:
+    """Return the name of a file's part, and how often the file has been rewritten."""
+    match = _REVISION_PATTERN.fullmatch(plain_name(name).removesuffix(_suffix_of(name)))
+    assert match is not None
+    return match[1], int(match[2] or 0)
+
+
+def _suffix_of(name: str) -> str:
+    return INDEX_SUFFIX if plain_name(name).endswith(INDEX_SUFFIX) else DATA_FILE_SUFFIX
+
+
 def next_revision_name(name: str) -> str:
     """Return the next plain name of a rewritten file: 000.index, 000.r1.index, 000.r2.index."""
-    name = plain_name(name)
-    suffix = INDEX_SUFFIX if name.endswith(INDEX_SUFFIX) else DATA_FILE_SUFFIX
-    match = _REVISION_PATTERN.fullmatch(name.removesuffix(suffix))
-    assert match is not None
-    return f"{match[1]}.r{int(match[2] or 0) + 1}{suffix}"
+    part, revision = split_revision(name)
+    return f"{part}.r{revision + 1}{_suffix_of(name)}"
 
 
 @dataclass
@@ -102,6 +119,8 @@ class Storage(ABC):
     recovery_advice = "Copy the file back from a copy of the backup"
     #: Whether requests cost money, so that an idle follower should send few.
     is_billed = False
+    #: How often a follower reads all files, to find corruption that nothing else has noticed.
+    scrub_interval_ms = 86_400_000
 
     def __init__(self, keys: BackupKeys = NO_KEYS) -> None:
         #: With keys, all new data and index files are encrypted.
@@ -109,6 +128,15 @@ class Storage(ABC):
         self._cached_files: dict[str, SpooledFile] = {}
         self._close_cache = ExitStack()
         weakref.finalize(self, self._close_cache.close)
+
+    @property
+    def location(self) -> str:
+        """The location as it can be passed to a command in any working directory."""
+        return str(self)
+
+    @property
+    def heal_command(self) -> str:
+        return f"`stele backup {shlex.quote(self.location)} --heal`"
 
     @abstractmethod
     def open(self, name: str) -> IO[bytes]:
@@ -124,7 +152,7 @@ class Storage(ABC):
             try:
                 decrypt(stored, content, self.keys)
             except DecryptionError as error:
-                raise BackupError(
+                raise BackupDamaged(
                     f"{self}/{name} can't be decrypted ({error}); check it with `stele backup "
                     "verify`."
                 ) from error
@@ -221,6 +249,10 @@ class Storage(ABC):
         Raises BackupLocked if another process holds the lock.
         """
 
+    def find_weakness(self) -> str:
+        """Return a warning if the storage cannot stop a writer that has lost its lock."""
+        return ""
+
     def may_be_locked(self) -> bool:
         """Return False only if no process holds the write lock. This writes nothing."""
         return True
@@ -246,6 +278,10 @@ class DirectoryStorage(Storage):
 
     def __str__(self) -> str:
         return str(self.path)
+
+    @property
+    def location(self) -> str:
+        return os.path.abspath(self.path)  # noqa: PTH100 (resolving links hangs on a dead share)
 
     def open(self, name: str) -> IO[bytes]:
         return (self.path / name).open("rb")

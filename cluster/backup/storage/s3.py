@@ -80,6 +80,8 @@ _NOT_FOUND_CODES: Final = ("NoSuchKey", "404")
 _EXPIRED_LOCKS_PER_LOCK_MAX: Final = 4
 #: If-Match is unsupported or has failed, as it also does for a retry after a lost response.
 _REJECTED_CONDITION_STATUSES: Final = (400, 404, 409, 412, 501)
+_UNSUPPORTED_CONDITION_STATUSES: Final = (400, 501)
+_UNUSED_ETAG: Final = f'"{"0" * 32}"'
 #: The end of the name of an Amazon S3 directory bucket, which does not support Content-MD5.
 _DIRECTORY_BUCKET_SUFFIX: Final = "--x-s3"
 
@@ -88,6 +90,7 @@ class S3(RemoteStorage):
     """Stores a backup under a key prefix in an S3 bucket."""
 
     is_billed = True
+    scrub_interval_ms = 7 * 86_400_000
     recovery_advice = (
         "If the bucket has versioning, restore the object's previous version, or else upload the "
         "file from a copy of the backup"
@@ -143,7 +146,7 @@ class S3(RemoteStorage):
         return copy
 
     def keep_local_copies(self) -> None:
-        self._local_copies = LocalCopies()
+        self._local_copies = self._local_copies or LocalCopies()
 
     def drop_local_copies(self) -> None:
         if self._local_copies:
@@ -232,6 +235,25 @@ class S3(RemoteStorage):
             except OSError as error:
                 errors.append(error)
         return errors
+
+    def find_weakness(self) -> str:
+        name = self._own_lock_prefix + secrets.token_hex(8)
+        with self._translate_errors(name):
+            try:
+                where = self._bucket_and_key_arguments(name)
+                self._client.put_object(**where, Body=b"", IfMatch=_UNUSED_ETAG)
+            except ClientError as error:
+                status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+                if status not in _REJECTED_CONDITION_STATUSES:
+                    raise
+                if status not in _UNSUPPORTED_CONDITION_STATUSES:
+                    return ""
+            else:
+                self._delete(name)
+        return (
+            f"the server of {self} does not support If-Match, so a writer that was paused can "
+            "overwrite the next one's manifest; make sure that only one host ever writes there"
+        )
 
     def may_be_locked(self) -> bool:
         return bool([*self._list_objects(_LOCK_PREFIX)])

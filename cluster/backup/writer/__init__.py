@@ -12,11 +12,15 @@ erasing.py        removes erased, expired and purged content
 compacting.py     drops the tombstones and index entries that nothing needs any more
 reencrypting.py   encrypts an old backup, and rotates keys
 
+healing.py        replaces a damaged backup, if the cluster has all of it
+salvaging.py      rewrites its readable lines with a new index
+
 taking.py         a run: one update and one clean-up, without pauses
 forgetting.py     a run after an erasure
 running.py        a run's connections, clock and progress bar
 
 following.py      a follower, which keeps a backup seconds behind
+suspicion.py      when it searches its backup for damage
 follow_loop.py    divides its time among updates, clean-ups and pauses
 follow_process.py its key file, connections and signals
 """

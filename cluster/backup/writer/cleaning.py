@@ -20,6 +20,7 @@ Rules
 6. The manifest's own recipients change last, so the clean-up that finishes a change reports it.
 7. A compaction (``cluster.backup.writer.compacting``) starts only if it leaves space for updates,
    and not while an operator waits for an erasure.
+8. From time to time, a follower's clean-up reads all files, because nobody may verify the backup.
 """
 
 from functools import partial
@@ -169,15 +170,28 @@ class Cleaner:
                 self._layer_count -= yield from self._merge_layers(chosen, MergeFilter())
         while reencrypt_next_part(target):
             yield
+        scrubbed_ms = yield from self._scrub_if_due(now_ms)
         target.storage.drop_local_copies()
         if scope is not None or not is_first:
             retained = yield from target.remove_retained_copies()
         before = target.manifest
         dropped = keys.find_dropped(before.dropped_recipients)
-        self._commit(replace(before, recipients=keys.recipients, dropped_recipients=dropped))
+        changed = replace(before, recipients=keys.recipients, dropped_recipients=dropped)
+        self._commit(replace(changed, scrubbed_ms=scrubbed_ms))
         replaced = None if before.recipients == keys.recipients else before.recipients
         settled = {*before.dropped_recipients, *keys.removed} - {*dropped}
         return CleanUpResult(erased_count, retained, replaced, tuple(sorted(settled)), findings)
+
+    def _scrub_if_due(self, now_ms: int) -> Steps[int]:
+        """Apply rule 8. Returns when all files were last read."""
+        target, last_ms = self._target, self._target.manifest.scrubbed_ms
+        if not self.is_cleaning or abs(now_ms - last_ms) < target.storage.scrub_interval_ms:
+            return last_ms
+        for file in target.manifest.files():
+            # A merge may have replaced the file.
+            require_intact_files(target.storage, target.manifest, {file.name})
+            yield
+        return now_ms
 
     def _compact(self, now_ms: int) -> Steps[None]:
         """Apply rule 7."""

@@ -42,12 +42,12 @@ from msgspec.structs import replace
 
 from cluster.backup.format.generations import line_of_erased, line_of_expired
 from cluster.backup.format.index import Index, RecordDigests, filter_index_file
+from cluster.backup.format.integrity import require_intact_file
 from cluster.backup.format.manifest import BackupFile, LayerPart, Manifest
 from cluster.backup.format.reading import (
     Backup,
     document_id_of,
     read_lines,
-    verify_size_and_checksum,
 )
 from cluster.backup.format.scope import ErasureScope
 from cluster.backup.format.writing import commit_spool, earliest_nonzero_time, write_file
@@ -396,16 +396,8 @@ class ContentRemover:
         }
 
     def _verify_file_checksum(self, file: BackupFile) -> None:
-        """Raise BackupError if a file is corrupt.
-
-        Rewriting the file would give it a valid checksum, and so hide the corruption.
-        """
-        if corruption_found := verify_size_and_checksum(self._storage, file):
-            raise BackupError(
-                f"{self._storage}/{file.name} {corruption_found}, so erased and expired content "
-                "can't be removed from it. Restore that file from a copy, or start a new backup "
-                "and delete this one."
-            )
+        """Raise BackupError if a file is corrupt, which its rewrite's valid checksum would hide."""
+        require_intact_file(self._storage, file)
 
 
 def _version_digests_to_keep(newest: BackupLine) -> _Digests | None:

@@ -22,8 +22,10 @@ Rules
    Otherwise each would keep abandoning the other's clean-up.
 7. A clean-up starts with the follower, after each time bucket, and after a change of keys. A failed
    one is retried later, and does not stop the updates.
-8. If clean-ups repeatedly cannot read a file, a restore would fail too. Updates are then not
-   confirmed, so that the lag raises an alert.
+8. If a file may be damaged, or clean-ups repeatedly cannot read one, a restore would fail too.
+   Updates are then not confirmed. The follower heals the backup as soon as the cluster allows
+   (``cluster.backup.writer.healing``). It gives a lost manifest the followed backup's id and commit
+   number only if no other follower is at work.
 9. A billed storage gets few requests while the cluster is idle: one for the manifest's version, to
    notice a second writer, and rarely the checks of rules 1 to 3. A change or an erasure always gets
    those checks.
@@ -38,20 +40,30 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from cluster.backup.format.integrity import require_no_lost_manifest
 from cluster.backup.format.manifest import FollowState, Manifest, read_manifest
 from cluster.backup.nodes.client import BackupClient
 from cluster.backup.nodes.marks import MarkedNodes, describe_unread
-from cluster.backup.storage.backends import BackupError, LockTimeout, Storage
+from cluster.backup.storage.backends import BackupDamaged, BackupError, LockTimeout, Storage
 from cluster.backup.writer import lineage
 from cluster.backup.writer.cleaning import Cleaner, CleanUpResult
 from cluster.backup.writer.comparing import Baseline
+from cluster.backup.writer.healing import Healer, NotHealed, find_damaged_files
 from cluster.backup.writer.lineage import FollowingRefused as FollowingRefused  # noqa: PLC0414
 from cluster.backup.writer.lineage import WrongTarget
-from cluster.backup.writer.target import LOCK_WAIT_S, Target, TargetChanged, backup_write_lock
+from cluster.backup.writer.suspicion import Suspicion
+from cluster.backup.writer.target import (
+    LOCK_WAIT_S,
+    Target,
+    TargetChanged,
+    backup_write_lock,
+    has_layer_files,
+    read_manifest_unless_damaged,
+)
 from cluster.backup.writer.updating import NewLayer, partitions_per_group, with_cluster_state
 from cluster.backup.writer.verdict import Facts, Verdict
 from cluster.backup.writer.working_index import KnownPartition
-from kvnode.views.backup import MERKLE_TREES_PER_REQUEST_MAX, BackupClusterInfo
+from kvnode.views.backup import MERKLE_TREES_PER_REQUEST_MAX, BackupClusterInfo, name_of_location
 from kvnode.views.formatting import format_count
 
 #: A follower that stands by takes over after this long without a sign of the other one.
@@ -135,6 +147,7 @@ class Follower:
         self._may_clean, self._may_retry_clean_up_at_s = False, -inf
         self._clean_up_started_s = 0.0
         self._failed_read_count = 0
+        self.suspicion = Suspicion()
         #: The first update after this time starts a clean-up.
         self.clean_up_due_ms = 0
 
@@ -153,11 +166,15 @@ class Follower:
     async def update(self, client: BackupClient) -> Update:
         """Add the cluster's changes to the backup, and report that to the nodes."""
         try:
+            await self._heal_if_due(client)
             if update := await self._confirm_if_idle(client):
                 return update
             with suppress(TargetChanged):
                 return await self._try_update(client)
             return await self._try_update(client)
+        except BackupDamaged as error:
+            self.suspicion.reason = self.suspicion.reason or str(error)
+            raise
         except LockTimeout as error:
             self._may_clean = False
             raise BackupError(
@@ -169,6 +186,8 @@ class Follower:
         """Apply rule 9. Returns None if an ordinary update is needed."""
         session, now_s = self._session, asyncio.get_running_loop().time()
         if session is None or now_s - session.idle_check_s >= IDLE_CHECK_INTERVAL_S:
+            return None
+        if self.suspicion.reason:
             return None
         checked_s, session.idle_check_s = session.idle_check_s, -inf
         state = session.target.manifest.following
@@ -223,8 +242,13 @@ class Follower:
             if found := read_manifest(storage):
                 lineage.check_identity(storage, found, info)
                 lineage.check_keys(storage, found)
+            elif has_layer_files(storage):
+                require_no_lost_manifest(storage)
             if not self._plaintext_intended:
                 lineage.check_is_encrypted(storage, info)
+        except BackupDamaged:
+            self.close()
+            raise
         except BackupError as error:
             self.close()
             raise WrongTarget(str(error)) from error
@@ -326,7 +350,7 @@ class Follower:
         update = Update(new.started_ms, new.record_count, new.size_bytes)
         if problem := _describe_incomplete(target.storage, new.verdict):
             return replace(update, problem=problem)
-        if self._failed_read_count >= _FAILED_READS_MAX:
+        if self.suspicion.reason or self._failed_read_count >= _FAILED_READS_MAX:
             problem = f"{target.storage} may be corrupt. {_EFFECT} Run `stele backup verify` on it."
             return replace(update, problem=problem)
         target.require_intact()
@@ -372,6 +396,75 @@ class Follower:
         await nodes.reserve(new_state.commit)
         session.known = known
 
+    # Healing
+
+    async def _heal_if_due(self, client: BackupClient) -> None:
+        """Apply rule 8. If the cluster does not allow that yet, the update reports why."""
+        storage = self._storage = self._storage or self._open_storage()
+        clock, suspicion = asyncio.get_running_loop().time, self.suspicion
+        reported_ms = client.cluster_info.damaged_backups.get(name_of_location(storage.location))
+        suspicion.note_report(reported_ms, "a command has found damage")
+        if not suspicion.is_search_due(clock()):
+            return
+        stored = read_manifest_unless_damaged(storage)
+        if not (known := await self._mark_for_healing(storage, stored, client)):
+            return
+        state, nodes = known
+        self.close()
+        storage = self._storage = self._open_storage()
+        healer = Healer(storage, client, self._now_ms, self._random_bytes, self._plaintext_intended)
+        async with backup_write_lock(storage, LOCK_WAIT_S):
+            if read_manifest_unless_damaged(storage) != stored:
+                return
+            suspicion.note_search(clock())
+            try:
+                replacement = await healer.prepare(stored, Facts(), state)
+            except NotHealed as error:
+                suspicion.confirm(str(error))
+                raise
+            if replacement:
+                await self._commit(_Session(replacement.target), state, nodes, replacement.new)
+                self.clean_up_due_ms, self._may_retry_clean_up_at_s = 0, -inf
+                self._failed_read_count = 0
+        suspicion.settle(replacement.damaged if replacement else [])
+
+    async def _mark_for_healing(
+        self, storage: Storage, stored: Manifest | None, client: BackupClient
+    ) -> tuple[FollowState, MarkedNodes] | None:
+        """Return the backup's state, if it is the followed one and every member is current."""
+        if stored:
+            self._read_and_check_manifest(storage, client.cluster_info)
+            state = stored.following
+        else:
+            state = await self._state_of_lost_manifest(storage, client)
+        if not (state and state.commit):
+            # Only an operator can know that this is the cluster's backup.
+            if stored:
+                self.suspicion.note_search(asyncio.get_running_loop().time())
+                if not find_damaged_files(storage, stored):
+                    self.suspicion.settle([])
+            return None
+        nodes = MarkedNodes(client, state.id)
+        await nodes.mark()
+        is_current = nodes.commit in (state.reserved, state.commit, state.commit + 1)
+        is_usable = is_current and nodes.followed_ids == {state.id} and not nodes.unread
+        return (state, nodes) if is_usable else None
+
+    async def _state_of_lost_manifest(
+        self, storage: Storage, client: BackupClient
+    ) -> FollowState | None:
+        if not has_layer_files(storage):
+            return None
+        if not self._plaintext_intended:
+            lineage.check_is_encrypted(storage, client.cluster_info)
+        nodes = MarkedNodes(client, self._random_bytes(_BACKUP_ID_BYTES).hex())
+        await nodes.mark()
+        if len(nodes.followed_ids) != 1 or await nodes.fetch_lag_s() < STANDBY_S:
+            return None
+        nodes = MarkedNodes(client, *nodes.followed_ids)
+        await nodes.mark()
+        return FollowState(nodes.backup_id, nodes.commit, nodes.commit)
+
     # Clean-ups
 
     @property
@@ -402,6 +495,8 @@ class Follower:
             return None
         except BaseException as error:
             session.idle_check_s = -inf
+            if isinstance(error, BackupDamaged):
+                self.suspicion.reason = str(error)
             self._failed_read_count += isinstance(error, BackupError)
             self.clean_up_due_ms = 0
             self._may_retry_clean_up_at_s = clock() + _CLEAN_UP_RETRY_S

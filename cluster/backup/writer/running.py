@@ -17,7 +17,7 @@ from cluster.backup.keys.key_file import BackupKeys
 from cluster.backup.nodes.client import BackupClient
 from cluster.backup.storage.backends import Storage, TarStreamStorage
 from cluster.backup.writer.forgetting import BackupErasure, erase_in_backup
-from cluster.backup.writer.taking import BackupRunResult, take_backup
+from cluster.backup.writer.taking import BackupRunResult, heal_backup, take_backup
 from cluster.backup.writer.target import check_is_backup_of
 from cluster.errors import explain_write_errors, translate_keyboard_interrupt
 from cluster.terminal import progress_bars
@@ -47,6 +47,12 @@ def run_backup(
         return asyncio.run(
             take_backup(nodes, storage, now_ms, report=report, plaintext_intended=plaintext)
         )
+
+
+def run_healing(cluster: Cluster, storage: Storage, *, plaintext: bool) -> list[str]:
+    """Replace the damaged files of a backup, and return their names."""
+    with translate_keyboard_interrupt("the backup is unchanged"), BackupClient(cluster) as nodes:
+        return asyncio.run(heal_backup(nodes, storage, now_ms, plaintext_intended=plaintext))
 
 
 def run_backup_to_stream(

@@ -19,9 +19,16 @@ from cluster.backup.nodes.records import record_backup
 from cluster.backup.storage.locations import Location, storage_at
 from cluster.backup.writer.cleaning import Cleaner, CleanUpResult
 from cluster.backup.writer.comparing import Baseline, compare_history
-from cluster.backup.writer.target import Target, backup_write_lock
+from cluster.backup.writer.healing import Healer
+from cluster.backup.writer.target import (
+    Target,
+    backup_write_lock,
+    check_is_backup_of,
+    has_layer_files,
+    read_manifest_unless_damaged,
+)
 from cluster.backup.writer.updating import NewLayer, partitions_per_group
-from cluster.backup.writer.verdict import Verdict
+from cluster.backup.writer.verdict import Facts, Verdict
 
 #: How long a run waits for the lock. Another run finishes quickly unless much has changed.
 _LOCK_WAIT_S: Final = 300.0
@@ -86,6 +93,27 @@ async def take_backup(
         new.verdict.is_behind and has_other_configuration(target.manifest, info),
         expects_encryption=bool(info.secure) or info.knows_an_encrypted_backup,
     )
+
+
+async def heal_backup(
+    nodes: BackupClient,
+    location: Location,
+    now_ms: Callable[[], int],
+    *,
+    plaintext_intended: bool | None = None,
+) -> list[str]:
+    """Read all files of a backup, and replace the damaged ones. Returns their names."""
+    storage = storage_at(location)
+    if read_manifest_unless_damaged(storage) or not has_layer_files(storage):
+        check_is_backup_of(storage, nodes.cluster_info)
+    async with backup_write_lock(storage, _LOCK_WAIT_S):
+        stored = read_manifest_unless_damaged(storage)
+        history = await compare_history(nodes, stored) if stored else Facts()
+        healer = Healer(storage, nodes, now_ms, secrets.token_bytes, plaintext_intended)
+        if (replacement := await healer.prepare(stored, history)) is None:
+            return []
+        replacement.target.commit(replacement.new.finish(now_ms()))
+    return replacement.damaged
 
 
 def record_backup_run(cluster: Cluster, run: BackupRunResult, warn: Callable[[str], None]) -> None:

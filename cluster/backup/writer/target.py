@@ -11,6 +11,7 @@ Rules
 4. Files that the manifest does not name may still hold erased content. They are deleted before the
    first write, and after each commit that replaces files. One that cannot be deleted stops nothing,
    and each clean-up reports it.
+5. A damaged backup keeps all its files until its replacement is committed.
 """
 
 import asyncio
@@ -44,6 +45,7 @@ from cluster.backup.storage.backends import (
     BackupError,
     BackupLocked,
     LockTimeout,
+    ManifestDamaged,
     RetainedCopies,
     Storage,
 )
@@ -52,6 +54,7 @@ from kvnode.views.formatting import format_count
 
 #: After this wait, the follower reports the delay and starts another update.
 LOCK_WAIT_S: Final = 10.0
+LAYER_TIME_FORMAT: Final = "%Y-%m-%dT%H%M%SZ"
 _NAME_SUFFIX_BYTES: Final = 4
 #: Older releases wrote this file during a run, and the manifest only at its end.
 _UNFINISHED_RUN_FILE: Final = "unfinished.json"
@@ -85,8 +88,10 @@ class Target:
         is_new: bool = False,
     ) -> None:
         self.storage, self.manifest, self._random_bytes = storage, manifest, random_bytes
-        #: Whether the storage has no manifest yet.
-        self._is_new = is_new
+        #: The manifest in the storage, or None if that has no valid one.
+        self._stored = None if is_new else manifest
+        #: The files of a damaged backup (rule 5).
+        self._protected: set[str] = set()
         storage.keep_local_copies()
         self.index = Index(storage, manifest.layers)
         #: The directories of unfinished merges, which the manifest does not list yet.
@@ -111,11 +116,31 @@ class Target:
         target._prune()
         return target
 
+    @classmethod
+    def in_place_of_damaged(
+        cls,
+        storage: Storage,
+        stored: Manifest | None,
+        empty: Manifest,
+        random_bytes: Callable[[int], bytes],
+    ) -> "Target":
+        """Return a backup without layers, whose first commit replaces the stored one."""
+        target = cls(storage, empty, random_bytes)
+        target._stored, target._protected = stored, {*storage.layer_file_sizes(), MANIFEST_FILE}
+        return target
+
+    def stage(self, layers: Sequence[BackupLayer]) -> None:
+        """Give the replacement of a damaged backup other layers, without a commit."""
+        assert self._protected
+        self.manifest = replace(self.manifest, layers=[*layers])
+        self.index = self.index.with_layers(layers)
+
     def new_layer_name(self, at_ms: int) -> str:
         return layer_name(at_ms, self._random_bytes(_NAME_SUFFIX_BYTES).hex())
 
     def require_unchanged(self) -> None:
-        if read_manifest(self.storage) != (None if self._is_new else self.manifest):
+        read = read_manifest_unless_damaged if self._protected else read_manifest
+        if read(self.storage) != self._stored:
             raise TargetChanged(self.storage)
 
     def require_intact(self) -> None:
@@ -153,8 +178,8 @@ class Target:
         self.require_unchanged()
         require_all_files(self.storage, manifest)
         self.manifest, self.index = write_manifest(self.storage, manifest), index
-        self._is_new = False
-        if not {*before.files()} <= {*manifest.files()}:
+        was_damaged, self._stored, self._protected = bool(self._protected), self.manifest, set()
+        if was_damaged or not {*before.files()} <= {*manifest.files()}:
             self._prune()
 
     def replace_layers(self, start: int, count: int, layers: Sequence[BackupLayer]) -> None:
@@ -189,13 +214,20 @@ class Target:
         return retained
 
     def _prune(self) -> None:
-        keep = {file.name for file in self.manifest.files()}
+        keep = {file.name for file in self.manifest.files()} | self._protected
         if self.staged_layers:
             names = self.storage.layer_file_sizes()
             keep.update(name for name in names if name.partition("/")[0] in self.staged_layers)
         self._removal_errors = self.storage.remove_unused_layer_files(keep=keep)
         self.storage.trim_cache(keep=keep)
         self.has_leftovers = False
+
+
+def read_manifest_unless_damaged(storage: Storage) -> Manifest | None:
+    try:
+        return read_manifest(storage)
+    except ManifestDamaged:
+        return None
 
 
 def check_is_backup_of(storage: Storage, cluster_info: BackupClusterInfo) -> None:
@@ -205,11 +237,16 @@ def check_is_backup_of(storage: Storage, cluster_info: BackupClusterInfo) -> Non
             raise BackupError(f"{mismatch}; pass the location of this cluster's backup.")
         require_keys(storage, manifest)
         return
+    # An interrupted first run leaves content, but no manifest.
+    if not has_layer_files(storage):
+        raise BackupError(f"{storage} is not a backup; pass the TARGET of `stele backup`.")
+
+
+def has_layer_files(storage: Storage) -> bool:
     with suppress(FileNotFoundError):
-        # An interrupted first run leaves content, but no manifest.
-        if any(name.endswith(ALL_LAYER_DIRECTORY_SUFFIXES) for name in storage.top_level_names()):
-            return
-    raise BackupError(f"{storage} is not a backup; pass the TARGET of `stele backup`.")
+        names = storage.top_level_names()
+        return any(name.endswith(ALL_LAYER_DIRECTORY_SUFFIXES) for name in names)
+    return False
 
 
 def _new_manifest(storage: Storage, info: BackupClusterInfo) -> Manifest:
@@ -225,12 +262,16 @@ def _new_manifest(storage: Storage, info: BackupClusterInfo) -> Manifest:
         )
     if not any(name.endswith(_UNFINISHED_RUN_FILE) for name in names):
         require_no_lost_manifest(storage)
+    return empty_manifest(info)
+
+
+def empty_manifest(info: BackupClusterInfo) -> Manifest:
     return Manifest(1, info.cluster_id, info.partitions, info.bucket_ms, info.secret_id)
 
 
 def layer_name(started_ms: int, suffix: str) -> str:
     started = datetime.fromtimestamp(started_ms / 1000, UTC)
-    return f"{started:%Y-%m-%dT%H%M%SZ}-{suffix}{LAYER_DIRECTORY_SUFFIX}"
+    return f"{started:{LAYER_TIME_FORMAT}}-{suffix}{LAYER_DIRECTORY_SUFFIX}"
 
 
 @asynccontextmanager

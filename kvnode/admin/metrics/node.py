@@ -174,6 +174,11 @@ def _storage_metrics(node: Node) -> Iterator[Metric]:
         "Unix time up to which all acknowledged writes are backed up (0 = no backup is known).",
         node.access.backup_complete_until_s,
     )
+    yield gauge(
+        "stele_damaged_backups",
+        "Backups in which a verification or the follower has found a missing or corrupt file.",
+        len(node.access.damaged_backups),
+    )
     followed = node.followed_backup.report()
     yield gauge(
         "stele_backup_lag_seconds",

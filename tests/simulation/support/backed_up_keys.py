@@ -22,6 +22,10 @@ SETTINGS = settings_of(
         tombstone_retention_s=_RETENTION_S, purge_bucket_s=BUCKET_MS / 1000
     ),
 )
+#: A tombstone is purged within a minute.
+SHORT = settings_of(
+    1, partitions=1, lifecycle=LifecycleSettings(tombstone_retention_s=40, purge_bucket_s=5)
+)
 
 
 class Key:

@@ -8,7 +8,7 @@ from cluster.backup.format.reading import open_backup
 from cluster.backup.keys.key_file import NO_KEYS
 from cluster.backup.storage.backends import DirectoryStorage
 from cluster.backup.writer.following import Follower, FollowingRefused
-from tests.simulation.commands import SimNodes
+from tests.simulation.commands import SimNodes, run_on
 from tests.simulation.support.backed_up_keys import Key
 from tests.simulation.support.backups import (
     restore,
@@ -61,3 +61,12 @@ class Rig:
 
 def confirmed_marks(cluster):
     return [machine.serving.followed_backup._confirmed for machine in cluster.alive()]
+
+
+async def record(cluster, entry):
+    machine = cluster.nodes["a1"]
+
+    async def merge():
+        machine.serving.access.merge([entry], machine.clock.wall_ms() // 1000)
+
+    await run_on(machine, merge)

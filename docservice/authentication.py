@@ -70,7 +70,7 @@ class Authenticator:
         log: Log,
         record_use: Callable[[Grant, str], None] = lambda *_: None,
     ) -> None:
-        #: Records that a client at this address has used a token, for ``stele rotate``.
+        #: Records that a client at this address has used a token, even an expired one.
         self.record_use = record_use
         self.verifier, self.access = verifier, access
         self._token_cache = TokenCache(verifier, clock)
@@ -101,6 +101,8 @@ class Authenticator:
             raise TooManyTokens from None
         except TokenRejected as error:
             self._count_rejection(error.reason, error.name, address)
+            if error.expired_grant:
+                self.record_use(error.expired_grant, address)
             raise Unauthorized(str(error), token_name=error.name) from None
         if self.access.is_revoked(grant.name, grant.issued_at_s):
             self._count_rejection(TokenRejectionReason.REVOKED, grant.name, address)

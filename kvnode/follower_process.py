@@ -93,8 +93,8 @@ class FollowerProcess:
         terminating = asyncio.create_task(terminate())
         try:
             await asyncio.gather(
-                _read_lines(child.stdout, partial(log_line, self._log.info, "follower.reported")),
-                _read_lines(child.stderr, partial(log_line, self._log.warning, "follower.warned")),
+                read_lines(child.stdout, partial(log_line, self._log.info, "follower.reported")),
+                read_lines(child.stderr, partial(log_line, self._log.warning, "follower.warned")),
             )
             return terminating.done()
         finally:
@@ -104,7 +104,8 @@ class FollowerProcess:
             threading.Thread(target=child.wait, daemon=True).start()
 
 
-async def _read_lines(pipe: IO[bytes] | None, on_line: Callable[[str], None]) -> None:
+async def read_lines(pipe: IO[bytes] | None, on_line: Callable[[str], None]) -> None:
+    """Pass on each line of a child's output, until the pipe closes."""
     reader, rest = asyncio.StreamReader(), b""
     transport, _ = await asyncio.get_running_loop().connect_read_pipe(
         partial(asyncio.StreamReaderProtocol, reader), pipe

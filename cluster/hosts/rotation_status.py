@@ -96,6 +96,20 @@ def expiring_operator_file_findings(own: OperatorFile, reports: Reports) -> Iter
             )
 
 
+def expiring_token_findings(reports: Reports) -> Iterator[Finding]:
+    """Yield a finding for each token in use that expires soon, or has expired."""
+    views = received_views(reports)
+    for use in tokens_in_use(use for view in views for use in (*view.tokens, *view.expired_tokens)):
+        if use.expires_soon:
+            yield make_finding(
+                "token-expiring" if use.left_s > 0 else "token-expired",
+                f"token {use.name}",
+                why=format_duration(abs(use.left_s)),
+                host=use.client,
+                arguments=token_arguments(use),
+            )
+
+
 def token_arguments(use: TokenUse) -> str:
     """Return the arguments of ``stele token new`` that replace a token."""
     tenant = ["--tenant", use.tenant] if use.tenant else []
@@ -130,15 +144,7 @@ def credentials_findings(
     if expiring := files.operator_file().expiry_finding(time.time()):
         yield expiring
     yield from expiring_operator_file_findings(files.operator_file(), reports)
-    for use in used_tokens(reports):
-        if use.expires_soon:
-            yield make_finding(
-                "token-expiring",
-                f"token {use.name}",
-                why=format_duration(use.left_s),
-                host=use.client,
-                arguments=token_arguments(use),
-            )
+    yield from expiring_token_findings(reports)
     own, views = files.operator_bundle(), received_views(reports)
     stage = max([own.stage, *(view.stage for view in views)], key=lambda stage: stage.number)
     if stage.is_rotating:

@@ -11,13 +11,16 @@ Rules
    new one at each start, because ``stele renew`` does not reach it.
 """
 
+import shlex
 from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from cluster.admin import api
 from cluster.admin.cluster import Cluster
+from cluster.admin.operator_file import CA_KEY_FILE
 from cluster.directory import ClusterDirectory
 from cluster.hosts.ca_key import CaKeyFile
 from cluster.hosts.files import (
@@ -27,12 +30,13 @@ from cluster.hosts.files import (
     read_cluster_id_and_secret,
 )
 from cluster.hosts.plan import Host
+from cluster.local import processes
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.nodefile import read_trust_bundle
 from kvnode.config.secret import ClusterIdentity
 from kvnode.config.writing import write_credentials_file
 from kvnode.storage.disk import replace_file, sync_directory
-from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, TlsSettings
+from kvnode.topology.settings import LOAD_BALANCER_NAME, ClusterSettings, NodeSettings, TlsSettings
 from kvnode.views import routes
 
 if TYPE_CHECKING:
@@ -78,6 +82,15 @@ def issue_example_token(cluster: Cluster) -> str:
     scopes = [Scope.CREATE, Scope.READ, Scope.DELETE]
     request = routes.new_token_request(EXAMPLE_TOKEN_NAME, scopes, "", TOKEN_LIFETIME_DEFAULT_DAYS)
     return cluster.send_to_any(request).token
+
+
+def renewal_options(var: ClusterDirectory, node: NodeSettings) -> list[str]:
+    """Return the options with which a node renews the certificates, if the CA's key is here."""
+    file = api.operator_file_of(node)
+    if file is None or not (var.credentials.root / CA_KEY_FILE).exists():
+        return []
+    command = processes.python_command("cluster", f"--cluster={var.root.absolute()}", "renew")
+    return [f"--renew-with={shlex.join(command)}", f"--renew-by={file.expires_at_s:.0f}"]
 
 
 def authority_file(var: ClusterDirectory) -> Path:

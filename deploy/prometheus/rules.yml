@@ -250,12 +250,12 @@ groups:
           summary: "the operator file that {{ $labels.client }} uses expires in {{ $value | humanizeDuration }} ({{ $labels.operator }})"
           do: "Backups and commands that use this file will then fail. `stele doctor` shows how to replace it."
       - alert: SteleTokenExpires
-        # Nodes export this only for tokens that are in use and near the end of their lifetime.
+        # Nodes export this only for tokens that are in use and near or past the end of their lifetime.
         expr: min by (stele_cluster, token) (stele_expiring_token_seconds)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the token {{ $labels.token }} is in use, and expires in {{ $value | humanizeDuration }}"
+          summary: "the token {{ $labels.token }} is in use, and has {{ $value | humanizeDuration }} left"
           do: "Give the application a new token under the same name. `stele doctor` names the client, and prints the command."
       - alert: SteleRotationUnfinished
         expr: max by (stele_cluster) (stele_credentials_rotating) == 1
@@ -352,6 +352,12 @@ groups:
         annotations:
           summary: "{{ $labels.node }}, or a node that it has yet to reach, may hold erased or expired content {{ $value | humanizeDuration }} past the erasure deadline"
           do: "Run `stele doctor`: a full disk, a wrong clock or replicas that are down delay erasure. If the cluster is healthy, raise lifecycle.erasure_deadline_s."
+      - alert: SteleErasureLimit
+        expr: max by (stele_cluster) (stele_erasure_limit_used_ratio) >= 0.5
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of a limit on recent erasures is used, and at the limit erasures are rejected"
+          do: "`stele doctor` names the tenant. Start any node that is down, because each repeat of an erasure counts until then."
       - alert: SteleRemovedAlive
         expr: stele_purge_contradicted_total > 0
         labels: {severity: critical}
@@ -408,6 +414,14 @@ groups:
         annotations:
           summary: "the followed backup is {{ $value | humanizeDuration }} behind"
           do: "Check that all nodes and the backup's follower are running, and read the follower's log. If that backup is retired, run `stele backup --unfollow`."
+      - alert: SteleBackupDamaged
+        # A follower usually heals its backup within this time.
+        expr: max by (stele_cluster) (stele_damaged_backups) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "a backup has a missing or corrupt file, so its restore would fail"
+          do: "`stele doctor` names the backup, and prints the command that copies the data again."
       - alert: SteleBackupMissing
         expr: max by (stele_cluster) (stele_last_backup_timestamp_seconds) == 0
         for: 26h

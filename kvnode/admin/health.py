@@ -82,7 +82,8 @@ _INFORMATIONAL_CHECKS: Final = frozenset(
         "settings",
     }
 )
-_ERASURE_LIMIT_WARNING_SHARE: Final = 0.8
+#: The alert has the same threshold.
+_ERASURE_LIMIT_WARNING_SHARE: Final = 0.5
 _UNREADY_REASON_BY_DRAIN_STATE: Final = {
     DrainState.SERVING: "",
     DrainState.DRAINING: "an operator is draining it",
@@ -519,6 +520,9 @@ def _erasure_findings(node: Node) -> Iterator[Finding]:
     tenant, count, limit = orders.fullest_tenant()
     if count >= _ERASURE_LIMIT_WARNING_SHARE * limit:
         yield make_finding("erasure-limit", own, why=format_tenant(tenant), count=limit)
+    count, limit = orders.operators_usage()
+    if count >= _ERASURE_LIMIT_WARNING_SHARE * limit:
+        yield make_finding("erasure-limit", own, why="operators", count=limit, kind="operators")
 
 
 def _unwiped_disk_findings(node: Node) -> Iterator[Finding]:

@@ -194,6 +194,8 @@ class OperatorAuthenticator:
         try:
             grant = self._token_cache.verify(token, address)
         except TokenRejected as error:
+            if error.expired_grant:
+                self._record_use(error.expired_grant, address)
             raise AuthError(str(error), token=error.name) from error
         except TokenUnverifiable as error:
             raise AuthError(

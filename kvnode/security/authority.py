@@ -25,6 +25,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvnode.security.identity import (
     CERTIFICATE_BACKDATING_S,
+    CERTIFICATE_VALIDITY_DAYS,
     GENERATION_UNIT_PREFIX,
     SHARED_NODE_DNS_NAME,
     CertificateSubject,
@@ -37,8 +38,6 @@ from kvnode.security.identity import (
 )
 
 CA_VALIDITY_DAYS: Final = 20 * 365
-#: Apple's browsers reject certificates that are valid for more than 825 days.
-CERTIFICATE_VALIDITY_DAYS: Final = 820
 _LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 #: The maximum length of a common name in RFC 5280.
 _COMMON_NAME_LENGTH_MAX: Final = 64

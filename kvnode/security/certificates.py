@@ -11,6 +11,7 @@ Rules
 
 import ssl
 from collections.abc import Callable, Sequence
+from math import inf
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -87,6 +88,7 @@ class Certificates:
         self.identity_provider_warning: Callable[[], str] = lambda: ""
         #: Why the last reload failed; empty if it succeeded.
         self._reload_error = ""
+        self._warned_at_s = -inf
 
     @property
     def own(self) -> TlsCredentials:
@@ -117,6 +119,16 @@ class Certificates:
     def issued_at_s(self) -> float:
         """When this process's cluster certificate was issued, as Unix time."""
         return issued_at_s(self._current_certificates.cluster_credentials.certificate)
+
+    def check(self, now_s: float) -> None:
+        """Reload changed files, and log the certificates that expire, once a day."""
+        self.reload_if_changed()
+        expiring = [warning for warning in self.warnings(now_s) if warning.kind != "refused"]
+        if expiring and abs(now_s - self._warned_at_s) >= _DAY_S:
+            self._warned_at_s = now_s
+            for warning in expiring:
+                detail = f"this process {warning.problem}; `stele doctor` shows how to replace it"
+                self._log.warning("certificate.expiring", detail=detail)
 
     def reload_if_changed(self) -> None:
         """Reload the certificates if their files have changed."""

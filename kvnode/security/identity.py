@@ -31,6 +31,8 @@ _SUBJECT_URI_SCHEME: Final = "stele"
 _NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 #: The advice in an error message about a name that fails ``is_valid_name``.
 VALID_NAME_HELP_TEXT: Final = "use 1 to 64 letters, digits or ._@-, starting with a letter or digit"
+#: Apple's browsers reject certificates that are valid for more than 825 days.
+CERTIFICATE_VALIDITY_DAYS: Final = 820
 
 
 class RedactedRepr:

@@ -132,6 +132,17 @@ class TokenRejected(Exception):
         self.reason = reason
         #: The token's name, if its signature was valid.
         self.name = name
+        #: What the token granted, if it is one of this cluster's and has expired.
+        self.expired_grant: Grant | None = None
+
+
+class TokenExpired(TokenRejected):
+    """The token was valid until ``grant`` expired."""
+
+    def __init__(self, grant: Grant) -> None:
+        text = f"The token expired at {format_time(grant.expires_at_s * 1000)} UTC."
+        super().__init__(TokenRejectionReason.EXPIRED, text, grant.name)
+        self.grant = grant
 
 
 class TokenUnverifiable(Exception):
@@ -280,6 +291,9 @@ class TokenVerifier:
         for generation, key in self._keys.items():
             try:
                 grant = verify_with_key(token, key, ALGORITHM, self._expected_claims, now_s)
+            except TokenExpired as error:
+                error.expired_grant = replace(error.grant, generation=generation)
+                raise
             except TokenRejected as error:
                 if error.reason is not TokenRejectionReason.SIGNATURE or not any(self._keys):
                     raise
@@ -331,13 +345,7 @@ def verify_with_key(
     scopes = frozenset[Scope]().union(*(_parse_scopes(claims.get(name)) for name in names))
     expires_s = int(min(standard.exp, standard.iat + TOKEN_LIFETIME_MAX_S))
     not_before_s = int(max(standard.iat, standard.nbf))
-    if now_s >= expires_s:
-        text = f"The token expired at {format_time(expires_s * 1000)} UTC."
-        raise TokenRejected(TokenRejectionReason.EXPIRED, text, standard.sub)
-    if now_s + ISSUER_CLOCK_SKEW_MAX_S < not_before_s:
-        text = f"The token is not valid before {format_time(not_before_s * 1000)} UTC."
-        raise TokenRejected(TokenRejectionReason.NOT_YET_VALID, text, standard.sub)
-    return Grant(
+    grant = Grant(
         standard.sub,
         tenant,
         scopes,
@@ -346,6 +354,12 @@ def verify_with_key(
         is_self_renewing=_CONSOLE_CLAIM in claims,
         operator=str(claims.get(_OPERATOR_CLAIM, "")),
     )
+    if now_s >= expires_s:
+        raise TokenExpired(grant)
+    if now_s + ISSUER_CLOCK_SKEW_MAX_S < not_before_s:
+        text = f"The token is not valid before {format_time(not_before_s * 1000)} UTC."
+        raise TokenRejected(TokenRejectionReason.NOT_YET_VALID, text, standard.sub)
+    return grant
 
 
 def _verify_and_decode_claims(

@@ -47,7 +47,7 @@ FindingCode = Literal[
     "node-keys-unreadable", "node-key-removed", "node-key-aside", "node-key-beside-data",
     "unwrapped", "unwrapped-aside", "unchecked-aside",
     "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files", "disk-unreadable",
-    "access-log", "access-log-off", "credentials-unread",
+    "access-log", "access-log-off", "credentials-unread", "token-expired",
     "backup-unencrypted", "backup-recipient", "backup-lagging", "backup-damaged",
 ]  # fmt: skip
 
@@ -312,6 +312,19 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             advice=lambda v: f"replace it with `stele token new {first_value(v['arguments'])}`",
             cause=(
                 "A token that was used within the last day expires soon. The warning ends when a "
+                "newer token of the same name has taken its place, or when it is revoked."
+            ),
+            degrades_cluster=False,
+        ),
+        "token-expired": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: (
+                f"expired {format_values(v['why'])} ago, so the requests of "
+                f"{format_values(v['host'])} are rejected"
+            ),
+            advice=lambda v: f"replace it with `stele token new {first_value(v['arguments'])}`",
+            cause=(
+                "A client has sent an expired token within the last day. The finding ends when a "
                 "newer token of the same name has taken its place, or when it is revoked."
             ),
             degrades_cluster=False,
@@ -849,7 +862,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
         "erasure-limit": FindingType(
             Severity.WARNING,
             symptom=lambda v: (
-                f"has most or all of the {format_values(v['count'])} recent erasures that "
+                f"has at least half of the {format_values(v['count'])} recent erasures that "
                 f"{format_values(v['why'])} may have"
             ),
             advice=(
@@ -857,6 +870,10 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "after lifecycle.tombstone_retention_s, but only while all nodes are up, so remove "
                 "lost nodes with `stele forget NODE`"
             ),
+            advice_by_kind={
+                "operators": "erase further subjects with `POST /subjects/erase`; erasures expire "
+                "after lifecycle.tombstone_retention_s, but only while all nodes are up"
+            },
             cause="Nodes keep each erasure of a subject, and limit their number for each tenant.",
             degrades_cluster=False,
         ),

@@ -50,8 +50,11 @@ class TokenUse(msgspec.Struct, frozen=True):
 
     @property
     def expires_soon(self) -> bool:
-        quarter_s = (self.expires_at_s - self.issued_at_s) / 4
-        return self.left_s <= min(max(quarter_s, _EXPIRY_WARNING_MIN_S), _EXPIRY_WARNING_MAX_S)
+        return self.left_s <= expiry_warning_period_s(self.expires_at_s - self.issued_at_s)
+
+
+def expiry_warning_period_s(lifetime_s: int) -> float:
+    return min(max(lifetime_s / 4, _EXPIRY_WARNING_MIN_S), _EXPIRY_WARNING_MAX_S)
 
 
 class OperatorFileUse(msgspec.Struct, frozen=True):
@@ -88,6 +91,8 @@ class CredentialsView(msgspec.Struct, frozen=True):
     tokens: list[TokenUse]
     #: Earlier releases do not report these.
     operator_files: list[OperatorFileUse] = []
+    #: The tokens with which clients have sent requests after their expiry.
+    expired_tokens: list[TokenUse] = []
 
 
 class CredentialsUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

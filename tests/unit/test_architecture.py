@@ -86,7 +86,7 @@ ADAPTERS = """
     docservice.standin.server kvnode.config kvnode.runtime.coredumps kvnode.runtime.streams
     kvnode.runtime.signals docservice.client docservice.standin.command cluster
     kvnode.runtime.appending kvnode.runtime.log_file kvnode.runtime.memory_files
-    kvnode.runtime.children kvnode.follower_process
+    kvnode.runtime.children kvnode.follower_process kvnode.renewal
 """
 #: Pure logic, which must not import any module in IO_MODULES.
 PURE = """
@@ -122,6 +122,7 @@ WALL_CLOCK_READERS = {
     "dates or checks certificates, which TLS judges by the wall clock": """
         cluster.hosts.ca_key cluster.hosts.files.create_operator_credentials
         cluster.hosts.rotation_status.credentials_findings
+        kvnode.node.start docservice.__main__._serve_until_stopped
         cluster.commands.backup_warnings.warn_if_operator_file_expires
         docservice.__main__._health_checks
         kvnode.admin.health.findings_by_check kvnode.admin.reports.report_status
@@ -138,6 +139,7 @@ WALL_CLOCK_READERS = {
 #: The files in ``tests/unit`` that test no single module or folder.
 CROSS_CUTTING_TESTS = """
     kvnode/test_large_records.py kvnode/test_memory_limit.py kvnode/test_unsupported_records.py
+    kvnode/test_expiry.py
     test_architecture.py test_manual.py test_parsers.py test_plurals.py
 """
 #: Run in one worker, so that the source is parsed only once.

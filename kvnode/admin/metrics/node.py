@@ -301,11 +301,12 @@ def _expiry_and_purge_metrics(node: Node) -> Iterator[Metric]:
         "How far the oldest unfinished or undelivered erasure is past the erasure deadline.",
         background.erasure_overdue_s,
     )
-    _, order_count, order_limit = node.replica.erasure_orders.fullest_tenant()
+    orders = node.replica.erasure_orders
+    usages = orders.fullest_tenant()[1:], orders.operators_usage()
     yield gauge(
         "stele_erasure_limit_used_ratio",
-        "The largest share of its limit on recent erasures that any tenant has used.",
-        order_count / max(1, order_limit),
+        "The largest share of its limit on recent erasures that a tenant or operators have used.",
+        max(count / max(1, limit) for count, limit in usages),
     )
     yield counter(
         "stele_erasure_rewritten_bytes",

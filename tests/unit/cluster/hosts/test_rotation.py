@@ -2,6 +2,7 @@
 
 import shutil
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import structlog
@@ -51,7 +52,7 @@ class Hosts:
     def start(self, name):
         file = self.deployed / f"{name[:2]}.stele"
         certificates = read_credentials(file, name, None, structlog.get_logger()).certificates
-        usage = TokenUsage(ClusterRegistry(), SimpleNamespace(now_ms=int))
+        usage = TokenUsage(ClusterRegistry(), SimpleNamespace(now_ms=int), Mock())
         return CredentialsEndpoints(certificates, usage, LaggingPeers)
 
     def respond(self, node, request):
@@ -183,7 +184,7 @@ def test_old_keys_and_files_cannot_undo_a_rotation(cluster):
 
 def test_token_is_in_use_until_it_is_replaced_revoked_or_idle_for_a_day():
     now_s, access = 80 * DAY_S, ClusterRegistry()
-    usage = TokenUsage(access, SimpleNamespace(now_ms=lambda: now_s * 1000))
+    usage = TokenUsage(access, SimpleNamespace(now_ms=lambda: now_s * 1000), Mock())
 
     def expiring():
         return [use.name for use in tokens_in_use(usage.report(range(1))) if use.expires_soon]
@@ -206,7 +207,7 @@ def test_token_is_in_use_until_it_is_replaced_revoked_or_idle_for_a_day():
 @pytest.mark.slow
 def test_operator_file_is_in_use_until_it_is_replaced_on_its_host_revoked_or_idle_for_a_day():
     now_s, access = 80 * DAY_S, ClusterRegistry()
-    usage = TokenUsage(access, SimpleNamespace(now_ms=lambda: now_s * 1000))
+    usage = TokenUsage(access, SimpleNamespace(now_ms=lambda: now_s * 1000), Mock())
 
     def use(name, host, generation):
         grant = Grant(name, "", frozenset(Scope), 0, 0, generation, is_from_certificate=True)

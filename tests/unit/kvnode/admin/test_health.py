@@ -21,7 +21,7 @@ from kvnode.admin.health import (
 from kvnode.capacity.capacity import Resource
 from kvnode.replica.quarantine import QuarantineState
 from kvnode.security import listener
-from kvnode.security.authority import CERTIFICATE_VALIDITY_DAYS
+from kvnode.security.identity import CERTIFICATE_VALIDITY_DAYS
 from kvnode.services.repair.sealing import SealingStatus
 from kvnode.storage.mounts import MediumRisk
 from kvnode.topology.settings import ClusterSettings, HttpSettings, NodeSettings
@@ -95,7 +95,11 @@ def node():
             disk=Fake(average_commit_duration_s=lambda: 0.1),
             conflicts=[],
             sealing=Fake(medium_risks=list, old_database_directories=list),
-            erasure_orders=Fake(created_until_ms=-1, fullest_tenant=lambda: ("", 0, 10)),
+            erasure_orders=Fake(
+                created_until_ms=-1,
+                fullest_tenant=lambda: ("", 0, 10),
+                operators_usage=lambda: (0, 10),
+            ),
             quarantine=Fake(counts=dict.fromkeys(QuarantineState, 0), corrupt_orphan_ids=set()),
             hints=Fake(pending_repairs=list),
             states=Fake(probation=Fake(started_at_s={})),
@@ -175,6 +179,10 @@ def test_healthy_node_has_no_findings():
         (
             {"replica.erasure_orders.fullest_tenant": lambda: ("shop", 8, 10)},
             *("erasure-limit", "warning", {"why": "tenant shop", "count": 10}),
+        ),
+        (
+            {"replica.erasure_orders.operators_usage": lambda: (5, 10)},
+            *("erasure-limit", "warning", {"why": "operators", "count": 10, "kind": "operators"}),
         ),
         ({"background.own_erasure_overdue_s": 9.0}, "erasure-overdue", "warning", {"for_s": 9.0}),
         (

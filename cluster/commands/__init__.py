@@ -27,6 +27,7 @@
     export_selection.py  selects a tenant's or a subject's documents for `stele export`
     restore_helm.py           the advice of restores and backups in a release of the Helm chart
     backup_damage.py          `stele backup --heal`, and reports of damage to the cluster
+    backup_interval.py        the option --interval of a follower
     serve_backup.py           the option --backup of `stele serve`
     tables.py    tables, events and findings for the terminal
 

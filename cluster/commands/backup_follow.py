@@ -31,7 +31,6 @@ from kvnode.errors import ConfigError
 from kvnode.views import routes
 from kvnode.views.formatting import format_count
 
-DEFAULT_INTERVAL_S: Final = 5.0
 #: A cluster that keeps failing and recovering must not fill the log.
 _PROBLEMS_PER_PERIOD_MAX: Final = 10
 _PROBLEM_PERIOD_S: Final = 60.0

@@ -13,6 +13,7 @@ from typing import Annotated, Final
 import typer
 
 from cluster.backup.storage.locations import is_url
+from cluster.commands.backup_interval import IntervalOption, interval_options
 from cluster.commands.options import Reporter
 from cluster.commands.serve_backup import parse_target
 from cluster.commands.service import DATA_DIRECTORY, DEFAULT_NODE_FILE
@@ -66,6 +67,7 @@ def unit(
     config: Annotated[
         Path | None, typer.Option(metavar="FILE", readable=False, help="As for `stele serve`.")
     ] = None,
+    interval_s: IntervalOption = None,
 ) -> None:
     """Print a systemd unit for this host's nodes, `stele serve` or a backup's follower.
 
@@ -80,14 +82,17 @@ def unit(
     program = str(Path(sys.executable).with_name("stele"))
     options = [f"--port={port}"] * bool(port) + ["--public"] * public
     options += [f"--config={_visible_path(config)}"] if config else []
+    interval = interval_options(interval_s, backup)
     if directory is not None:
         if file is not None:
             raise UsageError(f"--serve needs no node file. Omit {file}.")
-        text = serve_unit_text(program, _visible_path(directory), backup, options)
+        text = serve_unit_text(program, _visible_path(directory), backup, options + interval)
     elif options:
         raise UsageError(f"{options[0]} works only with --serve. Add --serve DIR, or omit it.")
     elif backup is not None:
-        text = follower_unit_text(program, backup, _visible_path(file or _FOLLOWER_OPERATOR_FILE))
+        text = follower_unit_text(
+            program, backup, _visible_path(file or _FOLLOWER_OPERATOR_FILE), interval
+        )
     else:
         text = _describe_nodes(program, file or DEFAULT_NODE_FILE)
     call.write({"unit": text}, text)
@@ -165,10 +170,13 @@ def serve_unit_text(
     return _fill_template("stele-serve.service", command, access)
 
 
-def follower_unit_text(program: str, backup: str, file: Path = _FOLLOWER_OPERATOR_FILE) -> str:
+def follower_unit_text(
+    program: str, backup: str, file: Path = _FOLLOWER_OPERATOR_FILE, options: Sequence[str] = ()
+) -> str:
     """Return the unit that runs the follower with the operator's file ``file``."""
     target, key = parse_target(backup, file), str(file.with_name(BACKUP_KEY_FILE))
     command = [program, "--cluster", str(file), "backup", target, "--follow", "--backup-key", key]
+    command += options
     return _fill_template("stele-follower.service", command, _access_to_target(target))
 
 

@@ -77,6 +77,10 @@ class AgingHost:
 
     def run_jobs(self) -> None:
         self._token.write_text(_new_token(self._host))
+        # For a few seconds, the node takes the step of the time for a stall of its event loop.
+        with suppress(ClusterError):
+            wait_until(lambda: not self._host.stele("doctor", exit_code=None).returncode)
+            return
         self._host.stele("doctor")
 
     def wait_for_backup(self) -> None:

@@ -210,7 +210,7 @@ def test_corrupt_file_is_reported_by_name(tmp_path):
 def test_rejects_an_invalid_manifest(tmp_path, change, why):
     write_manifest(DirectoryStorage(tmp_path), EMPTY)
     path = tmp_path / "manifest.json"
-    path.write_bytes(msgspec.json.encode(msgspec.json.decode(path.read_bytes()) | change))
+    path.write_bytes(msgspec.json.encode(msgspec.to_builtins(EMPTY) | change))
     with pytest.raises(BackupError, match=why):
         read_manifest(DirectoryStorage(tmp_path))
 

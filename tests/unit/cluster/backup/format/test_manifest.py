@@ -1,12 +1,14 @@
 """A manifest that ``stele backup verify`` accepts has nothing at which a restore would fail."""
 
 import json
+from contextlib import suppress
 
 import pytest
 import typer
 
 from cluster.backup.format.manifest import BackupError, read_manifest
 from cluster.backup.format.reading import open_backup
+from cluster.backup.storage.backends import ManifestDamaged
 from cluster.commands.backup import backup as backup_command
 from cluster.commands.options import Invocation
 from kvnode.views.backup import BackupLine
@@ -26,12 +28,14 @@ CONFIGURATION = {
 
 
 def backup_with(tmp_path, path, value):
-    """Write a backup whose manifest has ``value`` at a dotted path."""
+    """Write a backup whose manifest has ``value`` at a dotted path, and no checksum."""
     ids = [f"01936f5e-7b7c-7000-8000-00000000{number * 77:04x}" for number in range(800)]
     directory = write_backup(tmp_path / "backup", [BackupLine(name, "text") for name in ids])
     file = directory / "manifest.json"
     manifest = parent = json.loads(
-        json.dumps(json.loads(file.read_text()) | {"configuration": CONFIGURATION})
+        json.dumps(
+            json.loads(file.read_text()) | {"configuration": CONFIGURATION, "checksum": None}
+        )
     )
     *steps, last = (int(step) if step.isdigit() else step for step in path.split("."))
     for step in steps:
@@ -88,3 +92,14 @@ def test_verify_reports_a_revocation_that_nodes_would_reject(tmp_path, capsys):
 def test_field_of_a_later_release_is_ignored(tmp_path, parent):
     manifest = read_manifest(backup_with(tmp_path, f"{parent}rack", "r1"))
     assert [node.id for node in manifest.configuration.members] == ["a1"]
+
+
+def test_no_flipped_bit_changes_a_manifest_unnoticed(tmp_path):
+    directory = write_backup(tmp_path, [BackupLine("01936f5e-7b7c-7000-8000-000000000001", "text")])
+    file, intact = directory / "manifest.json", read_manifest(directory)
+    content = file.read_bytes()
+    for position in range(len(content)):
+        flipped = content[position] ^ 1 << position % 8
+        file.write_bytes(content[:position] + bytes([flipped]) + content[position + 1 :])
+        with suppress(ManifestDamaged):
+            assert read_manifest(directory) == intact, position

@@ -4,6 +4,7 @@ operator_file.py  checks the operator's certificate
 api.py            sends one request to one node, with or without TLS
 discovery.py      finds the current nodes, starting from those in the operator's file
 cluster.py        a command's live view of the cluster; sends to one, any or all nodes
+pinning.py        verifies a node whose HTTP API has the operator's own certificate
 findings.py       turns a connection error into a finding
 polling.py        polls nodes repeatedly, for live commands
 erasure.py        looks for a document, and erases it

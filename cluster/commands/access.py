@@ -20,6 +20,7 @@ import typer
 import docservice.client as stele
 from cluster.admin import api
 from cluster.admin.cluster import Cluster
+from cluster.admin.pinning import context_for_documents
 from cluster.commands.options import (
     ClusterDirectoryOption,
     Invocation,
@@ -84,7 +85,7 @@ def find_usable_nodes(
             f"{cluster.var.root} is not a secure cluster, so it has no tenants. Omit --tenant."
         )
     nodes = cluster.serving_nodes()
-    if tls_context := api.client_tls_context(nodes[0]):
+    if tls_context := context_for_documents(cluster, nodes):
         request = routes.new_token_request(COMMAND_TOKEN_NAME, allow, tenant, _TOKEN_LIFETIME_DAYS)
         options |= {"token": lambda: cluster.send_to_any(request).token, "ca": tls_context}
     return {api.base_url(node, node.http_port): node.id for node in nodes}, options

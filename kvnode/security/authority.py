@@ -142,7 +142,8 @@ def certificate_hosts(certificate: str) -> set[str]:
 def certificate_hosts_in_order(certificate: str) -> list[str]:
     """Return all host names and addresses in a certificate. A node's own host comes first."""
     parsed = x509.load_pem_x509_certificate(certificate.encode())
-    names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    values = (extension.value for extension in parsed.extensions)
+    names = next((value for value in values if isinstance(value, x509.SubjectAlternativeName)), ())
     return [str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
 
 

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
 from kvnode.runtime.log import Log
@@ -103,6 +104,13 @@ class Certificates:
             or self._current_certificates.cluster_credentials.certificate
         )
         return x509.load_pem_x509_certificate(pem.encode()).fingerprint(SHA256())
+
+    @property
+    def client_certificate(self) -> str:
+        """The separate certificate of the HTTP API, or "". Its file may also have the key."""
+        if not (pem := self._current_certificates.http_api_certificate):
+            return ""
+        return x509.load_pem_x509_certificate(pem.encode()).public_bytes(Encoding.PEM).decode()
 
     @property
     def expiry_times_s(self) -> dict[str, float]:

@@ -93,6 +93,8 @@ class CredentialsView(msgspec.Struct, frozen=True):
     operator_files: list[OperatorFileUse] = []
     #: The tokens with which clients have sent requests after their expiry.
     expired_tokens: list[TokenUse] = []
+    #: The certificate under [tls] without its chain, or "". None from earlier releases.
+    client_certificate: str | None = None
 
 
 class CredentialsUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

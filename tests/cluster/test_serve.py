@@ -6,10 +6,16 @@ import signal
 import socket
 import subprocess
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
 import stele
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from cluster.local import healthcheck
 from cluster.planner import plan_cluster
@@ -161,6 +167,28 @@ def test_node_is_public_only_for_the_run_that_asks_for_it(served):
     served.start()
     assert listening(served) == {(served.port + step, True) for step in range(3)}
     served.stele("doctor")
+
+
+@pytest.mark.parametrize("name", ["stele.example.com", "127.0.0.1"])
+def test_commands_reach_a_node_with_the_operators_own_certificate(served, name):
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject, issuer = (x509.Name.from_rfc4514_string(f"CN={text}") for text in (name, "some CA"))
+    host = x509.IPAddress(ip_address(name)) if name[0].isdigit() else x509.DNSName(name)
+    now = datetime.now(UTC)
+    certificate = (
+        x509.CertificateBuilder(issuer, subject, key.public_key(), 1, now, now + timedelta(90))
+        .add_extension(x509.SubjectAlternativeName([host]), critical=False)
+        .sign(ec.generate_private_key(ec.SECP256R1()), SHA256())
+    )
+    file = served.root / "own.pem"
+    private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    file.write_bytes(certificate.public_bytes(Encoding.PEM) + private)
+    file.chmod(0o600)
+    config = served.root / "config.toml"
+    config.write_text(f'{config.read_text()}[tls]\ncertificate = "{file}"\nkey = "{file}"\n')
+    served.start("--secure", "--port", str(served.port), "--config", config.name)
+    served.stele("put", "--key", "kept", content=b"kept")
+    assert served.stele("get", "--key", "kept").strip() == "kept"
 
 
 def test_node_survives_the_slips_of_a_first_container(served, monkeypatch):

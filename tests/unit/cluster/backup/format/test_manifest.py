@@ -95,7 +95,9 @@ def test_field_of_a_later_release_is_ignored(tmp_path, parent):
 
 
 def test_no_flipped_bit_changes_a_manifest_unnoticed(tmp_path):
-    directory = write_backup(tmp_path, [BackupLine("01936f5e-7b7c-7000-8000-000000000001", "text")])
+    directory = write_backup(
+        tmp_path / "backup", [BackupLine("01936f5e-7b7c-7000-8000-000000000001", "text")]
+    )
     file, intact = directory / "manifest.json", read_manifest(directory)
     content = file.read_bytes()
     for position in range(len(content)):

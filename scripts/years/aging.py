@@ -28,7 +28,7 @@ from scripts.command import run
 from scripts.recovery.hosts import ServedHost
 from scripts.stage.cluster import ClusterError, wait_until
 from scripts.stage.processes import process_table
-from scripts.stage.report import print_raw, say
+from scripts.stage.report import print_raw
 from scripts.years.application import Shop
 from scripts.years.clock import DAY_S, AgingClock, is_aging, run_aging
 
@@ -156,7 +156,7 @@ def _live(host: AgingHost, days: int, logins: int, users: int) -> Iterator[Line]
                 host.reboot(is_clean=day // _REBOOT_DAYS % 2 == 0)
             if day % _JOB_DAYS == 0:
                 host.run_jobs()
-                say(f"day {day}: the doctor finds no problem")
+                print_raw(f"day {day}: the doctor finds no problem")
             shop.log_in(logins * _STEP_DAYS)
             host.wait_for_backup()
             shop.log_out()

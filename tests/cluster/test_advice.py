@@ -19,16 +19,11 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from cluster.directory import ClusterDirectory
-from cluster.hosts.files import ClusterFiles
-from kvnode.config.clusterfile import read_cluster_file
-from kvnode.config.nodefile import read_trust_bundle
 from kvnode.config.secret import read_secret
-from kvnode.config.writing import write_credentials_file
 from kvnode.replica.quarantine import QuarantineState
-from kvnode.security.authority import CERTIFICATE_VALIDITY_DAYS, CertificateAuthority
+from kvnode.security.authority import CERTIFICATE_VALIDITY_DAYS
 from kvnode.storage.keys import RECORD_PREFIX, quarantine_key, record_key
 from kvnode.storage.sealing.node_keys import NodeKeys
 from kvnode.topology.ids import parse_document_id
@@ -36,6 +31,7 @@ from scripts.stage.cluster import ClusterError, wait_until
 from scripts.stage.disks import DISK_FINDINGS
 from tests.cluster.hosts import WITHIN_S, Hosts
 from tests.contract.databases import opened_rows, put_sealed
+from tests.support.certificates import backdate
 from tests.support.clusters import QUICK, Cluster, typed
 
 pytestmark = pytest.mark.cluster
@@ -137,19 +133,7 @@ class Operator:
             assert problems() == []
 
     def backdate(self, source, target, days_left):
-        """Copy a node file or an operator file, with a certificate that has this validity left."""
-        keys, bundle = ClusterFiles(self.var).read_ca_key_file(), read_trust_bundle(source)
-        settings, (own,) = read_cluster_file(source), bundle.credentials
-        issued = CertificateAuthority(keys.certificate, keys.key).issue_credentials(
-            own.kind,
-            settings.cluster_id,
-            own.name,
-            [node.host for node in settings.node if node.id == own.name],
-            now_s=time.time() - (CERTIFICATE_VALIDITY_DAYS - days_left) * 86_400,
-        )
-        credentials = (replace(issued, listen=own.listen),)
-        target.parent.mkdir(exist_ok=True)
-        write_credentials_file(target, settings, replace(bundle, credentials=credentials))
+        backdate(self.var, source, target, days_left)
 
 
 class LocalOperator(Operator):

@@ -5,6 +5,7 @@ import re
 import signal
 import socket
 import subprocess
+import time
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
@@ -17,11 +18,15 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from cluster.directory import ClusterDirectory
 from cluster.local import healthcheck
 from cluster.planner import plan_cluster
+from kvnode.config.nodefile import read_trust_bundle
 from kvnode.config.template import render_cluster_file
+from kvnode.security.authority import expires_at_s
 from scripts.stage.cluster import wait_until
 from tests.cluster.served import WITHIN_S, Served
+from tests.support.certificates import backdate
 
 pytestmark = pytest.mark.cluster
 
@@ -189,6 +194,24 @@ def test_commands_reach_a_node_with_the_operators_own_certificate(served, name):
     served.start("--secure", "--port", str(served.port), "--config", config.name)
     served.stele("put", "--key", "kept", content=b"kept")
     assert served.stele("get", "--key", "kept").strip() == "kept"
+
+
+@pytest.mark.parametrize(("node_days", "operator_days"), [(80, 800), (800, 80), (-1, -1)])
+def test_node_renews_the_certificates_that_near_their_expiry(served, node_days, operator_days):
+    served.start("--secure")
+    served.stop()
+    var = ClusterDirectory(served.root / "var")
+    files = {var.node_file("a1"): node_days, var.credentials.cluster_file: operator_days}
+    for file, days_left in files.items():
+        backdate(var, file, file, days_left)
+    served.spawn()
+
+    def has_renewed():
+        own = (read_trust_bundle(file).credentials[0].certificate for file in files)
+        return min(map(expires_at_s, own)) > time.time() + 810 * 86_400
+
+    wait_until(lambda: has_renewed() and "certificate.renewed" in served.errors, WITHIN_S)
+    served.stele("put", content=b"text")
 
 
 def test_node_survives_the_slips_of_a_first_container(served, monkeypatch):

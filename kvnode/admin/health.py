@@ -433,7 +433,7 @@ def _clock_findings(node: Node) -> Iterator[Finding]:
 def _corruption_findings(node: Node) -> Iterator[Finding]:
     """Report the corrupt records that were repaired, that are left, and that are in quarantine."""
     own, scrub = node.own_settings.id, node.background.scrub
-    healed, unrepaired = scrub.healed_count, scrub.unrepaired_count
+    healed, unrepaired = scrub.replaced_count, scrub.unrepaired_count
     if unrepaired:
         values = FindingValues(count=healed + unrepaired, replaced=healed)
         if scrub.only_copy_count:

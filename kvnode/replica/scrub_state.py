@@ -8,6 +8,7 @@ from typing import Final
 
 from kvnode.errors import CorruptBlock
 from kvnode.model.codec import LASTING
+from kvnode.replica.hashtree import leaf_number_of
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     SCRUB_PREFIX,
@@ -21,6 +22,7 @@ from kvnode.storage.rows import FixedSizeRowStruct
 #: The number of a Merkle tree leaf, or a time bucket.
 Segment = int | TimeBucket
 _CHECKPOINT_ROW: Final = FixedSizeRowStruct(">HQ")
+_UNCHECKED_IDS_PER_LEAF_MAX: Final = 4
 
 
 class ScrubState:
@@ -32,6 +34,28 @@ class ScrubState:
         self.suspects: dict[Segment, bool] = {}
         #: The partition at which a pass resumes, and when the last pass ended; None if not stored.
         self.checkpoint: tuple[int, int] | None = None
+        #: By leaf, the records that a read has found corrupt, until the scrub checks or a write
+        #: replaces them. The health checks report them meanwhile.
+        self.unchecked_ids: dict[int, set[bytes]] = {}
+        #: How many of those a write has replaced or removed.
+        self.replaced_count = 0
+
+    def note_corrupt(self, document_id: bytes) -> None:
+        """Record that a read has found a corrupt record."""
+        leaf = leaf_number_of(document_id)
+        self.suspect(leaf)
+        ids = self.unchecked_ids.setdefault(leaf, set())
+        if len(ids) < _UNCHECKED_IDS_PER_LEAF_MAX:
+            ids.add(document_id)
+
+    def note_checked(self, leaves: range) -> None:
+        for leaf in [leaf for leaf in self.unchecked_ids if leaf in leaves]:
+            del self.unchecked_ids[leaf]
+
+    def note_replaced(self, document_id: bytes) -> None:
+        ids = self.unchecked_ids.get(leaf_number_of(document_id), set())
+        self.replaced_count += document_id in ids
+        ids.discard(document_id)
 
     def suspect(self, segment: Segment) -> None:
         """Have a segment checked soon. This writes nothing, so reads may call it."""

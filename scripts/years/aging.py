@@ -1,6 +1,6 @@
 """Ages one host of docs/one-host.md: ``python -m scripts.years.aging``.
 
-Time passes in steps of five days. Each has its logins and sessions, and one account is deleted and
+Time passes in steps of ten days. Each has its logins and sessions, and one account is deleted and
 another created. Nobody operates the host. Only the guide's two scheduled jobs run, once a month:
 one replaces the application's token, and the other is ``stele doctor``. The host is rebooted now
 and then, cleanly and by a power cut in turn. The follower's interval is short, to save real time.
@@ -32,7 +32,7 @@ from scripts.stage.report import print_raw
 from scripts.years.application import Shop
 from scripts.years.clock import DAY_S, AgingClock, is_aging, run_aging
 
-_STEP_DAYS: Final = 5
+_STEP_DAYS: Final = 10
 _FIRST_REPORT_DAY: Final = 60
 _JOB_DAYS: Final = 30
 _REBOOT_DAYS: Final = 110

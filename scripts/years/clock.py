@@ -1,6 +1,7 @@
 """Makes time pass for this process and all that it starts (``age.c``)."""
 
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -37,6 +38,7 @@ def run_aging(module: str) -> int:
         subprocess.run(["cc", "-shared", "-fPIC", source, "-o", library, "-ldl"], check=True)
         age.write_bytes(bytes(_AGE_BYTES))
         environment = os.environ | {"LD_PRELOAD": str(library), _VARIABLE: str(age)}
+        signal.signal(signal.SIGTERM, signal.default_int_handler)
         with subprocess.Popen(
             [sys.executable, "-m", module, *sys.argv[1:]], env=environment
         ) as run:

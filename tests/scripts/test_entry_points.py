@@ -47,7 +47,7 @@ SMALLEST_RUNS = {
     "recovery.losses": ("--count 4 --seed 0", "PASSED", "minio"),
     "scenarios": ("hints-delivered", "1 of 1 passed", ""),
     "upgrade": (f"{LAST_RELEASE.commit} sealing --regions 1 --documents 1000", ": passed", ""),
-    "years.aging": ("--days 5 --logins 2 --users 5", "Last day to first", "cc"),
+    "years.aging": ("--days 10 --logins 2 --users 5", "Last day to first", "cc"),
     "years.bill": ("--only clean-up --documents 100", "The ratio is", "minio"),
 }
 #: The scripts that have a test of their own in this file.

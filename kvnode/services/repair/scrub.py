@@ -107,12 +107,28 @@ class Scrub(ServiceBase):
     @property
     def unrepaired_count(self) -> int:
         """The corrupt records that are left. ``corrupt_count`` counts them again in each check."""
-        return sum(left.count for left in self._unrepaired_by_leaf.values())
+        checked = sum(left.count for left in self._unrepaired_by_leaf.values())
+        return checked + len(self._unchecked_ids())
 
     @property
     def only_copy_count(self) -> int:
         """The unrepaired records that all other replicas lack, so that waiting does not help."""
-        return sum(left.only_copy_count for left in self._unrepaired_by_leaf.values())
+        checked = sum(left.only_copy_count for left in self._unrepaired_by_leaf.values())
+        return checked + sum(not self._other_replicas(key) for key in self._unchecked_ids())
+
+    @property
+    def replaced_count(self) -> int:
+        """The corrupt records that this service, or a write before it, has replaced."""
+        return self.healed_count + self._state.replaced_count
+
+    def _unchecked_ids(self) -> list[DocumentId]:
+        """Return the corrupt records that only a request, a repair or a backup has found so far."""
+        return [
+            DocumentId(document_id)
+            for leaf, ids in self._state.unchecked_ids.items()
+            if leaf not in self._unrepaired_by_leaf
+            for document_id in ids
+        ]
 
     @property
     def progress(self) -> float:
@@ -283,6 +299,7 @@ class Scrub(ServiceBase):
             self._state.clear(first)
         if not (is_pass or corrupt):
             self._unrepaired_by_leaf.pop(first, None)
+        self._state.note_checked(range(first, first + span.leaf_count))
         await self._replace_corrupt_records(corrupt)
 
     def _read_leaves(self, first: int, count: int) -> tuple[_RecordPage, int]:

@@ -47,7 +47,8 @@ ORPHAN = QuarantineState.ORPHAN
 
 def scrub(**counts):
     names = ("corrupt", "healed", "quarantined", "unrepaired", "only_copy")
-    return Fake(**{f"{name}_count": counts.get(name, 0) for name in names})
+    fields = {f"{name}_count": counts.get(name, 0) for name in names}
+    return Fake(**fields, replaced_count=fields["healed_count"])
 
 
 def sealing(**values):

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvnode.errors import CorruptRecord
 from kvnode.model.codec import LifetimeFamily, lifetime_of
 from kvnode.model.record import Create, Record
 from kvnode.replica.hashtree import LeafRange
@@ -104,6 +105,21 @@ async def test_corrupt_record_without_an_intact_copy_is_kept_and_counted(disks, 
     await disks.one_pass()
     assert disks.scrub.only_copy_count == 0
     assert disks.here.disk.values[record_key(lone)] == damaged
+
+
+async def test_corrupt_record_counts_from_the_read_that_finds_it(disks):
+    """The scrub checks its suspects only every few minutes."""
+    first, second = disks.ids[LifetimeFamily.LASTING][:2]
+    for document_id in (first, second):
+        disks.damage(document_id)
+        with pytest.raises(CorruptRecord):
+            disks.here.replica.get(document_id)
+    assert (disks.scrub.unrepaired_count, disks.scrub.replaced_count) == (2, 0)
+    disks.here.join(first, disks.there.stored(first))
+    assert (disks.scrub.unrepaired_count, disks.scrub.replaced_count) == (1, 1)
+    await disks.here.replica.disk.wait_until_durable()
+    await disks.one_pass()
+    assert (disks.scrub.unrepaired_count, disks.scrub.replaced_count) == (0, 2)
 
 
 async def test_scrub_corrects_wrong_merkle_digests(disks):

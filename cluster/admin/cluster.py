@@ -298,8 +298,8 @@ def unreachable_error(nodes: Sequence[NodeSettings], *reasons: NoResponse) -> Cl
     for reason in reasons:
         if isinstance(reason, WrongCluster):
             return ClusterDenied(
-                f"{reason}. Pass the right cluster directory with --var DIR, or give one of the "
-                "clusters different ports."
+                f"{reason}. Pass the right cluster directory with --cluster DIR, or give one of "
+                "the clusters different ports."
             )
         if isinstance(reason, AccessDenied):
             return ClusterDenied(f"{reason}; {describe_finding(reason.finding).advice}.")

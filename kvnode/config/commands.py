@@ -33,7 +33,7 @@ class LocalCommandRewriter:
             map(os.environ.get, _CLUSTER_ENVIRONMENT_VARIABLES)
         )
         if needs_cluster_option(words) and not is_default:
-            command += f" --var {shlex.quote(str(self._cluster_directory))}"
+            command += f" --cluster {shlex.quote(str(self._cluster_directory))}"
         return f"`{command}`"
 
 

@@ -871,7 +871,7 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "lost nodes with `stele forget NODE`"
             ),
             advice_by_kind={
-                "operators": "erase further subjects with `POST /subjects/erase`; erasures expire "
+                "operators": "erase further subjects through the HTTP API; erasures expire "
                 "after lifecycle.tombstone_retention_s, but only while all nodes are up"
             },
             cause="Nodes keep each erasure of a subject, and limit their number for each tenant.",
@@ -1494,8 +1494,8 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             symptom=lambda v: f"have no database in {format_values(v['directory'])}",
             advice=lambda v: (
                 "mount the disks again or restore copies; otherwise create a cluster with `stele "
-                f"up --var NEW --like {format_values(v['root'])}` and fill it with `stele restore "
-                "BACKUP --var NEW`"
+                f"up --cluster NEW --like {format_values(v['root'])}` and fill it with `stele "
+                "restore BACKUP --cluster NEW`"
             ),
             cause="The data directories of all nodes are missing.",
             symptom_is_about_node_group=True,

@@ -142,7 +142,7 @@ def test_stele_up_shows_a_nodes_startup_error_and_stops_the_other_nodes(make_clu
     assert "a2 exited during startup: the database has node 'a1'" in refused
     # If the whole disk is lost, the only remedy is a new cluster and a backup.
     directory.parent.rename(cluster.directory / "all")
-    assert "stele up --var NEW --like var`" in _refusal(cluster.up(exit_code=1))
+    assert "stele up --cluster NEW --like var`" in _refusal(cluster.up(exit_code=1))
     assert cluster.running() == {}
 
 

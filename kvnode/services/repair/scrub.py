@@ -118,8 +118,8 @@ class Scrub(ServiceBase):
 
     @property
     def replaced_count(self) -> int:
-        """The corrupt records that this service, or a write before it, has replaced."""
-        return self.healed_count + self._state.replaced_count
+        """The corrupt records that were replaced. The state also counts most of the healed ones."""
+        return max(self.healed_count, self._state.replaced_count)
 
     def _unchecked_ids(self) -> list[DocumentId]:
         """Return the corrupt records that only a request, a repair or a backup has found so far."""

@@ -205,11 +205,11 @@ def test_printed_commands_include_the_cluster_directory():
     assert ClusterDirectory(Path("var")).rewrite_command("stele down") == "`stele down`"
     assert (
         ClusterDirectory(Path("/x")).rewrite_command("stele start a2")
-        == "`stele start a2 --var /x`"
+        == "`stele start a2 --cluster /x`"
     )
     told = "a2 is down; `stele start a2` starts it, `stele stop a2 --var y` is for another"
     assert ClusterDirectory(Path("/x")).add_cluster_option_to_commands(told) == told.replace(
-        "a2` s", "a2 --var /x` s"
+        "a2` s", "a2 --cluster /x` s"
     )
     assert ClusterDirectory(Path("var")).add_cluster_option_to_commands(told) == told
 
@@ -227,7 +227,7 @@ def test_printed_command_shell_quotes_the_cluster_directory(name):
     """The path must reach the program as one argument."""
     var = ClusterDirectory(Path("/tmp") / name)
     program, *arguments = shlex.split(var.rewrite_command("stele stop a2").strip("`"))
-    assert (program, arguments) == ("stele", ["stop", "a2", "--var", str(var.root)])
+    assert (program, arguments) == ("stele", ["stop", "a2", "--cluster", str(var.root)])
 
 
 def test_printed_command_runs_this_installation_of_stele_whatever_the_search_path_is(

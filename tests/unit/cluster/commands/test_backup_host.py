@@ -53,7 +53,7 @@ def test_run_after_a_loss_prints_the_earlier_time_and_a_command_for_this_cluster
     monkeypatch.chdir(tmp_path)
     out, err = stele(capsys, "backup", "/my  backup", "--cluster", "prod", exit_code=1)
     assert "all writes from before 1970-01-01 00:00:02" in out
-    assert "restore '/my  backup' --var prod`" in err
+    assert "restore '/my  backup' --cluster prod`" in err
     assert "--replay" in err
     assert sentence in err
 

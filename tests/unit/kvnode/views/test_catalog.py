@@ -153,4 +153,4 @@ def test_command_that_names_a_cluster_gets_only_the_path_of_the_program():
 def test_default_directory_is_named_if_the_environment_selects_another(monkeypatch):
     monkeypatch.setenv("STELE_CLUSTER", "prod")
     style = LocalCommandRewriter(Path("var"), "stele")
-    assert style.rewrite_command("stele stop a2") == "`stele stop a2 --var var`"
+    assert style.rewrite_command("stele stop a2") == "`stele stop a2 --cluster var`"

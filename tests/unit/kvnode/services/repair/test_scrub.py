@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvnode.errors import CorruptRecord
-from kvnode.model.codec import LifetimeFamily, lifetime_of
+from kvnode.model.codec import LifetimeFamily, encode, lifetime_of
 from kvnode.model.record import Create, Record
 from kvnode.replica.hashtree import LeafRange
 from kvnode.rpc.response_types import FetchResult
@@ -115,7 +115,8 @@ async def test_corrupt_record_counts_from_the_read_that_finds_it(disks):
         with pytest.raises(CorruptRecord):
             disks.here.replica.get(document_id)
     assert (disks.scrub.unrepaired_count, disks.scrub.replaced_count) == (2, 0)
-    disks.here.join(first, disks.there.stored(first))
+    intact = encode(first, disks.there.stored(first))
+    disks.here.replica.merge_verified(first, intact, vouched=True)
     assert (disks.scrub.unrepaired_count, disks.scrub.replaced_count) == (1, 1)
     await disks.here.replica.disk.wait_until_durable()
     await disks.one_pass()

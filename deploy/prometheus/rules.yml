@@ -422,6 +422,14 @@ groups:
         annotations:
           summary: "a backup has a missing or corrupt file, so its restore would fail"
           do: "`stele doctor` names the backup, and prints the command that copies the data again."
+      - alert: SteleBackupAhead
+        # A single node can miss an update while it is down.
+        expr: min by (stele_cluster) (stele_backup_ahead) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "the cluster is older than its backup, so it may serve erased documents"
+          do: "Run `stele restore BACKUP`. If another cluster has written to that backup, stop one of the two instead."
       - alert: SteleBackupMissing
         expr: max by (stele_cluster) (stele_last_backup_timestamp_seconds) == 0
         for: 26h

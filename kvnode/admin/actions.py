@@ -30,7 +30,7 @@ from kvnode.views.erasure import (
     ReplayRequest,
     VerifyReceiptsRequest,
 )
-from kvnode.views.follower import BackupName, Confirmation, Reservation
+from kvnode.views.follower import BackupName, Confirmation, MarkRequest, Reservation
 from kvnode.views.former_disks import FormerDisksView
 from kvnode.views.layout import CopiesRequest, LayoutCommitRequest, StagedChanges
 from kvnode.views.nodes import (
@@ -114,7 +114,7 @@ def admin_routes(node: Node) -> Sequence[Route]:
         Route(routes.FOLLOWED_BACKUP, node.followed_backup.report),
         Route(routes.FOLLOW, node.followed_backup.follow, BackupName),
         Route(routes.UNFOLLOW, node.followed_backup.unfollow),
-        Route(routes.FOLLOWER_MARK, node.followed_backup.mark, BackupName),
+        Route(routes.FOLLOWER_MARK, node.followed_backup.mark, MarkRequest),
         Route(routes.FOLLOWER_RESERVE, node.followed_backup.reserve, Reservation),
         Route(routes.FOLLOWER_CONFIRM, node.followed_backup.confirm, Confirmation),
         Route(routes.REPAIR, background.antientropy.repair_now),

@@ -137,7 +137,8 @@ def run_readiness_checks(node: Node) -> list[HealthCheckResult]:
         CATCH_UP_CHECK_NAME: node.background.region_catch_up.describe_return(),
     }
     if node.is_restoring:
-        unready["restore"] = RESTORING_REASON
+        # The restore lifts the fences of a database that has replaced a corrupt one.
+        unready |= {"restore": RESTORING_REASON, "fences": ""}
     return [HealthCheckResult(name, CheckSeverity.UNREADY, text) for name, text in unready.items()]
 
 

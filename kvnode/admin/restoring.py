@@ -11,6 +11,7 @@ _ROUTES_OF_RESTORE: Final = (
     routes.RESTORE,
     routes.RESTORE_ACCESS,
     routes.FOLLOW,
+    routes.TRUST,
     routes.CHANGE_SETTINGS,
     routes.RAISE_FORMAT,
     routes.FINALIZE_UPGRADE,

@@ -49,6 +49,7 @@ FindingCode = Literal[
     "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files", "disk-unreadable",
     "access-log", "access-log-off", "credentials-unread", "token-expired",
     "backup-unencrypted", "backup-recipient", "backup-lagging", "backup-damaged",
+    "backup-ahead",
 ]  # fmt: skip
 
 _REMOVE_OLD_DATABASE_ADVICE: Final = (
@@ -1080,7 +1081,12 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
                 "fenced, so none can be rebuilt from another"
             ),
             advice=lambda v: (
-                "choose the node with the most complete data: `stele trust "
+                (
+                    "if the data is lost, `stele restore BACKUP` brings it back, which `stele "
+                    "serve --backup` does by itself once it can read the backup; otherwise, "
+                )
+                * (v.get("kind") == "backup")
+                + "choose the node with the most complete data: `stele trust "
                 f"{format_values(v['fullest'])}`"
             ),
             cause=(
@@ -1221,6 +1227,19 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             cause="The cluster holds documents, is secure or keeps a single copy, and no node "
             "knows of a backup.",
+        ),
+        "backup-ahead": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda _: (
+                "are older than their backup, so erased ones may be served, and revoked tokens "
+                "accepted"
+            ),
+            advice=(
+                "run `stele restore BACKUP`; but if another cluster has written to that backup, "
+                "stop one of the two, or follow a new location with --take-over"
+            ),
+            cause="All disks were lost or rolled back, or another cluster has taken over the "
+            "followed backup. The follower has stopped updating it.",
         ),
         "backup-lagging": FindingType(
             Severity.WARNING,

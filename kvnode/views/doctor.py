@@ -306,7 +306,11 @@ def _fenced_partition_findings(
         }
         fullest = max(documents, key=lambda name: documents[name])
         code: FindingCode = "copies-silent" if silent else "copies-doubted"
-        yield make_finding(code, *(silent or owners), count=len(partitions), fullest=fullest)
+        followed = least_lagging(status.followed_backup for status in statuses.values())
+        if followed and not silent:
+            yield make_finding(code, *owners, count=len(partitions), fullest=fullest, kind="backup")
+        else:
+            yield make_finding(code, *(silent or owners), count=len(partitions), fullest=fullest)
     for name, fenced_here in fenced.items():
         rebuilding, layout = fenced_here.difference(*stuck.values()), statuses[name].layout
         # Partitions that a layout change has yet to copy to the node are fenced too.
@@ -354,7 +358,9 @@ def _backup_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> It
     for location in sorted({where for status in statuses for where in status.damaged_backups}):
         yield make_finding("backup-damaged", location, arguments=shlex.quote(location))
     if followed := least_lagging(status.followed_backup for status in statuses):
-        if followed.lag_s > BACKUP_LAG_WARNING_S:
+        if all(view.status and view.status.followed_backup.is_ahead for view in views):
+            yield make_finding("backup-ahead", "documents")
+        elif followed.lag_s > BACKUP_LAG_WARNING_S:
             yield make_finding("backup-lagging", "documents", for_s=followed.lag_s)
         return
     copies = settings.replication.copies * len({view.node.region for view in views})

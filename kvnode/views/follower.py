@@ -25,6 +25,15 @@ class BackupName(msgspec.Struct, frozen=True):
     backup_id: Annotated[str, Meta(pattern=f"^{BACKUP_ID_PATTERN}$(?!\n)")]
 
 
+class MarkRequest(BackupName, frozen=True):
+    """Starts an update, and reports what the follower has just read in the manifest."""
+
+    commit: Annotated[int, Meta(ge=0, le=BACKUP_COMMIT_MAX)] = 0
+    reserved: Annotated[int, Meta(ge=0, le=BACKUP_COMMIT_MAX)] = 0
+    #: Whether the node of ``stele serve`` has been rolled back or replaced, so must stop serving.
+    is_outdated: bool = False
+
+
 class NodeMark(msgspec.Struct, frozen=True):
     """A node's state at the start of an update."""
 
@@ -60,6 +69,8 @@ class FollowedBackupView(msgspec.Struct, frozen=True):
     lag_s: float = 0.0
     #: The followed time: the backup has all writes from before it. None if that is unknown.
     complete_to_ms: int | None = None
+    #: Whether this node lacks an update that the backup has. That matters only if all nodes do.
+    is_ahead: bool = False
 
     def describe(self) -> str:
         """Return the lag as the rest of a sentence about the backup."""
@@ -67,6 +78,11 @@ class FollowedBackupView(msgspec.Struct, frozen=True):
         if self.complete_to_ms is None:
             return f"has had no complete update for {lag}"
         return f"is {lag} behind"
+
+
+def lacks_update(own_commit: int, commit: int, reserved: int) -> bool:
+    """Return whether a node or cluster is behind a backup with these two numbers."""
+    return own_commit < commit and own_commit != reserved
 
 
 def least_lagging(views: Iterable[FollowedBackupView]) -> FollowedBackupView | None:

@@ -189,6 +189,9 @@ SteleBackupDamaged 1m 11m 13m critical stele_cluster
     stele_damaged_backups 1 0 1x20
 SteleErasureLimit 1m 1m 2m warning stele_cluster
     stele_erasure_limit_used_ratio 0.1 0.4 0.5 0.6
+SteleBackupAhead 1m 2m 3m critical stele_cluster
+    stele_backup_ahead 1x4
+    stele_backup_ahead{node="a2"} 0 0 1 1 1
 SteleBackupMissing 1h 25h 27h warning stele_cluster
     stele_last_backup_timestamp_seconds 0x30
 SteleControllerFailing 1m 11m 13m warning namespace service

@@ -21,6 +21,7 @@ from kvnode.views.follower import (
     BACKUP_LAG_WARNING_S,
     BackupName,
     Confirmation,
+    MarkRequest,
     Reservation,
     least_lagging,
 )
@@ -47,7 +48,7 @@ async def follow(cluster, backup=FIRST):
 
 async def take_marks(cluster, backup=FIRST):
     alive = [name for name, machine in cluster.nodes.items() if not machine.process.dead]
-    return {name: await send(cluster, name, "mark", BackupName(backup)) for name in alive}
+    return {name: await send(cluster, name, "mark", MarkRequest(backup)) for name in alive}
 
 
 async def confirm(cluster, marks, backup=FIRST):

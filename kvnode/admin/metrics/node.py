@@ -190,6 +190,11 @@ def _storage_metrics(node: Node) -> Iterator[Metric]:
         "Unix time up to which the followed backup has all acknowledged writes (0 = unknown).",
         (followed.complete_to_ms or 0) / 1000,
     )
+    yield gauge(
+        "stele_backup_ahead",
+        "1 if the followed backup has an update that this node lacks, as after a rollback.",
+        int(followed.is_ahead),
+    )
 
 
 def _hint_metrics(node: Node) -> Iterator[Metric]:

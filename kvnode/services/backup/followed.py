@@ -20,6 +20,7 @@ Rules
 """
 
 import hashlib
+from collections.abc import Callable
 from math import ceil
 from typing import Final
 
@@ -35,9 +36,11 @@ from kvnode.views.follower import (
     BackupName,
     Confirmation,
     FollowedBackupView,
+    MarkRequest,
     NodeMark,
     Reservation,
     encode_backup_commit,
+    lacks_update,
 )
 
 _INVALID_MARK: Final = "the mark is invalid; send the one that this node has issued for the backup"
@@ -70,6 +73,10 @@ class FollowedBackup(ServiceBase):
         self._confirmed: _Mark | None = None
         #: Whether this process runs a follower.
         self.expects_follower = False
+        #: Called when the follower reports that this node has been rolled back or replaced.
+        self.on_outdated: Callable[[], None] = lambda: None
+        #: The last numbers that a follower has reported of the followed backup.
+        self._position: MarkRequest | None = None
         #: The followed backup's id, and the monotonic time at which this process first saw it.
         self._first_seen = self.backup_id, self._monotonic_s()
 
@@ -97,8 +104,12 @@ class FollowedBackup(ServiceBase):
             self._log.info("backup.unfollowed", backup=backup_id)
         return self.report()
 
-    async def mark(self, request: BackupName) -> NodeMark:
+    async def mark(self, request: MarkRequest) -> NodeMark:
         """Return this node's state at the start of an update."""
+        if request.commit and self.backup_id in ("", request.backup_id):
+            self._position = request
+        if request.is_outdated:
+            self.on_outdated()
         mark = _Mark(
             self._context.incarnation.incarnation_id,
             request.backup_id,
@@ -143,7 +154,14 @@ class FollowedBackup(ServiceBase):
         return BackupCoverage(self.backup_id, is_covered=number <= mark.drop_count)
 
     def report(self) -> FollowedBackupView:
-        """Return the followed backup and its lag (rule 6)."""
+        """Return the followed backup, its lag (rule 6), and whether it is ahead (rule 2)."""
+        view, last = self._report_lag(), self._position
+        if last is None or last.backup_id != view.backup_id:
+            return view
+        own = self._registry.backup_commits.get(last.backup_id, 0)
+        return msgspec.structs.replace(view, is_ahead=lacks_update(own, last.commit, last.reserved))
+
+    def _report_lag(self) -> FollowedBackupView:
         backup_id, now_s = self.backup_id, self._monotonic_s()
         if self._first_seen[0] != backup_id:
             self._first_seen = backup_id, now_s

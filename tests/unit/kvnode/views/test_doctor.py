@@ -199,6 +199,14 @@ def test_single_copy_without_a_backup_is_a_note_even_in_a_local_cluster():
     assert "a single copy" in describe_finding(note).symptom
 
 
+@pytest.mark.parametrize(("count", "codes"), [(2, []), (3, ["backup-ahead"])])
+def test_backup_is_ahead_only_if_every_node_lacks_an_update(count, codes):
+    views = sound()
+    for number, name in enumerate(views):
+        says(views, name, followed_backup=FollowedBackupView("id", 1, is_ahead=number < count))
+    assert [finding.code for finding in findings(views)] == codes
+
+
 @pytest.mark.parametrize(("lag_s", "codes"), [(60, []), (61, ["backup-lagging"])])
 def test_followed_backup_lags_if_no_node_has_a_recent_confirmation(lag_s, codes):
     views = sound()

@@ -125,6 +125,10 @@ class FollowState(msgspec.Struct, frozen=True):
     commit: _Commit = 0
     #: The number that the cluster had while that update was being written.
     reserved: _Commit = 0
+    #: The random id of the directory whose follower wrote that update; empty if it has none.
+    writer: str = ""
+    #: When that writer replaced another one; 0 if it has not, or an older release has written.
+    taken_over_ms: _Time = 0
 
 
 class Manifest(msgspec.Struct, frozen=True):

@@ -51,13 +51,17 @@ def save_inherited_keys(var: ClusterDirectory, identity: ClusterIdentity) -> Non
         CaKeyFile.generate(identity, var.credentials.root.name).write(var.inherited_ca_key_file)
 
 
-def create_if_missing(var: ClusterDirectory) -> bool:
-    """Create the credentials if the cluster file requires them. Returns whether they are new."""
+def create_if_missing(var: ClusterDirectory, saved: CaKeyFile | None = None) -> bool:
+    """Create the credentials if the cluster file requires them. Returns whether they are new.
+
+    Args:
+        saved: The CA to use instead of a new one.
+    """
     settings = read_cluster_file(var.cluster_file)
     if not settings.secure or var.credentials.root.exists():
         return False
     hosts = [Host(node.id, (node,)) for node in settings.node]
-    keys = CaKeyFile.generate(read_cluster_id_and_secret(var), var.credentials.root.name)
+    keys = saved or CaKeyFile.generate(read_cluster_id_and_secret(var), var.credentials.root.name)
     create_cluster_directory(var.credentials.root, settings, hosts, keys.secret, signing=keys)
     sync_directory(var.root)
     return True

@@ -4,13 +4,20 @@ import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from pathlib import Path
 from typing import Final
 
 from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.local import foreground, processes, startup
 from kvnode.runtime.children import spawn_dependent
-from kvnode.storage.restore_marker import mark_as_restored
+from kvnode.storage.restore_marker import (
+    is_restoring,
+    mark_as_outdated,
+    mark_as_restored,
+    mark_as_restoring,
+)
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.nodes import RESTORING_REASON
 
@@ -25,6 +32,8 @@ def node_for_restore(
     log = var.log_file(node.id)
     log.parent.mkdir(mode=0o700, exist_ok=True)
     logged_bytes = startup.log_size(log)
+    directory = var.node_directory(node.id)
+    mark = mark_as_restoring if is_restoring(directory) else mark_as_outdated
     command = [*foreground.node_command(var, node, options), "--restoring"]
 
     def failure(problem: str) -> CommandError:
@@ -38,10 +47,20 @@ def node_for_restore(
         reason = foreground.wait_until_ready(node, lambda: child.poll() is None, RESTORING_REASON)
         if reason != "":
             raise failure("did not start" if reason is None else f"is not ready ({reason})")
+        # A node that has replaced a corrupt database has moved the marker aside with it.
+        mark(directory)
         yield
         child.send_signal(signal.SIGINT)
         with suppress(subprocess.TimeoutExpired):
             child.wait(_STOP_TIMEOUT_S)
         if child.returncode != 0:
             raise failure("did not stop cleanly")
-    mark_as_restored(var.node_directory(node.id))
+    mark_as_restored(directory)
+
+
+def set_database_aside(var: ClusterDirectory, node: NodeSettings) -> Path | None:
+    """Give the node an empty database to restore. Returns where the old one is. Raises OSError."""
+    aside = var.archive_node_files(node.id, f"{datetime.now(UTC):%Y%m%dT%H%M%S%fZ}")
+    mark_as_restoring(var.node_directory(node.id))
+    startup.initialise_nodes(var, [node], var.cluster_file)
+    return aside

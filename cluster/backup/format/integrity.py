@@ -28,6 +28,10 @@ from kvnode.views.formatting import format_count
 _FIRST_PART_FILES: Final = (f"000{DATA_FILE_SUFFIX}", f"000{INDEX_SUFFIX}")
 
 
+class DamagedBackup(UsageError):
+    """A data file of a backup is missing, corrupt or unreadable."""
+
+
 def require_all_files(storage: Storage, manifest: Manifest) -> None:
     """Raise BackupError if a file of the manifest is missing, or has the wrong size."""
     sizes = storage.layer_file_sizes()
@@ -62,10 +66,10 @@ def check_backup_intact(backup: Backup, outcome: str = "nothing was restored") -
             advice = (
                 "Fix that, or use another copy of the backup."
                 if is_access_failure(fault)
-                else "Use another copy of the backup. To use everything except this file, remove "
-                "its entry from `parts` in manifest.json."
+                else "Use another copy of the backup. Without one, the option --salvage of `stele "
+                "restore` and `stele serve` restores all that is safe."
             )
-            raise UsageError(f"{backup.storage}/{file.name} {fault}, so {outcome}. {advice}")
+            raise DamagedBackup(f"{backup.storage}/{file.name} {fault}, so {outcome}. {advice}")
     return replace(backup, is_verified=True)
 
 

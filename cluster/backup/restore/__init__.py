@@ -5,7 +5,11 @@ identity.py     counts the keys and tenants that another cluster would lose
 finalizing.py   gives an empty cluster the backup's format
 configuring.py  restores the settings, members and copies
 restoring.py    sends the documents
-startup.py      checks the keys and the target of ``stele serve --backup``
+salvaging.py    withholds the documents that a damaged file may have ended
+decision.py     whether ``stele serve --backup`` serves, catches up, restores or refuses
+evidence.py     reads the facts for that decision
+startup.py      checks the keys and the target of such a start
+takeover.py     detects a follower that still runs, and fences the old host
 verifying.py    checks the files, and compares them with the live cluster
 exporting.py    writes documents as files that ``stele load`` reads
 """

@@ -10,6 +10,8 @@ Rules
 4. Nobody reads the warnings of an *unattended* restore, after which the cluster serves and
    continues the backup. It fails unless it is whole, the backup was complete at some time, and no
    other cluster has written to the backup meanwhile.
+5. A salvage (``cluster.backup.restore.salvaging``) is never whole. A rehearsal gets no commit
+   number either, so that no follower of it could ever write to the backup.
 """
 
 import asyncio
@@ -24,7 +26,6 @@ from cluster.backup.format.integrity import check_backup_intact
 from cluster.backup.format.manifest import (
     Manifest,
     describe_invalid_access,
-    read_manifest,
     require_keys,
 )
 from cluster.backup.format.reading import Backup
@@ -42,6 +43,8 @@ from cluster.backup.restore.identity import (
     require_same_identity,
 )
 from cluster.backup.restore.restoring import RecordToRestore, Restorer, documents_then_tombstones
+from cluster.backup.restore.salvaging import Losses, losses_of, salvage
+from cluster.backup.restore.takeover import require_unchanged
 from cluster.errors import CommandError, UsageError, translate_keyboard_interrupt
 from cluster.terminal import Report, progress_bars
 from kvnode.views import routes
@@ -76,6 +79,12 @@ class RestoreOptions(msgspec.Struct, frozen=True, kw_only=True):
     is_unattended: bool = False
     #: Repeats later erasures. It is called after the last document, before a follower resumes.
     replay: Callable[[], None] | None = None
+    #: Whether to restore all that is safe if files are damaged, instead of failing.
+    salvage: bool = False
+    #: See rule 5. The backup's own cluster may keep running.
+    is_rehearsal: bool = False
+    #: Takes the backup over once it is restored, and returns its new manifest.
+    claim: Callable[[Manifest], Manifest] = lambda manifest: manifest
 
 
 class Restored(msgspec.Struct, frozen=True):
@@ -86,10 +95,13 @@ class Restored(msgspec.Struct, frozen=True):
     identity_losses: IdentityLosses
     #: Whether the cluster has stored the backup's token revocations and quotas.
     has_access: bool
+    #: None unless damaged files were left out.
+    losses: Losses | None = None
 
     @property
     def is_whole(self) -> bool:
-        return self.has_access and not self.counts.skipped_as_possibly_deleted
+        is_partial = self.counts.skipped_as_possibly_deleted or self.losses
+        return self.has_access and not is_partial
 
 
 def restore(cluster: Cluster, backup: Backup, options: RestoreOptions, output: Report) -> Restored:
@@ -98,7 +110,7 @@ def restore(cluster: Cluster, backup: Backup, options: RestoreOptions, output: R
     if manifest.cluster_format <= info.cluster_format:
         # The format will not change, so fail before the backup is read.
         check_record_version_supported(info, manifest.record_version)
-    check_restorable(backup, options)
+    backup = check_restorable(backup, options)
     losses = count_identity_losses(backup, info)
     if not options.new_identity:
         require_same_identity(backup, info, losses, is_secure=cluster.is_secure)
@@ -116,19 +128,21 @@ def restore(cluster: Cluster, backup: Backup, options: RestoreOptions, output: R
     has_access = _restore_revocations_and_quotas(cluster, output, manifest.access)
     configuration = restore_configuration(cluster, output, manifest, options.configure)
     trust_empty_founders(cluster)
-    if manifest.complete_to_ms:
+    if manifest.complete_to_ms and not losses_of(backup):
         record_backup(cluster, manifest, manifest.complete_to_ms, output.warn)
     phases, count = documents_then_tombstones(backup), manifest.documents + manifest.deletions
     counts = send_documents(cluster, phases, count, options, output)
     if options.replay:
         options.replay()
 
-    restored = Restored(counts, configuration, losses, has_access)
+    restored = Restored(counts, configuration, losses, has_access, losses_of(backup))
     if options.is_unattended:
-        _require_ready_to_serve(backup, restored)
+        _require_ready_to_serve(restored)
     # Release 0.6 reports no format, and knows no follower.
-    if restored.is_whole and info.cluster_format:
-        _let_follower_resume(cluster, manifest, options)
+    if restored.is_whole and info.cluster_format and not options.is_rehearsal:
+        if options.is_unattended:
+            require_unchanged(backup.storage, manifest)
+        _let_follower_resume(cluster, options.claim(manifest), options)
     return restored
 
 
@@ -141,6 +155,8 @@ def check_restorable(backup: Backup, options: RestoreOptions) -> Backup:
             problem = "has never been complete"
         if problem:
             raise UsageError(f"{backup.storage} {problem}. {_MANUAL_RESTORE_ADVICE}")
+    if options.salvage and not backup.is_verified:
+        return salvage(backup)
     return check_backup_intact(backup)
 
 
@@ -235,19 +251,14 @@ def send_documents(
     return restorer.combined_result
 
 
-def _require_ready_to_serve(backup: Backup, restored: Restored) -> None:
-    """Apply rule 4. Raises CommandError or OSError."""
+def _require_ready_to_serve(restored: Restored) -> None:
+    """Apply rule 4. Raises CommandError."""
     if not restored.has_access:
         raise CommandError("the restore has not finished. Run the same command to continue.")
     if held_back := restored.counts.skipped_as_possibly_deleted:
         raise CommandError(
             f"the node has rejected {format_count(held_back, 'document')}, because it has purged "
             "tombstones since the restore began. Restore into an empty directory."
-        )
-    if read_manifest(backup.storage) != backup.manifest:
-        raise CommandError(
-            f"{backup.storage} has changed during the restore, so its cluster still runs. Stop "
-            "that cluster, and run the same command. To test a restore, use a copy of the backup."
         )
 
 

@@ -2,16 +2,19 @@
 
 Rules
 -----
-1. A directory with data starts without any access to the target, which may be down.
+1. ``cluster.backup.restore.decision`` chooses what a start does. These checks can only fail it.
 2. An empty directory becomes a new cluster only if the target is empty and writable, and there is
    no key. A key shows that a backup has existed, and an unmounted share looks empty.
 3. In all other cases an empty directory is restored, or the command fails. The database is marked
    from its creation until the restore has finished (``kvnode.storage.restore_marker``).
 4. A new cluster gets its key only once it exists, so that an interrupted creation can be repeated.
+5. A saved ``ca.key`` must be the one that the backup names. An older one would revive the tokens
+   and certificates that a rotation has retired.
 """
 
 import os
 from contextlib import suppress
+from pathlib import Path
 
 from cluster.backup.format.manifest import Manifest, find_missing_recipients
 from cluster.backup.keys.key_file import NO_KEYS, BackupKeys, generate_key, merge_keys, read_keys
@@ -19,8 +22,10 @@ from cluster.backup.keys.recovery_key import install_keys, is_recovery_key, reco
 from cluster.backup.storage.backends import MANIFEST_FILE, BackupLocked, DirectoryStorage, Storage
 from cluster.directory import RECOVERY_KEY_FILE, ClusterDirectory
 from cluster.errors import UsageError
+from cluster.hosts.ca_key import CaKeyFile
 from cluster.terminal import print_stderr
 from kvnode.config.secret import ClusterIdentity, read_secret
+from kvnode.security.trust import newest_authority_fingerprint
 from kvnode.topology.ids import fingerprint_secret
 from kvnode.views.formatting import format_list
 
@@ -57,11 +62,9 @@ def set_up_keys(var: ClusterDirectory, given: BackupKeys) -> None:
     install_keys(var, keys.text or generate_key(), read_secret(var.secret_file).hex())
 
 
-def require_new_target(var: ClusterDirectory, storage: Storage) -> None:
+def require_new_target(storage: Storage) -> None:
     """Raise CommandError or OSError unless a target without a manifest passes rule 2."""
     check = "Check the location, and that its disk or share is mounted."
-    if var.has_cluster():
-        raise UsageError(f"cannot continue the restore, because {storage} has no backup. {check}")
     if storage.keys:
         raise UsageError(
             f"{storage} has no backup, although there is the key {storage.keys.source}, so nothing "
@@ -102,12 +105,27 @@ def require_identity(
     if problem := describe_unfit_key(keys, manifest, has_secret=identity is not None):
         raise UsageError(problem)
     assert identity is not None
-    if var.has_cluster() and read_secret(var.secret_file).hex() != identity.secret:
-        raise UsageError(
-            f"{var.root} has a part of another backup than {storage}. Pass that backup, or "
-            "restore into an empty directory."
-        )
     return identity
+
+
+def read_saved_ca_key(path: Path, manifest: Manifest, identity: ClusterIdentity) -> CaKeyFile:
+    """Return the backed-up cluster's CA. Raises UsageError or ConfigError unless rule 5 holds."""
+    keys, saved = CaKeyFile.read(path), manifest.configuration
+    problem = ""
+    if keys.secret != identity.secret:
+        problem = f"{path} belongs to another cluster than the backup"
+    elif saved is None or not saved.authority or manifest.access is None:
+        problem = "the backup names no CA, or lacks the revoked tokens"
+    elif newest_authority_fingerprint(keys.certificate) != saved.authority:
+        problem = f"the cluster had another CA than {path}, as after a rotation or a restore"
+    elif keys.stage.is_rotating and manifest.rotations >= keys.generation:
+        problem = f"{path} is from a rotation that has finished since, and accepts retired tokens"
+    if problem:
+        raise UsageError(
+            f"nothing was restored, because {problem}. Pass the cluster's latest ca.key, or omit "
+            "--ca-key and give the applications new tokens."
+        )
+    return keys
 
 
 def describe_unfit_key(keys: BackupKeys, manifest: Manifest, *, has_secret: bool) -> str:

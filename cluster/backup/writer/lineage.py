@@ -18,11 +18,19 @@ Rules
 6. A backup without a commit number proves nothing about the cluster. It is adopted only if the
    cluster knows of a backup, and has all of this backup's documents and tombstones.
 7. Nobody reads a follower's warnings, so it refuses to write plaintext or to drop a recipient.
+8. A host that is behind was rolled back if it has written the manifest itself, and replaced if
+   another host has taken the backup over. The id of the *writer* tells the two apart.
+9. Earlier releases record no writer, and let a mere test take over. Only the same CA then shows a
+   rollback. Without that proof the host may be the real one, so it keeps serving.
 """
 
 import shlex
 from collections.abc import Collection
+from enum import Enum, auto
 from typing import Final
+
+import msgspec
+from msgspec.structs import replace
 
 from cluster.backup.format.manifest import (
     FollowState,
@@ -33,6 +41,7 @@ from cluster.backup.format.manifest import (
 from cluster.backup.storage.backends import BackupError, Storage
 from cluster.backup.writer.verdict import Verdict
 from kvnode.views.backup import BackupClusterInfo
+from kvnode.views.follower import lacks_update
 
 #: The number of random bytes in a stride. Ten updates per second then last for 1,700 years.
 STRIDE_BYTES: Final = 3
@@ -46,15 +55,74 @@ class WrongTarget(FollowingRefused):
     """The follower needs another location, key file or option."""
 
 
+class Host(msgspec.Struct, frozen=True):
+    """What the single node of ``stele serve`` knows about a backup of its cluster."""
+
+    #: The id of its directory, and the fingerprint of its CA. Either may be empty.
+    writer: str
+    authority: str
+    #: Its commit number of that backup, and the id of the backup that it follows.
+    commit: int
+    followed_id: str
+    #: Whether it has lost those two with a corrupt database.
+    has_lost_database: bool = False
+
+
+class Standing(Enum):
+    """How a host relates to a backup of its cluster (rules 8 and 9)."""
+
+    CURRENT = auto()
+    ROLLED_BACK = auto()
+    REPLACED = auto()
+    #: The host is behind, but nothing proves that the backup's history is its own.
+    DISPUTED = auto()
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the host must not serve as it is."""
+        return self in (Standing.ROLLED_BACK, Standing.REPLACED)
+
+
+def judge_host(manifest: Manifest, host: Host) -> Standing:
+    """Apply rules 2, 8 and 9."""
+    state, saved = manifest.following, manifest.configuration
+    if state is None or not is_behind(state, host.commit):
+        return Standing.CURRENT
+    if host.writer and host.writer == state.writer:
+        return Standing.ROLLED_BACK
+    if host.followed_id not in ("", state.id):
+        # An operator has chosen another backup for this host.
+        return Standing.DISPUTED
+    if state.taken_over_ms:
+        has_followed = host.commit or host.has_lost_database
+        return Standing.REPLACED if has_followed else Standing.DISPUTED
+    has_same_ca = host.authority and saved is not None and saved.authority == host.authority
+    return Standing.ROLLED_BACK if has_same_ca else Standing.DISPUTED
+
+
+def signed(state: FollowState, writer: str, now_ms: int) -> FollowState:
+    """Return a state with the id of the host that writes it (rule 8)."""
+    is_takeover = state.writer not in ("", writer)
+    at_ms = now_ms if is_takeover else state.taken_over_ms
+    return replace(state, writer=writer, taken_over_ms=at_ms)
+
+
+def taken_over(state: FollowState, writer: str, now_ms: int, stride: int) -> FollowState:
+    """Return the state with which a restored host leaves every other host behind (rule 8)."""
+    # The old host may have reserved the next number.
+    commit = state.commit + 2 + stride
+    return FollowState(state.id, commit, commit, writer, now_ms)
+
+
 def next_state(state: FollowState, cluster_commit: int, stride: int) -> FollowState:
     """Return the numbers for the next update that changes the backup (rules 1 and 4)."""
     reserved = max(state.commit + 1, cluster_commit)
-    return FollowState(state.id, reserved + 1 + stride, reserved)
+    return replace(state, commit=reserved + 1 + stride, reserved=reserved)
 
 
 def is_behind(state: FollowState, cluster_commit: int) -> bool:
     """Return whether a cluster with this commit number lacks updates of the backup (rule 2)."""
-    return cluster_commit < state.commit and cluster_commit != state.reserved
+    return lacks_update(cluster_commit, state.commit, state.reserved)
 
 
 def check_cluster_is_current(storage: Storage, state: FollowState, cluster_commit: int) -> None:

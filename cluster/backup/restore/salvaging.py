@@ -1,0 +1,172 @@
+"""Reads all that is safe to restore from a backup with damaged files.
+
+A damaged data file may have had the tombstone of a document whose content is in an earlier layer.
+
+Rules
+-----
+1. A line with content is *withheld* if a damaged file may have had a later line with its id, and no
+   intact file has a line after that one. A line without content reveals nothing, so it stays.
+2. An index entry lists its whole tree range. So a data file has changed exactly the ids in which
+   its index differs from those of the earlier layers.
+3. If any of those indexes is damaged too, the file may have changed every id in its partitions.
+4. An intact data file needs no index, so a damaged index alone withholds nothing.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+
+import msgspec
+from msgspec.structs import replace
+
+from cluster.backup.format.index import Index
+from cluster.backup.format.manifest import BackupLayer, LayerPart, Manifest
+from cluster.backup.format.reading import Backup, document_id_of
+from cluster.backup.storage.backends import BackupError
+from kvnode.views.backup import DELETED, BackupLine
+from kvnode.views.formatting import format_count
+
+
+class Losses(msgspec.Struct, frozen=True):
+    """What a salvage cannot restore. It is part of the JSON output of ``stele restore``."""
+
+    #: By name, what is wrong with each damaged file.
+    damaged_files: dict[str, str]
+    #: The documents whose content is intact, but which a damaged file may have ended.
+    withheld: int
+    #: The other documents that only the damaged files had. None if an index is damaged too.
+    lost: int | None
+
+    def describe(self) -> list[str]:
+        lost = "an unknown number" if self.lost is None else f"{self.lost:,}"
+        return [
+            *(f"{name} {fault}" for name, fault in self.damaged_files.items()),
+            f"withheld {format_count(self.withheld, 'document')} that the damaged files may have "
+            "deleted, erased or replaced",
+            f"documents that were only in the damaged files: {lost}",
+            "the backup is damaged, so back up to a new location, and then delete this backup",
+        ]
+
+
+@dataclass(frozen=True)
+class _Gap:
+    """A damaged data file."""
+
+    partitions: range
+    #: The ids that it has changed, and those of them that it left live. None means unknown.
+    changed: Collection[bytes] | None
+    live: Collection[bytes] | None
+    #: The ids in these partitions that have an intact line in a later layer.
+    superseded: Collection[bytes]
+
+    def may_override(self, partition: int, document_id: bytes) -> bool:
+        is_named = self.changed is None or document_id in self.changed
+        return partition in self.partitions and is_named and document_id not in self.superseded
+
+
+@dataclass(frozen=True)
+class SalvagedBackup(Backup):
+    """A backup without its damaged parts, and without the lines of rule 1."""
+
+    gaps: Sequence[_Gap] = ()
+    losses: Losses | None = None
+
+    def newest_records(self) -> Iterator[BackupLine]:
+        return (line for line, is_safe in self.judged_records() if is_safe)
+
+    def judged_records(self) -> Iterator[tuple[BackupLine, bool]]:
+        """Yield the newest intact line of each document, and whether it is safe to restore."""
+        for partition, lines in self.newest_records_by_partition():
+            for line in (line for line in lines if not line.purged):
+                document_id = document_id_of(line)
+                is_doubtful = any(gap.may_override(partition, document_id) for gap in self.gaps)
+                yield line, line.content is None or not is_doubtful
+
+
+def losses_of(backup: Backup) -> Losses | None:
+    """Return what is missing from the result of ``salvage``, or None if nothing is."""
+    return backup.losses if isinstance(backup, SalvagedBackup) else None
+
+
+def salvage(backup: Backup) -> Backup:
+    """Verify a backup, and return all of it that is safe to restore. Raises BackupError."""
+    manifest = backup.manifest
+    while True:
+        fixed = Backup(backup.storage, manifest)
+        faults = {file.name: fault for file, fault in fixed.verify_files() if fault}
+        if not faults or (newer := backup.reread_manifest_if_changed(manifest)) is None:
+            break
+        manifest = newer
+    damaged = [
+        (at, part)
+        for at, layer in enumerate(manifest.layers)
+        for part in layer.parts
+        if part.data.name in faults
+    ]
+    if not damaged:
+        return Backup(backup.storage, manifest, backup.may_change_concurrently, is_verified=True)
+    layers = [
+        replace(layer, parts=[part for part in layer.parts if part.data.name not in faults])
+        for layer in manifest.layers
+    ]
+    intact = replace(manifest, layers=layers)
+    gaps = [_measure_gap(fixed, intact, at, part, faults) for at, part in damaged]
+    salvaged = SalvagedBackup(backup.storage, intact, is_verified=True, gaps=gaps)
+    withheld = {document_id_of(line) for line, is_safe in salvaged.judged_records() if not is_safe}
+    losses = Losses(faults, len(withheld), _count_lost(gaps, withheld))
+    return SalvagedBackup(backup.storage, intact, is_verified=True, gaps=gaps, losses=losses)
+
+
+def _count_lost(gaps: Sequence[_Gap], withheld: Collection[bytes]) -> int | None:
+    lost = set[bytes]()
+    for gap in gaps:
+        if gap.changed is None or gap.live is None:
+            return None
+        lost = lost.difference(gap.changed).union(gap.live).difference(gap.superseded)
+    return len(lost.difference(withheld))
+
+
+def _measure_gap(
+    backup: Backup, intact: Manifest, position: int, part: LayerPart, faults: Collection[str]
+) -> _Gap:
+    partitions = range(part.first_partition, part.last_partition + 1)
+    later = replace(intact, layers=_within(intact.layers[position + 1 :], partitions))
+    superseded = {
+        document_id_of(line)
+        for partition, lines in Backup(backup.storage, later).newest_records_by_partition()
+        if partition in partitions
+        for line in lines
+    }
+    layers = backup.manifest.layers
+    earlier, own = _within(layers[:position], partitions), replace(layers[position], parts=[part])
+    indexes = {each.index.name for layer in (*earlier, own) for each in layer.parts}
+    if indexes.isdisjoint(faults) and own.kind == "records":
+        try:
+            changed, live = _compare_indexes(backup, earlier, own, partitions)
+        except BackupError:
+            # An index that has become unreadable since is damaged too (rule 3).
+            return _Gap(partitions, None, None, superseded)
+        return _Gap(partitions, changed, live, superseded)
+    return _Gap(partitions, None, None, superseded)
+
+
+def _within(layers: Sequence[BackupLayer], partitions: range) -> list[BackupLayer]:
+    """Return the layers with only those parts that overlap some partitions."""
+
+    def overlaps(part: LayerPart) -> bool:
+        return part.first_partition < partitions.stop and part.last_partition >= partitions.start
+
+    return [replace(layer, parts=[*filter(overlaps, layer.parts)]) for layer in layers]
+
+
+def _compare_indexes(
+    backup: Backup, earlier: Sequence[BackupLayer], own: BackupLayer, partitions: range
+) -> tuple[set[bytes], set[bytes]]:
+    """Return the ids that a layer has changed (rule 2), and the live ones among them."""
+    before, changed, live = Index(backup.storage, earlier), set[bytes](), set[bytes]()
+    ranges = Index(backup.storage, [own]).record_digests_by_tree_range(partitions)
+    for tree_range, records in ranges.items():
+        old = before.records(tree_range)
+        changed.update(key for key, _ in records.items() ^ old.items())
+        if tree_range.family < DELETED:
+            live.update(key for key, _ in records.items() - old.items())
+    return changed, live

@@ -1,0 +1,99 @@
+"""Makes sure that only one host continues a backup after ``stele serve`` has restored it.
+
+Rules
+-----
+1. An idle follower writes nothing, so it looks like a dead one. A restore therefore first *knocks*:
+   it changes one time in the manifest by a millisecond. The follower of any release responds to
+   another writer with a manifest of its own (``cluster.backup.writer.following``, rule 5).
+2. A restored host *claims* the backup before it serves. The old host is then behind and replaced,
+   whenever it comes back (``cluster.backup.writer.lineage``, rule 8).
+3. Both steps hold the lock, and change no layer's files. So they work on a damaged backup too.
+"""
+
+import secrets
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from cluster.backup.format.manifest import Manifest, read_manifest, write_manifest
+from cluster.backup.storage.backends import BackupLocked, Storage
+from cluster.backup.writer import lineage
+from cluster.backup.writer.following import IDLE_POLL_INTERVAL_S
+from cluster.errors import CommandError
+
+#: Three of a follower's default intervals.
+_RESPONSE_WAIT_S: Final = 15.0
+#: The lock of a killed follower lasts for 90 s in S3.
+_LOCK_WAIT_S: Final = 120.0
+_POLL_INTERVAL_S: Final = 1.0
+
+
+class BackupInUse(CommandError):
+    """A cluster still writes to a backup that another host is about to continue."""
+
+    def __init__(self, storage: Storage) -> None:
+        super().__init__(
+            f"{storage} has changed during the restore, so its cluster still runs. Stop that "
+            "cluster, and run the same command. To test a restore, use an empty directory and "
+            "add --rehearse."
+        )
+
+
+def require_unchanged(storage: Storage, manifest: Manifest) -> None:
+    if read_manifest(storage) != manifest:
+        raise BackupInUse(storage)
+
+
+def knock(storage: Storage, manifest: Manifest) -> Manifest:
+    """Apply rule 1, and return the new manifest. Raises CommandError or OSError."""
+    layers = [*manifest.layers]
+    finished = [at for at, layer in enumerate(layers) if layer.finished_ms]
+    if not finished:
+        return manifest
+    last = layers[finished[-1]]
+    layers[finished[-1]] = replace(last, finished_ms=last.finished_ms + 1)
+    return _replace_manifest(storage, manifest, lambda: replace(manifest, layers=layers))
+
+
+def knock_wait_s(storage: Storage) -> float:
+    """Return how long a follower may need to respond. It reads a billed storage less often."""
+    return _RESPONSE_WAIT_S + IDLE_POLL_INTERVAL_S * storage.is_billed
+
+
+def wait_for_silence(storage: Storage, manifest: Manifest) -> None:
+    """Raise BackupInUse if a follower responds to a knock. Raises OSError."""
+    deadline_s = time.monotonic() + knock_wait_s(storage)
+    while time.monotonic() < deadline_s:
+        time.sleep(_POLL_INTERVAL_S)
+        require_unchanged(storage, manifest)
+
+
+def claim(storage: Storage, manifest: Manifest, writer: str) -> Manifest:
+    """Apply rule 2, and return the new manifest. Raises CommandError or OSError."""
+    if (state := manifest.following) is None or state.writer == writer:
+        return manifest
+
+    def claimed() -> Manifest:
+        stride, now_ms = int.from_bytes(secrets.token_bytes(lineage.STRIDE_BYTES)), time.time_ns()
+        return replace(
+            manifest, following=lineage.taken_over(state, writer, now_ms // 10**6, stride)
+        )
+
+    return _replace_manifest(storage, manifest, claimed)
+
+
+def _replace_manifest(storage: Storage, old: Manifest, build: Callable[[], Manifest]) -> Manifest:
+    deadline_s = time.monotonic() + _LOCK_WAIT_S
+    while time.monotonic() < deadline_s:
+        require_unchanged(storage, old)
+        with suppress(BackupLocked), storage.lock():
+            require_unchanged(storage, old)
+            return write_manifest(storage, build())
+        time.sleep(_POLL_INTERVAL_S)
+    raise CommandError(
+        f"{storage} is locked, so another command writes to it. Stop that command and its "
+        "cluster, and try again. To test a restore, use an empty directory and add --rehearse."
+    )

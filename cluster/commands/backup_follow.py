@@ -26,6 +26,7 @@ from cluster.commands.backup_keys import (
 from cluster.commands.backup_warnings import warn_if_operator_file_expires, warn_of_retained_copies
 from cluster.commands.options import Invocation
 from cluster.errors import CommandError
+from cluster.local.writer_id import read_writer_id
 from cluster.terminal import print_json, print_stderr
 from kvnode.errors import ConfigError
 from kvnode.views import routes
@@ -56,6 +57,7 @@ def follow_cluster(
         secrets.token_bytes,
         plaintext_intended=plaintext,
         take_over=take_over,
+        writer=read_writer_id(call.var),
     )
     report = _Reporter(call, target, follower).report
     if not follow_until_signal(follower, call.cluster, key_file, interval_s, report):

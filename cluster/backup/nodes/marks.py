@@ -18,6 +18,7 @@ from kvnode.views.follower import (
     BackupName,
     Confirmation,
     FollowedBackupView,
+    MarkRequest,
     NodeMark,
     Reservation,
 )
@@ -34,14 +35,15 @@ class MarkedNodes:
         self._marks: dict[str, NodeMark] = {}
         self._errors: dict[str, str] = {}
 
-    async def mark(self) -> None:
+    async def mark(self, position: MarkRequest | None = None) -> None:
         """Get the marks, and only then the members, settings and revocations that they cover."""
-        if await self.fetch_commit() is None:
+        if await self.fetch_commit(position) is None:
             raise self._failure()
 
-    async def fetch_commit(self) -> int | None:
+    async def fetch_commit(self, position: MarkRequest | None = None) -> int | None:
         """Like ``mark``. Returns the cluster's commit number, or None if no member has a mark."""
-        client, request = self.client, routes.FOLLOWER_MARK(body=BackupName(self.backup_id))
+        client = self.client
+        request = routes.FOLLOWER_MARK(body=position or MarkRequest(self.backup_id))
         marks = await self._try_each(
             available_members(client), lambda node: client.call(node, request)
         )

@@ -64,6 +64,7 @@ from cluster.backup.writer.updating import NewLayer, partitions_per_group, with_
 from cluster.backup.writer.verdict import Facts, Verdict
 from cluster.backup.writer.working_index import KnownPartition
 from kvnode.views.backup import MERKLE_TREES_PER_REQUEST_MAX, BackupClusterInfo, name_of_location
+from kvnode.views.follower import MarkRequest
 from kvnode.views.formatting import format_count
 
 #: A follower that stands by takes over after this long without a sign of the other one.
@@ -123,6 +124,7 @@ class Follower:
 
     Args:
         take_over: Whether this backup may replace the one that the cluster follows, once.
+        writer: The id of the cluster's directory, if ``stele serve --backup`` has given it one.
     """
 
     def __init__(
@@ -133,7 +135,9 @@ class Follower:
         *,
         plaintext_intended: bool = False,
         take_over: bool = False,
+        writer: str = "",
     ) -> None:
+        self._writer = writer
         self._open_storage, self._now_ms, self._random_bytes = open_storage, now_ms, random_bytes
         self._plaintext_intended, self._may_take_over = plaintext_intended, take_over
         self._storage: Storage | None = None
@@ -214,7 +218,9 @@ class Follower:
         state = found.following if found else None
         state = state or FollowState(self._random_bytes(_BACKUP_ID_BYTES).hex())
         nodes = MarkedNodes(client, state.id)
-        await nodes.mark()
+        await nodes.mark(position := MarkRequest(state.id, state.commit, state.reserved))
+        if found and self._is_outdated(found, nodes):
+            await nodes.mark(replace(position, is_outdated=True))
         await self._register_with_emptied_cluster(state, nodes)
         try:
             self._check_lineage(storage, found, state, nodes)
@@ -253,6 +259,13 @@ class Follower:
             self.close()
             raise WrongTarget(str(error)) from error
         return found
+
+    def _is_outdated(self, found: Manifest, nodes: MarkedNodes) -> bool:
+        """Return whether the node of ``stele serve`` must stop serving (``lineage``, rule 8)."""
+        configuration = nodes.client.cluster_info.configuration
+        authority = configuration.authority if configuration else ""
+        host = lineage.Host(self._writer, authority, nodes.commit, min(nodes.followed_ids or {""}))
+        return bool(self._writer) and lineage.judge_host(found, host).is_outdated
 
     async def _register_with_emptied_cluster(self, state: FollowState, nodes: MarkedNodes) -> None:
         """Make the cluster report a lag until its restore, instead of having no follower."""
@@ -387,6 +400,7 @@ class Follower:
         )
         stride = int.from_bytes(self._random_bytes(lineage.STRIDE_BYTES))
         new_state = lineage.next_state(state, nodes.commit, stride)
+        new_state = lineage.signed(new_state, self._writer, self._now_ms())
         await nodes.reserve(new_state.reserved)
         self._own_states = [state, new_state]
         # Should a later step fail, the remembered roots would be those of an earlier manifest.

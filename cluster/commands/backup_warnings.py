@@ -1,8 +1,11 @@
 """The warnings that a backup run and a follower both print."""
 
+import os
 import time
 
 from cluster.admin import api
+from cluster.backup.format.manifest import Manifest
+from cluster.backup.storage.locations import describe_remote_looking, describe_shared_disk
 from cluster.backup.writer.cleaning import CleanUpResult
 from cluster.commands.options import Invocation
 from cluster.terminal import print_stderr
@@ -17,6 +20,22 @@ def warn_of_retained_copies(result: CleanUpResult) -> None:
     if result.retained_copies.problems and result.replaced_recipients is not None:
         state = "have the earlier keys" if result.replaced_recipients else "are not encrypted"
         print_stderr(f"stele: any such copies from before this run {state}.")
+
+
+def warn_if_remote_looking(target: str) -> None:
+    if warning := describe_remote_looking(target):
+        print_stderr(f"stele: {warning}.")
+
+
+def describe_risks(call: Invocation, target: str, manifest: Manifest) -> list[str]:
+    """Return why a backup may not survive the loss of its cluster, as lines of a run's result."""
+    lines = [describe_shared_disk(target, call.var) if target else ""]
+    if manifest.secure and not os.path.lexists(call.var.recovery_key_file):
+        lines.append(
+            "a restore also needs the recovery key; unless you have saved it, run `stele backup "
+            "recovery-key FILE` where ca.key is"
+        )
+    return [*filter(None, lines)]
 
 
 def warn_if_operator_file_expires(call: Invocation) -> None:

@@ -64,8 +64,7 @@ def parse_target(target: str, directory: Path) -> str:
             f"the backup {target} and {directory} overlap, so they would be lost together. Pass a "
             "directory on another disk to --backup, or s3://BUCKET/PREFIX."
         )
-    if warning := describe_remote_looking(target):
-        print_stderr(f"stele: {warning}.")
+    _warn(describe_remote_looking(target))
     return str(Path(target).absolute())
 
 

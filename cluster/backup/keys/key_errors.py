@@ -1,6 +1,6 @@
 """Names the cause when a key file is invalid. No message repeats any of the file's text.
 
-Such files are rejected rather than repaired, because the program age must be able to read them too.
+Only a recovery key is repaired instead (``cluster.backup.keys.pasted``).
 """
 
 import re
@@ -34,7 +34,8 @@ _CAUSES_IN_KEY_LINE: Final = {
     ),
     r"^AGE-SECRET-KEY-1\w+$": "has a mistyped private key. Compare it with the original.",
     r"AGE-SECRET-KEY-1": (
-        "has quotes, spaces or other text besides its private key. Leave only the key on that line."
+        "has quotes, spaces or other text besides its private key. Move the key to a line of its "
+        "own, and start each other line with #."
     ),
     r"^[\"'`>]": "starts with a quotation mark. Remove the quoting from the file.",
     r"^(public key:\s*)?age1": (
@@ -71,7 +72,7 @@ def describe_missing_private_key(text: str) -> str:
     if mentions_private_key(text):
         return (
             "has a private key only inside a comment, perhaps because its line breaks were lost. "
-            "Put the key on a line of its own."
+            "Start a new line before AGE-SECRET-KEY, and delete nothing."
         )
     return "has no private key (AGE-SECRET-KEY-1...). Restore the file from a copy."
 

@@ -21,7 +21,7 @@ from typing import Final
 
 from pyrage import IdentityError, RecipientError, x25519
 
-from cluster.backup.keys import key_errors
+from cluster.backup.keys import key_errors, pasted
 from cluster.errors import UsageError
 from kvnode.config.encodings import UnreadableFileError, detect_encoding
 from kvnode.config.secret import file_permission_problem
@@ -82,7 +82,23 @@ def _format_key(identity: x25519.Identity) -> str:
 
 
 def parse_keys(text: str, source: str) -> BackupKeys:
-    """Parse the text of a key file. Raises UsageError."""
+    """Parse the text of a key file, or of a pasted recovery key. Raises UsageError."""
+    try:
+        keys = _parse_lines(text, source)
+    except UsageError as error:
+        try:
+            return _parse_lines(pasted.rebuild_recovery_key(text), source)
+        except UsageError:
+            # The first error has the number of the line.
+            raise error from None
+    # Joined or wrapped lines can hide the secret in a comment, and leave the file valid.
+    lines = keys.text.lower().splitlines()
+    if any(f"# cluster secret: {it}" not in lines for it in pasted.find_labelled_secrets(text)):
+        return _parse_lines(pasted.rebuild_recovery_key(text) or text, source)
+    return keys
+
+
+def _parse_lines(text: str, source: str) -> BackupKeys:
     identities, recipients = [], set()
     lines = [" ".join(line.split()) for line in _INVISIBLE.sub("", text).splitlines()]
     for number, line in enumerate(lines, 1):

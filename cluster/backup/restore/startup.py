@@ -15,6 +15,7 @@ Rules
 import os
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from cluster.backup.format.manifest import Manifest, find_missing_recipients
 from cluster.backup.keys.key_file import NO_KEYS, BackupKeys, generate_key, merge_keys, read_keys
@@ -126,6 +127,27 @@ def read_saved_ca_key(path: Path, manifest: Manifest, identity: ClusterIdentity)
             "--ca-key and give the applications new tokens."
         )
     return keys
+
+
+class KeyCheck(NamedTuple):
+    """Whether a key file and a backup are all that a restore on a new host needs."""
+
+    restores_everything: bool
+    #: Whether the file claims to be a recovery key, but is not this backup's.
+    is_wrong: bool
+    message: str
+
+
+def check_key(keys: BackupKeys, manifest: Manifest) -> KeyCheck:
+    """Judge a key file as ``require_identity`` does, for a verification or a rehearsal."""
+    identity = recover_identity(keys, manifest.cluster_id, manifest.secret_id, manifest.rotations)
+    if is_recovery_key(keys):
+        problem = describe_unfit_key(keys, manifest, has_secret=identity is not None)
+        message = problem or f"{keys.source} restores everything in this backup"
+        return KeyCheck(not problem, bool(problem), message)
+    lack = f"{keys.source} lacks the cluster secret" if keys else "no key was given"
+    message = f"{lack}, so {RECOVERY_KEY_FILE} was not checked; a restore on a new host needs it"
+    return KeyCheck(restores_everything=False, is_wrong=False, message=message)
 
 
 def describe_unfit_key(keys: BackupKeys, manifest: Manifest, *, has_secret: bool) -> str:

@@ -24,7 +24,8 @@ from cluster.backup.format.manifest import require_keys
 from cluster.backup.format.reading import Backup, open_backup
 from cluster.backup.keys.key_file import NO_KEYS, read_keys
 from cluster.backup.restore.exporting import live_documents
-from cluster.errors import CommandError
+from cluster.backup.restore.startup import check_key
+from cluster.errors import CommandError, UsageError
 from kvnode.views.backup import BackupLine
 from kvnode.views.formatting import format_time
 from scripts.command import run
@@ -75,11 +76,14 @@ def drill(
         keys = read_keys(backup_key) if backup_key else replace(NO_KEYS, advice=_KEY_ADVICE)
         expected = open_backup(backup, keys)
         require_keys(expected.storage, expected.manifest)
+        if (key := check_key(keys, expected.manifest)).is_wrong:
+            raise UsageError(key.message)
     except CommandError as error:
         typer.echo(f"drill: {error}", err=True)
         raise typer.Exit(2) from error
     manifest = expected.manifest
     typer.echo(f"the backup is complete up to {format_time(manifest.complete_to_ms)} UTC")
+    typer.echo(key.message)
     config = _CONFIG.format(partitions=manifest.partitions)
     key_option = [f"--backup-key={backup_key.resolve()}"] if backup_key else []
     try:

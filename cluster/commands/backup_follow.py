@@ -23,7 +23,11 @@ from cluster.commands.backup_keys import (
     warn_if_recovery_key,
     warn_of_dropped_recipients,
 )
-from cluster.commands.backup_warnings import warn_if_operator_file_expires, warn_of_retained_copies
+from cluster.commands.backup_warnings import (
+    describe_risks,
+    warn_if_operator_file_expires,
+    warn_of_retained_copies,
+)
 from cluster.commands.options import Invocation
 from cluster.errors import CommandError
 from cluster.local.writer_id import read_writer_id
@@ -140,7 +144,8 @@ class _Reporter:
             self._warn_of_weakness()
             documents = format_count(manifest.documents, "document")
             text = f"{self._target} follows the cluster, and has {documents}"
-            self._print("following", manifest, [text, describe_encryption(manifest)])
+            risks = describe_risks(self._call, self._target, manifest)
+            self._print("following", manifest, [text, describe_encryption(manifest), *risks])
         elif self._update_problem:
             print_stderr("stele: the backup follows the cluster again.")
         self._update_problem = ""

@@ -1,6 +1,9 @@
 """``stele unit``: prints the systemd unit of a host's nodes, of ``stele serve``, or of a follower.
 
-The sandbox of all three is that of ``hosts/stele.service``.
+The sandbox of all three is that of ``hosts/stele.service``, with one exception. systemd implements
+``ReadWritePaths`` as a bind mount, which fails on a dead share, and keeps a replaced one. So the
+unit of a backup in a directory names no path on the way to it. It makes the other top-level
+directories read-only instead of the whole file system.
 """
 
 import os
@@ -30,6 +33,11 @@ _EXECUTABLE_PATH_IN_UNIT_TEMPLATE: Final = "/opt/stele/bin/stele"
 _FOLLOWER_OPERATOR_FILE: Final = Path("/etc/stele/backup.stele")
 #: The units have their own of these, which systemd removes when they stop.
 _PRIVATE_DIRECTORIES: Final = ("/tmp", "/var/tmp", "/dev")  # noqa: S108 (they are rejected)
+#: The top-level directories that ``ProtectSystem=strict`` and ``ProtectHome`` would protect.
+_PROTECTED_DIRECTORIES: Final = (
+    *("/boot", "/efi", "/etc", "/home", "/media", "/mnt", "/opt"),
+    *("/root", "/run", "/srv", "/usr", "/var"),
+)
 
 
 def unit(
@@ -68,6 +76,9 @@ def unit(
         Path | None, typer.Option(metavar="FILE", readable=False, help="As for `stele serve`.")
     ] = None,
     interval_s: IntervalOption = None,
+    ca_key: Annotated[
+        Path | None, typer.Option(metavar="FILE", readable=False, help="As for `stele serve`.")
+    ] = None,
 ) -> None:
     """Print a systemd unit for this host's nodes, `stele serve` or a backup's follower.
 
@@ -83,6 +94,9 @@ def unit(
     options = [f"--port={port}"] * bool(port) + ["--public"] * public
     options += [f"--config={_visible_path(config)}"] if config else []
     interval = interval_options(interval_s, backup)
+    options += [f"--ca-key={_visible_path(ca_key)}"] if ca_key else []
+    if ca_key and backup is None:
+        raise UsageError("--ca-key works only with --backup. Add --backup TARGET, or omit it.")
     if directory is not None:
         if file is not None:
             raise UsageError(f"--serve needs no node file. Omit {file}.")
@@ -163,11 +177,9 @@ def serve_unit_text(
     if disks := list(filter(os.path.ismount, (directory, *directory.parents[:-1]))):
         access += ["# Without its data disk, the node would be restored onto the system disk."]
         access += [f"ExecStartPre=+mountpoint {_quote_command([str(disks[0])])}"]
-    if backup is not None:
-        target = parse_target(backup, directory)
-        command += ["--backup", target]
-        access += _access_to_target(target)
-    return _fill_template("stele-serve.service", command, access)
+    target = None if backup is None else parse_target(backup, directory)
+    command += ["--backup", target] if target else []
+    return _fill_template("stele-serve.service", command, access, target)
 
 
 def follower_unit_text(
@@ -177,7 +189,7 @@ def follower_unit_text(
     target, key = parse_target(backup, file), str(file.with_name(BACKUP_KEY_FILE))
     command = [program, "--cluster", str(file), "backup", target, "--follow", "--backup-key", key]
     command += options
-    return _fill_template("stele-follower.service", command, _access_to_target(target))
+    return _fill_template("stele-follower.service", command, [], target)
 
 
 def _access_to_target(target: str) -> list[str]:
@@ -186,9 +198,15 @@ def _access_to_target(target: str) -> list[str]:
             "# The AWS_* variables, unless the machine has a role. Only root needs to read them.",
             "EnvironmentFile=-/etc/stele/s3.env",
         ]
+    path = _visible_path(Path(target))
+    ways = path, Path(os.path.realpath(path))
+    others = (
+        top for top in _PROTECTED_DIRECTORIES if not any(way.is_relative_to(top) for way in ways)
+    )
     return [
-        '# Create this directory for the user above. With "-", the service starts without it too.',
-        f"ReadWritePaths={_quote(f'-{_visible_path(Path(target))}')}",
+        "# Create the backup's directory for the user above. Do not name it here: the service",
+        "# would not start while its share is down, and would keep writing to a replaced share.",
+        f"ReadOnlyPaths={' '.join(f'-{top}' for top in others)}",
     ]
 
 
@@ -203,9 +221,15 @@ def _visible_path(path: Path) -> Path:
     return path
 
 
-def _fill_template(name: str, command: Sequence[str], access: Sequence[str]) -> str:
+def _fill_template(
+    name: str, command: Sequence[str], access: Sequence[str], target: str | None
+) -> str:
     nodes = _read_template("stele.service")
     sandbox = nodes[nodes.index("UMask=") :]
+    if target is not None:
+        access = [*access, *_access_to_target(target)]
+        if not is_url(target):
+            sandbox = re.sub("(?m)^Protect(System|Home)=.*\n", "", sandbox)
     text = _read_template(name).format(command=_quote_command(command), access="\n".join(access))
     return text + sandbox
 

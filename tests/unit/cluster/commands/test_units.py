@@ -22,7 +22,7 @@ def test_deployed_follower_unit_is_the_printed_one():
     assert (ROOT / "deploy/backup/stele-follower.service").read_text() == printed
 
 
-def test_service_logs_no_token_and_may_write_only_its_data_and_its_optional_target(tmp_path):
+def test_service_logs_no_token_and_pins_no_share(tmp_path):
     words = ["unit", "--serve", "/srv/data", "--backup", "/mnt/my 100% $b", "--public"]
     _, unit, _ = typed(words, tmp_path)
     [command] = values(unit, "ExecStart")
@@ -30,8 +30,11 @@ def test_service_logs_no_token_and_may_write_only_its_data_and_its_optional_targ
         *("serve", "/srv/data", "--secure", "--no-token", "--public"),
         *("--backup", "/mnt/my 100%% $$b"),
     ]
-    assert values(unit, "ReadWritePaths") == [["/srv/data"], ["-/mnt/my 100%% $b"]]
-    assert values(unit, "ProtectSystem") == [["strict"]]
+    assert values(unit, "ReadWritePaths") == [["/srv/data"]]
+    [protected] = values(unit, "ReadOnlyPaths")
+    assert {"-/etc", "-/home", "-/srv", "-/usr", "-/var"} <= set(protected)
+    assert "-/mnt" not in protected
+    assert not values(unit, "ProtectSystem")
     assert values(unit, "LimitCORE") == [["0"]]
 
 
@@ -42,11 +45,13 @@ def test_service_gets_s3_credentials_and_requires_its_data_disk(monkeypatch):
     assert values(unit, "StateDirectory") == [["stele"]]
     assert values(unit, "ExecStartPre") == [["+mountpoint", "/var/lib"]]
     assert not values(unit, "ReadWritePaths")
+    assert values(unit, "ProtectSystem") == [["strict"]]
 
 
 @pytest.mark.parametrize(
     ("options", "message"),
     [
+        ("--serve /srv/data --ca-key /etc/stele/ca.key", "works only with --backup"),
         ("--public", "works only with --serve"),
         ("/etc/stele/node.stele --serve /srv/data", "needs no node file"),
         ("--serve /srv/data --backup /srv/data/backup", "lost together"),

@@ -5,6 +5,8 @@
     applications.py   erasures that are repeated until they are backed up
     faults.py         the follower of a random history, and the faults that aim at it
     recovery.py       a new cluster after the loss of all disks, and the restore into it
+    disasters.py      a host on an old disk, or one that was replaced
+    damage.py         damaged files and pasted keys
 
 ``checker.followed`` judges the backup.
 """

@@ -5,7 +5,7 @@ Rules
 1. The follower runs from the start until the history's last probes. A supervisor restarts it.
 2. If it still advises a restore after the faults, an operator follows that advice.
 3. At a random moment, the target is copied as if all disks were lost. ``recovery`` continues from
-   there, so a history has both a total loss and an ordinary end.
+   there, so a history has both a total loss and an ordinary end. So does ``disasters``.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ import asyncio
 from tests.simulation.checker import followed
 from tests.simulation.checker.followed import BackupWatch
 from tests.simulation.clocks import HOUR_S, YEAR_S
-from tests.simulation.following import host, recovery
+from tests.simulation.following import disasters, host, recovery
 from tests.simulation.following.applications import (
     REPEATS,
     UNKNOWN_ORDERS,
@@ -31,6 +31,7 @@ COUNTED_IN_FOLLOWING = (
     *(host.ORDINARY_RUNS, _WRONG_CLOCKS, _RIVALS, followed.CHECKS, followed.WRITES_CHECKED),
     *(followed.BACKED_UP, followed.ERASED_DOCUMENTS, REPEATS, UNKNOWN_ORDERS),
     *recovery.COUNTED,
+    *disasters.COUNTED,
 )
 _INTERVALS_S = (0.4, 1.0, 2.0)
 _QUIET_S = (0.1, 2.5)
@@ -113,6 +114,7 @@ class Following(Trouble):
             erasures.append(PendingErasure(chance.choice(TENANTS), chance.choice(SUBJECTS)))
         images = images if has_old_disks else None
         recovery.plan_recovery(cluster, self.watch, images, erasures, chance.choice([0, 0, 2]))
+        disasters.plan_disasters(cluster, self.watch, images)
 
     # Faults -------------------------------------------------------------------------------
 

@@ -45,10 +45,12 @@ class BackupHost:
     def is_alive(self):
         return self.process is not None and not self.process.dead
 
-    def follow(self, interval_s):
+    def follow(self, interval_s, writer=""):
         """Start ``stele backup --follow``."""
         how = self._open_storage, self.clock.wall_ms, self._chance.randbytes
-        self.follower = _InterruptedFollower(self._chance, *how, plaintext_intended=True)
+        self.follower = _InterruptedFollower(
+            self._chance, *how, plaintext_intended=True, writer=writer
+        )
         stop = asyncio.Event()
         self._start(keep_following(self.follower, self._connect, interval_s, stop, self._report))
 

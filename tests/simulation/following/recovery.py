@@ -120,7 +120,7 @@ async def _meet_lost_cluster(cluster, loss):
 async def _restore_and_judge(cluster, loss):
     watch = loss.watch
     await restore_target(cluster, watch.target)
-    copies = dict(_stored_copies(cluster))
+    copies = dict(stored_copies(cluster))
     watch.judge_restored(copies)
     cluster.met[_RESTORES] += 1
     cluster.met[_DOCUMENTS] += len(copies)
@@ -130,7 +130,7 @@ async def _restore_and_judge(cluster, loss):
             watch.violated("I105", "a ticket works after a restore", secret.document_id)
 
 
-def _stored_copies(cluster):
+def stored_copies(cluster):
     for machine in cluster.nodes.values():
         for key in machine.disk.values:
             if key.startswith(RECORD_PREFIX):

@@ -1,0 +1,131 @@
+"""Damages a copy of a followed backup and of its recovery key, and judges what is left.
+
+Rules
+-----
+I110  A salvage restores no content but that of the intact backup, and its counts are true.
+I111  A verification passes only with the files and the key that a restore accepts.
+"""
+
+import json
+from pathlib import Path
+from types import SimpleNamespace
+
+from msgspec.structs import replace
+
+from cluster.backup.format.reading import open_backup
+from cluster.backup.keys import recovery_key
+from cluster.backup.keys.key_file import generate_key, parse_keys
+from cluster.backup.restore import driver, salvaging, startup, verifying
+from cluster.backup.storage.backends import UnpackedStorage
+from cluster.directory import ClusterDirectory
+from cluster.errors import CommandError
+from cluster.zstd import zstd
+from kvnode.topology.ids import fingerprint_secret
+from tests.simulation.following.target import Target, TargetStorage
+
+SALVAGES, WITHHELD = "follower: salvages", "follower: documents withheld"
+KEYS = "follower: recovery keys checked"
+COUNTED = SALVAGES, WITHHELD, KEYS
+_MANIFEST = "manifest.json"
+_PASTES = (
+    lambda text: text,
+    lambda text: text.replace("\n", " "),
+    lambda text: "> " + text.replace("\n", "\n> "),
+)
+
+
+def listed_files(files):
+    return [_MANIFEST, *(file.name for file in _open(files).manifest.files())]
+
+
+def damaged(files, names, chance):
+    """Return the files of a backup, of which some are removed, truncated or have a flipped bit."""
+    files = dict(files)
+    for name in names:
+        content = bytearray(files.pop(name))
+        how = chance.choice(["remove", "truncate", "flip"][: 2 if name == _MANIFEST else 3])
+        if how == "flip" and content:
+            content[chance.randrange(len(content))] ^= 1 << chance.randrange(8)
+            files[name] = bytes(content)
+        elif how == "truncate" and content:
+            files[name] = bytes(content[: len(content) // 2])
+    return files
+
+
+def judge_damage(watch, names, chance, met):
+    """Check I110 and I111 for a copy of the watched backup in which these files are damaged."""
+    files = watch.target.files
+    broken = damaged(files, names, chance)
+    is_verified = _succeeds(lambda: not verifying.check_files(_open(broken), 0).faults)
+    is_restorable = _succeeds(
+        lambda: driver.check_restorable(_open(broken), driver.RestoreOptions())
+    )
+    if is_verified and not is_restorable:
+        watch.violated("I111", f"a verification passes, but no restore works without {names}")
+    if _MANIFEST in names:
+        if is_restorable:
+            watch.violated("I110", "a backup is restored without its manifest")
+        return
+    backup = salvaging.salvage(_open(broken))
+    restored = {
+        line.id: line.content for line in backup.newest_records() if line.content is not None
+    }
+    intact, left = _newest_lines(files, ()), _newest_lines(files, names)
+    for key, content in restored.items():
+        if intact[key][1].get("content") != content or intact[key][0] in names:
+            watch.violated("I110", f"without {names}, {key} comes back as {content!r}")
+    losses = salvaging.losses_of(backup) or salvaging.Losses({}, 0, 0)
+    withheld = {key for key, (_, line) in left.items() if "content" in line} - restored.keys()
+    live = {key for key, (_, line) in intact.items() if _is_live(line)}
+    lost = live - restored.keys() - withheld
+    needless = [key for key in withheld if intact[key][0] not in names]
+    is_exact = losses.lost is not None
+    if losses.withheld != len(withheld) or (is_exact and (losses.lost != len(lost) or needless)):
+        what = f"without {names}, {withheld} are withheld and {lost} lost, but it reports {losses}"
+        watch.violated("I110", f"{what}; needlessly withheld: {needless}")
+    met[SALVAGES] += 1
+    met[WITHHELD] += len(withheld)
+
+
+def judge_key(watch, chance, met):
+    """Check I111 for a recovery key that was pasted, and perhaps mistyped."""
+    secret, other = chance.randbytes(32), chance.randbytes(32)
+    manifest = replace(_open(watch.target.files).manifest, secret_id=fingerprint_secret(secret))
+    saved = chance.choice([secret, other])
+    text = recovery_key.format_recovery_key(parse_keys(generate_key(), "a key"), saved.hex())
+    keys = parse_keys(chance.choice(_PASTES)(text), "the saved key")
+    place = ClusterDirectory(Path("new")), UnpackedStorage("the target", keys)
+    is_restored = _succeeds(lambda: startup.require_identity(*place, manifest))
+    if (
+        not startup.check_key(keys, manifest).restores_everything
+        == is_restored
+        == (saved == secret)
+    ):
+        watch.violated("I111", f"a check misjudges a key; the restore accepts it: {is_restored}")
+    met[KEYS] += 1
+
+
+def _open(files):
+    return open_backup(TargetStorage(Target(files), SimpleNamespace(dead=False)))
+
+
+def _succeeds(check):
+    try:
+        return bool(check())
+    except CommandError:
+        return False
+
+
+def _is_live(line):
+    return "content" in line and "deleted_at_ms" not in line
+
+
+def _newest_lines(files, skipped):
+    """Return the file and the last line of each id, read without the product's reader."""
+    parts = [part for layer in json.loads(files[_MANIFEST])["layers"] for part in layer["parts"]]
+    return {
+        line["id"]: (name, line)
+        for name in (part["data"]["name"] for part in parts)
+        if name not in skipped and files[name]
+        for line in map(json.loads, zstd.decompress(files[name]).splitlines())
+    }

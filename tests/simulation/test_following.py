@@ -1,6 +1,7 @@
 """Scenarios for the checker of a followed backup, which random histories seldom or never play."""
 
 import asyncio
+from random import Random
 from unittest.mock import patch
 
 import pytest
@@ -17,7 +18,9 @@ from tests.simulation.clocks import HOUR_S, YEAR_S, jump
 from tests.simulation.cluster import settings_of
 from tests.simulation.commands import SimNodes
 from tests.simulation.conditions import Conditions
+from tests.simulation.following import damage
 from tests.simulation.following.applications import BackedUpErasures, PendingErasure
+from tests.simulation.following.disasters import plan_disasters
 from tests.simulation.following.host import CLEAN_UPS, BackupHost
 from tests.simulation.following.recovery import plan_recovery
 from tests.simulation.following.target import Target, TargetStorage
@@ -78,6 +81,37 @@ async def test_no_run_beside_a_lost_cluster_undoes_an_erasure(cluster, is_rolled
     await followed.save("bob")
     await followed.erase("anna")
     plan_recovery(cluster, followed.watch, images, ordinary_run_count=3)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+@pytest.mark.parametrize("is_unreachable", [False, True])
+@on_one_node
+async def test_host_on_an_old_disk_serves_no_erased_person(cluster, is_replaced, is_unreachable):
+    followed = await follow(cluster)
+    await followed.save("anna")
+    images = {"a1": cluster.nodes["a1"].disk.image()}
+    await followed.save("bob")
+    await followed.erase("anna")
+    how = {"is_replaced": is_replaced, "is_unreachable": is_unreachable}
+    plan_disasters(cluster, followed.watch, images, **how)
+
+
+@pytest.mark.parametrize("case", range(3))
+@on_one_node
+async def test_damage_to_any_one_file_restores_nothing_erased_and_is_counted(cluster, case):
+    followed, chance = await follow(cluster), Random(case)
+    await followed.save("anna")
+    ids = [await followed.save(f"person {number}") for number in range(3 + 2 * case)]
+    await followed.erase("anna")
+    await cluster.take("a1", ids.pop(chance.randrange(len(ids))))
+    await cluster.delete("a1", chance.choice(ids))
+    await followed.save("bob")
+    followed.host.kill()
+    for name in damage.listed_files(followed.target.files):
+        damage.judge_damage(followed.watch, [name], chance, cluster.met)
+    for _ in range(8):
+        damage.judge_key(followed.watch, chance, cluster.met)
+    assert cluster.met[damage.SALVAGES]
 
 
 @on_one_node

@@ -81,7 +81,7 @@ def _count_erasures(applications: Sequence[Application]) -> int:
     return sum(len(application.ledger.backed_up_subjects) for application in applications)
 
 
-def _kill_under_load(hosts: Hosts, applications: Sequence[Application], random: Random) -> _Loss:
+def kill_under_load(hosts: Hosts, applications: Sequence[Application], random: Random) -> _Loss:
     lost = Event()
     with ThreadPoolExecutor(len(applications)) as threads, ExitStack() as stack:
         clients = [
@@ -120,7 +120,7 @@ def _kill_under_load(hosts: Hosts, applications: Sequence[Application], random: 
     return loss
 
 
-def _read_backup(target: str, recovery_key: Path) -> tuple[float, set[str]]:
+def read_backup(target: str, recovery_key: Path) -> tuple[float, set[str]]:
     """Return the time that a restore prints, and the content that it stores."""
     backup, now_ms = open_backup(target, read_keys(recovery_key)), time.time() * 1000
     lines = (line for line in backup.newest_records() if (line.expires_at_ms or inf) > now_ms)
@@ -157,9 +157,9 @@ def _lose_repeatedly(setup: Setup, root: Path, count: int, random: Random) -> No
         hosts.start_following(target, None)
         shutil.copy(hosts.var.recovery_key_file, recovery_key)
         for number in range(1, count + 1):
-            loss = _kill_under_load(hosts, applications, random)
+            loss = kill_under_load(hosts, applications, random)
             hosts.delete_files()
-            complete_to_s, contents = _read_backup(target, recovery_key)
+            complete_to_s, contents = read_backup(target, recovery_key)
             # Both times are promises, so the later one must hold.
             reported_s, writes = max(loss.followed_s, complete_to_s), Counter[str]()
             # The backup alone must supply the settings.

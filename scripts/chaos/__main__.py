@@ -2,7 +2,8 @@
 
 Destructive faults hit one node at a time, and if the plan has any, clients use quorums. Every
 acknowledged write must therefore survive, and all replicas must be equal at the end. With an odd
-seed, the cluster reuses deleted keys. Every second pair of seeds turns the access log on.
+seed, the cluster reuses deleted keys. Every second pair of seeds turns the access log on. A
+backup follows the cluster, and must match it at the end.
 
 Exit codes: 0 no violation; 1 a violation or a failure; 2 bad arguments; 130 interrupted. In every
 case, all started processes are stopped.
@@ -26,6 +27,7 @@ from kvnode.topology.ids import derive_tenant_id_xor_mask, id_from_idempotency_k
 from scripts.chaos.plan import DESTRUCTIVE, BadPlan, as_text, parse, parse_kinds, random_plan
 from scripts.chaos.runner import RECOVERY_TIMEOUT_S, PlanRunner
 from scripts.command import run
+from scripts.stage.backups import running_follower
 from scripts.stage.cluster import NODES_MAX, REUSE_CONFIG, ClusterError, redis_config
 from scripts.stage.disks import CannotMount, small_disk
 from scripts.stage.faults import Fault, Kind
@@ -140,10 +142,14 @@ def _run_under_load(cluster: ProxiedCluster, plan: list[Fault], duration_s: floa
         level = "quorum" if any(fault.kind in DESTRUCTIVE for fault in plan) else "one"
         target = msgspec.structs.replace(cluster.target(_TENANTS), consistency=level)
         runner = PlanRunner(cluster)
+        check_backup = stack.enter_context(running_follower(cluster))
         load = stack.enter_context(running_load(target, save_in=cluster.directory))
         monitor = LoadMonitor({"clients": load}, runner.describe_active)
         monitor.run_step("faults are injected", lambda: runner.run_plan(plan, duration_s))
-        return monitor.end(partial(cluster.wait_converged, RECOVERY_TIMEOUT_S), _files_of(cluster))
+        converge = partial(cluster.wait_converged, RECOVERY_TIMEOUT_S)
+        if passed := monitor.end(converge, _files_of(cluster)):
+            check_backup()
+        return passed
 
 
 def _files_of(cluster: ProxiedCluster) -> Files:

@@ -4,6 +4,7 @@ hosts.py        secure clusters with a follower, which can be destroyed and rest
 ledger.py       what applications were told, and the rules that a restored cluster must meet
 application.py  a tenant's requests, which fill the ledger
 losses.py       ``make losses``: destroys clusters under load, and checks each restore
+disasters.py    ``make disasters``: rolls back, corrupts and replaces one host, and kills it
 probe.py        runs the follower, and records the cost of each update
 unthrottled.py  speeds up a node's first backup, before the measurement
 measured.py     one node under a steady load, whose follower runs under the probe

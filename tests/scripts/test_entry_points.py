@@ -44,6 +44,7 @@ SMALLEST_RUNS = {
     "programs": ("", "killed a1", "ccache haproxy npm"),
     "programs.benchmark": ("--size 100 --rounds 2", "p99 ms", "redis-server redis-benchmark"),
     "recovery.deletes": ("--documents 2000", "of the load", ""),
+    "recovery.disasters": ("--count 1 --kills 1 --only directory --seed 0", "PASSED", ""),
     "recovery.losses": ("--count 4 --seed 0", "PASSED", "minio"),
     "scenarios": ("hints-delivered", "1 of 1 passed", ""),
     "upgrade": (f"{LAST_RELEASE.commit} sealing --regions 1 --documents 1000", ": passed", ""),

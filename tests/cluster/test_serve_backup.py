@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from cluster.admin import api
 from cluster.backup.format.manifest import read_manifest, write_manifest
 from cluster.backup.keys.key_file import generate_key
-from cluster.backup.restore import driver
+from cluster.backup.restore import driver, takeover
 from cluster.errors import CommandError
 from cluster.local import foreground, processes
 from cluster.planner import Partitioning
@@ -28,7 +28,10 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.xdist_group("se
 
 BACKUP = ("--backup", "backup")
 KEY = ("--backup-key", "recovery.key")
-MAKE_INCOMPLETE = r"""sed -i 's/"doubtful": \[\]/"doubtful": [0]/' backup/manifest.json"""
+MAKE_INCOMPLETE = (
+    r"""sed -i 's/"doubtful": \[\]/"doubtful": [0]/; s/"checksum": ".*"/"checksum": null/' """
+    "backup/manifest.json"
+)
 
 
 @pytest.fixture(scope="module")
@@ -60,6 +63,7 @@ def host(survivors, tmp_path, monkeypatch):
     shutil.copytree(survivors, tmp_path, dirs_exist_ok=True)
     monkeypatch.setattr(foreground, "become_node", lambda *_: pytest.fail("the node would serve"))
     monkeypatch.setattr(foreground, "_lock_until_exit", lambda _: None)
+    monkeypatch.setattr(takeover, "knock_wait_s", lambda _: 0)
     with closing(Served(tmp_path)) as served:
         yield served
 

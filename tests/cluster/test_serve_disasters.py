@@ -1,0 +1,198 @@
+"""``stele serve --backup`` on an old, corrupt or replaced directory, and beside a live host."""
+
+import shutil
+import signal
+from contextlib import closing
+
+import pytest
+
+from cluster.backup.format.manifest import read_manifest
+from cluster.backup.restore import takeover
+from cluster.directory import ClusterDirectory
+from cluster.local import foreground
+from cluster.local.writer_id import read_writer_id
+from scripts.stage.cluster import wait_until
+from tests.cluster.served import PATIENT, WITHIN_S, Served
+from tests.support.backups import stored_files
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.xdist_group("serve disasters")]
+
+BACKUP = ("--backup", "backup")
+RESTORE = (*BACKUP, "--backup-key", "recovery.key")
+
+
+class WouldServe(BaseException):
+    """Takes the place of the node, for a command that runs in this process."""
+
+
+@pytest.fixture(scope="module")
+def history(tmp_path_factory):
+    """A stopped host, its backup and keys, and a snapshot from before an erasure."""
+    root = tmp_path_factory.mktemp("history")
+    with closing(Served(root, f"{PATIENT}[replication]\npartitions = 4\n")) as host:
+        host.start(*BACKUP, "--secure", "--no-token")
+        host.stele("put", "--key", "erased", "--subject", "ann", content=b"erased")
+        host.stele("put", "--key", "early", content=b"early")
+        assert host.stop() == 0
+        shutil.copytree(root / "var", root / "snapshot")
+        host.start(*BACKUP)
+        host.stele("erase", "--subject", "ann")
+        host.stele("put", "--key", "late", content=b"late")
+        assert host.stop() == 0
+        shutil.copy(root / "var/recovery.key", root)
+        shutil.copy(root / "var/cluster.credentials/ca.key", root)
+        # Its ports stay claimed, because the copies of its directory use them.
+        yield root
+
+
+@pytest.fixture
+def host(history, tmp_path, monkeypatch):
+    def become_node(*_):
+        raise WouldServe
+
+    shutil.copytree(history, tmp_path, dirs_exist_ok=True)
+    monkeypatch.setattr(foreground, "become_node", become_node)
+    monkeypatch.setattr(foreground, "_lock_until_exit", lambda _: None)
+    monkeypatch.setattr(takeover, "knock_wait_s", lambda _: 0)
+    with closing(Served(tmp_path)) as served:
+        yield served
+
+
+def prepare(host, *options):
+    """Run all of a start but the node itself, without the wait for another follower."""
+    new = () if (host.root / "var").exists() else ("--port", str(host.port))
+    with pytest.raises(WouldServe):
+        host.stele("serve", *new, *options)
+
+
+def roll_back(host):
+    shutil.rmtree(host.root / "var")
+    shutil.copytree(host.root / "snapshot", host.root / "var")
+
+
+def check_current(host):
+    for key in ("early", "late"):
+        assert host.stele("get", "--key", key).strip() == key
+    assert "delete" in host.stele("get", "--key", "erased", exit_code=1)
+
+
+def test_running_host_catches_up_once_its_target_is_back(host):
+    roll_back(host)
+    (host.root / "backup").rename(host.root / "unmounted")
+    host.start(*BACKUP, "--interval=0.5")
+    host.stele("put", "--key", "meanwhile", content=b"meanwhile")
+    (host.root / "unmounted").rename(host.root / "backup")
+    wait_until(lambda: (host.root / "out").read_text().count("Stele is ready") == 2, WITHIN_S)
+    check_current(host)
+    assert host.stop(signal.SIGTERM) == 0
+    assert read_manifest(host.root / "backup").documents == 3
+
+
+def test_corrupt_database_is_kept_aside_and_restored(host):
+    for path in (host.root / "var/nodes/a1").glob("MANIFEST-*"):
+        path.write_bytes(bytes(path.stat().st_size))
+    prepare(host, *BACKUP)
+    assert any((host.root / "var/nodes/a1").glob("damaged-*/MANIFEST-*"))
+    host.start(*BACKUP)
+    check_current(host)
+
+
+def test_snapshot_from_before_the_retention_is_set_aside(host, monkeypatch):
+    roll_back(host)
+    monkeypatch.setattr("cluster.backup.restore.evidence._retention_ms", lambda *_: 1)
+    prepare(host, *BACKUP)
+    assert any((host.root / "var/nodes/a1").glob("replaced-*/CURRENT"))
+    host.start(*BACKUP)
+    check_current(host)
+
+
+def test_rollback_on_purpose_serves_with_an_error_in_the_doctor(host):
+    roll_back(host)
+    before = read_manifest(host.root / "backup")
+    host.spawn(*BACKUP, "--as-is")
+    wait_until(lambda: "is ahead of the cluster" in host.errors, WITHIN_S)
+    assert host.stele("get", "--key", "erased").strip() == "erased"
+    assert "older than their backup" in host.stele("doctor", exit_code=1)
+    assert read_manifest(host.root / "backup") == before
+
+
+def test_heir_keeps_the_saved_ca_and_the_old_host_stays_stopped(host):
+    (host.root / "var").rename(host.root / "old")
+    host.stele("cluster", "new", "other", "--node", "a1=127.0.0.1")
+    wrong = host.stele("serve", *RESTORE, "--ca-key", "other/ca.key", exit_code=2)
+    assert "belongs to another cluster" in wrong
+    prepare(host, *RESTORE, "--ca-key", "ca.key")
+    old, new = (host.root / name / "cluster.credentials/ca.crt" for name in ("old", "var"))
+    assert old.read_text() == new.read_text()
+    writer = read_manifest(host.root / "backup").following.writer
+    assert writer == read_writer_id(ClusterDirectory(host.root / "var"))
+
+    assert "another host has taken" in host.stele("serve", "old", *BACKUP, exit_code=2)
+    shutil.rmtree(host.root / "backup")
+    for options in (BACKUP, ()):
+        assert "--as-is" in host.stele("serve", "old", *options, exit_code=2)
+    prepare(host, "old", "--as-is")
+    prepare(host, "old", *BACKUP)
+
+
+def test_ca_key_from_before_another_restore_is_rejected(host):
+    shutil.rmtree(host.root / "var")
+    host.start(*RESTORE)
+    assert host.stop() == 0
+    assert "had another CA" in host.stele("serve", "new", *RESTORE, "--ca-key=ca.key", exit_code=2)
+
+
+def test_only_a_rehearsal_runs_beside_a_live_host(host, monkeypatch, tmp_path):
+    host.start(*BACKUP, "--interval=0.5")
+    monkeypatch.setattr(takeover, "knock_wait_s", lambda _: WITHIN_S)
+    trial = "serve", "trial", "--port", str(host.port), *RESTORE
+    assert "--rehearse" in host.stele(*trial, exit_code=1)
+    assert not (tmp_path / "trial").exists()
+    host.process.send_signal(signal.SIGTERM)
+    assert host.process.wait(WITHIN_S) == 0
+
+    before = stored_files(tmp_path / "backup")
+    assert "has a cluster" in host.stele("serve", *BACKUP, "--rehearse", exit_code=2)
+    shutil.rmtree(tmp_path / "var")
+    host.start(*RESTORE, "--rehearse")
+    check_current(host)
+    host.stele("put", content=b"only a test")
+    assert host.stop() == 0
+    assert "is a rehearsal" in host.stele("serve", *BACKUP, exit_code=2)
+    assert stored_files(tmp_path / "backup") == before
+
+
+def test_salvage_of_a_rolled_back_host_keeps_the_erased_person_away(host):
+    roll_back(host)
+    parts = [part for layer in read_manifest(host.root / "backup").layers for part in layer.parts]
+    (host.root / "backup" / parts[-1].data.name).write_bytes(b"damaged")
+    refusal = host.stele("serve", *BACKUP, exit_code=2)
+    assert "--salvage" in refusal
+    assert "--as-is" in refusal
+    salvaged = host.stele("serve", *BACKUP, "--salvage", exit_code=1)
+    assert "withheld" in salvaged
+    assert "complete" not in salvaged
+    host.start("--backup", "new")
+    host.stele("get", "--key", "erased", exit_code=1)
+    result = host.stele("restore", "backup", "--salvage", "-o", "json", exit_code=1)
+    assert '"complete_to_ms": 0' in result
+    host.stele("get", "--key", "erased", exit_code=1)
+
+
+def test_verification_judges_the_recovery_key_as_a_restore_does(host):
+    verify = "backup", "verify", "backup", "--backup-key"
+    assert "restores everything" in host.stele(*verify, "recovery.key")
+    assert "was not checked" in host.stele(*verify, "var/backup.key")
+    key = host.root / "recovery.key"
+    secret = (host.root / "var/cluster.secret").read_text().split()[-1]
+    key.write_text(key.read_text().replace(secret, secret[::-1]))
+    assert "is mistyped" in host.stele(*verify, "recovery.key", exit_code=1)
+
+
+def test_backup_that_would_be_lost_with_its_host_is_reported(host):
+    host.start("--backup", "s3:backups", "--take-over")
+    assert "s3://BUCKET/PREFIX" in host.errors
+    (host.root / "var/recovery.key").unlink()
+    result = host.stele("backup", "nightly")
+    assert "same file system" in result
+    assert "recovery key" in result

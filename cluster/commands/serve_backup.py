@@ -37,7 +37,6 @@ from cluster.local import foreground, processes
 from cluster.local.foreground import ServeOptions
 from cluster.local.writer_id import generate_writer_id, read_writer_id, save_writer_id
 from cluster.terminal import print_stderr
-from kvnode.errors import CannotStart
 from kvnode.storage.restore_marker import is_outdated, mark_as_outdated
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.formatting import format_time
@@ -144,11 +143,11 @@ class _Start:
         timeout_s = None if is_outdated(database) else evidence.TARGET_TIMEOUT_S
         probe = evidence.probe_target(self._target, var, timeout_s)
         manifest, directory = probe.manifest, evidence.read_files(var)
-        try:
-            directory = evidence.read_database(var, directory, manifest)
-        except (CannotStart, OSError) as error:
+        if (complete := evidence.read_database(var, directory, manifest)) is not None:
+            directory = complete
+        else:
             # The node waits for such errors to pass, and its follower then repeats the check.
-            probe, manifest = replace(probe, problem=str(error)), None
+            probe, manifest = replace(probe, problem=f"{database} cannot be read"), None
         action, reason = decide(directory, manifest or probe.absence, self._wishes)
         if action is Action.SERVE:
             _warn(probe.warning)
@@ -208,7 +207,10 @@ class _Start:
         return ""
 
     def _describe_override(self) -> str:
-        return f"\n{self._var.root} is older than its backup. {_OVERRIDE}"
+        return (
+            f"\n{self._var.root} is older than its backup. If it cannot catch up, restore into an "
+            f"empty directory. {_OVERRIDE}"
+        )
 
     def _refuse(self, reason: Reason, manifest: Manifest | None, problem: str) -> NoReturn:
         root, target = self._var.root, self._target

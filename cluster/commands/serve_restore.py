@@ -34,6 +34,7 @@ from cluster.local.writer_id import generate_writer_id, read_writer_id, save_wri
 from cluster.terminal import print_stderr
 from kvnode.config.secret import ClusterIdentity
 from kvnode.topology.settings import NodeSettings
+from kvnode.views import routes
 from kvnode.views.formatting import format_count
 
 UNREACHABLE_ADVICE: Final = "the node has no complete data, so it needs that target to start"
@@ -103,7 +104,7 @@ class Restoration:
                 aside = set_database_aside(self._var, node)
             print_stderr(f"the old database is in {aside}; it has erased documents, so remove it")
         writer = (state and state.writer) or read_writer_id(self._var) or generate_writer_id()
-        self._finish(self._restore(node, writer))
+        self._finish(self._restore(node, writer, is_same_host=True))
 
     def _require_no_follower(self) -> None:
         if self._wishes.rehearse or not self._stored.following:
@@ -141,7 +142,7 @@ class Restoration:
             ) from error
         print_stderr(f"stele: {problem}. Make sure that it stays off.")
 
-    def _restore(self, node: NodeSettings, writer: str) -> Restored:
+    def _restore(self, node: NodeSettings, writer: str, *, is_same_host: bool = False) -> Restored:
         var, how = self._var, restore_options(self._wishes)
         how = msgspec.structs.replace(how, claim=lambda _: self._claim(writer))
         with explain_write_errors(var.root, f"fix that, and {_RESUME_ADVICE}"):
@@ -155,6 +156,9 @@ class Restoration:
             first_start.mark_as_done(var)
             with explain_write_errors(self._storage, UNREACHABLE_ADVICE):
                 restored = restore(call.cluster, self._backup, how, call)
+            if is_same_host and restored.is_whole:
+                # A node on copied files would otherwise keep advising this very restore.
+                call.cluster.send_to_any(routes.TRUST())
             if self._losses and not self._wishes.rehearse:
                 # No host may continue this backup, or try to catch up with it.
                 self._claim(generate_writer_id())

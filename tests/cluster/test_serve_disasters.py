@@ -1,5 +1,6 @@
 """``stele serve --backup`` on an old, corrupt or replaced directory, and beside a live host."""
 
+import os
 import shutil
 import signal
 from contextlib import closing
@@ -84,6 +85,7 @@ def test_running_host_catches_up_once_its_target_is_back(host):
     (host.root / "unmounted").rename(host.root / "backup")
     wait_until(lambda: (host.root / "out").read_text().count("Stele is ready") == 2, WITHIN_S)
     check_current(host)
+    assert "copied data files" not in host.stele("doctor", exit_code=1)
     assert host.stop(signal.SIGTERM) == 0
     assert read_manifest(host.root / "backup").documents == 3
 
@@ -95,6 +97,14 @@ def test_corrupt_database_is_kept_aside_and_restored(host):
     assert any((host.root / "var/nodes/a1").glob("damaged-*/MANIFEST-*"))
     host.start(*BACKUP)
     check_current(host)
+
+
+def test_bad_sector_is_left_to_the_node(host, monkeypatch):
+    def crash(_):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    monkeypatch.setattr("cluster.backup.restore.evidence._read_entries", crash)
+    prepare(host, *BACKUP)
 
 
 def test_snapshot_from_before_the_retention_is_set_aside(host, monkeypatch):

@@ -1,14 +1,19 @@
-"""Reads the facts for ``cluster.backup.restore.decision`` from a directory and from its target."""
+"""Reads the facts for ``cluster.backup.restore.decision`` from a directory and from its target.
+
+Both reads run in a child process. A thread that hangs on a share could block ``exec``. And a bad
+sector in a table kills its reader with SIGBUS, from which only the node knows how to recover.
+"""
 
 import os
 import select
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -20,11 +25,13 @@ from cluster.directory import ClusterDirectory
 from cluster.local import credentials
 from cluster.local.foreground import is_rehearsal
 from cluster.local.writer_id import read_writer_id
+from cluster.terminal import print_stderr
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.config.overrides import DEFAULT_BY_KEY
 from kvnode.config.secret import read_secret
 from kvnode.errors import CannotStart, DatabaseCorrupt
 from kvnode.native import leveldb
+from kvnode.runtime.coredumps import disable_core_dumps
 from kvnode.security.trust import newest_authority_fingerprint
 from kvnode.state.registry import ClusterRegistry
 from kvnode.state.registry_kinds import BACKUP_COMMIT, FOLLOWED_BACKUP, FOLLOWED_TIME
@@ -45,6 +52,8 @@ from kvnode.topology.settings import ClusterSettings
 TARGET_TIMEOUT_S: Final = 10.0
 _RETENTION_KEY: Final = "lifecycle.tombstone_retention_s"
 
+_T = TypeVar("_T")
+
 
 class Probe(msgspec.Struct, frozen=True):
     """What a target has shown."""
@@ -58,10 +67,25 @@ class Probe(msgspec.Struct, frozen=True):
 
 
 def probe_target(target: str, var: ClusterDirectory, timeout_s: float | None) -> Probe:
-    """Read the manifest in a child process, because a thread that hangs could block ``exec``."""
+    """Read the target's manifest, or report why that is impossible."""
+    found = _in_child(partial(_probe, target, var), Probe, timeout_s)
+    return found or Probe(problem=f"{target} does not respond")
+
+
+def _in_child(read: Callable[[], _T], kind: type[_T], timeout_s: float | None) -> _T | None:
+    """Call a function in a child process. Returns None if that dies or takes too long."""
     reader, writer = os.pipe()
     if not (pid := os.fork()):
-        _probe_and_exit(target, var, writer)
+        try:
+            disable_core_dumps()
+            # LevelDB may create files, which must be as private as those that the node creates.
+            os.umask(0o077)
+            with os.fdopen(writer, "wb") as sink:
+                sink.write(msgspec.msgpack.encode(read()))
+        except Exception as error:  # noqa: BLE001 (the parent continues without the result)
+            print_stderr(f"stele: {error}")
+        finally:
+            os._exit(0)
     os.close(writer)
     with os.fdopen(reader, "rb") as pipe:
         try:
@@ -73,17 +97,7 @@ def probe_target(target: str, var: ClusterDirectory, timeout_s: float | None) ->
     if has_responded:
         with suppress(ChildProcessError):
             os.waitpid(pid, 0)
-    if not message:
-        return Probe(problem=f"{target} does not respond")
-    return msgspec.msgpack.decode(message, type=Probe)
-
-
-def _probe_and_exit(target: str, var: ClusterDirectory, descriptor: int) -> NoReturn:
-    try:
-        with os.fdopen(descriptor, "wb") as pipe:
-            pipe.write(msgspec.msgpack.encode(_probe(target, var)))
-    finally:
-        os._exit(0)
+    return msgspec.msgpack.decode(message, type=kind) if message else None
 
 
 def _probe(target: str, var: ClusterDirectory) -> Probe:
@@ -121,8 +135,14 @@ def _read_authority(path: Path) -> str:
     return ""
 
 
-def read_database(var: ClusterDirectory, files: Directory, manifest: Manifest | None) -> Directory:
-    """Add what the database of a stopped node shows. Raises CannotStart or OSError."""
+def read_database(
+    var: ClusterDirectory, files: Directory, manifest: Manifest | None
+) -> Directory | None:
+    """Add what the database of a stopped node shows. Returns None if it cannot be read now."""
+    return _in_child(partial(_read_database, var, files, manifest), Directory, None)
+
+
+def _read_database(var: ClusterDirectory, files: Directory, manifest: Manifest | None) -> Directory:
     settings = read_cluster_file(var.cluster_file)
     (node,) = settings.node
     database = var.node_directory(node.id)
@@ -152,14 +172,13 @@ def _read_registry(database: Path, settings: ClusterSettings) -> ClusterRegistry
     if exists(database / CORRUPTION_MARKER_NAME):
         return None
     registry = ClusterRegistry()
-    # LevelDB may create files, which must be as private as those that the node creates.
-    umask = os.umask(0o077)
     try:
         try:
             entries = [*_read_entries(database)]
         except CannotStart:
             # A power cut leaves a torn write, which is no corruption.
-            truncate_torn_writes(database, synced=settings.storage.fsync == "always")
+            for cut in truncate_torn_writes(database, synced=settings.storage.fsync == "always"):
+                print_stderr(f"stele: a write was in flight at the last stop; truncated {cut}.")
             entries = [*_read_entries(database)]
         registry.merge(entries, now_s=0)
     except (DatabaseCorrupt, ValueError):
@@ -168,8 +187,6 @@ def _read_registry(database: Path, settings: ClusterSettings) -> ClusterRegistry
         if is_corruption(error):
             return None
         raise CannotStart(f"LevelDB cannot read {database}: {error}") from error
-    finally:
-        os.umask(umask)
     return registry
 
 

@@ -151,8 +151,8 @@ class _Site:
         witnesses, reported_s = self._roll_back()
         with self._without_manifest():
             self._serve()
-        wait_until(lambda: self._errors().count('"node.started"') > 1, _TIMEOUT_S)
-        wait_until(lambda: self._host.stele("status", exit_code=None).returncode == 0, _TIMEOUT_S)
+        announced = self._host.directory / "node.out"
+        wait_until(lambda: announced.read_text().count('"console"') > 1, _TIMEOUT_S)
         witnesses.check()
         self._check_ledgers(reported_s)
 

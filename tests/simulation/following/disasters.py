@@ -105,7 +105,7 @@ async def _start_old_host(cluster, watch, is_replaced, is_unreachable):
         cluster.met[_REFUSED] += 1
         return
     if action is Action.RESTORE:
-        cluster.kill(machine.name)
+        cluster.kill(*cluster.machines)
         machine.disk.replace(machine.empty)
         await cluster.start()
     if action is not Action.SERVE:

@@ -112,9 +112,9 @@ class Following(Trouble):
         erasures = [*self._erasures.pending]
         if cluster.erasers and chance.random() < 0.5:
             erasures.append(PendingErasure(chance.choice(TENANTS), chance.choice(SUBJECTS)))
+        disasters.plan_disasters(cluster, self.watch, None if cluster.features & unfit else images)
         images = images if has_old_disks else None
         recovery.plan_recovery(cluster, self.watch, images, erasures, chance.choice([0, 0, 2]))
-        disasters.plan_disasters(cluster, self.watch, images)
 
     # Faults -------------------------------------------------------------------------------
 

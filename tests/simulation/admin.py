@@ -4,7 +4,7 @@ Only HTTP and the threads are replaced. Requests and responses are encoded as JS
 nodes' own handlers. A command runs in ``run_blocking``, and queries one node at a time.
 """
 
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from inspect import isawaitable
 from types import SimpleNamespace
 
@@ -16,6 +16,7 @@ from cluster.admin import api, copies, jobs, settings
 from cluster.admin import cluster as live_view
 from cluster.backup.nodes.client import BackupClient
 from cluster.backup.restore import driver
+from cluster.local import balancer_settings
 from kvnode.admin.actions import admin_routes
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, StoreError
 from kvnode.services.jobs import Job
@@ -47,6 +48,8 @@ def admin_api_of(cluster):
         patch.setattr(live_view, "map_in_threads", lambda function, items: [*map(function, items)])
         patch.setattr(driver, "BackupClient", Client)
         patch.setattr(driver, "asyncio", SimpleNamespace(run=wait_for))
+        # A restore that applies a setting would look for a load balancer in the cluster's files.
+        patch.setattr(balancer_settings, "reconfiguring", lambda *_: nullcontext())
         for module in (live_view, copies, jobs, settings):
             patch.setattr(module, "time", virtual_time(cluster.loop))
         yield

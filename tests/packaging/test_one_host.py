@@ -60,6 +60,20 @@ def test_backup_and_recovery_key_bring_back_a_tenants_data_but_no_erased_person(
         restore.code,
         f"{{ {check.code} }} > restored",
         "stele backup verify /mnt/backup/stele",
+        # A rehearsal leaves production the writer of its backup.
+        "opt/bin/stele serve trial --port 9080 --backup /mnt/backup/stele --rehearse "
+        "--backup-key recovery.key > rehearsed & trial=$!",
+        "until grep -q 'is ready' rehearsed; do kill -0 $trial; sleep 1; done",
+        "kill $trial; wait $trial",
+        steps[-1].code.replace("user-2", "user-3"),
+        # With the saved CA, the application keeps its token and its ca.crt.
+        "cp -p data/cluster.credentials/ca.{key,crt} .",
+        "kill -KILL -- -$service; wait $service || rm -r data",
+        create.code.replace("--serve", "--ca-key /mnt/ca.key --serve"),
+        restore.code,
+        "until stele status; do sleep 1; done",
+        "cmp ca.crt data/cluster.credentials/ca.crt",
+        """post /subjects/documents '{"subject": "user-1"}' | grep 'Elm Street'""",
     ]
     printed = bash(tmp_path, lines, ISOLATED)
     assert printed.count('"id":') >= 2, printed

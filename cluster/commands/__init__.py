@@ -29,6 +29,7 @@
     backup_damage.py          `stele backup --heal`, and reports of damage to the cluster
     backup_interval.py        the option --interval of a follower
     serve_backup.py           the option --backup of `stele serve`
+    serve_restore.py          its restore, catch-up and salvage
     tables.py    tables, events and findings for the terminal
 
 Invariant: a command reports what it did, as text or JSON, and its exit code matches the report.

@@ -223,6 +223,14 @@ class Target:
         self.has_leftovers = False
 
 
+def amend_manifest(storage: Storage, old: Manifest, new: Manifest) -> Manifest:
+    """Write a manifest that lists the same files, even damaged ones. This needs the lock."""
+    assert new.files() == old.files()
+    if read_manifest(storage) != old:
+        raise TargetChanged(storage)
+    return write_manifest(storage, new)
+
+
 def read_manifest_unless_damaged(storage: Storage) -> Manifest | None:
     try:
         return read_manifest(storage)

@@ -16,6 +16,8 @@ from cluster.backup.restore.driver import Restored, RestoreOptions, restore
 from cluster.backup.restore.salvaging import losses_of
 from cluster.backup.restore.startup import read_saved_ca_key
 from cluster.backup.storage.backends import BackupError
+from cluster.backup.writer.running import now_ms
+from cluster.backup.writer.target import TargetChanged
 from cluster.commands.backup import describe_completeness, warn_if_incomplete
 from cluster.commands.like import partitioning_of
 from cluster.commands.options import Invocation, OutputFormat
@@ -101,7 +103,7 @@ class Restoration:
         self._require_no_follower()
         if set_aside:
             with explain_write_errors(self._var.root, "fix that, and run the same command"):
-                aside = set_database_aside(self._var, node)
+                aside = set_database_aside(self._var, node, now_ms())
             print_stderr(f"the old database is in {aside}; it has erased documents, so remove it")
         writer = (state and state.writer) or read_writer_id(self._var) or generate_writer_id()
         self._finish(self._restore(node, writer, is_same_host=True))
@@ -135,6 +137,8 @@ class Restoration:
 
     def _go_on_without_fence(self, error: Exception) -> None:
         """A target that is full or read-only must not keep the data from coming back."""
+        if isinstance(error, TargetChanged):
+            raise takeover.BackupInUse(self._storage) from error
         problem = f"cannot write to {self._storage} ({error}), so the old host is not fenced"
         if self._must_fence:
             raise CommandError(

@@ -58,9 +58,11 @@ def node_for_restore(
     mark_as_restored(directory)
 
 
-def set_database_aside(var: ClusterDirectory, node: NodeSettings) -> Path | None:
+def set_database_aside(var: ClusterDirectory, node: NodeSettings, now_ms: int) -> Path | None:
     """Give the node an empty database to restore. Returns where the old one is. Raises OSError."""
-    aside = var.archive_node_files(node.id, f"{datetime.now(UTC):%Y%m%dT%H%M%S%fZ}")
+    aside = var.archive_node_files(
+        node.id, f"{datetime.fromtimestamp(now_ms / 1000, UTC):%Y%m%dT%H%M%SZ}"
+    )
     mark_as_restoring(var.node_directory(node.id))
     startup.initialise_nodes(var, [node], var.cluster_file)
     return aside

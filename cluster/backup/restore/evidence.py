@@ -7,7 +7,6 @@ sector in a table kills its reader with SIGBUS, from which only the node knows h
 import os
 import select
 import signal
-import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from datetime import UTC, datetime
@@ -50,6 +49,8 @@ from kvnode.topology.settings import ClusterSettings
 
 #: How long a directory with data waits for its target, before it starts without.
 TARGET_TIMEOUT_S: Final = 10.0
+#: A corrupt database is replaced by an empty one, which misses no delete of any time.
+_END_OF_TIME_MS: Final = 2**62
 _RETENTION_KEY: Final = "lifecycle.tombstone_retention_s"
 
 _T = TypeVar("_T")
@@ -147,7 +148,7 @@ def _read_database(var: ClusterDirectory, files: Directory, manifest: Manifest |
     (node,) = settings.node
     database = var.node_directory(node.id)
     registry = _read_registry(database, settings)
-    replaced_at_ms = time.time_ns() // 10**6 if registry is None else _replaced_at_ms(database)
+    replaced_at_ms = _END_OF_TIME_MS if registry is None else _replaced_at_ms(database)
     registry = registry or ClusterRegistry()
     _, followed_ms = registry.followed_times.get(node.id, ("", 0))
     return msgspec.structs.replace(

@@ -12,16 +12,17 @@ Rules
 
 import secrets
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
 
-from cluster.backup.format.manifest import Manifest, read_manifest, write_manifest
+from cluster.backup.format.manifest import Manifest, read_manifest
 from cluster.backup.storage.backends import BackupLocked, Storage
 from cluster.backup.writer import lineage
 from cluster.backup.writer.following import IDLE_POLL_INTERVAL_S
+from cluster.backup.writer.running import now_ms
+from cluster.backup.writer.target import amend_manifest
 from cluster.errors import CommandError
 
 #: Three of a follower's default intervals.
@@ -55,7 +56,7 @@ def knock(storage: Storage, manifest: Manifest) -> Manifest:
         return manifest
     last = layers[finished[-1]]
     layers[finished[-1]] = replace(last, finished_ms=last.finished_ms + 1)
-    return _replace_manifest(storage, manifest, lambda: replace(manifest, layers=layers))
+    return _replace_manifest(storage, manifest, replace(manifest, layers=layers))
 
 
 def knock_wait_s(storage: Storage) -> float:
@@ -76,22 +77,18 @@ def claim(storage: Storage, manifest: Manifest, writer: str) -> Manifest:
     if (state := manifest.following) is None or state.writer == writer:
         return manifest
 
-    def claimed() -> Manifest:
-        stride, now_ms = int.from_bytes(secrets.token_bytes(lineage.STRIDE_BYTES)), time.time_ns()
-        return replace(
-            manifest, following=lineage.taken_over(state, writer, now_ms // 10**6, stride)
-        )
-
-    return _replace_manifest(storage, manifest, claimed)
+    stride = int.from_bytes(secrets.token_bytes(lineage.STRIDE_BYTES))
+    claimed = lineage.taken_over(state, writer, now_ms(), stride)
+    return _replace_manifest(storage, manifest, replace(manifest, following=claimed))
 
 
-def _replace_manifest(storage: Storage, old: Manifest, build: Callable[[], Manifest]) -> Manifest:
+def _replace_manifest(storage: Storage, old: Manifest, new: Manifest) -> Manifest:
     deadline_s = time.monotonic() + _LOCK_WAIT_S
     while time.monotonic() < deadline_s:
         require_unchanged(storage, old)
         with suppress(BackupLocked), storage.lock():
             require_unchanged(storage, old)
-            return write_manifest(storage, build())
+            return amend_manifest(storage, old, new)
         time.sleep(_POLL_INTERVAL_S)
     raise CommandError(
         f"{storage} is locked, so another command writes to it. Stop that command and its "

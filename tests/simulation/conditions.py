@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from cluster.backup.format import writing
-from cluster.backup.writer import erasing
+from cluster.backup.writer import compacting, erasing
 from kvnode.coordinator.read import Read
 from tests.simulation import sizes
 from tests.simulation.sizes import Sizes
@@ -51,6 +51,8 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     own_keys_share: float = 0.0
     #: Whether backups merge after a few layers, and clean-ups can pause after a few lines.
     small_backups: bool = False
+    #: Whether a backup is compacted as soon as that frees anything.
+    eager_compaction: bool = False
 
 
 USUAL = Conditions()
@@ -73,6 +75,7 @@ def conditions_of(seed, plan, features):
         programs="programs" in features,
         hints_alone="hints_alone" in features,
         small_backups="following" in features,
+        eager_compaction="aging" in features,
         secure="returns" in features,
         unfinalized="finalizing" in features,
         own_keys_share=_OWN_KEYS * ("own_keys" in features),
@@ -90,4 +93,6 @@ def in_force(conditions):
         if conditions.small_backups:
             patch.setattr(writing, "UNMERGED_LAYERS_MAX", 3)
             patch.setattr(erasing, "LINES_PER_STEP", 10)
+        if conditions.eager_compaction:
+            patch.setattr(compacting, "_is_worthwhile", lambda waste_bytes, _: waste_bytes > 0)
         yield

@@ -28,6 +28,7 @@ from kvnode.replica.quarantine import QuarantineState
 from kvnode.topology.layout import RebalancePhase
 from tests.simulation.checker.history import Kind, NoAnswer
 from tests.simulation.checker.secrets import Action
+from tests.simulation.following import aging
 from tests.simulation.following.faults import COUNTED_IN_FOLLOWING
 from tests.simulation.key_faults import COUNTED_KEY_FAULTS
 from tests.simulation.key_operators import COUNTED_IN_PASSES
@@ -86,6 +87,7 @@ _IN_ERASURES = (
 _COUNTED_BY_FEATURE = {
     "backups": ("backup taken", "backup restored"),
     "following": COUNTED_IN_FOLLOWING,
+    "aging": aging.COUNTED,
     "lookups": (FOUND_ELSEWHERE,),
     "settings": ("setting changed",),
     "total_loss": ("all disks lost, and restored",),

@@ -43,6 +43,7 @@ SHARES = {
     "erasures": 0.22,
     "backups": 0.2,
     "following": 0,
+    "aging": 0,
     "settings": 0.2,
     "layouts": 0.1,
     "copies": 0.03,
@@ -82,7 +83,13 @@ SHARES = {
 _CLIENTS = {"documents", "keys", "sessions"}
 _NEEDS = dict.fromkeys(("each_quorum", "region_faults", "failover", "gone"), "regions")
 _NEEDS |= dict.fromkeys(("three_regions", "interruptions", "homes", "lookups"), "regions")
-_NEEDS |= {"drain": "purges", "long": "purges", "redis": "keys", "absences": "disks"}
+_NEEDS |= {
+    "aging": "following",
+    "drain": "purges",
+    "long": "purges",
+    "redis": "keys",
+    "absences": "disks",
+}
 _NEEDS |= {"subject_reads": "erasures", "stalled_takes": "secrets", "total_loss": "secrets"}
 _LASTING = {"disks", "gone", "clocks", "returns", "layouts", "copies", "purges", "regions"}
 #: The features that each feature switches off.
@@ -152,6 +159,7 @@ PRESETS = {
     | {"sessions": 0, "subject_reads": 0, "three_regions": 0, "drain": 0, "homes": 0.2}
     | {"backups": 0.05, "layouts": 0.05, "long": 0.05, "more_nodes": 0.15, "each_quorum": 0.1},
 }
+PRESETS["aging"] = PRESETS["following"] | {"aging": 1, "purges": 1, "long": 0.3, "regions": 0.1}
 
 
 def features_of(kind, seed, **shares):

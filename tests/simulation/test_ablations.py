@@ -9,6 +9,7 @@ import pytest
 from tests.simulate.corpus import entries
 from tests.simulation.ablations import (
     ABLATIONS,
+    aging,
     applications,
     backed_up,
     backups,
@@ -55,7 +56,7 @@ REGISTERED = (
     *(erasure, exports, failback, final_search, fixes, formats, homes, keys, layouts, leveldb),
     *(lifetimes, receipts, regions, requests, reuse, sessions, stale_reads, subject_api, takes),
     *(node_keys, read_errors, repeatable_takes, repeats, sealing, secrets),
-    *(corpus, following, period_recovery, waits),
+    *(aging, corpus, following, period_recovery, waits),
 )
 # In an order that doesn't depend on who imports them.
 ABLATIONS.sort(key=lambda one: (one.patch.__module__, one.patch.__name__))

@@ -255,14 +255,18 @@ async def _passing_time(cluster):
     await asyncio.sleep(cluster.settings.lifecycle.tombstone_retention_s / 30)
 
 
-@pytest.mark.parametrize(
-    "event", [_erased_document, _node_down, _replaced_disk, _resumed_snapshot, _passing_time]
-)
+_EVENTS = {
+    event.__name__.lstrip("_"): event
+    for event in (_erased_document, _node_down, _replaced_disk, _resumed_snapshot, _passing_time)
+}
+
+
+@pytest.mark.parametrize("event", _EVENTS)
 @simulated(erasing(tombstone_retention_s=HOUR_S))
 async def test_repeat_gets_a_new_cutoff_if_a_document_may_have_existed(cluster, event):
     await create(cluster, "a2", "profile", "ann")
     first = await erase(cluster)
-    await event(cluster)
+    await _EVENTS[event](cluster)
     repeat = await erase(cluster)
     assert repeat.order.created_until_ms > first.order.created_until_ms, "the old order was reused"
 

@@ -166,7 +166,10 @@ async def _emptied(cluster, disks):
     await replace_disks(cluster, disks[0])
 
 
-@pytest.mark.parametrize("event", [_node_down, _rolled_back, _emptied])
+_EVENTS = {"node_down": _node_down, "rolled_back": _rolled_back, "emptied": _emptied}
+
+
+@pytest.mark.parametrize("event", _EVENTS)
 @simulated(SETTINGS)
 async def test_cluster_that_may_lack_something_changes_no_file(cluster, tmp_path, event):
     disks, intact = [copy_disks(cluster)], tmp_path / "intact"
@@ -177,7 +180,7 @@ async def test_cluster_that_may_lack_something_changes_no_file(cluster, tmp_path
         disks.append(copy_disks(cluster))
 
     await history(cluster, save)
-    await event(cluster, disks)
+    await _EVENTS[event](cluster, disks)
     for number, name in enumerate(names_in(intact)):
         copy = shutil.copytree(intact, tmp_path / f"{number}")
         remove(copy / name)

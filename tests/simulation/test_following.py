@@ -28,6 +28,7 @@ from tests.simulation.labels import CLUSTER_ID, Label
 from tests.simulation.loop import TEST
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
+from tests.simulation.support.backed_up_keys import SHORT
 from tests.simulation.support.erasure import erasing
 
 _INTERVAL_S = 0.5
@@ -112,6 +113,20 @@ async def test_damage_to_any_one_file_restores_nothing_erased_and_is_counted(clu
     for _ in range(8):
         damage.judge_key(followed.watch, chance, cluster.met)
     assert cluster.met[damage.SALVAGES]
+
+
+@simulated(SHORT, conditions=Conditions(erasures=True))
+async def test_salvage_counts_no_expired_document_as_withheld(cluster):
+    followed = await follow(cluster)
+    with patch.object(Follower, "_is_clean_up_due", return_value=False):
+        await cluster.create("a1", "brief", write=1, ttl_s=3)
+        await followed.catch_up()
+        await asyncio.sleep(15)
+        await cluster.create("a1", "lasting", write=1)
+        await followed.catch_up()
+    followed.host.kill()
+    for name in damage.listed_files(followed.target.files):
+        damage.judge_damage(followed.watch, [name], Random(0), cluster.met)
 
 
 @on_one_node

@@ -111,9 +111,19 @@ def salvage(backup: Backup) -> Backup:
     intact = replace(manifest, layers=layers)
     gaps = [_measure_gap(fixed, intact, at, part, faults) for at, part in damaged]
     salvaged = SalvagedBackup(backup.storage, intact, is_verified=True, gaps=gaps)
-    withheld = {document_id_of(line) for line, is_safe in salvaged.judged_records() if not is_safe}
-    losses = Losses(faults, len(withheld), _count_lost(gaps, withheld))
+    newest_ms = max(layer.complete_to_ms for layer in manifest.layers)
+    is_current = {
+        document_id_of(line): not _has_ended(line, newest_ms)
+        for line, is_safe in salvaged.judged_records()
+        if not is_safe
+    }
+    losses = Losses(faults, sum(is_current.values()), _count_lost(gaps, is_current))
     return SalvagedBackup(backup.storage, intact, is_verified=True, gaps=gaps, losses=losses)
+
+
+def _has_ended(line: BackupLine, at_ms: int) -> bool:
+    """Whether a document has left the index by itself, so that no restore would miss it."""
+    return any(0 < end_ms <= at_ms for end_ms in (line.expires_at_ms, line.delete_at_ms))
 
 
 def _count_lost(gaps: Sequence[_Gap], withheld: Collection[bytes]) -> int | None:

@@ -60,12 +60,12 @@ def _reused_after(event):
     return "the old order was reused", partial(test, 0, event=event)
 
 
-@instead(ReusableOrders, "note_offered", *_reused_after(tests._replaced_disk))
+@instead(ReusableOrders, "note_offered", *_reused_after("replaced_disk"))
 def order_that_arrives_late_stands_for_a_repeat(self, _):
     self.note_search()
 
 
-@instead(ReusableOrders, "_present_arrival", *_reused_after(tests._resumed_snapshot))
+@instead(ReusableOrders, "_present_arrival", *_reused_after("resumed_snapshot"))
 def order_stands_for_a_repeat_after_a_clock_jump(self, original):
     arrival = original(self)
     return arrival._replace(monotonic_s=arrival.at_ms / 1000)

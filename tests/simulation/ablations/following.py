@@ -38,7 +38,7 @@ nodes = collect_tests("tests/simulation/test_backed_up.py")
 scenarios = collect_tests("tests/simulation/test_following.py")
 
 
-def _run(test, **parameters):
+def run_test(test, **parameters):
     """Return a check that runs a test with its fixtures. A follower's error fails it too."""
 
     def check():
@@ -54,15 +54,17 @@ def _run(test, **parameters):
 
 
 _RANDOM = played("following", one_node=1, transient=0)
-_IDLE = _run(follower.test_expired_document_is_fetched_once, is_reused=False)
-_STANDBY = _run(follower.test_second_follower_stands_by_while_the_other_works)
+_IDLE = run_test(follower.test_expired_document_is_fetched_once, is_reused=False)
+_STANDBY = run_test(follower.test_second_follower_stands_by_while_the_other_works)
 _SHARES_TIME = partial(
     loops.test_updates_clean_up_and_other_commands_all_get_time, interval_s=5, update_s=0.1
 )
 _only_in_backup = partial(
-    _run, follower.test_content_that_only_the_backup_has_stops_confirmations_until_a_restore
+    run_test, follower.test_content_that_only_the_backup_has_stops_confirmations_until_a_restore
 )
-_beside_lost_cluster = partial(_run, scenarios.test_no_run_beside_a_lost_cluster_undoes_an_erasure)
+_beside_lost_cluster = partial(
+    run_test, scenarios.test_no_run_beside_a_lost_cluster_undoes_an_erasure
+)
 
 
 # cluster.backup.writer.following
@@ -72,7 +74,7 @@ _beside_lost_cluster = partial(_run, scenarios.test_no_run_beside_a_lost_cluster
     lineage,
     "check_identity",
     "a foreign backup has changed",
-    _run(scenarios.test_backup_of_another_cluster_is_left_alone),
+    run_test(scenarios.test_backup_of_another_cluster_is_left_alone),
 )
 def foreign_backup_is_updated(*_):
     """Rule 1."""
@@ -88,7 +90,7 @@ async def changed_roots_are_ignored(self, original, roots):
     Follower,
     "_needs_commit",
     "an idle update writes",
-    _run(scenarios.test_idle_updates_change_no_file),
+    run_test(scenarios.test_idle_updates_change_no_file),
 )
 def idle_update_writes_a_manifest(*_):
     """Rule 2."""
@@ -99,7 +101,7 @@ def idle_update_writes_a_manifest(*_):
     BackupReader,
     "_read_roots",
     "I102: ",
-    _run(scenarios.test_update_saves_a_document_that_is_only_a_hint),
+    run_test(scenarios.test_update_saves_a_document_that_is_only_a_hint),
 )
 def equal_roots_hide_a_hint(self, original):
     """Rule 2."""
@@ -110,7 +112,7 @@ def equal_roots_hide_a_hint(self, original):
     DirectoryStorage,
     "may_be_locked",
     "DID NOT RAISE",
-    _run(follower.test_idle_update_confirms_nothing_while_another_run_writes),
+    run_test(follower.test_idle_update_confirms_nothing_while_another_run_writes),
 )
 def idle_update_overtakes_another_writer(*_):
     """Rule 2."""
@@ -120,7 +122,7 @@ def idle_update_overtakes_another_writer(*_):
     following,
     "_describe_incomplete",
     "'a3' in ''",
-    _run(follower.test_changes_are_saved_but_not_confirmed_while_a_node_is_down),
+    run_test(follower.test_changes_are_saved_but_not_confirmed_while_a_node_is_down),
 )
 def update_is_complete_without_a_node(original, storage, verdict):
     """Rule 3."""
@@ -142,7 +144,7 @@ def update_is_complete_despite_lost_documents(original, storage, verdict):
     Target,
     "require_intact",
     "DID NOT RAISE",
-    _run(follower.test_refuses_a_missing_old_foreign_or_incomplete_target),
+    run_test(follower.test_refuses_a_missing_old_foreign_or_incomplete_target),
 )
 def update_is_complete_without_its_files(*_):
     """Rule 3."""
@@ -152,7 +154,7 @@ def update_is_complete_without_its_files(*_):
     Follower,
     "_needs_commit",
     "\\.erased",
-    _run(follower.test_changes_are_saved_but_not_confirmed_while_a_node_is_down),
+    run_test(follower.test_changes_are_saved_but_not_confirmed_while_a_node_is_down),
 )
 def incomplete_update_saves_nothing(self, original, session, state, marked, new):
     """Rule 4."""
@@ -179,11 +181,11 @@ def erased_content_is_never_cleaned_up(*_):
     Follower,
     "update",
     "'may be corrupt' in ''",
-    _run(follower.test_corrupt_backup_is_not_confirmed_and_stops_growing),
+    run_test(follower.test_corrupt_backup_is_not_confirmed_and_stops_growing),
 )
 def corrupt_backup_is_confirmed(self, original, client):
     """Rule 8."""
-    self._failed_read_count = 0
+    self._failed_read_count, self.suspicion.reason = 0, ""
     return original(self, client)
 
 
@@ -194,7 +196,7 @@ def corrupt_backup_is_confirmed(self, original, client):
     lineage,
     "check_cluster_is_current",
     "is ahead of the cluster",
-    _run(follower.test_recovers_from_a_failure_after_any_write, is_killed=True),
+    run_test(follower.test_recovers_from_a_failure_after_any_write, is_killed=True),
 )
 def crash_between_the_three_steps_looks_like_a_loss(original, storage, state, commit):
     """Rule 1."""
@@ -210,7 +212,9 @@ def emptied_cluster_is_followed(*_):
     lineage,
     "check_cluster_is_current",
     "DID NOT RAISE",
-    _run(follower.test_refuses_a_cluster_that_is_behind_until_it_is_restored, loss="rolled back"),
+    run_test(
+        follower.test_refuses_a_cluster_that_is_behind_until_it_is_restored, loss="rolled back"
+    ),
 )
 def rolled_back_cluster_is_followed(*_):
     """Rule 2."""
@@ -220,7 +224,7 @@ def rolled_back_cluster_is_followed(*_):
     lineage,
     "check_target_is_current",
     "DID NOT RAISE",
-    _run(follower.test_refuses_a_missing_old_foreign_or_incomplete_target),
+    run_test(follower.test_refuses_a_missing_old_foreign_or_incomplete_target),
 )
 def old_copy_of_the_target_is_updated(*_):
     """Rule 3."""
@@ -230,7 +234,7 @@ def old_copy_of_the_target_is_updated(*_):
     lineage,
     "next_state",
     "a fork is followed",
-    _run(scenarios.test_fork_of_the_backup_is_not_mistaken_for_its_successor),
+    run_test(scenarios.test_fork_of_the_backup_is_not_mistaken_for_its_successor),
 )
 def commit_numbers_have_a_fixed_stride(original, state, commit, _):
     """Rule 4."""
@@ -241,7 +245,7 @@ def commit_numbers_have_a_fixed_stride(original, state, commit, _):
     lineage,
     "check_is_followed",
     "DID NOT RAISE",
-    _run(follower.test_another_target_needs_a_take_over_which_works_once),
+    run_test(follower.test_another_target_needs_a_take_over_which_works_once),
 )
 def any_target_takes_over(*_):
     """Rule 5."""
@@ -251,7 +255,9 @@ def any_target_takes_over(*_):
     lineage,
     "check_may_adopt",
     "DID NOT RAISE",
-    _run(follower.test_adopts_an_ordinary_backup_only_if_the_cluster_has_all_of_it, lacks="delete"),
+    run_test(
+        follower.test_adopts_an_ordinary_backup_only_if_the_cluster_has_all_of_it, lacks="delete"
+    ),
 )
 def backup_is_adopted_by_a_cluster_that_lacks_a_delete(*_):
     """Rule 6."""
@@ -261,7 +267,7 @@ def backup_is_adopted_by_a_cluster_that_lacks_a_delete(*_):
     lineage,
     "check_cluster_knows_backup",
     "DID NOT RAISE",
-    _run(
+    run_test(
         follower.test_adopts_an_ordinary_backup_only_if_the_cluster_has_all_of_it, lacks="nothing"
     ),
 )
@@ -273,7 +279,7 @@ def backup_is_adopted_by_a_cluster_that_knows_none(*_):
     BackupKeys,
     "find_dropped",
     "DID NOT RAISE",
-    _run(follower.test_rotates_keys_but_never_drops_a_recipient),
+    run_test(follower.test_rotates_keys_but_never_drops_a_recipient),
 )
 def follower_drops_a_recipient(*_):
     """Rule 7."""
@@ -284,7 +290,7 @@ def follower_drops_a_recipient(*_):
     lineage,
     "check_is_encrypted",
     "DID NOT RAISE",
-    _run(scenarios.test_secure_cluster_gets_no_plaintext_backup_by_accident),
+    run_test(scenarios.test_secure_cluster_gets_no_plaintext_backup_by_accident),
 )
 def follower_writes_plaintext(*_):
     """Rule 7."""
@@ -334,7 +340,7 @@ def loop_stops_without_a_last_update(patch):
     MarkedNodes,
     "find_changed_partitions",
     "I102: ",
-    _run(scenarios.test_write_whose_commit_outlasts_an_update_is_saved),
+    run_test(scenarios.test_write_whose_commit_outlasts_an_update_is_saved),
 )
 async def nodes_root_is_remembered(self, original, roots):
     """Rule 4 of the working index."""
@@ -356,7 +362,7 @@ def expired_documents_are_fetched_again(self, original):
     BackupComparison,
     "_list_records",
     "I103: ",
-    _run(scenarios.test_erasure_of_a_document_that_was_deleted_long_ago_is_saved),
+    run_test(scenarios.test_erasure_of_a_document_that_was_deleted_long_ago_is_saved),
 )
 async def recent_tombstones_are_taken_for_all(self, original, node, ranges, digests):
     """Rule 11 of the comparison."""
@@ -369,7 +375,7 @@ async def recent_tombstones_are_taken_for_all(self, original, node, ranges, dige
     WorkingIndex,
     "remove_expired",
     "not followed: .*has lost",
-    _run(scenarios.test_following_resumes_once_a_lost_document_has_expired),
+    run_test(scenarios.test_following_resumes_once_a_lost_document_has_expired),
 )
 def expired_documents_count_as_lost(*_):
     """Rule 4 of the comparison."""
@@ -400,7 +406,7 @@ def recoverable_document_is_not_lost(*_):
     BackupComparison,
     "_search_replicas_for_outdated",
     "a false alarm",
-    _run(losses.test_stale_replica_is_no_rollback, change="delete", holder="a3"),
+    run_test(losses.test_stale_replica_is_no_rollback, change="delete", holder="a3"),
 )
 async def one_replica_speaks_for_all(*_):
     """Rule 5 of the comparison."""
@@ -410,7 +416,7 @@ async def one_replica_speaks_for_all(*_):
     BackupComparison,
     "_back_up_recreated_keys",
     "is not saved",
-    _run(losses.test_key_that_is_set_again_after_its_tombstone_was_lost_is_saved),
+    run_test(losses.test_key_that_is_set_again_after_its_tombstone_was_lost_is_saved),
 )
 async def lost_tombstone_hides_a_later_document(*_):
     """Rule 10 of the comparison."""
@@ -423,7 +429,7 @@ async def lost_tombstone_hides_a_later_document(*_):
     Target,
     "require_unchanged",
     "can't be read",
-    _run(scenarios.test_clean_up_leaves_the_files_of_an_ordinary_run_alone),
+    run_test(scenarios.test_clean_up_leaves_the_files_of_an_ordinary_run_alone),
 )
 def clean_up_ignores_another_writer(*_):
     """Rule 1 of both."""
@@ -433,7 +439,7 @@ def clean_up_ignores_another_writer(*_):
     target,
     "require_all_files",
     "I101: ",
-    _run(scenarios.test_manifest_never_lists_a_file_that_has_vanished),
+    run_test(scenarios.test_manifest_never_lists_a_file_that_has_vanished),
 )
 def manifest_is_written_without_its_files(*_):
     """Rule 2 of the target."""
@@ -449,7 +455,7 @@ def layer_names_are_reused(self, at_ms):
     Cleaner,
     "_remove_content",
     "erased content is left",
-    _run(scenarios.test_erasure_during_a_clean_up_is_applied_by_the_next),
+    run_test(scenarios.test_erasure_during_a_clean_up_is_applied_by_the_next),
 )
 def clean_up_claims_later_layers(self, original, *arguments):
     """Rule 2 of the cleaner."""
@@ -463,7 +469,7 @@ def clean_up_claims_later_layers(self, original, *arguments):
     Cleaner,
     "start_clean_up",
     "I104: ",
-    _run(scenarios.test_clean_up_on_a_host_whose_clock_is_ahead_keeps_a_live_document),
+    run_test(scenarios.test_clean_up_on_a_host_whose_clock_is_ahead_keeps_a_live_document),
 )
 def clean_up_trusts_its_hosts_clock(self, original, now_ms, info):
     """Rule 3 of the cleaner."""
@@ -474,7 +480,7 @@ def clean_up_trusts_its_hosts_clock(self, original, now_ms, info):
     Cleaner,
     "_updates_to_merge",
     "I106: ",
-    _run(scenarios.test_layers_are_merged_without_a_clean_up),
+    run_test(scenarios.test_layers_are_merged_without_a_clean_up),
 )
 def updates_are_never_merged(*_):
     """Rule 4 of the cleaner."""
@@ -488,7 +494,7 @@ def updates_are_never_merged(*_):
     FollowedBackup,
     "confirm",
     "DID NOT RAISE",
-    _run(nodes.test_only_the_followed_backup_counts_and_none_is_reported_as_none),
+    run_test(nodes.test_only_the_followed_backup_counts_and_none_is_reported_as_none),
 )
 async def any_backup_advances_the_followed_time(self, original, request):
     """Rule 1."""
@@ -500,7 +506,7 @@ async def any_backup_advances_the_followed_time(self, original, request):
     FollowedBackup,
     "reserve",
     "0, 0. == ",
-    _run(nodes.test_commit_number_is_durable_and_never_decreases),
+    run_test(nodes.test_commit_number_is_durable_and_never_decreases),
 )
 async def commit_number_is_not_durable(self, request):
     """Rule 2."""
@@ -513,7 +519,7 @@ async def commit_number_is_not_durable(self, request):
     FollowedBackup,
     "_open_mark",
     "DID NOT RAISE",
-    _run(nodes.test_restarted_node_needs_a_new_mark, wait_s=0),
+    run_test(nodes.test_restarted_node_needs_a_new_mark, wait_s=0),
 )
 def mark_outlasts_its_process(self, request):
     """Rule 3."""
@@ -524,7 +530,7 @@ def mark_outlasts_its_process(self, request):
     FollowedBackup,
     "_time_of",
     "Obtained: ",
-    _run(nodes.test_lag_counts_from_the_mark_across_clock_jumps_and_restarts, jump_s=0),
+    run_test(nodes.test_lag_counts_from_the_mark_across_clock_jumps_and_restarts, jump_s=0),
 )
 def followed_time_is_that_of_the_confirmation(self, _):
     """Rule 6."""
@@ -536,7 +542,7 @@ def followed_time_is_that_of_the_confirmation(self, _):
 
 @ablation(
     "claims a lost delete",
-    _run(losses.test_runs_between_a_loss_and_the_restore_keep_the_time_of_the_backup),
+    run_test(losses.test_runs_between_a_loss_and_the_restore_keep_the_time_of_the_backup),
 )
 def run_that_finds_lost_documents_advances_the_time(patch):
     patch.setattr(BackupLayer, "has_all_writes_to_ms", property(lambda layer: layer.complete_to_ms))
@@ -552,7 +558,7 @@ def erasure_is_backed_up_at_once(self, original, order_id):
     ErasureCoordinator,
     "erase_subject",
     "not backed up",
-    _run(scenarios.test_erasure_after_the_take_of_the_last_document_waits_for_the_backup),
+    run_test(scenarios.test_erasure_after_the_take_of_the_last_document_waits_for_the_backup),
 )
 def missing_subject_is_not_recorded(self, original, *arguments, **_):
     """The application has nothing to poll while the backup still has a taken document."""
@@ -563,7 +569,7 @@ def missing_subject_is_not_recorded(self, original, *arguments, **_):
     BackedUpErasures,
     "_poll_or_repeat",
     "I103: ",
-    _run(scenarios.test_erasure_that_is_lost_with_the_disks_is_repeated),
+    run_test(scenarios.test_erasure_that_is_lost_with_the_disks_is_repeated),
 )
 async def application_compares_times(self, original, erasure):
     """The followed time passes an erasure that was lost with the disks."""
@@ -582,7 +588,9 @@ def follower_saves_secrets(*_):
     ErasureOrders,
     "note_restored",
     "I103: ",
-    _run(scenarios.test_erasure_before_a_restore_does_not_vouch_for_a_document_from_a_fast_clock),
+    run_test(
+        scenarios.test_erasure_before_a_restore_does_not_vouch_for_a_document_from_a_fast_clock
+    ),
 )
 def restored_document_counts_as_a_later_one(*_):
     """An order from before a restore claims to have searched the restored documents."""
@@ -590,8 +598,10 @@ def restored_document_counts_as_a_later_one(*_):
 
 # Disasters that leave an old disk, a second host or a damaged file
 
-_on_old_disk = partial(_run, scenarios.test_host_on_an_old_disk_serves_no_erased_person)
-_DAMAGE = _run(scenarios.test_damage_to_any_one_file_restores_nothing_erased_and_is_counted, case=0)
+_on_old_disk = partial(run_test, scenarios.test_host_on_an_old_disk_serves_no_erased_person)
+_DAMAGE = run_test(
+    scenarios.test_damage_to_any_one_file_restores_nothing_erased_and_is_counted, case=0
+)
 
 
 @instead(
@@ -616,12 +626,12 @@ def host_keeps_serving_once_its_target_is_back(*_):
     """Only a start checks the backup."""
 
 
-@instead(salvaging._Gap, "may_override", "I110: ", _DAMAGE)
+@instead(salvaging._Gap, "may_override", "I112: ", _DAMAGE)
 def salvage_only_skips_the_damaged_file(*_):
     """The file's tombstones are lost, so earlier layers bring their documents back."""
 
 
-@instead(startup, "check_key", "I111: ", _DAMAGE)
+@instead(startup, "check_key", "I113: ", _DAMAGE)
 def verification_ignores_the_secret(original, *arguments):
     """A recovery key passes if it decrypts."""
     return original(*arguments)._replace(restores_everything=True)

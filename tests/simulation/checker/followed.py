@@ -77,12 +77,14 @@ class BackupWatch:
         self.erased_later = []
         self._manifest, self._checksums, self._lines_by_file = None, {}, {}
         self._reported = set()
+        #: Gets the names of the data files of each new manifest, in order.
+        self.on_manifest = lambda _: None
 
     def after_loss(self, target):
         """Return a watch for a copy of the target, as if the cluster were lost right now."""
         watch = copy(self)
         watch.target, watch.lost_s, watch._erased = target, self.now_s(), dict(self._erased)
-        target.on_change = watch._files_changed
+        target.on_change, watch.on_manifest = watch._files_changed, lambda _: None
         return watch
 
     # Reports ------------------------------------------------------------------------------
@@ -158,6 +160,7 @@ class BackupWatch:
         copies = {key: found for key, found in dict(self._lines()).items() if found}
         self._judge_successor(copies, "the backup")
         self.copies = copies
+        self.on_manifest([part["data"]["name"] for part in self._parts()])
 
     def judge_layers(self):
         # Layers are merged in up to four groups: cleaned up or not, and complete or not.

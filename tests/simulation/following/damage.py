@@ -2,8 +2,8 @@
 
 Rules
 -----
-I110  A salvage restores no content but that of the intact backup, and its counts are true.
-I111  A verification passes only with the files and the key that a restore accepts.
+I112  A salvage restores no content but that of the intact backup, and its counts are true.
+I113  A verification passes only with the files and the key that a restore accepts.
 """
 
 import json
@@ -53,7 +53,7 @@ def damaged(files, names, chance):
 
 
 def judge_damage(watch, names, chance, met):
-    """Check I110 and I111 for a copy of the watched backup in which these files are damaged."""
+    """Check I112 and I113 for a copy of the watched backup in which these files are damaged."""
     files = watch.target.files
     broken = damaged(files, names, chance)
     is_verified = _succeeds(lambda: not verifying.check_files(_open(broken), 0).faults)
@@ -61,10 +61,10 @@ def judge_damage(watch, names, chance, met):
         lambda: driver.check_restorable(_open(broken), driver.RestoreOptions())
     )
     if is_verified and not is_restorable:
-        watch.violated("I111", f"a verification passes, but no restore works without {names}")
+        watch.violated("I113", f"a verification passes, but no restore works without {names}")
     if _MANIFEST in names:
         if is_restorable:
-            watch.violated("I110", "a backup is restored without its manifest")
+            watch.violated("I112", "a backup is restored without its manifest")
         return
     backup = salvaging.salvage(_open(broken))
     restored = {
@@ -73,22 +73,24 @@ def judge_damage(watch, names, chance, met):
     intact, left = _newest_lines(files, ()), _newest_lines(files, names)
     for key, content in restored.items():
         if intact[key][1].get("content") != content or intact[key][0] in names:
-            watch.violated("I110", f"without {names}, {key} comes back as {content!r}")
+            watch.violated("I112", f"without {names}, {key} comes back as {content!r}")
     losses = salvaging.losses_of(backup) or salvaging.Losses({}, 0, 0)
     withheld = {key for key, (_, line) in left.items() if "content" in line} - restored.keys()
     live = {key for key, (_, line) in intact.items() if _is_live(line)}
     lost = live - restored.keys() - withheld
+    newest_ms = max((layer.complete_to_ms for layer in backup.manifest.layers), default=0)
+    withheld = {key for key in withheld if not _has_ended(left[key][1], newest_ms)}
     needless = [key for key in withheld if intact[key][0] not in names]
     is_exact = losses.lost is not None
     if losses.withheld != len(withheld) or (is_exact and (losses.lost != len(lost) or needless)):
         what = f"without {names}, {withheld} are withheld and {lost} lost, but it reports {losses}"
-        watch.violated("I110", f"{what}; needlessly withheld: {needless}")
+        watch.violated("I112", f"{what}; needlessly withheld: {needless}")
     met[SALVAGES] += 1
     met[WITHHELD] += len(withheld)
 
 
 def judge_key(watch, chance, met):
-    """Check I111 for a recovery key that was pasted, and perhaps mistyped."""
+    """Check I113 for a recovery key that was pasted, and perhaps mistyped."""
     secret, other = chance.randbytes(32), chance.randbytes(32)
     manifest = replace(_open(watch.target.files).manifest, secret_id=fingerprint_secret(secret))
     saved = chance.choice([secret, other])
@@ -101,7 +103,7 @@ def judge_key(watch, chance, met):
         == is_restored
         == (saved == secret)
     ):
-        watch.violated("I111", f"a check misjudges a key; the restore accepts it: {is_restored}")
+        watch.violated("I113", f"a check misjudges a key; the restore accepts it: {is_restored}")
     met[KEYS] += 1
 
 
@@ -118,6 +120,10 @@ def _succeeds(check):
 
 def _is_live(line):
     return "content" in line and "deleted_at_ms" not in line
+
+
+def _has_ended(line, at_ms):
+    return any(0 < line.get(end, 0) <= at_ms for end in ("expires_at_ms", "delete_at_ms"))
 
 
 def _newest_lines(files, skipped):

@@ -13,7 +13,7 @@ import asyncio
 from tests.simulation.checker import followed
 from tests.simulation.checker.followed import BackupWatch
 from tests.simulation.clocks import HOUR_S, YEAR_S
-from tests.simulation.following import disasters, host, recovery
+from tests.simulation.following import aging, disasters, host, recovery
 from tests.simulation.following.applications import (
     REPEATS,
     UNKNOWN_ORDERS,
@@ -66,7 +66,8 @@ class Following(Trouble):
             *(self._kill, self._kill, self._pause, self._fill_target, self._cut_off_target),
             *(self._move_clock, self._start_second, self._start_stranger, self._run_backup),
         ]
-        self._losing = None
+        self._losing = self._old_disks = None
+        self._aging = "aging" in cluster.features and aging.Aging(cluster, self.watch)
 
     def vary(self):
         self._faults = self._some(self._faults)
@@ -112,7 +113,8 @@ class Following(Trouble):
         erasures = [*self._erasures.pending]
         if cluster.erasers and chance.random() < 0.5:
             erasures.append(PendingErasure(chance.choice(TENANTS), chance.choice(SUBJECTS)))
-        disasters.plan_disasters(cluster, self.watch, None if cluster.features & unfit else images)
+        self._old_disks = None if cluster.features & unfit else images
+        disasters.plan_disasters(cluster, self.watch, self._old_disks)
         images = images if has_old_disks else None
         recovery.plan_recovery(cluster, self.watch, images, erasures, chance.choice([0, 0, 2]))
 
@@ -190,6 +192,10 @@ class Following(Trouble):
         )
         await self._until_none(self._erasures.unfinished)
         await self._until_none(self._uncleaned)
+        if self._aging:
+            await self._aging.pass_time([self._main, self._second])
+            if self._old_disks:
+                self._aging.plan_restore(self._old_disks)
         for each in (self._main, self._second, self._cron):
             each.kill()
 

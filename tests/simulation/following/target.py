@@ -13,7 +13,7 @@ import os
 from contextlib import contextmanager
 from io import BytesIO
 
-from cluster.backup.storage.backends import BackupLocked, RemoteStorage
+from cluster.backup.storage.backends import MANIFEST_FILE, BackupLocked, RemoteStorage
 
 
 class Killed(BaseException):
@@ -25,7 +25,7 @@ class Target:
 
     def __init__(self, files=()):
         self.files = dict(files)
-        self.is_full = self.is_unreachable = False
+        self.is_full = self.is_unreachable = self.is_billed = False
         #: The process that has the lock, unless it has died since.
         self.lock_holder = None
         self.change_count = 0
@@ -47,6 +47,7 @@ class TargetStorage(RemoteStorage):
     def __init__(self, target, process, on_step=lambda: None):
         super().__init__()
         self._target, self._process, self._on_step = target, process, on_step
+        self.is_billed, self._seen_manifest = target.is_billed, None
 
     def __str__(self):
         return "the target"
@@ -55,7 +56,16 @@ class TargetStorage(RemoteStorage):
         self._step()
         if name not in self._target.files:
             raise _error(errno.ENOENT, name)
+        self._see(name)
         return BytesIO(self._target.files[name])
+
+    def may_have_new_manifest(self):
+        self._step()
+        return self._seen_manifest != self._target.files.get(MANIFEST_FILE, b"")
+
+    def _see(self, name):
+        if name == MANIFEST_FILE:
+            self._seen_manifest = self._target.files[name]
 
     def create_file(self, name):
         return BytesIO()
@@ -71,6 +81,7 @@ class TargetStorage(RemoteStorage):
             raise _error(errno.ENOSPC, name)
         self._target.store(name, content)
         self._step()
+        self._see(name)
 
     def top_level_names(self):
         self._step()

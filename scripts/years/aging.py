@@ -42,6 +42,8 @@ _SCOPES: Final = "create,read,delete,read-subjects"
 #: The nodes purge a few sweeps after a jump of the time.
 _SETTLING_STEPS: Final = 4
 _SETTLING_S: Final = 5.0
+#: A node starts its first erasure pass a minute after its own start.
+_PASS_S: Final = 150.0
 
 
 class AgingHost:
@@ -78,8 +80,9 @@ class AgingHost:
     def run_jobs(self) -> None:
         self._token.write_text(_new_token(self._host))
         # For a few seconds, the node takes the step of the time for a stall of its event loop.
+        # That step also makes a pending erasure overdue, until the node's next pass.
         with suppress(ClusterError):
-            wait_until(lambda: not self._host.stele("doctor", exit_code=None).returncode)
+            wait_until(lambda: not self._host.stele("doctor", exit_code=None).returncode, _PASS_S)
             return
         self._host.stele("doctor")
 

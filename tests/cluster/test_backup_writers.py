@@ -8,6 +8,7 @@ import sys
 from contextlib import closing
 
 import pytest
+from stele import Client
 
 from cluster.backup.format.reading import open_backup
 from cluster.backup.keys.key_file import read_keys
@@ -93,3 +94,39 @@ def test_release_0_7_and_this_one_continue_and_restore_each_others_backup(host):
         stele("backup", "verify", "target", "--live")
         assert host.stele("get", "--key", "k5").strip() == "5"
         stele("backup", "target")
+
+
+@pytest.mark.long
+def test_backup_of_release_0_7_shrinks_by_itself_and_that_release_still_restores_it(tmp_path):
+    old = released_tree(RELEASE_0_7, tmp_path, "kvnode", "docservice", "cluster")
+    how = {"cwd": tmp_path, "env": os.environ | {"PYTHONPATH": str(old)}}
+    settings = "[replication]\npartitions = 8\n[storage]\nballast_bytes = 0\n"
+    settings += "[lifecycle]\ntombstone_retention_s = 20\npurge_bucket_s = 2\n"
+
+    def old_stele(*words):
+        command = [sys.executable, "-m", "cluster", *words]
+        subprocess.run(command, **how, timeout=WITHIN_S, check=True)
+
+    def lines():
+        layers = json.loads((tmp_path / "target/manifest.json").read_text())["layers"]
+        return sum(part["lines"] for layer in layers for part in layer["parts"])
+
+    with closing(Served(tmp_path, PATIENT + settings)) as host:
+        host.start()
+        host.stele("put", "--key", "address", content=b"Oslo")
+        with Client(host.url) as store:
+            for _ in range(200):
+                ticket = store.secrets.create("code", purpose="login", ttl_seconds=10).ticket
+                store.secrets.take(ticket, purpose="login")
+        old_stele("backup", "target")
+        assert lines() > 100
+        assert host.stop() == 0
+        host.start("--backup", "target", "--interval=0.5")
+        wait_until(lambda: lines() == 1, 180)
+        assert host.stop() == 0
+        (tmp_path / "var/recovery.key").rename(tmp_path / "recovery.key")
+        shutil.rmtree(tmp_path / "var")
+        host.start("--like", "target", "--backup-key", "recovery.key")
+        old_stele("restore", "target")
+        old_stele("backup", "verify", "target", "--live")
+        assert host.stele("get", "--key", "address").strip() == "Oslo"

@@ -100,6 +100,7 @@ class ReplyWriter:
         entropy: Entropy,
         log: Log,
         cors: Cors | None = None,
+        extra_lines: str = "",
     ) -> None:
         #: Builds CORS headers. ``error_response`` adds them to errors, and
         #: ``add_cors_and_charge_quota`` to all other responses.
@@ -114,7 +115,7 @@ class ReplyWriter:
         # The region's name was validated with the settings, so it contains no line break.
         common_lines = (
             f"Server: stele\r\nCache-Control: no-store\r\nStele-Region: {region}\r\n"
-            f"{_REQUEST_ID_HEADER_PREFIX}"
+            f"{extra_lines}{_REQUEST_ID_HEADER_PREFIX}"
         )
         self._head_prefix_by_status = {
             status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n{common_lines}"

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Self, Unpack
 
 from docservice.client.core import BatchRunner, ClientCore, Options, Progress, Urls
 from docservice.client.secrets import AsyncSecrets
+from docservice.client.task_race import TaskRace
 from docservice.client.tokens import Tokens
 from docservice.client.wire import Batch
 
@@ -102,6 +103,9 @@ class AsyncClient(ClientCore):
 
     async def _sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
+
+    def _new_race(self) -> TaskRace:
+        return TaskRace()
 
     async def _run_batches(
         self, batches: Iterable[Batch], run: BatchRunner, progress: Progress, concurrency: int

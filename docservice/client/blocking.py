@@ -15,6 +15,9 @@ Rules
 5. A signal handler may raise an exception between any two steps, even inside a ``finally`` block.
    So all that a request holds is in its ``_Slot``, whose release is safe to repeat, and is repeated
    after any exception.
+6. A response that has arrived is read even after the deadline, which a stalled process may miss.
+7. An attempt of a race suspends itself when it would block the caller's thread for too long, and
+   continues in another (``docservice.client.thread_race``).
 """
 
 import select
@@ -24,12 +27,14 @@ from base64 import b64encode
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
+from itertools import chain
 from os import getpid
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, unquote, urlsplit
 
 from docservice.client import sockets
+from docservice.client.racing import Abandoned, Racer
 from docservice.client.responses import MalformedResponse, read_response
 from docservice.client.threads import BackgroundCall
 from docservice.client.wire import Answer, Request
@@ -45,6 +50,9 @@ _RECEIVE_BUFFER_BYTES: Final = 64 * 1024
 _SOCKET_TIMEOUT_TOLERANCE_S: Final = 0.005
 #: The longest socket timeout. It must fit into the 32-bit millisecond argument of poll().
 _SOCKET_TIMEOUT_S_MAX: Final = 1_000_000.0
+#: The timeout of a read after the deadline, and how many such reads a response may get.
+_LATE_READ_S: Final = 0.001
+_LATE_READS_MAX: Final = 128
 
 
 class TransportClosed(Exception):
@@ -58,6 +66,7 @@ class _Connection:
         self.socket = connected
         self.deadline_s = deadline_s
         self.idle_since_s = 0.0
+        self._late_reads = 0
         #: The timeout that is currently set on the socket, or -1 before the first operation.
         self._timeout_s = -1.0
         # Windows and eventlet have no poll, and select fails with descriptors above 1023.
@@ -74,6 +83,7 @@ class _Connection:
         return not self._poll.poll(0)
 
     def send(self, data: bytes) -> None:
+        self._late_reads = 0
         # With TLS, sendall would restart the timeout for each record.
         rest = memoryview(data)
         while rest:
@@ -81,8 +91,38 @@ class _Connection:
             rest = rest[self.socket.send(rest) :]
 
     def receive(self) -> bytes:
-        self.update_socket_timeout()
+        try:
+            self.update_socket_timeout()
+            return self.socket.recv(_RECEIVE_BUFFER_BYTES)
+        except TimeoutError as error:
+            # With a number, the error is the kernel's, and the connection is dead.
+            if error.errno or self._late_reads == _LATE_READS_MAX:
+                raise
+        self._late_reads += 1
+        self._timeout_s = _LATE_READ_S
+        self.socket.settimeout(_LATE_READ_S)
         return self.socket.recv(_RECEIVE_BUFFER_BYTES)
+
+    async def read_response(self, racer: Racer | None) -> tuple[Answer, bool]:
+        """Read a response, and leave the caller's thread if the racer's patience runs out."""
+        deadline_s = self.deadline_s
+        if racer is None or racer.started_s + racer.patience_s >= deadline_s:
+            return read_response(self.receive)
+        chunks: list[bytes] = []
+
+        def receive_and_keep() -> bytes:
+            chunks.append(self.receive())
+            return chunks[-1]
+
+        self.deadline_s = racer.started_s + racer.patience_s
+        try:
+            return read_response(receive_and_keep)
+        except TimeoutError as error:
+            if error.errno:
+                raise
+        self.deadline_s, self._late_reads = deadline_s, 0
+        await racer.leave_thread()
+        return read_response(partial(next, chain(chunks, iter(self.receive, None))))
 
     def update_socket_timeout(self) -> None:
         left_s = _remaining_s(self.deadline_s)
@@ -198,7 +238,7 @@ class BlockingTransport:
         """Send a request to the server at ``url``, and return the response.
 
         Although this is a coroutine, it blocks the thread and never yields to an event loop. Raises
-        NoAnswer or TransportClosed.
+        NoAnswer, TransportClosed or Abandoned.
         """
         started_s = monotonic()
         server = self._servers.get(url) or self._servers.setdefault(
@@ -206,13 +246,18 @@ class BlockingTransport:
         )
         data = server.encode(request, headers)
         connect_s = request.connect_timeout_s or timeout_s
-        slot = _Slot()
+        slot, racer = _Slot(), request.racer
         try:
             try:
-                self._acquire(server, slot, started_s, connect_s)
+                self._acquire(server, slot, started_s, request.queue_timeout_s(timeout_s), racer)
+                if slot.connection is None and racer is not None and racer.patience_s < connect_s:
+                    # A lookup, a connect or a handshake cannot be suspended halfway.
+                    await racer.leave_thread()
                 connection = slot.connection or self._connect(server, slot, started_s, connect_s)
                 connection.deadline_s = started_s + timeout_s
-                response, slot.keeps_alive = self._exchange(connection, data, url, timeout_s)
+                response, slot.keeps_alive = await self._exchange(
+                    connection, data, url, timeout_s, racer
+                )
             finally:
                 self._release(server, slot)
         except BaseException:
@@ -220,10 +265,12 @@ class BlockingTransport:
             raise
         return response
 
-    def _exchange(
-        self, connection: _Connection, data: bytes, url: str, timeout_s: float
+    async def _exchange(
+        self, connection: _Connection, data: bytes, url: str, timeout_s: float, racer: Racer | None
     ) -> tuple[Answer, bool]:
         """Send a request. Return the response, and whether the connection can be reused."""
+        if racer is not None and racer.is_abandoned:
+            raise Abandoned
         try:
             try:
                 connection.send(data)
@@ -232,24 +279,42 @@ class BlockingTransport:
             except OSError:
                 # A server that rejects a large body responds, and closes without reading the rest.
                 return read_response(connection.receive)[0], False
-            return read_response(connection.receive)
+            return await connection.read_response(racer)
         except (OSError, MalformedResponse) as error:
             if self._closed_event.is_set():
                 raise TransportClosed from error
+            if racer is not None and racer.is_abandoned:
+                raise Abandoned from error
             if isinstance(error, TimeoutError):
                 raise sockets.response_timeout_error(url, timeout_s) from error
             raise sockets.broken_connection_error(url, error) from error
 
+    def _interrupt(self, slot: _Slot) -> None:
+        # The lock keeps the connection from going to another request meanwhile.
+        with self._lock:
+            if slot.connection is not None:
+                slot.connection.interrupt()
+
     def _acquire(
-        self, server: _ServerConnectionPool, slot: _Slot, started_s: float, timeout_s: float
+        self,
+        server: _ServerConnectionPool,
+        slot: _Slot,
+        started_s: float,
+        timeout_s: float,
+        racer: Racer | None,
     ) -> None:
         """Wait until the server is below its connection limit, and make the slot active.
 
         The slot gets an idle connection, if there is one to reuse.
         """
         with self._lock:
-            if len(server.active) >= self._connections_max or server.waiters:
+            is_full = len(server.active) >= self._connections_max or server.waiters
+            if is_full and not (racer is not None and racer.skips_queue):
                 self._wait_for_turn(server, slot, started_s, timeout_s)
+                if racer is not None:
+                    racer.leave_queue(monotonic())
+            if racer is not None:
+                racer.interrupt = partial(self._interrupt, slot)
             if self._closed_event.is_set():
                 raise TransportClosed
             server.active.add(slot)

@@ -26,12 +26,14 @@ Step = Literal[
     "await-trial",
 ]
 #: What is left of the retry budget. "off" means that the settings allow no retries at all.
-BudgetState = Literal["available", "reserve", "empty", "off"]
+#: "exempt" is for a take that may have erased its secret, and retries even without a budget.
+BudgetState = Literal["available", "reserve", "empty", "off", "exempt"]
 #: A spare server is "working" if it has handled a request since the failed attempt was sent, and
 #: "on-trial" while another call finds out whether it works.
 SpareState = Literal["working", "on-trial", "unknown", "none"]
 
 _NO_RESPONSE: Final = "no-response"
+_NOT_STELE: Final = "not-stele"
 _OVERLOAD_CODES: Final = frozenset(
     {
         *("overloaded", "too-many-requests", "quota-exceeded", "too-many-tokens"),
@@ -56,7 +58,7 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True):
 class Choices(msgspec.Struct, frozen=True, kw_only=True):
     """Where a call could send its next attempt, and what it may spend."""
 
-    #: False once every server has presented an invalid certificate.
+    #: False once every server has presented an invalid certificate, or is not Stele.
     has_trusted_server: bool
     is_home_down: bool
     #: Whether an error with ``same_region`` keeps the call on one server.
@@ -72,7 +74,7 @@ class Choices(msgspec.Struct, frozen=True, kw_only=True):
 def describe_attempt(failure: SteleError, *, may_resend: bool, is_server_strained: bool) -> Attempt:
     """Describe a failed attempt in the terms that both clients share."""
     problem = failure.problem if isinstance(failure, ProblemError) else None
-    own_code = _NO_RESPONSE if isinstance(failure, NoAnswer) else "not-stele"
+    own_code = _NO_RESPONSE if isinstance(failure, NoAnswer) else _NOT_STELE
     return Attempt(
         code=own_code if problem is None else problem.code,
         outcome=failure.outcome,
@@ -86,17 +88,20 @@ def describe_attempt(failure: SteleError, *, may_resend: bool, is_server_straine
 def next_step(attempt: Attempt, choices: Choices) -> Step:  # noqa: PLR0911 (one for each rule)
     """Return what a call does after a failed attempt, unless its deadline comes first."""
     is_unapplied = attempt.outcome == "not_applied"
-    is_transient = attempt.retryable or attempt.outcome == "unknown"
-    if not (is_transient and (is_unapplied or attempt.may_resend) and choices.has_trusted_server):
+    is_foreign = attempt.code == _NOT_STELE
+    is_transient = attempt.retryable or attempt.outcome == "unknown" or is_foreign
+    # A proxy may get its route back in time to save a secret.
+    has_hope = choices.has_trusted_server or (is_foreign and choices.budget == "exempt")
+    if not (is_transient and (is_unapplied or attempt.may_resend) and has_hope):
         return "give-up"
     if choices.budget == "off":
         return "give-up"
     if choices.is_home_down:
         return "fail-over" if choices.is_next_new and choices.is_next_ready else "report-home"
-    added_no_load = is_unapplied and (attempt.code == _NO_RESPONSE or attempt.out_of_service)
-    if added_no_load and choices.is_next_new:
+    is_absent = attempt.code == _NO_RESPONSE or attempt.out_of_service or is_foreign
+    if is_unapplied and is_absent and choices.is_next_new:
         return "fail-over"
-    if choices.budget == "available":
+    if choices.budget in ("available", "exempt"):
         return "retry"
     if attempt.code in _OVERLOAD_CODES or attempt.is_server_strained or choices.is_pinned:
         return "give-up"

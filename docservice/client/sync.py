@@ -3,8 +3,9 @@
 Any number of threads or greenlets may share a client, and a forked child opens its own connections.
 A session belongs to the thread that started it.
 
-Background threads exist only during a call, for parallel bulk requests, DNS lookups and the token
-function. The caller's iterable and progress function always run in the caller's thread.
+Background threads are short-lived. They run parallel bulk requests, DNS lookups, the token function
+and attempts that may get company (``docservice.client.thread_race``). The caller's iterable and
+progress function always run in the caller's thread.
 """
 
 import os
@@ -35,6 +36,7 @@ from docservice.client.model import Erasure
 from docservice.client.secrets import AsyncSecrets
 from docservice.client.session import Session
 from docservice.client.sockets import context_for_this_process
+from docservice.client.thread_race import ThreadRace
 from docservice.client.threads import STATE_LOCK, BackgroundCall
 from docservice.client.wire import Answer, Batch, Request
 
@@ -111,6 +113,9 @@ class BlockingCore(ClientCore):
 
     async def _sleep(self, seconds: float) -> None:
         (await self._open_transport()).sleep(seconds)
+
+    def _new_race(self) -> ThreadRace:
+        return ThreadRace()
 
     async def _run_batches(
         self, batches: Iterable[Batch], run: BatchRunner, progress: Progress, concurrency: int

@@ -1,0 +1,415 @@
+"""Makes the attempts of one request: its retries, its hedges and the repeats of a secret's take.
+
+A *round* is one attempt with its hedges (``docservice.client.hedging``). After a round has failed,
+``docservice.client.next_step`` decides whether another follows.
+
+Rules
+-----
+1. The attempt of a secret's take stays open until the call's deadline, because its response may be
+   the only copy of the secret. Only a success ends the call sooner: one attempt can get its 410
+   before another gets the content.
+2. A take that has no response after TAKE_REPEAT_S is repeated beside its open attempt. A server has
+   stopped working on it by then, so this is safe with nodes of release 0.7 too.
+3. While a repeatable take may have erased its secret, its repeats need neither the retry budget
+   nor a place within the connection limit. They use up the budget if there is any, so that other
+   calls are shed instead.
+4. A hedge's error decides the call only if it is about the document. Any other may be peculiar to
+   its server.
+
+Like ``docservice.client.core``, this module does no IO.
+"""
+
+import logging
+from collections.abc import Awaitable, Callable
+from itertools import count
+from math import inf
+from random import Random
+from typing import Final, NoReturn
+
+import msgspec
+from msgspec.structs import replace
+
+from docservice.client import wire
+from docservice.client.errors import (
+    Deleted,
+    GenerationRequired,
+    KeyReused,
+    NoAnswer,
+    NotFound,
+    PreconditionFailed,
+    SteleError,
+    TakeOutcomeUnknown,
+)
+from docservice.client.hedging import HEDGES_MAX, Hedging
+from docservice.client.next_step import BudgetState, Choices, describe_attempt, next_step
+from docservice.client.racing import Race, Racer
+from docservice.client.retrying import (
+    Budget,
+    Endpoint,
+    Endpoints,
+    Failures,
+    Retrying,
+    is_server_failure,
+)
+from docservice.client.sockets import response_timeout_error
+from docservice.client.wire import Answer, Request
+
+#: The server gets this share of an attempt's timeout, so that its own timeout response arrives
+#: before the client gives up.
+SERVER_TIMEOUT_FRACTION: Final = 0.9
+#: No server works on a take for more than 5 s.
+TAKE_REPEAT_S: Final = 5.0 / SERVER_TIMEOUT_FRACTION
+#: An attempt can erase a secret for 5 s, and the replicas then serve its repeats for 15 s.
+_RESCUE_WINDOW_S: Final = 20.0
+_OPEN_ATTEMPTS_MAX: Final = 8
+#: How often a request checks whether the trial of its spare server has ended.
+_TRIAL_POLL_S: Final = 0.05
+_log = logging.getLogger("stele.client")
+
+
+class Dispatcher(msgspec.Struct, frozen=True, kw_only=True):
+    """The state that all requests of a client share, and the client's means to wait."""
+
+    endpoints: Endpoints
+    budget: Budget
+    hedging: Hedging
+    retrying: Retrying
+    random: Random
+    now: Callable[[], float]
+    sleep: Callable[[float], Awaitable[None]]
+    new_race: Callable[[], Race]
+
+
+class _Attempt(msgspec.Struct, eq=False):
+    endpoint: Endpoint
+    racer: Racer
+    sent_at_s: float
+    is_hedge: bool
+    #: The result is set last, because another thread may be reading these fields.
+    ended_at_s: float = inf
+    result: Answer | SteleError | None = None
+
+
+class Dispatch:
+    """One request on its way to a server that handles it.
+
+    Args:
+        send: Sends the request to one server once. Raises SteleError.
+        id_low_bits: The last 16 bits of the document's id, if they are known.
+    """
+
+    def __init__(
+        self,
+        client: Dispatcher,
+        request: Request,
+        send: Callable[[Endpoint, Request], Awaitable[Answer]],
+        deadline_s: float,
+        id_low_bits: int | None,
+    ) -> None:
+        self._client, self._request, self._send = client, request, send
+        self._now, self._deadline_s, self._id_low_bits = client.now, deadline_s, id_low_bits
+        self._stores = wire.is_regional_store(request)
+        self._failures = Failures()
+        self._retry = self._hedges = 0
+        self._race: Race | None = None
+        #: The attempts whose results have not been recorded yet, oldest first.
+        self._open: list[_Attempt] = []
+        self._response: Answer | None = None
+        #: Whether the call has a response, or an error that no further attempt could improve on.
+        self._is_decided = False
+        #: When the first attempt was sent that may have taken effect without a response.
+        self._doubtful_since_s = inf
+
+    async def run(self) -> Answer:
+        """Return the first successful response. Raises SteleError."""
+        try:
+            await self._run_rounds()
+            while self._request.is_take and self._open and self._response is None:
+                await self._wait(inf)
+        finally:
+            if self._race is not None:
+                self._race.close()
+        self._failures.maybe_applied |= bool(self._open)
+        if self._response is None:
+            _raise_final_error(self._request, self._failures)
+        if self._failures.maybe_applied:
+            return replace(self._response, maybe_applied=True)
+        return self._response
+
+    async def _run_rounds(self) -> None:
+        failures, spare = self._failures, None
+        for self._retry in count():
+            endpoint, ready_in_s = self._client.endpoints.choose(
+                self._now(),
+                failures.tried,
+                self._id_low_bits,
+                stores=self._stores,
+                pinned=failures.pinned or spare,
+                rejections=failures.rejections,
+            )
+            waits = ready_in_s and self._now() + ready_in_s < self._deadline_s
+            if waits and await self._pause(ready_in_s):
+                return
+            first = await self._run_round(endpoint)
+            continues, spare = await self._prepare_retry(first)
+            # The traceback of an error refers to its attempt.
+            first.result = None
+            if not continues:
+                return
+
+    # One round.
+
+    async def _run_round(self, endpoint: Endpoint) -> _Attempt:
+        """Send an attempt, and return it once its round has ended or is overdue (rule 2)."""
+        delay_s = self._hedge_delay_s()
+        repeat_s = TAKE_REPEAT_S if self._request.may_resend else inf
+        first = self._new_attempt(endpoint, min(delay_s, repeat_s), is_hedge=False)
+        if delay_s == repeat_s == inf:
+            await self._make(first, self._request)
+            self._record_results()
+            return first
+        self._start(first)
+        attempts, hedge_denied_at_s = [first], -inf
+        while not self._is_decided and any(attempt in self._open for attempt in attempts):
+            latest = attempts[-1].racer
+            started_s = inf if latest.is_queued else latest.started_s
+            hedge_at_s = max(started_s, hedge_denied_at_s) + self._hedge_delay_s()
+            repeat_at_s = started_s + repeat_s if len(self._open) < _OPEN_ATTEMPTS_MAX else inf
+            due_s = min(hedge_at_s, repeat_at_s)
+            if await self._wait(due_s if due_s < self._deadline_s else inf):
+                continue
+            if latest.is_queued or latest.started_s != started_s:
+                continue
+            if repeat_at_s <= hedge_at_s:
+                self._record_overdue(attempts)
+                break
+            if hedge := self._start_hedge(endpoint):
+                attempts.append(hedge)
+            else:
+                hedge_denied_at_s = self._now()
+        return first
+
+    def _hedge_delay_s(self) -> float:
+        if self._hedges == HEDGES_MAX or self._failures.pinned:
+            return inf
+        if self._client.budget.state == "off":
+            return inf
+        return self._client.hedging.delay_s(self._request.hedge_as, self._now())
+
+    def _start_hedge(self, first: Endpoint) -> _Attempt | None:
+        if self._hedge_delay_s() == inf or self._now() >= self._deadline_s:
+            return None
+        busy = [attempt.endpoint for attempt in self._open]
+        endpoint = self._client.endpoints.choose_hedge(first, busy, self._failures, self._now())
+        if endpoint is None or not self._client.hedging.spend():
+            return None
+        self._hedges += 1
+        self._start(hedge := self._new_attempt(endpoint, inf, is_hedge=True))
+        return hedge
+
+    def _new_attempt(self, endpoint: Endpoint, patience_s: float, *, is_hedge: bool) -> _Attempt:
+        now_s = self._now()
+        racer = Racer(now_s, patience_s, skips_queue=is_hedge or self._is_rescue())
+        self._open.append(attempt := _Attempt(endpoint, racer, now_s, is_hedge))
+        return attempt
+
+    def _start(self, attempt: _Attempt) -> None:
+        self._race = self._race or self._client.new_race()
+        request = replace(self._request, racer=attempt.racer)
+        self._race.start(self._make(attempt, request), attempt.racer)
+        self._record_results()
+
+    async def _make(self, attempt: _Attempt, request: Request) -> None:
+        try:
+            response = await self._send(attempt.endpoint, request)
+        except SteleError as failure:
+            attempt.ended_at_s, attempt.result = self._now(), failure
+        else:
+            attempt.ended_at_s, attempt.result = self._now(), response
+
+    async def _wait(self, until_s: float) -> bool:
+        """Wait for news of the open attempts. Returns False if the time comes first."""
+        assert self._race is not None
+        is_woken = await self._race.wait(until_s)
+        return self._record_results() or is_woken
+
+    async def _pause(self, seconds: float) -> bool:
+        """Sleep. Returns True as soon as an open attempt has decided the call."""
+        until_s = self._now() + seconds
+        while self._open:
+            if not await self._wait(until_s) or self._is_decided:
+                return self._is_decided
+            seconds = max(until_s - self._now(), 0.0)
+        await self._client.sleep(seconds)
+        return False
+
+    # Results.
+
+    def _record_results(self) -> bool:
+        """Record the results of the attempts that have ended, and return whether any has."""
+        ended = [attempt for attempt in self._open if attempt.result is not None]
+        for attempt in ended:
+            self._open.remove(attempt)
+        for attempt in ended:
+            if isinstance(attempt.result, SteleError):
+                self._record_failure(attempt, attempt.result)
+            elif self._response is None:
+                self._response, self._is_decided = attempt.result, True
+                self._record_handled(attempt)
+                if (kind := self._request.hedge_as) is not None:
+                    latency_s = attempt.ended_at_s - attempt.racer.started_s
+                    self._client.hedging.note_latency(kind, latency_s)
+        return bool(ended)
+
+    def _record_handled(self, attempt: _Attempt) -> None:
+        client, failures, now_s = self._client, self._failures, self._now()
+        client.endpoints.handled(attempt.endpoint, failures.rejections, now_s, stores=self._stores)
+        attempt.endpoint.standing(stores=self._stores).record_handled(attempt.sent_at_s)
+        if failures.trials:
+            client.budget.refund(failures.trials)
+            failures.trials = 0
+        if attempt.is_hedge:
+            overtaken = [other for other in self._open if other.sent_at_s < attempt.sent_at_s]
+            for other in overtaken:
+                other.endpoint.record_overtaken(now_s - other.racer.started_s)
+            delay_s = client.hedging.delay_s(self._request.hedge_as, now_s)
+            if overtaken and attempt.ended_at_s - attempt.sent_at_s < delay_s < inf:
+                client.hedging.refund(self._hedges)
+
+    def _record_failure(self, attempt: _Attempt, failure: SteleError) -> None:
+        client, failures, request, now_s = self._client, self._failures, self._request, self._now()
+        if failure.outcome != "not_applied":
+            self._doubtful_since_s = min(self._doubtful_since_s, attempt.sent_at_s)
+            failures.maybe_applied |= request.is_take
+        is_final = not is_server_failure(failure)
+        if attempt.is_hedge and not isinstance(failure, NotFound | Deleted | GenerationRequired):
+            is_final = False
+        if is_server_failure(failure):
+            failures.add(attempt.endpoint, failure, now_s, client.endpoints, client.budget)
+        elif not is_final:
+            failures.tried.append(attempt.endpoint)
+        elif failure.is_judged:
+            self._record_handled(attempt)
+        self._judge(attempt, failure)
+        # If the deadline cut a retry short, the previous error is more informative.
+        is_cut_short = isinstance(failure, NoAnswer) and now_s >= self._deadline_s
+        is_harmless = request.is_idempotent or failure.outcome == "not_applied"
+        says_little = attempt.is_hedge or (self._retry and is_cut_short and is_harmless)
+        if not self._is_decided and (is_final or not says_little):
+            failures.error, self._is_decided = failure, is_final
+
+    def _record_overdue(self, attempts: list[_Attempt]) -> None:
+        """Count the open attempts of a round against their servers, as if they had timed out."""
+        for attempt in attempts:
+            if attempt in self._open:
+                self._failures.error = failure = _overdue_error(attempt)
+                self._failures.tried.append(attempt.endpoint)
+                suspect(self._client.endpoints, attempt.endpoint, failure, self._now())
+                self._judge(attempt, failure)
+
+    def _judge(self, attempt: _Attempt, failure: SteleError) -> None:
+        now_s = self._now()
+        was_slow = now_s - attempt.sent_at_s > self._client.retrying.try_timeout_s / 2
+        attempt.endpoint.record_failure(
+            failure, attempt.sent_at_s, now_s, stores=self._stores, was_slow=was_slow
+        )
+
+    # Between two rounds.
+
+    def _is_rescue(self) -> bool:
+        """Whether another attempt could get a secret that an earlier one has erased (rule 3)."""
+        if self._request.hedge_as != "take":
+            return False
+        since_s = min([self._doubtful_since_s, *(attempt.sent_at_s for attempt in self._open)])
+        return since_s <= self._now() < since_s + _RESCUE_WINDOW_S
+
+    def _budget_state(self) -> BudgetState:
+        state = self._client.budget.state
+        return "exempt" if state != "off" and self._is_rescue() else state
+
+    async def _prepare_retry(self, failed: _Attempt) -> tuple[bool, Endpoint | None]:
+        """Carry out ``next_step``. Returns whether to continue, and any spare server to use."""
+        if self._is_decided:
+            return False, None
+        client, failures, stores = self._client, self._failures, self._stores
+        endpoints, budget, tried = client.endpoints, client.budget, failures.tried
+        failure = failed.result if isinstance(failed.result, SteleError) else _overdue_error(failed)
+        attempt = describe_attempt(
+            failure,
+            may_resend=self._request.is_idempotent or self._request.may_resend,
+            is_server_strained=failed.endpoint.standing(stores=stores).is_strained,
+        )
+        while True:
+            now_s = self._now()
+            following, ready_in_s = endpoints.choose(
+                now_s, tried, stores=stores, pinned=failures.pinned, rejections=failures.rejections
+            )
+            spare, spare_state = endpoints.choose_spare(
+                tried, failure, failed.sent_at_s, now_s, stores=stores, budget=budget.state
+            )
+            choices = Choices(
+                has_trusted_server=len(failures.untrusted) < len(endpoints),
+                is_home_down=failures.home_error is not None,
+                is_pinned=failures.pinned is not None,
+                is_next_new=following not in tried,
+                is_next_ready=not ready_in_s,
+                spare=spare_state,
+                budget=self._budget_state(),
+            )
+            step = next_step(attempt, choices)
+            retry = self._retry if step == "retry" else 0
+            wait_s = client.retrying.backoff_s(retry, client.random.random())
+            if step in ("retry", "fail-over"):
+                spare, wait_s = None, max(wait_s, ready_in_s)
+            elif step == "await-trial":
+                wait_s = _TRIAL_POLL_S
+            elif step == "report-home":
+                failures.error = failures.home_error
+            if step in ("give-up", "report-home") or now_s + wait_s >= self._deadline_s:
+                return False, None
+            is_unaffordable = choices.budget == "exempt" and budget.state != "available"
+            is_free = step in ("fail-over", "use-spare") or is_unaffordable
+            if step == "await-trial":
+                if await self._pause(wait_s):
+                    return False, None
+            # This fails only if another thread has just spent the last retry.
+            elif budget.spend(is_free=is_free, is_trial=step == "try-spare"):
+                break
+        failures.paid_retries += not is_free
+        if step == "try-spare" and spare is not None:
+            failures.trials += 1
+            spare.on_trial_until_s = now_s + wait_s + client.retrying.try_timeout_s
+        _log.debug("retrying a request in %.3f s: %s", wait_s, failure)
+        return not await self._pause(wait_s), spare
+
+
+def suspect(endpoints: Endpoints, endpoint: Endpoint, failure: SteleError, now_s: float) -> None:
+    """Avoid a server that has not responded, or in whose place something else has."""
+    if endpoints.failed(endpoint, now_s):
+        _log.warning("avoiding a server until it responds again: %s", failure)
+
+
+def leaves_outcome_open(error: SteleError, *, is_write: bool) -> bool:
+    """Whether an earlier attempt may have taken effect, although the last one got this error."""
+    # A write that loses may have lost to itself: its document was taken, or its delete succeeded.
+    has_lost = is_write and isinstance(error, Deleted | KeyReused | PreconditionFailed)
+    return has_lost or error.is_transient or not error.is_judged
+
+
+def _overdue_error(attempt: _Attempt) -> NoAnswer:
+    return response_timeout_error(attempt.endpoint.url, TAKE_REPEAT_S)
+
+
+def _raise_final_error(request: Request, failures: Failures) -> NoReturn:
+    """Raise the error of a request that is given up, with the outcome of all its attempts."""
+    error, failures.error = failures.error, None
+    assert error is not None
+    try:
+        if request.is_take and failures.maybe_applied:
+            raise TakeOutcomeUnknown(error) from error
+        if failures.maybe_applied and leaves_outcome_open(error, is_write=request.method != "GET"):
+            error.outcome = "unknown"
+        raise error
+    finally:
+        # The traceback refers to this frame, so every NotFound would leave a reference cycle.
+        del error

@@ -1,0 +1,103 @@
+"""Decides when a slow attempt gets a *hedge*: the same request, sent to another server beside it.
+
+Rules
+-----
+1. A losing attempt may arrive late. So only these requests are hedged (``Request.hedge_as``):
+   reads, deletes without If-Match, repeatable takes, and small creates that have no subjects and no
+   key of the caller's. A late create with a subject could follow that subject's erasure.
+2. Overlapping attempts of a take can lose the secret on nodes of release 0.7. A take is therefore
+   hedged only while the cluster's latest response about a secret has allowed it, and is recent.
+3. The delay is three times the 90th percentile of the response times, and at least 50 ms. It grows
+   when all servers are slow.
+4. Hedges have a budget of one for a hundred requests. It is refunded if a hedge is answered within
+   the delay while an earlier attempt is not, because that shows a sick server, and not overload.
+5. Nothing is hedged before a node of a cluster has responded. Tests count the requests that
+   ``stele.testing`` gets.
+
+``Hedging`` in the JavaScript client is the same class. ``tests/clients/test_hedging.py`` runs one
+table of cases against both.
+
+Source: Dean and Barroso, "The Tail at Scale", CACM 2013.
+"""
+
+from math import inf
+from typing import Final, Literal
+
+from docservice.client.threads import STATE_LOCK
+
+HedgeKind = Literal["read", "create", "take", "delete"]
+
+#: The most hedges of one call. A load balancer may send a hedge to the sick node too.
+HEDGES_MAX: Final = 3
+#: A larger body would cost more bandwidth than its hedge saves time.
+HEDGED_BODY_BYTES_MAX: Final = 16 * 1024
+_DELAY_S_MIN: Final = 0.05
+_DELAY_PER_PERCENTILE: Final = 3
+#: The estimate of the percentile settles where one step up offsets nine steps down.
+_STEP_DOWN: Final = 0.98
+_STEP_UP: Final = _STEP_DOWN**-9
+#: A healthy server may wait this long for the slowest replica of a delete.
+_DELETE_WAIT_S: Final = 0.65
+_BUDGET_SHARE: Final = 0.01
+_BUDGET_MAX: Final = 10.0
+#: How long after its request a response can allow hedged takes.
+_PERMISSION_S: Final = 10.0
+
+
+class Hedging:
+    """One client's hedging delays and budget, and what its cluster allows."""
+
+    def __init__(self) -> None:
+        self._delays_s: dict[HedgeKind, float] = dict.fromkeys(
+            ("read", "create", "take"), _DELAY_S_MIN
+        )
+        self._budget = _BUDGET_MAX
+        self._is_cluster = False
+        self._takes_allowed_until_s = -inf
+        self._takes_forbidden_at_s = -inf
+
+    def note_server(self, *, is_test_server: bool) -> None:
+        """Record that a Stele server has responded (rule 5)."""
+        self._is_cluster = not is_test_server
+
+    def note_permission(self, header: str, sent_at_s: float, now_s: float) -> None:
+        """Record the Stele-Hedging header of a secret's create or take, or "" if it has none."""
+        with STATE_LOCK:
+            if "takes" not in map(str.strip, header.split(",")):
+                self._takes_allowed_until_s, self._takes_forbidden_at_s = -inf, now_s
+            # A response may have been overtaken by one that has withdrawn the permission.
+            elif sent_at_s >= self._takes_forbidden_at_s:
+                until_s = sent_at_s + _PERMISSION_S
+                self._takes_allowed_until_s = max(self._takes_allowed_until_s, until_s)
+
+    def note_latency(self, kind: HedgeKind, latency_s: float) -> None:
+        """Record how long a successful attempt has taken, and add to the budget."""
+        with STATE_LOCK:
+            self._budget = min(self._budget + _BUDGET_SHARE, _BUDGET_MAX)
+            if kind != "delete":
+                delay_s = self._delays_s[kind]
+                step = _STEP_UP if _DELAY_PER_PERCENTILE * latency_s > delay_s else _STEP_DOWN
+                self._delays_s[kind] = max(delay_s * step, _DELAY_S_MIN)
+
+    def delay_s(self, kind: HedgeKind | None, now_s: float) -> float:
+        """Return how long an attempt waits for its hedge, which is for ever if it may have none."""
+        if kind is None or not self._is_cluster:
+            return inf
+        if kind == "take" and now_s >= self._takes_allowed_until_s:
+            return inf
+        if kind == "delete":
+            return self._delays_s["create"] + _DELETE_WAIT_S
+        return self._delays_s[kind]
+
+    def spend(self) -> bool:
+        """Deduct one hedge from the budget. Returns False if the budget is exhausted."""
+        with STATE_LOCK:
+            if self._budget < 1.0:
+                return False
+            self._budget -= 1.0
+            return True
+
+    def refund(self, hedges: int) -> None:
+        """Return hedges that ``spend`` has deducted (rule 4)."""
+        with STATE_LOCK:
+            self._budget = min(self._budget + hedges, _BUDGET_MAX)

@@ -5,7 +5,7 @@
     headers.py           the HTTP API's headers and query parameters
     troubleshooting.py   every finding and alert
     markdown.py          tables and paragraphs
-    commonjs.py          the JavaScript client as a CommonJS module
+    commonjs.py          the JavaScript client's types for CommonJS
 
 ``tests/scripts/test_reference.py`` fails while a page is out of date.
 """

@@ -1,0 +1,90 @@
+// Decides when a slow attempt gets a hedge: the same request, sent to another server beside it.
+// It does no IO and reads no clock. The Python client's hedging.py has the same class, and explains
+// the rules.
+
+/** @import { HedgeKind } from "./types.js" */
+
+// The most hedges of one call. A load balancer may send a hedge to the sick node too.
+export const HEDGES_MAX = 3;
+// A larger body would cost more bandwidth than its hedge saves time.
+export const HEDGED_BODY_BYTES_MAX = 16 * 1024;
+const DELAY_MS_MIN = 50;
+const DELAY_PER_PERCENTILE = 3;
+// The estimate of the 90th percentile settles where one step up offsets nine steps down.
+const STEP_DOWN = 0.98;
+const STEP_UP = STEP_DOWN ** -9;
+// A healthy server may wait this long for the slowest replica of a delete.
+const DELETE_WAIT_MS = 650;
+const HEDGE_BUDGET_SHARE = 0.01;
+const HEDGE_BUDGET_MAX = 10;
+// How long after its request a response can allow hedged takes.
+const PERMISSION_MS = 10_000;
+
+/** One client's hedging delays and budget, and what its cluster allows. */
+export class Hedging {
+  #delaysMs = { read: DELAY_MS_MIN, create: DELAY_MS_MIN, take: DELAY_MS_MIN };
+  #budget = HEDGE_BUDGET_MAX;
+  #isCluster = false;
+  #takesAllowedUntil = -Infinity;
+  #takesForbiddenAt = -Infinity;
+
+  /**
+   * Record that a Stele server has responded.
+   * @param {boolean} isTestServer
+   */
+  noteServer(isTestServer) {
+    this.#isCluster = !isTestServer;
+  }
+
+  /**
+   * Record the Stele-Hedging header of a secret's create or take, or "" if it has none.
+   * @param {string} header
+   * @param {number} sentAt
+   * @param {number} now
+   */
+  notePermission(header, sentAt, now) {
+    if (!header.split(",").some((token) => token.trim() === "takes")) {
+      this.#takesAllowedUntil = -Infinity;
+      this.#takesForbiddenAt = now;
+    } else if (sentAt >= this.#takesForbiddenAt) {
+      // A response may have been overtaken by one that has withdrawn the permission.
+      this.#takesAllowedUntil = Math.max(this.#takesAllowedUntil, sentAt + PERMISSION_MS);
+    }
+  }
+
+  /**
+   * Record how long a successful attempt has taken, and add to the budget.
+   * @param {HedgeKind} kind
+   * @param {number} latencyMs
+   */
+  noteLatency(kind, latencyMs) {
+    this.refund(HEDGE_BUDGET_SHARE);
+    if (kind === "delete") return;
+    const delayMs = this.#delaysMs[kind];
+    const step = DELAY_PER_PERCENTILE * latencyMs > delayMs ? STEP_UP : STEP_DOWN;
+    this.#delaysMs[kind] = Math.max(delayMs * step, DELAY_MS_MIN);
+  }
+
+  /**
+   * Return how long an attempt waits for its hedge, which is for ever if it may have none.
+   * @param {HedgeKind | undefined} kind
+   * @param {number} now
+   */
+  delayMs(kind, now) {
+    if (!kind || !this.#isCluster) return Infinity;
+    if (kind === "take" && now >= this.#takesAllowedUntil) return Infinity;
+    return kind === "delete" ? this.#delaysMs.create + DELETE_WAIT_MS : this.#delaysMs[kind];
+  }
+
+  /** Deduct one hedge from the budget. Returns false if the budget is exhausted. */
+  spend() {
+    if (this.#budget < 1) return false;
+    this.#budget -= 1;
+    return true;
+  }
+
+  /** @param {number} hedges */
+  refund(hedges) {
+    this.#budget = Math.min(this.#budget + hedges, HEDGE_BUDGET_MAX);
+  }
+}

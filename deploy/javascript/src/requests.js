@@ -1,0 +1,127 @@
+// Builds requests from operations.
+
+/** @import * as api from "../stele.mjs" */
+/** @import { Call, HedgeKind, Json, Kind, Operation, Request } from "./types.js" */
+import { checkFlag, checkText, checkTexts, checkTtl } from "./arguments.js";
+import { jsonBytes } from "./content.js";
+import { SteleError, rejection } from "./errors.js";
+import { HEDGED_BODY_BYTES_MAX } from "./hedging.js";
+import { hasChosenKey } from "./operations.js";
+
+export const ERASE_SUBJECT_PATH = "/subjects/erase";
+export const SECRETS_PATH = "/secrets";
+export const TAKE_SECRET_PATH = "/secrets/take";
+export const WITHDRAW_PATH = "/secrets/withdraw";
+export const PRINTABLE_ASCII = /^[ -~]+$/;
+// Racing creates of a key that the caller chose then have one winner, if a majority is reachable.
+export const PREFER_ELECTION = { Prefer: "election" };
+// A server rejects a delete with "generation-required" if it needs the number.
+export const UNKNOWN_GENERATION = "unknown";
+// By this header, a server recognises a put, a take or a withdrawal that arrives twice.
+export const NONCE_HEADER = "Request-Nonce";
+// Below nginx's default limit of 1 MiB. A larger operation is sent alone.
+const BULK_BYTES_MAX = 1_000_000;
+
+/** @param {api.PutOptions} options */
+export function putHeaders({ ttlSeconds, mediaType, home, subjects, createOnly }) {
+  /** @type {Record<string, string>} */
+  const headers = checkFlag("createOnly", createOnly).createOnly ? { "If-None-Match": "*" } : {};
+  // Without the header, documents.object_ttl_s would apply, which a create does not have.
+  headers["Stele-TTL"] = `${checkTtl(ttlSeconds) ?? 0}`;
+  if (mediaType != null) {
+    if (!PRINTABLE_ASCII.test(checkText(mediaType, "mediaType")) || !mediaType.trim()) {
+      throw rejection("invalid-header", "the media type must be ASCII text such as image/png");
+    }
+    headers["Content-Type"] = mediaType;
+  }
+  if (home != null) {
+    if (!PRINTABLE_ASCII.test(checkText(home, "home")) || !home.trim()) {
+      throw rejection("invalid-header", "the home must be the name of a region, such as a");
+    }
+    headers["Stele-Home"] = home;
+  }
+  const encoded = checkTexts(subjects, "subjects")?.map(encodeURIComponent);
+  if (encoded?.includes("")) {
+    throw rejection("invalid-header", "a subject is empty; pass text such as user:42");
+  }
+  return encoded ? { ...headers, "Stele-Subject": encoded.join() } : headers;
+}
+
+/**
+ * @param {Operation[]} operations
+ * @param {Call} call
+ * @returns {Record<string, string>}
+ */
+export function electionHeaders(operations, { consistency }) {
+  const prefers = consistency == null && operations.some((operation) => operation[hasChosenKey]);
+  return prefers ? { ...PREFER_ELECTION } : {};
+}
+
+/**
+ * Return "stores" for a request that may store a document with the consent of a single region, and
+ * else "others". Each kind fails over by itself. A take, for example, fails while any region is
+ * unreachable, and that must not send later puts to a region that lacks their keys' history.
+ * @param {Request} request
+ * @param {Call} call
+ * @returns {Kind}
+ */
+export function kindOf({ method, path, headers }, { consistency }) {
+  const isPut = method === "PUT" && !headers?.["If-None-Match"];
+  const isCreate =
+    method === "POST" && ["/documents", "/documents/_bulk", SECRETS_PATH].includes(path);
+  return (isPut || isCreate) && consistency !== "each_quorum" ? "stores" : "others";
+}
+
+/**
+ * Return how to hedge a create whose key is not the caller's.
+ * @param {Record<string, unknown>} body
+ * @returns {HedgeKind | undefined}
+ */
+export function hedgeKind(body) {
+  // A create that arrives late could follow the erasure of its subject.
+  return !body.subjects && jsonBytes(body) <= HEDGED_BODY_BYTES_MAX ? "create" : undefined;
+}
+
+/** @param {Operation} operation */
+export function requestFor(operation) {
+  const { op, id, key, erase } = operation;
+  const query = id ? [] : [`key=${encodeURIComponent(key ?? "")}`];
+  if (erase) query.push("erase=true");
+  const path = id ? `/documents/${id}` : "/documents";
+  return { method: op.toUpperCase(), path, query, operation, operations: [operation] };
+}
+
+/**
+ * @param {Operation[]} operations
+ * @param {Call} call
+ * @returns {Request}
+ */
+export function bulkRequest(operations, call) {
+  /** @type {(value: Json) => boolean} */
+  const accepts = (value) =>
+    Array.isArray(value?.results) &&
+    value.results.length === operations.length &&
+    value.results.every((/** @type {Json} */ result) => Number.isInteger(result?.status));
+  const headers = electionHeaders(operations, call);
+  if (operations.some(({ op }) => op === "delete"))
+    headers["Stele-Generation"] = UNKNOWN_GENERATION;
+  const path = "/documents/_bulk";
+  return { method: "POST", path, body: { operations }, headers, operations, accepts };
+}
+
+/** @param {(Operation | SteleError)[]} operations */
+export function splitByBytes(operations) {
+  /** @type {(Operation | SteleError)[][]} */
+  const batches = [[]];
+  let batchBytes = 0;
+  for (const operation of operations) {
+    const size = operation instanceof SteleError ? 0 : jsonBytes(operation) + 1;
+    if (batchBytes && batchBytes + size > BULK_BYTES_MAX) {
+      batches.push([]);
+      batchBytes = 0;
+    }
+    batches[batches.length - 1].push(operation);
+    batchBytes += size;
+  }
+  return batches;
+}

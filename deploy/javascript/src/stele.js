@@ -1,0 +1,494 @@
+/** @import * as api from "../stele.mjs" */
+/** @import { Call, Operation, Request, Shared } from "./types.js" */
+import {
+  checkAttributes,
+  checkContentSize,
+  checkCreatedAt,
+  checkDuration,
+  checkFields,
+  checkFlag,
+  checkGeneration,
+  checkKey,
+  checkText,
+  checkTexts,
+  entityTag,
+  parseServer,
+  wrongType,
+} from "./arguments.js";
+import { runBulk } from "./bulk.js";
+import { bytesOf } from "./content.js";
+import { Dispatch } from "./dispatch.js";
+import { SteleError, rejection } from "./errors.js";
+import { Hedging } from "./hedging.js";
+import {
+  bulkOperation,
+  createOperation,
+  getOperation,
+  hasChosenKey,
+  namedOperation,
+  randomKey,
+} from "./operations.js";
+import { Budget, Server, Servers } from "./policy.js";
+import {
+  ERASE_SUBJECT_PATH,
+  NONCE_HEADER,
+  PRINTABLE_ASCII,
+  UNKNOWN_GENERATION,
+  electionHeaders,
+  hedgeKind,
+  putHeaders,
+  requestFor,
+  splitByBytes,
+} from "./requests.js";
+import {
+  isCreated,
+  isDocument,
+  isErasure,
+  isSubjectPage,
+  redacted,
+  withAccessors,
+} from "./results.js";
+import { Secrets } from "./secrets.js";
+import { Sender } from "./sender.js";
+import { Session } from "./session.js";
+import { Token } from "./token.js";
+
+// The most documents that getMany reads in one request.
+const BULK_OPERATIONS = 200;
+// A bulk attempt gets one single-request timeout for every this many operations.
+const OPERATIONS_PER_TRY = 200;
+const CONSISTENCIES = ["one", "two", "quorum", "all", "local_quorum", "each_quorum"];
+const ERASE_SUBJECT_OPTIONS = ["missingOk", "recordMissing", "signal"];
+const ERASURE_ID = /^[0-9a-f]{32}$/;
+// A proxy that compresses responses may add to either end of the tag.
+const ENTITY_TAG = /"([0-9a-f]{64})(?:-(\d+))?/;
+// An empty, "." or ".." segment of a path. Some proxies take a backslash for a slash.
+const UNSAFE_IN_PATH = /(^|[/\\])(\.{0,2}[/\\]|\.{1,2}$)/;
+const CALL_OPTIONS = ["consistency", "sloppy", "signal"];
+
+/** A client that creates, reads and deletes documents, with retries and read-your-writes. */
+export class Stele {
+  /** @type {Shared} */
+  #shared;
+  #deadlineMs;
+  #session = new Session();
+  /** The calls for secrets, which only their ticket opens, once. */
+  secrets = new Secrets((request, options) => this.#request(this.#newCall(options), request));
+
+  /**
+   * @param {string | URL | readonly (string | URL)[]} urls
+   *   A server's URL, or a list of them in order of preference. A request goes to a node that owns
+   *   its document, if the list has one.
+   * @param {api.ClientOptions} options
+   *   `token`: a token, or a function that returns one and is called again when it is rejected;
+   *   `deadlineMs`: the time limit of a call, including all retries (default 10,000);
+   *   `tryTimeoutMs`: the timeout of one attempt (default 2,000).
+   */
+  constructor(urls, options = {}) {
+    const {
+      token,
+      deadlineMs = 10_000,
+      tryTimeoutMs = 2000,
+    } = checkFields(options, "options", ["token", "deadlineMs", "tryTimeoutMs"]);
+    const listed = (Array.isArray(urls) ? urls : [urls]).map((url) => new Server(parseServer(url)));
+    if (!listed.length) throw new TypeError("urls is empty; pass at least one server");
+    // An unset environment variable is often an empty string.
+    const tokens = token == null || token === "" ? undefined : new Token(token);
+    if (tokens && listed.some((server) => server.basicAuth)) {
+      throw new TypeError("a URL has a user name, and token is set; use only one");
+    }
+    this.#deadlineMs = checkDuration(deadlineMs, "deadlineMs");
+    const fairMs = Math.min(checkDuration(tryTimeoutMs, "tryTimeoutMs"), deadlineMs) / 2;
+    const hedging = new Hedging();
+    const hasChoice = listed.length > 1;
+    this.#shared = {
+      servers: new Servers(listed),
+      budget: new Budget(listed.length),
+      hedging,
+      sender: new Sender({ token: tokens, session: this.#session, hedging, hasChoice, fairMs }),
+      tryTimeoutMs,
+    };
+  }
+
+  /**
+   * Create a document from a string, a Uint8Array or an ArrayBuffer. The same `key` gives the same
+   * document, however often it is created. `mediaType` is short for `attributes: { media_type }`.
+   * `home` names the region whose majority alone decides a `take`, which otherwise needs them all.
+   * `subjects` lists the people whose data it holds, for `eraseSubject`. Every method takes
+   * `signal` (an AbortSignal). `create`, `put`, `get`, `delete` and `bulk` also take `consistency`
+   * and `sloppy`. With a key and no `consistency`, racing creates have one winner, unless no
+   * majority of the key's replicas is reachable.
+   * @param {api.Content} content
+   * @param {api.CreateOptions} options
+   */
+  async create(content, options = {}) {
+    const { key, ttlSeconds, mediaType, home, attributes, subjects } = checkFields(
+      options,
+      "options",
+      ["key", "ttlSeconds", "mediaType", "home", "attributes", "subjects", ...CALL_OPTIONS],
+    );
+    const call = this.#newCall(options);
+    const fields = {
+      attributes: checkAttributes(attributes, mediaType, home),
+      subjects: checkTexts(subjects, "subjects"),
+    };
+    const operation = createOperation(content, key, ttlSeconds, fields, "invalid-header");
+    const { op, idempotency_key, ...body } = operation;
+    const headers = electionHeaders([operation], call);
+    // Load balancers retry a create only with the header, and older nodes require it.
+    if (PRINTABLE_ASCII.test(idempotency_key)) {
+      headers["Idempotency-Key"] = `"${idempotency_key.replace(/["\\]/g, "\\$&")}"`;
+    } else {
+      body.idempotency_key = idempotency_key;
+    }
+    const hedgeAs = operation[hasChosenKey] ? undefined : hedgeKind(body);
+    const request = { method: "POST", path: "/documents", headers, body, operation, hedgeAs };
+    return this.#store(call, request);
+  }
+
+  /**
+   * Set a key that has no live document. Unlike `create`, this can use a key again: at once after
+   * its expiry, and with documents.reuse_deleted_keys also after a delete or a take. Other content
+   * under the key throws "object-conflict", and so does a document that would outlive `ttlSeconds`.
+   * With `createOnly`, any live document throws "precondition-failed", and at most one of several
+   * racing calls succeeds in the whole cluster. After an error whose `outcome` is "unknown", read
+   * the key.
+   * @param {api.Content} content
+   */
+  async put(content, options = /** @type {api.PutOptions} */ ({})) {
+    const { key } = checkFields(options, "options", [
+      "key",
+      "ttlSeconds",
+      "mediaType",
+      "home",
+      "subjects",
+      "createOnly",
+      ...CALL_OPTIONS,
+    ]);
+    const call = this.#newCall(options);
+    // The caller may change its array between attempts.
+    const bytes = new Uint8Array(bytesOf(content));
+    const headers = putHeaders(options);
+    headers[NONCE_HEADER] = randomKey();
+    const operation = { op: "put", key: checkKey(key, "invalid-id") };
+    checkContentSize(bytes);
+    const put = { method: "PUT", headers, bytes, operation, operations: [operation] };
+    // If the first attempt's document was taken meanwhile, a repeat would bring it back.
+    /** @type {(target: Pick<Request, "path" | "query">) => Promise<api.CreatedDocument>} */
+    const send = (target) => this.#store(call, { ...put, ...target, isSentOnce: true });
+    const encoded = encodeURIComponent(key);
+    // Proxies rewrite paths, but leave query strings alone.
+    return send({ path: "/objects/", query: [`key=${encoded}`] }).catch((error) => {
+      // This is how a server of release 0.4 or earlier rejects that form.
+      if (!["invalid-id", "no-such-page"].includes(error?.code)) throw error;
+      if (!UNSAFE_IN_PATH.test(key)) return send({ path: `/objects/${encoded}` });
+      const detail =
+        "release 0.4 needs the key in the path, where proxies remove repeated slashes and dot " +
+        "segments; upgrade the server, or use another key";
+      throw rejection("invalid-id", detail, "The server cannot put this key");
+    });
+  }
+
+  /**
+   * @param {Call} call
+   * @param {Omit<Request, "accepts"> & { operation: Operation }} request
+   * @returns {Promise<api.CreatedDocument>}
+   */
+  async #store(call, request) {
+    const response = await this.#request(call, { ...request, accepts: isCreated });
+    this.#session.record([[request.operation, response.value.id]], response);
+    const replayed = response.headers.get("Idempotency-Replayed") === "true";
+    return redacted({ ...response.value, replayed });
+  }
+
+  /**
+   * Read a document: `{ id }` or `{ key }`. The result has the fields of the HTTP API, so `content`
+   * is base64 if `encoding` is set. It also has `data` (a Uint8Array) and `mediaType`.
+   * @param {api.DocumentName} name
+   * @param {api.ConsistencyOptions} options
+   * @returns {Promise<api.SteleDocument>}
+   */
+  async get(name, options = {}) {
+    const call = this.#newCall(checkFields(options, "options", CALL_OPTIONS));
+    const operation = namedOperation("get", name, "invalid-query");
+    const response = await this.#request(call, {
+      ...requestFor(operation),
+      accepts: isDocument,
+      hedgeAs: "read",
+    });
+    this.#session.record([[operation, response.value.id]], response);
+    return withAccessors(response.value);
+  }
+
+  /**
+   * Read any number of documents, and return a document or a SteleError for each name, in order. Up
+   * to `concurrency` bulk requests (default 4) are in flight, each with its own deadline. After
+   * each one, `progress` is called with the number of its documents.
+   * @param {Iterable<api.DocumentName>} names
+   * @param {api.GetManyOptions} options
+   */
+  async getMany(names, options = {}) {
+    const allowed = ["concurrency", "progress", ...CALL_OPTIONS];
+    const { concurrency = 4, progress } = checkFields(options, "options", allowed);
+    if (!Number.isInteger(concurrency) || concurrency < 1) {
+      throw wrongType(concurrency, "concurrency", "a whole number above 0");
+    }
+    if (progress != null && typeof progress !== "function") {
+      throw wrongType(progress, "progress", "a function");
+    }
+    if (typeof names === "string" || !names?.[Symbol.iterator]) {
+      throw wrongType(names, "names", "an array or another iterable");
+    }
+    // The options are checked even if there are no names.
+    this.#newCall(options);
+    const batches = this.#session.splitByTokens(Array.from(names, getOperation), BULK_OPERATIONS);
+    /** @type {api.BulkResult[][]} */
+    const results = [];
+    let next = 0;
+    const readBatches = async () => {
+      while (next < batches.length) {
+        const number = next++;
+        results[number] = await runBulk(
+          this.#shared,
+          this.#session,
+          this.#newCall(options),
+          batches[number],
+          false,
+        );
+        progress?.(batches[number].length);
+      }
+    };
+    const readers = Array.from({ length: Math.min(concurrency, batches.length) }, readBatches);
+    // After an exception, no further request starts.
+    await Promise.all(readers).finally(() => (next = batches.length));
+    return results
+      .flat()
+      .map(
+        ({ document, problem }) => document ?? new SteleError(/** @type {api.Problem} */ (problem)),
+      );
+  }
+
+  /**
+   * Check that a document exists, without fetching its content. The result has its `id`, its
+   * `checksum` and any `generation`. The errors are those of `get`.
+   * @param {api.DocumentName} name
+   * @param {api.ConsistencyOptions} options
+   * @returns {Promise<api.DocumentVersion>}
+   */
+  async head(name, options = {}) {
+    const call = this.#newCall(checkFields(options, "options", CALL_OPTIONS));
+    const operation = namedOperation("get", name, "invalid-query");
+    // This GET has no content either. Unlike those of a HEAD, its errors have a body with the code.
+    const headers = { "If-None-Match": "*" };
+    /** @type {(headers: Headers) => string[]} */
+    const tagIn = (headers) => ENTITY_TAG.exec(headers.get("ETag") ?? "") ?? [];
+    /** @type {Request["accepts"]} */
+    const accepts = (_, reply) =>
+      reply.headers.has("Stele-Acks") && tagIn(reply.headers).length > 0;
+    const request = { ...requestFor(operation), headers, accepts };
+    const response = await this.#request(call, { ...request, hedgeAs: "read" });
+    const id = operation.id ?? response.headers.get("Content-Location")?.split("/").pop();
+    this.#session.record([[operation, id]], response);
+    const [, checksum, generation] = tagIn(response.headers);
+    return redacted({
+      id: /** @type {string} */ (id),
+      checksum,
+      ...(generation && { generation: Number(generation) }),
+    });
+  }
+
+  /**
+   * Read a document and erase it. At most one caller gets it; the others get "deleted". Aborting a
+   * take may lose the document, and so may the error "take-outcome-unknown".
+   * @param {api.DocumentName} name
+   * @param {api.AbortOptions} options
+   * @returns {Promise<api.SteleDocument>}
+   */
+  async take(name, options = {}) {
+    const call = this.#newCall(checkFields(options, "options", ["signal"]));
+    const operation = namedOperation("take", name, "invalid-query");
+    const { path, ...request } = requestFor(operation);
+    // A server requires this type from browsers, so that other origins need a preflight.
+    const headers = { "Content-Type": "application/json", [NONCE_HEADER]: randomKey() };
+    const take = { method: "POST", path: `${path}/take`, headers, accepts: isDocument };
+    const flags = { isTake: true, isSentOnce: true };
+    const response = await this.#request(call, { ...request, ...take, ...flags });
+    this.#session.record([[operation, response.value.id]], response);
+    return withAccessors(response.value);
+  }
+
+  /**
+   * Delete a document permanently. Deleting a key that was never used succeeds too, and blocks that
+   * key for 30 days. With `ifMatch`, a checksum or "*", only an existing document is deleted.
+   * With `erase`, the content is dropped too, so that it cannot be recovered. With `generation`, a
+   * later document of the key stays. Generations can restart, so also pass the document's
+   * `created_at` as `createdAt`. A call deletes at most one document, even if it is retried.
+   * An erasing delete appends its receipt, for `stele restore --replay`, to the array `receipts`.
+   * @param {api.DocumentName} name
+   * @param {api.DeleteOptions} options
+   */
+  async delete(name, options = {}) {
+    const allowed = ["ifMatch", "erase", "generation", "createdAt", "receipts", ...CALL_OPTIONS];
+    const given = checkFields(options, "options", allowed);
+    const { ifMatch, erase, generation, createdAt, receipts } = given;
+    const { created_at = "session" } = checkCreatedAt(createdAt, "createdAt", generation);
+    if (receipts != null && !(erase && Array.isArray(receipts))) {
+      throw new TypeError("receipts must be an array, and needs erase: true");
+    }
+    const call = this.#newCall(options);
+    const flag = checkFlag("erase", erase);
+    const operation = { ...flag, ...namedOperation("delete", name, "invalid-query") };
+    /** @type {Request["accepts"]} */
+    const accepts = (_, reply) => reply.status === 204 || reply.headers.has("Stele-Acks");
+    // A conditional delete could fail because its own hedge has succeeded.
+    const hedgeAs = ifMatch == null ? "delete" : undefined;
+    /** @param {number | undefined} limit */
+    const send = (limit) => {
+      /** @type {Record<string, string>} */
+      const headers = { "Stele-Generation": `${limit ?? UNKNOWN_GENERATION}` };
+      if (generation != null) headers["Document-Created-At"] = created_at;
+      if (ifMatch != null) headers["If-Match"] = entityTag(ifMatch, limit);
+      return this.#request(call, { ...requestFor(operation), headers, accepts, hedgeAs });
+    };
+    const response = await send(checkGeneration(generation).generation).catch((error) => {
+      if (error?.code !== "generation-required") throw error;
+      return send(error.generation);
+    });
+    const id = response.headers.get("Content-Location")?.split("/").pop();
+    this.#session.record([[operation, id]], response);
+    const receipt = response.headers.get("Stele-Receipt");
+    if (receipt) receipts?.push(receipt);
+  }
+
+  /**
+   * Return the live `documents` that were created with a subject, each with its `key`, and the
+   * purposes and times of its waiting `secrets`. `recoverable` lists its deleted documents whose
+   * content still exists. Check `complete`: while a node is down, a document may be missing. With
+   * `limit` (1 to 500), the result is one page, and its `cursor` continues after it. Otherwise all
+   * pages are fetched, each with its own deadline. This needs the scope read-subjects; without
+   * authentication, it does not work in a browser.
+   * @param {string} subject
+   * @param {api.SubjectDocumentsOptions} options
+   * @returns {Promise<api.SubjectDocuments>}
+   */
+  async getSubjectDocuments(subject, options = {}) {
+    const { limit, cursor } = checkFields(options, "options", ["limit", "cursor", "signal"]);
+    if (limit != null && !Number.isInteger(limit)) throw wrongType(limit, "limit", "an integer");
+    /** @type {Record<string, unknown>} */
+    const body = { subject: checkText(subject, "subject"), limit };
+    if (cursor != null) body.cursor = checkText(cursor, "cursor");
+    const request = { method: "POST", path: "/subjects/documents", body, accepts: isSubjectPage };
+    /** @type {api.RecoverableDocument[] | undefined} */
+    let deleted = [];
+    for (const documents = [], secrets = []; ;) {
+      const {
+        value: { recoverable, ...page },
+      } = await this.#request(this.#newCall(options), request);
+      documents.push(...page.documents.map(withAccessors));
+      // Release 0.5.0 and earlier ones lack this field.
+      secrets.push(...(page.secrets ?? []));
+      // If one page lacks this field, as those of release 0.7 do, the whole list is unknown.
+      deleted = recoverable && deleted?.concat(recoverable);
+      if (limit != null || page.cursor == null) {
+        return { ...page, documents, secrets, ...(deleted && { recoverable: deleted }) };
+      }
+      body.cursor = page.cursor;
+    }
+  }
+
+  /**
+   * Erase all documents that were created with a subject, in every region. In the result,
+   * `unreadable` reports whether every node has dropped them, and `complete` whether they have
+   * left the nodes' files too. `remaining` counts the subject's documents of any date that a search
+   * still finds, or is null. An unknown subject throws "not-found", or gives null with `missingOk`.
+   * `recordMissing` records its erasure instead, because a backup may still have a document.
+   * Repeat the call after an error whose `outcome` is "unknown", and while `backed_up` is false.
+   * @param {string} subject
+   * @param {api.EraseSubjectOptions} options
+   * @returns {Promise<api.Erasure | null>}
+   */
+  async eraseSubject(subject, options = {}) {
+    const call = this.#newCall(checkFields(options, "options", ERASE_SUBJECT_OPTIONS));
+    const { missingOk } = checkFlag("missingOk", options.missingOk);
+    /** @type {Record<string, unknown>} */
+    const body = { subject: checkText(subject, "subject") };
+    if (checkFlag("recordMissing", options.recordMissing).recordMissing) body.record_missing = true;
+    const request = { method: "POST", path: ERASE_SUBJECT_PATH, body, accepts: isErasure };
+    try {
+      // A stalled attempt could run after a retry has succeeded, and erase later documents.
+      return (await this.#request(call, { ...request, isSentOnce: true })).value;
+    } catch (error) {
+      if (missingOk && error instanceof SteleError && error.code === "not-found") return null;
+      throw error;
+    }
+  }
+
+  /**
+   * Return the current state of an erasure, given the `id` that `eraseSubject` returned.
+   * @param {string} id
+   * @param {api.AbortOptions} options
+   * @returns {Promise<api.Erasure>}
+   */
+  async getErasure(id, options = {}) {
+    const call = this.#newCall(checkFields(options, "options", ["signal"]));
+    // Any other text could lead to another path.
+    if (!ERASURE_ID.test(checkText(id, "id"))) {
+      throw rejection("no-such-erasure", "the id must be 32 hexadecimal digits, as in erasure.id");
+    }
+    const request = { method: "GET", path: `/subjects/erasures/${id}`, accepts: isErasure };
+    return (await this.#request(call, request)).value;
+  }
+
+  /**
+   * Run up to 1,000 operations like `{ op: "get", id }`, with the fields of the HTTP API. Each
+   * result has its own `status`, and a `problem` if it failed. Transient failures are retried.
+   * The `content` of a create may be bytes too. Large operations are split over several requests.
+   * @param {readonly api.BulkOperation[]} operations
+   * @param {api.ConsistencyOptions} options
+   */
+  async bulk(operations, options = {}) {
+    if (!Array.isArray(operations)) throw wrongType(operations, "operations", "an array");
+    const call = this.#newCall(checkFields(options, "options", CALL_OPTIONS));
+    call.tryTimeoutMs *= Math.max(1, Math.ceil(operations.length / OPERATIONS_PER_TRY));
+    const batches = splitByBytes(Array.from(operations, bulkOperation));
+    const results = [];
+    for (const batch of batches) {
+      results.push(
+        ...(await runBulk(this.#shared, this.#session, call, batch, batches.length === 1)),
+      );
+    }
+    return results;
+  }
+
+  /**
+   * @param {api.ConsistencyOptions} options
+   * @returns {Call}
+   */
+  #newCall({ consistency, sloppy, signal }) {
+    const query = [];
+    if (consistency != null) {
+      if (!CONSISTENCIES.includes(consistency)) {
+        throw new TypeError(`consistency must be one of: ${CONSISTENCIES.join(", ")}`);
+      }
+      query.push(`consistency=${consistency}`);
+    }
+    if (sloppy != null) {
+      if (typeof sloppy !== "boolean") throw wrongType(sloppy, "sloppy", "a boolean");
+      query.push(`sloppy=${sloppy}`);
+    }
+    if (signal != null && typeof signal.throwIfAborted !== "function") {
+      throw wrongType(signal, "signal", "an AbortSignal");
+    }
+    // Unlike Date.now, this clock does not jump.
+    const deadline = performance.now() + this.#deadlineMs;
+    return { query, consistency, signal, deadline, tryTimeoutMs: this.#shared.tryTimeoutMs };
+  }
+
+  /**
+   * @param {Call} call
+   * @param {Request} request
+   */
+  #request(call, request) {
+    return new Dispatch(this.#shared, call, request).run();
+  }
+}

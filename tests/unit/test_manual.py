@@ -37,7 +37,9 @@ def texts():
     return {
         str(file.relative_to(ROOT)): file.read_text("utf-8", errors="replace")
         for file in files
-        if file.is_file() and file.suffix not in {".pyc", ".so", ".png", ".log"}
+        if file.is_file()
+        and file.suffix not in {".pyc", ".so", ".png", ".log"}
+        and "node_modules" not in file.parts
     }
 
 

@@ -30,12 +30,13 @@ from scripts.command import run
 from scripts.stage.backups import running_follower
 from scripts.stage.cluster import NODES_MAX, REUSE_CONFIG, ClusterError, redis_config
 from scripts.stage.disks import CannotMount, small_disk
-from scripts.stage.faults import Fault, Kind
+from scripts.stage.faults import SICK_DISKS, Fault, Kind
 from scripts.stage.final import Files
 from scripts.stage.load import running_load
 from scripts.stage.play import LoadMonitor
 from scripts.stage.proxied import ProxiedCluster
 from scripts.stage.report import print_raw, say
+from scripts.stage.sickness import CannotSicken, preloaded
 from scripts.stage.workload.history import Document, Operation
 
 _RETENTION_S: Final = 12.0
@@ -136,12 +137,19 @@ def _run_under_load(cluster: ProxiedCluster, plan: list[Fault], duration_s: floa
     with ExitStack() as stack:
         if any(fault.kind is Kind.FILL for fault in plan):
             plan = _with_small_disk(cluster, plan, stack)
+        sickness = None
+        if any(fault.kind in SICK_DISKS for fault in plan):
+            try:
+                sickness = stack.enter_context(preloaded(cluster.directory, cluster.nodes))
+            except CannotSicken as error:
+                say(f"no disk will be sick: {error}")
+                plan = [fault for fault in plan if fault.kind not in SICK_DISKS]
         cluster.start_all()
         say(f"{len(cluster.nodes)} nodes are up")
         # Consistency "one" is safe as long as no fault destroys a replica.
         level = "quorum" if any(fault.kind in DESTRUCTIVE for fault in plan) else "one"
         target = msgspec.structs.replace(cluster.target(_TENANTS), consistency=level)
-        runner = PlanRunner(cluster)
+        runner = PlanRunner(cluster, sickness)
         check_backup = stack.enter_context(running_follower(cluster))
         load = stack.enter_context(running_load(target, save_in=cluster.directory))
         monitor = LoadMonitor({"clients": load}, runner.describe_active)

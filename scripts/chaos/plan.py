@@ -25,7 +25,7 @@ REST_S: Final = 4.0
 _GAP_S: Final = (0.5, 4.0)
 _DESTRUCTIVE_GAP_S: Final = (10.0, 25.0)
 
-DESTRUCTIVE: Final = (Kind.WIPE, Kind.DAMAGE, Kind.AWAY, Kind.FILL)
+DESTRUCTIVE: Final = (Kind.WIPE, Kind.DAMAGE, Kind.AWAY, Kind.FILL, Kind.FULL_DISK)
 #: Faults that hit all nodes of a region. They need a cluster with several regions.
 REGION_FAULTS: Final = (Kind.CUT_REGION, Kind.KILL_REGION)
 

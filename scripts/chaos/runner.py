@@ -10,6 +10,7 @@ from scripts.chaos.plan import DESTRUCTIVE
 from scripts.stage.faults import Fault, Faults
 from scripts.stage.proxied import ProxiedCluster
 from scripts.stage.report import say
+from scripts.stage.sickness import Sickness
 
 #: A busy machine heals slowly, because background work yields to all other work.
 RECOVERY_TIMEOUT_S: Final = 300.0
@@ -24,9 +25,9 @@ class PlanRunner:
     other fault is active and all hints are delivered, and the next fault waits for recovery.
     """
 
-    def __init__(self, cluster: ProxiedCluster) -> None:
+    def __init__(self, cluster: ProxiedCluster, sickness: Sickness | None = None) -> None:
         self._cluster = cluster
-        self._faults = Faults(cluster)
+        self._faults = Faults(cluster, sickness)
         #: The faults that are currently active.
         self._active: dict[Fault, None] = {}
         #: The faults that were injected and undone.

@@ -12,6 +12,6 @@ faults.py      injects faults into nodes and the network between them
 play.py        runs steps under load, and reports what the clients observed
 balancers.py   starts Envoy or HAProxy        disks.py     small disks for full-disk tests
 processes.py   lists and kills processes      quantile.py  latency quantiles
-s3.py          starts MinIO
+s3.py          starts MinIO                   sickness.py  sick disks and lost packets
 expect.py      fails a script if a condition does not hold
 """

@@ -5,7 +5,7 @@ import shutil
 import signal
 import threading
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from enum import Enum
 from functools import partial
 from pathlib import Path
@@ -18,12 +18,13 @@ from scripts.stage.cluster import ClusterError, LocalCluster, wait_until
 from scripts.stage.disks import fill
 from scripts.stage.proxied import ProxiedCluster
 from scripts.stage.proxy import Impairment
+from scripts.stage.sickness import FULL_DISK, HUNG_DISK, SLOW_DISK, Sickness
 
 _FLAP_S: Final = 0.7
 _RESET_S: Final = 0.3
 _BLOCKED: Final = Impairment(blocks=True)
-#: The name of the file that fills a node's disk.
 _DATA_FILES: Final = ("*.ldb", "*.log", "KEYS.*")
+#: The name of the file that fills a node's disk.
 _FILLER: Final = "others"
 
 
@@ -47,6 +48,10 @@ class Kind(Enum):
     FILL = "fill"
     CUT_REGION = "cut-region"
     KILL_REGION = "kill-region"
+    LOSSY = "lossy"
+    SLOW_DISK = "slow-disk"
+    HUNG_DISK = "hung-disk"
+    FULL_DISK = "full-disk"
 
 
 #: The network faults and their link impairments. All other faults affect processes.
@@ -57,6 +62,13 @@ _IMPAIRMENTS: Final = {
     Kind.RESET: Impairment(),
     Kind.SLOW: Impairment(delay_s=0.15),
     Kind.CORRUPT: Impairment(corrupt_share=0.05),
+    Kind.LOSSY: Impairment(loss_share=0.2),
+}
+#: The faults that need ``Sickness``.
+SICK_DISKS: Final = {
+    Kind.SLOW_DISK: SLOW_DISK,
+    Kind.HUNG_DISK: HUNG_DISK,
+    Kind.FULL_DISK: FULL_DISK,
 }
 
 
@@ -90,8 +102,9 @@ class Fault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Faults:
     """Injects faults into a cluster. Several threads may use it at once."""
 
-    def __init__(self, cluster: LocalCluster) -> None:
+    def __init__(self, cluster: LocalCluster, sickness: Sickness | None = None) -> None:
         self._cluster = cluster
+        self._sickness = sickness
         #: Setting this event ends all active faults early.
         self.stopped = threading.Event()
 
@@ -103,11 +116,14 @@ class Faults:
             self._impair_links(fault)
 
     def _disrupt_processes(self, fault: Fault) -> None:
-        try:
-            self._apply(fault)
+        with ExitStack() as stack:
+            stack.callback(self._undo, fault)
+            if fault.kind in SICK_DISKS:
+                assert self._sickness is not None
+                stack.enter_context(self._sickness.disk(fault.nodes[0], SICK_DISKS[fault.kind]))
+            else:
+                self._apply(fault)
             self.stopped.wait(fault.lasts_s)
-        finally:
-            self._undo(fault)
         for node in fault.nodes:
             wait_until(partial(self._is_responding, node))
 

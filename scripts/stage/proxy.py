@@ -1,4 +1,4 @@
-"""A TCP proxy between each pair of nodes, which can block, delay or corrupt their traffic.
+"""A TCP proxy between each pair of nodes, which can block, delay, lose or corrupt traffic.
 
 Rules
 -----
@@ -6,7 +6,9 @@ Rules
    Each link has its own list of impairments, which other threads may change.
 2. As with TCP, bytes on a blocked link are delayed, not lost. They are delivered when the link
    recovers, if the connection is still open. The same holds for EOF.
-3. The proxies are transparent: each node's cluster file lists them as the ports of its peers.
+3. A lost packet is retransmitted, so it holds back its link for a timeout that doubles with each
+   further loss.
+4. The proxies are transparent: each node's cluster file lists them as the ports of its peers.
 """
 
 import asyncio
@@ -22,6 +24,8 @@ import msgspec
 _CHUNK_BYTES: Final = 64 * 1024
 #: How often a blocked link checks whether it has recovered.
 _POLL_S: Final = 0.02
+#: The shortest retransmission timeout of Linux.
+_RETRANSMIT_S: Final = 0.2
 #: Proxy ports are below the kernel's ephemeral range.
 _PORTS: Final = range(12_000, 19_000)
 #: SO_LINGER with a zero timeout, so that closing sends a reset.
@@ -31,13 +35,15 @@ Address = tuple[str, int]
 
 
 class Impairment(msgspec.Struct, frozen=True, kw_only=True):
-    """A fault of a link: it blocks, delays or corrupts the traffic."""
+    """A fault of a link: it blocks, delays, loses or corrupts the traffic."""
 
     blocks: bool = False
     #: The delay of each chunk, which also limits the throughput.
     delay_s: float = 0.0
     #: The share of chunks in which one bit is flipped.
     corrupt_share: float = 0.0
+    #: The share of transmissions that are lost (rule 3).
+    loss_share: float = 0.0
 
 
 class Link:
@@ -61,6 +67,10 @@ class Link:
                 chunk = b""
             if delay_s := sum(item.delay_s for item in self.impairments):
                 await asyncio.sleep(delay_s)
+            timeout_s = _RETRANSMIT_S
+            while self._is_lost():
+                await asyncio.sleep(timeout_s)
+                timeout_s *= 2
             while any(item.blocks for item in self.impairments):  # noqa: ASYNC110 (threads change it)
                 await asyncio.sleep(_POLL_S)
             if chunk and not writer.is_closing():
@@ -70,6 +80,10 @@ class Link:
                     writer.write(self._maybe_corrupt(chunk))
                     await writer.drain()
         writer.close()
+
+    def _is_lost(self) -> bool:
+        shares = [item.loss_share for item in self.impairments if item.loss_share]
+        return any(self._rng.random() < share for share in shares)
 
     def _maybe_corrupt(self, chunk: bytes) -> bytes:
         """Return a chunk, with one bit flipped if a corrupting impairment selects it."""

@@ -7,8 +7,9 @@ Rules
    key of the caller's. A late create with a subject could follow that subject's erasure.
 2. Overlapping attempts of a take can lose the secret on nodes of release 0.7. A take is therefore
    hedged only while the cluster's latest response about a secret has allowed it, and is recent.
-3. The delay is three times the 90th percentile of the response times, and at least 50 ms. It grows
-   when all servers are slow.
+3. The delay is three times the 90th percentile of the response times, and at least 50 ms. It is
+   also three times the latest one, which shows the start of an overload sooner. Beyond 500 ms, the
+   cluster may be overloaded, and gets no hedges.
 4. Hedges have a budget of one for a hundred requests. It is refunded if a hedge is answered within
    the delay while an earlier attempt is not, because that shows a sick server, and not overload.
 5. Nothing is hedged before a node of a cluster has responded. Tests count the requests that
@@ -32,6 +33,7 @@ HEDGES_MAX: Final = 3
 #: A larger body would cost more bandwidth than its hedge saves time.
 HEDGED_BODY_BYTES_MAX: Final = 16 * 1024
 _DELAY_S_MIN: Final = 0.05
+_DELAY_S_MAX: Final = 0.5
 _DELAY_PER_PERCENTILE: Final = 3
 #: The estimate of the percentile settles where one step up offsets nine steps down.
 _STEP_DOWN: Final = 0.98
@@ -51,6 +53,7 @@ class Hedging:
         self._delays_s: dict[HedgeKind, float] = dict.fromkeys(
             ("read", "create", "take"), _DELAY_S_MIN
         )
+        self._latest_s = dict.fromkeys(self._delays_s, 0.0)
         self._budget = _BUDGET_MAX
         self._is_cluster = False
         self._takes_allowed_until_s = -inf
@@ -75,9 +78,10 @@ class Hedging:
         with STATE_LOCK:
             self._budget = min(self._budget + _BUDGET_SHARE, _BUDGET_MAX)
             if kind != "delete":
-                delay_s = self._delays_s[kind]
+                delay_s, self._latest_s[kind] = self._delays_s[kind], latency_s
                 step = _STEP_UP if _DELAY_PER_PERCENTILE * latency_s > delay_s else _STEP_DOWN
-                self._delays_s[kind] = max(delay_s * step, _DELAY_S_MIN)
+                # The upper limit lets hedging resume soon after an overload.
+                self._delays_s[kind] = min(max(delay_s * step, _DELAY_S_MIN), 2 * _DELAY_S_MAX)
 
     def delay_s(self, kind: HedgeKind | None, now_s: float) -> float:
         """Return how long an attempt waits for its hedge, which is for ever if it may have none."""
@@ -85,9 +89,11 @@ class Hedging:
             return inf
         if kind == "take" and now_s >= self._takes_allowed_until_s:
             return inf
-        if kind == "delete":
-            return self._delays_s["create"] + _DELETE_WAIT_S
-        return self._delays_s[kind]
+        like = "create" if kind == "delete" else kind
+        delay_s = max(self._delays_s[like], _DELAY_PER_PERCENTILE * self._latest_s[like])
+        if delay_s > _DELAY_S_MAX:
+            return inf
+        return delay_s + _DELETE_WAIT_S if kind == "delete" else delay_s
 
     def spend(self) -> bool:
         """Deduct one hedge from the budget. Returns False if the budget is exhausted."""

@@ -1,6 +1,9 @@
 """Fixtures that run a test with each client, through a proxy to a server that reuses keys."""
 
+import json
 import re
+import subprocess
+import sys
 from contextlib import closing
 
 import pytest
@@ -9,6 +12,7 @@ import stele.testing
 
 from tests.clients.drivers import AsyncPythonDriver, JavaScriptDriver, PythonDriver, needs_node
 from tests.clients.proxy import Proxy
+from tests.support.project import ROOT
 
 
 @pytest.fixture(
@@ -43,3 +47,19 @@ def client(driver, proxy):
 def name(request):
     """A key that no other test uses."""
     return re.sub(r"\W", "-", request.node.name)
+
+
+@pytest.fixture(
+    params=[
+        pytest.param([sys.executable, "-m", "tests.clients.load"], id="python"),
+        pytest.param(["node", "tests/clients/load.mjs"], id="javascript", marks=needs_node),
+    ]
+)
+def play(request):
+    """A function that runs named ``scenarios.scenario`` with a client, in virtual time."""
+
+    def run(scenarios, tree=ROOT):
+        command, given = [*request.param, tree], json.dumps(scenarios).encode()
+        return json.loads(subprocess.check_output(command, input=given, cwd=ROOT, timeout=600))
+
+    return run

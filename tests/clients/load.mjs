@@ -1,11 +1,11 @@
-// Runs scenarios of test_failover_under_load.py with a JavaScript client, in virtual time.
+// Runs the scenarios of scenarios.py with a JavaScript client, in virtual time.
 // Usage: node load.mjs TREE < SCENARIOS
 import { json } from "node:stream/consumers";
 
 const { Stele, SteleError } = await import(`${process.argv[2]}/deploy/javascript/stele.mjs`);
 const scenarios = await json(process.stdin);
 
-let now, seed;
+let now, seed, busyUntil;
 // The latest one is first.
 const timers = [];
 performance.now = () => now;
@@ -18,27 +18,40 @@ globalThis.setTimeout = (callback, ms) => {
 };
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
-async function respond({ success, faults }, url, init) {
-  let body = success;
+async function respond({ success, faults, headers: byServer }, { origin, pathname }, init) {
+  let found = { body: success };
   for (const fault of faults) {
     const isDue = fault.from_s <= now / 1000 && now / 1000 < fault.until_s;
-    const isHit = isDue && fault.urls.includes(new URL(url).origin);
-    if (isHit && Math.random() < fault.share) body = fault.body;
+    const isHit = isDue && fault.urls.includes(origin) && (fault.path ?? pathname) === pathname;
+    if (isHit && Math.random() < fault.share) found = fault;
   }
+  const { body, delay_s = 0.01, headers: extra = byServer[origin] ?? {} } = found;
   if (!body) return new Promise(() => {});
   const { status = 200 } = body;
-  await sleep(status === 504 ? Number(init.headers["Stele-Timeout-Ms"]) : 10);
-  const headers = new Map(body.code && [["Content-Type", "application/problem+json"]]);
+  let delayMs = 1000 * delay_s;
+  if (found.queues) {
+    busyUntil[origin] = Math.max(busyUntil[origin] ?? 0, now) + delayMs;
+    delayMs = busyUntil[origin] - now;
+  }
+  await sleep(status === 504 ? Number(init.headers["Stele-Timeout-Ms"]) : delayMs);
+  if (!status) throw new TypeError("reset");
+  const headers = new Map(Object.entries(extra));
+  if (body.code) headers.set("Content-Type", "application/problem+json");
   if (status === 429 || status === 503) headers.set("Retry-After", "1");
   return { status, ok: status === 200, headers, text: async () => JSON.stringify(body) };
 }
 
 const results = {};
 for (const [name, scenario] of Object.entries(scenarios)) {
-  [now, seed] = [0, 12345];
-  const result = (results[name] = { failed: [], attempts: 0 });
-  globalThis.fetch = (url, init) => (result.attempts++, respond(scenario, url, init));
-  const { secrets } = new Stele(Object.values(scenario.regions).flat());
+  [now, seed, busyUntil] = [0, 12345, {}];
+  const result = (results[name] = { failed: [], log: [], slowest_s: 0 });
+  globalThis.fetch = (text, init) => {
+    const url = new URL(text);
+    result.log.push([now / 1000, url.origin, url.pathname]);
+    return respond(scenario, url, init);
+  };
+  const deadlineMs = 1000 * scenario.deadline_s;
+  const { secrets } = new Stele(Object.values(scenario.regions).flat(), { deadlineMs });
   const calls = scenario.starts_s.map(async (at) => {
     await sleep(1000 * at);
     try {
@@ -48,6 +61,7 @@ for (const [name, scenario] of Object.entries(scenarios)) {
       if (!(error instanceof SteleError)) throw error;
       result.failed.push(at);
     }
+    result.slowest_s = Math.max(result.slowest_s, now / 1000 - at);
   });
   while (timers.length) {
     const { due, callback } = timers.pop();

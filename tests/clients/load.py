@@ -1,4 +1,4 @@
-"""Runs scenarios of ``test_failover_under_load.py`` with a Python client, in virtual time.
+"""Runs the scenarios of ``scenarios.py`` with a Python client, in virtual time.
 
 Usage: python -m tests.clients.load TREE < SCENARIOS. ``load.mjs`` does the same for JavaScript.
 """
@@ -19,22 +19,38 @@ class Cluster:
 
     def __init__(self, scenario, package):
         self._scenario, self._package, self._random = scenario, package, Random(1)
-        self.attempts = 0
+        #: The time, server and path of each attempt.
+        self.log = []
+        self._busy_until_s = {}
 
-    async def send(self, url, _request, _headers, timeout_s):
-        self.attempts += 1
-        now_s, body = asyncio.get_running_loop().time(), self._scenario["success"]
+    def _fault_for(self, url, path, now_s):
+        found = {"body": self._scenario["success"]}
         for fault in self._scenario["faults"]:
             is_due = url in fault["urls"] and fault["from_s"] <= now_s < fault["until_s"]
+            is_due = is_due and fault.get("path", path) == path
             if is_due and self._random.random() < fault["share"]:
-                body = fault["body"]
-        if body is None:
+                found = fault
+        return found
+
+    async def send(self, url, request, sent, timeout_s):
+        now_s = asyncio.get_running_loop().time()
+        self.log.append((now_s, url, request.target))
+        fault = self._fault_for(url, request.target, now_s)
+        body, delay_s = fault["body"], fault.get("delay_s", 0.01)
+        if fault.get("queues"):
+            self._busy_until_s[url] = max(self._busy_until_s.get(url, 0), now_s) + delay_s
+            delay_s = self._busy_until_s[url] - now_s
+        if body is None or delay_s > timeout_s:
             await asyncio.sleep(timeout_s)
             raise self._package.NoAnswer("timed out", "unknown")
         status = body.get("status", 200)
-        await asyncio.sleep(0.9 * timeout_s if status == 504 else 0.01)
+        await asyncio.sleep(int(sent["Stele-Timeout-Ms"]) / 1000 if status == 504 else delay_s)
+        if not status:
+            raise self._package.NoAnswer("reset", "unknown")
         headers = {"content-type": "application/problem+json"} if "code" in body else {}
         headers |= {"retry-after": "1"} if status in (429, 503) else {}
+        extra = fault.get("headers", self._scenario["headers"].get(url, {}))
+        headers |= {name.lower(): value for name, value in extra.items()}
         return self._package.wire.Answer(status, headers, json.dumps(body).encode())
 
     async def close(self):
@@ -42,10 +58,11 @@ class Cluster:
 
 
 async def run(scenario, package):
-    client, cluster = package.AsyncClient(scenario["regions"]), Cluster(scenario, package)
+    client = package.AsyncClient(scenario["regions"], deadline_s=scenario["deadline_s"])
+    cluster = Cluster(scenario, package)
     client._create_transport = lambda: cluster
     client._random.seed(1)
-    failed = []
+    failed, latencies_s = [], []
 
     async def call(at_s):
         await asyncio.sleep(at_s)
@@ -55,10 +72,11 @@ async def run(scenario, package):
                 await client.secrets.take("ticket", purpose="login")
         except package.SteleError:
             failed.append(at_s)
+        latencies_s.append(asyncio.get_running_loop().time() - at_s)
 
     async with client:
         await asyncio.gather(*map(call, scenario["starts_s"]))
-    return {"failed": failed, "attempts": cluster.attempts}
+    return {"failed": failed, "log": cluster.log, "slowest_s": max(latencies_s)}
 
 
 if __name__ == "__main__":

@@ -1,42 +1,14 @@
 """With default settings and many calls in flight, clients fail over, and do not add to overload."""
 
-import json
-import subprocess
-import sys
-
-import msgspec
 import pytest
 
-from docservice.client.errors import CATALOGUE
-from tests.clients.drivers import needs_node
-from tests.support.project import ROOT
+from tests.clients.scenarios import A, B, fault, scenario, steady
 from tests.support.released_tree import released_tree
 
 pytestmark = pytest.mark.xdist_group("failover under load")
 
 #: Release 0.6.0, whose clients paid for every failover of a request that they had sent.
 RELEASE = "7647c1ab"
-A, B = ([f"http://{region}{number}" for number in (1, 2, 3)] for region in "ab")
-TIME = "2026-01-01T00:00:00.000Z"
-#: A valid response to a create and to a take.
-SUCCESS = dict.fromkeys(("ticket", "handle", "home", "content"), "x")
-SUCCESS |= {"created_at": TIME, "expires_at": TIME}
-
-
-def fault(urls, code, from_s=1, until_s=999, share=1, **fields):
-    body = None if code == "hang" else msgspec.to_builtins(CATALOGUE[code]) | fields
-    return {"urls": urls, "body": body, "from_s": from_s, "until_s": until_s, "share": share}
-
-
-def steady(rate, seconds, from_s=0):
-    return [from_s + number / rate for number in range(int(rate * seconds))]
-
-
-def scenario(starts_s, *faults, regions=None, takes=True):
-    fields = {"regions": regions or {"a": A, "b": B}, "takes": takes, "success": SUCCESS}
-    return fields | {"starts_s": starts_s, "faults": faults}
-
-
 LOADS = {"slow": steady(0.5, 200), "busy": steady(100, 5), "burst": [2] * 200}
 OUTAGES = {
     f"{name}, {load}": scenario(starts_s, outage)
@@ -69,20 +41,6 @@ OVERLOADS = {
 }
 
 
-@pytest.fixture(
-    params=[
-        pytest.param([sys.executable, "-m", "tests.clients.load"], id="python"),
-        pytest.param(["node", "tests/clients/load.mjs"], id="javascript", marks=needs_node),
-    ]
-)
-def play(request):
-    def run(scenarios, tree=ROOT):
-        command, given = [*request.param, tree], json.dumps(scenarios).encode()
-        return json.loads(subprocess.check_output(command, input=given, cwd=ROOT, timeout=600))
-
-    return run
-
-
 def test_no_login_fails_while_another_server_works(play):
     failed = {name: len(result["failed"]) for name, result in play(OUTAGES).items()}
     assert failed == dict.fromkeys(OUTAGES, 0)
@@ -96,6 +54,6 @@ def test_client_finds_the_region_that_returns_first_from_a_total_outage(play):
 def test_overloaded_cluster_gets_no_more_attempts_than_from_the_release(play, tmp_path):
     released = play(OVERLOADS, released_tree(RELEASE, tmp_path, "docservice", "deploy/javascript"))
     results = play(OVERLOADS)
-    extra = {name: results[name]["attempts"] - released[name]["attempts"] for name in OVERLOADS}
+    extra = {name: len(results[name]["log"]) - len(released[name]["log"]) for name in OVERLOADS}
     assert {name: count for name, count in extra.items() if count > 0} == {}
     assert all(max(result["failed"], default=0) < CALM_S for result in results.values())

@@ -2,7 +2,6 @@
 
 import json
 import re
-import subprocess
 from itertools import product
 from typing import get_args
 
@@ -11,7 +10,7 @@ import pytest
 from docservice.client.errors import CATALOGUE, Outcome
 from docservice.client.next_step import Attempt, Choices, SpareState, Step, next_step
 from tests.clients.drivers import needs_node
-from tests.support.npm import PACKAGE
+from tests.support.npm import run_module
 
 #: A read that got no response, in a client with a full budget. Each case lists its differences.
 USUAL = {
@@ -40,6 +39,8 @@ def error(code, **fields):
 
 GONE = error("unavailable", out_of_service=True)
 HOME_DOWN = error("home-unavailable", is_home_down=True)
+FOREIGN = UNSENT | {"code": "not-stele", "retryable": False}
+EXEMPT, NOBODY = {"budget": "exempt"}, ALL_TRIED | {"has_trusted_server": False}
 CASES = {
     "no response": ({}, "retry"),
     "a bug in the server": (error("internal"), "retry"),
@@ -64,6 +65,15 @@ CASES = {
     "a home that another server may reach": (HOME_DOWN | EMPTY, "fail-over"),
     "a dead home": (HOME_DOWN | ALL_TRIED, "report-home"),
     "a dead home and a busy server": (HOME_DOWN | {"is_next_ready": False}, "report-home"),
+    "a proxy without a route": (FOREIGN | EMPTY | PUT, "fail-over"),
+    "such a proxy, and a server that may recover": (FOREIGN | ALL_TRIED, "retry"),
+    "a wrong URL": (FOREIGN | NOBODY, "give-up"),
+    "a mangled response to a put": (FOREIGN | PUT | {"outcome": "unknown"}, "give-up"),
+    "a secret at stake": (EXEMPT | ALL_TRIED | {"spare": "none"}, "retry"),
+    "a secret at stake under overload": (EXEMPT | error("overloaded"), "retry"),
+    "a secret at stake behind a proxy without a route": (EXEMPT | FOREIGN | NOBODY, "retry"),
+    "a secret at stake, and no valid certificate": (EXEMPT | UNSENT | NOBODY, "give-up"),
+    "a secret that is gone": (EXEMPT | error("deleted"), "give-up"),
 } | {
     code: (error(code) | RESERVE, "give-up")
     for code, listed in CATALOGUE.items()
@@ -79,13 +89,10 @@ def in_python(cases):
 
 
 def in_javascript(cases):
-    """Append the calls to the client's source, which does not export the function."""
     names = [re.sub("_(.)", lambda found: found[1].upper(), name) for name in USUAL]
     renamed = [dict(zip(names, case.values(), strict=True)) for case in cases]
     calls = f"console.log({json.dumps(renamed)}.map((each) => nextStep(each, each)).join(' '));"
-    program = (PACKAGE / "stele.mjs").read_text() + calls
-    command = ["node", "--input-type=module"]
-    return subprocess.check_output(command, input=program, text=True, timeout=120).split()
+    return run_module("policy.js", "nextStep", calls).split()
 
 
 @pytest.mark.parametrize("decide", [in_python, pytest.param(in_javascript, marks=needs_node)])
@@ -104,10 +111,10 @@ def test_python_client_without_a_budget_never_retries():
 @pytest.mark.slow
 def test_clients_agree_on_every_combination():
     values = dict.fromkeys(USUAL, (False, True)) | {
-        "code": ("no-response", "unavailable", "overloaded"),
+        "code": ("no-response", "unavailable", "overloaded", "not-stele"),
         "outcome": get_args(Outcome),
         "spare": get_args(SpareState),
-        "budget": ("available", "reserve", "empty"),
+        "budget": ("available", "reserve", "empty", "exempt"),
     }
     cases = [dict(zip(values, row, strict=True)) for row in product(*values.values())]
     steps = zip(cases, in_python(cases), in_javascript(cases), strict=True)

@@ -11,6 +11,13 @@ PACKAGE = ROOT / "deploy/javascript"
 _NPM_OPTIONS = ("--offline", "--no-audit", "--no-fund", "--no-update-notifier", "--silent")
 
 
+def run_module(module, name, program):
+    """Run a program that uses one export of the client's source, and return its output."""
+    source = f'import {{ {name} }} from "{(PACKAGE / "src" / module).as_uri()}";\n{program}'
+    command = ["node", "--input-type=module"]
+    return subprocess.check_output(command, input=source, text=True, timeout=120)
+
+
 def install_packed_client(project):
     """Run ``npm pack``, and install the tarball into the directory, without a registry."""
     options = (*_NPM_OPTIONS, f"--cache={project / '.npm'}")

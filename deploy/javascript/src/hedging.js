@@ -9,6 +9,8 @@ export const HEDGES_MAX = 3;
 // A larger body would cost more bandwidth than its hedge saves time.
 export const HEDGED_BODY_BYTES_MAX = 16 * 1024;
 const DELAY_MS_MIN = 50;
+// With a longer delay, the cluster may be overloaded, and gets no hedges.
+const DELAY_MS_MAX = 500;
 const DELAY_PER_PERCENTILE = 3;
 // The estimate of the 90th percentile settles where one step up offsets nine steps down.
 const STEP_DOWN = 0.98;
@@ -23,6 +25,7 @@ const PERMISSION_MS = 10_000;
 /** One client's hedging delays and budget, and what its cluster allows. */
 export class Hedging {
   #delaysMs = { read: DELAY_MS_MIN, create: DELAY_MS_MIN, take: DELAY_MS_MIN };
+  #latestMs = { read: 0, create: 0, take: 0 };
   #budget = HEDGE_BUDGET_MAX;
   #isCluster = false;
   #takesAllowedUntil = -Infinity;
@@ -62,7 +65,9 @@ export class Hedging {
     if (kind === "delete") return;
     const delayMs = this.#delaysMs[kind];
     const step = DELAY_PER_PERCENTILE * latencyMs > delayMs ? STEP_UP : STEP_DOWN;
-    this.#delaysMs[kind] = Math.max(delayMs * step, DELAY_MS_MIN);
+    // The upper limit lets hedging resume soon after an overload.
+    this.#delaysMs[kind] = Math.min(Math.max(delayMs * step, DELAY_MS_MIN), 2 * DELAY_MS_MAX);
+    this.#latestMs[kind] = latencyMs;
   }
 
   /**
@@ -73,7 +78,11 @@ export class Hedging {
   delayMs(kind, now) {
     if (!kind || !this.#isCluster) return Infinity;
     if (kind === "take" && now >= this.#takesAllowedUntil) return Infinity;
-    return kind === "delete" ? this.#delaysMs.create + DELETE_WAIT_MS : this.#delaysMs[kind];
+    const like = kind === "delete" ? "create" : kind;
+    // The latest response shows the start of an overload sooner than the percentile does.
+    const delayMs = Math.max(this.#delaysMs[like], DELAY_PER_PERCENTILE * this.#latestMs[like]);
+    if (delayMs > DELAY_MS_MAX) return Infinity;
+    return kind === "delete" ? delayMs + DELETE_WAIT_MS : delayMs;
   }
 
   /** Deduct one hedge from the budget. Returns false if the budget is exhausted. */

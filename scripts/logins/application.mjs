@@ -1,6 +1,6 @@
 // The JavaScript counterpart of application.py, with the same arguments and output.
 import { randomUUID } from "node:crypto";
-import { setTimeout as sleep } from "node:timers/promises";
+import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import { Stele, SteleError } from "../../deploy/javascript/stele.mjs";
 
 const LOGINS_PER_DOCUMENT = 5;
@@ -38,7 +38,8 @@ process.stdin.resume();
 const startedMs = performance.now();
 for (let number = 0; !process.stdin.readableEnded; number++) {
   const waitMs = startedMs + (1000 * number) / loginsPerSecond - performance.now();
-  if (waitMs > 0) await sleep(waitMs);
+  // A late application must yield too, or it would never read a response.
+  await (waitMs > 0 ? sleep(waitMs) : nextTurn());
   report("login", logIn);
   if (number % LOGINS_PER_DOCUMENT === 0) report("document", useDocument);
 }

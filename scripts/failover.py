@@ -22,7 +22,7 @@ from rich.console import Console
 from cluster.commands.tables import AutoFitTable
 from scripts import availability, failback
 from scripts.command import run
-from scripts.logins import events, regions
+from scripts.logins import events, regions, sick
 from scripts.stage.balancers import ENVOY, HAPROXY, Balancer, balancer_for, missing
 from scripts.stage.cluster import LocalCluster
 from scripts.stage.faults import Fault, Faults, Kind
@@ -229,6 +229,7 @@ class Part(Enum):
     FAILBACK = "failback"
     LOGINS = "logins"
     CLIENTS = "clients"
+    SICK = "sick"
     AVAILABILITY = "availability"
 
 
@@ -240,17 +241,28 @@ def measure(
     event: Annotated[
         list[str] | None, typer.Option(help="Run the clients only through this event.")
     ] = None,
+    case: Annotated[
+        list[str] | None, typer.Option(help="Run only this case of a sick node.")
+    ] = None,
+    seconds: Annotated[
+        float, typer.Option(min=1, help="How long the calls of each such case go on.")
+    ] = 15.0,
 ) -> None:
-    """Measure what clients notice when a node or a region fails, and when a region returns."""
+    """Measure what clients notice when a node is sick, or a node or a region fails or returns."""
     if not events.EVENTS.keys() >= set(event or ()):
         raise typer.BadParameter(f"choose from {', '.join(events.EVENTS)}", param_hint="--event")
     if event and only is not Part.CLIENTS:
         raise typer.BadParameter("it needs --only clients", param_hint="--event")
+    if not {*sick.NAMES} >= set(case or ()):
+        raise typer.BadParameter(f"choose from {', '.join(sick.NAMES)}", param_hint="--case")
+    if case and only is not Part.SICK:
+        raise typer.BadParameter("it needs --only sick", param_hint="--case")
     if only in (None, Part.FAULTS):
         measure_faults()
     is_correct = only not in (None, Part.FAILBACK) or failback.measure(backlog)
     is_correct &= only not in (None, Part.LOGINS) or regions.measure()
     is_correct &= only not in (None, Part.CLIENTS) or events.measure(event or [*events.EVENTS])
+    is_correct &= only not in (None, Part.SICK) or sick.measure(case or sick.NAMES, seconds)
     if only in (None, Part.AVAILABILITY):
         availability.measure()
     if not is_correct:

@@ -4,6 +4,10 @@
     application.py   the program that it runs; application.mjs is the same in JavaScript
     lossy.py         a proxy that drops the responses to takes
     regions.py       the loss of a region, while forged and used tickets arrive
+    sick.py          the shipped clients, while one node of three is sick
+    ailments.py      its faults
+    mixed.py         the program that it runs; mixed.mjs is the same in JavaScript
+    rivals.py        Vault and PostgreSQL with the same faults
 
-Each check starts its own cluster of two regions.
+Each check starts its own cluster.
 """

@@ -46,7 +46,8 @@ _PROGRAMS: Final = {
 }
 
 
-def _wait_until_recovered(cluster: LocalCluster) -> None:
+def wait_until_recovered(cluster: LocalCluster) -> None:
+    """Wait until all nodes are ready, connected and in the load balancer's rotation."""
     balancer = Balancer(ENVOY, cluster.var.settings())
 
     def is_recovered() -> bool:
@@ -72,7 +73,7 @@ def _kill(cluster: LocalCluster) -> None:
     for node in islice(cycle(cluster.regions["a"]), _KILLS):
         cluster.kill(node)
         cluster.start(node)
-        _wait_until_recovered(cluster)
+        wait_until_recovered(cluster)
 
 
 def _hang(cluster: LocalCluster) -> None:
@@ -80,7 +81,7 @@ def _hang(cluster: LocalCluster) -> None:
         cluster.send_signal(node, signal.SIGSTOP)
         time.sleep(_HANG_S)
         cluster.send_signal(node, signal.SIGCONT)
-        _wait_until_recovered(cluster)
+        wait_until_recovered(cluster)
 
 
 def _lose_region(region: str, cluster: LocalCluster) -> None:
@@ -156,7 +157,7 @@ async def _run_event(
                 urls = [await enter(proxies[-1].in_front_of(url)) for url in urls]
             results[f"{language} {route}"] = await enter(_running(_PROGRAMS[language], urls))
         await asyncio.to_thread(event.cause, cluster)
-        await asyncio.to_thread(_wait_until_recovered, cluster)
+        await asyncio.to_thread(wait_until_recovered, cluster)
         await asyncio.sleep(_PHASE_S)
     expect(all(proxy.dropped_count for proxy in proxies), "each proxy has dropped a response")
     return results
@@ -198,7 +199,7 @@ def measure(names: Sequence[str]) -> bool:
             closing(LocalCluster(Path(directory), regions=2, edge=True)) as cluster,
         ):
             cluster.up()
-            _wait_until_recovered(cluster)
+            wait_until_recovered(cluster)
             for name in names:
                 say(f"event: {name}")
                 is_correct &= _report(name, asyncio.run(_run_event(cluster, EVENTS[name], order)))

@@ -183,7 +183,7 @@ class Dispatch:
             if repeat_at_s <= hedge_at_s:
                 self._record_overdue(attempts)
                 break
-            if hedge := self._start_hedge(endpoint):
+            if hedge := self._start_hedge(first):
                 attempts.append(hedge)
             else:
                 hedge_denied_at_s = self._now()
@@ -196,12 +196,13 @@ class Dispatch:
             return inf
         return self._client.hedging.delay_s(self._request.hedge_as, self._now())
 
-    def _start_hedge(self, first: Endpoint) -> _Attempt | None:
-        if self._hedge_delay_s() == inf or self._now() >= self._deadline_s:
+    def _start_hedge(self, first: _Attempt) -> _Attempt | None:
+        client, now_s = self._client, self._now()
+        if self._hedge_delay_s() == inf or now_s >= self._deadline_s:
             return None
         busy = [attempt.endpoint for attempt in self._open]
-        endpoint = self._client.endpoints.choose_hedge(first, busy, self._failures, self._now())
-        if endpoint is None or not self._client.hedging.spend():
+        endpoint = client.endpoints.choose_hedge(first.endpoint, busy, self._failures, now_s)
+        if endpoint is None or not client.hedging.spend(now_s - first.racer.started_s):
             return None
         self._hedges += 1
         self._start(hedge := self._new_attempt(endpoint, inf, is_hedge=True))
@@ -272,9 +273,10 @@ class Dispatch:
             overtaken = [other for other in self._open if other.sent_at_s < attempt.sent_at_s]
             for other in overtaken:
                 other.endpoint.record_overtaken(now_s - other.racer.started_s)
-            delay_s = client.hedging.delay_s(self._request.hedge_as, now_s)
-            if overtaken and attempt.ended_at_s - attempt.sent_at_s < delay_s < inf:
-                client.hedging.refund(self._hedges)
+            if overtaken and (kind := self._request.hedge_as) is not None:
+                latency_s = attempt.ended_at_s - attempt.sent_at_s
+                was_silent = overtaken[0].endpoint.handled_at_s < attempt.sent_at_s
+                client.hedging.note_win(kind, latency_s, self._hedges, was_silent=was_silent)
 
     def _record_failure(self, attempt: _Attempt, failure: SteleError) -> None:
         client, failures, request, now_s = self._client, self._failures, self._request, self._now()

@@ -8,10 +8,11 @@ Rules
 2. Overlapping attempts of a take can lose the secret on nodes of release 0.7. A take is therefore
    hedged only while the cluster's latest response about a secret has allowed it, and is recent.
 3. The delay is three times the 90th percentile of the response times, and at least 50 ms. It is
-   also three times the latest one, which shows the start of an overload sooner. Beyond 500 ms, the
-   cluster may be overloaded, and gets no hedges.
-4. Hedges have a budget of one for a hundred requests. It is refunded if a hedge is answered within
-   the delay while an earlier attempt is not, because that shows a sick server, and not overload.
+   also three times the latest one, which shows the start of an overload sooner.
+4. Hedges have a budget of one for a hundred requests. A hedge that overtakes an attempt is refunded
+   if that shows a sick server rather than overload: the hedge was answered quickly, or the other
+   server has answered nothing at all meanwhile. A part of the budget is reserved for attempts that
+   seem stuck, so that a brief pause does not leave the client without hedges for a hang.
 5. Nothing is hedged before a node of a cluster has responded. Tests count the requests that
    ``stele.testing`` gets.
 
@@ -33,15 +34,19 @@ HEDGES_MAX: Final = 3
 #: A larger body would cost more bandwidth than its hedge saves time.
 HEDGED_BODY_BYTES_MAX: Final = 16 * 1024
 _DELAY_S_MIN: Final = 0.05
-_DELAY_S_MAX: Final = 0.5
 _DELAY_PER_PERCENTILE: Final = 3
 #: The estimate of the percentile settles where one step up offsets nine steps down.
 _STEP_DOWN: Final = 0.98
 _STEP_UP: Final = _STEP_DOWN**-9
 #: A healthy server may wait this long for the slowest replica of a delete.
 _DELETE_WAIT_S: Final = 0.65
+#: A hedge that is answered sooner is refunded. It may have had to open a connection.
+_QUICK_S: Final = 0.1
 _BUDGET_SHARE: Final = 0.01
 _BUDGET_MAX: Final = 10.0
+#: The hedges that only an attempt may have that has waited for ``_STUCK_S``.
+_RESERVE: Final = 4.0
+_STUCK_S: Final = 0.5
 #: How long after its request a response can allow hedged takes.
 _PERMISSION_S: Final = 10.0
 
@@ -80,8 +85,7 @@ class Hedging:
             if kind != "delete":
                 delay_s, self._latest_s[kind] = self._delays_s[kind], latency_s
                 step = _STEP_UP if _DELAY_PER_PERCENTILE * latency_s > delay_s else _STEP_DOWN
-                # The upper limit lets hedging resume soon after an overload.
-                self._delays_s[kind] = min(max(delay_s * step, _DELAY_S_MIN), 2 * _DELAY_S_MAX)
+                self._delays_s[kind] = max(delay_s * step, _DELAY_S_MIN)
 
     def delay_s(self, kind: HedgeKind | None, now_s: float) -> float:
         """Return how long an attempt waits for its hedge, which is for ever if it may have none."""
@@ -91,19 +95,18 @@ class Hedging:
             return inf
         like = "create" if kind == "delete" else kind
         delay_s = max(self._delays_s[like], _DELAY_PER_PERCENTILE * self._latest_s[like])
-        if delay_s > _DELAY_S_MAX:
-            return inf
         return delay_s + _DELETE_WAIT_S if kind == "delete" else delay_s
 
-    def spend(self) -> bool:
-        """Deduct one hedge from the budget. Returns False if the budget is exhausted."""
+    def spend(self, waited_s: float) -> bool:
+        """Deduct the hedge of an attempt from the budget. Returns False if it cannot pay."""
         with STATE_LOCK:
-            if self._budget < 1.0:
+            if self._budget < 1.0 + (_RESERVE if waited_s < _STUCK_S else 0.0):
                 return False
             self._budget -= 1.0
             return True
 
-    def refund(self, hedges: int) -> None:
-        """Return hedges that ``spend`` has deducted (rule 4)."""
-        with STATE_LOCK:
-            self._budget = min(self._budget + hedges, _BUDGET_MAX)
+    def note_win(self, kind: HedgeKind, latency_s: float, hedges: int, *, was_silent: bool) -> None:
+        """Record that one of a call's ``hedges`` has overtaken an earlier attempt (rule 4)."""
+        if was_silent or latency_s < _QUICK_S + (_DELETE_WAIT_S if kind == "delete" else 0.0):
+            with STATE_LOCK:
+                self._budget = min(self._budget + hedges, _BUDGET_MAX)

@@ -7,8 +7,8 @@ fixed schedule, and the fault lasts until the last one has ended.
 Rules
 -----
 1. No secret is lost: a secret whose take has failed is not "taken" after the recovery.
-2. No login fails, unless the node is overloaded. Other failures are only reported, because a put
-   or an erasure that has reached a hung node cannot be sent to another.
+2. No login fails, unless the node is overloaded. Other calls must succeed only on a healthy
+   cluster, because a put or an erasure that has reached a hung node cannot be sent to another.
 3. Latencies are reported beside their targets, and decide nothing. They depend on the machine.
 
 Packets are dropped by the kernel, so everything runs in a network namespace with loopback only.
@@ -212,8 +212,8 @@ def _report_case(case: Case, rows: Sequence[_Row]) -> bool:
         failed = [call for call in row.calls if call.error]
         label = f"{row.language} {row.route}"
         errors.update(f"{label}, {call.operation}: {call.error}" for call in failed)
-        has_failed_login = any(call.operation in _LOGINS for call in failed)
-        is_correct &= not row.lost and (case.group == "overload" or not has_failed_login)
+        is_wrong = any(case.group == "control" or call.operation in _LOGINS for call in failed)
+        is_correct &= not row.lost and (case.group == "overload" or not is_wrong)
         latencies = (_cell(_p99(row.calls, operation)) for operation in operations)
         table.add_row(label, *latencies, f"{len(failed):,}", f"{row.lost:,}")
     Console().print(table)
@@ -223,7 +223,7 @@ def _report_case(case: Case, rows: Sequence[_Row]) -> bool:
     for error, count in errors.most_common():
         print_raw(f"failed: {count} x {error}")
     if not is_correct:
-        print_raw("WRONG: a login has failed, or a secret was lost")
+        print_raw("WRONG: a call has failed that must not, or a secret was lost")
     return is_correct
 
 

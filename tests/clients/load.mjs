@@ -29,6 +29,7 @@ async function respond({ success, faults, headers: byServer }, { origin, pathnam
   if (!body) return new Promise(() => {});
   const { status = 200 } = body;
   let delayMs = 1000 * delay_s;
+  if (found.pauses) delayMs += 1000 * found.until_s - now;
   if (found.queues) {
     busyUntil[origin] = Math.max(busyUntil[origin] ?? 0, now) + delayMs;
     delayMs = busyUntil[origin] - now;

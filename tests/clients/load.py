@@ -37,6 +37,8 @@ class Cluster:
         self.log.append((now_s, url, request.target))
         fault = self._fault_for(url, request.target, now_s)
         body, delay_s = fault["body"], fault.get("delay_s", 0.01)
+        if fault.get("pauses"):
+            delay_s += fault["until_s"] - now_s
         if fault.get("queues"):
             self._busy_until_s[url] = max(self._busy_until_s.get(url, 0), now_s) + delay_s
             delay_s = self._busy_until_s[url] - now_s

@@ -15,7 +15,8 @@ _BODIES = {"hang": None, "success": SUCCESS, "reset": {"status": 0}, "404 page":
 def fault(urls, code, from_s=1, until_s=999, share=1, **fields):
     """Return a fault. It may get the further keys ``path``, ``delay_s`` and ``headers``.
 
-    With the key ``queues``, a server spends ``delay_s`` on one request after the other.
+    With the key ``queues``, a server spends ``delay_s`` on one request after the other. With
+    ``pauses``, it responds to all requests once the fault has ended.
     """
     body = _BODIES[code] if code in _BODIES else msgspec.to_builtins(CATALOGUE[code]) | fields
     return {"urls": urls, "body": body, "from_s": from_s, "until_s": until_s, "share": share}

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.xdist_group("hedging")
 
 NODE, ALLOWED = ("server", False), ("permission", "takes", 0, 5)
 FAST, SLOW = [("latency", "read", 5)], [("latency", "read", 300)]
-SPENT = [("spend",)] * 10
+SPENT = [("spend", 500)] * 10
 #: Each case has events and the result of the last one. Times are in ms, and None means never.
 CASES = {
     "no response yet": ([("delay", "read", 0)], None),
@@ -45,14 +45,19 @@ CASES = {
     "a few slow ones": ([NODE, *(SLOW + FAST * 19) * 20, ("delay", "read", 0)], 50),
     "the latest one": ([NODE, *FAST * 99, ("latency", "read", 100), ("delay", "read", 0)], 300),
     "many slow ones": ([NODE, *SLOW * 10, *FAST, ("delay", "read", 0)], 302),
-    "an overload": ([NODE, *SLOW * 16, *FAST, ("delay", "read", 0)], None),
+    "an overload": ([NODE, *SLOW * 16, *FAST, ("delay", "read", 0)], 899),
     "its end": ([NODE, *SLOW * 999, *FAST * 200, ("delay", "read", 0)], 50),
     "slow ones of another kind": ([NODE, *SLOW * 16, ("delay", "create", 0)], 50),
     "the first hedges": (SPENT, True),
-    "an empty budget": ([*SPENT, *FAST * 99, ("spend",)], False),
-    "a hundred requests": ([*SPENT, *FAST * 101, ("spend",)], True),
-    "a refund": ([*SPENT, ("refund", 1), ("spend",)], True),
-    "a full budget": ([("refund", 5), *FAST * 200, *SPENT, ("spend",)], False),
+    "early hedges": ([("spend", 499)] * 6, True),
+    "the reserve": ([("spend", 499)] * 7, False),
+    "an empty budget": ([*SPENT, *FAST * 99, ("spend", 500)], False),
+    "a hundred requests": ([*SPENT, *FAST * 101, ("spend", 500)], True),
+    "a quick win": ([*SPENT, ("win", "take", 99, 1, False), ("spend", 500)], True),
+    "a slow win": ([*SPENT, ("win", "take", 100, 1, False), ("spend", 500)], False),
+    "a silent server": ([*SPENT, ("win", "take", 900, 1, True), ("spend", 500)], True),
+    "a delete's win": ([*SPENT, ("win", "delete", 700, 1, False), ("spend", 500)], True),
+    "a full budget": ([("win", "read", 1, 3, True), *FAST * 200, *SPENT, ("spend", 500)], False),
 }  # fmt: skip
 
 
@@ -71,8 +76,10 @@ def in_python(cases):
             ),
             "latency": lambda kind, ms: hedging.note_latency(kind, ms / 1000),
             "delay": delay,
-            "spend": hedging.spend,
-            "refund": hedging.refund,
+            "spend": lambda ms: hedging.spend(ms / 1000),
+            "win": lambda kind, ms, hedges, was_silent: hedging.note_win(
+                kind, ms / 1000, hedges, was_silent=was_silent
+            ),
         }
         return [methods[name](*arguments) for name, *arguments in events][-1]
 
@@ -82,7 +89,7 @@ def in_python(cases):
 def in_javascript(cases):
     program = f"""
 const methods = {{ server: "noteServer", permission: "notePermission", latency: "noteLatency",
-  delay: "delayMs", spend: "spend", refund: "refund" }};
+  delay: "delayMs", spend: "spend", win: "noteWin" }};
 console.log(JSON.stringify({json.dumps(cases)}.map((events) => {{
   const hedging = new Hedging();
   const last = events.map(([name, ...rest]) => hedging[methods[name]](...rest)).at(-1);

@@ -119,7 +119,7 @@ def test_cluster_without_a_sick_node_gets_few_hedges(play):
 
     clusters = {
         "healthy": [slow(0.02, 0.3), slow(0.04, 0.05), slow(0.2, 0.005)],
-        "pauses": [slow(0.2, 1, second, second + 0.2) for second in range(1, 20, 2)],
+        "pauses": [slow(0.01, 1, at, at + 0.2) | {"pauses": True} for at in range(1, 20, 2)],
         "far away": [slow(0.08), slow(0.16, 0.3)],
         "all slow": [slow(0.3, from_s=5)],
     }

@@ -146,7 +146,7 @@ export class Dispatch {
         for (const flight of flights) if (this.#open.includes(flight)) this.#recordOverdue(flight);
         break;
       }
-      const hedge = this.#startHedge(server);
+      const hedge = this.#startHedge(first);
       if (hedge) flights.push(hedge);
       else hedgeDeniedAt = performance.now();
     }
@@ -158,15 +158,15 @@ export class Dispatch {
     return this.#shared.hedging.delayMs(this.#request.hedgeAs, performance.now());
   }
 
-  /** @param {Server} first */
+  /** @param {Flight} first */
   #startHedge(first) {
     const now = performance.now();
     if (this.#hedgeDelayMs() === Infinity || now >= this.#call.deadline) return undefined;
     const busy = this.#open.map(({ server }) => server);
-    const server = this.#shared.servers.forHedge(first, busy, this.#history, now);
-    if (!server || !this.#shared.hedging.spend()) return undefined;
+    const server = this.#shared.servers.forHedge(first.server, busy, this.#history, now);
+    if (!server || !this.#shared.hedging.spend(now - first.sentAt)) return undefined;
     this.#hedges++;
-    return this.#start(new Flight(server, first));
+    return this.#start(new Flight(server, first.server));
   }
 
   /** @param {Flight} flight */
@@ -265,9 +265,10 @@ export class Dispatch {
     for (const { server: slow } of overtaken) {
       if (slow !== server && slow.region === server.region) slow.demote(now);
     }
-    const delayMs = hedging.delayMs(this.#request.hedgeAs, now);
-    if (overtaken.length && now - sentAt < delayMs && delayMs < Infinity) {
-      hedging.refund(this.#hedges);
+    const { hedgeAs } = this.#request;
+    if (overtaken.length && hedgeAs) {
+      const wasSilent = overtaken[0].server.handledAt < sentAt;
+      hedging.noteWin(hedgeAs, now - sentAt, this.#hedges, wasSilent);
     }
   }
 

@@ -67,6 +67,7 @@ RUN_BY = {
     "hosts.stolen": "scripts/hosts/story.py",
     "install": "tests/packaging/test_package.py",
     "logins.application": "scripts/logins/events.py",
+    "logins.mixed": "scripts/logins/sick.py",
     "programs.clients.django_cache_page": "scripts/programs/scenarios.py",
     "programs.clients.django_login": "scripts/programs/scenarios.py",
     "programs.clients.redis_py": "scripts/programs/scenarios.py",
@@ -143,6 +144,15 @@ def test_logins_of_both_clients_outlast_lost_responses(python):
     require("node")
     output = python("-m", "scripts.failover", "--only", "clients", "--event", "drop")
     assert "No login failed" in output
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+def test_logins_of_both_clients_outlast_a_sick_node(python):
+    for program in ("envoy", "node", "ip", "unshare"):
+        require(program)
+    output = python("-m", "scripts.failover", "--only=sick", "--case=hang8", "--seconds=3")
+    assert "No secret was lost" in output
 
 
 @pytest.mark.long
@@ -239,7 +249,9 @@ def test_reference_rewrites_its_pages(python, tmp_path):
     """The pages are in a copy of the scripts and docs, so the test cannot change the source."""
     for folder in ("scripts", "docs", "deploy"):
         shutil.copytree(
-            ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("__pycache__")
+            ROOT / folder,
+            tmp_path / folder,
+            ignore=shutil.ignore_patterns("__pycache__", "node_modules"),
         )
     page = "docs/reference/commands.md"
     (tmp_path / page).write_text((ROOT / page).read_text().replace("| `--", "| `--outdated-"))

@@ -45,8 +45,9 @@ async def test_attempt_that_waited_on_a_paused_node_spares_the_next_generation(c
         programs, how = Programs(cluster), How("quorum")
         delete = programs._invoke(Kind.DELETE, how, 5.0)
         delete.document_id = id_of_key(KEY)
+        started_s = cluster.now_s()
         programs._end([delete], [await client.delete(key=KEY, how=how)])
-        assert client.retry_count
+        assert cluster.now_s() - started_s > 0.7, "the paused node has left the delete to a hedge"
         await cluster.put("a1", KEY, "second", QUORUMS)
         cluster.resume("a3")
         await asyncio.sleep(3)

@@ -206,6 +206,17 @@ groups:
         annotations:
           summary: "the disk of {{ $labels.node }} is slow, which delays writes"
           do: "Check the disk's health, and what else uses the disk. `stele doctor` shows the write latency."
+      - alert: SteleNodeSlow
+        expr: |
+          max by (stele_cluster, node) (label_replace(
+            count by (stele_cluster, peer) (stele_slow_peer_response_seconds) >= 2,
+            "node", "$1", "peer", "(.*)"
+          ))
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} responds much more slowly than the other nodes"
+          do: "Check its disk, its CPU time and its network for lost packets. `stele doctor` shows its response time."
       - alert: SteleClockSkewed
         expr: stele_trouble{check="clock"} == 1
         for: 2s

@@ -58,6 +58,10 @@ class FailingStore:
     def cluster_format(self) -> int:
         return self._store.cluster_format
 
+    @property
+    def allows_hedged_takes(self) -> bool:
+        return self._store.allows_hedged_takes
+
     def require_ready(self) -> None:
         self._store.require_ready()
 

@@ -34,12 +34,15 @@ from kvnode.views.templates import FindingValues
 EVENT_LOOP_LAG_CHECK_NAME: Final = "lag"
 MEMBERSHIP_CHECK_NAME: Final = "membership"
 CATCH_UP_CHECK_NAME: Final = "catch-up"
+_WRITES_CHECK_NAME: Final = "writes"
 #: Event loop lag above this is reported, because it delays every request. The lag is an average
 #: over recent wake-ups, so a single short stall is not reported.
 EVENT_LOOP_LAG_WARNING_S: Final = 1.0
 #: A disk is reported as slow when a write takes this long on average. A healthy disk stays below
 #: 0.1 s.
 _SLOW_DISK_WRITE_S: Final = 0.3
+#: Load balancers avoid a node whose writes take this long.
+_STALLED_DISK_WRITE_S: Final = 1.0
 #: A purge is reported as stuck after waiting this long for a node.
 PURGE_STUCK_AFTER_S: Final = 300.0
 #: Anti-entropy repair with a peer is overdue if none has completed for this many repair intervals.
@@ -64,6 +67,7 @@ _NON_FATAL_READINESS_CHECKS: Final = frozenset(
 _INFORMATIONAL_CHECKS: Final = frozenset(
     {
         "commits",
+        "slow-peers",
         "conflicts",
         "damage",
         "keys",
@@ -153,11 +157,22 @@ def run_checks(node: Node) -> list[HealthCheckResult]:
         *run_readiness_checks(node),
         *(HealthCheckResult(name, CheckSeverity.WARNING, text) for name, text in warnings.items()),
         HealthCheckResult("links", CheckSeverity.NOTE, _unreachable_peers_problem(node)),
+        HealthCheckResult(_WRITES_CHECK_NAME, CheckSeverity.NOTE, _write_problem(node)),
         *(
             _build_check_result(node, name, results)
             for name, results in findings_by_check(node).items()
         ),
     ]
+
+
+def _write_problem(node: Node) -> str:
+    disk = node.replica.disk
+    if node.replica.disk_low or disk.out_of_space:
+        return "is short of disk space, so load balancers prefer other nodes"
+    is_slow = (
+        max(disk.average_commit_duration_s(), disk.running_commit_s()) >= _STALLED_DISK_WRITE_S
+    )
+    return "has a stalled disk, so load balancers prefer other nodes" if is_slow else ""
 
 
 def _own_region_problem(node: Node) -> str:
@@ -196,6 +211,7 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
         for state in (QuarantineState.ORPHAN, QuarantineState.AWAITING_CHECK)
     )
     lag_s, node_keys = node.background_throttle.lag_s, background.wrapping.status()
+    commit_s = replica.disk.average_commit_duration_s()
     contradicted = background.removal_verifier.surviving_copy_count
     # These have their own finding.
     orphans -= len(replica.quarantine.corrupt_orphan_ids)
@@ -226,9 +242,13 @@ def findings_by_check(node: Node) -> dict[str, list[Finding]]:
         "removals": finding_if("removals", contradicted, count=contradicted),
         "commits": finding_if(
             "commits",
-            replica.disk.average_commit_duration_s() >= _SLOW_DISK_WRITE_S,
-            commit_s=replica.disk.average_commit_duration_s(),
+            commit_s >= _SLOW_DISK_WRITE_S and not replica.disk.out_of_space,
+            commit_s=max(commit_s, replica.disk.running_commit_s()),
         ),
+        "slow-peers": [
+            make_finding("slow", peer, others=[own], lag_s=response_s)
+            for peer, response_s in node.gossip.slow_peers.response_s_by_node.items()
+        ],
         "conflicts": finding_if("conflicts", conflict_count, count=conflict_count),
         "clock": list(_clock_findings(node)),
         "jump": [
@@ -298,6 +318,14 @@ def can_serve_degraded(checks: list[HealthCheckResult]) -> bool:
         if result.problem and result.severity is CheckSeverity.UNREADY
     }
     return unready <= _NON_FATAL_READINESS_CHECKS
+
+
+def can_store_writes(checks: list[HealthCheckResult]) -> bool:
+    """Return False if a node's disk is too full or too slow, although the node may be ready.
+
+    Such a node stays ready, because it still serves reads, and all others may be as full.
+    """
+    return not any(result.problem for result in checks if result.name == _WRITES_CHECK_NAME)
 
 
 def membership_problem(node: Node) -> str:

@@ -46,6 +46,7 @@ from kvnode.admin.health import (
     CheckSeverity,
     HealthCheckResult,
     can_serve_degraded,
+    can_store_writes,
     failed_check_messages,
 )
 from kvnode.admin.metrics.negotiation import metrics_content_type
@@ -373,7 +374,8 @@ class AdminListener:
             body["checks"] = [
                 {"ok": not check.problem, **msgspec.to_builtins(check)} for check in checks
             ]
-        if body["ready"]:
+        is_load_balancer = "serving" in request.query or "writable" in request.query
+        if body["ready"] and (not is_load_balancer or can_store_writes(checks)):
             return web.json_response(body)
         if "serving" in request.query and can_serve_degraded(checks):
             return web.json_response(body, headers={ENVOY_DEGRADED_HEADER: "true"})

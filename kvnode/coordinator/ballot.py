@@ -3,7 +3,6 @@
 ``kvnode.coordinator.election`` decides what to propose, and what the responses mean.
 """
 
-import asyncio
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
@@ -165,14 +164,21 @@ class Ballot:
                     context.peer_batches.send(
                         [target], flat, self.deadline_s, response, awaited=1, span=self._span
                     )
-        if writes:
-            timeout_s = self.deadline_s - context.clock.monotonic_s()
-            await asyncio.wait(writes.values(), timeout=timeout_s)
-        return holders + [
-            node
-            for node, write in writes.items()
-            if write.done() and not isinstance(write.result(), RpcFailure)
-        ]
+
+        def known_holders() -> list[NodeId]:
+            return holders + [
+                node
+                for node, write in writes.items()
+                if write.done() and not isinstance(write.result(), RpcFailure)
+            ]
+
+        for write in writes.values():
+            write.add_done_callback(lambda _: self._waiter.wake())
+        await self._waiter.until(
+            lambda: is_enough(known_holders()) or all(write.done() for write in writes.values()),
+            self.deadline_s,
+        )
+        return known_holders()
 
     def build_error(self, counted: Collection[NodeId], why: str) -> Unavailable:
         return self.electorate.build_error(Unavailable, counted, why, *self._failures)

@@ -49,6 +49,8 @@ _REPLICAS_MAX: Final = 3
 #: A second request costs another vote and fsync, and is most likely under overload. So an election
 #: waits this many times as long for a slow peer as a read would.
 _HEDGE_DELAY_FACTOR: Final = 2
+#: A node with slower commits holds full elections, which need not wait for its own disk.
+_COMMIT_S_MAX: Final = 0.05
 
 
 def allows_fast_election(plan: WritePlan) -> bool:
@@ -103,13 +105,14 @@ class KeyElections:
         The result is None for each document to which the fast path does not apply. A traced create
         never takes it, so that its trace shows each vote.
         """
-        context, flat = self._context, records.flat
+        context, flat, disk = self._context, records.flat, self._context.replica.disk
         plan = self._writes.plan_for_document(flat[0], sloppy=options.sloppy)
         if (
             options.quorum_in_each_region
             or CURRENT_SPAN.get() is not None
             or not allows_fast_election(plan)
             or context.clock_guard.is_wrong
+            or max(disk.average_commit_duration_s(), disk.running_commit_s()) > _COMMIT_S_MAX
             or self._writes.admission_error(plan, options.quorum) is not None
         ):
             return [None] * len(records)

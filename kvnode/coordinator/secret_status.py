@@ -176,8 +176,12 @@ def _own_report(context: CoordinatorContext, request: ReportSecret) -> SecretRep
     if result is FetchResult.UNKNOWN:
         return None
     created_at_ms = creation_time_ms(document_id)
-    return SecretReport.of(
+    report = SecretReport.of(
         None if encoded is None else decode_without_verifying(encoded),
         is_reserved=context.reservations.is_reserved(document_id),
         may_be_purged=not replica.lifecycle.has_all_tombstones_since(partition, created_at_ms),
     )
+    if report.rules_out_takes:
+        # A late tombstone of a take could otherwise give its repeat a new reservation.
+        replica.kept_secrets.drop(document_id)
+    return report

@@ -112,8 +112,8 @@ class TakeTally:
         return [node for node, state in self.states.items() if state in states]
 
     def possible_holders(self) -> list[NodeId]:
-        """Return the replicas that may hold a reservation, now or later."""
-        return self.nodes(_RESERVING, _RESERVED, ReplicaState.MAYBE_RESERVED)
+        """Return the replicas that may hold a reservation or a contender, now or later."""
+        return self.nodes(_RESERVING, _RESERVED, ReplicaState.MAYBE_RESERVED, ReplicaState.BUSY)
 
     def is_reservation_decided(self, found: Record | None) -> bool:
         """Return whether the first phase needs no more responses, given the record so far.

@@ -31,9 +31,11 @@ Rules for acknowledging a write
    it separately because the document may have been deleted. If the record came from another
    region's outbox, that replica still counts toward W, because the quarantined copy is durable and
    is checked later.
-7. A client's delete that has reached W still waits for all other healthy replicas
-   (``CoordinatorContext.straggler_deadline_s``), so that no later read finds the document on one of
-   them. A create need not wait, because a read queries all replicas before it returns "absent".
+7. A client's delete that has reached W still waits for all other healthy replicas, so that no later
+   read finds the document on one of them. Once a majority has the delete, it is enough that the
+   others step aside (``kvnode.coordinator.stragglers``). A create need not wait, because a read
+   queries all replicas before it returns "absent". Nor need the tombstone of a secret, which no
+   replica serves alone.
 8. A node whose clock is wrong starts no client's write. A replica does not count toward W if it has
    quarantined the client's document or ignored the client's tombstone. No hint is stored for that
    replica, because it would treat the hint in the same way.
@@ -49,11 +51,13 @@ from kvnode.coordinator.clock_checks import wrong_clock_error
 from kvnode.coordinator.context import CoordinatorContext
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.quorum import QuorumState, WriteTally
+from kvnode.coordinator.stragglers import STRAGGLING_AFTER_S, ask_to_step_aside, silent_from_s
 from kvnode.errors import CorruptRecord, StaleCopy, Unavailable, UnsupportedFormat, WriteTimeout
 from kvnode.model.codec import decode, has_tombstone
 from kvnode.model.record import merge, supersedes
 from kvnode.rpc.connection import RpcFailure
 from kvnode.rpc.merges import MergeDiscrepancies
+from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.store import (
     EncodedRecords,
     UniformWriteResults,
@@ -61,13 +65,15 @@ from kvnode.store import (
     WriteResult,
     WriteResultOrError,
 )
-from kvnode.topology.ids import NodeId, partition_of
+from kvnode.topology.ids import NodeId, is_secret_id, partition_of
 from kvnode.topology.ring import ReplicaTarget
 from kvnode.tracing import CURRENT_SPAN
 from kvnode.views.formatting import format_count
 
 #: An alias, because looking up an enum member is ten times slower in Python 3.11.
 _QUORUM_REACHED: Final = QuorumState.REACHED
+#: The part of a delete's wait that is kept for its replicas to step aside.
+_STEP_ASIDE_TIME_S: Final = 0.4
 
 
 class Write:
@@ -82,6 +88,12 @@ class Write:
         count_quarantined: Whether a replica counts toward the quorum even if it has quarantined the
             record as possibly deleted.
     """
+
+    # Few writes change these, and every assignment in the constructor would slow down all writes.
+    #: The replicas that have stepped aside; None until they are asked (rule 7).
+    _aside: tuple[NodeId, ...] | None = None
+    #: When a delete stops waiting for unresponsive replicas, and for any that it does not need.
+    _straggler_deadline_s = _patience_ends_s = 0.0
 
     def __init__(
         self,
@@ -110,13 +122,18 @@ class Write:
         self.span = CURRENT_SPAN.get()
         #: Whether the response waits for every healthy replica even after the quorum is reached, as
         #: a client's delete does (rule 7).
-        self.waits_for_all_replicas = not from_replica and has_tombstone(records.flat[1])
-        #: When ``expire`` is called (``kvnode.rpc.timers.DeadlineEntry``).
-        self.deadline_s = (
-            context.straggler_deadline_s(request_deadline_s)
-            if self.waits_for_all_replicas
-            else request_deadline_s
+        self.waits_for_all_replicas = (
+            has_tombstone(records.flat[1])
+            and not from_replica
+            and not all(map(is_secret_id, records.ids))
         )
+        #: When ``expire`` is called (``kvnode.rpc.timers.DeadlineEntry``).
+        self.deadline_s = request_deadline_s
+        if self.waits_for_all_replicas:
+            now_s = context.clock.monotonic_s()
+            self._straggler_deadline_s = context.straggler_deadline_s(request_deadline_s)
+            self._patience_ends_s = attempt_deadline_s(now_s, request_deadline_s)
+            self.deadline_s = now_s + STRAGGLING_AFTER_S
         self._timeout_handle = context.write_timers.add(self)
         #: Whether the documents are durable in the outbox (the queue for other regions). It is true
         #: from the start if they need no outbox entry (rule 6).
@@ -208,8 +225,9 @@ class Write:
     def expire(self) -> None:
         """Handle the timer: stop waiting for slow replicas, or fail the write at its deadline."""
         if self.waits_for_all_replicas:
-            self.waits_for_all_replicas = False
-            self.deadline_s = self.request_deadline_s
+            self.deadline_s = self._check_for_stragglers()
+            if self.deadline_s <= self.context.clock.monotonic_s():
+                self.waits_for_all_replicas, self.deadline_s = False, self.request_deadline_s
             self._timeout_handle = self.context.write_timers.add(self)
             self._complete_acknowledged_writes()
             return
@@ -218,6 +236,47 @@ class Write:
                 self._get_or_create_document_write(position)
         for write in self._document_writes.values():
             write.expire()
+
+    def _check_for_stragglers(self) -> float:
+        """Ask slow replicas to step aside when that is due, and return when to check again."""
+        context, until_s = self.context, self._straggler_deadline_s
+        now_s = context.clock.monotonic_s()
+        tallies = [write.tally for write in self._document_writes.values()] or [self._tally]
+        waiting = [tally for tally in tallies if tally.pending_count]
+        slow = dict.fromkeys(node for tally in waiting for node in self._replicas_without(tally))
+        if self._aside is None:
+            # If all disks are equally slow, none should have its reads confirmed.
+            if until_s - now_s > _STEP_ASIDE_TIME_S and not all(map(self._has_majority, waiting)):
+                return now_s + STRAGGLING_AFTER_S
+            self._aside = ()
+            ask_to_step_aside(context, slow, self._patience_ends_s, self._on_stepped_aside)
+        silent_s = silent_from_s(context, (node for node in slow if node not in self._aside))
+        return max(until_s, min(silent_s, self._patience_ends_s))
+
+    def _on_stepped_aside(self, node: NodeId) -> None:
+        self._aside = (*(self._aside or ()), node)
+        if not self.results.done():
+            self._complete_acknowledged_writes()
+
+    def _replicas_without(self, tally: WriteTally) -> list[NodeId]:
+        """Return the replicas that were sent the write, and have not acknowledged it."""
+        return [
+            target.node
+            for target in self.plan.targets
+            if target.hint_for is None and target.node not in tally.acked_by
+        ]
+
+    def _has_majority(self, tally: WriteTally) -> bool:
+        return tally.acked - tally.hint_count > self.context.copies // 2
+
+    def awaits_replica(self, tally: WriteTally) -> bool:
+        """Return whether a delete must wait for a replica although it has its quorum (rule 7)."""
+        if not (self.waits_for_all_replicas and tally.pending_count):
+            return False
+        aside = self._aside
+        return aside is None or not (
+            self._has_majority(tally) and {*aside}.issuperset(self._replicas_without(tally))
+        )
 
     def on_replica_response(self, target: ReplicaTarget, discrepancies: MergeDiscrepancies) -> None:
         """Handle a replica's response to the write, or its failure (``kvnode.rpc.merges``)."""
@@ -243,7 +302,7 @@ class Write:
         if not self.is_outbox_durable:
             return
         tally, context = self._tally, self.context
-        is_awaited = self.waits_for_all_replicas and tally.pending_count
+        is_awaited = self.waits_for_all_replicas and self.awaits_replica(tally)
         if not (self._is_quorum_reached or is_awaited) and tally.verdict is _QUORUM_REACHED:
             self._is_quorum_reached = True
             context.peer_batches.flush()
@@ -472,7 +531,7 @@ class DocumentWrite:
         tally, write = self.tally, self._write
         if not self._is_complete:
             verdict = tally.verdict
-            is_awaited = write.waits_for_all_replicas and tally.pending_count
+            is_awaited = write.awaits_replica(tally)
             if verdict is QuorumState.REACHED and write.is_outbox_durable and not is_awaited:
                 self._context.peer_batches.flush()
                 acked, required, copies = tally.acked, tally.required, self._context.copies

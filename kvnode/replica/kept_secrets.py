@@ -7,13 +7,16 @@ the reservation on, because any message may bring the tombstone that erases the 
 Rules
 -----
 1. Everything here is in memory only. Losing an entry can make a repeat fail, and nothing else.
-2. An entry lasts for REPEAT_WINDOW_S from its first reservation. A repeat does not extend that.
+2. An entry lasts for REPEAT_WINDOW_S from the latest take that found the secret live. A repeat does
+   not extend that.
 3. The entries count toward ``http.memory_bytes_max``, and use at most an eighth of it. Large
    secrets get half of that, so that they cannot crowd out logins. A take that finds no space still
    succeeds, but cannot be repeated.
 4. An erasure drops the entries of its secrets after it has erased their records, and before it
    reports anything. So does a search for a subject, after which an erasure may end without an
    order. An entry is therefore never counted as a document, and never delays a receipt.
+5. An entry starts only while the replica has no tombstone, and a vote for a take without a claim
+   drops it. So an entry shows for which claim the replica has voted, or that it has not voted yet.
 """
 
 import asyncio
@@ -33,19 +36,26 @@ _SHARE_OF_MEMORY: Final = 1 / 8
 #: The memory of an entry without its record.
 _OVERHEAD_BYTES: Final = 512
 _EVICTION_INTERVAL_S: Final = 1.0
+#: How many attempts can wait for a vote. A further one displaces the oldest.
+_ATTEMPTS_MAX: Final = 128
 
 
-class KeptSecret(Struct, gc=False):
-    """One repeatable take on one replica."""
+class KeptSecret(Struct):
+    """The repeatable takes of one secret on one replica."""
 
-    claim: bytes
     #: The live record, or None if this replica has missed the create.
     record: bytes | None
-    #: The tokens of the take's latest attempts.
-    tokens: tuple[bytes, ...]
+    #: The claim of each attempt that has not been released, by its token, oldest first.
+    claims: dict[bytes, bytes]
     expires_at_s: float
     size_bytes: int
-    has_voted: bool = False
+    #: The claim for which this replica has voted; empty if it has not voted (rule 5).
+    voted_claim: bytes = b""
+
+    def add_attempt(self, token: bytes, claim: bytes) -> None:
+        self.claims[token] = claim
+        if len(self.claims) > _ATTEMPTS_MAX:
+            del self.claims[next(iter(self.claims))]
 
 
 class KeptSecrets:
@@ -65,13 +75,17 @@ class KeptSecrets:
         return kept if kept is not None and self._now_s() < kept.expires_at_s else None
 
     def keep(self, document_id: bytes, claim: bytes, token: bytes, record: bytes | None) -> None:
-        """Start a take's entry in place of any other, if there is space (rule 3)."""
-        self.drop(document_id)
+        """Start or renew a live secret's entry, if there is space (rule 3)."""
+        claims = {token: claim}
+        if (earlier := self.entries.get(document_id)) is not None:
+            earlier.add_attempt(token, claim)
+            claims = earlier.claims
+            self.drop(document_id)
         capacity, size_bytes = self.capacity, _OVERHEAD_BYTES + len(record or b"")
         if capacity is None or not self._has_space(capacity, size_bytes):
             return
         expires_at_s = self._now_s() + REPEAT_WINDOW_S
-        self.entries[document_id] = KeptSecret(claim, record, (token,), expires_at_s, size_bytes)
+        self.entries[document_id] = KeptSecret(record, claims, expires_at_s, size_bytes)
         self.size_bytes += size_bytes
         capacity.count_memory(size_bytes)
         if not self._is_eviction_scheduled:

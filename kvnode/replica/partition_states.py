@@ -1,12 +1,13 @@
 """``PartitionStates`` decides what this node may do with its replica of each partition.
 
-Four independent facts restrict a replica. Each row shows what remains allowed, and a replica in
+Five independent facts restrict a replica. Each row shows what remains allowed, and a replica in
 several states has the restrictions of them all.
 
     state          the replica may have ...    write    read     answer alone   vote
     -------------  --------------------------  -------  -------  -------------  ----
     current                                    yes      yes      yes            yes
     behind         missed recent writes        yes      yes      no             yes
+    aside          deletes in a slow commit    yes      yes      no             yes
     on probation   lost acknowledged writes    yes      yes (1)  no             no
     without lease  an outdated disk            yes      no       no             no
     fenced         documents that were purged  (2)      no       no             no
@@ -16,7 +17,9 @@ owner that has compared the partition with this node.
 
     state          starts                           ends
     -------------  -------------------------------  --------------------------------------------
-    behind         at a start, pause or lost link   ``kvnode.services.repair.catchup``
+    behind         at a start, pause or lost link,  ``kvnode.services.repair.catchup``
+                   a full disk or rejected delete
+    aside          on request, or in a long commit  once its earlier changes are durable
     on probation   with a fence, or a lost record   ``kvnode.services.repair.probation``
     without lease  at a start, or when it expires   ``kvnode.services.membership.lease_manager``
     fenced         on an old disk, or a new owner   ``kvnode.services.repair.ledger``
@@ -87,6 +90,10 @@ class PartitionStates:
         self.leased_until_s = [inf] * partitions
         #: The partitions for which a peer may have writes that this replica lacks.
         self.behind: frozenset[int] = frozenset()
+        #: Called when this replica has rejected a delete. It makes the replica count as behind.
+        self.on_missed_delete: Callable[[], None] = lambda: None
+        #: The calls of ``step_aside`` that still wait for their commit.
+        self.aside_count = 0
         #: The regions that may have many writes which this region lacks.
         self.regions_ahead: Sequence[str] = ()
         #: Whether this node waits for those writes before it becomes ready.
@@ -168,13 +175,14 @@ class PartitionStates:
             self.pauses.check_for_pause()
         if partition in self.probation.excluded_from_reads:
             return FetchCaveat.ON_PROBATION
-        return FetchCaveat.BEHIND if partition in self.behind else None
+        return FetchCaveat.BEHIND if self.aside_count or partition in self.behind else None
 
     def read_caveat_for_document(self, document_id: bytes) -> FetchCaveat | None:
         """Return ``read_caveat`` for a document, usually without computing its partition."""
         now_s = self._now_s
         if (
             self.behind
+            or self.aside_count
             or self.probation.excluded_from_reads
             or now_s() >= self.pauses.awake_until_s
         ):
@@ -188,6 +196,15 @@ class PartitionStates:
         return self.regions_ahead
 
     # Changes of state.
+
+    def step_aside(self) -> None:
+        """Answer no read alone until all changes so far are durable, and so visible to reads."""
+        self.aside_count += 1
+        self.invalidate()
+        self._engine.call_when_durable(self._step_back_in)
+
+    def _step_back_in(self) -> None:
+        self.aside_count -= 1
 
     def set_regions_ahead(self, regions: Sequence[str]) -> None:
         if regions:

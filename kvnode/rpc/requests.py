@@ -1,8 +1,9 @@
 """Helpers that send a request to one node, to all nodes, or to each node in turn.
 
 ``request_with_failover`` fails over to the next node if a node is unreachable, times out, sends a
-malformed response, is overloaded or is not a cluster member. Any other response is final, even an
-error. A node that failed may still execute the request, so the request must be idempotent.
+malformed response, is overloaded, is short of disk space or is not a cluster member. Any other
+response is final, even an error. A node that failed may still execute the request, so the request
+must be idempotent.
 """
 
 import asyncio
@@ -56,6 +57,7 @@ _FAILOVER_ERROR_CODES: Final[tuple[FailureCode, ...]] = (
     "unreachable",
     "timeout",
     "overloaded",
+    "disk-low",
     MALFORMED_RESPONSE_CODE,
     "not-member",
 )

@@ -87,6 +87,21 @@ def start_and_report(
     start(run(), lambda _: None)
 
 
+async def result_within(coroutine: Coroutine[Any, Any, T], timeout_s: float) -> T:
+    """Like ``asyncio.wait_for``, but needs no task, and the coroutine goes on after a timeout."""
+
+    def begin(done: Callable[[T | Exception], None]) -> None:
+        timer = asyncio.get_running_loop().call_later(timeout_s, done, TimeoutError())
+
+        def on_result(result: T | Exception) -> None:
+            timer.cancel()
+            done(result)
+
+        start_and_report(coroutine, on_result)
+
+    return await await_callback_result(begin)
+
+
 async def await_callback_result(begin: Callable[[Callable[[T | Exception], None]], None]) -> T:
     """Call the callback-style function ``begin``, and wait for the result that it reports.
 

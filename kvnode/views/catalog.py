@@ -49,7 +49,7 @@ FindingCode = Literal[
     "disk-keeps-keys", "no-discard", "disk-unchecked", "stray-files", "disk-unreadable",
     "access-log", "access-log-off", "credentials-unread", "token-expired",
     "backup-unencrypted", "backup-recipient", "backup-lagging", "backup-damaged",
-    "backup-ahead",
+    "backup-ahead", "slow",
 ]  # fmt: skip
 
 _REMOVE_OLD_DATABASE_ADVICE: Final = (
@@ -269,6 +269,19 @@ FINDING_TYPES_BY_CATEGORY: Final[Mapping[str, Mapping[FindingCode, FindingType]]
             ),
             advice="check its load with `stele top`, and what else runs on its machine",
             cause="The node is short of CPU time.",
+        ),
+        "slow": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                "is much slower than the other nodes: it takes "
+                f"{format_numbers(v['lag_s'], '.2f')} s to respond to {format_values(v['others'])}"
+            ),
+            advice=(
+                "check its disk, its CPU time and its network for lost packets; `stele top` shows "
+                "its load"
+            ),
+            cause="Its disk is slow, it is short of CPU time, or its network loses packets.",
+            degrades_cluster=False,
         ),
         "connections": FindingType(
             Severity.WARNING,

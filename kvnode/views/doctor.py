@@ -223,10 +223,25 @@ def _node_findings(views: Sequence[NodeView], stuck: Container[str]) -> Iterator
         if view.problem and not is_reported:
             yield view.problem
         for finding in view.findings:
-            distinct.setdefault(
-                (finding.code, *finding.nodes, str(finding.values.get("why"))), finding
-            )
+            if finding.code != "slow":
+                distinct.setdefault(
+                    (finding.code, *finding.nodes, str(finding.values.get("why"))), finding
+                )
     yield from distinct.values()
+    yield from _slow_node_findings(views)
+
+
+def _slow_node_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
+    """Report the nodes that several peers find slow. A single peer may itself be the cause."""
+    reports: dict[tuple[str, ...], dict[str, Finding]] = {}
+    for view in views:
+        for finding in view.findings:
+            if finding.code == "slow":
+                reports.setdefault(tuple(finding.nodes), {})[view.node.id] = finding
+    for by_peer in reports.values():
+        first, *further = by_peer.values()
+        if further:
+            yield replace(first, values={**first.values, "others": list(by_peer)})
 
 
 def _with_tolerated_outages_as_warnings(

@@ -36,7 +36,7 @@ from tests.support.clusters import QUICK, Cluster, typed
 
 pytestmark = pytest.mark.cluster
 #: These depend on the speed and the disk of the machine.
-LOAD_FINDINGS = {"lag", "commits", *DISK_FINDINGS}
+LOAD_FINDINGS = {"lag", "commits", "slow", *DISK_FINDINGS}
 
 
 class Operator:

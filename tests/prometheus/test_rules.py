@@ -75,6 +75,10 @@ SteleDiskLow 1s 9s 13s critical
     stele_trouble{check="disk",weight="warning"} 0x9 1x99
 SteleDiskSlow 10s 50s 90s warning
     stele_trouble{check="commits",weight="note"} 0 1x20
+SteleNodeSlow 10s 100s 130s warning node=a1
+    stele_slow_peer_response_seconds{node="a2",peer="a1"} 0.3x20
+    stele_slow_peer_response_seconds{node="a3",peer="a1"} _x5 0.3x15
+    stele_slow_peer_response_seconds{peer="a2"} 0.3x20
 SteleClockSkewed 1s 9s 13s critical
     stele_trouble{check="clock",weight="warning"} 0x9 1x99
 SteleClocksJumped 1s 38s 41s critical

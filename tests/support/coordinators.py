@@ -2,6 +2,7 @@
 
 import asyncio
 from functools import partial
+from types import MappingProxyType
 
 import pytest
 
@@ -39,6 +40,9 @@ heres = pytest.mark.parametrize("here", [A1, A4])
 
 class Line(Wire):
     """A wire that also records which writes are sent as urgent."""
+
+    #: No replica has a link on which it could be asked to step aside.
+    usable_links = MappingProxyType({})
 
     def request(self, node, op, deadline_s, fields, *more):
         if op is Op.MERGE:

@@ -37,6 +37,7 @@ from tests.support.key_files import MemoryKeyFiles
 
 #: Most work on the key files is a write and a sync of each copy.
 _KEY_FILE_STEPS = 4
+_STUCK_POLL_S = 0.05
 
 
 class DiskImage(dict):
@@ -58,6 +59,8 @@ class MemoryDisk:
         self.damaged: set[bytes] = set()
         #: Returns whether reading the row with this key fails now, as in a table after EIO.
         self.fails_to_read = lambda key: False
+        #: "hung" or "full" while no commit can finish.
+        self.stuck = ""
         #: By key, the deleted and replaced values that LevelDB would still have in its files, as
         #: far as they can be opened. A test that looks at them starts with an empty dict.
         self.old_values: dict[bytes, list[bytes]] | None = None
@@ -334,6 +337,10 @@ class MemoryEngine(SealingEngine):
         self._loop.call_later(self._commit_latency_s(), self._apply, self.batch_in_flight, changes)
 
     def _apply(self, changes, stored):
+        if self._disk.stuck:
+            self.out_of_space = self._disk.stuck == "full"
+            self._loop.call_later(_STUCK_POLL_S, self._apply, changes, stored)
+            return
         try:
             self._disk.apply(changes, stored)
         except OSError as error:

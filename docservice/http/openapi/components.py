@@ -65,6 +65,12 @@ RESPONSE_HEADERS: Final[Mapping[str, JsonObject]] = {
         "For a traced request: the trace id and the server's span (W3C Trace Context).",
         "00-4bf92f3577b34da6a3ce929d0e0e4736-bf8c9af91b251676-01",
     ),
+    "Stele-Hedging": _response_header(
+        "A comma-separated list. With `takes`, the attempts of a repeatable take may overlap, so a "
+        "client may send it to a second server while it waits for the first. It is absent unless "
+        "all nodes are known to allow that.",
+        "takes",
+    ),
     "Stele-Region": _response_header("The region that served the request.", "a"),
     "Stele-Session": _response_header(
         "The session token, which records what the client has seen. Send it with later "

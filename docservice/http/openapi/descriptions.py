@@ -186,13 +186,14 @@ HASH_KEYS: Final = Description(
 
 # Secrets
 
+_SECRET_HEADERS: Final = (*_COMMON_RESPONSE_HEADERS, "Stele-Hedging")
 _TICKET_CODES: Final = (*_BODY_ERROR_CODES, "invalid-ticket", "home-unavailable")
 _ERASING_SECRET_CODES: Final = (*_TICKET_CODES, "write-timeout", "disk-low", "short-of-memory")
 CREATE_SECRET: Final = Description(
     "createSecret",
     "Create a secret",
     [*components.DIGEST_PARAMETERS, components.TTL_PARAMETER],
-    {"201": Success("Its ticket and its handle.", _COMMON_RESPONSE_HEADERS, CreatedSecretResponse)},
+    {"201": Success("Its ticket and its handle.", _SECRET_HEADERS, CreatedSecretResponse)},
     [
         *(*_BODY_ERROR_CODES, "write-timeout", "content-too-large", "deleted", "disk-low"),
         *("upgrade-not-finalized", "short-of-memory"),
@@ -207,7 +208,7 @@ TAKE_SECRET: Final = Description(
     "takeSecret",
     "Open a secret and erase it",
     [*components.DIGEST_PARAMETERS, components.NONCE_PARAMETER, components.REPEATABLE_PARAMETER],
-    {"200": Success("The content.", _COMMON_RESPONSE_HEADERS, TakenSecretResponse)},
+    {"200": Success("The content.", _SECRET_HEADERS, TakenSecretResponse)},
     [*_ERASING_SECRET_CODES, "deleted", "ticket-expired", "corrupt-record"],
     body=TakeSecretRequest,
     details="At most one caller gets the content. With Request-Nonce and `Prefer: repeatable`, "
@@ -219,7 +220,7 @@ SECRET_STATUS: Final = Description(
     "getSecretStatus",
     "Find out what has become of a secret",
     components.DIGEST_PARAMETERS,
-    {"200": Success("The status.", _COMMON_RESPONSE_HEADERS, SecretStatusResponse)},
+    {"200": Success("The status.", _SECRET_HEADERS, SecretStatusResponse)},
     [*_TICKET_CODES, "read-timeout"],
     body=SecretStatusRequest,
     details="Does not use up the secret.",
@@ -229,7 +230,7 @@ WITHDRAW_SECRET: Final = Description(
     "withdrawSecret",
     "Erase a secret before it is taken",
     [*components.DIGEST_PARAMETERS, components.NONCE_PARAMETER],
-    {"200": Success("Whether it has won.", _COMMON_RESPONSE_HEADERS, WithdrawalResponse)},
+    {"200": Success("Whether it has won.", _SECRET_HEADERS, WithdrawalResponse)},
     [*_ERASING_SECRET_CODES, "read-timeout"],
     body=WithdrawSecretRequest,
     details="It is safe to repeat; `status` then shows whether an earlier attempt has won.",

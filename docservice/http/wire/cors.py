@@ -23,8 +23,8 @@ _ANY_ORIGIN: Final = "*"
 #: The response headers that a page may read, in addition to those that browsers always expose.
 _EXPOSE_HEADERS_LINE: Final = (
     "Access-Control-Expose-Headers: Accept-Ranges, Content-Location, Content-Range, ETag, "
-    "Idempotency-Replayed, Location, Preference-Applied, Retry-After, Stele-Acks, Stele-Receipt, "
-    "Stele-Region, Stele-Routing, Stele-Session, traceparent, X-Request-Id\r\n"
+    "Idempotency-Replayed, Location, Preference-Applied, Retry-After, Stele-Acks, Stele-Hedging, "
+    "Stele-Receipt, Stele-Region, Stele-Routing, Stele-Session, traceparent, X-Request-Id\r\n"
 )
 #: The fixed headers of a preflight response. The wildcard allows extra headers that libraries add,
 #: but browsers never apply it to Authorization. Max-Age is two hours, the most that Chromium

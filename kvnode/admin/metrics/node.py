@@ -88,6 +88,12 @@ def _request_metrics(node: Node) -> Iterator[Metric]:
         rpc_durations(node.transport.response_stats),
         by=("op", "peer"),
     )
+    yield gauge(
+        "stele_slow_peer_response_seconds",
+        "Usual response time of each node of this region that is much slower than the others.",
+        dict[str, float](node.gossip.slow_peers.response_s_by_node.items()),
+        by="peer",
+    )
 
 
 def _storage_metrics(node: Node) -> Iterator[Metric]:

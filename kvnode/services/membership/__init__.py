@@ -3,6 +3,7 @@
     gossip.py                   exchanges membership state with peers, and spreads suspicions
     neighbours.py               selects the few peers that a node monitors, and tracks other
                                 regions' live nodes
+    slow_peers.py               finds the peers that respond much more slowly than the others
     clocks.py                   compares this node's clock with its peers' clocks and with monotonic
                                 time
     lease_manager.py            obtains and grants leases, which confirm that a disk is current

@@ -28,6 +28,7 @@ from kvnode.rpc.response_types import DONE, GossipResponse
 from kvnode.rpc.schema import Empty, Operation, Request, Response
 from kvnode.services.context import PeerClockReadingCallback, ServiceBase, ServiceContext
 from kvnode.services.membership.neighbours import NeighbourMonitor, ignore_response
+from kvnode.services.membership.slow_peers import SlowPeers
 from kvnode.services.service import RunOutcome
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import (
@@ -72,6 +73,7 @@ class Gossip(ServiceBase):
             now_s=self._clock.monotonic_s(),
         )
         self.neighbours = NeighbourMonitor(context)
+        self.slow_peers = SlowPeers()
         self._on_member_status_change = on_change
         self._observe_clock = observe_clock
 
@@ -84,6 +86,8 @@ class Gossip(ServiceBase):
         self._log_changes(membership.check_timeouts(now_s))
         self._spread_suspicions(membership.due_liveness_queries(now_s))
         peers = [member for member in membership.members() if member.node != membership.node]
+        totals = self._transport.response_stats
+        self.slow_peers.update({peer.node: totals.get(peer.node, {}) for peer in peers}, now_s)
         for node in choose_gossip_peers(peers, self._context.entropy.uniform(0.0, 1.0)):
             self._request(
                 node,

@@ -18,6 +18,9 @@ Rules
    peer connects soon after a start or a pause.
 5. A peer that other nodes can reach, but this node cannot, skips this node in all its writes. So
    all partitions are behind for as long as that lasts, and the repairs start afterwards.
+6. The same holds while this node's disk is full, and after it has rejected a delete.
+7. Reads see only durable changes. So the replica steps aside during a long commit, which may have
+   deletes that no coordinator has waited for, such as those of an erasure.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -32,6 +35,8 @@ from kvnode.topology.ids import NodeId, PartitionId
 
 #: Short enough that a timer which fires a little late is not mistaken for a pause.
 _INTERVAL_S: Final = 0.25
+#: Such a commit is noticed before a delete stops waiting for it (``PROBE_TIMEOUT_S``).
+_LONG_COMMIT_S: Final = 0.3
 
 
 class CatchUp(ServiceBase):
@@ -53,7 +58,8 @@ class CatchUp(ServiceBase):
         super().__init__(context)
         self._ledger = ledger
         self._unreachable_peers = unreachable_peers
-        self._has_broken_link = False
+        #: Whether writes may be passing this replica by right now (rules 5 and 6).
+        self._is_missing_writes = False
         self._pauses = self._states.pauses
         #: For each peer and partition that awaits a repair, the sequence number of the last repair
         #: that is too early to count.
@@ -63,7 +69,13 @@ class CatchUp(ServiceBase):
     def start(self) -> None:
         """Assume that writes were missed. Call this just before the node connects to its peers."""
         self._pauses.watch_for_pauses(self._on_pause)
+        self._states.on_missed_delete = self._on_missed_delete
         self._rejoin()
+
+    def _on_missed_delete(self) -> None:
+        if not self._is_missing_writes:
+            self._is_missing_writes = True
+            self._update_behind()
 
     def _on_pause(self, paused_s: float) -> None:
         self._log.info("node.resumed", paused_s=round(paused_s, 3))
@@ -101,7 +113,7 @@ class CatchUp(ServiceBase):
         self._update_behind()
 
     def _update_behind(self) -> None:
-        if self._has_broken_link:
+        if self._is_missing_writes:
             self._states.set_behind(frozenset(self._rings.partitions_of(self._node)))
             return
         is_reconnecting = self._pauses.is_reconnecting()
@@ -114,7 +126,9 @@ class CatchUp(ServiceBase):
 
     async def run_once(self) -> RunOutcome:
         self._pauses.check_for_pause()
-        self._check_links()
+        self._check_for_missed_writes()
+        if self._disk.running_commit_s() >= _LONG_COMMIT_S and not self._states.aside_count:
+            self._states.step_aside()
         for peer in filter(self._transport.connected, self._awaited):
             self._request_missing_repairs(peer)
         was_behind = bool(self._states.behind)
@@ -123,9 +137,10 @@ class CatchUp(ServiceBase):
             self._log.info("node.caught_up")
         return RunOutcome.IDLE
 
-    def _check_links(self) -> None:
-        was_broken, self._has_broken_link = self._has_broken_link, bool(self._unreachable_peers())
-        if was_broken and not self._has_broken_link:
+    def _check_for_missed_writes(self) -> None:
+        was_missing = self._is_missing_writes
+        self._is_missing_writes = self._disk.out_of_space or bool(self._unreachable_peers())
+        if was_missing and not self._is_missing_writes:
             self._await_repairs(self._rings.partitions_of(self._node))
 
     def _request_missing_repairs(self, peer: NodeId) -> None:

@@ -93,7 +93,9 @@ def node():
         ),
         replica=Fake(
             disk_low=False,
-            disk=Fake(average_commit_duration_s=lambda: 0.1),
+            disk=Fake(
+                average_commit_duration_s=lambda: 0.1, running_commit_s=float, out_of_space=False
+            ),
             conflicts=[],
             sealing=Fake(medium_risks=list, old_database_directories=list),
             erasure_orders=Fake(
@@ -105,6 +107,7 @@ def node():
             hints=Fake(pending_repairs=list),
             states=Fake(probation=Fake(started_at_s={})),
         ),
+        gossip=Fake(slow_peers=Fake(response_s_by_node={})),
         background_throttle=Fake(lag_s=0.0),
         background=Fake(
             scrub=scrub(),
@@ -191,6 +194,10 @@ def test_healthy_node_has_no_findings():
             "commits",
             "warning",
             {"commit_s": 0.42},
+        ),
+        (
+            {"gossip.slow_peers.response_s_by_node": {"a1": 0.3}},
+            *("slow", "warning", {"others": ["a1"], "lag_s": 0.3}),
         ),
         ({"state.incarnations.copy_detected_ms": 7}, "copy", "warning", {"at_ms": 7}),
         ({"replica.conflicts": [1, 2]}, "conflicts", "note", {"count": 2}),

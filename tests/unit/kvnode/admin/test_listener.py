@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry
 
-from cluster.edge.policy import SERVING_HEALTH_CHECK_PATH
+from cluster.edge.policy import SERVING_HEALTH_CHECK_PATH, WRITABLE_HEALTH_CHECK_PATH
 from kvnode.admin import events, listener
 from kvnode.admin.events import EventRingBuffer, LogEventsEndpoint
 from kvnode.admin.health import CheckSeverity, HealthCheckResult
@@ -117,6 +117,15 @@ async def test_readiness_endpoints_distinguish_ready_degraded_and_unready_nodes(
                 200 if serves else 503,
                 serves,
             )
+
+
+async def test_node_that_cannot_store_writes_is_ready_but_avoided_by_load_balancers():
+    async with listening() as (offered, client):
+        offered.checks[0] = HealthCheckResult("writes", CheckSeverity.NOTE, "has a stalled disk")
+        paths = "/readyz", WRITABLE_HEALTH_CHECK_PATH, SERVING_HEALTH_CHECK_PATH
+        answers = [await client.get(path) for path in paths]
+        assert [answer.status for answer in answers] == [200, 503, 200]
+        assert ENVOY_DEGRADED_HEADER in answers[2].headers
 
 
 async def test_admin_api_serves_valid_requests_and_explains_why_it_rejects_invalid_ones():

@@ -93,7 +93,8 @@ def test_every_combination_of_states_in_the_first_phase(name):
         assert tally.is_reserved == is_reserved
         decided = [*map(tally.is_reservation_decided, (None, LIVE, DELETED))]
         assert decided == [has_all, has_all or is_reserved, has_all or is_reserved], states
-        holders = nodes_with(states, state.RESERVING, state.RESERVED, state.MAYBE_RESERVED)
+        holding = state.RESERVING, state.RESERVED, state.MAYBE_RESERVED, state.BUSY
+        holders = nodes_with(states, *holding)
         assert tally.possible_holders() == holders
 
 

@@ -124,5 +124,5 @@ async def test_batch_keeps_the_record_that_it_has_read_unless_that_is_being_eras
         replica.merge_all([(holder.id, holder.tombstone)], lambda _: None)
     outcomes = holder.takes.reserve_all([(holder.id, CLAIM)], TOKENS[0], 1, 5.0, has_claims=True)
     assert outcomes == [(ReserveResult.GRANTED, stored)]
-    kept = [(entry.claim, entry.record) for entry in replica.kept_secrets.entries.values()]
-    assert kept == ([] if is_being_erased else [(CLAIM, stored)])
+    kept = [(entry.claims, entry.record) for entry in replica.kept_secrets.entries.values()]
+    assert kept == ([] if is_being_erased else [({TOKENS[0]: CLAIM}, stored)])

@@ -34,8 +34,10 @@ async def test_take_gets_a_vote_only_while_its_reservation_holds(event):
     takes = takes_of(voter)
     assert reserve(takes, OURS) is ReserveResult.GRANTED
     assert reserve(takes, THEIRS) is ReserveResult.BUSY
-    takes.release(ID, OURS if event == "release" else THEIRS)
-    if event == "expiry":
+    takes.release(ID, THEIRS)
+    if event == "release":
+        takes.release(ID, OURS)
+    elif event == "expiry":
         await asyncio.sleep(TAKE_TIMEOUT_MAX_S)
     elif event == "probation":
         voter.replica.states.probation.start(0)
@@ -45,6 +47,33 @@ async def test_take_gets_a_vote_only_while_its_reservation_holds(event):
         for token in (THEIRS, OURS, OURS)
     ]
     assert votes == [False, event is None, False]
+
+
+@pytest.mark.parametrize("tokens", [(OURS, THEIRS), (THEIRS, OURS)])
+@virtually
+async def test_holder_or_contender_gets_the_only_vote_by_coming_first(tokens):
+    voter, record = Voter(), Record(document(1))
+    await voter.store(record)
+    takes = takes_of(voter)
+    assert (reserve(takes, OURS), reserve(takes, THEIRS)) == (
+        ReserveResult.GRANTED,
+        ReserveResult.BUSY,
+    )
+    tombstone = encode(ID, deletion_of(record, 2, erased=True))
+    votes = [await voter.call(takes.store_tombstone_and_vote, ID, one, tombstone) for one in tokens]
+    assert votes == [True, False]
+    assert not takes.is_reserved(ID)
+
+
+@virtually
+async def test_contender_counts_as_a_reservation_until_it_expires():
+    takes = takes_of(Voter())
+    reserve(takes, OURS)
+    reserve(takes, THEIRS)
+    takes.release(ID, OURS)
+    assert takes.is_reserved(ID)
+    await asyncio.sleep(TAKE_TIMEOUT_MAX_S + 1)
+    assert not takes.is_reserved(ID)
 
 
 @virtually

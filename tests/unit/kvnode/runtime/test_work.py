@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvnode.runtime.work import CallbackResult, next_iteration, start
+from kvnode.runtime.work import CallbackResult, next_iteration, result_within, start
 
 each_result = pytest.mark.parametrize("result", ["value", None, KeyError("missing")])
 
@@ -54,3 +54,26 @@ async def test_result_after_a_cancellation_is_ignored():
     await next_iteration()
     callbacks[0]("late")
     assert ends == [None]
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_time_limit_needs_no_task_and_leaves_the_work_running(is_late):
+    gate, ended, steps = asyncio.Event(), asyncio.Future(), []
+
+    async def work():
+        if is_late:
+            await gate.wait()
+        steps.append("finished")
+        return "in time"
+
+    async def limited():
+        try:
+            return await result_within(work(), 0.01)
+        except TimeoutError:
+            return "late"
+
+    ended.get_loop().call_soon(start, limited(), ended.set_result)
+    assert await ended == ("late" if is_late else "in time")
+    gate.set()
+    await next_iteration()
+    assert steps == ["finished"]

@@ -53,6 +53,14 @@ def test_healthy_cluster_has_no_findings():
     assert findings(sound()) == findings(sound(TWO), TWO) == []
 
 
+def test_slow_node_is_named_only_if_two_peers_agree():
+    views = sound()
+    for peer, expected in [("a2", []), ("a3", [("slow", "a1")])]:
+        says(views, peer, findings=[make_finding("slow", "a1", others=[peer], lag_s=0.3)])
+        assert codes(views) == expected
+    assert "takes 0.30 s to respond to a2" in describe_finding(findings(views)[0]).symptom
+
+
 #: A healthy link to another region.
 SEEN = RegionLinkView(["b1", "b2", "b3"], 0.3, "b1", 0, 0, watermark_ms=1_767_225_600_000)
 CUT = replace(SEEN, connected=[], queued_writes=400, lag_s=99.0, cut_off_since_ms=1_767_225_600_000)

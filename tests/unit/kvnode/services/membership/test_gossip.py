@@ -101,7 +101,7 @@ class Node:
 
     def __init__(self, world, name, incarnation):
         self.world, self.name, self.ahead_ms = world, name, 0
-        self.linked = {}
+        self.linked, self.response_stats = {}, {}
         self.watched = set()
         self.doubted = set()
         self.sent = []

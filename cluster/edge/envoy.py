@@ -28,6 +28,9 @@ _TYPE_URL_PREFIX: Final = "type.googleapis.com/envoy"
 #: How many times Envoy may choose a node for one retry. Envoy chooses among all nodes, and chooses
 #: again if the request was already sent to the chosen node.
 _HOST_SELECTION_ATTEMPTS_MAX: Final = 5
+#: How many nodes Envoy draws for a request, of which it takes the least busy. It may draw one node
+#: repeatedly, so with the default of 2, a hung node of three would get a ninth of all requests.
+_LEAST_REQUEST_CHOICES: Final = 8
 #: The limits on requests and bytes in flight on one HTTP/2 connection.
 _HTTP2_STREAMS_MAX: Final = 100
 _HTTP2_STREAM_WINDOW_BYTES: Final = 64 * 1024
@@ -310,7 +313,8 @@ def _retry_settings_by_request(
     settings: ClusterSettings,
 ) -> Iterator[tuple[list[JsonObject], JsonObject]]:
     """Yield (header matchers, a route's retry settings) for each kind of request, in order."""
-    on_503 = {"retriable_status_codes": [policy.UNAVAILABLE_ERROR["status"]]}
+    on_507 = [policy.DISK_LOW_STATUS]
+    on_503 = {"retriable_status_codes": [policy.UNAVAILABLE_ERROR["status"], *on_507]}
 
     def repeatable(hedge_delay_s: float) -> JsonObject:
         reasons = "connect-failure,reset,refused-stream,retriable-status-codes"
@@ -326,12 +330,12 @@ def _retry_settings_by_request(
     yield [regex_matcher(":method", "|".join(policy.READ_METHODS))], soon
     for write in policy.repeatable_writes(settings):
         yield request_matchers(write), late if write.may_wait_for_region else soon
-    unsent = "connect-failure,reset-before-request"
+    unapplied = "connect-failure,reset-before-request,retriable-status-codes"
     # A write that got 503 has stored no document.
-    rejected = _retry_policy(f"{unsent},retriable-status-codes", **on_503)
+    rejected = _retry_policy(unapplied, **on_503)
     yield [header_matcher(":method", "DELETE")], {"retry_policy": rejected}
     yield request_matchers(policy.UNCONDITIONAL_PUT), {"retry_policy": rejected}
-    yield [], {"retry_policy": _retry_policy(unsent)}
+    yield [], {"retry_policy": _retry_policy(unapplied, retriable_status_codes=on_507)}
 
 
 def _retry_policy(on: str, **more: object) -> JsonObject:
@@ -385,6 +389,7 @@ def _upstream_cluster(
         "name": policy.backend_name(region),
         "connect_timeout": _format_duration(policy.CONNECT_TIMEOUT_S),
         "lb_policy": "LEAST_REQUEST",
+        "least_request_lb_config": {"choice_count": _LEAST_REQUEST_CHOICES},
         "common_lb_config": {
             # Never send requests to a node whose check fails. A node that serves but is not ready
             # passes it as degraded, and gets requests only if no node is ready.

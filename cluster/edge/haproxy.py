@@ -157,7 +157,7 @@ def _defaults_section(settings: ClusterSettings, secure: LoadBalancerTlsFiles | 
         f"timeout check {_format_ms(policy.HEALTH_CHECK_TIMEOUT_S)}",
         "option httpchk",
         "# A node of another cluster on the same port rejects this check.",
-        *_health_check_lines(settings, policy.READY_PATH),
+        *_health_check_lines(settings, policy.WRITABLE_HEALTH_CHECK_PATH),
         " ".join(
             (
                 f"default-server check inter {_format_ms(policy.HEALTH_CHECK_INTERVAL_S)}",
@@ -327,7 +327,7 @@ def _statistics_section(settings: ClusterSettings, secure: LoadBalancerTlsFiles 
 
 
 def _fallback_backend_section(settings: ClusterSettings, region: str) -> Section:
-    """Return the fallback backend, which HAProxy uses while no node passes ``/readyz``.
+    """Return the fallback backend, which HAProxy uses while no node passes ``/readyz?writable``.
 
     The backend routes to the nodes that pass the weaker check ``/readyz?serving``.
 

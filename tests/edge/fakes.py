@@ -11,7 +11,11 @@ from math import inf
 
 import msgspec
 
-from cluster.edge.policy import IDEMPOTENCY_KEY_HEADER, READY_PATH, SERVING_HEALTH_CHECK_PATH
+from cluster.edge.policy import (
+    IDEMPOTENCY_KEY_HEADER,
+    SERVING_HEALTH_CHECK_PATH,
+    WRITABLE_HEALTH_CHECK_PATH,
+)
 from docservice.http.wire.problems import NO_ENVOY_RETRY_HEADER
 from kvnode.topology.settings import ClusterSettings, EdgeSettings, HttpSettings, NodeSettings
 from kvnode.views.nodes import ENVOY_DEGRADED_HEADER
@@ -37,7 +41,7 @@ class FakeNode:
     ``behaviour`` is what becomes of a request. "serves": success, with the node's name. "refuses":
     503. "rejects": 503 with ``same_region``, after ``rejects_after_s``. "breaks": it is read, and
     the connection closed. "hangs": it is read, and no response is sent. "waits": success, once
-    ``released`` is set.
+    ``released`` is set. "is full": 507.
     """
 
     def __init__(self, name, tls=None):
@@ -114,7 +118,7 @@ def _handler(node):
                     self.rfile.read(size + 2)
                 self.rfile.readline()
             node.hosts.add(self.headers["Host"])
-            if self.path in {READY_PATH, SERVING_HEALTH_CHECK_PATH}:
+            if self.path in {WRITABLE_HEALTH_CHECK_PATH, SERVING_HEALTH_CHECK_PATH}:
                 serves = node.serves and self.path == SERVING_HEALTH_CHECK_PATH
                 self.say(200 if node.ready or serves else 503, degraded=not node.ready)
                 return
@@ -130,7 +134,7 @@ def _handler(node):
                 self.say(503, same_region=True)
             else:
                 made = 201 if self.command == "POST" else 200
-                self.say(503 if node.behaviour == "refuses" else made)
+                self.say({"refuses": 503, "is full": 507}.get(node.behaviour, made))
 
         def say(self, status, *, degraded=False, same_region=False):
             body = json.dumps({"node": node.name}).encode()

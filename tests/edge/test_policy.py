@@ -199,6 +199,16 @@ def test_idempotent_requests_are_retried_on_another_node(balancer, nodes, behavi
         assert time.monotonic() - sent_s < waits_s + LENIENCE_S
 
 
+def test_any_write_moves_on_from_a_node_that_is_short_of_disk_space(balancer, nodes):
+    if balancer.name != ENVOY:
+        pytest.skip("HAProxy cannot retry a 507, and relies on its health check")
+    behave(nodes, "is full", "a1")
+    for request in [("POST", {}), ("PUT", {"If-None-Match": "*"}), ("DELETE", {}), *REPEATABLE]:
+        nodes["a1"].received.clear()
+        while not nodes["a1"].received:
+            assert send(balancer, *request).json["node"] != "a1"
+
+
 #: Headers with which a client could steer a load balancer. Envoy obeys its own headers from trusted
 #: clients, which used to mean every private address.
 MEDDLING = {

@@ -211,7 +211,13 @@ def _load_balancer_findings(
 ) -> Iterator[Finding]:
     if edge is None:
         return
-    ready = [view.node.id for view in views if view.state is NodeState.READY]
+    # A load balancer avoids a node with a full or stalled disk on purpose.
+    ready = [
+        view.node.id
+        for view in views
+        if view.state is NodeState.READY
+        and not any(finding.code in {"disk", "commits"} for finding in view.findings)
+    ]
     skipped = [name for name in ready if name not in edge.nodes_in_rotation]
     if edge.problem and edge.state in {NodeState.DOWN, NodeState.UNRESPONSIVE}:
         yield edge.problem

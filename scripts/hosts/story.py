@@ -45,7 +45,7 @@ _ERASURE_DEADLINE_S: Final = 30
 _LARGE_TEXT: Final = "0123456789" * 2_000
 _TIMEOUT_S: Final = 120.0
 #: These findings depend on the speed and the disk of the machine that runs all hosts.
-_LOAD_FINDINGS: Final = frozenset({"lag", "commits", "erasure-overdue"}) | DISK_FINDINGS
+_LOAD_FINDINGS: Final = frozenset({"lag", "commits", "slow", "erasure-overdue"}) | DISK_FINDINGS
 _RUNBOOK_HEADING: Final = "## After the loss of all disks"
 _SUBJECT: Final = "user:42"
 _PERSONAL_TEXT: Final = f"about {_SUBJECT}"

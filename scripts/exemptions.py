@@ -40,6 +40,11 @@ EXEMPTIONS: Final = {
         "A node cannot see how long a request has been in the network, and does not notice a "
         "pause of less than 0.6 s.",
     ),
+    "stalled_link": Exemption(
+        "a read returns a deleted document while a link has delivered nothing for 0.6 s",
+        "reference/consistency.md",
+        "A link that delivers nothing for 0.6 s counts as cut",
+    ),
     "weak_write": Exemption(
         "a value loses to a later generation of its key while no majority has it",
         "reference/consistency.md",

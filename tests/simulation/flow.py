@@ -41,6 +41,8 @@ class Sent(msgspec.Struct):
     arrived_s: float | None = None
     #: Whether it arrived unchanged.
     sound: bool = True
+    #: Whether it was sent on a lossy link.
+    may_be_lost: bool = False
 
 
 class Flow:
@@ -113,6 +115,7 @@ class Flow:
 
     def _put_on_the_wire(self, part):
         sent = Sent(self._network.now_s, self, part)
+        sent.may_be_lost = not self._network.lossy.keys().isdisjoint((self.source, self.target))
         self._travelling.append(sent)
         self._network.sent.append(sent)
 

@@ -51,6 +51,7 @@ from tests.simulation.read_errors import ReadErrors
 from tests.simulation.returning import Returns
 from tests.simulation.run import simulate
 from tests.simulation.secret_workload import SecretWorkload, StalledTakes, lose_all_disks
+from tests.simulation.sickness import DeleteWitnesses, HedgingTakers, Sickness
 from tests.simulation.strikes import OldDisks, Strikes, Words
 from tests.simulation.subject_readers import SubjectReaders
 from tests.simulation.support.rebalancing import begin, changed
@@ -131,7 +132,10 @@ def _clients(cluster, plan):
         "following": lambda: Following(cluster, plan),
         "settings": lambda: SettingsChanges(cluster, plan),
     }
-    return [build() for feature, build in builders.items() if feature in cluster.features]
+    clients = [build() for feature, build in builders.items() if feature in cluster.features]
+    if "sickness" in cluster.features:
+        clients += [DeleteWitnesses(cluster), HedgingTakers(cluster)]
+    return clients
 
 
 def _faults(cluster, plan, chance):
@@ -162,6 +166,7 @@ def _faults(cluster, plan, chance):
         most = min(4, len(cluster.settings.region_nodes(REGION)))
         faults.append(Raises(cluster, chance.randint(3, most)))
     kinds = {"finalizing": Finalizer, "own_keys": Rotations, "full_disks": FullDisks}
+    kinds |= {"sickness": Sickness}
     return faults + [kind(cluster, plan) for feature, kind in kinds.items() if feature in features]
 
 

@@ -16,6 +16,8 @@ Rules
    window is full.
 7. TCP's own timeouts are not simulated: there is no keep-alive, and retransmission never ends (with
    Linux it ends after some 15 minutes). Nor is bandwidth: the size of a part does not delay it.
+8. A lossy link drops a share of the parts. Each arrives after its retransmission timeouts, and
+   holds back all later parts.
 """
 
 import asyncio
@@ -23,6 +25,7 @@ import errno
 from contextlib import nullcontext
 from contextvars import Context
 from functools import partial
+from itertools import takewhile
 from math import inf
 
 from tests.simulation.flow import WINDOW_BYTES
@@ -35,6 +38,9 @@ LOOPBACK_LATENCY_S = (0.000_02, 0.000_05)
 #: One in this many reads returns less than has arrived.
 _SHORT_READ_ONE_IN = 16
 _CONGESTED_WINDOWS = 8
+#: Linux retransmits after these pauses. The last retransmission always arrives here.
+_RETRANSMISSION_TIMEOUTS_S = (0.2, 0.4, 0.8, 1.6)
+RETRANSMITTED_WITHIN_S = sum(_RETRANSMISSION_TIMEOUTS_S)
 _FIRST_EPHEMERAL_PORT = 49_152
 
 Link = tuple[str, str]
@@ -60,6 +66,8 @@ class SimNetwork:
         self.window_bytes = WINDOW_BYTES
         #: Links that corrupt a byte in one of this many parts.
         self.damaging = {}
+        #: By machine, the share of the parts to and from it that are lost.
+        self.lossy = {}
         #: Machines whose process reads only so many bytes at a time, and the seconds between two
         #: reads.
         self.slow_readers = {}
@@ -107,6 +115,7 @@ class SimNetwork:
         for transport in self._open:
             transport.break_off(will=False)
         self.damaging.clear()
+        self.lossy.clear()
         self.slow_readers.clear()
         self.release()
 
@@ -147,6 +156,16 @@ class SimNetwork:
         slow_reads_s = self._read_slowly_s.get(target, ())
         delays_s += [at_s - from_s for at_s in slow_reads_s if from_s <= at_s <= until_s]
         return max(delays_s, default=0.0)
+
+    def has_stalled(self, for_s, from_s, until_s):
+        """Whether, at some moment of a period, a link had held a part back for this long."""
+        for sent in reversed(self.sent):
+            if sent.at_s < from_s - 2 * RETRANSMITTED_WITHIN_S:
+                break
+            held_until_s = until_s if sent.arrived_s is None else min(until_s, sent.arrived_s)
+            if sent.may_be_lost and held_until_s >= from_s and held_until_s - sent.at_s >= for_s:
+                return True
+        return False
 
     def process_killed(self, process):
         """Close the sockets of a killed process, as the kernel does: peers get resets."""
@@ -233,9 +252,11 @@ class SimNetwork:
 
     def arrival_s(self, source, target):
         usual = LOOPBACK_LATENCY_S if source == target else LINK_LATENCY_S
-        return self._loop.time() + self._random.uniform(
-            *self.latency_s.get((source, target), usual)
-        )
+        latency_s = self._random.uniform(*self.latency_s.get((source, target), usual))
+        if share := source != target and (self.lossy.get(source) or self.lossy.get(target)):
+            losses = takewhile(lambda _: self._random.random() < share, _RETRANSMISSION_TIMEOUTS_S)
+            latency_s += sum(losses)
+        return self._loop.time() + latency_s
 
     def at(self, when_s, action):
         """Schedule an action of the wire or a kernel. It runs whatever happens to the processes."""

@@ -95,6 +95,16 @@ _COUNTED_BY_FEATURE = {
     **COUNTED_IN_PASSES,
     "full_disks": ("full disk: short of keys", "full disk: document removed"),
     "subject_reads": ("subject read completely", "subject read incompletely"),
+    "sickness": tuple(
+        f"sick node: {how}"
+        for how in (
+            "has a slow disk",
+            "has a hung disk",
+            "has a full disk",
+            "loses packets",
+            "stalls",
+        )
+    ),
     "clocks": ("long clock fault",),
     "broken_link": ("one link broken",),
     "failover": ("failover and failback",),

@@ -79,7 +79,16 @@ SHARES = {
     "total_loss": 0.15,
     "twice": 0.05,
     "long": 0.1,
+    "sickness": 0,
 }
+#: The features that bring faults other than sickness, or that move or remove records.
+OTHER_FAULTS = frozenset(
+    {
+        *("transient", "broken_link", "disks", "read_errors", "full_disks", "clocks", "returns"),
+        *("region_faults", "failover", "interruptions", "gone", "stalled_takes", "following"),
+        *("layouts", "copies", "own_keys", "erasures", "backups"),
+    }
+)
 _CLIENTS = {"documents", "keys", "sessions"}
 _NEEDS = dict.fromkeys(("each_quorum", "region_faults", "failover", "gone"), "regions")
 _NEEDS |= dict.fromkeys(("three_regions", "interruptions", "homes", "lookups"), "regions")
@@ -122,12 +131,15 @@ _EXCLUDED["secrets"] = {"finalizing"}
 _EXCLUDED["full_disks"] = {"programs"}
 # The follower has its own loss of all disks.
 _EXCLUDED["following"] = {"total_loss"}
-_EXCLUDED["hints_alone"] |= {"following"}
+_EXCLUDED["hints_alone"] |= {"following", "sickness"}
+_EXCLUDED["returns"] |= {"sickness"}
+# A sick node has a full disk at times, and its witnesses use secrets.
+_EXCLUDED["sickness"] = {"programs", "finalizing"}
 
 _ONLY_TRANSIENT = dict.fromkeys((*_LASTING, "erasures"), 0) | {"transient": 1}
 _NO_SPECIAL = {"hints_alone": 0, "returns": 0, "copies": 0}
 PRESETS = {
-    "all": {"lookups": 0.12, "following": 0.12},
+    "all": {"lookups": 0.12, "following": 0.12, "sickness": 0.2},
     "histories": _ONLY_TRANSIENT | {"documents": 1, "programs": 0.25, "hints_alone": 0.2},
     "lifetimes": _ONLY_TRANSIENT
     | _NO_SPECIAL
@@ -158,6 +170,10 @@ PRESETS = {
     | {"one_node": 0.5, "regions": 0.25, "clocks": 0.35, "purges": 0.4, "lookups": 0.3}
     | {"sessions": 0, "subject_reads": 0, "three_regions": 0, "drain": 0, "homes": 0.2}
     | {"backups": 0.05, "layouts": 0.05, "long": 0.05, "more_nodes": 0.15, "each_quorum": 0.1},
+    "sickness": _NO_SPECIAL
+    | dict.fromkeys(OTHER_FAULTS, 0.02)
+    | {"sickness": 1, "transient": 0.2, "returns": 0, "following": 0, "total_loss": 0}
+    | {"purges": 0.1, "more_nodes": 0.3, "regions": 0.3, "keys": 0.25, "sessions": 0.05},
 }
 PRESETS["aging"] = PRESETS["following"] | {"aging": 1, "purges": 1, "long": 0.3, "regions": 0.1}
 
@@ -226,4 +242,4 @@ def draw_settings(features, chance):
 def needs_antientropy(features):
     """Whether hints and read repair alone may leave replicas different."""
     # No read repairs a secret, and a full disk accepts no hints.
-    return bool(features & (_LASTING - {"returns"} | {"secrets", "full_disks"}))
+    return bool(features & (_LASTING - {"returns"} | {"secrets", "full_disks", "sickness"}))

@@ -43,6 +43,7 @@ from tests.simulation.ablations import (
     sealing,
     secrets,
     sessions,
+    sick_nodes,
     stale_reads,
     subject_api,
     takes,
@@ -56,7 +57,7 @@ REGISTERED = (
     *(erasure, exports, failback, final_search, fixes, formats, homes, keys, layouts, leveldb),
     *(lifetimes, receipts, regions, requests, reuse, sessions, stale_reads, subject_api, takes),
     *(node_keys, read_errors, repeatable_takes, repeats, sealing, secrets),
-    *(aging, corpus, following, period_recovery, waits),
+    *(aging, corpus, following, period_recovery, sick_nodes, waits),
 )
 # In an order that doesn't depend on who imports them.
 ABLATIONS.sort(key=lambda one: (one.patch.__module__, one.patch.__name__))

@@ -17,7 +17,6 @@ from kvnode.errors import (
     WriteTimeout,
 )
 from kvnode.model.endings import Cause
-from kvnode.rpc.operations import Op
 from kvnode.state.cluster_state import ReturnStage
 from kvnode.topology.formats import READMISSION_FORMAT
 from kvnode.topology.settings import RegionSettings
@@ -27,7 +26,6 @@ from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import level
 from tests.simulation.run import each_seed, simulate, simulated
 from tests.simulation.strikes import say
-from tests.simulation.support.interception import intercept
 from tests.simulation.support.region_loss import heard, returned, why_unready
 from tests.simulation.support.regions import A, B
 from tests.simulation.support.takes import secret, take
@@ -159,7 +157,7 @@ async def test_take_fails_if_its_home_is_declared_gone_during_the_vote(cluster, 
     document_id = await secret(cluster, home="b")
     await level(cluster)
     # The take has its majority, and waits a little longer for b3.
-    intercept(cluster, "b1", Op.CONSUME, lambda send, peer: peer == "b3" or send())
+    cluster.pause("b3")
     with pytest.MonkeyPatch.context() as patch:
         _set_path(patch, is_fast=is_fast)
         taking = asyncio.ensure_future(cluster.take("b1", document_id))
@@ -167,6 +165,7 @@ async def test_take_fails_if_its_home_is_declared_gone_during_the_vote(cluster, 
         say(cluster, "a1", "b", gone=True)
         with pytest.raises(WriteTimeout, match="its home was declared gone"):
             await taking
+    cluster.resume("b3")
     say(cluster, "a1", "b", gone=False)
     await returned(cluster, B)
 

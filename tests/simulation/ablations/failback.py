@@ -188,12 +188,12 @@ def one_peer_decides_a_key(self, document_id):
     return {}
 
 
-@instead(CatchUp, "_check_links", "'found' == 'deleted'", _BROKEN_LINK)
+@instead(CatchUp, "_check_for_missed_writes", "'found' == 'deleted'", _BROKEN_LINK)
 def broken_link_ignored(self):
     """A node answers alone although one coordinator cannot reach it."""
 
 
-@instead(CatchUp, "_check_links", "has not been repaired", _BROKEN_LINK)
+@instead(CatchUp, "_check_for_missed_writes", "has not been repaired", _BROKEN_LINK)
 def no_repair_after_a_broken_link(self):
     """A node answers alone as soon as its link works again."""
-    self._has_broken_link = bool(self._unreachable_peers())
+    self._is_missing_writes = bool(self._unreachable_peers())

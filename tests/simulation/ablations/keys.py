@@ -320,9 +320,9 @@ def a_session_proves_that_a_key_has_no_value(verdict, entry, _, stage):
 
 @ablation("voted twice", partial(units.test_replica_votes_once_for_the_take_of_a_generation, False))
 def replicas_vote_twice_for_a_generation(patch):
-    original = reservations._Reservation
+    original = reservations.Reservation
     patch.setattr(
-        reservations, "_Reservation", lambda *fields: original(*fields[:2], None, *fields[3:])
+        reservations, "Reservation", lambda *fields: original(*fields[:2], None, *fields[3:])
     )
 
 

@@ -28,9 +28,12 @@ def _erasure(kind):
     return partial(tests.test_erasure_ends_the_repeats_although_it_finds_no_document, 0, kind=kind)
 
 
-@instead(TakeReservations, "_may_repeat", "I90: two winners", _RANDOM)
-def any_nonce_repeats_a_take(self, original, kept, request):
-    return original(self, kept, replace(request, claim=kept.claim))
+@instead(TakeReservations, "claim", "I90: two winners", _RANDOM)
+def any_nonce_repeats_a_take(self, original, request, *rest):
+    kept = self._kept.get(request.document_id)
+    return original(
+        self, replace(request, claim=(kept and kept.voted_claim) or request.claim), *rest
+    )
 
 
 @instead(
@@ -48,7 +51,7 @@ def repeat_extends_the_time(self, original, kept, request):
     TakeReservations, "_may_repeat", "BUSY", units.test_repeat_gets_no_vote_that_a_rival_has_got
 )
 def repeat_needs_no_vote_or_reservation(self, original, kept, request):
-    return original(self, replace(kept, has_voted=True), request)
+    return original(self, replace(kept, voted_claim=request.claim), request)
 
 
 @instead(Electorate, "is_majority", "'repeated'.* == .*'lost'", _RESTARTS)

@@ -20,7 +20,7 @@ _SHORT_TTL_S = 5
 #: These headers describe the request or the node, not the document.
 _VOLATILE_HEADERS = {
     *("date", "x-request-id", "traceparent", "stele-session", "stele-acks", "stele-region"),
-    *("stele-routing",),
+    *("stele-routing", "stele-hedging"),
 }
 
 

@@ -1,0 +1,215 @@
+"""Ablations for a node that is sick, but stays connected."""
+
+from functools import partial
+from math import inf
+
+from kvnode.admin import health
+from kvnode.coordinator import fast_election, fast_take, stragglers, take, write
+from kvnode.coordinator.coordinator import Coordinator
+from kvnode.model.secrets import SecretReport
+from kvnode.replica import reservations
+from kvnode.replica.contenders import Contenders
+from kvnode.replica.partition_states import PartitionStates
+from kvnode.replica.replica import Replica
+from kvnode.replica.reservations import TakeReservations
+from kvnode.rpc import requests
+from kvnode.rpc.features import PeerFeatures
+from kvnode.services.membership import slow_peers
+from kvnode.services.removal.erasure_coordinator import ErasureCoordinator
+from kvnode.services.repair import catchup
+from kvnode.storage.commit import Engine
+from tests.simulation.ablations import ablation, collect_tests, instead, played
+from tests.simulation.sickness import fill_disk, hang_disk
+
+tests = collect_tests("tests/simulation/test_sick_nodes.py")
+
+_RANDOM = played("sickness", transient=0)
+_SERVED = "a deleted document is served"
+_WAITED = "it has waited for the sick node"
+_DELETE = partial(tests.test_sick_disk_neither_delays_nor_hides_a_delete, 0, hang_disk, "delete")
+_ERASURE = partial(tests.test_erasure_through_a_sick_node_responds_and_hides_the_document, 0)
+_LOGINS = partial(tests.test_logins_and_puts_wait_for_no_sick_disk_on_any_node, 0, hang_disk)
+_READY = partial(tests.test_sick_node_stays_ready_but_requests_go_elsewhere, 0)
+_NAMED = partial(tests.test_peers_name_the_slow_node_until_it_recovers, 0)
+
+# A replica that cannot store writes does not answer alone.
+
+
+@instead(PartitionStates, "step_aside", "I110: ", _RANDOM)
+def replica_only_pretends_to_step_aside(self):
+    """A replica with a slow disk serves what a delete has left in its next commit."""
+
+
+@instead(
+    Replica,
+    "_note_rejected",
+    _SERVED,
+    partial(tests.test_replica_that_has_rejected_a_delete_confirms_its_reads_at_once, 0),
+)
+def rejected_deletes_forgotten(self, pairs):
+    """A replica answers alone after it has rejected a delete."""
+
+
+@instead(
+    Coordinator,
+    "_wait_for_replicas",
+    _SERVED,
+    partial(tests.test_delete_that_waited_at_a_paused_node_reaches_its_peers, 0, "delete"),
+)
+async def resumed_node_counts_its_peers_as_down(self, document_ids, deadline_s):
+    """A delete that waited at a paused node is acknowledged with hints for running replicas."""
+
+
+@instead(
+    Coordinator,
+    "_keep_tombstone",
+    _SERVED,
+    partial(tests.test_delete_that_a_quorum_read_found_in_another_region_is_not_undone, 0),
+)
+async def delete_from_another_region_not_kept(self, document_id, record, deadline_s):
+    """A quorum read returns a document that an earlier one has reported as deleted."""
+
+
+@ablation(_SERVED, partial(_ERASURE, hang_disk))
+def long_commits_not_noticed(patch):
+    """A replica with a hung disk answers alone, unless a coordinator asks it not to."""
+    patch.setattr(catchup, "_LONG_COMMIT_S", inf)
+
+
+@instead(
+    write,
+    "silent_from_s",
+    _SERVED,
+    partial(tests.test_delete_waits_for_a_slow_link_that_still_delivers, 0),
+)
+def slow_link_counts_as_a_pause(context, nodes):
+    """A delete gives up on a replica that is running, and so notices nothing."""
+    return -inf
+
+
+# It promises no vote that it cannot cast.
+
+
+@instead(
+    Contenders,
+    "add",
+    "erased for nobody",
+    partial(tests.test_racing_takes_lose_no_secret_from_the_moment_that_a_disk_hangs, 0, ("", "")),
+)
+def contenders_get_no_vote(self, document_id, reservation):
+    """A take relies on the hung replica's vote, because a rival has reserved the third."""
+
+
+@ablation(
+    "it promised a vote", partial(tests.test_take_that_needs_a_stalled_disk_erases_nothing, 0)
+)
+def stalled_disk_reserves(patch):
+    patch.setattr(reservations, "_STALLED_COMMIT_S", inf)
+
+
+# A request waits for its quorum.
+
+
+@instead(write, "ask_to_step_aside", _WAITED, _DELETE)
+def delete_waits_for_the_slowest_disk(*_):
+    """No replica is asked to step aside."""
+
+
+@instead(
+    stragglers,
+    "ask_to_step_aside",
+    _WAITED,
+    partial(tests.test_slow_disk_in_another_region_neither_delays_nor_hides_a_take, 0, "a1"),
+)
+def take_waits_for_the_slowest_remote_disk(*_):
+    """No replica of another region is asked to step aside."""
+
+
+@instead(
+    fast_take,
+    "wait_for_stragglers",
+    _SERVED,
+    partial(tests.test_slow_disk_in_another_region_neither_delays_nor_hides_a_take, 0, "a1"),
+)
+async def take_ignores_remote_stragglers(*_):
+    """A take returns as soon as it has its votes."""
+
+
+@instead(write, "is_secret_id", _WAITED, _LOGINS)
+def take_of_a_secret_waits_for_all_replicas(_):
+    return False
+
+
+@ablation(_WAITED, _LOGINS)
+def election_waits_for_its_own_disk(patch):
+    patch.setattr(fast_election, "_COMMIT_S_MAX", inf)
+
+
+@ablation(_WAITED, partial(tests.test_racing_takes_do_not_wait_for_a_stalled_node, 0))
+def rivals_wait_for_a_stalled_replica(patch):
+    patch.setattr(take, "STRAGGLING_AFTER_S", inf)
+
+
+# A repeatable take is idempotent.
+
+
+@instead(TakeReservations, "_has_own_tombstone", "I94: |I111: ", _RANDOM)
+def expired_reservation_ends_the_repeats(self, request):
+    """An attempt that times out while it writes loses the secret."""
+    return False
+
+
+@ablation(
+    "'won' != 'won'",
+    partial(tests.test_late_tombstone_gives_no_repeat_a_secret_that_was_reported_as_withdrawn, 0),
+)
+def repeat_outlasts_a_final_status(patch):
+    patch.setattr(SecretReport, "rules_out_takes", False)
+
+
+@instead(
+    PeerFeatures,
+    "all_have",
+    "hedged after a rollback",
+    partial(tests.test_takes_may_be_hedged_exactly_while_no_node_runs_an_earlier_release, 0),
+)
+def earlier_releases_allow_hedges(self, nodes, feature):
+    return True
+
+
+# One node's trouble is not the cluster's answer.
+
+
+@instead(ErasureCoordinator, "query_all", "waits for its own disk", partial(_ERASURE, hang_disk))
+async def erasure_waits_for_its_own_disk(self, original, *arguments):
+    await self._disk.wait_until_durable()
+    return await original(self, *arguments)
+
+
+@instead(health, "_write_problem", "load balancers keep", partial(_READY, hang_disk))
+def load_balancers_not_told(node):
+    return ""
+
+
+@ablation("the disk of node a. is full", partial(_READY, fill_disk))
+def document_service_stays_with_a_full_node(patch):
+    codes = tuple(code for code in requests._FAILOVER_ERROR_CODES if code != "disk-low")
+    patch.setattr(requests, "_FAILOVER_ERROR_CODES", codes)
+
+
+# The sick node is named.
+
+
+@instead(Engine, "average_commit_duration_s", "no finding names", partial(_READY, hang_disk))
+def only_finished_commits_are_measured(self):
+    return self._average_commit_s
+
+
+@instead(slow_peers, "_stands_out", "name other nodes", partial(_NAMED, "all disks"))
+def slow_region_blames_every_node(peer, usual_s):
+    return True
+
+
+@instead(slow_peers.SlowPeers, "update", "name other nodes", partial(_NAMED, "loss"))
+def response_times_not_compared(self, totals, now_s):
+    """Packet loss is invisible."""

@@ -269,7 +269,8 @@ async def test_token_use_is_sampled_without_rebuilding_the_caller(book):
         assert all(caller is first for caller in later)
         with pytest.raises(Unauthorized):
             authorize_at(life_s)
-    sampled = range(0, life_s, TOKEN_USE_SAMPLE_INTERVAL_S)
+    # The doctor needs to know about the use of an expired token too.
+    sampled = [*range(0, life_s, TOKEN_USE_SAMPLE_INTERVAL_S), life_s]
     assert clients == [f"client-{second}" for second in sampled]
 
 

@@ -185,7 +185,9 @@ class DeleteWitnesses(_Witnesses):
         if await _result_of(read(via)) is None or not self._judges:
             return
         op = cluster.history[number]
-        is_cut = cluster.loop.network.has_stalled(_STALLED_LINK_S, op.invoked_s, op.answered_s)
+        # A link that has just resumed has yet to deliver what was queued behind the stall.
+        from_s = op.invoked_s - _STALLED_LINK_S
+        is_cut = cluster.loop.network.has_stalled(_STALLED_LINK_S, from_s, op.answered_s)
         if not cluster.watch.exempt(document_id, stalled_link=is_cut):
             what = f"still there: {op}, after {ending}"
             cluster.watch.violations.append(Violation("I110", what, document_id))

@@ -158,6 +158,8 @@ StelePurgeStuck 1s 9s 12s warning reason
     stele_purge_vetoed_seconds{reason="timeout"} 10x9 301+1x99
 SteleErasureOverdue 1m 6m 8m warning
     stele_erasure_overdue_seconds 0 0 30+60x9
+SteleErasureLimit 1m 1m 2m warning stele_cluster
+    stele_erasure_limit_used_ratio 0.1 0.4 0.5 0.6
 SteleRemovedAlive 1s 9s 12s critical
     stele_purge_contradicted_total 0x9 1x99
 SteleHintsDropped 1s 9s 12s warning
@@ -191,8 +193,6 @@ SteleBackupLagging 1m 1m 2m warning stele_cluster
     stele_backup_lag_seconds{node="a3"} 0x4
 SteleBackupDamaged 1m 11m 13m critical stele_cluster
     stele_damaged_backups 1 0 1x20
-SteleErasureLimit 1m 1m 2m warning stele_cluster
-    stele_erasure_limit_used_ratio 0.1 0.4 0.5 0.6
 SteleBackupAhead 1m 2m 3m critical stele_cluster
     stele_backup_ahead 1x4
     stele_backup_ahead{node="a2"} 0 0 1 1 1

@@ -7,7 +7,7 @@ from typing import Final, NoReturn
 
 from msgspec.structs import replace
 
-from cluster.backup.format.integrity import DamagedBackup
+from cluster.backup.format.integrity import UnusableBackup
 from cluster.backup.format.manifest import Manifest, read_manifest
 from cluster.backup.format.reading import Backup
 from cluster.backup.keys.key_file import NO_KEYS, BackupKeys, merge_keys, parse_keys, read_keys
@@ -182,7 +182,7 @@ class _Start:
         how = restore_options(self._wishes)
         try:
             return check_restorable(backup, how)
-        except DamagedBackup:
+        except UnusableBackup:
             action, _ = decide(directory, backup.manifest, self._wishes, has_damaged_files=True)
             if action is Action.REFUSE:
                 raise

@@ -28,8 +28,8 @@ from kvnode.views.formatting import format_count
 _FIRST_PART_FILES: Final = (f"000{DATA_FILE_SUFFIX}", f"000{INDEX_SUFFIX}")
 
 
-class DamagedBackup(UsageError):
-    """A data file of a backup is missing, corrupt or unreadable."""
+class UnusableBackup(UsageError):
+    """A command cannot use a backup, because a data file is missing, corrupt or unreadable."""
 
 
 def require_all_files(storage: Storage, manifest: Manifest) -> None:
@@ -69,7 +69,7 @@ def check_backup_intact(backup: Backup, outcome: str = "nothing was restored") -
                 else "Use another copy of the backup. Without one, the option --salvage of `stele "
                 "restore` and `stele serve` restores all that is safe."
             )
-            raise DamagedBackup(f"{backup.storage}/{file.name} {fault}, so {outcome}. {advice}")
+            raise UnusableBackup(f"{backup.storage}/{file.name} {fault}, so {outcome}. {advice}")
     return replace(backup, is_verified=True)
 
 

@@ -22,6 +22,7 @@ from cluster.errors import CommandError
 from cluster.zstd import zstd
 from kvnode.topology.ids import fingerprint_secret
 from tests.simulation.following.target import Target, TargetStorage
+from tests.simulation.invariants import BOUNDS
 
 SALVAGES, WITHHELD = "follower: salvages", "follower: documents withheld"
 KEYS = "follower: recovery keys checked"
@@ -80,7 +81,10 @@ def judge_damage(watch, names, chance, met):
     lost = live - restored.keys() - withheld
     newest_ms = max((layer.complete_to_ms for layer in backup.manifest.layers), default=0)
     withheld = {key for key in withheld if not _has_ended(left[key][1], newest_ms)}
-    needless = [key for key in withheld if intact[key][0] not in names]
+    # A follower's clock that is behind dates its layers before an expiry that has happened.
+    now_ms = BOUNDS.start_ms + 1000 * (min(watch.lost_s, watch.now_s()) + BOUNDS.clock_error_s)
+    current = [key for key in withheld if not _has_ended(left[key][1], now_ms)]
+    needless = [key for key in current if intact[key][0] not in names]
     is_exact = losses.lost is not None
     if losses.withheld != len(withheld) or (is_exact and (losses.lost != len(lost) or needless)):
         what = f"without {names}, {withheld} are withheld and {lost} lost, but it reports {losses}"

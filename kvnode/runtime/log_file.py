@@ -10,6 +10,7 @@ Rules
 3. The process keeps running if its log is unwritable (a full disk, or a closed pipe or terminal).
    It never waits for a reader either. Lost lines are counted, and the count is logged once writing
    works again.
+4. A copy of the log rotates itself, because its host may run for years without an operator.
 """
 
 import json
@@ -18,8 +19,13 @@ import stat
 import weakref
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import Final
 
 from kvnode.runtime.appending import STDERR, STDOUT, nonblocking_writer, open_log
+
+#: The size at which a copy replaces its one predecessor.
+COPY_BYTES_MAX: Final = 32 << 20
+_SIZE_CHECKS_PER_COPY: Final = 32
 
 
 class LogFile:
@@ -45,7 +51,7 @@ class LogFile:
 
     def copy_to(self, path: Path) -> None:
         """Append all further lines to this file as well. Raises OSError."""
-        self._copy = LogFile(open_log(path))
+        self._copy = _RotatingCopy(path)
 
     def write(self, text: str) -> int:
         if self._copy is not None:
@@ -93,6 +99,37 @@ class LogFile:
         finally:
             os.close(opened)
         return ""
+
+
+class _RotatingCopy(LogFile):
+    """Applies rule 4. The predecessor's name differs from those that logrotate chooses."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(open_log(path))
+        self._current, self._old = path, path.with_name(f"{path.name}.old")
+        self._bytes_until_check = 0
+
+    def write(self, text: str) -> int:
+        if self._bytes_until_check <= 0:
+            self._bytes_until_check = COPY_BYTES_MAX // _SIZE_CHECKS_PER_COPY
+            if failure := self._rotate_if_full():
+                detail = f"cannot rotate {self._current}: {failure}"
+                notice = {"event": "log.uncopied", "level": "warning", "detail": detail}
+                super().write(f"{json.dumps(notice)}\n")
+        self._bytes_until_check -= len(text)
+        return super().write(text)
+
+    def _rotate_if_full(self) -> str:
+        """Return the reason for a failure, or an empty string."""
+        try:
+            if os.fstat(self._descriptor).st_size < COPY_BYTES_MAX:
+                return ""
+            # An operator or an earlier attempt may have renamed the file already.
+            with suppress(FileNotFoundError):
+                self._current.replace(self._old)
+        except OSError as error:
+            return str(error.strerror)
+        return self.reopen()
 
 
 def _path_of_file_descriptor(descriptor: int) -> Path | None:

@@ -332,3 +332,17 @@ def test_no_event_library_message_or_traceback_waits_for_a_reader():
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as child:
         assert (child.wait(LONG_S), child.stdout.read()) == (1, b"served\n")
         assert b"\n" + b"x" * 2000 + b"\n" in child.stderr.read()
+
+
+def test_copy_of_the_log_keeps_only_its_newest_lines(tmp_path, monkeypatch):
+    monkeypatch.setattr("kvnode.runtime.log_file.COPY_BYTES_MAX", 3200)
+    lines = [f"{number:09}\n" for number in range(2000)]
+    with (tmp_path / "stderr").open("wb") as stderr:
+        log = LogFile(stderr.fileno())
+        log.copy_to(tmp_path / "a1.log")
+        for line in lines:
+            log.write(line)
+    assert (tmp_path / "stderr").read_text() == "".join(lines)
+    old, new = ((tmp_path / name).read_text() for name in ("a1.log.old", "a1.log"))
+    assert 3200 <= len(old) <= 3300
+    assert "".join(lines).endswith(old + new)

@@ -141,6 +141,8 @@ def test_every_dashboard_query_returns_data(prometheus):
         "stele_purge_vetoed_seconds",
         "stele_antientropy_last",
         "stele_layout_partitions_left",
+        # No backup follows this cluster.
+        "stele_backup_lag_seconds",
     )
     cluster = prometheus.query("up")[0]["metric"]["stele_cluster"]
     asked = [text.replace("$cluster", cluster) for text in dashboard_expressions()]

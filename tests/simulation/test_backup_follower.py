@@ -391,6 +391,8 @@ async def test_corrupt_backup_is_not_confirmed_and_stops_growing(cluster, tmp_pa
     for _ in range(2):
         with pytest.raises(BackupError, match="can't be read"):
             await rig.clean_up()
+        # As after a read error that proves no damage, and so starts no healing.
+        rig.follower.suspicion.reason = ""
     assert "may be corrupt" in (await rig.try_update()).problem
     await key.create()
     with (

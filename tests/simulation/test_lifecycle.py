@@ -328,6 +328,7 @@ _SLOW_S = 3.0
 _SILENT_S = HEARTBEAT_TIMEOUT_S + 1.0
 
 
+@staying_behind
 @simulated(_SETTINGS)
 async def test_stale_copy_pushed_during_a_purge_does_not_resurrect_the_document(cluster):
     """Regression: a copy that came from a replica was not checked against the purge mark."""

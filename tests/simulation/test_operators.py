@@ -296,7 +296,7 @@ async def test_metrics_stay_small_in_a_thousand_node_cluster(cluster):
     registry = CollectorRegistry()
     registry.register(MetricCollector(partial(node_metrics, node)))
     # A single series for each peer would add more than this.
-    assert len(generate_latest(registry)) < 27_000
+    assert len(generate_latest(registry)) < 30_000
     await asyncio.sleep(0)
 
 

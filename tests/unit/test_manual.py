@@ -85,9 +85,9 @@ def test_table_of_contents_lists_every_page():
 
 
 def test_documented_make_targets_exist():
-    targets = set(re.findall(r"(?m)^([a-z-]+):", (ROOT / "Makefile").read_text("utf-8")))
+    targets = set(re.findall(r"(?m)^([a-z0-9-]+):", (ROOT / "Makefile").read_text("utf-8")))
     text = "\n".join(page.read_text("utf-8") for page in PAGES)
-    assert set(re.findall(r"(?m)(?:^    |`)make ([a-z-]+)", text)) - targets == set()
+    assert set(re.findall(r"(?m)(?:^    |`)make ([a-z0-9-]+)", text)) - targets == set()
 
 
 @pytest.mark.parametrize(

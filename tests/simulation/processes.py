@@ -29,6 +29,10 @@ from enum import Enum, auto
 from typing import Any
 
 
+class Killed(BaseException):
+    """Unwinds the callback in which a process was killed."""
+
+
 class ProcessState(Enum):
     RUNNING = auto()
     PAUSED = auto()
@@ -160,7 +164,7 @@ class SimTask(asyncio.Task[Any]):
         for _ in range(_CLOSE_ATTEMPTS):
             try:
                 coroutine.close()
-            except (Exception, asyncio.CancelledError):  # noqa: BLE001
+            except (Exception, asyncio.CancelledError, Killed):  # noqa: BLE001
                 continue
             return
 

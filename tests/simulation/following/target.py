@@ -14,10 +14,7 @@ from contextlib import contextmanager
 from io import BytesIO
 
 from cluster.backup.storage.backends import MANIFEST_FILE, BackupLocked, RemoteStorage
-
-
-class Killed(BaseException):
-    """Unwinds the callback in which a process was killed."""
+from tests.simulation.processes import Killed
 
 
 class Target:

@@ -10,6 +10,8 @@ Rules
 2. An order outlasts the content that it erases, so it contains no subject's hash. It has the prefix
    by which replicas index the hash, and a salted digest that recognises the hash.
 3. All replicas derive the same tombstone from an order, so they agree without exchanging records.
+4. An order may stand for repeats of its request, which need ids of their own. They share the first
+   bytes of the order's id, from which its other bytes are derived, so nothing is stored for them.
 """
 
 import hashlib
@@ -32,10 +34,21 @@ CUTOFF_WAIT_MS_MAX: Final = 30_000
 #: The cutoff of a search that finds documents of any date. No order is stored with it.
 NO_CUTOFF_MS: Final = 1 << 47
 _DIGEST_BYTES: Final = 16
+_SHARED_ID_BYTES: Final = 10
 
 RawErasureId = Annotated[bytes, Meta(min_length=ERASURE_ID_BYTES, max_length=ERASURE_ID_BYTES)]
 TenantName = Annotated[str, Meta(max_length=128)]
 UnixTimeMs = Annotated[int, Meta(ge=0, le=NO_CUTOFF_MS)]
+
+
+def order_id_of(erasure_id: bytes) -> bytes:
+    """Return the id of the order that a repeat's id names (rule 4), or make an order's id."""
+    shared = erasure_id[:_SHARED_ID_BYTES]
+    return (shared + hashlib.sha256(shared).digest())[:ERASURE_ID_BYTES]
+
+
+def new_repeat_id(order_id: bytes, random_id: bytes) -> bytes:
+    return order_id[:_SHARED_ID_BYTES] + random_id[_SHARED_ID_BYTES:]
 
 
 class Coverage(IntEnum):

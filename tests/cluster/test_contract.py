@@ -346,9 +346,7 @@ def test_erasing_a_subject_erases_its_earlier_documents_and_no_others(url, clien
 
     erasure = client.erase_subject(key)
     assert (erasure.documents, erasure.unreadable, erasure.nodes_pending_drop) == (4, True, 0)
-    # A repeat may reuse the first order, and both ids work.
-    for order_id in (client.erase_subject(key).id, erasure.id):
-        assert client.get_erasure(order_id).id == order_id
+    assert client.erase_subject(key).id != client.get_erasure(erasure.id).id == erasure.id
     for gone in (live, keyed, deleted):
         with pytest.raises(stele.Deleted):
             client.get(gone.id)

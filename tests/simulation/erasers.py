@@ -335,7 +335,7 @@ class Erasers(Trouble):
                         return
                     if state.settles_in_ms:
                         await asyncio.sleep(state.settles_in_ms / 1000)
-                    self.ordered(erasure, state.erasure_id)
+                    self.ordered(erasure, state.order.id)
                 elif is_polled or self._may_poll_all.is_set():
                     state = await self._ask_eraser(
                         "subject_erasure", erasure.tenant, state.erasure_id

@@ -14,6 +14,7 @@ from kvnode.admin.actions import confirm_wiped
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, Overloaded, Unavailable
 from kvnode.replica import erasure_orders
 from kvnode.rpc.handshake import RECORD_MISSING_FEATURE
+from kvnode.services.removal import erasure_coordinator
 from kvnode.services.removal.order_execution import OrderExecutor
 from kvnode.services.removal.repeats import ReusableOrders
 from kvnode.services.service import RunOutcome
@@ -221,10 +222,22 @@ async def test_repeats_through_any_node_use_one_order_even_at_the_limit(cluster,
     await follow(cluster)
     await create(cluster, "a2", "profile", "ann")
     first = await erase(cluster)
+    ids = {first.erasure_id}
     for name in ["a1", "a2", "a3"] * 3:
         repeat = await as_application(cluster, name, "erase_subject", "", "ann")
         assert (repeat.order, repeat.document_count, repeat.is_backed_up) == (first.order, 0, False)
+        ids.add(repeat.erasure_id)
+    assert len(ids) == 10, "an application may store its erasures by their ids"
     await update(cluster)
+    for each in ids:
+        polled = await as_application(cluster, "a3", "subject_erasure", "", each)
+        expected = each, first.order, int(each == first.erasure_id), True
+        assert (
+            polled.erasure_id,
+            polled.order,
+            polled.document_count,
+            polled.is_backed_up,
+        ) == expected
     assert (await erase(cluster)).is_backed_up is True
     assert order_counts(cluster) == {1}
 
@@ -272,11 +285,22 @@ async def test_repeat_gets_a_new_cutoff_if_a_document_may_have_existed(cluster, 
 
 
 @simulated(erasing())
+async def test_order_with_a_random_id_is_polled_but_not_reused(cluster, monkeypatch):
+    await create(cluster, "a2", "profile", "ann")
+    with monkeypatch.context() as release_0_7:
+        release_0_7.setattr(erasure_coordinator, "order_id_of", bytes)
+        first = await erase(cluster)
+    for erasure in (first, await erase(cluster)):
+        polled = await as_application(cluster, "a3", "subject_erasure", "", erasure.erasure_id)
+        assert polled.order.id == erasure.erasure_id
+
+
+@simulated(erasing())
 async def test_repeat_is_backed_up_beside_a_node_that_vouches_for_no_order(cluster, monkeypatch):
     monkeypatch.setattr(ReusableOrders, "vouches_for", lambda *_: False)
     first = await backed_up_erasure(cluster)
     repeat = await erase(cluster)
-    assert (repeat.is_backed_up, repeat.erasure_id == first.erasure_id) == (True, False)
+    assert (repeat.is_backed_up, repeat.order == first.order) == (True, False)
 
 
 @simulated(erasing())

@@ -18,7 +18,7 @@ Rules
 from collections.abc import Iterable
 from typing import Final
 
-from kvnode.model.erasure_order import Coverage, ErasureOrder
+from kvnode.model.erasure_order import Coverage, ErasureOrder, order_id_of
 from kvnode.replica.erasure_orders import Arrival
 from kvnode.rpc.erasure_messages import NodeProgress
 from kvnode.services.backup.followed import membership_digest
@@ -72,6 +72,8 @@ class ReusableOrders(ServiceBase):
             and progress.spared_counts == []
             and not progress.error_message
             and order.coverage is Coverage.TOTAL
+            # No repeat's id can name an order from a coordinator of release 0.7.
+            and order.id == order_id_of(order.id)
             and arrival.membership == now.membership
             and abs(jump_ms) <= guard.tolerance_ms
             and age_ms < reuse_period_ms(self._replica.lifecycle.retention_ms)

@@ -395,7 +395,7 @@ class ReceiptWatch:
         nodes = self._cluster.nodes
         states = [one.node.state.region_states for one in self._cluster.alive() if one.node]
         # A region may be declared back after the report, while the client waits for the cutoff.
-        left_out = self._left_out.get(erasure.status.erasure_id, ())
+        left_out = self._left_out.get(erasure.status.order.id, ())
         for name, what, document in self.copies(erasure.documents, in_files=False, kinds=_SERVED):
             is_gone = name in left_out or any(state.is_gone(nodes[name].region) for state in states)
             if not self._cluster.watch.exempt(document.document_id, gone_region=is_gone):

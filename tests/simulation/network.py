@@ -146,11 +146,14 @@ class SimNetwork:
         return [transport for transport in self._open if transport.get_write_buffer_size() > limit]
 
     def longest_delay_s(self, source, target, from_s, until_s):
-        """Return the longest time that the network has held back bytes sent during a period."""
+        """Return the longest part of a period for which the network has held back some bytes.
+
+        Earlier bytes count too, because they keep later ones out of a full window.
+        """
         delays_s = [
-            min(until_s, sent.arrived_s) - sent.at_s
+            min(until_s, sent.arrived_s) - max(from_s, sent.at_s)
             for sent in self.sent
-            if from_s <= sent.at_s <= until_s and sent.arrived_s is not None
+            if sent.at_s <= until_s and sent.arrived_s is not None and from_s <= sent.arrived_s
             if (sent.flow.source, sent.flow.target) == (source, target)
         ]
         slow_reads_s = self._read_slowly_s.get(target, ())

@@ -42,6 +42,8 @@ from tests.simulation.messages import ids_by_sent_content, sent_creates
 _TRACE_BYTES = 8
 #: Only the leaves of the Merkle trees are larger.
 _ROW_BYTES_MAX = 2048
+#: Both rounds of an application's search end within its deadline.
+_SEARCH_S_MAX = 2.0
 #: The rows that a read returns, or that become such a row.
 _SERVED = RECORD_PREFIX, HINT_PREFIX, OUTBOX_PREFIX
 _EVERYWHERE = WriteOptions(3, sloppy=False, quorum_in_each_region=True)
@@ -97,6 +99,8 @@ class ReceiptWatch:
         #: By node, the contents of the old copies that were put into it.
         self._restored = {}
         self._set_deletes = []
+        #: The time and the request of each search with which an erasure has started.
+        self._searches = []
         #: By id, when a receipt that covers a document was first complete.
         self.erased_s = {}
         #: By id, when an erasure first reported a document as unreadable, or found nothing.
@@ -120,6 +124,17 @@ class ReceiptWatch:
         self._watch_orders(node)
         self._watch_pages(node)
         self._watch_reports(node)
+        self._watch_searches(node)
+
+    def _watch_searches(self, node):
+        search = node.erasures.search
+
+        def watched(request, timeout_s, *, is_dry_run=False):
+            if not is_dry_run:
+                self._searches.append((self._cluster.now_s(), request))
+            return search(request, timeout_s, is_dry_run=is_dry_run)
+
+        node.erasures.search = watched
 
     def _watch_reports(self, node):
         summarize = node.erasures._summarize
@@ -257,6 +272,19 @@ class ReceiptWatch:
         """Return from when an order or the erasure of a set may remove a secret."""
         ordered_s = self._erasable_since_s([secret.create], [secret.created])
         return min(ordered_s, self.first_erased_by_id_s(secret.document_id))
+
+    def first_searched_s(self, secret):
+        """Return when an erasure first started to search for a secret that existed by then."""
+        label = self._cluster.labels.by_content[secret.create.content]
+        return min(
+            (
+                at_s
+                for at_s, request in self._searches
+                if label.is_selected_by(request.tenant, request.subject_hash)
+                and at_s + _SEARCH_S_MAX >= secret.create.invoked_s
+            ),
+            default=inf,
+        )
 
     def first_erased_by_id_s(self, document_id):
         pages_s = (op.invoked_s for op in self._set_deletes if op.document_id == document_id)

@@ -85,8 +85,10 @@ def judge_damage(watch, names, chance, met):
     now_ms = BOUNDS.start_ms + 1000 * (min(watch.lost_s, watch.now_s()) + BOUNDS.clock_error_s)
     current = [key for key in withheld if not _has_ended(left[key][1], now_ms)]
     needless = [key for key in current if intact[key][0] not in names]
-    is_exact = losses.lost is not None
-    if losses.withheld != len(withheld) or (is_exact and (losses.lost != len(lost) or needless)):
+    # An expired document is no loss, and its line may have outlived its entry in the index.
+    missed = [key for key in lost if not _has_ended(intact[key][1], max(now_ms, newest_ms))]
+    is_true = losses.lost is None or (len(missed) <= losses.lost <= len(lost) and not needless)
+    if losses.withheld != len(withheld) or not is_true:
         what = f"without {names}, {withheld} are withheld and {lost} lost, but it reports {losses}"
         watch.violated("I112", f"{what}; needlessly withheld: {needless}")
     met[SALVAGES] += 1

@@ -8,9 +8,9 @@ from typing import Final
 
 from cluster.backup.format.manifest import Manifest
 from cluster.backup.keys.key_file import BackupKeys
+from cluster.backup.locations import storage_at
 from cluster.backup.nodes.records import record_backup
 from cluster.backup.storage.backends import LAYER_DIRECTORY_SUFFIX
-from cluster.backup.storage.locations import storage_at
 from cluster.backup.writer.cleaning import CleanUpResult
 from cluster.backup.writer.follow_loop import CleanUpFailed, Outcome
 from cluster.backup.writer.follow_process import KeyFile, follow_until_signal

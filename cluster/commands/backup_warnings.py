@@ -5,7 +5,7 @@ import time
 
 from cluster.admin import api
 from cluster.backup.format.manifest import Manifest
-from cluster.backup.storage.locations import describe_remote_looking, describe_shared_disk
+from cluster.backup.locations import describe_remote_looking, describe_shared_disk
 from cluster.backup.writer.cleaning import CleanUpResult
 from cluster.commands.options import Invocation
 from cluster.terminal import print_stderr

@@ -9,7 +9,7 @@ from rich.console import Console
 from cluster.admin.cluster import Cluster
 from cluster.backup.format.scope import ErasedItem
 from cluster.backup.keys.key_file import BackupKeys
-from cluster.backup.storage.locations import is_url, storage_at
+from cluster.backup.locations import is_url, storage_at
 from cluster.backup.writer.forgetting import BackupErasure
 from cluster.backup.writer.running import run_backup_after_erasure
 from cluster.backup.writer.taking import record_backup_run

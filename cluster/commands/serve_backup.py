@@ -11,6 +11,13 @@ from cluster.backup.format.integrity import UnusableBackup
 from cluster.backup.format.manifest import Manifest, read_manifest
 from cluster.backup.format.reading import Backup
 from cluster.backup.keys.key_file import NO_KEYS, BackupKeys, merge_keys, parse_keys, read_keys
+from cluster.backup.locations import (
+    describe_remote_looking,
+    describe_shared_disk,
+    is_url,
+    parse_s3_url,
+    storage_at,
+)
 from cluster.backup.restore import evidence
 from cluster.backup.restore.decision import Action, Directory, NoManifest, Reason, Wishes, decide
 from cluster.backup.restore.driver import check_restorable
@@ -21,13 +28,6 @@ from cluster.backup.restore.startup import (
     require_identity,
     require_new_target,
     set_up_keys,
-)
-from cluster.backup.storage.locations import (
-    describe_remote_looking,
-    describe_shared_disk,
-    is_url,
-    parse_s3_url,
-    storage_at,
 )
 from cluster.commands.options import BACKUP_KEY_VARIABLE
 from cluster.commands.serve_restore import UNREACHABLE_ADVICE, Restoration, restore_options

@@ -15,7 +15,7 @@ from typing import Annotated, Final
 
 import typer
 
-from cluster.backup.storage.locations import is_url
+from cluster.backup.locations import is_url
 from cluster.commands.backup_interval import IntervalOption, interval_options
 from cluster.commands.options import Reporter
 from cluster.commands.serve_backup import parse_target

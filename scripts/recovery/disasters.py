@@ -30,8 +30,8 @@ import typer
 from cluster.admin.cluster import Cluster
 from cluster.admin.operator_file import CA_KEY_FILE
 from cluster.backup.format.reading import open_backup
+from cluster.backup.locations import parse_s3_url, storage_at
 from cluster.backup.storage.backends import MANIFEST_FILE
-from cluster.backup.storage.locations import parse_s3_url, storage_at
 from cluster.errors import EXIT_DEGRADED, EXIT_USAGE, CommandError
 from docservice.client.errors import Deleted, NotFound, SteleError, Unauthorized
 from kvnode.security.tokens import Scope

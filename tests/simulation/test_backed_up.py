@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from cluster.backup.storage.locations import storage_at
+from cluster.backup.locations import storage_at
 from cluster.backup.writer.following import Follower
 from kvnode.admin.actions import confirm_wiped
 from kvnode.errors import AdminRequestRefused, MalformedAdminRequest, Overloaded, Unavailable

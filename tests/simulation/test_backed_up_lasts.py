@@ -9,9 +9,9 @@ from unittest.mock import patch
 
 import pytest
 
+from cluster.backup.locations import storage_at
 from cluster.backup.nodes.queries import PartitionQueries
 from cluster.backup.restore.restoring import documents_then_tombstones
-from cluster.backup.storage.locations import storage_at
 from cluster.backup.writer.following import Follower, FollowingRefused
 from kvnode.model.codec import encode
 from kvnode.rpc.operations import Op

@@ -66,6 +66,7 @@ LAYERS = """
     cluster.hosts cluster.loading
     cluster.backup
     cluster.backup.storage
+    cluster.backup.locations
     cluster.backup.format
     cluster.backup.nodes
     cluster.backup.writer

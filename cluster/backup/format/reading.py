@@ -36,8 +36,8 @@ from cluster.backup.format.manifest import (
     require_keys,
 )
 from cluster.backup.keys.key_file import NO_KEYS, BackupKeys
+from cluster.backup.locations import Location, storage_at
 from cluster.backup.storage.backends import BackupDamaged, BackupError, Storage, UnpackedStorage
-from cluster.backup.storage.locations import Location, storage_at
 from cluster.spool import Spool, SpoolError
 from cluster.zstd import zstd
 from kvnode.topology.ids import DocumentId, parse_document_id, partition_of

@@ -17,9 +17,9 @@ from typing import Final, TypeVar
 import msgspec
 
 from cluster.backup.format.manifest import Manifest, read_manifest
+from cluster.backup.locations import describe_shared_disk, storage_at
 from cluster.backup.restore.decision import Directory, NoManifest
 from cluster.backup.storage.backends import BackupError
-from cluster.backup.storage.locations import describe_shared_disk, storage_at
 from cluster.directory import ClusterDirectory
 from cluster.local import credentials
 from cluster.local.foreground import is_rehearsal

@@ -1,7 +1,6 @@
 """Stores a backup's files, without knowing what they contain.
 
 backends.py      the interface, a directory and a tar stream
-locations.py     chooses the storage for a path or URL
 s3.py            S3-compatible object storage
 local_copies.py  the files that a writer need not download again
 s3_advice.py     the remedy for each S3 error

@@ -14,9 +14,9 @@ from cluster.admin.cluster import Cluster
 from cluster.backup.format.configuration import has_other_configuration
 from cluster.backup.format.manifest import BackupLayer, Manifest
 from cluster.backup.format.scope import ErasureScope
+from cluster.backup.locations import Location, storage_at
 from cluster.backup.nodes.client import BackupClient
 from cluster.backup.nodes.records import record_backup
-from cluster.backup.storage.locations import Location, storage_at
 from cluster.backup.writer.cleaning import Cleaner, CleanUpResult
 from cluster.backup.writer.comparing import Baseline, compare_history
 from cluster.backup.writer.healing import Healer

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cluster.backup.locations import storage_at
 from cluster.backup.restore.exporting import ExportFormat as Written
 from cluster.backup.restore.exporting import open_export, read_exported_lines
 from cluster.backup.restore.restoring import RecordToRestore, batch_by_replicas
 from cluster.backup.storage.backends import BackupError
-from cluster.backup.storage.locations import storage_at
 from cluster.commands.documents import _print_document
 from cluster.loading.documents import Document, RejectedInput
 from cluster.loading.files import InputFile, parse_input_files

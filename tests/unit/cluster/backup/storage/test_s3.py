@@ -12,8 +12,8 @@ from random import Random
 
 import pytest
 
+from cluster.backup.locations import storage_at
 from cluster.backup.storage.backends import BackupLocked
-from cluster.backup.storage.locations import storage_at
 from tests.support import buckets
 
 errors = pytest.importorskip("botocore.exceptions")

@@ -31,8 +31,6 @@ OUTDATED_IN_0_5 = (
     ),
 )
 OUTDATED_IN_0_6 = (
-    # This very test, which needs the git history.
-    "tests/clients/test_released_programs.py",
     # A pasted ticket may end in a line break.
     *(
         "tests/clients/test_secrets.py::"
@@ -50,8 +48,7 @@ OUTDATED_IN_0_6 = (
         for client in ("python", "asyncio", "javascript")
     ),
 )
-OUTDATED_IN_0_7 = ("tests/clients/test_released_programs.py",)
-OUTDATED = {"9f7d4212": OUTDATED_IN_0_5, "7647c1ab": OUTDATED_IN_0_6, "89b40ba6": OUTDATED_IN_0_7}
+OUTDATED = {"9f7d4212": OUTDATED_IN_0_5, "7647c1ab": OUTDATED_IN_0_6, "89b40ba6": ()}
 #: The suites compare the clients with these internal modules of the server, which have moved.
 MOVED = {
     r"docservice\.http(?=\.routing|\.problems| import bodies)": "docservice.http.wire",
@@ -73,6 +70,12 @@ def test_released_suites_pass(tmp_path, release):
         (tree / package / "__init__.py").touch()
     for name in ("cluster", "deploy", "docservice", "kvnode", "scripts", "pyproject.toml"):
         (tree / name).symlink_to(ROOT / name)
-    options = ["-n", "0", "--tb=short", *(f"--deselect={test}" for test in OUTDATED[release])]
+    # Some tests compare the clients with those of a still earlier release.
+    history = subprocess.check_output(
+        ["git", "rev-parse", "--absolute-git-dir"], cwd=ROOT, text=True
+    )
+    (tree / ".git").write_text(f"gitdir: {history}")
+    skipped = "tests/clients/test_released_programs.py", *OUTDATED[release]
+    options = ["-n", "0", "--tb=short", *(f"--deselect={test}" for test in skipped)]
     command = [sys.executable, "-m", "pytest", *options, f"--basetemp={tmp_path / 't'}", *SUITES]
     subprocess.run(command, cwd=tree, timeout=1800, check=True)

@@ -112,7 +112,7 @@ class KeyElections:
             or CURRENT_SPAN.get() is not None
             or not allows_fast_election(plan)
             or context.clock_guard.is_wrong
-            or max(disk.average_commit_duration_s(), disk.running_commit_s()) > _COMMIT_S_MAX
+            or disk.expected_commit_s() > _COMMIT_S_MAX
             or self._writes.admission_error(plan, options.quorum) is not None
         ):
             return [None] * len(records)

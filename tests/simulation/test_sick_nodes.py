@@ -236,6 +236,14 @@ async def test_logins_and_puts_wait_for_no_sick_disk_on_any_node(cluster, sicken
             await quickly(cluster, cluster.put(via, key, key, quorums))
 
 
+@simulated(THREE)
+async def test_put_avoids_its_own_disk_after_one_slow_commit(cluster):
+    await caught_up(cluster)
+    cluster.nodes["a1"].commit_latency_s = 0.1, 0.1
+    await meet_the_fault(cluster, 0.5)
+    await quickly(cluster, cluster.put("a1", "key", "value", redis_quorums(cluster.settings)))
+
+
 @pytest.mark.parametrize("nonces", [("", ""), ("one", "rival"), ("one", "one")])
 @simulated(THREE)
 async def test_racing_takes_lose_no_secret_from_the_moment_that_a_disk_hangs(cluster, nonces):

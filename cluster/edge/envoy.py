@@ -331,10 +331,11 @@ def _retry_settings_by_request(
     for write in policy.repeatable_writes(settings):
         yield request_matchers(write), late if write.may_wait_for_region else soon
     unapplied = "connect-failure,reset-before-request,retriable-status-codes"
-    # A write that got 503 has stored no document.
+    # A write that got 503 has stored no document, and erased none.
     rejected = _retry_policy(unapplied, **on_503)
     yield [header_matcher(":method", "DELETE")], {"retry_policy": rejected}
-    yield request_matchers(policy.UNCONDITIONAL_PUT), {"retry_policy": rejected}
+    for write in (policy.UNCONDITIONAL_PUT, policy.TAKE_OF_SECRET):
+        yield request_matchers(write), {"retry_policy": rejected}
     yield [], {"retry_policy": _retry_policy(unapplied, retriable_status_codes=on_507)}
 
 

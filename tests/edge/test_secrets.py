@@ -66,6 +66,18 @@ def test_envoy_hedges_a_create_but_no_query_that_waits_for_its_home(program, tmp
         assert node.received["POST", False] == queries
 
 
+@pytest.mark.parametrize(("behaviour", "status"), [("refuses", 503), ("breaks", 502)])
+def test_envoy_moves_on_only_with_a_take_that_was_rejected(program, tmp_path, behaviour, status):
+    with (
+        fake_cluster("a1") as (settings, nodes),
+        running_balancer(program, settings, tmp_path) as balancer,
+    ):
+        balancer.wait_for(["a1"])
+        nodes["a1"].behaviour = behaviour
+        assert call("POST", f"{balancer.url}/secrets/take", {}).status == status
+    assert nodes["a1"].received.total() == 1 + RETRIES_MAX * (program == ENVOY and status == 503)
+
+
 def test_ticket_reaches_neither_the_log_nor_an_error_response(program, tmp_path):
     ticket = "stele_t_" + "7" * 80
     with (

@@ -5,6 +5,7 @@ A document service forwards takes and deletes to a node, which applies ``kvnode.
 Rules
 -----
 1. A request's timeout includes any pause of this node that the request may have waited through.
+   A pause fills the connection's buffers, so the requests behind those arrive well after its end.
 2. The sender has left if its connection is closed, or if it has sent ABANDON. A document service
    sends that when its own client leaves, or when it stops waiting for this node.
 3. A reservation that may have waited beyond its timeout is rejected, because it would only block
@@ -55,7 +56,7 @@ class RemoteWaits:
     ) -> ClientWait:
         """Return the sender's wait for a take or a delete that has just been read."""
         # In this order, a pause between the two steps can only make the request older.
-        since_s = self._now_s() - self.waited_s()
+        since_s = self._now_s() - self.waited_s(connection)
         has_left = partial(self._has_left, connection, _identity_of(request))
         return ClientWait(self._now_s, since_s, timeout_s, has_left)
 
@@ -83,14 +84,28 @@ class RemoteWaits:
         timeout_s: float,
         fields: Fields,
     ) -> None:
-        if (waited_s := self.waited_s()) > timeout_s:
+        if (waited_s := self.waited_s(connection)) > timeout_s:
             raise Unavailable(f"the reservation may have waited in a pause of {waited_s:.1f} s")
         reserve(connection, request_id, timeout_s, fields)
 
-    def waited_s(self) -> float:
+    def deducting_pauses(self, handlers: Mapping[int, Handler]) -> dict[int, Handler]:
+        """Return handlers whose timeouts lack the time that a request may have waited (rule 1)."""
+        return {op: partial(self._deduct_pauses, handler) for op, handler in handlers.items()}
+
+    def _deduct_pauses(
+        self,
+        handle: Handler,
+        connection: Responder[Any],
+        request_id: int,
+        timeout_s: float,
+        fields: Fields,
+    ) -> None:
+        handle(connection, request_id, timeout_s - self.waited_s(connection), fields)
+
+    def waited_s(self, connection: Responder[Any]) -> float:
         """Return how long a request that has just been read may have waited in pauses."""
         self._check_for_pause()
-        return self._pauses.waited_s(self._pauses.settled_s)
+        return self._pauses.waited_s(self._pauses.settled_before_s(connection.backlog_s()))
 
     def _has_left(self, connection: Responder[Any], identity: int) -> bool:
         return identity in self._abandoned or connection.has_peer_left()

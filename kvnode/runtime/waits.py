@@ -17,6 +17,7 @@ Rules
 import asyncio
 from collections.abc import Callable
 from contextvars import copy_context
+from math import inf
 from typing import Final
 
 import msgspec
@@ -85,11 +86,18 @@ class PauseMeter:
         self._total_s = self._expired_s = 0.0
         #: The length of the pauses whose input has been read.
         self.settled_s = 0.0
+        #: The previous value of ``settled_s``, and the loop's time at which it was replaced.
+        self._settled_earlier_s, self._settled_at_s = 0.0, -inf
         self._checks_left = self._connections_left = 0
 
     def waited_s(self, settled_s: float) -> float:
         """Return how long input may have waited, given the value of ``settled_s`` at its read."""
         return self._total_s - max(settled_s, self._expired_s)
+
+    def settled_before_s(self, ago_s: float) -> float:
+        """Return the value that ``settled_s`` had a short time ago."""
+        was_unsettled = self._loop.time() - ago_s < self._settled_at_s
+        return self._settled_earlier_s if was_unsettled else self.settled_s
 
     def add_pause(self, paused_s: float) -> None:
         """Record a pause that has just ended."""
@@ -109,6 +117,7 @@ class PauseMeter:
         if self._checks_left:
             self._loop.call_later(_CHECK_INTERVAL_S, self._check, context=self._context)
         else:
+            self._settled_earlier_s, self._settled_at_s = self.settled_s, self._loop.time()
             self.settled_s = self._total_s
             self._loop.call_later(
                 _PAUSE_COUNTS_FOR_S, self._expire, self._total_s, context=self._context

@@ -59,6 +59,28 @@ async def test_request_in_a_paused_process_erases_nothing(cluster, via, kind):
     await _assert_can_be_taken(cluster, document_id)
 
 
+@simulated(settings_of(1, copies=1))
+async def test_request_behind_the_full_buffers_of_a_paused_node_erases_nothing(cluster):
+    await asyncio.sleep(5)
+    document_id = (await cluster.create(DOCS, "content")).document_id
+    network = cluster.loop.network
+    network.window_bytes, network.latency_s[DOCS, "a1"] = 256, (0.02, 0.02)
+    cluster.pause("a1")
+    requests = []
+    # The second create keeps the take apart from the request to abandon it.
+    for request in (
+        cluster.create(DOCS, "x" * 1000),
+        _erase(cluster, Kind.TAKE, DOCS, document_id),
+        cluster.create(DOCS, "y" * 1000),
+    ):
+        requests.append(asyncio.ensure_future(request))
+        await asyncio.sleep(0.01)
+    await asyncio.sleep(_PAUSE_S)
+    cluster.resume("a1")
+    await asyncio.gather(*requests, asyncio.sleep(1.0), return_exceptions=True)
+    assert await take(cluster, "a1", document_id, _TIMEOUT_S) == "won", "destroyed"
+
+
 @pytest.mark.parametrize("is_fast", [True, False])
 @simulated()
 async def test_take_that_is_paused_with_its_reservations_needs_time_to_finish(cluster, is_fast):

@@ -43,8 +43,19 @@ def listener_ignores_pauses(self):
 
 
 @instead(RemoteWaits, "waited_s", "destroyed", first_failing(partial(_FORWARDED, kind=Kind.TAKE)))
-def forwarded_take_ignores_pauses(self):
+def forwarded_take_ignores_pauses(self, connection):
     """A forwarded take's timeout starts when it is read from its socket."""
+    return 0.0
+
+
+@instead(
+    Connection,
+    "backlog_s",
+    "destroyed",
+    partial(tests.test_request_behind_the_full_buffers_of_a_paused_node_erases_nothing, 0),
+)
+def backlog_of_a_pause_seems_recent(self):
+    """A request that a pause has kept in its sender's buffer counts as new."""
     return 0.0
 
 

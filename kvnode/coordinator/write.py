@@ -35,7 +35,7 @@ Rules for acknowledging a write
    read finds the document on one of them. Once a majority has the delete, it is enough that the
    others step aside (``kvnode.coordinator.stragglers``). A create need not wait, because a read
    queries all replicas before it returns "absent". Nor need the tombstone of a secret, which no
-   replica serves alone.
+   replica serves alone. A delete at ``each_quorum`` waits like this in every region.
 8. A node whose clock is wrong starts no client's write. A replica does not count toward W if it has
    quarantined the client's document or ignored the client's tombstone. No hint is stored for that
    replica, because it would treat the hint in the same way.
@@ -124,7 +124,7 @@ class Write:
         #: a client's delete does (rule 7).
         self.waits_for_all_replicas = (
             has_tombstone(records.flat[1])
-            and not from_replica
+            and (not from_replica or options.quorum_in_each_region)
             and not all(map(is_secret_id, records.ids))
         )
         #: When ``expire`` is called (``kvnode.rpc.timers.DeadlineEntry``).

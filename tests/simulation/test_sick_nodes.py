@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
@@ -104,12 +105,16 @@ async def test_sick_disk_neither_delays_nor_hides_a_delete(cluster, sicken, end)
 
 
 @pytest.mark.parametrize("via", ["a1", DOCS])
+@pytest.mark.parametrize("end", ["delete", "take"])
 @simulated(settings_of(regions="ab", partitions=1))
-async def test_slow_disk_in_another_region_neither_delays_nor_hides_a_take(cluster, via):
+async def test_slow_disk_in_another_region_neither_delays_nor_hides_an_end(cluster, via, end):
     document_id = await takes.secret(cluster, each_region=True)
     await caught_up(cluster)
+    request = (
+        partial(cluster.delete, write=2, each_region=True) if end == "delete" else cluster.take
+    )
     with sick(cluster, "b2", slow_disk):
-        await quickly(cluster, cluster.take(via, document_id), 0.3)
+        await quickly(cluster, request(via, document_id), 0.3)
         await assert_deleted_everywhere(cluster, document_id)
 
 

@@ -119,7 +119,9 @@ def delete_waits_for_the_slowest_disk(*_):
     stragglers,
     "ask_to_step_aside",
     _WAITED,
-    partial(tests.test_slow_disk_in_another_region_neither_delays_nor_hides_a_take, 0, "a1"),
+    partial(
+        tests.test_slow_disk_in_another_region_neither_delays_nor_hides_an_end, 0, "a1", "take"
+    ),
 )
 def take_waits_for_the_slowest_remote_disk(*_):
     """No replica of another region is asked to step aside."""
@@ -129,10 +131,29 @@ def take_waits_for_the_slowest_remote_disk(*_):
     fast_take,
     "wait_for_stragglers",
     _SERVED,
-    partial(tests.test_slow_disk_in_another_region_neither_delays_nor_hides_a_take, 0, "a1"),
+    partial(
+        tests.test_slow_disk_in_another_region_neither_delays_nor_hides_an_end, 0, "a1", "take"
+    ),
 )
 async def take_ignores_remote_stragglers(*_):
     """A take returns as soon as it has its votes."""
+
+
+@ablation(
+    _SERVED,
+    partial(
+        tests.test_slow_disk_in_another_region_neither_delays_nor_hides_an_end, 0, "a1", "delete"
+    ),
+)
+def delete_ignores_remote_stragglers(patch):
+    """Another region acknowledges a delete at each_quorum as soon as its majority has it."""
+    init = write.Write.__init__
+
+    def without_waiting(self, *arguments, **options):
+        init(self, *arguments, **options)
+        self.waits_for_all_replicas &= not self.from_replica
+
+    patch.setattr(write.Write, "__init__", without_waiting)
 
 
 @instead(write, "is_secret_id", _WAITED, _LOGINS)

@@ -266,6 +266,17 @@ async def test_racing_takes_lose_no_secret_from_the_moment_that_a_disk_hangs(clu
 
 
 @simulated(THREE)
+async def test_hung_disk_lends_no_rival_the_reservation_of_a_take_that_has_timed_out(cluster):
+    secret = await new_secret(cluster)
+    cluster.loop.network.latency_s["a3", "a1"] = 0.2, 0.2
+    with sick(cluster, "a2", hang_disk):
+        assert await take(cluster, "a3", secret, "ours", timeout_s=0.03) == "unknown"
+        await asyncio.sleep(0.01)
+        assert await take(cluster, "a1", secret, "theirs") != "won"
+        assert await take(cluster, "a3", secret, "ours") == "won", "split votes"
+
+
+@simulated(THREE)
 async def test_racing_takes_do_not_wait_for_a_stalled_node(cluster):
     secrets = [await new_secret(cluster) for _ in range(5)]
     first, *others = cluster.ring.owners[0]

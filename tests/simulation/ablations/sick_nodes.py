@@ -174,6 +174,16 @@ def rivals_wait_for_a_stalled_replica(patch):
 # A repeatable take is idempotent.
 
 
+@instead(
+    TakeReservations,
+    "_is_erased_for_a_repeat",
+    "split votes",
+    partial(tests.test_hung_disk_lends_no_rival_the_reservation_of_a_take_that_has_timed_out, 0),
+)
+def expired_reservation_goes_to_a_rival(*_):
+    return False
+
+
 @instead(TakeReservations, "_has_own_tombstone", "I94: |I111: ", _RANDOM)
 def expired_reservation_ends_the_repeats(self, request):
     """An attempt that times out while it writes loses the secret."""

@@ -193,6 +193,7 @@ class Nemesis(Trouble):
             for change in (network.cut, network.heal):
                 if self._happens:
                     change(source, target)
+                    self._cluster.watch.faults_s.append(self._cluster.loop.time())
                 await asyncio.sleep(self._chance.uniform(*_FLAP_S))
 
     async def _isolate(self):

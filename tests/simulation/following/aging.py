@@ -9,6 +9,7 @@ I114  A backup drops a tombstone only after every document that it hides has exp
 import asyncio
 import json
 from contextlib import closing
+from math import inf
 from typing import NamedTuple
 from uuid import UUID
 
@@ -38,6 +39,8 @@ class _Saved(NamedTuple):
     deleted_at_ms: int
     #: When the backup first had it.
     since_s: float
+    #: When its document had expired by itself. A later one is generation 0 again, and not hidden.
+    expired_at_ms: float
 
 
 class Aging:
@@ -96,7 +99,10 @@ class Aging:
         now_s, before, self._tombstones = self._cluster.now_s(), self._tombstones, {}
         for document_id, line in lines.items():
             if "deleted_at_ms" in line:
-                saved = _Saved(line.get("generation", 0), line["deleted_at_ms"], now_s)
+                generation, ending = line.get("generation", 0), line.get("ending", {})
+                is_free = not generation and ending.get("mark") == "expired"
+                expired_at_ms = ending["at_ms"] if is_free else inf
+                saved = _Saved(generation, line["deleted_at_ms"], now_s, expired_at_ms)
                 old = before.get(document_id)
                 self._tombstones[document_id] = old if old and old[:2] == saved[:2] else saved
         for document_id in before.keys() - lines.keys():
@@ -113,6 +119,7 @@ class Aging:
             for part, stored_s in self._cluster.watch.stored_s.get(document_id, {}).items()
             if isinstance(part, Create) and stored_s < tombstone.since_s
             if part.generation <= tombstone.generation and not 0 < part.expires_at_ms <= now_ms
+            if part.created_at_ms < tombstone.expired_at_ms
         ]
 
     def _lines_in(self, name):

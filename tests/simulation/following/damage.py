@@ -84,7 +84,9 @@ def judge_damage(watch, names, chance, met):
     # A follower's clock that is behind dates its layers before an expiry that has happened.
     now_ms = BOUNDS.start_ms + 1000 * (min(watch.lost_s, watch.now_s()) + BOUNDS.clock_error_s)
     current = [key for key in withheld if not _has_ended(left[key][1], now_ms)]
-    needless = [key for key in current if intact[key][0] not in names]
+    # An incomplete update may leave a deleted document in the index of the live ones too. Its later
+    # removal from there looks like a new line.
+    needless = [key for key in current if key in live and intact[key][0] not in names]
     # An expired document is no loss, and its line may have outlived its entry in the index.
     missed = [key for key in lost if not _has_ended(intact[key][1], max(now_ms, newest_ms))]
     is_true = losses.lost is None or (len(missed) <= losses.lost <= len(lost) and not needless)

@@ -400,11 +400,14 @@ class _AdminClient:
         ids = [masked(parse_document_id(one.id), one.tenant) for one in request.documents]
         for stored_id in () if request.dry_run else ids:
             receipts.deleting(stored_id)
+        sent_s = self._cluster.now_s()
         response = self._send(erasure_routes.erase_documents, request, "")
         for stored_id, found in zip(ids, response.documents, strict=True):
             # With coarse clocks, another request's tombstone may have this one's timestamp.
             if is_derived_from_key(stored_id) and receipts.has_sent_tombstone(request, stored_id):
-                receipts.repeated(stored_id, response.erased_at_ms, found.generation, first_ended_s)
+                receipts.repeated(
+                    stored_id, response.erased_at_ms, found.generation, first_ended_s, sent_s
+                )
                 if request.is_replay:
                     self._cluster.watch.replayed(stored_id, response.erased_at_ms, found)
         return response

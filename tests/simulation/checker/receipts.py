@@ -106,7 +106,7 @@ class ReceiptWatch:
         #: By id, when an erasure first reported a document as unreadable, or found nothing.
         self.unreadable_s = {}
         #: For each attempt to erase a key again: its id, the attempt's timestamp, its reported
-        #: generation, and when the first attempt had ended.
+        #: generation, when the first attempt had ended, and when this one was sent.
         self._repeats = []
         #: By a set's id and page number, the ids for which the page has ever had a tombstone.
         self._page_ids = {}
@@ -237,8 +237,8 @@ class ReceiptWatch:
         """Record that a page with a document is being sent, which may store a tombstone."""
         self._set_deletes.append(self._new_delete(document_id, self._cluster.now_s()))
 
-    def repeated(self, document_id, erased_at_ms, generation, first_ended_s):
-        self._repeats.append((document_id, erased_at_ms, generation, first_ended_s))
+    def repeated(self, document_id, erased_at_ms, generation, first_ended_s, sent_s):
+        self._repeats.append((document_id, erased_at_ms, generation, first_ended_s, sent_s))
 
     # Which documents an order affects -----------------------------------------------------
 
@@ -513,7 +513,7 @@ class ReceiptWatch:
 
     def judge_repeats(self):
         """Yield a violation for each later document that a repeated erasure has removed (I45)."""
-        for document_id, erased_at_ms, generation, first_ended_s in self._repeats:
+        for document_id, erased_at_ms, generation, first_ended_s, sent_s in self._repeats:
             stored = self._cluster.watch.stored_s.get(document_id, {})
             # A tombstone in a hint that was never delivered has removed nothing.
             tombstones = self._cluster.watch.applied_tombstones.get(document_id, ())
@@ -521,8 +521,9 @@ class ReceiptWatch:
                 if generation not in (None, create.generation):
                     # With coarse clocks, another request may have had the same timestamp.
                     continue
+                # For that reason too, a tombstone that was stored earlier is another request's.
                 times_ms = {
-                    one.deleted_at_ms
+                    one.deleted_at_ms if stored.get(one, inf) >= sent_s else None
                     for one in tombstones
                     if _is_for(one, create) or self._blocks(document_id, one, create)
                 }
